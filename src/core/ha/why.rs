@@ -283,6 +283,7 @@ pub fn explain(events: &[Told<'_>], notes: &[Note], ahead: &Ahead) -> Why {
         return Why { cause: "no node has become active yet".to_owned(), ..Why::default() };
     };
     let (recorder, change) = &events[at];
+    let notes = &with_late_ends(notes, true_ms(change.at_ms, recorder, ahead), change.generation, ahead);
     let mut why = Why {
         active: Some(active.to_owned()),
         since_ms: Some(change.at_ms),
@@ -324,6 +325,18 @@ pub fn explain(events: &[Told<'_>], notes: &[Note], ahead: &Ahead) -> Why {
         facts.dedup();
     }
     why
+}
+
+/// Returns the notes, those of ends that came after the change at `at_ms` under its `generation`. A node that came up since and ended again at once
+/// has not heard of that one.
+fn with_late_ends(notes: &[Note], at_ms: u64, generation: Generation, ahead: &Ahead) -> Vec<Note> {
+    // an end is noted when the node comes up
+    let is_end = |note: &Note| matches!(note.sign, Sign::Killed | Sign::PowerLost);
+    let came_up = |note: &&Note| is_end(note) && true_ms(note.at_ms, &note.node, ahead) >= at_ms;
+    let starts: Vec<&Note> = notes.iter().filter(came_up).collect();
+    let is_late = |note: &Note| is_end(note) && starts.iter().any(|up| up.node == note.node && up.at_ms < note.at_ms);
+    let under = |note: &Note| if is_late(note) { generation.max(note.generation) } else { note.generation };
+    notes.iter().map(|note| Note { generation: under(note), ..note.clone() }).collect()
 }
 
 fn later(note: &Note, active: &str) -> Fact {

@@ -155,6 +155,14 @@ fn what_moved_nothing_is_told_with_why_not() {
 }
 
 #[test]
+fn a_second_end_before_the_node_has_heard_of_the_change_is_not_its_cause() {
+    let again = Note { at_ms: 9300, ..note("n1", 2, Sign::Killed, "killed again") };
+    let why = after(None, EventKind::Assigned, &[], &[note("n1", 2, Sign::Killed, "killed first"), again]);
+    assert!(why.cause.contains("killed first"), "{}", why.cause);
+    assert!(matches!(&why.later[..], [fact] if fact.text.starts_with("killed again. It was not the active node")));
+}
+
+#[test]
 fn a_reason_is_known_by_its_words() {
     for reason in ResignReason::ALL {
         assert_eq!(reason_in(&reason.to_string()), Some(reason.clone()));
