@@ -1,7 +1,7 @@
 //! Passes bytes between two sockets, in both directions at once.
 
 use std::cell::RefCell;
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, Read};
 use std::net::Shutdown;
 use std::pin::pin;
 use std::time::Duration;
@@ -109,7 +109,7 @@ enum Passed {
 }
 
 fn pass_chunk(from: &TcpStream, to: &TcpStream, chunk: &mut [u8]) -> Passed {
-    let read = match from.try_read(chunk) {
+    let read = match take(from, chunk) {
         Ok(0) => return Passed::End,
         Ok(read) => read,
         Err(error) if error.kind() == ErrorKind::WouldBlock => return Passed::Nothing,
@@ -121,6 +121,20 @@ fn pass_chunk(from: &TcpStream, to: &TcpStream, chunk: &mut [u8]) -> Passed {
         Err(error) if error.kind() == ErrorKind::WouldBlock => Passed::Some(chunk[..read].to_vec()),
         Err(_) => Passed::Refused,
     }
+}
+
+/// Reads what is there. Where that is less than there was room for, it was all, and the socket counts as empty until the kernel tells of more: to ask
+/// once more would be a third of the calls for a small query.
+fn take(from: &TcpStream, chunk: &mut [u8]) -> io::Result<usize> {
+    let mut all = None;
+    let tried = from.try_io(Interest::READABLE, || match (&*SockRef::from(from)).read(chunk)? {
+        read if read > 0 && read < chunk.len() => {
+            all = Some(read);
+            Err(ErrorKind::WouldBlock.into())
+        }
+        read => Ok(read),
+    });
+    all.map_or(tried, Ok)
 }
 
 async fn write_all(to: &TcpStream, mut rest: &[u8]) -> io::Result<()> {
