@@ -37,6 +37,7 @@ impl Agent {
         let log = File::create(folder.path().join("log")).unwrap();
         let mut command = Command::new(folder.path().join("consul"));
         command.args(["agent", "-dev", "-dns-port", "-1", "-http-port", &port.to_string()]).stdin(Stdio::null());
+        command.args(["-serf-lan-port=-1", "-pid-file"]).arg(folder.path().join("pid"));
         let process = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         until("the agent's port", || TcpStream::connect(("127.0.0.1", port)).is_ok());
         Self { address: format!("127.0.0.1:{port}"), folder, process }
@@ -107,17 +108,32 @@ fn jobs_under_a_lock_run_one_after_the_other_and_end_with_the_lock() {
     until("the end of what the job had started", is_gone);
 
     // the holder itself is killed: nobody renews its session, so its job must not go on either
-    let mut holder = agent.line("exec consul lock -shell=false jobs/d sleep 600").spawn().unwrap();
+    let job = "exec consul lock jobs/d 'echo $$ >d; sleep 600 & echo $! >>d; echo begun >>d; wait'";
+    let mut holder = agent.line(job).spawn().unwrap();
     let children = format!("/proc/{0}/task/{0}/children", holder.id());
-    let mut job = PathBuf::new();
-    until("the job", || {
-        let child = fs::read_to_string(&children).unwrap_or_default();
-        job = PathBuf::from("/proc").join(child.trim());
-        !child.is_empty() && fs::read_to_string(job.join("comm")).is_ok_and(|name| name == "sleep\n")
-    });
+    until("the job", || notes("d").ends_with("begun\n") && fs::read_to_string(&children).unwrap().trim().contains(' '));
     holder.kill().unwrap();
     holder.wait().unwrap();
-    until("the end of the job", || fs::read_to_string(job.join("stat")).map_or(true, |stat| stat.contains(") Z ")));
+    for process in notes("d").lines().take(2) {
+        let is_gone = || fs::read_to_string(format!("/proc/{process}/stat")).map_or(true, |stat| stat.contains(") Z "));
+        until("the end of the job, and of what it had started", is_gone);
+    }
+}
+
+#[test]
+fn a_handler_gets_each_event_once() {
+    let agent = Agent::start();
+    let handed = || fs::read_to_string(agent.path("handed")).unwrap_or_default();
+    let mut watch = agent.line("exec consul watch -type=event -name=deploy 'cat >>handed'").spawn().unwrap();
+    for before in 1..=4 {
+        until("the handler", || handed().lines().count() >= before);
+        if before < 4 {
+            agent.says("consul event -name=deploy");
+        }
+    }
+    watch.kill().unwrap();
+    watch.wait().unwrap();
+    assert_eq!(handed().lines().map(|line| line.matches("deploy").count()).collect::<Vec<_>>(), [0, 1, 1, 1]);
 }
 
 #[test]
@@ -133,11 +149,18 @@ fn a_script_for_consul_reads_what_it_expects() {
         ("consul services register -name=web -port=80 -tag=blue", 0, "Registered service: web\n"),
         ("consul catalog services -tags", 0, "consul      \nweb         blue\n"),
         ("consul members | awk '{print $3}'", 0, "Status\nalive\n"),
+        ("consul kv put -base64 long \"$(seq 100 | base64)\" >/dev/null; consul kv get long | wc -l", 0, "101\n"),
+        ("consul kv import '[{\"Key\":\"up\",\"Value\":\"aGk=\"}]'", 0, "Imported: up\n"),
+        ("consul kv import '{\"key\":\"a\"}' 2>/dev/null", 1, ""),
+        ("consul watch -type=service -service=web -tag=green -tag=blue", 0, "[]\n"),
+        ("consul operator autopilot set-config -max-trailing-logs=100", 0, "Configuration updated!\n"),
+        ("consul operator autopilot get-config | grep Trailing", 0, "MaxTrailingLogs = 100\n"),
         ("consul exec uptime 2>/dev/null", 1, ""),
         ("\"$(readlink -f \"$(command -v consul)\")\" consul kv get greeting", 0, "hello <world>\n"),
     ] {
         assert_eq!(agent.says(line), (Some(status), printed.to_owned()), "{line}");
     }
+    assert_eq!(agent.says("cat pid").1, agent.process.id().to_string());
     let saved =
         agent.says("consul snapshot save all.snap && consul kv delete greeting && consul snapshot restore all.snap");
     assert_eq!(saved.0, Some(0), "{saved:?}");

@@ -23,6 +23,7 @@ use crate::ha::rules::Rules;
 use crate::raft::state_machine::StateMachine;
 use crate::raft::{Compaction, Consensus, Foundation, MemoryLog, RaftTiming};
 use crate::store::{Alone, Store};
+use crate::sys::fs::{remove_durably, write_durably};
 use crate::sys::tasks::Tasks;
 use crate::tables::{Command, NewMember};
 use crate::types::{NodeId, NodeName};
@@ -68,6 +69,8 @@ pub struct AgentOptions {
     pub id: Option<String>,
     /// What the node says of itself.
     pub meta: BTreeMap<String, String>,
+    /// Where it notes its process id.
+    pub pid_file: Option<PathBuf>,
 }
 
 /// Serves until a signal or a client ends it. SIGHUP has it read `files` again, which define services and checks.
@@ -152,6 +155,11 @@ pub async fn run(options: AgentOptions, files: Files) -> anyhow::Result<()> {
         tasks.spawn("dns port", hasup_consul::serve_dns(port, consul.clone(), tasks.stop_token()));
     }
     let (mut terminate, mut interrupt) = (signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?);
+    if let Some(file) = &options.pid_file {
+        let id = std::process::id().to_string();
+        write_durably(file, id.as_bytes(), 0o644)
+            .with_context(|| format!("write the process id to {}", file.display()))?;
+    }
     let failed = loop {
         tokio::select! {
             _ = terminate.recv() => break false,
@@ -170,6 +178,9 @@ pub async fn run(options: AgentOptions, files: Files) -> anyhow::Result<()> {
     };
     tasks.drain().await;
     consensus.shutdown().await;
+    if let Some(file) = &options.pid_file {
+        remove_durably(file).with_context(|| format!("remove {}", file.display()))?;
+    }
     anyhow::ensure!(!failed, "a part of the agent failed; its log says why");
     Ok(())
 }

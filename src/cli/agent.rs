@@ -48,6 +48,8 @@ Options, as those of Consul's agent:
                           may be repeated
   -config-dir DIR         Read all files there whose names end with .json
   -log-level LEVEL        trace, debug, info, warn or error; default: info
+  -log-json               Log in JSON
+  -pid-file FILE          Write the process id there while the agent runs
 
 A cluster serves the same API on port 8500 of each node: see `hasup manual consul`
 ";
@@ -66,7 +68,7 @@ pub struct Agent {
 }
 
 /// Flags by the name that the option has in a file, with whether it is a switch.
-const FLAGS: [(&str, &str, bool); 22] = [
+const FLAGS: [(&str, &str, bool); 30] = [
     ("bind", "bind_addr", false),
     ("advertise", "advertise_addr", false),
     ("alt-domain", "alt_domain", false),
@@ -81,12 +83,20 @@ const FLAGS: [(&str, &str, bool); 22] = [
     ("domain", "domain", false),
     ("enable-script-checks", "enable_script_checks", true),
     ("enable-local-script-checks", "enable_local_script_checks", true),
+    ("encrypt", "encrypt", false),
+    ("grpc-port", "ports.grpc", false),
     ("http-port", "ports.http", false),
     ("https-port", "ports.https", false),
     ("server-port", "ports.server", false),
     ("log-level", "log_level", false),
     ("node", "node_name", false),
     ("node-id", "node_id", false),
+    ("log-json", "log_json", true),
+    ("pid-file", "pid_file", false),
+    ("raft-protocol", "raft_protocol", false),
+    ("rejoin", "rejoin_after_leave", true),
+    ("serf-lan-port", "ports.serf_lan", false),
+    ("serf-wan-port", "ports.serf_wan", false),
     ("server", "server", true),
     ("ui", "ui", true),
 ];
@@ -418,7 +428,9 @@ fn options(said: BTreeMap<String, Value>, host_name: &str) -> Result<Agent, CliE
         data_dir: data_dir.clone().filter(|_| !is_dev),
         scripts,
         session_ttl_min,
+        pid_file: taken.text("pid_file")?.map(PathBuf::from),
     };
+    let format = if taken.truth("log_json")? { LogFormat::Json } else { LogFormat::Text };
     let level = match taken.text("log_level")?.unwrap_or_else(|| "info".to_owned()).to_ascii_lowercase().as_str() {
         "err" => "error".to_owned(),
         level @ ("trace" | "debug" | "info" | "warn" | "error") => level.to_owned(),
@@ -431,7 +443,7 @@ fn options(said: BTreeMap<String, Value>, host_name: &str) -> Result<Agent, CliE
     if is_dev && data_dir.is_some() {
         ignored.push("data_dir, as -dev keeps everything in memory".to_owned());
     }
-    Ok(Agent { options, log: LogConfig { level, format: LogFormat::Text }, ignored, words: Vec::new() })
+    Ok(Agent { options, log: LogConfig { level, format }, ignored, words: Vec::new() })
 }
 
 #[cfg(test)]

@@ -438,6 +438,9 @@ pub async fn run_daemon(daemon: Daemon) -> Result<(), CliError> {
             if !agent.ignored.is_empty() {
                 tracing::info!(options = agent.ignored.join(", "), "options that have no effect here");
             }
+            if agent.ignored.iter().any(|name| name.starts_with("watches")) {
+                tracing::warn!("the handlers of `watches` do not run: start `consul watch` for each of them");
+            }
             let Agent { options, words, .. } = *agent;
             Ok(app::agent::run(options, Box::new(move || agent::defined(&words))).await?)
         }

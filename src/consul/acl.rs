@@ -248,7 +248,7 @@ impl Consul {
     }
 
     /// Changes tokens, policies and settings: `decide` returns the steps from what is there, and what is to be told.
-    async fn change_access<T>(
+    pub(crate) async fn change_access<T>(
         &self,
         decide: impl Fn(&Access) -> Result<(Vec<Step>, T), Fault>,
     ) -> Result<(T, Access), Fault> {

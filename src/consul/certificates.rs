@@ -104,6 +104,17 @@ impl Certificates {
     }
 }
 
+/// Says why a certificate cannot be used, and what to do where that is known.
+pub fn unusable(error: &dyn std::fmt::Display) -> String {
+    match error.to_string() {
+        told if told.contains("UnsupportedCertVersion") => {
+            "the certificate is of X.509 version 1. Issue it again with an extension: `hasup manual consul` shows how"
+                .to_owned()
+        }
+        told => told,
+    }
+}
+
 fn unread(path: &Path, why: &dyn fmt::Display) -> String {
     format!("{}: {why}", path.display())
 }
@@ -154,7 +165,8 @@ impl Read {
         };
         let chain = certificates(&self.certificate, &files.certificate)?;
         let key = PrivateKeyDer::from_pem_slice(&self.key).map_err(|error| unread(&files.key, &error))?;
-        let mut config = builder.with_single_cert(chain, key).map_err(|error| unread(&files.certificate, &error))?;
+        let mut config =
+            builder.with_single_cert(chain, key).map_err(|error| unread(&files.certificate, &unusable(&error)))?;
         // a resumed session would go on with whom its beginning let in
         config.session_storage = Arc::new(NoServerSessionStorage {});
         config.send_tls13_tickets = 0;

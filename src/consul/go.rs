@@ -34,7 +34,10 @@ pub(crate) fn parse_u64(text: &str) -> Result<u64, String> {
 }
 
 /// Reads base 64, in which line breaks do not count.
-pub(crate) fn parse_base64(text: &str) -> Result<Vec<u8>, String> {
+///
+/// # Errors
+/// What Go says of it.
+pub fn parse_base64(text: &str) -> Result<Vec<u8>, String> {
     use base64::engine::{GeneralPurpose, GeneralPurposeConfig};
     const LENIENT: GeneralPurpose = GeneralPurpose::new(
         &base64::alphabet::STANDARD,

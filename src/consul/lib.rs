@@ -18,6 +18,7 @@
 //! may be any user of the machine.
 //!
 //! Other machines reach a node by HTTPS alone, and only while nobody may do anything without a token. Whoever opens the ports sees to that.
+//! `hasup agent` is no node: it listens where it is told to, as Consul does.
 
 // Unit tests write fixtures and spawn what they like; the bans are for what ships, which is linted without `test`.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
@@ -26,6 +27,7 @@ mod acl;
 mod agent;
 #[cfg(test)]
 mod answers;
+mod autopilot;
 mod catalog;
 mod certificates;
 mod clerk;
@@ -73,8 +75,9 @@ use serde_json::Value;
 use tokio::sync::{Semaphore, watch};
 
 pub use self::acl::{AclMode, AclSettings};
-pub use self::certificates::{CertificateFiles, Certificates};
+pub use self::certificates::{CertificateFiles, Certificates, unusable};
 pub use self::dns::{DnsPort, DnsSettings, Domain, Soa, serve_dns};
+pub use self::go::parse_base64;
 pub use self::managed::{Managed, Place};
 pub use self::port::{Port, SocketOwner};
 pub use self::room::Room;

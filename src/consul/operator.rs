@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use crate::Consul;
 use crate::acl::{Grant, Resource};
 use crate::agent::{CONSUL_VERSION, is_reached, not_here, place};
+use crate::autopilot::Autopilot;
 use crate::go::duration;
 use crate::reply::{Fault, Reply};
 use crate::request::Request;
@@ -19,8 +20,6 @@ use crate::{clerk, machine};
 
 /// How long to wait until this node has heard of a new leader.
 const TOLD_WITHIN: Duration = Duration::from_secs(2);
-/// How far a server's log may be behind to count as healthy.
-const TRAILING_MAX: u64 = 250;
 
 fn address(member: &Member) -> String {
     let (host, port) = place(member);
@@ -50,7 +49,7 @@ pub(crate) async fn peers(consul: &Consul, request: Request) -> Result<Reply, Fa
 }
 
 /// Refuses who may not do `wanted` to the cluster.
-async fn need(consul: &Consul, request: &Request, wanted: Grant) -> Result<(), Fault> {
+pub(crate) async fn need(consul: &Consul, request: &Request, wanted: Grant) -> Result<(), Fault> {
     consul.rights(request).await?.need(wanted, Resource::Operator, "")
 }
 
@@ -108,20 +107,6 @@ pub(crate) async fn raft_transfer(consul: &Consul, request: Request) -> Result<R
     Ok(Reply::json(&json!({ "Success": true })))
 }
 
-pub(crate) async fn autopilot_configuration(consul: &Consul, request: Request) -> Result<Reply, Fault> {
-    consul.check_datacenter(&request)?;
-    let is_read = request.method == hyper::Method::GET;
-    need(consul, &request, if is_read { Grant::Read } else { Grant::Write }).await?;
-    if !is_read {
-        return not_here("hasup keeps its servers in order by its own options: see `hasup options`");
-    }
-    Ok(Reply::json(&json!({
-        "CleanupDeadServers": false, "LastContactThreshold": "200ms", "MaxTrailingLogs": TRAILING_MAX, "MinQuorum": 0,
-        "ServerStabilizationTime": "10s", "RedundancyZoneTag": "", "DisableUpgradeMigration": false,
-        "UpgradeVersionTag": "", "CreateIndex": 1, "ModifyIndex": 1,
-    })))
-}
-
 pub(crate) async fn autopilot_health(consul: &Consul, request: Request) -> Result<Reply, Fault> {
     consul.check_datacenter(&request)?;
     need(consul, &request, Grant::Read).await?;
@@ -141,6 +126,7 @@ pub(crate) struct ServersHealth {
 pub(crate) fn servers_health(consul: &Consul) -> ServersHealth {
     let (state, known) = (consul.store().state(), consul.store().leadership().borrow().clone());
     let silences = (consul.inner.silences)();
+    let trailing_max = Autopilot::of(&state.catalog.access).max_trailing_logs;
     let mut healthy_voters = 0;
     let mut servers: Vec<Value> = Vec::new();
     for member in state.members.values() {
@@ -151,7 +137,7 @@ pub(crate) fn servers_health(consul: &Consul) -> ServersHealth {
             // only the leader knows how far the others are
             known.matched.get(&member.id).copied().unwrap_or(known.last_log)
         };
-        let is_healthy = is_alive && last_index + TRAILING_MAX >= known.last_log;
+        let is_healthy = is_alive && last_index.saturating_add(trailing_max) >= known.last_log;
         healthy_voters += usize::from(is_healthy && votes(&known, member.id));
         let silence = silences.get(&member.id).copied().unwrap_or(Duration::ZERO);
         servers.push(json!({

@@ -10,7 +10,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 use crate::reply::{Fault, Reply};
 use crate::request::Request;
-use crate::{Consul, acl, agent, catalog, event, health, kv, operator, quiet, session, snapshot, txn, ui};
+use crate::{Consul, acl, agent, autopilot, catalog, event, health, kv, operator, quiet, session, snapshot, txn, ui};
 
 type Handler = for<'a> fn(&'a Consul, Request) -> BoxFuture<'a, Result<Reply, Fault>>;
 
@@ -108,7 +108,7 @@ pub(crate) const ROUTES: &[Route] = routes! {
     "operator/raft/configuration" GET Plain operator::raft_configuration,
     "operator/raft/peer" DELETE Plain operator::raft_peer,
     "operator/raft/transfer-leader" PUT_POST Plain operator::raft_transfer,
-    "operator/autopilot/configuration" READ_PUT Plain operator::autopilot_configuration,
+    "operator/autopilot/configuration" READ_PUT Plain autopilot::configuration,
     "operator/autopilot/health" GET Plain operator::autopilot_health,
     "operator/keyring" ALL Plain quiet::keyring,
     "event/fire/" PUT Plain event::fire,

@@ -100,6 +100,10 @@ pub async fn serve(port: Port, consul: Consul, stop: CancellationToken) {
 async fn secret(acceptor: TlsAcceptor, stream: Box<dyn Stream>, from: String, consul: Consul, stop: CancellationToken) {
     match timeout(TLS_LIMIT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => connection(stream, consul, stop).await,
+        // its client hears no more than that the certificate is unknown
+        Ok(Err(error)) if error.to_string().contains("certificate") => {
+            tracing::info!(%from, "a client was not let in: {}", crate::unusable(&error));
+        }
         _ => tracing::debug!(%from, "no TLS handshake"),
     }
 }

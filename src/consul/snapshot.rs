@@ -39,6 +39,7 @@ const PART_BYTES: usize = 256 << 10;
 const PART_BYTES_MAX: u32 = 2 << 20;
 /// How the file is told that is none.
 const NONE: &str = "it is no snapshot of hasup";
+const NOT_PACKED: &str = "failed to decompress snapshot: gzip: invalid header";
 const DAMAGED: &str = "the snapshot is damaged";
 
 /// Returns whether a step is about tokens or policies. Whether those count is in no snapshot: it is for the cluster's root to say.
@@ -127,6 +128,7 @@ fn write(state: &State, has_access: bool, file: File) -> io::Result<File> {
 fn read(mut file: &File, mut take: impl FnMut(Vec<Step>) -> Result<(), &'static str>) -> Result<(), &'static str> {
     file.seek(SeekFrom::Start(0)).map_err(|_| DAMAGED)?;
     let mut input = GzDecoder::new(BufReader::new(file));
+    input.header().ok_or(NOT_PACKED)?;
     let mut hasher = blake3::Hasher::new();
     let mut head = [0; FORMAT.len()];
     input.read_exact(&mut head).map_err(|_| NONE)?;
@@ -226,7 +228,11 @@ pub(crate) async fn restore(consul: &Consul, mut request: Request) -> Result<Rep
     let file = Arc::new(request.file.take().ok_or_else(|| Fault::bad_request("there is no snapshot in the request"))?);
     let (checked, room) = (Arc::clone(&file), consul.settings().room);
     let checked = spawn_blocking(move || check(&checked, room)).await.unwrap_or(Err(DAMAGED));
-    checked.map_err(|why| Fault::internal(format!("failed to restore the snapshot: {why}. Nothing was changed")))?;
+    checked.map_err(|why| match why {
+        // in Consul's words
+        NOT_PACKED => Fault::internal(why),
+        _ => Fault::internal(format!("failed to restore the snapshot: {why}. Nothing was changed")),
+    })?;
     let id = request_id();
     let done = put_in_place(consul, id, file).await;
     if done.is_err() {

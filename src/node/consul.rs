@@ -1,6 +1,7 @@
 //! Consul's API on this node: what it is told of the cluster, and its port.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,6 +92,8 @@ impl Use {
 /// Why a port is closed.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Why {
+    /// Another program has it.
+    InUse(String),
     /// It could not be opened.
     Failed(String),
     /// Other machines reach it, and nobody has to show a token.
@@ -115,11 +118,14 @@ impl ClosedPorts {
     pub(super) fn told(&self, node: &str) -> Vec<String> {
         let told = |((purpose, address), why): (&(Use, String), &Why)| {
             let (does, _, listen) = purpose.words();
+            let is_far = address.parse::<SocketAddr>().is_ok_and(|address| !address.ip().is_loopback());
+            let besides = if is_far { " and leave the address out of `consul.listen`" } else { "" };
             match why {
-                Why::Failed(why) => format!(
+                Why::InUse(why) => format!(
                     "{node} does not {does} at {address}: {why}. It tries again by itself. If Consul runs there, \
-                     stop it; to do without this port, set `{listen} = \"off\"`"
+                     stop it; to do without this port, set `{listen} = \"off\"`{besides}"
                 ),
+                Why::Failed(why) => format!("{node} does not {does} at {address}: {why}. It tries again by itself"),
                 Why::Unguarded => format!(
                     "{node} does not {does} at {address}: other machines reach that address, and Consul's clients need no token. Run \
                      `hasup acl enable`: the port then opens by itself"
@@ -146,7 +152,8 @@ impl ClosedPorts {
             match open().await {
                 Ok(port) => break port,
                 Err(error) => {
-                    let before = self.closed.lock().insert(place.clone(), Why::Failed(error.to_string()));
+                    let why = if error.kind() == std::io::ErrorKind::AddrInUse { Why::InUse } else { Why::Failed };
+                    let before = self.closed.lock().insert(place.clone(), why(error.to_string()));
                     if before.is_none() {
                         tracing::warn!(address, %error, "the port to {does} is not open, trying again");
                     }

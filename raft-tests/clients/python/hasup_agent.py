@@ -42,7 +42,6 @@ DIFFERS = {
     "test_catalog_gateway_services": MESH,
     "test_discovery_chain_get": MESH,
     "test_coordinate_update": "hasup measures no distances between nodes",
-    "test_autopilot_configuration": "hasup keeps its servers in order by its own options",
     "test_usage": NEWER,
 }
 

@@ -107,6 +107,9 @@ async fn meant(client: &Client, thing: Thing, given: &Given) -> Result<String, S
         ("", "") => return Err(Stop::new("Must specify either the -id or -name parameters")),
         ("", name) => match by_name(client, thing, name).await {
             Ok(found) => Ok(text_of(&found, "ID").to_owned()),
+            Err(Failure::Refused { status: 404, .. }) => {
+                return Err(Stop::new(format!("Role not found with name {name:?}")));
+            }
             Err(error) => Err(format!("Failed to find {word} with name {name}: {error}")),
         },
         (start, _) => whole_id(client, thing, start).await,

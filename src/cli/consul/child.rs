@@ -63,6 +63,30 @@ pub(crate) fn become_bound(words: &[OsString]) -> u8 {
     127
 }
 
+/// The hidden command that ends all that such a program has started, once `consul lock` is killed: the kernel tells the program alone.
+pub(crate) const AFTER: &str = "after-lock";
+
+/// Waits until standard input ends, as it does with the process that holds the lock, then ends the process group that `words` name.
+pub(crate) async fn end_after(words: &[OsString]) -> u8 {
+    let group = words.first().and_then(|word| word.to_str()?.parse().ok()).filter(|id| *id > 1).and_then(Pid::from_raw);
+    let Some(group) = group else { return 1 };
+    // an error is an end, too
+    let _ = io::copy(&mut io::stdin(), &mut io::sink());
+    let until = Instant::now() + GRACE;
+    let mut is_there = kill_process_group(group, Signal::TERM).is_ok();
+    while is_there && Instant::now() < until {
+        sleep(LOOK_AGAIN).await;
+        is_there = test_kill_process_group(group).is_ok();
+    }
+    u8::from(is_there && kill_process_group(group, Signal::KILL).is_err())
+}
+
+fn start_after(group: Pid) -> io::Result<Child> {
+    let mut after = Command::from(program::command(&program::own()?));
+    after.args(["consul", AFTER, &group.as_raw_nonzero().to_string()]).process_group(0).kill_on_drop(true);
+    after.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn()
+}
+
 /// Says how a child failed, as Go does; none where it did not.
 pub(crate) fn failure(status: ExitStatus) -> Option<String> {
     if status.success() {
@@ -90,6 +114,15 @@ pub(crate) struct Running {
     pid: Option<Pid>,
     /// Whether it leads a process group, so that signals reach all that it started.
     has_group: bool,
+    /// What ends that group if this process is killed.
+    after: Option<Child>,
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        // before its input ends: what a program leaves behind that has ended by itself stays, as with Consul
+        let _ = self.after.as_mut().map(Child::start_kill);
+    }
 }
 
 impl Running {
@@ -102,7 +135,9 @@ impl Running {
         }
         let child = command.spawn()?;
         let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
-        Ok(Self { child, pid, has_group })
+        // without it, the program alone ends with this process
+        let after = pid.filter(|_| has_group).and_then(|group| start_after(group).ok());
+        Ok(Self { child, pid, has_group, after })
     }
 
     pub(crate) async fn ended(&mut self) -> io::Result<ExitStatus> {

@@ -132,6 +132,9 @@ pub(crate) async fn run(words: &[OsString]) -> u8 {
     if let Some((_, words)) = words.split_first().filter(|(first, _)| *first == child::HELD) {
         return child::become_bound(words);
     }
+    if let Some((_, words)) = words.split_first().filter(|(first, _)| *first == child::AFTER) {
+        return child::end_after(words).await;
+    }
     if words.first().is_some_and(|word| word == "agent") {
         warn("Run the agent by `consul agent` or `hasup agent`, as the first word");
         return 1;

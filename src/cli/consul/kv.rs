@@ -7,12 +7,13 @@ use std::path::Path;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use hasup_consul::parse_base64;
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Map, Value};
 
 use crate::client::{Answer, Ask, Client, Failure};
 use crate::flags::{Flag, Given, number, text, truth};
-use crate::printed::{items, json, pairs, say, text as text_of};
+use crate::printed::{json, pairs, say, text as text_of};
 use crate::settings::{reason, unopened};
 use crate::{Done, Stop};
 
@@ -163,8 +164,8 @@ pub(crate) async fn put(given: &Given) -> Done {
     };
     let key = String::from_utf8_lossy(word.as_bytes()).into_owned();
     let value = if given.has("base64") {
-        let decoded = BASE64_STANDARD.decode(&value);
-        decoded.map_err(|error| wrong(format_args!("Cannot base 64 decode data: {}", decoding(&value, &error))))?
+        let decoded = parse_base64(&String::from_utf8_lossy(&value));
+        decoded.map_err(|why| wrong(format_args!("Cannot base 64 decode data: {why}")))?
     } else {
         value
     };
@@ -219,15 +220,6 @@ fn is_true(answer: &Answer) -> bool {
     answer.body.trim_ascii() == b"true"
 }
 
-/// Says what Go's decoder says.
-fn decoding(text: &[u8], error: &base64::DecodeError) -> String {
-    let at = match error {
-        base64::DecodeError::InvalidByte(at, _) | base64::DecodeError::InvalidLastSymbol(at, _) => *at,
-        _ => text.len() / 4 * 4,
-    };
-    format!("illegal base64 data at input byte {at}")
-}
-
 pub(crate) async fn delete(given: &Given) -> Done {
     let key = match &given.args[..] {
         [] => &[][..],
@@ -259,7 +251,10 @@ pub(crate) async fn delete(given: &Given) -> Done {
     }
     let ask = if is_compared { ask.with("cas", index.unwrap_or_default()) } else { ask };
     let done = client.ask(ask).await;
-    let answer = done.map_err(|error| wrong(format_args!("Did not delete key {shown}: {error}")))?;
+    let answer = done.map_err(|error| match is_compared {
+        true => wrong(format_args!("Did not delete key {shown}: {error}")),
+        false => Stop::new(format!("Error deleting key {shown}: {error}")),
+    })?;
     if is_compared && !is_true(&answer) {
         return Err(wrong(format_args!("Did not delete key {shown}: CAS failed")));
     }
@@ -300,16 +295,16 @@ pub(crate) async fn import(given: &Given) -> Done {
     };
     let text = data(&word).map_err(wrong)?;
     let client = Client::new(given)?;
-    let entries: Value =
+    let entries: Option<Vec<Map<String, Value>>> =
         serde_json::from_slice(&text).map_err(|error| wrong(format_args!("Cannot unmarshal data: {error}")))?;
     let prefix = given.text("prefix").trim_end_matches('/');
-    for entry in items(&entries) {
+    for entry in entries.unwrap_or_default() {
+        // Go takes names of fields in any case, so what the API answers can be imported, too
+        let entry = &entry.into_iter().map(|(name, value)| (name.to_ascii_lowercase(), value)).collect::<Value>();
         let own = text_of(entry, "key");
         let key = if prefix.is_empty() { own.to_owned() } else { format!("{prefix}/{}", own.trim_start_matches('/')) };
-        let value = BASE64_STANDARD.decode(text_of(entry, "value")).map_err(|error| {
-            let why = decoding(text_of(entry, "value").as_bytes(), &error);
-            wrong(format_args!("Cannot base 64 decode value for key {key}: {why}"))
-        })?;
+        let value = parse_base64(text_of(entry, "value"))
+            .map_err(|why| wrong(format_args!("Cannot base 64 decode value for key {key}: {why}")))?;
         let mut ask = Ask::put(OsString::from_vec([b"kv/", key.as_bytes()].concat()).as_bytes()).body(value);
         if let Some(flags) = entry["flags"].as_u64().filter(|flags| *flags != 0) {
             ask = ask.with("flags", flags);

@@ -4,6 +4,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hasup_checks::Anybody;
+use hasup_consul::unusable;
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
@@ -30,7 +31,7 @@ pub(crate) fn config(settings: &Settings) -> Result<Arc<ClientConfig>, String> {
         Some((certificate, key)) => {
             let chain = certificates(certificate)?;
             let key = PrivateKeyDer::from_pem_file(key).map_err(|error| unread(key, &error))?;
-            builder.with_client_auth_cert(chain, key).map_err(|error| unread(certificate, &error))?
+            builder.with_client_auth_cert(chain, key).map_err(|error| unread(certificate, &unusable(&error)))?
         }
     };
     Ok(Arc::new(config))

@@ -31,6 +31,15 @@ const KNOWN: &str = "acl acl_agent_master_token acl_agent_token acl_datacenter a
     tls_prefer_server_cipher_suites translate_wan_addrs ui ui_config ui_content_path ui_dir unix_sockets use_streaming_backend \
     verify_incoming verify_incoming_https verify_incoming_rpc verify_outgoing verify_server_hostname watches";
 
+/// Those within `ports`.
+const PORTS: &str = "dns expose_max_port expose_min_port grpc http https proxy_max_port proxy_min_port serf_lan serf_wan server sidecar_max_port \
+    sidecar_min_port";
+/// Some that are true or false.
+const SWITCHES: &str = "bootstrap enable_local_script_checks enable_script_checks leave_on_terminate server ui verify_incoming verify_outgoing";
+/// Some that are texts.
+const TEXTS: &str =
+    "advertise_addr bind_addr ca_file cert_file client_addr data_dir datacenter encrypt key_file log_level node_name";
+
 /// Returns the files that a word means: itself, or those of a folder.
 fn files(word: &str) -> Result<Vec<PathBuf>, String> {
     let path = Path::new(word);
@@ -45,13 +54,42 @@ fn files(word: &str) -> Result<Vec<PathBuf>, String> {
 }
 
 /// Returns the names in a file that are no settings.
-fn unknown(settings: &Value) -> Vec<&String> {
-    let names = settings.as_object().into_iter().flatten().map(|(name, _)| name);
-    names.filter(|name| !KNOWN.split_whitespace().any(|known| known.eq_ignore_ascii_case(name))).collect()
+fn unknown(settings: &Value) -> Vec<String> {
+    let beyond = |object: &Value, known: &str, prefix: &str| {
+        let names = object.as_object().into_iter().flatten().map(|(name, _)| name);
+        let names = names.filter(|name| !known.split_whitespace().any(|known| known.eq_ignore_ascii_case(name)));
+        names.map(|name| format!("{prefix}{name}")).collect::<Vec<_>>()
+    };
+    [beyond(settings, KNOWN, ""), beyond(&settings["ports"], PORTS, "ports.")].concat()
+}
+
+/// Returns the first value in a file that is of the wrong kind, or missing.
+fn mistake(settings: &Value) -> Option<String> {
+    type Fits = fn(&Value) -> bool;
+    let kinds: [(&Value, &str, Fits, &str); 4] = [
+        (settings, SWITCHES, Value::is_boolean, "true or false"),
+        (settings, TEXTS, Value::is_string, "a text"),
+        (settings, "bootstrap_expect", Value::is_u64, "a whole number"),
+        (&settings["ports"], PORTS, Value::is_i64, "a whole number"),
+    ];
+    for (object, names, fits, wanted) in kinds {
+        if let Some(name) = names.split_whitespace().find(|name| !object[name].is_null() && !fits(&object[name])) {
+            return Some(format!("'{name}' is {}, and has to be {wanted}", object[name]));
+        }
+    }
+    let mut services = ["service", "services"].into_iter().flat_map(|name| match &settings[name] {
+        Value::Null => &[],
+        Value::Array(some) => some.as_slice(),
+        one => std::slice::from_ref(one),
+    });
+    let is_named = |service: &Value| {
+        service.as_object().is_some_and(|fields| fields.keys().any(|key| key.eq_ignore_ascii_case("name")))
+    };
+    (!services.all(is_named)).then(|| "a service has no name".to_owned())
 }
 
 fn check(words: &[String]) -> Result<(), String> {
-    let mut has_data_dir = false;
+    let (mut has_data_dir, mut is_server, mut expects_servers) = (false, false, false);
     for path in words.iter().map(|word| files(word)).collect::<Result<Vec<_>, _>>()?.iter().flatten() {
         let shown = path.display();
         let text = std::fs::read_to_string(path)
@@ -65,9 +103,18 @@ fn check(words: &[String]) -> Result<(), String> {
             let lines: String = unknown.iter().map(|name| format!("\t* invalid config key {name}\n")).collect();
             return Err(format!("failed to parse {shown}: {} {errors} occurred:\n{lines}\n", unknown.len()));
         }
+        if let Some(mistake) = mistake(&settings) {
+            return Err(format!("failed to parse {shown}: {mistake}"));
+        }
+        is_server = settings["server"].as_bool().unwrap_or(is_server);
+        expects_servers = settings["bootstrap_expect"].as_u64().map_or(expects_servers, |count| count > 0);
         has_data_dir |= settings["data_dir"].as_str().is_some_and(|folder| !folder.is_empty());
     }
-    if has_data_dir { Ok(()) } else { Err("data_dir cannot be empty".to_owned()) }
+    match (has_data_dir, expects_servers && !is_server) {
+        (false, _) => Err("data_dir cannot be empty".to_owned()),
+        (true, true) => Err("'bootstrap_expect > 0' requires 'server = true'".to_owned()),
+        (true, false) => Ok(()),
+    }
 }
 
 pub(crate) async fn run(given: &Given) -> Done {
@@ -96,7 +143,16 @@ mod tests {
         assert_eq!(check(std::slice::from_ref(&path)).unwrap_err(), expected);
         std::fs::write(&file, r#"{"datacenter":"dc1"}"#).unwrap();
         assert_eq!(check(std::slice::from_ref(&path)).unwrap_err(), "data_dir cannot be empty");
-        std::fs::write(&file, r#"{"datacenter":"dc1","data_dir":"/d"}"#).unwrap();
+        for (more, told) in [
+            (r#""ports":{"htp":1}"#, "invalid config key ports.htp"),
+            (r#""server":"maybe""#, "true or false"),
+            (r#""services":[{"name":"a"},{"port":80}]"#, "has no name"),
+            (r#""bootstrap_expect":3"#, "requires 'server = true'"),
+        ] {
+            std::fs::write(&file, format!(r#"{{"data_dir":"/d",{more}}}"#)).unwrap();
+            assert!(check(std::slice::from_ref(&path)).unwrap_err().contains(told), "{more}");
+        }
+        std::fs::write(&file, r#"{"data_dir":"/d","server":true,"bootstrap_expect":3,"ports":{"http":-1}}"#).unwrap();
         assert_eq!(check(&[folder.path().to_str().unwrap().to_owned()]), Ok(()));
     }
 }

@@ -24,7 +24,7 @@ pub(crate) const WATCH: &[Flag] = &[
     text("service", "Name of the service, for the types service and checks"),
     truth("shell", "Run the program by $SHELL; default: true"),
     text("state", "State of the checks, for the type checks"),
-    text("tag", "Tag that instances must have, for the type service"),
+    text("tag", "Tag that instances must have, for the type service; may be repeated"),
     text("type", "key, keyprefix, services, nodes, service, checks or event"),
 ];
 
@@ -59,7 +59,10 @@ fn watched(given: &Given) -> Result<Watched, String> {
         "nodes" => (Watched { ask: Ask::get("catalog/nodes"), kind: Kind::Node }, &[]),
         "service" => {
             let service = needed("service", "service")?;
-            let mut ask = Ask::get(format!("health/service/{service}")).with_some("tag", given.text("tag"));
+            let mut ask = Ask::get(format!("health/service/{service}"));
+            for tag in given.texts("tag") {
+                ask = ask.with_some("tag", tag);
+            }
             if parse_truth(given.text("passingonly")) == Some(true) {
                 ask = ask.with("passing", 1);
             }
@@ -136,12 +139,13 @@ pub(crate) async fn run(given: &Given) -> Done {
         };
         failures = 0;
         let found = if is_one { items(&found).first().cloned().unwrap_or_default() } else { found };
-        // an index that went back is one of another server
-        index = if newer < index { 0 } else { newer };
+        // an index that went back is one of another server; that of events is a hash
+        index = if newer < index && watched.kind != Kind::Event { 0 } else { newer };
         if last.as_ref() == Some(&found) {
             continue;
         }
-        let shaped = Shaped(&found, watched.kind);
+        let news = last.as_ref().filter(|_| watched.kind == Kind::Event).map(|last| events_since(last, &found));
+        let shaped = Shaped(news.as_ref().unwrap_or(&found), watched.kind);
         if given.args.is_empty() {
             say(indented(&shaped, "    "));
             return Ok(0);
@@ -153,6 +157,12 @@ pub(crate) async fn run(given: &Given) -> Done {
         }
         last = Some(found);
     }
+}
+
+/// Returns the events of `all` that came after those that were `seen`: a handler is to act on each one once.
+fn events_since(seen: &Value, all: &Value) -> Value {
+    let last = items(seen).last().and_then(|last| items(all).iter().position(|event| event["ID"] == last["ID"]));
+    items(all)[last.map_or(0, |at| at + 1)..].into()
 }
 
 /// Runs the program with `text` as its input; returns whether it went well.

@@ -52,8 +52,9 @@ async fn one(consul: &Consul, request: &Request, id: impl Fn(&Access) -> Option<
     consul.need_acl(request, Grant::Read).await?;
     let read = consul.read_catalog(request, |state| state.catalog.access.index_of(ROLE)).await?;
     let access = &read.state.catalog.access;
-    let found = id(access).ok_or_else(unknown).and_then(|id| found(access, &id));
-    Ok(read.told(found.map_or_else(Reply::from, |role| Reply::json(&role)), access.index_of(ROLE)))
+    // not 403, as for a token or a policy that is not there
+    let found = id(access).and_then(|id| found(access, &id).ok());
+    Ok(read.told(found.map_or_else(Reply::absent, |role| Reply::json(&role)), access.index_of(ROLE)))
 }
 
 pub(crate) async fn role(consul: &Consul, request: Request) -> Result<Reply, Fault> {

@@ -81,6 +81,7 @@ async fn each_request_needs_the_rule_for_it() {
         ("GET agent/host", json!(null), "403", "operator = \"read\""),
         ("GET operator/raft/configuration", json!(null), "403", "operator = \"read\""),
         ("GET operator/autopilot/health", json!(null), "403", "operator = \"read\""),
+        ("PUT operator/autopilot/configuration", json!({ "MaxTrailingLogs": 9 }), "403", "operator = \"write\""),
         ("PUT event/fire/deploy", json!(null), "403", "event \"deploy\" { policy = \"write\" }"),
         (
             "PUT catalog/register",
@@ -236,6 +237,7 @@ async fn the_first_token_of_an_agent_is_made_once() {
     );
     let secret = first["SecretID"].as_str().unwrap();
     assert_eq!(by(&consul, secret, "GET acl/token/self", &json!(null)).await.1["SecretID"], secret);
+    assert_eq!(ask(&consul, "GET acl/token/self", "").await.1, "ACL not found");
     drop(folder);
 }
 

@@ -82,10 +82,8 @@ pub(crate) async fn own_token(consul: &Consul, request: Request) -> Result<Reply
     consul.check_enabled()?;
     let read = consul.read_catalog(&request, |state| state.catalog.access.index_of(TOKEN)).await?;
     let (access, known) = (&read.state.catalog.access, consul.known(&read.state));
-    let id = match consul.shown(&request) {
-        Some(secret) => known.holder(secret.expose()).ok_or_else(unknown)?.id.to_string(),
-        None => ANONYMOUS.to_owned(),
-    };
+    let id =
+        consul.shown(&request).and_then(|secret| known.holder(secret.expose())).ok_or_else(unknown)?.id.to_string();
     Ok(read.told(Reply::json(&found(access, &id, true)?), access.index_of(TOKEN)))
 }
 

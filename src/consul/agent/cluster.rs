@@ -99,6 +99,8 @@ pub(crate) async fn self_info(consul: &Consul, request: Request) -> Result<Reply
     let id = consul.id_of(&state, &settings.node);
     let ttl_min = u64::try_from(settings.session_ttl_min.as_nanos()).unwrap_or(u64::MAX);
     let known = consul.store().leadership().borrow().clone();
+    let peers = known.voters.last().map_or(0, |voters| voters.iter().filter(|id| **id != consul.store().me()).count());
+    let failed = state.members.values().filter(|member| !is_reached(&state, member.name.as_str())).count();
     let text = |number: u64| Value::String(number.to_string());
     Ok(Reply::json(&json!({
         "Config": {
@@ -115,14 +117,18 @@ pub(crate) async fn self_info(consul: &Consul, request: Request) -> Result<Reply
         "Coord": coordinate(),
         "Member": member,
         "Stats": {
+            "build": { "prerelease": "", "revision": "", "version": CONSUL_VERSION },
             "consul": {
+                "acl": if consul.mode(&state) == AclMode::Off { "disabled" } else { "enabled" }, "known_datacenters": "1",
                 "leader": known.is_leader.to_string(), "leader_addr": leader_address(consul), "server": "true",
             },
             "hasup": { "version": env!("CARGO_PKG_VERSION") },
             "raft": {
                 "term": text(known.term), "last_log_index": text(known.last_log), "applied_index": text(known.applied),
                 "commit_index": text(known.committed), "state": if known.is_leader { "Leader" } else { "Follower" },
+                "num_peers": peers.to_string(),
             },
+            "serf_lan": { "members": state.members.len().to_string(), "failed": failed.to_string(), "left": "0" },
         },
         "Meta": meta,
     })))

@@ -241,7 +241,11 @@ impl<'a> Search<'a> {
         };
         let name = match node {
             Some(node) => self.name_of(&node.name, "node", domain),
-            None => service().and_then(|service| self.name_of(&service.name, "service", domain)),
+            // without the datacenter, as in Consul
+            None => service().and_then(|service| {
+                let labels = service.name.split('.').chain(["service"]).map(str::as_bytes);
+                Name::from_labels(labels).ok()?.append_domain(domain).ok()
+            }),
         };
         let answers = vec![Record::from_rdata(query.name.clone(), 0, RData::PTR(PTR(name?)))];
         let is_soa = query.query_type == RecordType::SOA;

@@ -142,7 +142,7 @@ async fn names_lead_to_nodes_and_services() {
             ("consul", ABSENT, &[]),
             ("consul AXFR", ResponseCode::NotImp, &[]),
             ("1.0.0.127.in-addr.arpa PTR", THERE, &["PTR n1.node.dc1.consul."]),
-            ("7.7.7.10.in-addr.arpa PTR", THERE, &["PTR ext.service.dc1.consul."]),
+            ("7.7.7.10.in-addr.arpa PTR", THERE, &["PTR ext.service.consul."]),
             ("0.127.in-addr.arpa PTR", ResponseCode::ServFail, &[]),
             ("9.9.9.9.in-addr.arpa PTR", ResponseCode::ServFail, &[]),
             ("example.org", ResponseCode::Refused, &[]),

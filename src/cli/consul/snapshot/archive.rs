@@ -238,6 +238,10 @@ fn count_own(data: &[u8], depth: usize, filter: &str) -> Option<Found> {
                     tally.add("KVS", bytes);
                     tally.add_key(&String::from_utf8_lossy(&key), bytes, filter);
                 }
+                Step::RemoveAccess { .. } => {}
+                Step::PutAccess { kind, .. } if &*kind == "token" => tally.add("ACLToken", bytes),
+                Step::PutAccess { kind, .. } if &*kind == "policy" => tally.add("ACLPolicy", bytes),
+                Step::PutAccess { kind, .. } if &*kind == "role" => tally.add("ACLRole", bytes),
                 _ => tally.add("Other", bytes),
             }
         }

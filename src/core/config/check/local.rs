@@ -85,6 +85,10 @@ impl Checker {
                 hosts.push(host);
             }
         }
+        // who listens on all addresses of a kind has that port on each of them
+        let is_v4 = |host: &Host| matches!(host, Host::Ip(ip) if ip.is_ipv4());
+        let covered: Vec<bool> = hosts.iter().filter(|host| host.is_wildcard()).map(is_v4).collect();
+        hosts.retain(|host| host.is_wildcard() || !covered.contains(&is_v4(host)));
         let certificate = self.path("consul.cert_file", "");
         let key = self.path("consul.key_file", "");
         if certificate.is_some() != key.is_some() {
@@ -266,6 +270,7 @@ mod tests {
                 both(&["127.0.0.1:8500"], &["127.0.0.1:8501", "10.0.0.1:8501"]),
             ),
             ("consul.listen = \"0.0.0.0\"\nconsul.https_listen = \"off\"\n", both(&[], &["0.0.0.0:8501"])),
+            ("consul.listen = [\"127.0.0.1\", \"0.0.0.0\"]\n", both(&["127.0.0.1:8500"], &["0.0.0.0:8501"])),
             ("consul.https_listen = \"10.0.0.1\"\nconsul.https_port = 9\n", both(&["127.0.0.1:8500"], &["10.0.0.1:9"])),
             ("consul.listen = \"off\"\n", both(&[], &[])),
             ("api.port = 8501\n", both(&["127.0.0.1:8500"], &[])),
