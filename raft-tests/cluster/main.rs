@@ -30,6 +30,8 @@
 //! | four nodes, each parted from the one opposite | `ring_of_four` |
 //! | little memory for the active machine | `little_memory` |
 //! | two of three gone for good, back after the last one was recovered; one of them with no way to it | `recovered`, `recovered_by_one_path` |
+//! | two survivors that both went on alone, and meet | `recovered_twice` |
+//! | a cut of a minute with `minority=active`: the others take over; nobody does | `minority_writes`, `minority_wins` |
 //! | the active node's disk full, read-only, hanging; a frozen machine whose disk is mended | `disks_fail`, `mended_while_frozen` |
 //! | the active node's disk hanging, and `hasup root` with it, while its lease ends: where services run | `root_hangs` |
 //! | the active node's disk hanging for a while or slow, little processor time, connections used up: no failover | `machines_are_slow` |
@@ -63,6 +65,9 @@ use raft_tests::program::{alone, breakable, hasup, lacks_hosts, lacks_postgres, 
 /// A run that takes longer has hung: forming, healing and counting rows have limits of their own below this.
 const LIMIT_S: &str = "600";
 
+/// The checkers that cannot be kept where two survivors were told to go on, and what one of them took is given up.
+const OF_ONE_HISTORY: [&str; 5] = ["one_writer", "kv_linearizable", "lock_exclusive", "declared_first", "files_kept"];
+
 fn folder() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/schedules")
 }
@@ -75,7 +80,7 @@ fn parse(text: &str) -> Result<Schedule, String> {
 }
 
 /// Plays a schedule: `always`, or in full runs alone, there by the hasup under test (`full`) or by one that was built for tests
-/// (`breakable`).
+/// (`breakable`). One that is `parted` has a person make two histories and give one up: it is played in full runs, and has to be convicted of that.
 fn play(name: &str, kind: &str) {
     if let Some(why) = lacks_postgres().or_else(lacks_hosts) {
         return skip(name, &why);
@@ -123,6 +128,13 @@ fn play(name: &str, kind: &str) {
     let is_busy = verdict["verdict"] == "inconclusive" && verdict["counts"]["slow_clients"] == reasons;
     if is_busy {
         skip(name, &format!("the machine is too busy: {}", verdict["why"]));
+    } else if kind == "parted" {
+        let verdicts = verdict["verdicts"].as_array().into_iter().flatten();
+        let broken: Vec<_> =
+            verdicts.filter(|one| one["ok"] != true).filter_map(|one| one["checker"].as_str()).collect();
+        assert!(broken.contains(&"one_writer"), "{name}: no two histories were made\n{last}");
+        assert!(broken.iter().all(|checker| OF_ONE_HISTORY.contains(checker)), "{name}: {broken:?}\n{last}");
+        assert!(verdict["error"].is_null() && verdict["double_active_ms"] == 0.0, "{name}: {last}");
     } else if verdict["ok"] != true || !output.status.success() {
         let kept = report.keep();
         panic!("{name}: {}\n{last}\njournals and logs are in {}", output.status, kept.display());
@@ -186,6 +198,9 @@ schedules! {
     full   little_memory,
     full   recovered,
     full   recovered_by_one_path,
+    parted recovered_twice,
+    full   minority_writes,
+    full   minority_wins,
     breakable clocks,
 }
 
