@@ -15,6 +15,7 @@ pub mod ports;
 mod raft_timing;
 mod readdress;
 mod recovery;
+mod rejoin;
 pub mod stand_ins;
 
 use std::ffi::OsString;
@@ -89,7 +90,7 @@ pub async fn run(config: Config, begin: Begin, declared: Option<PathBuf>) -> any
         let tasks = Tasks::new();
         let ended = run_node(&config, begin, declared.clone(), &tasks, &mut signals).await;
         tasks.drain().await;
-        match recovery::or_go_back(&config.data_dir, ended) {
+        match rejoin::or_go_back(&config.data_dir, ended) {
             Ok(Outcome::Again) => {
                 ports::until_let_go(&config.peer).await;
                 begin = Begin::Run;
@@ -138,7 +139,14 @@ impl Signals {
 
 /// Returns whether the node of `data_dir` belongs to a cluster, or is on its way back to one.
 pub fn is_member(data_dir: &Path) -> bool {
-    lent::with(|| Identity::path(data_dir).exists() || recovery::brings_data(data_dir).unwrap_or(false))
+    lent::with(|| Identity::path(data_dir).exists() || rejoin::is_under_way(data_dir))
+}
+
+/// Keeps why the daemon of a member has not started, unless another one runs: that would be told as its end.
+pub fn note_refusal(data_dir: &Path, why: String) {
+    if is_member(data_dir) {
+        lent::with(|| DaemonLock::take(data_dir).ok().inspect(|_| LastEnd::note(data_dir, WhyEnded::Failed(why))));
+    }
 }
 
 /// Lets this process have as many files open as its user may: a shell's usual 1024 are fewer than the connections of three ports.
@@ -158,7 +166,7 @@ async fn run_node(
     tasks: &Tasks,
     signals: &mut Signals,
 ) -> anyhow::Result<Outcome> {
-    let begin = recovery::make_way(config)?.unwrap_or(begin);
+    let begin = rejoin::make_way(config)?.unwrap_or(begin);
     let identity = recovery::carry_out(&config.data_dir, Identity::load(&config.data_dir)?).await?;
     let mut programs = find_programs(config, identity.as_ref())?;
     let layout = layout(config);
@@ -281,7 +289,7 @@ async fn run_node(
         let system_identifier = system_identifier(&layout.pgdata).context("read which database this is")?;
         found::found(config, &identity, &trust, &consensus, options, timeline, system_identifier).await?;
     }
-    recovery::note_begun(&config.data_dir)?;
+    rejoin::note_begun(&config.data_dir)?;
     node.note_up();
     LastEnd::forget(&config.data_dir);
     notify_supervisor(&[sd_notify::NotifyState::Ready]);

@@ -54,6 +54,30 @@ fn ask(node: &Node, path: &str) -> String {
     answer
 }
 
+/// Compares what `hasup salvage` says of files with what lies aside on `copy`.
+fn what_is_written_on_a_copy_is_salvaged(copy: &Node, other: &Node) {
+    let sockets = copy.folder.path().join("r-root").display().to_string();
+    let salvage = |what: &str| copy.hasup(&["salvage", what, "files-uploads", "--services-dir", &sockets]);
+    let until_listed = |count: Option<u64>| {
+        let deadline = Instant::now() + Duration::from_secs(30);
+        while other.json(&["salvage"])["files"][0]["count"].as_u64() != count {
+            assert!(Instant::now() < deadline, "{:?}", other.hasup(&["salvage"]));
+            pause();
+        }
+        other.hasup(&["salvage"]).out
+    };
+    assert!(until_listed(None).starts_with("No rows and no files"));
+    salvage("show").fails(3, &["has put nothing aside"]);
+    write(copy, "only here");
+    let listed = until_listed(Some(1));
+    assert!(listed.contains(&format!("files-uploads  {}", copy.name)), "{listed}");
+    let kept = PathBuf::from(salvage("show").out.trim_end());
+    assert_eq!(fs::read_to_string(&kept).unwrap(), "only here");
+    salvage("export").fails(3, &["no SQL", "aside/uploads"]);
+    assert_eq!(salvage("drop").code, Some(0));
+    assert!(!kept.exists() && until_listed(None).starts_with("No rows and no files"));
+}
+
 #[test]
 fn an_upload_is_confirmed_and_there_when_another_node_takes_over() {
     let name = "an_upload_is_confirmed_and_there_when_another_node_takes_over";
@@ -99,6 +123,7 @@ fn an_upload_is_confirmed_and_there_when_another_node_takes_over() {
     };
     // `on_change` follows a second after the last change
     nodes.iter().for_each(|node| drop(written(node, "changes")));
+    what_is_written_on_a_copy_is_salvaged(&nodes[2], &nodes[0]);
 
     roots[0].kill();
     nodes[0].kill();

@@ -201,6 +201,12 @@ fn the_last_of_three_goes_on_alone_and_the_others_never_serve_again() {
     last.until("a whole cluster", is_whole);
     assert!(one.sql("select count(*) from kept").parse::<u32>().unwrap() > 1001);
     assert_eq!(one.sql("select count(*) from kept where n = -1"), "0");
+    let id = aside.file_name().unwrap().to_str().unwrap();
+    let is_listed = || last.hasup(&["salvage"]).out.contains(&format!("as a whole, in {}", aside.display()));
+    assert!(is_listed());
+    one.hasup(&["salvage", "export", id]).fails(3, &["is a whole database"]);
+    one.json(&["salvage", "drop", id]);
+    assert!(!aside.exists() && !is_listed());
     let history = last.json(&["history"]);
     let recovered = history.as_array().unwrap().iter().find(|event| event["kind"] == "recovered").unwrap();
     assert!(recovered["why"]["step"].to_string().contains("n213 goes on alone"), "{recovered}");
@@ -240,8 +246,14 @@ fn two_survivors_that_both_went_on_stop_when_they_meet_and_a_person_says_which_s
             pause();
         }
     }
+    last.hasup(&["rejoin"]).fails(3, &["both went on alone", "Nothing was done"]);
     two.json(&["recover", "--off", "n214,n216"]);
     assert_eq!(two.sql("select n from kept"), "2");
     last.until("the word that it was left behind", is_left);
     assert!(!last.serves());
+    // the one that goes on is no member of what this one made
+    let aside = last.json(&["rejoin"])["aside"].as_str().unwrap().to_owned();
+    last.until("the other's database", |status| status["me"] == "n216" && status["state"] == "standby");
+    assert_eq!(last.sql("select n from kept"), "2");
+    assert_eq!(ask_aside(Path::new(&aside), "select n from kept"), "3");
 }

@@ -221,6 +221,8 @@ impl Failure {
         let bytes = serde_json::to_vec(&failure).map_err(|source| BeginError::Broken { path: path.clone(), source })?;
         keep(&path, &bytes, 0o600, None)?;
         match failure.kind {
+            // who comes back by itself has gone back where it could; else it may have been taken, and has to ask again
+            FailureKind::Refused if super::rejoin::brings_data(data_dir).unwrap_or(false) => Ok(()),
             FailureKind::Refused => Begin::withdraw(data_dir, None),
             FailureKind::Unknown | FailureKind::Other => Ok(()),
         }

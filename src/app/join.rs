@@ -9,7 +9,7 @@ use tokio::net::{TcpListener, UdpSocket};
 
 use super::found::refuse_fixed_place;
 use super::identity::{Identity, KnownPeer};
-use super::recovery::brings_data;
+use super::rejoin::{brings_data, note_asking};
 use super::{certificate_hosts, existing, layout, ports};
 use crate::codec;
 use crate::config::{Config, Secret};
@@ -68,6 +68,9 @@ pub(super) async fn join(
         let udp = UdpSocket::bind(address).await.with_context(|| format!("listen on UDP {address} for heartbeats"))?;
         sockets.push((listener, udp));
     }
+    if brings_data {
+        note_asking(&config.data_dir)?;
+    }
     let asking = async {
         let first = ask(targets, &token, &request, JOIN_LIMIT).await;
         let Err(JoinError::Refused(JoinRefusal::WrongPostgres { cluster, .. })) = &first else {
@@ -90,13 +93,8 @@ pub(super) async fn join(
         granted = asking => granted?,
         () = answer_all(sockets, probe_key) => anyhow::bail!("the peer port was closed while joining"),
     };
-    take_up(config, &request, grant, keys).context(Taken)
+    take_up(config, &request, grant, keys).context("the cluster has taken this node, and that could not be kept here")
 }
-
-/// Marks an error that came after the cluster had taken this node: to join once more is to go on.
-#[derive(Debug, Clone, Copy, thiserror::Error)]
-#[error("the cluster has taken this node, and that could not be kept here")]
-pub(super) struct Taken;
 
 /// Keeps what the cluster has granted.
 fn take_up(config: &Config, request: &JoinRequest, grant: JoinGrant, keys: NodeKeys) -> anyhow::Result<Identity> {

@@ -322,7 +322,7 @@ pub enum Command {
     Why(WhyFlags),
     /// Show the logs of all nodes as one, by time
     Logs(LogsFlags),
-    /// List, show, export or drop rows that a node committed and the cluster went on without; alone, it lists them
+    /// List, show, export or drop rows and files that only one node had; alone, it lists them
     Salvage {
         /// What to do; without it, the list.
         #[command(subcommand)]

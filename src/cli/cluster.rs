@@ -43,6 +43,9 @@ pub(super) async fn run(cli: &Cli, out: Out) -> Result<ExitCode, CliError> {
             rebuild::run(cli, node, *no_wait, out).await?;
         }
         Command::Nodes { command: Some(NodesCommand::Replace { node }) } => replace::run(cli, node, out).await?,
+        Command::Salvage { command: Some(command) } if command.is_of_files() => {
+            salvage::files(cli, command, out).await?
+        }
         _ => {
             let client = local::client(cli)?;
             let mut answer = client.request(&request(cli)?).await?;
@@ -53,10 +56,9 @@ pub(super) async fn run(cli: &Cli, out: Out) -> Result<ExitCode, CliError> {
                 (Command::Postgres { command: Some(access) }, Answer::Postgres(info)) if lists_access(access) => {
                     access_text(info)
                 }
-                (
-                    Command::Salvage { command: Some(salvage::SalvageCommand::Export { .. }) },
-                    Answer::SalvageRows(rows),
-                ) => rows.script.clone(),
+                (Command::Salvage { command: Some(salvage::SalvageCommand::Export(_)) }, Answer::SalvageRows(rows)) => {
+                    rows.script.clone()
+                }
                 _ => text(&answer),
             };
             out.answer(&answer, &text)?;

@@ -148,23 +148,28 @@ impl Answers for Nobody {
     }
 }
 
-/// Asks the process of root itself: the daemon may not agree to this.
+/// Has the process of root delete on the copies what is gone here. The daemon may not agree to this.
 async fn accept(name: &str, services_dir: &Path) -> Result<u64, String> {
+    match ask_root(&Wish::Accept { name: name.to_owned() }, services_dir).await? {
+        Granted::Accepted(files) => Ok(files),
+        _ => Err("the answer cannot be read".to_owned()),
+    }
+}
+
+/// Asks the process of root itself. An error says why there is no answer, as a clause.
+pub(super) async fn ask_root(wish: &Wish, services_dir: &Path) -> Result<Granted, String> {
     let socket = socket_in(services_dir);
     let stream = UnixStream::connect(&socket).await;
     let stream = stream.map_err(|error| match error.kind() {
-        std::io::ErrorKind::PermissionDenied => "only root may agree to this. Use sudo".to_owned(),
+        std::io::ErrorKind::PermissionDenied => "only root may do this. Use sudo".to_owned(),
         _ => format!("no files are mirrored on this machine ({}: {error})", socket.display()),
     })?;
     let tasks = Tasks::new();
     let (trunk, work) = trunk(stream, Arc::new(Nobody), tasks.clone());
     tasks.spawn("connection", work);
-    let wish = serde_json::to_vec(&Wish::Accept { name: name.to_owned() }).map_err(|error| error.to_string())?;
+    let wish = serde_json::to_vec(wish).map_err(|error| error.to_string())?;
     let answer = trunk.ask("", wish, ANSWER_LIMIT).await?;
-    match serde_json::from_slice(&answer) {
-        Ok(Granted::Accepted(files)) => Ok(files),
-        _ => Err("the answer cannot be read".to_owned()),
-    }
+    serde_json::from_slice(&answer).map_err(|_| "the answer cannot be read".to_owned())
 }
 
 fn status_text(info: &FilesInfo) -> String {

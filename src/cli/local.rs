@@ -17,7 +17,6 @@ use super::show::{Out, table};
 use super::{CliError, accepted, declared};
 use crate::app;
 pub(super) use crate::app::begin::REMEMBERED;
-use crate::app::ended::{LastEnd, WhyEnded};
 use crate::app::identity::Identity;
 use crate::config::{self, Address, Config, Effective, Facts, Layer, Secret, Sources};
 use crate::http::client::{Client, Members, Target};
@@ -98,9 +97,8 @@ impl Local {
 
 /// Keeps why the daemon of a member does not start with its settings: `hasup status` and `hasup why` tell it.
 pub(super) fn note_refusal(reach: &Reach, node: &NodeFlags, error: &CliError) {
-    let folder = named_sources(reach, node).map(|sources| data_dir(&sources));
-    if let Some(folder) = folder.ok().filter(|folder| app::is_member(folder)) {
-        lent::with(|| LastEnd::note(&folder, WhyEnded::Failed(error.to_string())));
+    if let Ok(sources) = named_sources(reach, node) {
+        app::note_refusal(&data_dir(&sources), error.to_string());
     }
 }
 

@@ -14,9 +14,13 @@ use rustix::io::Errno;
 
 use super::disk::{Disk, seen};
 use super::item::{MODE, join};
-use super::mirror::{State, TICK, shown};
+use super::mirror::{Mirror, State, TICK, shown};
+use super::told::Aside;
 use super::tree::Seen;
 use super::write::{Writer, is_error};
+
+/// How much of their paths is listed: an answer carries 4 MiB.
+const LISTED_BYTES: usize = 1 << 20;
 
 /// What was copied to another disk.
 pub(crate) struct Copied {
@@ -87,6 +91,21 @@ impl Disk {
 fn is_fresh(seen: &Seen) -> bool {
     let age = i64::try_from(wall_now().as_nanos()).unwrap_or(i64::MAX).saturating_sub(seen.changed);
     (0..i64::try_from(TICK.as_nanos()).unwrap_or(0)).contains(&age)
+}
+
+impl Mirror {
+    /// Returns the files that were put aside, and deletes them where it `drops` them.
+    pub(crate) fn aside(&self, drops: bool) -> io::Result<Aside> {
+        let found = self.places.list_aside(LISTED_BYTES);
+        if drops {
+            let dropped = self.places.drop_aside();
+            let left = self.places.count_aside();
+            self.state().status.aside = left;
+            self.tick();
+            dropped?;
+        }
+        Ok(found)
+    }
 }
 
 impl Writer {

@@ -574,6 +574,12 @@ impl Answers for Served {
                 }
             }
             Wish::LeftOut => Granted::LeftOut(self.keeper.left_out().await),
+            Wish::Aside { .. } if !self.is_root => return Err("they are root's. Use sudo".to_owned()),
+            Wish::Aside { name, drops } => {
+                let (mirror, _) = self.keeper.mirror(&name)?;
+                let found = tokio::task::spawn_blocking(move || mirror.aside(drops)).await.map_err(io::Error::other);
+                Granted::Aside(found.flatten().map_err(|error| error.to_string())?)
+            }
             Wish::Accept { .. } if !self.is_root => {
                 return Err("only root may agree to a deletion. Use sudo".to_owned());
             }

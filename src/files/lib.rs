@@ -59,7 +59,7 @@ mod write;
 
 pub use keeper::{KeeperOptions, run, socket_in};
 pub use told::{
-    Directory, DirectoryRole, DirectoryStatus, Granted, LeftOut, LeftOutPath, NOT_DECLARED, Report, Safe, Told,
+    Aside, Directory, DirectoryRole, DirectoryStatus, Granted, LeftOut, LeftOutPath, NOT_DECLARED, Report, Safe, Told,
     WhyLeftOut, Wish,
 };
 pub use trunk::{Answers, Trunk, trunk};

@@ -12,6 +12,9 @@ use rustix::process::geteuid;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+use super::mirror::shown;
+use super::told::Aside;
+
 /// The folders of one directory below the state directory.
 #[derive(Debug)]
 pub(crate) struct Places {
@@ -77,16 +80,41 @@ impl Places {
 
     /// Counts the files that are aside.
     pub(crate) fn count_aside(&self) -> u64 {
-        let (mut count, mut open) = (0, vec![self.aside.clone()]);
+        self.list_aside(0).count
+    }
+
+    /// Returns the files that are aside, with up to `bytes` of their paths.
+    pub(crate) fn list_aside(&self, mut bytes: usize) -> Aside {
+        let mut found = Aside { folder: self.aside.clone(), ..Aside::default() };
+        let mut open = vec![self.aside.clone()];
         while let Some(folder) = open.pop() {
             for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
-                match entry.file_type() {
-                    Ok(kind) if kind.is_dir() => open.push(entry.path()),
-                    _ => count += 1,
+                let path = entry.path();
+                if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                    open.push(path);
+                    continue;
+                }
+                found.count += 1;
+                let below = path.strip_prefix(&self.aside).unwrap_or(&path).as_os_str();
+                if let Some(left) = bytes.checked_sub(below.len()) {
+                    bytes = left;
+                    found.paths.push(shown(below.as_encoded_bytes()));
                 }
             }
         }
-        count
+        found.paths.sort();
+        found
+    }
+
+    /// Deletes all that is aside. No link in it is followed.
+    ///
+    /// # Errors
+    /// Not all of it could be deleted.
+    pub(crate) fn drop_aside(&self) -> io::Result<()> {
+        match fs::remove_dir_all(&self.aside) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            other => other,
+        }
     }
 }
 

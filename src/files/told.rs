@@ -182,7 +182,7 @@ pub struct DirectoryStatus {
     pub trouble: Option<String>,
 }
 
-/// What a person or a program on the machine asks the process, by way of the daemon. Only [`Self::Accept`] has to come from root itself.
+/// What a person or a program on the machine asks the process, by way of the daemon. What says so has to come from root itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Wish {
@@ -197,13 +197,20 @@ pub enum Wish {
         /// How long to wait.
         within_ms: u64,
     },
-    /// Delete on the copies what was deleted here.
+    /// Delete on the copies what was deleted here; for root alone.
     Accept {
         /// The name of the directory.
         name: String,
     },
     /// Tell what the active node does not mirror of its directories.
     LeftOut,
+    /// Tell which files of a directory were put aside here; for root alone.
+    Aside {
+        /// The name of the directory.
+        name: String,
+        /// Whether they are to be deleted.
+        drops: bool,
+    },
 }
 
 /// What it answers.
@@ -224,6 +231,19 @@ pub enum Granted {
     Accepted(u64),
     /// To `LeftOut`.
     LeftOut(Vec<LeftOut>),
+    /// To `Aside`.
+    Aside(Aside),
+}
+
+/// The files that a node has put aside of one directory.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct Aside {
+    /// Where they are.
+    pub folder: PathBuf,
+    /// How many there are.
+    pub count: u64,
+    /// The first of them, below `folder`: the time at which each was put aside, then its path in the directory.
+    pub paths: Vec<String>,
 }
 
 /// What the active node has in a directory and does not mirror. A folder that is left out counts as the files in it.

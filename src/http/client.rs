@@ -33,8 +33,8 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(2);
 const STATUS_LIMIT: Duration = Duration::from_secs(5);
 /// What a request's own limit is extended by, so that the node's word about a timeout arrives first.
 const ANSWER_SLACK: Duration = Duration::from_secs(3);
-/// The largest answer that is read: a list of keys.
-const ANSWER_BYTES: usize = 256 * 1024 * 1024;
+/// The largest answer that is read: a list of keys, or rows that were put aside.
+const ANSWER_BYTES: usize = 1 << 30;
 
 /// A node's API.
 #[derive(Debug, Clone, PartialEq, Eq)]

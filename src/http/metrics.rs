@@ -75,6 +75,8 @@ fn render(status: &Status, now: BootTime) -> Result<String, std::fmt::Error> {
     let stale = Some(signed(status.stale_ms.unwrap_or(0)));
     page.gauge("stale_milliseconds", "How long this node's loop has not looked, where that is too long; else 0", stale);
     page.gauge("majority", "Whether this node hears a majority of the voters", truth(status.cluster.majority));
+    let survived = i64::try_from(status.cluster.losses_survived).ok();
+    page.gauge("losses_survived", "How many more nodes may fail, whichever they are, and writes go on", survived);
     let alone = status.written_alone.map(signed);
     page.gauge("minority_transactions", "Transactions that no other node has, as this one writes in a minority", alone);
     page.gauge("raft_leader", "Whether this node leads Raft", truth(status.raft_leader.as_ref() == Some(&status.me)));
@@ -163,6 +165,7 @@ mod tests {
         status.active_ready = true;
         status.active_until = Some(BootTime::from_millis(1500));
         status.role_changes = 3;
+        status.cluster.losses_survived = 1;
         status.postgres.connections = Some(Connections { in_use: 100, for_clients: 97, all: 100 });
         status.postgres.weak_commit_settings = Some(vec!["ROLE app".to_owned()]);
         let copy = |node: &str, role, equal, lag_ms, missing_files| DirectoryStatus {
@@ -187,6 +190,7 @@ mod tests {
             "hasup_write_ready 1",
             "hasup_lease_remaining_milliseconds 500",
             "hasup_role_changes_total 3",
+            "hasup_losses_survived 1",
             "hasup_postgres_connections 100",
             "hasup_postgres_connections_for_clients 97",
             "hasup_weak_commit_settings 1",

@@ -31,12 +31,13 @@ const COUNT_EVERY: Duration = Duration::from_millis(100);
 const COUNT_LIMIT: Duration = Duration::from_secs(1);
 /// How long the standby that runs meanwhile may take to stop in order.
 const STOP_LIMIT: Duration = Duration::from_secs(5);
-/// What PostgreSQL is told, over all files: nothing of this log leaves the machine, no subscription uses up what a publisher keeps for the cluster, and
-/// clients can ask for `hasup.minority`.
-const SETTINGS: [&str; 6] = [
+/// What PostgreSQL is told, over all files: nothing of this log leaves the machine, no subscription uses up what a publisher keeps for the cluster, the
+/// log shows deleted rows in plain images of their pages, and clients can ask for `hasup.minority`.
+const SETTINGS: [&str; 7] = [
     "max_wal_senders=0",
     "max_logical_replication_workers=0",
     "archive_mode=off",
+    "wal_compression=off",
     "synchronous_standby_names=",
     "default_transaction_read_only=off",
     "hasup.minority=on",

@@ -13,7 +13,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::Shared;
 use super::act::chain;
@@ -22,7 +22,7 @@ use super::rejoin::Former;
 use super::status::millis;
 use crate::ha::durable::DataState;
 use crate::ha::record::MemberKind;
-use crate::peer::{HeldDatabase, Holdings, PeerRequest, PeerResponse};
+use crate::peer::{HeldDatabase, Holdings, PeerRefusal, PeerRequest, PeerResponse};
 use crate::postgres::controldata::system_identifier;
 use crate::postgres::history::{TimelineHistory, has_all};
 use crate::postgres::rewind;
@@ -34,6 +34,10 @@ use crate::types::{ClusterGeneration, NodeId};
 
 /// How often the cluster is asked.
 const ASK_EVERY: Duration = Duration::from_secs(2);
+/// While the answer stays the same, the pauses grow up to this: each question reads its WAL, and it may wait for a person for days.
+const ASK_EVERY_MAX: Duration = Duration::from_secs(30);
+/// What a node answers that was left behind itself.
+const LEFT_TOO: &str = "the cluster was recovered without the answering node, too";
 /// How long a node may take to answer.
 const ASK_LIMIT: Duration = Duration::from_secs(5);
 /// How long a node that could not join waits for the next try: it begins anew for each.
@@ -133,6 +137,8 @@ impl Shared {
         });
         verdict(join_all(asked).await.into_iter().filter_map(|(node, answer)| match answer {
             Ok(PeerResponse::HasAll(life)) => Some(Ok((node, life))),
+            // another one of those that were left behind has no say
+            Ok(PeerResponse::Refused(PeerRefusal::Unable { because })) => (because != LEFT_TOO).then_some(Err(because)),
             Ok(other) => Some(Err(format!("{} says: {}", name_of(node, &state), other.why_not()))),
             Err(_) => None,
         }))
@@ -142,7 +148,7 @@ impl Shared {
     pub(super) async fn has_all(&self, from: NodeId, held: &Holdings) -> Result<PeerResponse, String> {
         let state = self.store.state();
         if self.consensus.is_left() || self.role.pulses.newer_cluster().is_some() {
-            return Err("the cluster was recovered without the answering node, too".to_owned());
+            return Err(LEFT_TOO.to_owned());
         }
         if !state.are_left_behind().any(|left| left.id == from) {
             return Err("another machine has taken its place".to_owned());
@@ -150,14 +156,15 @@ impl Shared {
         let ended = state.ended_life(held.life).ok_or(
             "it went on alone itself, apart from the others, or the cluster was recovered by an earlier hasup, which did not note where it began",
         )?;
+        // first, as rows are what a person has to know of
+        if let Some(database) = &held.database {
+            self.has_database(&state, database, ended.next_timeline)?;
+        }
         if held.log_end > ended.log_end {
             return Err(
                 "it holds changes of the key store or of the cluster's records that may be missing in the cluster"
                     .to_owned(),
             );
-        }
-        if let Some(database) = &held.database {
-            self.has_database(&state, database, ended.next_timeline)?;
         }
         Ok(PeerResponse::HasAll(self.own.cluster_generation))
     }
@@ -202,6 +209,7 @@ fn verdict(answers: impl Iterator<Item = Result<(NodeId, ClusterGeneration), Str
             Err(why) => refusals.push(why),
         }
     }
+    refusals.dedup();
     match (lives.len(), refusals.is_empty()) {
         (1, _) => Ok(nodes),
         (0, true) => Err("no node of the cluster that went on answers on its peer port yet".to_owned()),
@@ -219,6 +227,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
             return;
         }
     }
+    let mut same_since = Instant::now();
     loop {
         let (why, pause) = match shared.who_has_all().await {
             Ok(nodes) => match shared.rejoin(Former::Kept, |node| nodes.contains(&node)).await {
@@ -231,8 +240,9 @@ pub(super) async fn watch(shared: Arc<Shared>) {
         let before = shared.hindrance.0.lock().replace(why.clone());
         if before.as_ref() != Some(&why) {
             tracing::info!(why, "this node was left behind, and does not come back by itself");
+            same_since = Instant::now();
         }
-        sleep(pause).await;
+        sleep(pause.max((same_since.elapsed() / 10).min(ASK_EVERY_MAX))).await;
     }
 }
 

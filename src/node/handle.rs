@@ -253,6 +253,8 @@ impl Request {
             // some seconds a node, minutes where a server has much to replay
             Self::PostgresRestart { .. } => Duration::from_secs(1200),
             Self::PasswordSet { .. } => Duration::from_secs(40),
+            // up to a million rows, or a whole database
+            Self::SalvageRows { .. } | Self::SalvageDrop { .. } => Duration::from_secs(300),
             Self::FilesWait { within, .. } => *within + Duration::from_secs(10),
             _ => Duration::from_secs(10),
         }

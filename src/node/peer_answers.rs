@@ -187,7 +187,7 @@ impl PeerAnswers {
                 Ok(PeerResponse::Log(shared.account(from_ms, until_ms, at_ms).await))
             }
             PeerRequest::Salvage => {
-                let found = shared.own_salvage().map_err(unable)?;
+                let found = shared.own_salvage().await.map_err(unable)?;
                 Ok(PeerResponse::Salvage(serde_json::to_vec(&found).unwrap_or_default()))
             }
             PeerRequest::Admin(bytes) => {

@@ -2,17 +2,21 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
+use tokio::runtime::Handle;
 
 use super::Shared;
 use super::admin::refused;
 use super::error::HandleError;
 use super::handle::{Answer, Rejoining};
 use crate::config::Secret;
-use crate::peer::{PeerRequest, PeerResponse};
+use crate::ha::record::Member;
+use crate::peer::{PeerAddress, PeerClient, PeerRequest, PeerResponse};
 use crate::postgres::layout::free_bytes;
+use crate::postgres::lost::kept::FORMER;
 use crate::sys::fs::write_durably;
 use crate::tls::config::MemberProtocol;
 use crate::types::NodeId;
@@ -76,11 +80,25 @@ impl RejoinOrder {
 impl Shared {
     /// Answers a node that was left behind and wants to come back, with a join token and the size of the database.
     pub(super) async fn let_return(&self) -> Result<PeerResponse, HandleError> {
+        if self.role.pulses.newer_cluster().is_some() {
+            return Err(refused("the cluster does not go on with this node either"));
+        }
         let Answer::Token(token) = self.create_token(TOKEN_TTL).await? else {
             return Err(refused("the store gave an unexpected answer"));
         };
         let bytes = self.postgres.database_bytes().await.unwrap_or(0);
         Ok(PeerResponse::MayReturn { token: token.join_token.expose().to_owned(), bytes })
+    }
+
+    async fn ask_to_return(&self, member: &Member) -> Result<PeerResponse, String> {
+        let (client, links) = PeerClient::new(Arc::clone(&self.network.tls));
+        let addresses = self.network.resolver.with_known(&member.peer_addresses);
+        client.set_peers([PeerAddress { id: member.id, name: member.name.clone(), addresses }]);
+        let asked = client.call(member.id, MemberProtocol::Bulk, PeerRequest::Return, ASK_LIMIT);
+        tokio::select! {
+            answer = asked => answer.map_err(|error| error.to_string()),
+            () = links.run(Handle::current()) => Err(format!("{} could not be asked", member.name)),
+        }
     }
 
     /// Has the next start of this daemon, which follows at once, join the cluster that went on without it. The former database is
@@ -89,9 +107,12 @@ impl Shared {
         let name = self.own.name.as_str();
         let own = self.own.cluster_generation;
         if self.role.pulses.newer_cluster().is_none_or(|newer| newer.life() <= own.life()) {
-            return Err(refused(format!(
-                "{name} belongs to the cluster that goes on, so there is nothing to join again. Nothing was done. `hasup status` shows how it is"
-            )));
+            return Err(refused(match self.told_of_life() {
+                Some(told) => format!("Nothing was done. {told}"),
+                None => format!(
+                    "{name} belongs to the cluster that goes on, so there is nothing to join again. Nothing was done. `hasup status` shows how it is"
+                ),
+            }));
         }
         let layout = self.postgres.postgres.layout();
         let place = layout.place();
@@ -106,16 +127,18 @@ impl Shared {
         }
         let state = self.store.state();
         let mut why = Vec::new();
-        for member in state.members.values().filter(|member| member.id != self.own.me && among(member.id)) {
-            let asked = self.network.peers.call(member.id, MemberProtocol::Bulk, PeerRequest::Return, ASK_LIMIT).await;
-            let (token, bytes) = match asked {
+        // where this node went on alone itself, the one that stays is among those that it went on without
+        let known = state.members.values().map(AsRef::as_ref).chain(state.are_left_behind());
+        let known: Vec<&Member> = known.filter(|member| member.id != self.own.me && among(member.id)).collect();
+        for member in known {
+            let (token, bytes) = match self.ask_to_return(member).await {
                 Ok(PeerResponse::MayReturn { token, bytes }) => (token, bytes),
                 Ok(other) => {
                     why.push(format!("{}: {}", member.name, other.why_not()));
                     continue;
                 }
                 Err(error) => {
-                    why.push(error.to_string());
+                    why.push(error);
                     continue;
                 }
             };
@@ -133,7 +156,7 @@ impl Shared {
                 )));
             }
             let life = own.life() + 1;
-            let aside = (former == Former::Aside).then(|| place.with_file_name(format!("pgdata-left-behind-{life}")));
+            let aside = (former == Former::Aside).then(|| place.with_file_name(format!("{FORMER}{life}")));
             if let Some(taken) = aside.iter().find(|aside| aside.exists()) {
                 return Err(refused(format!(
                     "{} is there already, and the database of {name} would be put there. Nothing was done. Move it away",

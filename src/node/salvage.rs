@@ -1,6 +1,13 @@
 //! What nodes had committed and the cluster went on without, as an operator is told of it.
 
+use std::path::PathBuf;
+
 use serde::{Deserialize, Serialize};
+
+use crate::postgres::lost::kept::Counted;
+
+/// What the id of files begins with; the name of their directory follows.
+pub const FILES: &str = "files-";
 
 /// What nodes had committed and the cluster went on without.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -9,9 +16,12 @@ pub struct Salvage {
     pub found: Vec<SalvageInfo>,
     /// The nodes that do not tell, with why.
     pub missing: Vec<String>,
+    /// The files that were put aside.
+    #[serde(default)]
+    pub files: Vec<SalvageFiles>,
 }
 
-/// What one node has put aside of one stretch of its log.
+/// What one node has put aside of one stretch of its log, or as a whole former database.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SalvageInfo {
     /// What it is called on that node.
@@ -25,24 +35,22 @@ pub struct SalvageInfo {
     /// How many transactions there are.
     pub transactions: usize,
     /// What they did to tables.
-    pub tables: Vec<SalvageTable>,
+    pub tables: Vec<Counted>,
     /// What is not among the rows, in plain words.
     pub besides: Vec<String>,
 }
 
-/// How many rows of a table are affected.
+/// The files that one node has put aside of a mirrored directory.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct SalvageTable {
-    /// The database.
-    pub database: String,
-    /// The table, with its schema.
-    pub table: String,
-    /// Rows that the cluster never had.
-    pub added: u64,
-    /// Rows that have other values there.
-    pub changed: u64,
-    /// Rows that were deleted there.
-    pub deleted: u64,
+pub struct SalvageFiles {
+    /// What they are called on that node.
+    pub id: String,
+    /// The node's name.
+    pub node: String,
+    /// The directory that they were in.
+    pub path: PathBuf,
+    /// How many there are.
+    pub count: u64,
 }
 
 /// The rows that one node has put aside.

@@ -14,12 +14,12 @@ use super::{ControlData, PgError, file_error, history};
 use crate::types::{Lsn, Timeline, WalPosition};
 
 /// A page, where PostgreSQL was built as it mostly is.
-const PAGE_BYTES: u64 = 8192;
+pub(super) const PAGE_BYTES: u64 = 8192;
 /// The header of a page, and of one that begins a file.
 const PAGE_HEADER: u64 = 24;
 const FILE_HEADER: u64 = 40;
 /// A record's header: its length 4, transaction 4, record before 8, kind 2, padding 2, checksum 4.
-const RECORD_HEADER: usize = 24;
+pub(super) const RECORD_HEADER: usize = 24;
 /// PostgreSQL writes none that is longer.
 const RECORD_BYTES_MAX: usize = 1020 << 20;
 /// Marks of a page: it begins with the rest of a record; what was to go on there never came, and this takes its place.
@@ -30,7 +30,7 @@ const SWITCH: [u8; 2] = [0x40, 0];
 const KIND_BITS: u8 = 0xF0;
 
 /// The files of one history, read one at a time.
-struct Log<'a> {
+pub(super) struct Log<'a> {
     wal_dir: &'a Path,
     /// Its timelines, the newest first.
     line: Vec<Timeline>,
@@ -55,7 +55,23 @@ fn number<const N: usize>(bytes: &[u8], at: usize) -> [u8; N] {
     std::array::from_fn(|index| bytes.get(at + index).copied().unwrap_or_default())
 }
 
-impl Log<'_> {
+impl<'a> Log<'a> {
+    /// Returns the newest history in `wal_dir`.
+    pub(super) fn of(wal_dir: &'a Path, segment_bytes: u64) -> Result<Self, PgError> {
+        let newest = history::newest(&history::read_all(wal_dir)?);
+        let ancestors = newest.ancestors.iter().rev().map(|(timeline, _)| *timeline);
+        let line = std::iter::once(newest.timeline).chain(ancestors).collect();
+        Ok(Self { wal_dir, line, segment_bytes, open: None })
+    }
+
+    /// Returns the record that begins at `at`, if a whole one does.
+    pub(super) fn record(&mut self, at: Lsn) -> io::Result<Option<Vec<u8>>> {
+        Ok(match self.checked(at.0)? {
+            Read::Whole { bytes, .. } => Some(bytes),
+            Read::Overwritten { .. } | Read::Broken => None,
+        })
+    }
+
     fn header(&self, page: u64) -> u64 {
         if page.is_multiple_of(self.segment_bytes) { FILE_HEADER } else { PAGE_HEADER }
     }
@@ -103,18 +119,27 @@ impl Log<'_> {
         }
     }
 
+    /// Reads the record that begins at `at`; it is broken unless its checksum is right.
+    fn checked(&mut self, at: u64) -> io::Result<Read> {
+        // a record's length never lies on two pages
+        let Read::Whole { bytes, .. } = self.read(at, 4)? else { return Ok(Read::Broken) };
+        let length = u32::from_ne_bytes(number(&bytes, 0)) as usize;
+        if !(RECORD_HEADER..=RECORD_BYTES_MAX).contains(&length) {
+            return Ok(Read::Broken);
+        }
+        let read = self.read(at, length)?;
+        let Read::Whole { bytes, .. } = &read else { return Ok(read) };
+        let (header, data) = bytes.split_at(RECORD_HEADER);
+        let checksum = crc32c::crc32c_append(crc32c::crc32c(data), &header[..20]);
+        Ok(if u32::from_ne_bytes(number(header, 20)) == checksum { read } else { Read::Broken })
+    }
+
     /// Returns where the last whole record ends, from the one that begins at `redo` on.
     fn end(&mut self, redo: u64) -> io::Result<u64> {
         let (mut end, mut next, mut before) = (redo, redo, None);
         loop {
             let at = if next.is_multiple_of(PAGE_BYTES) { next + self.header(next) } else { next };
-            // a record's length never lies on two pages
-            let Read::Whole { bytes, .. } = self.read(at, 4)? else { return Ok(end) };
-            let length = u32::from_ne_bytes(number(&bytes, 0)) as usize;
-            if !(RECORD_HEADER..=RECORD_BYTES_MAX).contains(&length) {
-                return Ok(end);
-            }
-            let (record, behind) = match self.read(at, length)? {
+            let (record, behind) = match self.checked(at)? {
                 Read::Whole { bytes, end } => (bytes, end),
                 Read::Overwritten { at } => {
                     next = at;
@@ -122,15 +147,12 @@ impl Log<'_> {
                 }
                 Read::Broken => return Ok(end),
             };
-            let follows = before.is_none_or(|before| u64::from_ne_bytes(number(&record, 8)) == before);
-            let (header, data) = record.split_at(RECORD_HEADER);
-            let checksum = crc32c::crc32c_append(crc32c::crc32c(data), &header[..20]);
-            if !follows || u32::from_ne_bytes(number(header, 20)) != checksum {
+            if before.is_some_and(|before| u64::from_ne_bytes(number(&record, 8)) != before) {
                 return Ok(end);
             }
             before = Some(at);
             end = behind.next_multiple_of(8);
-            if [header[16] & KIND_BITS, header[17]] == SWITCH {
+            if [record[16] & KIND_BITS, record[17]] == SWITCH {
                 end = end.next_multiple_of(self.segment_bytes);
             }
             next = end;
@@ -143,10 +165,7 @@ fn end_of_log(wal_dir: &Path, data: &ControlData) -> Result<Option<WalPosition>,
     if data.wal_block_bytes != PAGE_BYTES {
         return Ok(None);
     }
-    let newest = history::newest(&history::read_all(wal_dir)?);
-    let ancestors = newest.ancestors.iter().rev().map(|(timeline, _)| *timeline);
-    let line = std::iter::once(newest.timeline).chain(ancestors).collect();
-    let mut log = Log { wal_dir, line, segment_bytes: data.wal_segment_bytes, open: None };
+    let mut log = Log::of(wal_dir, data.wal_segment_bytes)?;
     let end = Lsn(log.end(data.redo.0).map_err(file_error("read the log in", wal_dir))?);
     if end <= data.checkpoint || end < data.min_recovery_end {
         return Ok(None);

@@ -8,20 +8,19 @@ use crate::ha::durable::DataState;
 use crate::ha::state::NodeState;
 use crate::node::Shared;
 use crate::node::database::ForkPoint;
-use crate::postgres::lost::Lost;
+use crate::postgres::lost::kept::{self, Summary};
 use crate::sys::clock::wall_now;
 
 /// How long that may hold a node up that returns. Beyond it, its log alone is kept.
-const READ_LIMIT: Duration = Duration::from_secs(20);
+const READ_LIMIT: Duration = Duration::from_secs(120);
 /// How long it may take to look rows up in the cluster's database.
 const LOOK_UP_LIMIT: Duration = Duration::from_secs(60);
 /// The pause after that failed.
 const AGAIN: Duration = Duration::from_secs(5);
 
 /// Returns how many rows were put aside, in words.
-fn told(lost: &Lost) -> Option<String> {
-    let sum =
-        lost.tables.iter().map(Lost::counts).fold(0, |sum, (added, changed, deleted)| sum + added + changed + deleted);
+fn told(rows: &Summary) -> Option<String> {
+    let sum: u64 = rows.tables.iter().map(|table| table.added + table.changed + table.deleted).sum();
     let rows = if sum == 1 { "1 row that was".to_owned() } else { format!("{sum} rows that were") };
     (sum > 0).then(|| format!("{rows} committed there alone: `hasup salvage` has them"))
 }
@@ -32,7 +31,9 @@ impl Shared {
         let label = wall_now().as_secs().to_string();
         let postgres = &self.postgres.postgres;
         let Some(parted) = parted else { return label };
-        match postgres.aside_since(parted.fork, parted.own) {
+        let is_it = |rows: &Summary| (rows.from, rows.to) == (parted.fork, parted.own);
+        let all = postgres.beside(kept::list).await;
+        match all.map(|all| all.into_iter().find(|aside| aside.rows.as_ref().is_some_and(is_it))) {
             Ok(Some(known)) => return known.id,
             // where it does not run, an earlier try has stopped it
             Ok(None) if postgres.postmaster().is_some() => {}
@@ -54,7 +55,7 @@ impl Shared {
 
     /// Returns what is to be told of the rows under `label`.
     pub(super) fn told_of_rows(&self, label: &str) -> Option<String> {
-        let aside = self.postgres.postgres.aside().ok()?.into_iter().find(|aside| aside.id == label)?;
+        let aside = kept::list(self.postgres.postgres.layout()).ok()?.into_iter().find(|aside| aside.id == label)?;
         told(&aside.rows?).map(|told| format!("the cluster went on without {told}"))
     }
 }
@@ -68,7 +69,7 @@ pub(in crate::node) async fn complete(shared: Arc<Shared>) {
         let mut is_done = true;
         if has_data && matches!(state, NodeState::Standby | NodeState::Active) {
             match shared.postgres.postgres.complete_rows(LOOK_UP_LIMIT).await {
-                Ok(_) => {}
+                Ok(()) => {}
                 Err(error) => {
                     tracing::debug!(error = %chain(&error), "could not look up rows that were replaced or deleted");
                     is_done = false;

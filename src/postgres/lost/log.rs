@@ -23,6 +23,16 @@ enum Change {
     InsertedMany(u32, Vec<u32>),
     Updated(Place, Place),
     Deleted(Place),
+    /// The record here has an image of this block.
+    Imaged(u32, Lsn),
+}
+
+/// The newest image of a block, and what it cannot know of.
+#[derive(Debug)]
+struct Image {
+    at: Lsn,
+    /// The numbers under which rows were written since.
+    newer: BTreeSet<u32>,
 }
 
 /// What a log says, up to its end.
@@ -42,8 +52,10 @@ pub(super) struct Log {
 /// What committed transactions did to a table.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Done {
-    /// The blocks that have new versions of rows.
-    pub(super) written: BTreeSet<u32>,
+    /// The new versions of rows that are there in the end.
+    pub(super) written: BTreeSet<Place>,
+    /// The blocks that have further ones, somewhere.
+    pub(super) filled: BTreeSet<u32>,
     /// The versions that were there at the fork and are no more.
     pub(super) removed: BTreeMap<Place, Gone>,
 }
@@ -57,6 +69,8 @@ pub(super) struct Gone {
     pub(super) by: Option<Place>,
     /// Whether it may have been made since the fork: where several rows were written at once, the log's text does not always say where.
     pub(super) may_be_new: bool,
+    /// The record with an image of its page in which it is.
+    pub(super) image: Option<Lsn>,
 }
 
 /// Returns whether transaction `one` is older than `other`: their numbers begin anew after four billion.
@@ -77,10 +91,10 @@ fn table(text: &str) -> Option<Table> {
 }
 
 /// Returns the blocks of tables that a record speaks of; those of indexes and maps of free space look the same, or name their kind.
-fn blocks(description: &str) -> Vec<(Table, u32)> {
+fn blocks(description: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<(Table, u32)> {
     let references = description.split(", blkref #").skip(1);
     let read = |reference: &str| Some((table(reference.split_once("rel ")?.1)?, number(reference, &[" blk "])?));
-    references.filter(|reference| !reference.contains(" fork ")).filter_map(read).collect()
+    references.filter(|reference| is_wanted(reference) && !reference.contains(" fork ")).filter_map(read).collect()
 }
 
 impl Log {
@@ -94,15 +108,21 @@ impl Log {
         if at < fork {
             self.before_fork(manager, transaction, description);
         }
+        if matches!(manager, "Heap" | "Heap2" | "XLOG") && description.contains(" FPW") {
+            let imaged = blocks(description, |reference| reference.contains(" FPW")).into_iter();
+            self.changes.extend(imaged.map(|(table, block)| (transaction, table, Change::Imaged(block, at))));
+        }
         match manager {
             "Transaction" if at >= fork => self.end(transaction, description),
             "Heap" | "Heap2" => {
-                let found = blocks(description);
+                let found = blocks(description, |_| true);
                 if let Some((table, change)) = change(description, &found) {
                     self.changes.push((transaction, table, change));
                 }
             }
-            "Sequence" => self.sequences.extend(blocks(description).first().map(|(table, _)| (transaction, *table))),
+            "Sequence" => {
+                self.sequences.extend(blocks(description, |_| true).first().map(|(table, _)| (transaction, *table)))
+            }
             _ => {}
         }
     }
@@ -147,8 +167,20 @@ impl Log {
 
     /// Returns whether it reaches back to where none of the transactions that it lost had begun: what those wrote before the fork is lost with them.
     pub(super) fn is_whole(&self) -> bool {
+        self.began_within(self)
+    }
+
+    /// Returns whether all transactions that it lost began after the beginning of `earlier`.
+    pub(super) fn began_within(&self, earlier: &Self) -> bool {
         let parts = self.committed.iter().flat_map(|(whole, (_, parts))| parts.iter().chain([whole]));
-        self.free_at.is_some_and(|free| parts.copied().all(|part| !is_older(part, free)))
+        earlier.free_at.is_some_and(|free| parts.copied().all(|part| !is_older(part, free)))
+    }
+
+    /// Puts the log up to the fork before this one, which begins there.
+    pub(super) fn put_before(&mut self, mut earlier: Self) {
+        self.changes.splice(0..0, earlier.changes);
+        self.sequences.append(&mut earlier.sequences);
+        (self.next, self.free_at) = (earlier.next, earlier.free_at);
     }
 
     /// Returns the committed transactions: when each was, and with which parts.
@@ -184,46 +216,47 @@ impl Log {
         let mut done: BTreeMap<Table, Done> = BTreeMap::new();
         // versions that were made here, and so were never in the cluster
         let mut own: BTreeSet<(Table, Place)> = BTreeSet::new();
-        // blocks in which others were made, somewhere
-        let mut unclear: BTreeSet<(Table, u32)> = BTreeSet::new();
         // from the version in a row's place to the one that was there at the fork
         let mut origins: BTreeMap<(Table, Place), Place> = BTreeMap::new();
+        let mut images: BTreeMap<(Table, u32), Image> = BTreeMap::new();
         for (transaction, table, change) in &self.changes {
-            let Some(owner) = owners.get(transaction) else { continue };
             let table = *table;
-            let of_table = done.entry(table).or_default();
-            let mut is_new = |place: Place| {
-                of_table.written.insert(place.0);
-                own.insert((table, place));
-            };
-            match change {
-                Change::Inserted(place) => is_new(*place),
+            let (old, new, filled): (Option<Place>, Vec<Place>, Option<u32>) = match change {
+                Change::Imaged(block, at) => {
+                    images.insert((table, *block), Image { at: *at, newer: BTreeSet::new() });
+                    continue;
+                }
+                Change::Inserted(new) => (None, vec![*new], None),
+                Change::InsertedMany(block, numbers) if numbers.is_empty() => (None, Vec::new(), Some(*block)),
                 Change::InsertedMany(block, numbers) => {
-                    of_table.written.insert(*block);
-                    own.extend(numbers.iter().map(|number| (table, (*block, *number))));
-                    if numbers.is_empty() {
-                        unclear.insert((table, *block));
-                    }
+                    (None, numbers.iter().map(|one| (*block, *one)).collect(), None)
                 }
-                Change::Updated(old, new) => {
-                    is_new(*new);
-                    let origin = origins.remove(&(table, *old));
-                    let origin = origin.or_else(|| (!own.contains(&(table, *old))).then_some(*old));
-                    if let Some(origin) = origin {
-                        let may_be_new = unclear.contains(&(table, origin.0));
-                        of_table.removed.insert(origin, Gone { transaction: *owner, by: Some(*new), may_be_new });
-                        origins.insert((table, *new), origin);
-                    }
-                }
-                Change::Deleted(old) => {
-                    let origin = origins.remove(&(table, *old));
-                    let origin = origin.or_else(|| (!own.contains(&(table, *old))).then_some(*old));
-                    if let Some(origin) = origin {
-                        let may_be_new = unclear.contains(&(table, origin.0));
-                        of_table.removed.insert(origin, Gone { transaction: *owner, by: None, may_be_new });
-                    }
-                }
+                Change::Updated(old, new) => (Some(*old), vec![*new], None),
+                Change::Deleted(old) => (Some(*old), Vec::new(), None),
+            };
+            // whoever wrote there since, an image may have another row under that number
+            for (block, number) in &new {
+                images.entry((table, *block)).and_modify(|image| image.newer.extend([*number]));
             }
+            if let Some(block) = filled {
+                images.remove(&(table, block));
+            }
+            let Some(owner) = owners.get(transaction).copied() else { continue };
+            let of_table = done.entry(table).or_default();
+            of_table.filled.extend(filled);
+            of_table.written.extend(&new);
+            own.extend(new.iter().map(|place| (table, *place)));
+            let Some(old) = old else { continue };
+            of_table.written.remove(&old);
+            let origin = origins.remove(&(table, old)).or_else(|| (!own.contains(&(table, old))).then_some(old));
+            let Some(origin) = origin else { continue };
+            let by = new.first().copied();
+            origins.extend(by.map(|by| ((table, by), origin)));
+            let may_be_new = of_table.filled.contains(&origin.0);
+            let image = images.get(&(table, origin.0)).filter(|image| !may_be_new && !image.newer.contains(&origin.1));
+            let first = Gone { transaction: owner, by, may_be_new, image: image.map(|image| image.at) };
+            let gone = of_table.removed.entry(origin).or_insert(first);
+            (gone.transaction, gone.by) = (owner, by);
         }
         done
     }
@@ -303,10 +336,25 @@ mod tests {
             assert_eq!(log.next(), Some(720));
             assert_eq!(log.committed()[&729], ("2026-12-23 04:34:54.957708 UTC".to_owned(), vec![725, 726]));
             let done = log.done();
-            let gone = |transaction, by| Gone { transaction, by, may_be_new: false };
+            let gone = |transaction, by| Gone { transaction, by, may_be_new: false, image: None };
             let removed = BTreeMap::from([((0, 1), gone(729, Some((1, 77)))), ((0, 3), gone(728, None))]);
-            assert_eq!(done, BTreeMap::from([(T, Done { written: [1].into(), removed })]));
+            assert_eq!(
+                done,
+                BTreeMap::from([(T, Done { written: [(1, 75), (1, 77)].into(), filled: [].into(), removed })])
+            );
         }
+    }
+
+    #[test]
+    fn an_image_tells_of_a_row_only_if_nothing_was_written_in_its_place_since() {
+        let imaged = OF_15[1].replace("725", "600").replace("blk 1", "blk 0");
+        let image_of_deleted = |between: &str| {
+            let written = OF_15[1].replace("725", "601").replace("off 75", between).replace("blk 1 FPW", "blk 0");
+            let log = read(&[&imaged, &written, OF_15[4], OF_15[6]], "0/1532000");
+            log.done()[&T].removed[&(0, 3)].image
+        };
+        assert_eq!(image_of_deleted("off 4"), "0/152E4F0".parse().ok());
+        assert_eq!(image_of_deleted("off 3"), None);
     }
 
     #[test]

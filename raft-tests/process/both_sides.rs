@@ -1,0 +1,185 @@
+//! A cut of a minute while clients work on both sides of it, on the same rows: what the lone node acknowledged is all in `hasup salvage`, and
+//! nothing else.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
+
+use raft_tests::program::{beside_one, lacks_hosts, lacks_postgres, lacks_time, skip};
+
+use crate::network::Network;
+use crate::node::{Node, active, is_whole, pause};
+
+const CUT: Duration = Duration::from_secs(60);
+const BUDGET: Duration = Duration::from_secs(45);
+const LIMIT: Duration = Duration::from_secs(240);
+const TABLES: [&str; 5] = ["client", "job", "note", "kinds", "done"];
+
+/// Tables with a foreign key, without a key, and with keys of many types behind a column that is gone.
+const BEFORE: &str = "
+    create table client (id int primary key, visits int, mail text);
+    create table job (client int references client on delete cascade on update cascade, name text, primary key (client, name));
+    create table note (a int, b text, at timestamptz);
+    create table done (id bigint primary key, what text);
+    create type mood as enum ('good', 'bad');
+    create table kinds (gone text, n smallint, long text, u uuid, d date, t timestamp, m numeric, f float8, y bytea, b bool, e mood,
+        c char(4), primary key (n, u, d, t, m, f, y, b, e, c));
+    insert into client select n, 0, n || '@example.org' from generate_series(1, 3000) n;
+    insert into job select n, 'it''s ü' || k from generate_series(1, 3000) n, generate_series(1, 2) k;
+    insert into note select n, nullif(repeat('x', n % 200), ''), now() + n * interval '1.000001 s' from generate_series(1, 3000) n;
+    insert into kinds select 'x', n, (select string_agg(md5(k::text), '') from generate_series(1, n % 3 * 100) k), md5(n::text)::uuid,
+        date '1999-06-01' + n, timestamp '1999-12-20' + n * interval '1:00:00.25', (n - 1500) * 10.0 ^ (n % 400 - 200), 1.0 / n,
+        int4send(n), n % 2 = 0, (enum_range(null::mood))[1 + n % 2], n::text from generate_series(1, 3000) n;
+    alter table kinds drop column gone;";
+
+fn psql(node: &Node, database: &str) -> Command {
+    let mut psql = Command::new("psql");
+    psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-U", "postgres", "-d", database, "-h"]);
+    psql.arg(node.data_dir().join("sock")).args(["-p", &node.ports[2].to_string()]);
+    psql
+}
+
+fn load(node: &Node, database: &str, file: &Path) {
+    let loaded = psql(node, database).arg("-f").arg(file).output().unwrap();
+    assert!(loaded.status.success(), "{}", String::from_utf8_lossy(&loaded.stderr));
+}
+
+/// Returns the number of rows of each table, and a hash of them.
+fn contents(node: &Node) -> [String; 5] {
+    let of = |table| format!("select count(*), md5(string_agg(md5(t::text), '' order by md5(t::text))) from {table} t");
+    TABLES.map(|table| node.sql_in("shop", &of(table)))
+}
+
+/// Returns transaction `number`. With `meets`, it also does ordinary work on the few rows that both sides have.
+fn transaction(number: u64, meets: &str) -> String {
+    let drawn = number.wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 20;
+    let (row, other) = (1 + (drawn >> 8) % 3000, 1 + (drawn >> 24) % 3000);
+    let work = match drawn % 200 {
+        0..=1 => format!("delete from client where id = {row} and {meets}"),
+        2..=3 => format!("update client set id = {number} where id = {row} and {meets}"),
+        4..=7 => format!("insert into client select {row}, 0, 'new' where {meets} on conflict do nothing"),
+        8..=10 => format!("delete from job where client = {row} and {meets}"),
+        11..=12 => format!("delete from note where a = {row} and {meets}"),
+        13..=16 => format!("update note set a = {other} where a = {row} and {meets}"),
+        17..=20 => format!("delete from kinds where n = {row} and {meets}"),
+        _ => format!("update client set visits = visits + 1 where id = {row} and {meets}"),
+    };
+    format!("insert into done values ({number}, repeat('x', 1000)) \\; {work};\n\\echo\n")
+}
+
+/// What a client has done.
+#[derive(Default)]
+struct Written {
+    /// The transactions that were acknowledged, and when.
+    acknowledged: Vec<(u64, Instant)>,
+    unanswered: BTreeSet<u64>,
+}
+
+/// Writes as fast as `node` answers, from transaction `first` on, until that `is_over`.
+fn write(node: &Node, first: u64, meets: &str, is_over: &AtomicBool) -> Written {
+    let (mut written, mut number) = (Written::default(), first);
+    while !is_over.load(Ordering::Relaxed) {
+        let mut command = psql(node, "shop");
+        let mut client = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        let (mut asks, mut answers) = (client.stdin.take().unwrap(), BufReader::new(client.stdout.take().unwrap()));
+        while !is_over.load(Ordering::Relaxed) {
+            number += 1;
+            let is_sent = asks.write_all(transaction(number, meets).as_bytes()).is_ok();
+            if !is_sent || answers.read_line(&mut String::new()).unwrap() == 0 {
+                written.unanswered.insert(number);
+                break;
+            }
+            written.acknowledged.push((number, Instant::now()));
+        }
+        drop(asks);
+        client.wait().unwrap();
+        pause();
+    }
+    written
+}
+
+#[test]
+fn a_minute_of_work_on_both_sides_of_a_cut_comes_back_row_by_row() {
+    let name = "a_minute_of_work_on_both_sides_of_a_cut_comes_back_row_by_row";
+    if let Some(why) = lacks_postgres().or_else(lacks_hosts).or_else(lacks_time) {
+        return skip(name, &why);
+    }
+    let _place = beside_one();
+    let network = Network::new(83);
+    let mut nodes = [1, 2, 3].map(|number| {
+        let mut node = Node::new(100 + u8::try_from(number).unwrap());
+        network.place(&mut node, number);
+        node
+    });
+    let [one, two, last] = &mut nodes;
+    let started = one.start(&[]);
+    let token = started["join_token"].as_str().unwrap();
+    two.join(one, token);
+    last.join(one, token);
+    let [one, two, last] = &nodes;
+    one.until("a whole cluster", is_whole);
+    one.json(&["options", "set", "minority=active", &format!("minority_budget={}s", BUDGET.as_secs())]);
+    one.sql("create database shop");
+    one.sql_in("shop", BEFORE);
+    one.sql("create database as_of_the_cut template shop");
+    one.until("a whole cluster", is_whole);
+
+    network.cut(1);
+    let (began, is_over) = (Instant::now(), AtomicBool::new(false));
+    let (alone, next, others) = std::thread::scope(|scope| {
+        // what it does before the role is given up meets nothing: no image may tell of rows that were deleted then
+        let alone = scope.spawn(|| write(one, 10_000, "current_setting('hasup.minority', true) = 'on'", &is_over));
+        let next = [two, last][active(&[two, last])];
+        let others = scope.spawn(|| write(next, 1_000_000_000, "true", &is_over));
+        while began.elapsed() < CUT {
+            pause();
+        }
+        is_over.store(true, Ordering::Relaxed);
+        (alone.join().unwrap(), next, others.join().unwrap())
+    });
+    let (from, to) = (alone.acknowledged[0].1 - began, alone.acknowledged.last().unwrap().1 - began);
+    println!("{} transactions alone, from {from:.1?} to {to:.1?} after the cut", alone.acknowledged.len());
+    assert!(to - from < BUDGET + Duration::from_secs(1) && to - from > BUDGET / 2, "{from:?} to {to:?}");
+    let (on_its_side, with_a_majority) = (contents(one), contents(next));
+
+    network.heal(1);
+    let healed = Instant::now();
+    let is_over = AtomicBool::new(false);
+    let meanwhile = std::thread::scope(|scope| {
+        let meanwhile = scope.spawn(|| write(next, 2_000_000_000, "false", &is_over));
+        let is_back = || one.json(&["status"])["postgres"]["is_streaming"] == true;
+        while !is_back() && healed.elapsed() < LIMIT {
+            std::thread::park_timeout(Duration::from_millis(500));
+        }
+        is_over.store(true, Ordering::Relaxed);
+        meanwhile.join().unwrap()
+    });
+    println!("a standby again {:.1?} after the end of the cut", healed.elapsed());
+    next.until("a whole cluster", is_whole);
+    assert!(others.unanswered.is_empty() && meanwhile.unanswered.is_empty(), "the majority's side has noticed");
+    next.sql_in("shop", "delete from done where id > 2000000000");
+    assert_eq!(contents(next), with_a_majority);
+
+    let listed = next.json(&["salvage"]);
+    println!("{}", next.hasup(&["salvage"]).out);
+    let found = listed["found"].as_array().unwrap().iter().find(|found| found["tables"][0].is_object());
+    let found = found.unwrap_or_else(|| panic!("no rows were put aside: {listed}\n{}", one.log()));
+    assert_eq!(found["besides"], serde_json::json!([]));
+    let shown = one.json(&["salvage", "show", found["id"].as_str().unwrap()]);
+    let rows = shown["rows"].as_array().unwrap().iter().filter(|row| row["table"] == "public.done");
+    let kept: BTreeSet<u64> =
+        rows.map(|row| row["key"].as_str().unwrap().split('\'').nth(1).unwrap().parse().unwrap()).collect();
+    let acknowledged: BTreeSet<u64> = alone.acknowledged.iter().map(|(number, _)| *number).collect();
+    assert_eq!(acknowledged.difference(&kept).count(), 0, "acknowledged rows are missing");
+    assert!(kept.difference(&acknowledged).all(|number| alone.unanswered.contains(number)));
+
+    next.sql("alter database shop rename to went_on; alter database as_of_the_cut rename to shop");
+    let file = next.folder.path().join("rows.sql");
+    fs::write(&file, shown["script"].as_str().unwrap()).unwrap();
+    load(next, "postgres", &file);
+    assert_eq!(contents(next), on_its_side);
+}
