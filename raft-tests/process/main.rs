@@ -42,6 +42,7 @@ mod readonly;
 mod recovered;
 mod rejoined;
 mod release;
+mod removal;
 mod renewal;
 mod repaired;
 mod rights;
