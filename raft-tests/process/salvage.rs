@@ -218,7 +218,14 @@ fn rows_that_a_node_committed_alone_are_put_aside_and_write_the_same_tables_agai
     psql.args(["-Xq", "-U", "postgres", "-h"]).arg(next.data_dir().join("sock"));
     let file = next.folder.path().join("export.sql");
     std::fs::write(&file, &script).unwrap();
-    let loaded = psql.args(["-p", &next.ports[2].to_string(), "-d", "postgres", "-f"]).arg(&file).output().unwrap();
+    psql.args(["-p", &next.ports[2].to_string(), "-d", "postgres", "-f"]).arg(&file);
+    // the cluster has begun to refer to a row that the export deletes
+    next.sql_in(DATABASE, "insert into \"Order\" values (7000, 'a', 2, 'since')");
+    let refused = psql.output().unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("would refer to no row of client"), "{refused:?}");
+    next.sql_in(DATABASE, "delete from \"Order\" where number = 7000");
+    assert_eq!(contents(next), cut);
+    let loaded = psql.output().unwrap();
     assert!(loaded.status.success(), "{loaded:?}\n{script}");
     assert_eq!(contents(next), was, "{script}");
     // sequences give out none of these values again

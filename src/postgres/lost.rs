@@ -24,6 +24,26 @@ use self::kept::{Counted, Summary};
 use self::log::Place;
 use crate::types::{Lsn, Timeline, WalPosition};
 
+/// Fails where a foreign key from or to one of `TABLES` does not hold. The cluster may have deleted what the rows refer to, or refer to what they delete.
+const CHECK_FOREIGN_KEYS: &str = "declare k record; broken bigint; begin
+for k in with own as (select t from unnest(array[TABLES]::regclass[]) t), touched as (select t from own union select pg_partition_ancestors(t) from own)
+    select conname, conrelid::regclass as child, confrelid::regclass as parent,
+        case when (select relkind from pg_class where oid = conrelid) = 'r' then 'only' end as only_child,
+        case when (select relkind from pg_class where oid = confrelid) = 'r' then 'only' end as only_parent,
+        string_agg(format('c.%I is not null', c.attname), ' and ') as refers, string_agg(format('p.%I = c.%I', p.attname, c.attname), ' and ') as meets
+    from pg_constraint cross join unnest(conkey, confkey) as pair (of_child, of_parent)
+    join pg_attribute c on (c.attrelid, c.attnum) = (conrelid, of_child) join pg_attribute p on (p.attrelid, p.attnum) = (confrelid, of_parent)
+    where contype = 'f' and convalidated and conparentid = 0 and (conrelid in (table touched) or confrelid in (table touched))
+    group by conname, conrelid, confrelid
+loop
+    execute format('select count(*) from %s %s c where %s and not exists (select from %s %s p where %s)',
+        k.only_child, k.child, k.refers, k.only_parent, k.parent, k.meets) into broken;
+    if broken > 0 then
+        raise foreign_key_violation using message = format('%s rows of %s would refer to no row of %s (foreign key %s)', broken, k.child, k.parent, k.conname),
+            hint = 'Nothing was written. Take the statements that do not fit the cluster any more out of this file, and load it again.';
+    end if;
+end loop; end";
+
 /// What was put aside of one stretch of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Lost {
@@ -199,7 +219,9 @@ impl Lost {
                 database.replace('\\', "\\\\").replace('\'', "\\'").replace('"', "\"\"")
             ));
             line("begin;".to_owned());
-            line("-- triggers and foreign keys had their say when the rows were written".to_owned());
+            line(
+                "-- triggers had their say when the rows were written; foreign keys are checked at the end".to_owned(),
+            );
             line("set local session_replication_role = replica;".to_owned());
             let tables: Vec<&LostTable> = self.tables.iter().filter(|table| table.database == database).collect();
             // what is gone makes room for others under the same key
@@ -217,6 +239,8 @@ impl Lost {
                     ));
                 }
             }
+            let names: Vec<String> = tables.iter().map(|table| quoted(&table.name)).collect();
+            line(format!("do {};", quoted(&CHECK_FOREIGN_KEYS.replace("TABLES", &names.join(", ")))));
             for LostSequence { name, value, .. } in self.sequences.iter().filter(|one| one.database == database) {
                 let farther = format!("greatest({value}, (select last_value from {name}))");
                 line(format!("select setval({}, {farther}) \\g /dev/null", quoted(name)));
@@ -269,6 +293,8 @@ mod tests {
         let besides = vec!["a large object".to_owned()];
         let lost = Lost { tables: vec![table], sequences: vec![sequence], besides, ..Lost::default() };
         let script = lost.script("n1");
+        let (before, check) = script.split_once("do 'declare").unwrap();
+        let script = format!("{before}{}", check.split_once("end';\n").unwrap().1);
         let statements: Vec<&str> = script.lines().filter(|line| !line.starts_with("--")).collect();
         let expected = [
             "\\set ON_ERROR_STOP on",
