@@ -365,6 +365,7 @@ impl Script {
             role_changes: self.role_changes,
             role_moves: self.role_moves,
             role_changes_max: 6,
+            minority: hasup::ha::record::Minority::default(),
             failed_promotion: BTreeMap::new(),
             not_streaming_since: self.not_streaming_since.clone(),
             record: Some(AppliedRecord { assignment, index, applied_at: now }),

@@ -129,6 +129,7 @@ fn where_nobody_took_over_what_was_written_alone_stays() {
         pause();
     }
     assert_eq!(one.sql("show hasup.minority"), "on");
+    assert!(!one.hasup(&["why"]).out.contains("no node takes writes"));
     let status = one.json(&["status"]);
     assert_eq!(status["state"], "active_minority");
     assert!(status["cluster"]["warnings"].to_string().contains("takes writes alone"), "{status}");
@@ -138,6 +139,38 @@ fn where_nobody_took_over_what_was_written_alone_stays() {
     let next = [&one, &two, &last][active(&[&one, &two, &last])];
     assert!(acknowledged.is_subset(&rows(next)), "an acknowledged row is missing");
     assert!(!next.hasup(&["salvage"]).out.contains("kept"));
+}
+
+/// Method: a switch is restarted, so that all links are back in the same moment.
+#[test]
+fn who_wrote_alone_is_waited_for_where_all_hear_each_other_again_at_once() {
+    let name = "who_wrote_alone_is_waited_for_where_all_hear_each_other_again_at_once";
+    if let Some(why) = lacks_postgres().or_else(lacks_hosts).or_else(lacks_time) {
+        return skip(name, &why);
+    }
+    let _place = beside_one();
+    let network = Network::new(84);
+    let mut nodes = [1, 2, 3].map(|number| {
+        let mut node = Node::new(104 + u8::try_from(number).unwrap());
+        network.place(&mut node, number);
+        node
+    });
+    let [one, two, last] = &mut nodes;
+    let started = one.start(&["--options", "minority=active"]);
+    two.join(one, started["join_token"].as_str().unwrap());
+    last.join(one, started["join_token"].as_str().unwrap());
+    one.sql("create table kept (n bigint primary key, what text)");
+    for round in 1..=3 {
+        nodes[0].until("a whole cluster", is_whole);
+        let (at, all) = (active(&nodes), 1..=3);
+        assert_eq!(nodes[at].sql("show hasup.minority"), "off");
+        all.clone().for_each(|number| network.cut(number));
+        nodes[at].until("its time alone", |status| status["state"] == "active_minority");
+        nodes[at].sql(&format!("insert into kept values ({round}, repeat('x', 1000))"));
+        all.for_each(|number| network.heal(number));
+        nodes[0].until("a whole cluster", is_whole);
+        assert_eq!(rows(&nodes[active(&nodes)]), (1..=round).collect());
+    }
 }
 
 /// What a machine that is busy with tests may take to notice that it hears a majority, and to kill.

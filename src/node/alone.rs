@@ -163,6 +163,7 @@ impl Shared {
 
 /// Counts the transactions until it is over, and has the control loop look once the limit is reached.
 async fn count(shared: Arc<Shared>) {
+    let mut is_told = false;
     while shared.alone.run.lock().goes_on() {
         sleep(COUNT_EVERY).await;
         let next = shared.postgres.postgres.run_sql("count its transactions", NEXT, COUNT_LIMIT).await;
@@ -177,6 +178,11 @@ async fn count(shared: Arc<Shared>) {
         };
         if is_over {
             shared.signals.news.notify_one();
+            if !std::mem::replace(&mut is_told, true) {
+                tracing::warn!(
+                    "`minority_budget` is used up: this node takes no more writes until it reaches a majority"
+                );
+            }
         }
     }
 }

@@ -108,6 +108,7 @@ impl LeaderMemory {
             role_changes: changes_in_trouble(state),
             role_moves: moves_unasked(state),
             role_changes_max: state.options.role_changes_per_hour,
+            minority: state.options.minority.policy,
             holder_unheard_for,
             raft_voters: leadership.voters.clone(),
             raft_caught_up: caught_up,

@@ -175,6 +175,8 @@ pub fn render_config(layout: &Layout, settings: &StaticSettings, adopted: Option
     set("fsync", "on");
     set("full_page_writes", "on");
     set("synchronous_commit", "on");
+    // clients may ask for it on any node; who writes alone says otherwise
+    set("hasup.minority", "off");
     for (name, least) in LEAST {
         set(name, &least.to_string());
     }

@@ -353,7 +353,7 @@ impl World {
             .collect();
         let raft_voters = self.raft.voters.clone();
         let timing = Timing::from_options(&state.options);
-        let (rules, durability) = (self.rules, state.options.durability);
+        let (rules, durability, minority) = (self.rules, state.options.durability, state.options.minority.policy);
         let me = self.nodes[node].id;
         let daemon = self.nodes[node].daemon.as_mut()?;
         let pulse = daemon.core.view();
@@ -423,6 +423,7 @@ impl World {
             role_changes: 0,
             role_moves: 0,
             role_changes_max: 6,
+            minority,
             record: Some(AppliedRecord { assignment, index, applied_at: now }),
             not_streaming_since: daemon.not_streaming_since.clone(),
         })

@@ -334,6 +334,8 @@ pub struct ClusterView {
     pub role_moves: u32,
     /// How many moves in trouble are allowed before a person is asked.
     pub role_changes_max: u32,
+    /// What a node does without a majority.
+    pub minority: Minority,
     /// Nodes that lately failed to promote, and until when they stay out (L17).
     pub failed_promotion: BTreeMap<NodeId, BootTime>,
     /// Since when each standby has not been streaming, as the leader saw it.

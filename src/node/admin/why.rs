@@ -111,6 +111,7 @@ impl Shared {
     fn is_any_active(&self) -> bool {
         let (pulses, now) = (self.role.pulses.view(), boot_now());
         let mut heard = pulses.peers.values().filter(|peer| peer.is_heard_lately(now));
-        self.role.plan.borrow().state == NodeState::Active || heard.any(|peer| peer.report.state == NodeState::Active)
+        let writes = |state| matches!(state, NodeState::Active | NodeState::ActiveMinority);
+        writes(self.role.plan.borrow().state) || heard.any(|peer| writes(peer.report.state))
     }
 }

@@ -61,6 +61,9 @@ pub(super) fn failure_cost(
         }
     };
     match (set, data) {
+        _ if !majority && nodes.iter().any(|node| node.state == Some(NodeState::ActiveMinority)) => {
+            "Writes are taken without a majority, by one node alone. If the others have an active node, these writes are put aside later.".to_owned()
+        }
         _ if !majority => {
             "This node cannot reach a majority of the voters, so it does not know whether a node accepts writes. Ask another node.".to_owned()
         }

@@ -6,8 +6,9 @@ use std::collections::BTreeMap;
 use super::{AssignWait, Leader};
 use crate::ha::pulse::Report;
 use crate::ha::quorum::{Answer, may_lack_commits};
-use crate::ha::record::ResignReason;
+use crate::ha::record::{Minority, ResignReason};
 use crate::ha::rules::Mutation;
+use crate::ha::state::NodeState;
 use crate::ha::view::MemberView;
 use crate::types::{BootTime, NodeId, WalPosition};
 
@@ -31,7 +32,21 @@ impl Leader<'_> {
     /// named. And who would be preferred among equals is given the time that an answer takes: else the first to answer would win, whatever
     /// the priorities are.
     pub(super) fn is_expected_to_state(&self, answers: &BTreeMap<NodeId, Answer>) -> Option<NodeId> {
-        self.is_needed_to_state(answers).or_else(|| self.is_preferred_to_state(answers))
+        let lone = || self.may_have_written_alone(answers);
+        self.is_needed_to_state(answers).or_else(|| self.is_preferred_to_state(answers)).or_else(lone)
+    }
+
+    /// Returns the former active node while it is heard again and ends what it may have written alone (L28). Its log is the furthest then: were
+    /// another one chosen first, all of that would be put aside.
+    fn may_have_written_alone(&self, answers: &BTreeMap<NodeId, Answer>) -> Option<NodeId> {
+        let report = self.report_of(self.a.node).filter(|report| report.resigned >= self.a.generation)?;
+        let was_cut_off =
+            report.state == NodeState::ActiveMinority || report.resign_reason == Some(ResignReason::LeaseOver);
+        let is_back =
+            self.view.members.get(&self.a.node)?.passes_both_ways && report.data.is_some_and(|data| data.is_intact);
+        let is_awaited =
+            !answers.contains_key(&self.a.node) && self.view.resigned_for <= self.view.timing.promote_limit;
+        (self.view.minority == Minority::Active && was_cut_off && is_back && is_awaited).then_some(self.a.node)
     }
 
     fn is_needed_to_state(&self, answers: &BTreeMap<NodeId, Answer>) -> Option<NodeId> {
