@@ -21,6 +21,8 @@ use crate::node::{Node, active, is_whole, pause};
 
 /// What may pass until all nodes are well again and have told what befell them, on a busy machine.
 const LIMIT: Duration = Duration::from_secs(120);
+/// The role moves after one second of silence. A node notes one of two seconds, and needs another one to see that it has one direction alone.
+const NOTED_AFTER: Duration = Duration::from_secs(3);
 const MEMORY: &str = "/sys/fs/cgroup/memory";
 
 fn run(program: &str, words: &[&str]) -> bool {
@@ -184,13 +186,17 @@ fn each_cut_of_the_network_is_named() {
     let at = hosts.settled();
     hosts.network.cut(at + 1);
     hosts.moved(at);
+    std::thread::sleep(NOTED_AFTER);
     hosts.network.heal(at + 1);
     hosts.caused("the active node was cut off", at, &["no contact with"]);
+    let told = hosts.nodes[at].json(&["why"]);
+    assert!(!told["cause"].to_string().contains("in one direction"), "{told:#}");
 
     for way in ["in", "out"] {
         let at = hosts.settled();
         hosts.network.drop_packets(at + 1, way, None);
         hosts.moved(at);
+        std::thread::sleep(NOTED_AFTER);
         hosts.network.pass_packets(at + 1);
         let what = format!("packets {way} of the active node were dropped");
         hosts.caused(&what, at, &["no contact with", "in one direction only"]);

@@ -133,6 +133,11 @@ fn haproxy_follows_the_role_by_dns() {
             let next = &nodes[change % nodes.len()];
             next.json(&["switchover", "--to", &next.name]);
             next.until("the role moved", |status| is_whole(status) && status["active"] == next.name.as_str());
+            // a role that moves on sooner than HAProxy asks is never seen by it
+            let moved = Instant::now();
+            while moved.elapsed() < 2 * WRONG_FOR {
+                park_timeout(WRONG_FOR / 10);
+            }
         }
         is_over.store(true, Ordering::Relaxed);
         (writers.join().unwrap(), led.join().unwrap())

@@ -38,14 +38,15 @@ fn read(text: &str, now: u64) -> Result<u64, String> {
         .ok_or_else(|| "use a time of day in UTC, like 02:30, or a moment like 2026-03-01T02:30:00+01:00".to_owned())
 }
 
-/// Returns the seconds from midnight to `HH:MM`.
+/// Returns the seconds from midnight to `HH:MM` or `HH:MM:SS`.
 fn time_of_day(text: &str) -> Option<u64> {
     let (hour, minute) = text.split_once(':')?;
+    let (minute, second) = minute.split_once(':').unwrap_or((minute, "00"));
     let number = |part: &str, below: u64| {
         let is_number = part.len() == 2 && part.bytes().all(|byte| byte.is_ascii_digit());
         part.parse::<u64>().ok().filter(|number| is_number && *number < below)
     };
-    Some(number(hour, 24)? * 3600 + number(minute, 60)? * 60)
+    Some(number(hour, 24)? * 3600 + number(minute, 60)? * 60 + number(second, 60)?)
 }
 
 /// Reads a span like `30s`, `10m`, `2h` or `7d`.
@@ -73,6 +74,7 @@ mod tests {
     fn what_is_past_is_the_last_such_time_of_day() {
         let noon = 20_000 * DAY + DAY / 2;
         assert_eq!(read_past("12:00", noon), Ok(noon));
+        assert_eq!(read_past("11:59:58", noon), Ok(noon - 2));
         assert_eq!(read_past("12:01", noon), Ok(noon + 60 - DAY));
         assert_eq!(read_past("1970-01-02T01:00:00+01:00", noon), Ok(DAY));
         assert!(read_past("2100-01-01T00:00:00Z", noon).is_err() && read_past("soon", noon).is_err());
@@ -85,7 +87,7 @@ mod tests {
         assert_eq!(read("12:00", noon), Ok(noon + DAY));
         assert_eq!(read("02:30", noon), Ok(noon + 14 * 3600 + 1800));
         assert_eq!(read("1970-01-02T01:00:00+01:00", noon), Ok(DAY), "whether it is past is for the node to say");
-        for bad in ["", "soon", "2:30", "24:00", "02:60", "+2:30", "02:30:00", "2026-03-01", "2026-03-01T02:30:00"] {
+        for bad in ["", "soon", "2:30", "24:00", "02:60", "+2:30", "02:30:60", "2026-03-01", "2026-03-01T02:30:00"] {
             assert!(read(bad, noon).is_err(), "{bad}");
         }
     }

@@ -83,14 +83,14 @@ fn killed_for_memory() -> u64 {
     text.lines().find_map(|line| line.strip_prefix("oom_kill ")?.trim().parse().ok()).unwrap_or(0)
 }
 
-/// At so many looks, datagrams must have arrived for a silence to count as one in one direction alone.
+/// At so many looks from its beginning on, datagrams must have arrived for a silence to count as one in one direction alone.
 const ONE_WAY_LOOKS: u32 = 3;
 
 /// The other nodes that are not heard now.
 #[derive(Debug, Default)]
 struct Silence {
-    /// Since when, under which generation, and at how many looks their datagrams had arrived all the same.
-    since: BTreeMap<NodeId, (BootTime, Generation, u32)>,
+    /// Since when, under which generation, and at how many looks their datagrams had arrived all the same; none where they did not from the beginning.
+    since: BTreeMap<NodeId, (BootTime, Generation, Option<u32>)>,
     /// Under which generation each node was last heard: another one may be active before a silence is long enough to be told.
     heard_under: BTreeMap<NodeId, Generation>,
 }
@@ -113,12 +113,12 @@ impl Silence {
             }
             if now.since(*proved_at) > SILENT {
                 let under = self.heard_under.get(node).copied().unwrap_or(generation);
-                let silence = self.since.entry(*node).or_insert((*proved_at, under, 0));
+                let silence = self.since.entry(*node).or_insert((*proved_at, under, Some(0)));
                 // what came just before a cut, or comes as it ends, is no sign of one direction
-                silence.2 +=
-                    u32::from(arrived_at.since(*proved_at) > SILENT / 2 && now.since(*arrived_at) < SILENT / 2);
+                let arrives = arrived_at.since(*proved_at) > SILENT / 2 && now.since(*arrived_at) < SILENT / 2;
+                silence.2 = silence.2.filter(|looks| arrives || *looks >= ONE_WAY_LOOKS).map(|looks| looks + 1);
             } else if let Some((since, generation, looks)) = self.since.remove(node) {
-                let arrives = looks >= ONE_WAY_LOOKS;
+                let arrives = looks >= Some(ONE_WAY_LOOKS);
                 let lasted = proved_at.since(since);
                 let (nodes, longest, first, is_one_way) =
                     ended.get_or_insert((Vec::new(), lasted, generation, arrives));
@@ -252,7 +252,7 @@ fn shortened(failure: &str) -> String {
 }
 
 fn tell_of_end(before: Option<&Alive>, boot: BootId, generation: Generation, failure: Option<String>) {
-    let last = before.map(|before| format!(" It last ran at about {}.", super::status::moment(before.at_ms / 1000)));
+    let last = before.map(|before| format!(" It still ran at {}.", super::status::moment(before.at_ms / 1000)));
     let failed = failure.map(|failure| format!(" It could not start again at first: {failure}"));
     let last = [last, failed].into_iter().flatten().collect::<String>();
     let is_same_boot = before.is_some_and(|before| before.boot == boot);

@@ -64,7 +64,7 @@ impl Shared {
         self.store.write_over(command, WRITE_LIMIT).await?;
         Ok(Done::answer(
             "The CA was imported. Within seconds, the nodes use certificates from it; they still accept the old ones. \
-             Clients and load balancers do not know the new CA yet: give them the certificates that `/v1/ca` returns \
+             If it is another CA than before, give clients and load balancers the certificates that `/v1/ca` returns \
              now",
         ))
     }
