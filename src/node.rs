@@ -252,6 +252,8 @@ struct Own {
     name: NodeName,
     kind: MemberKind,
     cluster_id: String,
+    /// See [`rejoin::parted`].
+    parted: String,
     cluster_generation: ClusterGeneration,
     cluster_secret: ClusterSecret,
     ca_file: PathBuf,
@@ -393,12 +395,14 @@ impl Node {
         let (local, keep_relay) = relay::LocalPorts::new(parts.local, parts.relay);
         let alone = alone::Alone::load(&parts.data_dir, &parts.services_dir);
         let youth = left_behind::Youth::new(&parts.data_dir);
+        let parted = rejoin::parted(&parts.data_dir);
         let shared = Arc::new(Shared {
             own: Own {
                 me: parts.me,
                 name: parts.name,
                 kind: parts.kind,
                 cluster_id: parts.cluster_id,
+                parted,
                 cluster_generation: parts.cluster_generation,
                 cluster_secret: parts.cluster_secret,
                 ca_file: parts.ca_file,

@@ -17,7 +17,7 @@ use crate::node::{Ended, Node, is_whole, pause, three, until_check};
 use crate::services::Root;
 
 /// Declares a directory, what follows its changes, and a service that notes what it finds when it starts.
-fn declare(node: &Node) {
+pub(crate) fn declare(node: &Node) {
     let folder = node.folder.path();
     let user = User::from_name("nobody").unwrap().unwrap();
     for name in ["uploads", "seen"] {
@@ -36,7 +36,7 @@ fn declare(node: &Node) {
     fs::write(folder.join("root.key"), "5a".repeat(32)).unwrap();
 }
 
-fn write(node: &Node, name: &str) {
+pub(crate) fn write(node: &Node, name: &str) {
     let path = node.folder.path().join("uploads").join(name);
     fs::write(&path, name).unwrap();
     let user = User::from_name("nobody").unwrap().unwrap();

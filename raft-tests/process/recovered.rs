@@ -9,7 +9,9 @@ use nix::sys::signal::Signal;
 use raft_tests::program::{beside_one, lacks_postgres, lacks_time, skip};
 use serde_json::Value;
 
+use crate::files::{declare, write};
 use crate::node::{Node, as_postgres, free_ports, is_whole, pause, programs, three};
+use crate::services::Root;
 
 /// How long writes may stay away, from the command on.
 const WRITES_LIMIT: Duration = Duration::from_secs(30);
@@ -220,6 +222,16 @@ fn two_survivors_that_both_went_on_stop_when_they_meet_and_a_person_says_which_s
         return skip(name, &why);
     }
     let [mut one, mut two, mut last] = three(214, &[]);
+    one.json(&["nodes", "set", "n216", "priority=7", "nofailover=true"]);
+    [&two, &last].into_iter().for_each(declare);
+    // it gets the same number on both sides
+    let upload = |node: &Node, name: &str| {
+        let root = Root::of(node);
+        node.until("its files", |status| status["files"][0]["role"] == "source");
+        write(node, name);
+        node.json(&["files", "wait", &node.folder.path().join("uploads").join(name).display().to_string()]);
+        root
+    };
     one.sql("create table kept (n int)");
     let deadline = Instant::now() + WRITES_LIMIT;
     while [&two, &last].iter().any(|node| node.sql("select count(*) from pg_class where relname = 'kept'") != "1") {
@@ -231,13 +243,16 @@ fn two_survivors_that_both_went_on_stop_when_they_meet_and_a_person_says_which_s
     two.until("a minority", |status| status["cluster"]["majority"] == false);
     two.json(&["recover", "--off", "n214,n216"]);
     two.sql("insert into kept values (2)");
+    upload(&two, "stays").kill();
     two.kill();
     last.run();
     last.until("a minority", |status| status["me"] == "n216" && status["cluster"]["majority"] == false);
     last.json(&["recover", "--off", "n214,n215"]);
     last.sql("insert into kept values (3)");
+    let _root = upload(&last, "goes");
 
     two.run();
+    let _root = Root::of(&two);
     for node in [&two, &last] {
         node.until("the word of the other", |status| status["me"] == node.name.as_str() && status["state"] == "failed");
         let deadline = Instant::now() + WRITES_LIMIT;
@@ -247,6 +262,7 @@ fn two_survivors_that_both_went_on_stop_when_they_meet_and_a_person_says_which_s
         }
     }
     last.hasup(&["rejoin"]).fails(3, &["both went on alone", "Nothing was done"]);
+    two.hasup(&["recover"]).fails(3, &["The data of n215 stay", "`hasup recover --off n214,n216`"]);
     two.json(&["recover", "--off", "n214,n216"]);
     assert_eq!(two.sql("select n from kept"), "2");
     last.until("the word that it was left behind", is_left);
@@ -256,4 +272,11 @@ fn two_survivors_that_both_went_on_stop_when_they_meet_and_a_person_says_which_s
     last.until("the other's database", |status| status["me"] == "n216" && status["state"] == "standby");
     assert_eq!(last.sql("select n from kept"), "2");
     assert_eq!(ask_aside(Path::new(&aside), "select n from kept"), "3");
+    let has = |name: &str| last.folder.path().join("uploads").join(name).exists();
+    let status = last.until("the other's files", |_| has("stays") && !has("goes"));
+    let sockets = last.folder.path().join("r-root").display().to_string();
+    let kept = last.hasup(&["salvage", "show", "files-uploads", "--services-dir", &sockets]);
+    assert!(kept.out.ends_with("/goes\n"), "{kept:?}");
+    let own = status["nodes"].as_array().unwrap().iter().find(|node| node["name"] == "n216").unwrap();
+    assert!(own["priority"] == 7 && own["nofailover"] == true, "{own}");
 }

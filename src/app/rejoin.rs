@@ -56,6 +56,9 @@ pub(super) fn make_way(config: &Config) -> anyhow::Result<Option<Begin>> {
         }
         return Ok(None);
     };
+    if !order.keeps_data {
+        order.note_parted(data_dir).context("save that this node leaves its own history behind")?;
+    }
     let pgdata = super::layout(config).place();
     if pgdata.exists() && !order.keeps_data {
         match &order.aside {

@@ -74,12 +74,16 @@ pub(super) async fn run(cli: &Cli, off: &[String], out: Out) -> Result<ExitCode,
 }
 
 fn names(info: &RecoveryInfo) -> Vec<&str> {
-    info.off.iter().map(|(name, _)| name.as_str()).chain(info.answering.iter().map(String::as_str)).collect()
+    let others = info.answering.iter().chain(&info.apart).map(String::as_str);
+    info.off.iter().map(|(name, _)| name.as_str()).chain(others).collect()
 }
 
 /// Says what it means, and returns the nodes that the person at the terminal has named as off.
 fn asked(info: &RecoveryInfo) -> Result<Vec<String>, CliError> {
     let off: Vec<String> = info.off.iter().map(|(name, _)| name.clone()).collect();
+    if off.is_empty() {
+        return chosen(info).map(|()| off);
+    }
     if !can_ask() {
         return Err(CliError::Refused(format!(
             "{}\nNothing was done. If they are off for good, run `hasup recover --off {}`",
@@ -90,6 +94,22 @@ fn asked(info: &RecoveryInfo) -> Result<Vec<String>, CliError> {
     writeln!(std::io::stderr(), "{}", meaning(info)).context("write to standard error")?;
     let typed = line(&format!("Type the names of the nodes that are off ({}): ", off.join(" ")))?;
     Ok(typed.split([' ', ',']).filter(|word| !word.is_empty()).map(str::to_owned).collect())
+}
+
+/// Has the person say that this node is the one to stay, of two that went on apart. Nobody has to be off: the other one has stopped.
+fn chosen(info: &RecoveryInfo) -> Result<(), CliError> {
+    let told = format!("{} `hasup rejoin` there puts its database aside.", info.may_be_lost);
+    if can_ask() {
+        writeln!(std::io::stderr(), "{told}").context("write to standard error")?;
+        if line(&format!("Type {} to go on with this node: ", info.node))?.trim() == info.node {
+            return Ok(());
+        }
+        return Err(CliError::Refused("Nothing was done".to_owned()));
+    }
+    let others = names(info).join(",");
+    Err(CliError::Refused(format!(
+        "{told}\nNothing was done. To go on with this node, run `hasup recover --off {others}`"
+    )))
 }
 
 fn meaning(info: &RecoveryInfo) -> String {
@@ -132,6 +152,7 @@ mod tests {
             off: vec![("db1".to_owned(), Some(60)), ("db2".to_owned(), None)],
             answering: vec!["db4".to_owned()],
             may_be_lost: "Nothing is lost.".to_owned(),
+            apart: Vec::new(),
         };
         let text = meaning(&info);
         assert!(

@@ -250,15 +250,16 @@ impl Keeper {
     async fn keep(&self, mirror: &Arc<Mirror>, watch: &Arc<Watch>) {
         let mut told = self.told.subscribe();
         let pace = Arc::new(Pace::new(mirror.declared.bytes_per_second));
-        let mut before = None;
+        let (mut before, mut parted) = (None, String::new());
         loop {
             let now = told.borrow_and_update().clone();
             let part = now.work();
             // a role that is as before goes on with what is known
-            let is_same = before.as_ref() == Some(&part);
+            let is_same = before.as_ref() == Some(&part) && parted == now.parted;
+            parted.clone_from(&now.parted);
             if !is_same {
                 if part != Work::None {
-                    mirror.enter(&now.cluster);
+                    mirror.enter(&now.cluster, &now.parted);
                 }
                 let mut state = mirror.state();
                 state.epoch += 1;

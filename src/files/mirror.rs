@@ -233,10 +233,12 @@ impl Mirror {
         }
     }
 
-    /// Begins anew where the node is in another cluster than before: files stay, and what was known of their versions does not.
-    pub(crate) fn enter(self: &Arc<Self>, cluster: &str) {
+    /// Begins anew where the node is in another cluster than before, or has `parted` from a history of its own, whose versions have the same
+    /// numbers as others in the cluster: files stay, and what was known of their versions does not.
+    pub(crate) fn enter(self: &Arc<Self>, cluster: &str, parted: &str) {
+        let has_parted = self.places.has_parted(parted);
         let mut state = self.state();
-        if state.line.cluster == cluster {
+        if state.line.cluster == cluster && !has_parted {
             return;
         }
         if !state.line.cluster.is_empty() {
@@ -247,6 +249,9 @@ impl Mirror {
         state.notes.forget();
         drop(state);
         self.note();
+        if has_parted && let Err(error) = self.note_durably().and_then(|_| self.places.note_parted(parted)) {
+            tracing::warn!(%error, "could not save that the versions of its files count no more; they are forgotten once more later");
+        }
     }
 
     /// Ends what it does for others: the directory is declared in another way by now, or not at all.

@@ -21,6 +21,7 @@ pub(crate) struct Places {
     notes: PathBuf,
     aside: PathBuf,
     held: PathBuf,
+    parted: PathBuf,
 }
 
 impl Places {
@@ -29,6 +30,7 @@ impl Places {
             notes: state_dir.join("known").join(name),
             aside: state_dir.join("aside").join(name),
             held: state_dir.join("known").join(format!("{name}.held")),
+            parted: state_dir.join("known").join(format!("{name}.parted")),
         }
     }
 
@@ -52,6 +54,19 @@ impl Places {
             (false, true) => remove_durably(&self.held).map(drop),
             _ => Ok(()),
         }
+    }
+
+    /// Returns whether the node has left a history behind, which `parted` names, and the notes are still those of that.
+    pub(crate) fn has_parted(&self, parted: &str) -> bool {
+        !parted.is_empty() && fs::read(&self.parted).ok().is_none_or(|noted| noted != parted.as_bytes())
+    }
+
+    /// Notes that they no longer are.
+    ///
+    /// # Errors
+    /// It cannot be noted.
+    pub(crate) fn note_parted(&self, parted: &str) -> io::Result<()> {
+        write_durably(&self.parted, parted.as_bytes(), 0o600)
     }
 
     /// Returns where to put aside what was called `path` in its directory. Makes the folders above that, which nobody else may enter.

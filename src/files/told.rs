@@ -30,6 +30,8 @@ pub struct Directory {
 pub struct Told {
     /// Which cluster the node is in.
     pub cluster: String,
+    /// Another word each time that the node has left a history of its own behind; empty where it never has.
+    pub parted: String,
     /// The directories.
     pub directories: Vec<Directory>,
     /// What the node is: as the active one it is the source, and holds copies else.
@@ -88,6 +90,8 @@ pub(crate) enum Work {
 struct Line {
     #[serde(default)]
     cluster: String,
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    parted: String,
     directories: Vec<Directory>,
     standing: Work,
     others: Vec<NodeName>,
@@ -99,7 +103,8 @@ struct Line {
 impl From<Told> for Line {
     fn from(told: Told) -> Self {
         let (standing, leaves) = (told.work(), told.standing == Standing::Leaving);
-        Self { cluster: told.cluster, directories: told.directories, standing, others: told.others, leaves }
+        let Told { cluster, parted, directories, others, .. } = told;
+        Self { cluster, parted, directories, standing, others, leaves }
     }
 }
 
@@ -112,8 +117,8 @@ impl From<Line> for Told {
             }
             Work::Copy { of, taken } => (Standing::Standby, taken, false, of),
         };
-        let Line { cluster, directories, others, .. } = line;
-        Self { cluster, directories, standing, taken, in_order, source, others }
+        let Line { cluster, parted, directories, others, .. } = line;
+        Self { cluster, parted, directories, standing, taken, in_order, source, others }
     }
 }
 

@@ -327,6 +327,9 @@ impl PeerAnswers {
         let state = shared.store.state();
         let priority = priority_of_newcomer(state.members.values().map(|member| member.priority));
         let mut member = new_member(request, priority);
+        if let Some(left) = state.are_left_behind().filter(|left| left.name == request.name).last() {
+            (member.priority, member.nofailover) = (left.priority, left.nofailover);
+        }
         if let Some(lost) = shared.predecessor(request, &state) {
             (member.priority, member.nofailover) = (lost.priority, lost.nofailover);
             let given = shared.give_way(lost, request).await;

@@ -84,6 +84,9 @@ pub struct RecoveryInfo {
     pub answering: Vec<String>,
     /// What may be lost, in plain sentences.
     pub may_be_lost: String,
+    /// Where two nodes went on apart and have both stopped: those that this one went on without.
+    #[serde(default)]
+    pub apart: Vec<String>,
 }
 
 fn refused(message: impl Into<String>) -> HandleError {
@@ -147,9 +150,15 @@ impl Shared {
             let heard = pulses.peers.get(&member.id).map(|peer| now.since(peer.proved_at).as_secs());
             (member.name.to_string(), heard)
         };
+        let apart = state.are_left_behind().filter(|_| survey.ended_by.is_some());
+        let may_be_lost = match off.is_empty() {
+            true => format!("The data of {name} stay. What the other node took while they were apart is not in them."),
+            false => self.what_may_be_lost(&state, &off),
+        };
         Ok(RecoveryInfo {
             node: name.to_owned(),
-            may_be_lost: self.what_may_be_lost(&state, &off),
+            may_be_lost,
+            apart: apart.map(|member| member.name.to_string()).collect(),
             off: off.into_iter().map(silence).collect(),
             answering: answering.into_iter().map(|member| member.name.to_string()).collect(),
         })

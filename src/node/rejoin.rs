@@ -28,6 +28,14 @@ const ASK_LIMIT: Duration = Duration::from_secs(10);
 /// A copy needs this much more than the database has now.
 const HEADROOM_BYTES: u64 = 256 << 20;
 
+/// The file that names the last time that the node left a history of its own behind.
+const PARTED: &str = "parted";
+
+/// Returns what is in that file; nothing where that never happened.
+pub(super) fn parted(data_dir: &Path) -> String {
+    std::fs::read_to_string(data_dir.join(PARTED)).unwrap_or_default()
+}
+
 /// How a node that was left behind begins anew, kept until it has.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RejoinOrder {
@@ -70,6 +78,15 @@ impl RejoinOrder {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Notes that the node has left a history behind that is not the cluster's, under a name of its own for this time.
+    ///
+    /// # Errors
+    /// It cannot be written.
+    pub fn note_parted(&self, data_dir: &Path) -> io::Result<()> {
+        let name = blake3::hash(self.token.expose().as_bytes()).to_hex();
+        write_durably(&data_dir.join(PARTED), &name.as_bytes()[..16], 0o600)
     }
 
     fn save(&self, data_dir: &Path) -> io::Result<()> {

@@ -80,6 +80,7 @@ impl Shared {
             others: self.others_with_files(state),
             fixed: self.fixed_elsewhere(state),
             jobs: Vec::new(),
+            parted: self.own.parted.clone(),
         }
     }
 

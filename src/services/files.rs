@@ -157,6 +157,7 @@ fn told(board: &Board, files: &[Files]) -> Told {
     let news = &board.news;
     Told {
         cluster: news.cluster.clone(),
+        parted: news.parted.clone(),
         directories: files.iter().map(|files| files.directory.clone()).collect(),
         standing: if news.taken.is_known() { board.role.standing } else { Standing::Unknown },
         taken: news.taken,

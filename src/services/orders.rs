@@ -94,13 +94,13 @@ impl Orders {
         };
         if let Order::Active { news: Some(news), .. } | Order::Standby { news: Some(news), .. } = order
             && !news.cluster.is_empty()
-            && news.cluster != self.newest.cluster
+            && self.newest.cluster.strip_prefix(&news.cluster) != Some(&news.parted)
         {
             if !self.newest.cluster.is_empty() {
-                // another cluster lives here now, and counts from the beginning
+                // another cluster lives here now, or another history of it, and counts from the beginning
                 (self.newest.generation, self.ended, self.ended_alone) = Default::default();
             }
-            self.newest.cluster.clone_from(&news.cluster);
+            self.newest.cluster = format!("{}{}", news.cluster, news.parted);
         }
         let newest = self.newest.generation;
         // a role may be given up after another node's is known

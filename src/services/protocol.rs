@@ -107,6 +107,10 @@ pub struct News {
     /// The interrupted work that hooks are to resume. Since 0.10.0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub jobs: Vec<JobName>,
+    /// Another word each time that the node has left a history of its own behind: the numbers of its roles there mean other ones in the cluster.
+    /// Since 0.10.0.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub parted: String,
 }
 
 impl News {

@@ -30,6 +30,7 @@ fn known_to(root: &RootStatus, mut news: News) -> News {
     }
     if !root.knows_jobs() {
         news.jobs.clear();
+        news.parted.clear();
     }
     news
 }

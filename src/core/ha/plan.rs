@@ -289,11 +289,8 @@ impl fmt::Display for WaitingOn {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::FirstRecord => f.write_str("the cluster's first assignment"),
-            Self::LeftBehind { newer } => write!(
-                f,
-                "an operator: the cluster was recovered without this node (it is at life {} now). `hasup rejoin` here joins it again and puts \
-                 the database of this node aside",
-                newer.life()
+            Self::LeftBehind { .. } => f.write_str(
+                "an operator: the cluster was recovered without this node, or on two nodes apart. `hasup status` on this node says what to do",
             ),
             Self::SilentMembers => {
                 f.write_str("members that are silent, and may have gone on without this node, to be asked")

@@ -192,6 +192,7 @@ impl Cluster {
         let others: Vec<NodeName> =
             self.names.iter().filter(|other| *other != name).map(|other| other.parse().unwrap()).collect();
         let told = Told {
+            parted: String::new(),
             cluster: self.cluster.clone(),
             directories: vec![directory],
             standing,

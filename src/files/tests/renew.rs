@@ -60,7 +60,7 @@ fn notes_are_written_anew_while_others_go_on() {
     assert!(is_noted(&mirror));
     // another cluster in the midst of it: what was written by then counts for nothing
     mirror.state().notes.begin_anew();
-    mirror.enter("other");
+    mirror.enter("other", "");
     mirror.note_durably().unwrap();
     assert!(is_noted(&mirror));
 }

@@ -82,6 +82,7 @@ async fn a_directory_of_one_node_waits_for_no_other() {
         owned_by_root: true,
     };
     let told = Told {
+        parted: String::new(),
         cluster: "one".to_owned(),
         directories: vec![other],
         standing: Standing::Standby,
