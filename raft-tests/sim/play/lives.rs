@@ -122,7 +122,8 @@ impl World {
         };
         self.enter(host.life);
         let members = self.raft.log[self.nodes[node].applied].members.keys().map(|member| self.index_of(*member));
-        let others: Vec<usize> = members.filter(|other| *other != node).map(|other| self.machine(other)).collect();
+        let known = members.chain(self.lives[self.life].left.iter().copied());
+        let others: Vec<usize> = known.filter(|other| *other != node).map(|other| self.machine(other)).collect();
         let admits = |other: &usize| {
             let life = self.nodes[*other].life;
             let is_asked = self.nodes[*other].daemon.is_some() && self.nodes[*other].frozen.is_none();
