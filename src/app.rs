@@ -16,6 +16,7 @@ mod raft_timing;
 mod readdress;
 mod recovery;
 mod rejoin;
+mod signals;
 pub mod stand_ins;
 
 use std::ffi::OsString;
@@ -31,7 +32,6 @@ use hasup_services::RootOptions;
 use nix::unistd::{User, geteuid};
 use ring::rand::{SecureRandom, SystemRandom};
 use tokio::net::TcpListener;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
 
 pub use begin::Begin;
@@ -40,6 +40,7 @@ use self::begin::Failure;
 use self::ended::{LastEnd, WhyEnded};
 use self::identity::Identity;
 use self::lock::DaemonLock;
+use self::signals::Signals;
 use crate::config::{Config, LogFormat, Secret};
 use crate::guard::{self, GuardOptions, GuardProgram};
 use crate::ha::record::MemberKind;
@@ -117,24 +118,6 @@ enum Outcome {
     Ended(WhyEnded),
     /// The node begins anew at once, within this process, with what was ordered.
     Again,
-}
-
-/// What the daemon is told by signals. One that comes while the node begins anew counts afterwards.
-struct Signals {
-    hangup: Signal,
-    terminate: Signal,
-    interrupt: Signal,
-}
-
-impl Signals {
-    fn take() -> anyhow::Result<Self> {
-        let take = |kind| signal(kind).context("set up signal handling");
-        Ok(Self {
-            hangup: take(SignalKind::hangup())?,
-            terminate: take(SignalKind::terminate())?,
-            interrupt: take(SignalKind::interrupt())?,
-        })
-    }
 }
 
 /// Returns whether the node of `data_dir` belongs to a cluster, or is on its way back to one.
