@@ -259,6 +259,11 @@ impl Keeper {
             parted.clone_from(&now.parted);
             if !is_same {
                 if part != Work::None {
+                    // who is the source by now has followed the cluster meanwhile, under a `hasup root` that did not know the word
+                    if matches!(part, Work::Source { .. }) && mirror.places.has_parted(&now.parted) {
+                        // else it forgets more than it has to
+                        let _ = mirror.places.note_parted(&now.parted);
+                    }
                     mirror.enter(&now.cluster, &now.parted);
                 }
                 let mut state = mirror.state();
