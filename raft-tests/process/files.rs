@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use nix::unistd::User;
-use raft_tests::program::{lacks_postgres, over_ipv6, skip};
+use raft_tests::program::{lacks_postgres, lacks_time, over_ipv6, skip};
 use serde_json::Value;
 
 use crate::node::{Ended, Node, is_whole, pause, three, until_check};
@@ -186,7 +186,7 @@ fn until_equal(nodes: &[Node; 3], asked: usize, equal: [bool; 2]) {
 #[test]
 fn monitoring_is_told_of_copies_what_is_in_them() {
     let name = "monitoring_is_told_of_copies_what_is_in_them";
-    if let Some(why) = lacks_postgres() {
+    if let Some(why) = lacks_postgres().or_else(lacks_time) {
         return skip(name, &why);
     }
     if over_ipv6() {
