@@ -41,7 +41,7 @@ fn contents(node: &Node) -> String {
             &format!("select coalesce(string_agg(t::text, e'\\n' order by t::text), '') from {table} t"),
         )
     };
-    ["client", "\"Order\"", "plain", "more", "kinds"].map(of).join("\n--\n")
+    ["client", "\"Order\"", "plain", "more", "kinds", "odd", "late"].map(of).join("\n--\n")
 }
 
 /// Returns ordinary work on few rows, so that it meets itself; some of it breaks a constraint and does nothing.
@@ -113,6 +113,11 @@ fn rows_that_a_node_committed_alone_are_put_aside_and_write_the_same_tables_agai
     sql("insert into plain select n % 7, 'p' from generate_series(1, 50) n");
     sql("insert into more select n % 7, 'm' from generate_series(1, 50) n");
     sql("insert into kinds (at) values (now())");
+    // what a script must not depend on, or trip over
+    sql("create table odd (\"a\nb\" text, at timestamptz); insert into odd values ('ü', now()), ('x', now())");
+    sql("create table late (id int primary key deferrable, note text)");
+    sql("create function public.setval(text, bigint) returns int language sql as 'select 1 / 0'");
+    sql(&format!("alter database \"{DATABASE}\" set timezone = 'Europe/Berlin'"));
     // written before the cut, and committed after it
     sql("checkpoint");
     let mut long = Command::new("psql")
@@ -157,6 +162,7 @@ fn rows_that_a_node_committed_alone_are_put_aside_and_write_the_same_tables_agai
         "insert into kinds (at, span, bytes, doc, many, real) values ('2026-03-01 01:02:03.000004+05', '1 mon 2 days -3:00', '\\x00ff27', \
          '{\"a\": \"\\\\ ''\"}', '{\"a b\",null,\"\\\\\"}', 0.1::float8 + 0.2)",
     );
+    sql("update odd set at = at + '1 day' where \"a\nb\" = 'ü'; insert into late values (1, 'alone')");
     sql("begin; insert into client values (3000, 'never'); rollback");
     let seed = std::env::var("HASUP_SALVAGE_SEED").map_or(1, |seed| seed.parse().unwrap());
     println!("HASUP_SALVAGE_SEED={seed}");
@@ -222,8 +228,12 @@ fn rows_that_a_node_committed_alone_are_put_aside_and_write_the_same_tables_agai
     // the cluster has begun to refer to a row that the export deletes
     next.sql_in(DATABASE, "insert into \"Order\" values (7000, 'a', 2, 'since')");
     let refused = psql.output().unwrap();
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("would refer to no row of client"), "{refused:?}");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("would refer to no row of public.client"), "{refused:?}");
     next.sql_in(DATABASE, "delete from \"Order\" where number = 7000");
+    next.sql_in(DATABASE, "insert into late values (1, 'since')");
+    let refused = psql.output().unwrap();
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("would have a duplicate key"), "{refused:?}");
+    next.sql_in(DATABASE, "delete from late");
     assert_eq!(contents(next), cut);
     let loaded = psql.output().unwrap();
     assert!(loaded.status.success(), "{loaded:?}\n{script}");

@@ -22,25 +22,40 @@ use serde::{Deserialize, Serialize};
 
 use self::kept::{Counted, Summary};
 use self::log::Place;
+use self::read::AS_TEXT;
 use crate::types::{Lsn, Timeline, WalPosition};
 
-/// Fails where a foreign key from or to one of `TABLES` does not hold. The cluster may have deleted what the rows refer to, or refer to what they delete.
-const CHECK_FOREIGN_KEYS: &str = "declare k record; broken bigint; begin
+/// Has a superuser's session read the script as it was written, and run no function of the database's users in place of PostgreSQL's.
+const AS_WRITTEN: &str =
+    "set search_path = pg_catalog, pg_temp; set client_encoding = 'UTF8'; set standard_conforming_strings = on";
+
+/// Fails where a constraint of one of `TABLES` does not hold that PostgreSQL checks by triggers: foreign keys, and keys that may be deferred. The
+/// cluster may have deleted what the rows refer to, refer to what they delete, or have given their keys to others.
+const CHECK_CONSTRAINTS: &str = "declare k record; broken bigint; begin
 for k in with own as (select t from unnest(array[TABLES]::regclass[]) t), touched as (select t from own union select pg_partition_ancestors(t) from own)
-    select conname, conrelid::regclass as child, confrelid::regclass as parent,
+    select conname, contype, conrelid::regclass as child, confrelid::regclass as parent,
         case when (select relkind from pg_class where oid = conrelid) = 'r' then 'only' end as only_child,
         case when (select relkind from pg_class where oid = confrelid) = 'r' then 'only' end as only_parent,
-        string_agg(format('c.%I is not null', c.attname), ' and ') as refers, string_agg(format('p.%I = c.%I', p.attname, c.attname), ' and ') as meets
-    from pg_constraint cross join unnest(conkey, confkey) as pair (of_child, of_parent)
-    join pg_attribute c on (c.attrelid, c.attnum) = (conrelid, of_child) join pg_attribute p on (p.attrelid, p.attnum) = (confrelid, of_parent)
-    where contype = 'f' and convalidated and conparentid = 0 and (conrelid in (table touched) or confrelid in (table touched))
-    group by conname, conrelid, confrelid
+        string_agg(format('c.%I', c.attname), ', ') as key, string_agg(format('c.%I is not null', c.attname), ' and ') as has_key,
+        string_agg('p.' || quote_ident(p.attname) || ' operator(' || o.oprnamespace::regnamespace || '.' || o.oprname || ') c.' || quote_ident(c.attname), ' and ') as meets
+    from pg_constraint cross join unnest(conkey, confkey, conpfeqop) as pair (of_child, of_parent, equal)
+    join pg_attribute c on (c.attrelid, c.attnum) = (conrelid, of_child)
+    left join pg_attribute p on (p.attrelid, p.attnum) = (confrelid, of_parent) left join pg_operator o on o.oid = equal
+    where (contype = 'f' or contype in ('p', 'u') and condeferrable) and convalidated and conparentid = 0
+        and (conrelid in (table touched) or confrelid in (table touched))
+    group by conname, contype, conrelid, confrelid
 loop
-    execute format('select count(*) from %s %s c where %s and not exists (select from %s %s p where %s)',
-        k.only_child, k.child, k.refers, k.only_parent, k.parent, k.meets) into broken;
+    if k.contype = 'f' then
+        execute format('select count(*) from %s %s c where %s and not exists (select from %s %s p where %s)',
+            k.only_child, k.child, k.has_key, k.only_parent, k.parent, k.meets) into broken;
+    else
+        execute format('select count(*) from (select from %s %s c where %s group by %s having count(*) > 1) twice',
+            k.only_child, k.child, k.has_key, k.key) into broken;
+    end if;
     if broken > 0 then
-        raise foreign_key_violation using message = format('%s rows of %s would refer to no row of %s (foreign key %s)', broken, k.child, k.parent, k.conname),
-            hint = 'Nothing was written. Take the statements that do not fit the cluster any more out of this file, and load it again.';
+        raise integrity_constraint_violation using hint = 'Nothing was written. Change the statements that do not fit the cluster any more, and load the file again.',
+            message = format('%s rows of %s %s (constraint %s)', broken, k.child,
+                case k.contype when 'f' then format('would refer to no row of %s', k.parent) else 'would have a duplicate key' end, k.conname);
     end if;
 end loop; end";
 
@@ -122,6 +137,8 @@ pub struct Removed {
     place: Place,
     by: Option<Place>,
     may_be_new: bool,
+    #[serde(default)]
+    has_other_key: bool,
 }
 
 /// Returns `text` as a string of SQL.
@@ -152,6 +169,11 @@ impl LostTable {
         }
     }
 
+    /// Returns whether the row in the place of this one has its key, so that it names both.
+    fn keeps_key(&self, row: &Removed) -> bool {
+        row.is_replaced && !self.key.is_empty() && !row.has_other_key && !row.may_be_new
+    }
+
     /// Returns the conditions of the rows that have to go. One whose new values were left out stays.
     fn to_delete(&self) -> impl Iterator<Item = &str> {
         let written: BTreeMap<Place, &Written> = self.written.iter().map(|row| (row.place, row)).collect();
@@ -159,14 +181,14 @@ impl LostTable {
             None => row.key.as_deref(),
             Some(by) => {
                 let new = written.get(&by)?;
-                row.key.as_deref().or(Some(new.key.as_str()).filter(|_| !self.key.is_empty()))
+                row.key.as_deref().or(Some(new.key.as_str()).filter(|_| self.keeps_key(row)))
             }
         })
     }
 
     /// Returns what is known of this table and not in the script, in plain words.
     fn besides(&self) -> impl Iterator<Item = String> {
-        let is_unnamed = |row: &&Removed| row.key.is_none() && (!row.is_replaced || self.key.is_empty());
+        let is_unnamed = |row: &&Removed| row.key.is_none() && !self.keeps_key(row);
         let unnamed = self.removed.iter().filter(is_unnamed).count() as u64;
         let kinds = [
             (self.left_out, "written rows", "there were more than are kept"),
@@ -214,14 +236,18 @@ impl Lost {
         let mut databases: Vec<&str> = self.tables.iter().map(|table| table.database.as_str()).collect();
         databases.dedup();
         for database in databases {
+            if database.contains(['\n', '\r']) {
+                // the rest of its name would be a command of psql
+                line(format!("-- Not in here: the database {database:?}, as psql takes no line break in a name"));
+                continue;
+            }
             line(format!(
                 "\\connect -reuse-previous=on \"dbname='{}'\"",
                 database.replace('\\', "\\\\").replace('\'', "\\'").replace('"', "\"\"")
             ));
+            line(format!("{AS_WRITTEN}; {AS_TEXT};"));
             line("begin;".to_owned());
-            line(
-                "-- triggers had their say when the rows were written; foreign keys are checked at the end".to_owned(),
-            );
+            line("-- triggers had their say when the rows were written; constraints are checked at the end".to_owned());
             line("set local session_replication_role = replica;".to_owned());
             let tables: Vec<&LostTable> = self.tables.iter().filter(|table| table.database == database).collect();
             // what is gone makes room for others under the same key
@@ -240,7 +266,7 @@ impl Lost {
                 }
             }
             let names: Vec<String> = tables.iter().map(|table| quoted(&table.name)).collect();
-            line(format!("do {};", quoted(&CHECK_FOREIGN_KEYS.replace("TABLES", &names.join(", ")))));
+            line(format!("do {};", quoted(&CHECK_CONSTRAINTS.replace("TABLES", &names.join(", ")))));
             for LostSequence { name, value, .. } in self.sequences.iter().filter(|one| one.database == database) {
                 let farther = format!("greatest({value}, (select last_value from {name}))");
                 line(format!("select setval({}, {farther}) \\g /dev/null", quoted(name)));
@@ -254,6 +280,13 @@ impl Lost {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_name_of_a_database_becomes_a_command() {
+        let table = LostTable { database: "a\n\\! touch x".to_owned(), left_out: 1, ..LostTable::default() };
+        let script = Lost { tables: vec![table], ..Lost::default() }.script("n1");
+        assert!(script.lines().all(|line| line.starts_with("--") || line.starts_with("\\set ")), "{script}");
+    }
 
     #[test]
     fn a_script_makes_room_before_it_writes() {
@@ -270,6 +303,7 @@ mod tests {
             place,
             by,
             may_be_new: false,
+            has_other_key: false,
         };
         let table = LostTable {
             database: "shop".to_owned(),
@@ -299,6 +333,7 @@ mod tests {
         let expected = [
             "\\set ON_ERROR_STOP on",
             "\\connect -reuse-previous=on \"dbname='shop'\"",
+            &format!("{AS_WRITTEN}; {AS_TEXT};"),
             "begin;",
             "set local session_replication_role = replica;",
             "delete from only public.\"order\" where id = '2';",

@@ -1,6 +1,6 @@
 //! Names the rows that lost transactions have deleted or replaced: by the log's images of their pages, else in the cluster's database.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
@@ -63,6 +63,7 @@ impl Postgres {
         session: &mut Session,
         table: Table,
         done: &Done,
+        owners: &BTreeMap<u32, u32>,
         found: &mut LostTable,
         deadline: Instant,
     ) -> Result<(), PgError> {
@@ -79,18 +80,26 @@ impl Postgres {
         let names = names.join(", ");
         let (segment_bytes, major) = (self.control_data().await?.wal_segment_bytes, self.programs().major);
         let read = self.beside(move |layout| {
-            let (wal_dir, mut rows) = (layout.wal_dir(), Vec::<(Place, String)>::new());
+            let (wal_dir, mut rows) = (layout.wal_dir(), Vec::new());
             let mut log = Log::of(&wal_dir, segment_bytes)?;
             for ((at, block), numbers) in wanted {
                 let record = log.record(at).map_err(file_error("read the log in", &wal_dir))?;
                 let Some(page) = record.and_then(|record| page::image(&record, table, block, major)) else { continue };
-                rows.extend(
-                    numbers.iter().filter_map(|number| Some(((block, *number), columns.values(&page, *number)?))),
-                );
+                for number in numbers {
+                    let Some(maker) = page::maker(&page, number) else { continue };
+                    rows.push(((block, number), maker, columns.values(&page, number)));
+                }
             }
             Ok(rows)
         });
-        for part in read.await?.chunks(AT_ONCE) {
+        // where a table was written anew as a whole, the log has no other word of what lost transactions had made in it
+        let (own, former): (Vec<_>, Vec<_>) =
+            read.await?.into_iter().partition(|(_, maker, _)| owners.contains_key(maker));
+        let own: BTreeSet<Place> = own.into_iter().map(|(place, ..)| place).collect();
+        found.removed.retain(|row| !own.contains(&row.place));
+        let former: Vec<(Place, String)> =
+            former.into_iter().filter_map(|(place, _, values)| Some((place, values?))).collect();
+        for part in former.chunks(AT_ONCE) {
             let list: Vec<&str> = part.iter().map(|(_, values)| values.as_str()).collect();
             let sql = format!("select {} from (values {}) as former ({names})", condition(found), list.join(", "));
             for ((place, _), key) in part.iter().zip(session.query(WHAT, &sql, until(deadline)).await?) {

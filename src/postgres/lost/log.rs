@@ -21,7 +21,8 @@ enum Change {
     Inserted(Place),
     /// Several at once. It may not be said where in the block.
     InsertedMany(u32, Vec<u32>),
-    Updated(Place, Place),
+    /// From where to where, and whether a column of a key may have changed.
+    Updated(Place, Place, bool),
     Deleted(Place),
     /// The record here has an image of this block.
     Imaged(u32, Lsn),
@@ -69,6 +70,8 @@ pub(super) struct Gone {
     pub(super) by: Option<Place>,
     /// Whether it may have been made since the fork: where several rows were written at once, the log's text does not always say where.
     pub(super) may_be_new: bool,
+    /// Whether the version in its place may have another key.
+    pub(super) has_other_key: bool,
     /// The record with an image of its page in which it is.
     pub(super) image: Option<Lsn>,
 }
@@ -231,7 +234,7 @@ impl Log {
                 Change::InsertedMany(block, numbers) => {
                     (None, numbers.iter().map(|one| (*block, *one)).collect(), None)
                 }
-                Change::Updated(old, new) => (Some(*old), vec![*new], None),
+                Change::Updated(old, new, _) => (Some(*old), vec![*new], None),
                 Change::Deleted(old) => (Some(*old), Vec::new(), None),
             };
             // whoever wrote there since, an image may have another row under that number
@@ -254,9 +257,11 @@ impl Log {
             origins.extend(by.map(|by| ((table, by), origin)));
             let may_be_new = of_table.filled.contains(&origin.0);
             let image = images.get(&(table, origin.0)).filter(|image| !may_be_new && !image.newer.contains(&origin.1));
-            let first = Gone { transaction: owner, by, may_be_new, image: image.map(|image| image.at) };
+            let first =
+                Gone { transaction: owner, by, may_be_new, has_other_key: false, image: image.map(|image| image.at) };
             let gone = of_table.removed.entry(origin).or_insert(first);
             (gone.transaction, gone.by) = (owner, by);
+            gone.has_other_key |= matches!(change, Change::Updated(.., true));
         }
         done
     }
@@ -284,7 +289,7 @@ fn change(description: &str, blocks: &[(Table, u32)]) -> Option<(Table, Change)>
             let new = number(description, &["new_off: ", "new off "])?;
             // the second block is the old one, where that is another
             let old_block = blocks.get(1).map_or(block, |(_, block)| *block);
-            Change::Updated((old_block, old), (block, new))
+            Change::Updated((old_block, old), (block, new), description.contains("KEYS_UPDATED"))
         }
         "DELETE" => Change::Deleted((block, number(description, &["off: ", "off "])?)),
         _ => return None,
@@ -336,7 +341,13 @@ mod tests {
             assert_eq!(log.next(), Some(720));
             assert_eq!(log.committed()[&729], ("2026-12-23 04:34:54.957708 UTC".to_owned(), vec![725, 726]));
             let done = log.done();
-            let gone = |transaction, by| Gone { transaction, by, may_be_new: false, image: None };
+            let gone = |transaction, by: Option<Place>| Gone {
+                transaction,
+                by,
+                may_be_new: false,
+                has_other_key: by.is_some(),
+                image: None,
+            };
             let removed = BTreeMap::from([((0, 1), gone(729, Some((1, 77)))), ((0, 3), gone(728, None))]);
             assert_eq!(
                 done,

@@ -132,13 +132,23 @@ pub(super) fn image(record: &[u8], table: Table, block: u32, major: u32) -> Opti
     Some([before, &vec![0; (PAGE_BYTES as usize).checked_sub(length)?], behind].concat())
 }
 
-/// Returns an expression for the value in each column of row `number` of this page; none for a value that cannot be read.
-pub(super) fn row(page: &[u8], number: u32, columns: &[Stored]) -> Option<Vec<Option<String>>> {
+/// Returns the bytes of row `number` of this page.
+fn row_bytes(page: &[u8], number: u32) -> Option<&[u8]> {
     let entry = PAGE_HEADER + 4 * (number as usize).checked_sub(1)?;
     let list_end = usize::from(Bytes(page.get(12..)?).half()?);
     let entry = Bytes(page.get(entry..list_end)?).word()? as usize;
     let (at, is_row, length) = (entry & 0x7FFF, (entry >> 15) & 3 == 1, entry >> 17);
-    let row = page.get(at..at + length).filter(|_| is_row)?;
+    page.get(at..at + length).filter(|_| is_row)
+}
+
+/// Returns the transaction that made row `number` of this page.
+pub(super) fn maker(page: &[u8], number: u32) -> Option<u32> {
+    Bytes(row_bytes(page, number)?).word()
+}
+
+/// Returns an expression for the value in each column of row `number` of this page; none for a value that cannot be read.
+pub(super) fn row(page: &[u8], number: u32, columns: &[Stored]) -> Option<Vec<Option<String>>> {
+    let row = row_bytes(page, number)?;
     let mut head = Bytes(row.get(18..)?);
     let (count, has_nulls) = (usize::from(head.half()? & 0x7FF), head.half()? & 1 != 0);
     let mut at = usize::from(head.byte()?);

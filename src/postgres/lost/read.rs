@@ -128,7 +128,7 @@ impl Postgres {
             );
         }
         let was = if is_from_fork { lost.besides.len() } else { 0 };
-        self.read_rows(&log, &mut lost, deadline).await?;
+        self.read_rows(&log, is_from_fork, &mut lost, deadline).await?;
         let writers: BTreeSet<u32> = lost.tables.iter().flat_map(LostTable::transactions).collect();
         if !writers.is_empty() {
             lost.transactions.retain(|number, _| writers.contains(number));
@@ -232,7 +232,13 @@ impl Postgres {
         }
     }
 
-    async fn read_rows(&self, log: &Log, lost: &mut Lost, deadline: Instant) -> Result<(), PgError> {
+    async fn read_rows(
+        &self,
+        log: &Log,
+        is_from_fork: bool,
+        lost: &mut Lost,
+        deadline: Instant,
+    ) -> Result<(), PgError> {
         let (done, sequences) = (log.done(), log.sequences());
         // what all databases share has none
         let numbers = done.keys().chain(&sequences).map(|table| table.database).filter(|database| *database > 0);
@@ -279,7 +285,12 @@ impl Postgres {
             for (table, done) in of_here.filter(|(table, _)| table.file >= FIRST_OF_USERS) {
                 let Some(mut found) = describe(&mut session, &database, table, left()).await? else { continue };
                 read_table(&mut session, &mut found, done, &owners, &mut room, deadline).await?;
-                if let Err(error) = self.name_by_images(&mut session, *table, done, &mut found, deadline).await {
+                if !is_from_fork {
+                    // they may have been made in the log that is missing, under keys that the cluster has given to other rows
+                    found.removed.iter_mut().for_each(|row| row.may_be_new = true);
+                } else if let Err(error) =
+                    self.name_by_images(&mut session, *table, done, &owners, &mut found, deadline).await
+                {
                     tracing::debug!(%error, table = found.name, "its former rows are looked up in the cluster's database");
                 }
                 if !found.written.is_empty() || !found.removed.is_empty() || found.left_out > 0 {
@@ -300,9 +311,9 @@ async fn describe(
 ) -> Result<Option<LostTable>, PgError> {
     let sql = format!(
         "select format('%I.%I', n.nspname, c.relname),
-            (select string_agg(quote_ident(attname), e'\\n' order by attnum) from pg_attribute
+            (select json_agg(quote_ident(attname) order by attnum) from pg_attribute
              where attrelid = c.oid and attnum > 0 and not attisdropped and attgenerated = ''),
-            (select string_agg(quote_ident(a.attname), e'\\n' order by a.attnum) from pg_attribute a,
+            (select json_agg(quote_ident(a.attname) order by a.attnum) from pg_attribute a,
                 (select i.indkey, i.indnkeyatts from pg_index i where i.indrelid = c.oid and i.indisunique and i.indimmediate and i.indisvalid
                     and i.indpred is null and i.indexprs is null and not exists (
                         select from generate_series(0, i.indnkeyatts - 1) at join pg_attribute b on b.attrelid = c.oid
@@ -319,8 +330,8 @@ async fn describe(
     let found = LostTable {
         database: database.to_owned(),
         name: next(),
-        columns: next().split_terminator('\n').map(str::to_owned).collect(),
-        key: next().split_terminator('\n').map(str::to_owned).collect(),
+        columns: serde_json::from_str(&next()).unwrap_or_default(),
+        key: serde_json::from_str(&next()).unwrap_or_default(),
         file: table.file,
         ..LostTable::default()
     };
@@ -360,8 +371,8 @@ async fn read_table(
         }
     }
     table.removed.extend(done.removed.iter().map(|(place, gone)| {
-        let Gone { transaction, by, may_be_new, .. } = *gone;
-        Removed { transaction, key: None, is_replaced: by.is_some(), place: *place, by, may_be_new }
+        let Gone { transaction, by, may_be_new, has_other_key, .. } = *gone;
+        Removed { transaction, key: None, is_replaced: by.is_some(), place: *place, by, may_be_new, has_other_key }
     }));
     Ok(())
 }
