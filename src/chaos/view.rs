@@ -35,6 +35,16 @@ pub struct View {
     pub addresses: Vec<AddressView>,
     /// Whether all that belongs to the active role was started there, where that node is active and says so.
     pub services_ready: Option<bool>,
+    /// The database of the node that tells.
+    pub postgres: PostgresView,
+}
+
+/// What a node says of its own database.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PostgresView {
+    /// Whether it receives WAL; none where the node is of a version that does not say.
+    pub is_streaming: Option<bool>,
 }
 
 /// A declared address on one machine.
@@ -190,6 +200,11 @@ impl View {
     #[must_use]
     pub fn unsettled(&self, size: usize) -> Option<String> {
         self.missing(size).or_else(|| {
+            // one that is back calls itself a standby before it has compared its history, and may be rewound then
+            let is_standby = self.nodes.iter().any(|node| node.name == self.me && node.state == "standby");
+            if is_standby && self.postgres.is_streaming == Some(false) {
+                return Some(format!("{} does not stream", self.me));
+            }
             let leads_itself = size > 2 && self.active == self.raft_leader;
             leads_itself.then(|| "the active node leads Raft too, although a standby could".to_owned())
         })
@@ -302,6 +317,8 @@ mod tests {
     fn a_settled_cluster_is_led_by_a_standby() {
         let mut view = whole();
         assert_eq!(view.unsettled(3), None);
+        let back = View { me: "n3".into(), postgres: PostgresView { is_streaming: Some(false) }, ..whole() };
+        assert_eq!(back.unsettled(3).as_deref(), Some("n3 does not stream"));
         view.raft_leader = Some("n1".into());
         assert!(view.unsettled(3).is_some_and(|what| what.contains("leads Raft")));
         view.nodes.truncate(2);
