@@ -316,8 +316,8 @@ mod tests {
         assert_eq!(check(&file(&bytes[..bytes.len() - 9]), Room::default()), Err(DAMAGED));
         let mut other = GzEncoder::new(Vec::new(), Compression::fast());
         other.write_all(b"something else that is long enough to be read").unwrap();
-        for none in [&b""[..], b"nonsense", &other.finish().unwrap()] {
-            assert_eq!(check(&file(none), Room::default()), Err(NONE));
+        for (none, why) in [(&b""[..], NOT_PACKED), (b"nonsense", NOT_PACKED), (&other.finish().unwrap(), NONE)] {
+            assert_eq!(check(&file(none), Room::default()), Err(why));
         }
     }
 

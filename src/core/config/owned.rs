@@ -9,6 +9,7 @@ const OWNED: &[&str] = &[
     "external_pid_file",
     "fsync",
     "full_page_writes",
+    "hasup.minority",
     "hba_file",
     "hot_standby",
     "ident_file",
