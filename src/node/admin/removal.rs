@@ -113,13 +113,16 @@ impl Shared {
         // where commits wait for somebody, nobody at all is what the active node says while its PostgreSQL is slow to tell
         let streaming = streaming.filter(|streaming| !waits || !streaming.is_empty());
         // who answers may still be copying; without an active node nobody can say
-        let streams = |node: NodeId| streaming.as_ref().is_none_or(|all| all.iter().any(|member| member.node == node));
+        let may_hold = |node: NodeId| match &streaming {
+            Some(streaming) => Some(node) == active || streaming.iter().any(|member| member.node == node),
+            None => report(node).is_some(),
+        };
         // for PostgreSQL, a machine that has died streams until its connection is given up
-        let holds = |node: NodeId| report(node).is_some() && (Some(node) == active || streams(node));
+        let holds = |node: NodeId| may_hold(node) && report(node).is_some();
         let data = |member: &&Arc<Member>| member.kind == MemberKind::Data;
         let others = state.members.values().filter(data).filter(|member| member.id != leaving);
         let (holders, lacking): (Vec<_>, Vec<_>) = others.partition(|member| holds(member.id));
-        let is_copy = state.members.get(&leaving).is_some_and(|member| data(&member)) && holds(leaving);
+        let is_copy = state.members.get(&leaving).is_some_and(|member| data(&member)) && may_hold(leaving);
         // who is still being copied is not waited for yet
         let waited_for =
             lacking.iter().filter(|member| record.is_some_and(|record| counts_on(record, member.id))).count();
