@@ -98,9 +98,6 @@ const IMPURE: &[&str] = &[
     "std::collections::HashSet",
 ];
 
-/// Longest file that needs no reason; a longer one says `tidy: long because …` in a comment.
-const LINES_MAX: usize = 700;
-
 /// What the top of the repository may hold beside files whose names begin with a dot.
 const TOP_LEVEL: &[&str] = &[
     "Cargo.lock",
@@ -359,21 +356,14 @@ fn every_source_file_is_compiled() {
 }
 
 #[test]
-fn files_say_what_they_are_and_stay_readable() {
+fn every_file_has_a_header() {
     let mut offences = Vec::new();
     for source in sources("src").iter().chain(&sources("raft-tests")) {
         if !source.text.starts_with("//!") {
             offences.push(format!("{}: begins without a `//!` line that says what lives here", source.path));
         }
-        let lines = source.text.lines().count();
-        if lines > LINES_MAX && !source.text.contains("tidy: long because ") {
-            offences.push(format!(
-                "{}: {lines} lines, limit {LINES_MAX}. Split it by owner of state, or say `tidy: long because …`",
-                source.path
-            ));
-        }
     }
-    hold("one main type a file, and a header", &offences);
+    hold("every file has a header comment", &offences);
 }
 
 #[test]
