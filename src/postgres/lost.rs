@@ -81,6 +81,9 @@ pub struct Lost {
     next: u32,
     /// Whether the former versions of rows were looked up.
     pub is_complete: bool,
+    /// One sentence for each reason why the extraction is not provably complete. Empty if it is proven complete.
+    #[serde(default)]
+    pub incomplete: Vec<String>,
 }
 
 /// How far a sequence was, whose values stand in the rows.
@@ -213,6 +216,7 @@ impl Lost {
             tables: self.tables.iter().map(LostTable::counted).collect(),
             besides: self.all_besides().collect(),
             is_complete: self.is_complete,
+            incomplete: self.incomplete.clone(),
         }
     }
 

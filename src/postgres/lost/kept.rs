@@ -51,6 +51,9 @@ pub struct Summary {
     pub besides: Vec<String>,
     /// Whether the former versions of rows were looked up.
     pub is_complete: bool,
+    /// See [`Lost::incomplete`].
+    #[serde(default)]
+    pub incomplete: Vec<String>,
 }
 
 /// How many rows of a table are affected.

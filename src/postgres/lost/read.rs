@@ -137,6 +137,7 @@ impl Postgres {
             return Ok(None);
         }
         lost.is_complete = lost.tables.iter().flat_map(|table| &table.removed).all(|row| row.key.is_some());
+        lost.incomplete = lost.all_besides().collect();
         let label = label.to_owned();
         self.beside(move |layout| kept::save(layout, &label, &lost).map(|()| Some(lost.summary()))).await
     }
