@@ -67,6 +67,7 @@ mod socket_dirs;
 mod tablespaces;
 pub mod trial;
 pub mod user_slots;
+mod wal_changes;
 
 pub use client::Session;
 pub use connections::Connections;

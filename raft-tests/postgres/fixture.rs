@@ -275,6 +275,14 @@ impl Node {
         self.postgres = Arc::new(Postgres::new(PostgresSetup { layout, programs, settings }));
     }
 
+    /// Has `wal_level = logical` from the next start on.
+    pub fn with_logical_wal(mut self) -> Self {
+        let settings = StaticSettings { logical: true, ..self.postgres.settings().clone() };
+        let (layout, programs) = (self.postgres.layout().clone(), self.postgres.programs().clone());
+        self.postgres = Arc::new(Postgres::new(PostgresSetup { layout, programs, settings }));
+        self
+    }
+
     pub fn data_dir(&self) -> PathBuf {
         self.postgres.layout().data_dir.clone()
     }

@@ -5,6 +5,7 @@ mod copy;
 mod fetch;
 mod fixture;
 mod guard;
+mod left_slots;
 mod needs;
 mod own_sessions;
 mod rejoin;

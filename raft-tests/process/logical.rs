@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -131,10 +132,64 @@ fn begin(nodes: &[Node], programs: &Path) -> Consumer {
     let node = &nodes[active(nodes)];
     node.sql("create table kept (id bigint)");
     node.sql("create role consumer login replication password 'c'");
-    let made =
-        Consumer::command(nodes, programs).args(["--create-slot", "--plugin", "test_decoding"]).output().unwrap();
+    // Creating a slot waits for this transaction, and must not be interrupted meanwhile.
+    node.sql("select pg_create_logical_replication_slot('template', 'test_decoding')");
+    let mut open = psql(node).stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    writeln!(open.stdin.as_ref().unwrap(), "begin; select txid_current();").unwrap();
+    until_true(node, "select count(*) > 0 from pg_stat_activity where backend_xid is not null and state like 'idle%'");
+    let mut create = Consumer::command(nodes, programs);
+    let create = create.args(["--create-slot", "--plugin", "test_decoding"]).stderr(Stdio::piped()).spawn().unwrap();
+    until_true(node, "select count(*) = 1 from pg_replication_slots where slot_name = 'changes'");
+    if node.sql("select current_setting('server_version_num')::int >= 170000") == "t" {
+        // A copy waits for no transaction. Once hasup has changed it, hasup has seen the other slot, too.
+        node.sql("select pg_copy_logical_replication_slot('template', 'later')");
+        until_true(node, "select failover from pg_replication_slots where slot_name = 'later'");
+    }
+    drop(open.stdin.take());
+    open.wait().unwrap();
+    let made = create.wait_with_output().unwrap();
     assert!(made.status.success(), "{made:?}");
+    let drop_others = "select count(pg_drop_replication_slot(slot_name)) from pg_replication_slots \
+                       where slot_name in ('template', 'later')";
+    node.sql(drop_others);
     Consumer::start(nodes, programs)
+}
+
+fn psql(node: &Node) -> Command {
+    let mut psql = Command::new("psql");
+    psql.args(["-XAtq", "-U", "postgres", "-d", "postgres", "-p", &node.ports[2].to_string(), "-h"]);
+    psql.arg(node.data_dir().join("sock"));
+    psql
+}
+
+#[track_caller]
+fn until_true(node: &Node, sql: &str) {
+    let deadline = Instant::now() + LIMIT;
+    while node.sql(sql) != "t" {
+        assert!(Instant::now() < deadline, "never true on {}: {sql}", node.name);
+        pause();
+    }
+}
+
+/// Switches over to `next` while a session there commits as soon as it can, against `default_transaction_read_only`.
+fn switch_over_to_an_eager_writer(next: &Node, first: u64) {
+    let mut session = psql(next).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+    let mut input = session.stdin.take().unwrap();
+    let stops = AtomicBool::new(false);
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            for row in (first..).take_while(|_| !stops.load(Ordering::Relaxed)) {
+                let sql =
+                    format!("begin read write; set local synchronous_commit = off; insert into kept values ({row})");
+                writeln!(input, "{}\\; commit; rollback;", sql.replace(';', "\\;")).unwrap();
+            }
+        });
+        let switched = next.hasup(&["switchover", &next.name]);
+        stops.store(true, Ordering::Relaxed);
+        assert_eq!(switched.code, Some(0), "{switched:?}");
+    });
+    drop(input);
+    session.wait().unwrap();
 }
 
 /// Aim: a consumer reads on through ten changes of the active node, half of them deaths, with rows written all the while. It gets each row that the
@@ -228,7 +283,24 @@ fn a_consumer_of_changes_reads_on_after_a_switchover_with_any_postgresql() {
     if nodes[now].sql("select current_setting('server_version_num')::int >= 170000") == "t" {
         return;
     }
+    // The consumer gets every row of a client that writes at once, or is told that it cannot continue.
     nodes[now].until("a whole cluster", is_whole);
+    let now = (now + 1) % 3;
+    switch_over_to_an_eager_writer(&nodes[now], row);
+    if nodes[now].sql("select count(*) from pg_replication_slots where slot_name = 'changes'") == "1" {
+        consumer.has_all_of(&nodes[now]);
+    } else {
+        nodes[now].until("a warning of the dropped slot", |status| {
+            status["cluster"]["warnings"].to_string().contains("logical replication slot changes")
+        });
+        nodes[now].sql("select pg_create_logical_replication_slot('changes', 'test_decoding')");
+    }
+    nodes[now].until("a whole cluster", is_whole);
+    // A standby has asked for the slots once it keeps this one.
+    nodes[now].sql("select pg_create_physical_replication_slot('marker')");
+    for node in &nodes {
+        until_true(node, "select count(*) = 1 from pg_replication_slots where slot_name = 'marker'");
+    }
     nodes[now].kill();
     let next = active(&nodes);
     let told = nodes[next].until("a word that the consumer must start anew", |status| {

@@ -105,6 +105,11 @@ impl UserSlots {
         self.left.lock().clone()
     }
 
+    /// Records that the logical slot `name` of the former active node is missing here.
+    fn note_lost(&self, name: String) {
+        self.lacking.lock().insert(name, (boot_now(), true));
+    }
+
     fn own_lacking(&self) -> Vec<String> {
         let lacking = self.lacking.lock();
         lacking.iter().filter(|(_, (_, is_logical))| *is_logical).map(|(name, _)| name.clone()).collect()
@@ -140,6 +145,9 @@ impl Shared {
     async fn try_to_take_user_slots(&self) -> Result<(), String> {
         let observation = self.postgres.last_observation();
         let PostgresFacts::Live(live) = &observation.facts else { return Ok(()) };
+        if !self.user_slots.holds_clients.load(Ordering::Relaxed) {
+            self.drop_unverified_slots().await;
+        }
         if !live.in_recovery {
             // a daemon that died amid a promotion cannot have done it
             if !self.user_slots.holds_clients.load(Ordering::Relaxed) {
@@ -207,6 +215,7 @@ impl Shared {
     /// It is a standby, or PostgreSQL does not answer.
     pub(super) async fn own_user_slots(&self) -> Result<OfActive, PgError> {
         let postgres = &self.postgres.postgres;
+        let asked_at = boot_now();
         let here = postgres.user_slots(SHORT).await?;
         if here.in_recovery {
             return Err(PgError::NotYet { why: "it is a standby" });
@@ -222,7 +231,9 @@ impl Shared {
         let lacking = {
             let mut lacking = self.user_slots.lacking.lock();
             lacking.retain(|name, (at, _)| {
-                boot_now().since(*at) < LACKING_TOLD && here.slots.iter().all(|slot| slot.name != *name)
+                // a slot that was dropped during the query is still in its result
+                let is_back = *at < asked_at && here.slots.iter().any(|slot| slot.name == *name);
+                boot_now().since(*at) < LACKING_TOLD && !is_back
             });
             lacking.iter().map(|(name, (_, is_logical))| (name.clone(), *is_logical)).collect()
         };
@@ -239,6 +250,7 @@ impl Shared {
         let state = self.store.state();
         let postgres = &self.postgres.postgres;
         let mut told = Vec::new();
+        self.user_slots.interrupted.lock().retain(|name| here.slots.iter().any(|slot| slot.name == *name));
         let logical =
             here.slots.iter().filter(|slot| !slot.is_lost && slot.logical.is_some_and(|logical| !logical.fails_over));
         for slot in logical.filter(|_| state.members.len() > 1) {
@@ -345,23 +357,40 @@ impl Shared {
         }
         self.user_slots.holds_clients.store(true, Ordering::Relaxed);
         if let Err(error) = self.postgres.postgres.refuse_writes(true) {
-            // a change in between would be lost to them, and they would not know
-            tracing::warn!(error = %chain(&error), "consumers of logical replication must start anew: clients could not be held back");
-            return Vec::new();
+            tracing::warn!(error = %chain(&error), "could not hold clients back; if one writes at once, logical slots are lost");
         }
         left
     }
 
-    /// After that promotion: makes the slots, and lets clients write.
+    /// After that promotion: makes the slots, drops those that would skip a change, and lets clients write.
     pub(super) async fn make_slots_anew(&self, left: Vec<LeftSlot>) {
         if left.is_empty() {
             return;
         }
-        let postgres = &self.postgres.postgres;
-        for error in postgres.make_slots_anew(&left, CONSUMERS_LIMIT).await {
-            tracing::warn!(error = %chain(&error), "a consumer of logical replication must start anew: its slot could not be made here");
+        let lost: Vec<(String, String)> = match self.postgres.postgres.recreate_slots(&left, CONSUMERS_LIMIT).await {
+            Ok(lost) => lost.into_iter().map(|(name, why)| (name, chain(&why))).collect(),
+            Err(error) => left.into_iter().map(|slot| (slot.name, chain(&error))).collect(),
+        };
+        for (slot, error) in lost {
+            tracing::warn!(
+                slot,
+                error,
+                "a consumer of logical replication must start anew: its slot could not be made here"
+            );
+            self.user_slots.note_lost(slot);
         }
+        self.drop_unverified_slots().await;
         self.let_clients_write();
+    }
+
+    /// Drops the recreated logical slots that may skip changes, and reports them as missing.
+    async fn drop_unverified_slots(&self) {
+        match self.postgres.postgres.drop_unverified_slots(CONSUMERS_LIMIT).await {
+            Ok(dropped) => dropped.into_iter().for_each(|name| self.user_slots.note_lost(name)),
+            Err(error) => {
+                tracing::warn!(error = %chain(&error), "could not drop a logical replication slot that may skip changes, retrying");
+            }
+        }
     }
 
     /// Undoes what holds clients back for a moment.

@@ -1,20 +1,39 @@
-//! Slots for logical replication up to PostgreSQL 16, which no standby can have. In a switchover they are made anew on the next active node, before
-//! anybody writes there: whoever had all changes of the former one misses none.
+//! Slots for logical replication up to PostgreSQL 16, which cannot copy them to standbys. In a switchover they are recreated on the next
+//! active node, but only with proof from the WAL that the consumer misses nothing.
 //!
-//! Whether a consumer had all is known for certain: before PostgreSQL stops, clients write no more and a checkpoint logs which transactions
-//! run. With the consumer's word that it has that record, PostgreSQL writes the place to disk, and behind it no commit may stand in the log.
+//! | node | proof |
+//! |---|---|
+//! | the former active node | no change lies between the slot's confirmed position and the shutdown checkpoint. Clients are disconnected first, and a checkpoint logs the running transactions; PostgreSQL saves the position when the consumer confirms that record |
+//! | the new active node | no change lies between the promotion and the position at which the new slot starts |
+//!
+//! `default_transaction_read_only` keeps ordinary clients from writing in both ranges. Any session can override it, so it proves nothing.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::control::{POLL, Postgres};
-use super::{PgError, file_error};
-use crate::sys::exec::Tool;
+use super::log_end::Log;
+use super::position::parse_segment;
+use super::wal_changes::{Scope, has_change};
+use super::{PgError, file_error, history, layout};
 use crate::types::{Lsn, WalPosition};
+
+/// The reason why a logical slot was not recreated on the new active node.
+#[derive(Debug, thiserror::Error)]
+pub enum SlotLoss {
+    /// The slot would have skipped a change.
+    #[error("a client overrode default_transaction_read_only and wrote before the slot existed")]
+    SkipsChanges,
+    /// The slot could not be created, or the WAL could not be checked.
+    #[error(transparent)]
+    Failed(#[from] PgError),
+}
 
 /// A slot whose consumer had everything when its server stopped.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +48,12 @@ pub struct LeftSlot {
     pub is_two_phase: bool,
 }
 
+impl LeftSlot {
+    fn scope(&self) -> Scope {
+        Scope { database: self.database, is_two_phase: self.is_two_phase }
+    }
+}
+
 /// Where things are in the file of a slot, in PostgreSQL 14 to 16: behind four numbers, the slot's name comes first.
 const NAME_AT: usize = 16;
 const DATABASE_AT: usize = NAME_AT + 64;
@@ -37,8 +62,6 @@ const CONFIRMED_AT: usize = NAME_AT + 96;
 const TWO_PHASE_AT: usize = NAME_AT + 112;
 const PLUGIN_AT: usize = TWO_PHASE_AT + 1;
 const NAME_BYTES: usize = 64;
-/// What each record of the log begins with.
-const RECORD_HEAD_BYTES: u64 = 24;
 
 /// Ends the sessions of clients, as the stop does a moment later. Who streams stays.
 const END_CLIENTS: &str = "\
@@ -62,25 +85,21 @@ fn read(state: &[u8]) -> Option<(LeftSlot, Lsn)> {
     (slot.database != 0 && number(PERSISTENCY_AT)? == 0).then_some((slot, Lsn(confirmed)))
 }
 
-/// Tells whether records of the log, as `pg_waldump` prints them, hold a commit that a consumer would get. hasup's own, which write a message alone, are none.
-fn has_commits(records: &str) -> bool {
-    let mut messages = BTreeSet::new();
-    records.lines().any(|line| {
-        let transaction =
-            line.split_once(" tx:").and_then(|(_, rest)| rest.split(',').next()).unwrap_or_default().trim();
-        if line.starts_with("rmgr: LogicalMessage") && line.contains("prefix \"hasup\"") {
-            messages.insert(transaction);
-        } else if line.starts_with("rmgr: Transaction") && line.contains("COMMIT") {
-            return !messages.contains(transaction);
-        } else if line.starts_with("rmgr: Heap") {
-            messages.remove(transaction);
-        }
-        false
-    })
+fn quoted(text: &str) -> String {
+    text.replace('\'', "''")
+}
+
+/// Opens the WAL in `wal_dir`. The segment size is that of the largest segment file: one that is being preallocated has another name.
+fn open_wal(wal_dir: &Path) -> Result<Log<'_>, PgError> {
+    let entries = fs::read_dir(wal_dir).map_err(file_error("list", wal_dir))?.flatten();
+    let segments = entries.filter(|entry| entry.file_name().to_str().and_then(|name| parse_segment(name, 1)).is_some());
+    let size = segments.filter_map(|entry| Some(entry.metadata().ok()?.len())).max().filter(|size| *size > 0);
+    let size = size.ok_or_else(|| file_error("find a WAL segment in", wal_dir)(ErrorKind::NotFound.into()))?;
+    Log::of(wal_dir, size)
 }
 
 impl Postgres {
-    /// Has clients write nothing until they may again. hasup itself goes on writing.
+    /// Makes clients' transactions read-only by default, or undoes that. hasup's own sessions are not affected.
     ///
     /// # Errors
     /// The settings cannot be written.
@@ -111,26 +130,19 @@ impl Postgres {
                 return Vec::new();
             }
         };
-        let mut left = Vec::new();
-        for (slot, confirmed) in found {
-            if confirmed >= end.lsn {
-                // nothing but the stop itself is behind it
-                left.push(slot);
-                continue;
+        let ranges = found.iter().map(|(slot, confirmed)| (slot.scope(), *confirmed, end.lsn)).collect();
+        let changes = match self.find_changes(ranges, limit).await {
+            Ok(changes) => changes,
+            Err(error) => {
+                tracing::warn!(%error, "could not check whether the consumers of logical slots had all changes");
+                return Vec::new();
             }
-            let words = [
-                "--path".to_owned(),
-                self.layout().wal_dir().to_string_lossy().into_owned(),
-                format!("--timeline={}", end.timeline),
-                format!("--start={confirmed}"),
-                // with less than the head of the record there, pg_waldump reads what it has not got
-                format!("--end={}", Lsn(end.lsn.0 + RECORD_HEAD_BYTES)),
-            ];
-            let mut tool = Tool::new(self.programs().path("pg_waldump"), words, limit);
-            tool.run_as = self.layout().owner;
-            match tool.run().await {
-                Ok(records) if !has_commits(&records) => left.push(slot),
-                Ok(_) => tracing::info!(
+        };
+        let mut left = Vec::new();
+        for ((slot, _), has_change) in found.into_iter().zip(changes) {
+            match has_change {
+                Ok(false) => left.push(slot),
+                Ok(true) => tracing::info!(
                     slot = slot.name,
                     "the consumer of a logical replication slot did not have all changes when PostgreSQL stopped"
                 ),
@@ -142,42 +154,129 @@ impl Postgres {
         left
     }
 
+    /// Returns for each range of the WAL whether it holds a change in its scope.
+    async fn find_changes(
+        &self,
+        ranges: Vec<(Scope, Lsn, Lsn)>,
+        limit: Duration,
+    ) -> Result<Vec<Result<bool, PgError>>, PgError> {
+        let wal_dir = self.layout().wal_dir();
+        let scan = tokio::task::spawn_blocking(move || {
+            let mut wal = open_wal(&wal_dir)?;
+            let found = ranges.into_iter().map(|(scope, from, to)| {
+                has_change(&mut wal, scope, from, to).map_err(file_error("read the WAL in", &wal_dir))
+            });
+            Ok(found.collect())
+        });
+        let scanned = timeout(limit, scan).await.map_err(|_| PgError::Timeout { what: "have its WAL read", limit })?;
+        scanned.unwrap_or_else(|error| Err(file_error("read the WAL of", &self.layout().pgdata)(error.into())))
+    }
+
     fn slots_on_disk(&self) -> Result<Vec<(LeftSlot, Lsn)>, PgError> {
         let folder = self.layout().pgdata.join("pg_replslot");
         let entries = fs::read_dir(&folder).map_err(file_error("list", &folder))?.flatten();
         Ok(entries.filter_map(|entry| read(&fs::read(entry.path().join("state")).ok()?)).collect())
     }
 
-    /// Makes logical slots on this server, which has just been promoted and takes no writes of clients. Returns why some could not be made.
-    pub async fn make_slots_anew(&self, slots: &[LeftSlot], limit: Duration) -> Vec<PgError> {
+    /// Recreates logical slots on this server, which has just been promoted. Returns the slots that must not be used, by name: the caller
+    /// removes them with [`drop_unverified_slots`](Self::drop_unverified_slots). Each step takes at most `limit`.
+    ///
+    /// # Errors
+    /// None of the slots can be used.
+    pub async fn recreate_slots(
+        &self,
+        slots: &[LeftSlot],
+        limit: Duration,
+    ) -> Result<BTreeMap<String, SlotLoss>, PgError> {
+        let wal_dir = self.layout().wal_dir();
+        let promoted_at = history::newest(&history::read_all(&wal_dir)?).ancestors.last().map(|(_, fork)| *fork);
+        let promoted_at = promoted_at.ok_or(PgError::NotYet { why: "it has not been promoted" })?;
+        // A slot that is still here from this node's last term as primary starts before the promotion, so it skips nothing.
+        let existing: BTreeSet<String> = self.slots_on_disk()?.into_iter().map(|(slot, _)| slot.name).collect();
+        let slots: Vec<&LeftSlot> = slots.iter().filter(|slot| !existing.contains(&slot.name)).collect();
+        // First, so that a slot is dropped if the daemon dies before it is verified.
+        self.write_unverified(slots.iter().map(|slot| &slot.name))?;
         let deadline = Instant::now() + limit;
-        let mut failed = Vec::new();
+        let (mut lost, mut created, mut ranges) = (BTreeMap::new(), Vec::new(), Vec::new());
         for slot in slots {
-            let left = deadline.saturating_duration_since(Instant::now()).max(POLL);
-            if let Err(error) = self.make_slot_anew(slot, left).await {
-                failed.push(error);
+            match self.create_slot(slot, deadline.saturating_duration_since(Instant::now()).max(POLL)).await {
+                Ok(start) => {
+                    created.push(slot.name.clone());
+                    ranges.push((slot.scope(), promoted_at, start));
+                }
+                Err(error) => drop(lost.insert(slot.name.clone(), error.into())),
             }
         }
-        failed
+        for (name, has_change) in created.into_iter().zip(self.find_changes(ranges, limit).await?) {
+            match has_change {
+                Ok(false) => tracing::info!(
+                    slot = name,
+                    "a logical replication slot was made anew: its consumer had all changes of the former active node"
+                ),
+                Ok(true) => drop(lost.insert(name, SlotLoss::SkipsChanges)),
+                Err(error) => drop(lost.insert(name, error.into())),
+            }
+        }
+        self.write_unverified(lost.keys())?;
+        Ok(lost)
     }
 
-    async fn make_slot_anew(&self, slot: &LeftSlot, limit: Duration) -> Result<(), PgError> {
+    /// Creates a logical slot, and returns the position from which it decodes commits.
+    async fn create_slot(&self, slot: &LeftSlot, limit: Duration) -> Result<Lsn, PgError> {
         let what = "make a logical replication slot";
-        let quoted = |text: &str| text.replace('\'', "''");
         let database = format!("select datname from pg_database where oid = {}", slot.database);
         let database = self.ask(limit, async |session, limit| session.value(what, &database, limit).await).await?;
         let sql = format!(
-            "select pg_create_logical_replication_slot('{}', '{}', false, {})",
+            "select lsn from pg_create_logical_replication_slot('{}', '{}', false, {})",
             quoted(&slot.name),
             quoted(&slot.plugin),
             slot.is_two_phase
         );
-        self.session_in(&database, limit).await?.query(what, &sql, limit).await?;
-        tracing::info!(
-            slot = slot.name,
-            "a logical replication slot was made anew: its consumer had all changes of the former active node"
-        );
-        Ok(())
+        let start = self.session_in(&database, limit).await?.value(what, &sql, limit).await?;
+        start.parse::<Lsn>().map_err(|error| PgError::Answer { what, detail: error.to_string() })
+    }
+
+    /// Drops the slots that [`recreate_slots`](Self::recreate_slots) has not verified, also in an earlier run of the daemon, and returns
+    /// their names. Their consumers are disconnected.
+    ///
+    /// # Errors
+    /// A slot may still exist; the next call tries again.
+    pub async fn drop_unverified_slots(&self, limit: Duration) -> Result<Vec<String>, PgError> {
+        let path = self.unverified_file();
+        let names: Vec<String> = match fs::read_to_string(&path) {
+            Ok(text) => text.lines().map(str::to_owned).collect(),
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+            Err(error) => return Err(file_error("read", &path)(error)),
+        };
+        let what = "drop a logical replication slot";
+        let deadline = Instant::now() + limit;
+        for name in &names {
+            let sql = format!(
+                "select case when active then pg_terminate_backend(active_pid)::text else pg_drop_replication_slot(slot_name)::text end \
+                 from pg_replication_slots where slot_type = 'logical' and slot_name = '{}'",
+                quoted(name)
+            );
+            while !self.run_sql(what, &sql, limit).await?.is_empty() {
+                if Instant::now() >= deadline {
+                    return Err(PgError::Timeout { what, limit });
+                }
+                sleep(POLL).await;
+            }
+        }
+        self.write_unverified(std::iter::empty())?;
+        Ok(names)
+    }
+
+    fn unverified_file(&self) -> PathBuf {
+        self.layout().config_dir().join("unverified-slots")
+    }
+
+    fn write_unverified<'a>(&self, names: impl Iterator<Item = &'a String>) -> Result<(), PgError> {
+        let lines: Vec<&str> = names.map(String::as_str).collect();
+        if !lines.is_empty() {
+            return self.layout().write(&self.unverified_file(), lines.join("\n").as_bytes());
+        }
+        layout::remove_file(&self.unverified_file())
     }
 }
 
@@ -198,21 +297,5 @@ mod tests {
             LeftSlot { name: "deb".to_owned(), database: 5, plugin: "test_decoding".to_owned(), is_two_phase: true };
         assert_eq!(read(&state), Some((slot, Lsn(0x91_6C78))));
         assert_eq!(read(&state[..100]), None);
-    }
-
-    #[test]
-    fn a_commit_that_a_consumer_would_get_is_found() {
-        let record = |kind: &str, transaction: u32, says: &str| {
-            format!(
-                "rmgr: {kind:<11} len (rec/tot):     46/    46, tx: {transaction:>10}, lsn: 0/00916CB8, prev 0/00916C78, desc: {says}\n"
-            )
-        };
-        let own = record("LogicalMessage", 7, "transactional, prefix \"hasup\"; payload (0 bytes): ")
-            + &record("Transaction", 7, "COMMIT 2026-12-23 01:45:36.971600 UTC");
-        let end = record("XLOG", 0, "SWITCH ");
-        assert!(!has_commits(&(own.clone() + &end)));
-        assert!(!has_commits(&record("Heap", 8, "INSERT off 2 flags 0x08")), "nobody has committed it");
-        // begun before, so that only its end is there
-        assert!(has_commits(&(own + &record("Transaction", 8, "COMMIT 2026-12-23 01:45:36.971600 UTC"))));
     }
 }

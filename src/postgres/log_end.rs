@@ -6,6 +6,7 @@
 
 use std::fs;
 use std::io;
+use std::ops::ControlFlow;
 use std::path::Path;
 
 use super::control::Postgres;
@@ -132,6 +133,46 @@ impl<'a> Log<'a> {
         let (header, data) = bytes.split_at(RECORD_HEADER);
         let checksum = crc32c::crc32c_append(crc32c::crc32c(data), &header[..20]);
         Ok(if u32::from_ne_bytes(number(header, 20)) == checksum { read } else { Read::Broken })
+    }
+
+    /// Calls `visit` for each record that starts before `to`, from the first one on the page of `from`, until `visit` breaks. `from` may
+    /// point into a record. A gap before `to` is an error.
+    pub(super) fn scan(
+        &mut self,
+        from: Lsn,
+        to: Lsn,
+        mut visit: impl FnMut(Lsn, &[u8]) -> ControlFlow<()>,
+    ) -> io::Result<ControlFlow<()>> {
+        let gap = |at: u64| io::Error::new(io::ErrorKind::InvalidData, format!("no valid WAL record at {}", Lsn(at)));
+        let mut next = from.0 - from.0 % PAGE_BYTES;
+        while next < to.0 {
+            let mut at = next;
+            if next.is_multiple_of(PAGE_BYTES) {
+                at += self.header(next);
+                let page = self.page(next)?.ok_or_else(|| gap(next))?;
+                if u16::from_ne_bytes(number(page, 2)) & IS_CONTINUED != 0 {
+                    // the rest of a record that started before the range
+                    at += u64::from(u32::from_ne_bytes(number(page, 16))).next_multiple_of(8);
+                }
+                if at >= next + PAGE_BYTES {
+                    next += PAGE_BYTES;
+                    continue;
+                }
+            }
+            if at >= to.0 {
+                break;
+            }
+            next = match self.checked(at)? {
+                Read::Whole { bytes, .. } if visit(Lsn(at), &bytes).is_break() => return Ok(ControlFlow::Break(())),
+                Read::Whole { bytes, end } if [bytes[16] & KIND_BITS, bytes[17]] == SWITCH => {
+                    end.next_multiple_of(self.segment_bytes)
+                }
+                Read::Whole { end, .. } => end.next_multiple_of(8),
+                Read::Overwritten { at } => at,
+                Read::Broken => return Err(gap(at)),
+            };
+        }
+        Ok(ControlFlow::Continue(()))
     }
 
     /// Returns where the last whole record ends, from the one that begins at `redo` on.

@@ -139,14 +139,16 @@ impl Postgres {
         Ok(rows.into_iter().flatten().flatten().filter_map(|name| node_of_stream(&name)).collect())
     }
 
-    /// Has standbys get the logical slot `name`, too. Whoever reads from it is cut off for that and has to connect again.
+    /// Has standbys get the logical slot `name`, too. A consumer that streams from it is disconnected for that. A session
+    /// that creates the slot or reads it by SQL is never terminated.
     ///
     /// # Errors
     /// PostgreSQL refuses it, or somebody else was quicker to read from it.
     pub async fn share_logical_slot(&self, name: &str, limit: Duration) -> Result<(), PgError> {
         let deadline = Instant::now() + limit;
         let end = format!(
-            "select pg_terminate_backend(active_pid) from pg_replication_slots where slot_name = '{name}' and active_pid is not null"
+            "select pg_terminate_backend(pid) from pg_replication_slots join pg_stat_replication on pid = active_pid \
+             where slot_name = '{name}' and state in ('catchup', 'streaming')"
         );
         self.run_sql("change a logical replication slot", &end, limit).await?;
         loop {

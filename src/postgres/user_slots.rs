@@ -86,6 +86,8 @@ impl SlotsHere {
     }
 }
 
+/// Leaves out a logical slot that is still being created, which lasts until older transactions end: it has no confirmed position yet, and
+/// disappears if its session is interrupted.
 const LOOK: &str = "\
 select json_build_object('in_recovery', pg_is_in_recovery(), 'replayed', pg_last_wal_replay_lsn(),
   'checkpoint', (select redo_lsn from pg_control_checkpoint()),
@@ -98,7 +100,8 @@ select json_build_object('in_recovery', pg_is_in_recovery(), 'replayed', pg_last
         'fails_over', coalesce((all_of ->> 'failover')::boolean, false),
         'is_copied', coalesce((all_of ->> 'synced')::boolean, false), 'is_ready', not temporary) end) order by slot_name), '[]')
     from (select slot.*, to_jsonb(slot) as all_of from pg_replication_slots slot) slots
-    where (not temporary or (all_of ->> 'synced')::boolean) and slot_name !~ '^hasup_[ns][0-9]+$'),
+    where (not temporary and (slot_type = 'physical' or confirmed_flush_lsn is not null) or (all_of ->> 'synced')::boolean)
+      and slot_name !~ '^hasup_[ns][0-9]+$'),
   'streams', (select coalesce(json_agg(slot_name), '[]') from pg_replication_slots where slot_name ~ '^hasup_s[0-9]+$'))";
 
 /// Whose the slots on this node are.
