@@ -134,7 +134,8 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
         Command::Check => check::run(cli, out).await,
         Command::Leave { yes } => leave::run(cli, *yes, out).await,
         Command::Rejoin { drop, yes } => rejoin::run(cli, *drop, *yes, out).await,
-        Command::Recover { off } => recover::run(cli, off, out).await,
+        Command::Recover { acknowledge: true, .. } => recover::acknowledge(cli, out).await,
+        Command::Recover { off, force, .. } => recover::run(cli, off, *force, out).await,
         Command::Repair => {
             repair::run(cli, out).await?;
             Ok(ExitCode::SUCCESS)

@@ -100,7 +100,7 @@
 //!
 //! # Protocol
 //!
-//! How the office changes hands. Rules are L1–L28, promises I1–I12; code and simulator cite them by these names. *Durable*
+//! How the office changes hands. Rules are L1–L29, promises I1–I13; code and simulator cite them by these names. *Durable*
 //! means on disk before the next step. A *bar* is a peer's durable refusal to help a generation of the active node any more.
 //! A *commit set* (S, k) says that a commit waits for k of the standbys in S. The *record* (one, in Raft, changed only by
 //! compare-and-set) names the active node, its generation, timeline, voter sets and commit sets.
@@ -159,15 +159,23 @@
 //! - **L23** One node is a majority of one. The third node makes two voters in one change. Even members beyond are spares.
 //! - **L24** With its one standby gone, a witness cluster waits for nobody, and only its active node may succeed itself.
 //! - **L25** After a power cut each node completes its bar, starts PostgreSQL as a standby and states its position.
-//! - **L26** Recovery of a lost majority opens a new life of the cluster; nodes of the old stay out until they join anew. Who hears of a later
-//!   one neither asks nor grants, ends what role it has, stops PostgreSQL, and tells whoever still speaks to it. It joins by itself, with its database, where the survivor had all
-//!   of its Raft log and of its WAL when it went on ([`node::come_back`]), as all that can have been acknowledged is there. Else it waits for a person,
-//!   and joins empty. Both wait for a person where two lives of the same number meet. A node that has only just begun asks whom it does not hear before it promotes.
+//! - **L26** `hasup recover` starts a new cluster epoch on the surviving node. Members of the old epoch are excluded until they rejoin.
+//!   - a. A node that learns of a later epoch stops requesting and granting leases, resigns the active role and stops PostgreSQL. It
+//!     reports the later epoch to every peer that still contacts it.
+//!   - b. It rejoins automatically and keeps its database if the survivor had all of its Raft log and WAL at the time of the recovery
+//!     ([`node::come_back`]). No acknowledged write can be missing then. Otherwise it waits for `hasup rejoin`.
+//!   - c. If two separately recovered nodes meet with the same epoch number, both stop and wait for an operator.
+//!   - d. A daemon that has just started asks unreachable members for their epoch before it promotes PostgreSQL.
+//!   - e. A cluster that has kept quorum since before a recovery on a clone or on a removed node overrules it instead of stopping
+//!     ([`ha::epoch`]). In any doubt, a applies.
 //! - **L27** A leader that does not hear the active node hands leadership to a voter that does.
 //! - **L28** Writing in a minority begins only after a durable resignation and is no part of the cluster's history. Where the option `minority` is
 //!   `active`, the last active node does it, once for each role that it gave up, on the timeline that it made for that. It holds no lease, lets no log out, states no position
 //!   meanwhile, and ends as soon as it hears a majority, with what root has declared to follow it there. Where nobody was assigned since, its log
 //!   is the furthest (L12), and a leader that hears it again waits a while for its position; else it is put aside (L19).
+//! - **L29** A node that learns of its removal records that durably, and stops PostgreSQL and everything that follows a role. Only a committed
+//!   removal of its node id in its own epoch counts. A peer that merely does not know the node may have been rolled back, and only keeps it
+//!   from minority writes.
 //!
 //! **What is promised**, and checked after each step of the simulator
 //!
@@ -181,6 +189,8 @@
 //!   within the bound, and nobody stays barred.
 //! - **I11** Once any path leads to it from who went on alone, a node that was left behind soon serves nobody, and one that begins then never
 //!   does. **I12** Who writes alone ends at its limit and soon after it reaches a majority; what it wrote is in the history later, or put aside.
+//! - **I13** Once two epochs can reach each other, at most one keeps writing, no acknowledged write is deleted, and one command continues with
+//!   either side. A recovery on a clone or on a removed node does not stop a cluster that has the proof of L26 e.
 
 // Unit tests write fixtures and spawn what they like; the bans are for what ships, which is linted without `test`.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]

@@ -47,10 +47,12 @@ mod left_behind;
 mod log_mark;
 mod mirrored;
 mod names;
+mod overrule;
 pub(crate) mod password;
 mod paused;
 mod peer_answers;
 mod precedence;
+mod probe;
 pub mod progress;
 mod publish;
 mod reach;
@@ -240,6 +242,8 @@ pub(crate) struct Shared {
     user_slots: user_slots::UserSlots,
     tasks: Tasks,
     alone: alone::Alone,
+    membership: removed::OwnMembership,
+    overruler: overrule::Overruler,
     youth: left_behind::Youth,
     hindrance: come_back::Hindrance,
     /// What is wrong with this node's disks.
@@ -365,7 +369,11 @@ impl Node {
             of_relay.notify_one();
         };
         let start = DaemonStart { boot: pulse.boot, incarnation: pulse.incarnation };
+        let origin = recovery::EpochStart::origin(data_dir, pulse.me, pulse.cluster_generation);
         let pulses = Pulses::start(pulse, promised, on_lease, on_news).map_err(NodeError::Pulses)?;
+        if let Some(origin) = origin {
+            pulses.set_epoch_origin(origin);
+        }
         let holding = Holding::default();
         if let Some(held) = HeldRole::read(data_dir) {
             let held = held_role::hold(pulses.clone(), held, durable.get(), data_dir.to_owned(), holding.clone());
@@ -396,6 +404,9 @@ impl Node {
         let alone = alone::Alone::load(&parts.data_dir, &parts.services_dir);
         let youth = left_behind::Youth::new(&parts.data_dir);
         let parted = rejoin::parted(&parts.data_dir);
+        let membership =
+            removed::OwnMembership::load(&parts.data_dir, parts.me, parts.cluster_generation, parts.peers.clone());
+        let overruler = overrule::Overruler { me: parts.me, store: store.clone(), pulses: pulses.clone() };
         let shared = Arc::new(Shared {
             own: Own {
                 me: parts.me,
@@ -453,6 +464,8 @@ impl Node {
             user_slots: user_slots::UserSlots::default(),
             tasks: parts.tasks.clone(),
             alone,
+            membership,
+            overruler,
             youth,
             hindrance: come_back::Hindrance::default(),
             disk: watch::Sender::new(None),
@@ -460,6 +473,8 @@ impl Node {
         let (published, status) = watch::channel(Arc::new(Status::starting(shared.own.name.to_string())));
         let (handle, orders) = Handle::new(status, 1024);
         let tasks = &parts.tasks;
+        // before the control loop's first decision
+        left_behind::recall(&shared);
         holding.end();
         tasks.spawn("store waiters", woken);
         tasks.spawn("precedence", precedence::take(shared.role.pulses.threads()));
@@ -505,8 +520,9 @@ impl Node {
         tasks.spawn("disk", disk::watch(Arc::clone(&shared)));
         tasks.spawn("held role", held_role::note(Arc::clone(&shared)));
         tasks.spawn("tcp pulses", tcp_pulses::pulse_over_streams(Arc::clone(&shared)));
-        tasks.spawn("removed", removed::ask(Arc::clone(&shared)));
-        left_behind::recall(&shared);
+        tasks.spawn("own membership", removed::watch(Arc::clone(&shared)));
+        tasks.spawn("epoch context", shared.overruler.clone().follow_store());
+        tasks.spawn("overrule epochs", shared.overruler.clone().run(shared.signals.rounds.subscribe()));
         tasks.spawn("left behind", left_behind::tell(Arc::clone(&shared)));
         tasks.spawn("other lives", left_behind::remember(Arc::clone(&shared)));
         tasks.spawn("way back", come_back::watch(Arc::clone(&shared)));

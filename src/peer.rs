@@ -34,7 +34,7 @@ mod tests;
 pub use client::{PeerAddress, PeerClient, PeerError};
 pub use message::{
     Addresses, DaemonStart, DeclaredFault, DeclaredThing, HeldDatabase, Holdings, PeerRefusal, PeerRequest,
-    PeerResponse,
+    PeerResponse, PeerVerdict,
 };
 pub use server::{PeerService, serve};
 

@@ -13,7 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::channel;
 use std::time::Duration;
 
@@ -25,6 +25,7 @@ use serde::{Deserialize, Serialize};
 pub use self::seal::PulseSecret;
 use self::seal::Sealer;
 use crate::codec;
+use crate::ha::epoch::{EpochContext, EpochNotice, EpochOrigin, Epochs};
 use crate::ha::pulse::{Datagram, PulseCore, PulseView, Received, Stance};
 use crate::ha::timing::Timing;
 use crate::sys::clock::boot_now;
@@ -94,7 +95,10 @@ struct Shared {
     senders: Vec<Bound>,
     on_news: OnNews,
     on_lease: OnLease,
-    newer_cluster: Mutex<Option<ClusterGeneration>>,
+    /// When a packet of each former member last arrived.
+    former_heard: Mutex<BTreeMap<NodeId, BootTime>>,
+    /// The value of [`Epochs::changes`] that `on_news` was last called for.
+    epoch_changes: AtomicU64,
     is_stopped: AtomicBool,
 }
 
@@ -144,7 +148,8 @@ impl Pulses {
             senders,
             on_news: Box::new(on_news),
             on_lease: Box::new(on_lease),
-            newer_cluster: Mutex::new(None),
+            former_heard: Mutex::default(),
+            epoch_changes: AtomicU64::new(0),
             is_stopped: AtomicBool::new(false),
         });
         let (started, ids) = channel();
@@ -210,8 +215,8 @@ impl Pulses {
     /// Takes a pulse that came another way than as a datagram; returns what there is to say to it, sealed, for the way back.
     pub fn take(&self, packet: &[u8]) -> Vec<Vec<u8>> {
         let Some((from, received)) = self.shared.receive(packet) else { return Vec::new() };
-        let answers = received.replies.iter().filter(|(to, _)| *to == from);
-        answers.filter_map(|(to, answer)| self.shared.seal(*to, answer)).collect()
+        let answers = received.replies.iter().filter(|(to, _)| *to == from).map(|(_, answer)| answer);
+        answers.chain(&received.rebuttal).filter_map(|answer| self.shared.seal(from, answer)).collect()
     }
 
     /// Replaces the spans.
@@ -246,12 +251,50 @@ impl Pulses {
 
     /// Returns the life of the cluster that has ended this node's own, if it has heard of one (L26).
     pub fn newer_cluster(&self) -> Option<ClusterGeneration> {
-        *self.shared.newer_cluster.lock()
+        self.epochs(Epochs::superseded_by)
     }
 
-    /// Takes the word, which the caller has checked, that there is a life of the cluster that ends this node's own.
-    pub fn note_newer(&self, newer: ClusterGeneration) {
-        self.shared.note_newer(newer);
+    /// Reads this node's knowledge of cluster epochs. `read` runs under the lock of the heartbeats and must not wait.
+    pub fn epochs<T>(&self, read: impl FnOnce(&Epochs) -> T) -> T {
+        read(self.shared.core.lock().epochs())
+    }
+
+    /// Handles an epoch notice that the caller has authenticated. Returns the rebuttal to send back if its epoch is overruled.
+    pub fn receive_notice(&self, notice: EpochNotice) -> Option<EpochNotice> {
+        let rebuttal = self.shared.core.lock().receive_notice(boot_now(), notice);
+        self.shared.report_epoch_changes();
+        rebuttal
+    }
+
+    /// Returns the notice of the epoch that superseded this node, or else of its own.
+    pub fn newest_notice(&self) -> EpochNotice {
+        self.shared.core.lock().newest_notice(boot_now())
+    }
+
+    /// Returns for how long the cluster has kept quorum; `None` if this node has not seen one lately.
+    pub fn quorum_age(&self) -> Option<Duration> {
+        self.shared.core.lock().quorum_age(boot_now())
+    }
+
+    /// Records the recovery that started this node's epoch.
+    pub fn set_epoch_origin(&self, origin: EpochOrigin) {
+        self.shared.core.lock().set_epoch_origin(boot_now(), origin);
+    }
+
+    /// Updates the replicated facts that decide about epoch notices.
+    pub fn set_epoch_context(&self, context: EpochContext) {
+        self.shared.core.lock().set_epoch_context(context);
+        self.shared.report_epoch_changes();
+    }
+
+    /// Records that `node`, which a recovery excluded, has just responded on another path.
+    pub fn mark_former_reachable(&self, node: NodeId) {
+        self.shared.former_heard.lock().insert(node, boot_now());
+    }
+
+    /// Returns when `node`, which a recovery excluded, was last in contact.
+    pub fn former_reachable_at(&self, node: NodeId) -> Option<BootTime> {
+        self.shared.former_heard.lock().get(&node).copied()
     }
 
     /// Ends the threads within one round.
@@ -275,7 +318,7 @@ impl Shared {
                 return;
             }
             match socket.recv_from(&mut buffer) {
-                Ok((length, _)) => self.take(&buffer[..length]),
+                Ok((length, source)) => self.take(&buffer[..length], |packet| drop(socket.send_to(packet, source))),
                 // the time limit, or an ICMP error of an earlier sending: the next round tells
                 Err(error) if error.kind() != io::ErrorKind::InvalidInput => {}
                 Err(error) => {
@@ -303,11 +346,15 @@ impl Shared {
             (self.on_lease)(generation, end);
         }
         self.send(datagrams);
+        self.report_epoch_changes();
     }
 
-    /// Takes what came as a datagram, and answers it.
-    fn take(&self, packet: &[u8]) {
+    /// Takes what came as a datagram, and answers it. `send_back` sends a packet to the datagram's source address.
+    fn take(&self, packet: &[u8], send_back: impl FnOnce(&[u8])) {
         let Some((from, mut received)) = self.receive(packet) else { return };
+        if let Some(rebuttal) = received.rebuttal.as_ref().and_then(|rebuttal| self.seal(from, rebuttal)) {
+            send_back(&rebuttal);
+        }
         let extended = {
             let mut core = self.core.lock();
             let before = core.view_lease();
@@ -331,8 +378,8 @@ impl Shared {
         if let Some((generation, end)) = received.lease {
             (self.on_lease)(generation, end);
         }
-        if let Some(newer) = received.newer_cluster {
-            self.note_newer(newer);
+        if self.former.lock().contains(&from) {
+            self.former_heard.lock().insert(from, boot_now());
         }
         if received.is_news {
             (self.on_news)();
@@ -340,15 +387,10 @@ impl Shared {
         Some((from, received))
     }
 
-    fn note_newer(&self, newer: ClusterGeneration) {
-        self.core.lock().note_newer(newer);
-        let is_news = {
-            let mut known = self.newer_cluster.lock();
-            let before = *known;
-            *known = before.max(Some(newer));
-            *known != before
-        };
-        if is_news {
+    /// Wakes the control loop if the epoch logic has decided anything since the last call.
+    fn report_epoch_changes(&self) {
+        let changes = self.core.lock().epochs().changes();
+        if self.epoch_changes.swap(changes, Ordering::Relaxed) != changes {
             (self.on_news)();
         }
     }
@@ -540,7 +582,7 @@ mod tests {
     fn hostile_packets_are_dropped() {
         let (pulses, _) = pulses(1, &PulseSecret::generate());
         for length in [0, 1, 32, 33, 48, 1500] {
-            pulses.shared.take(&vec![0xA5; length]);
+            pulses.shared.take(&vec![0xA5; length], |_| panic!("a stranger gets no response"));
         }
         assert!(pulses.view().peers.is_empty());
         pulses.stop();

@@ -157,6 +157,7 @@ impl Script {
             is_stopping: false,
             newer_cluster: None,
             may_be_left: false,
+            membership: Default::default(),
             place: Default::default(),
             kept_back: Default::default(),
             troubles: Default::default(),

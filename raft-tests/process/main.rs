@@ -33,6 +33,7 @@ mod network;
 mod node;
 mod one_path;
 mod opened;
+mod outsiders;
 mod packaged;
 mod pause;
 mod progress;

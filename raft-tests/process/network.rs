@@ -8,7 +8,7 @@ use raft_tests::program::hasup;
 
 use crate::node::Node;
 
-/// Three machines in a network of their own, until it is dropped.
+/// Four machines in a network of their own, until it is dropped.
 pub(crate) struct Network {
     names: Vec<String>,
     /// The third number of its addresses.
@@ -24,7 +24,7 @@ impl Network {
         shell(&format!(
             "ip netns add {switch}; ip -n {switch} link add br0 type bridge; ip -n {switch} link set br0 up"
         ));
-        for number in 1..=3 {
+        for number in 1..=4 {
             let (own, switch) = (format!("hasup-test-{id}-{net}-{number}"), &names[0]);
             shell(&format!(
                 "ip netns add {own}; ip -n {own} link set lo up

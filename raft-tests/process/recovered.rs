@@ -261,7 +261,7 @@ fn two_survivors_that_both_went_on_stop_when_they_meet_and_a_person_says_which_s
             pause();
         }
     }
-    last.hasup(&["rejoin"]).fails(3, &["both went on alone", "Nothing was done"]);
+    last.hasup(&["rejoin"]).fails(3, &["both recovered", "Nothing was done"]);
     two.hasup(&["recover"]).fails(3, &["The data of n215 stay", "`hasup recover --off n214,n216`"]);
     two.json(&["recover", "--off", "n214,n216"]);
     assert_eq!(two.sql("select n from kept"), "2");

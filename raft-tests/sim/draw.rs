@@ -309,7 +309,7 @@ fn draw_target(rng: &mut Rng, count: usize) -> Target {
     }
 }
 
-fn draw_fault(rng: &mut Rng, count: usize) -> Fault {
+pub fn draw_fault(rng: &mut Rng, count: usize) -> Fault {
     let target = draw_target(rng, count);
     let way = rng.pick(&[Way::Out, Way::In, Way::Both, Way::Both]);
     // the lease, the margin, and a little: where a node comes back just as others take over

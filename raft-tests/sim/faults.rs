@@ -85,6 +85,12 @@ pub enum Fault {
     Remove { target: Target },
     /// An operator has a node go on alone, saying that all others are off for good (L26).
     Recover { target: Target },
+    /// A snapshot of a node's disk is taken.
+    Snapshot { target: Target },
+    /// The snapshot is booted without a network and recovered: as a clone, or as a rollback of the machine that it was taken from.
+    RecoverSnapshot { is_rollback: bool, isolated_for: Time },
+    /// No fault: declares that the first epoch stays healthy throughout this schedule, so that it must never stop (I13).
+    ExpectHealthy,
     /// An operator has a node come back that the cluster has gone on without.
     Rejoin { target: Target },
     /// An operator has a standby copied anew that looks sound.

@@ -392,7 +392,7 @@ impl<'a> Range<'a> {
             }
             Asked::Recover => {
                 let (node, before) = (node?, self.world.present);
-                self.world.recover(node)?;
+                self.world.recover(node, false)?;
                 return self
                     .play_until(DONE_WITHIN, "the node does not go on alone", |range| range.world.present > before);
             }

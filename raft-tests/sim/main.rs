@@ -11,7 +11,7 @@
 //! | `world` | all of these together, and virtual time |
 //! | `invariants`, `play` | what must always hold, and what happens in the world |
 //! | `cores`, `hosts`, `draw`, `run`, `files`, `say`, `shrink` | schedules: drawn, run, read from files, written, and made small |
-//! | `real`, `schedules`, `calm`, `regressions`, `mutations` | tests, also of the real Raft |
+//! | `real`, `schedules`, `calm`, `outsiders`, `regressions`, `mutations` | tests, also of the real Raft |
 
 #![cfg(test)]
 
@@ -29,6 +29,7 @@ mod invariants;
 mod mutations;
 mod network;
 mod node;
+mod outsiders;
 mod play;
 mod postgres;
 mod raft;
@@ -53,7 +54,7 @@ use crate::run::Report;
 use crate::shrink::{RUNS, shrink};
 
 /// The modules, lowest first: each imports only those before it.
-const ORDER: [&str; 26] = [
+const ORDER: [&str; 27] = [
     "rng",
     "clock",
     "disk",
@@ -78,6 +79,7 @@ const ORDER: [&str; 26] = [
     "real",
     "schedules",
     "calm",
+    "outsiders",
     "regressions",
     "mutations",
 ];

@@ -9,7 +9,7 @@ use hasup_core::ha::plan::Step;
 use hasup_core::ha::pulse::{PulseCore, Report};
 use hasup_core::ha::record::{Goals, MemberKind, ResignReason};
 use hasup_core::ha::timing::Timing;
-use hasup_core::ha::view::{AppliedRecord, CleanStop, Job, Lineage, NamesInEffect, SyncNames};
+use hasup_core::ha::view::{AppliedRecord, CleanStop, Job, Lineage, Membership, NamesInEffect, SyncNames};
 use hasup_core::types::{BootTime, ClusterGeneration, DaemonIncarnation, Generation, NodeId};
 
 use crate::clock::Clock;
@@ -137,6 +137,8 @@ pub struct Daemon {
     pub is_young: bool,
     /// The life of the cluster that has ended its own, if it has heard of one.
     pub ended_by: Option<ClusterGeneration>,
+    /// The value of `Epochs::changes` that the daemon has acted on.
+    pub epoch_changes: u64,
     /// What it writes alone.
     pub alone: Run,
     /// When it last asked, or told those that the cluster went on without.
@@ -207,6 +209,21 @@ pub struct Daemon {
     pub proposing_until: Time,
 }
 
+/// A copy of a node's disk.
+#[derive(Clone)]
+pub struct DiskSnapshot {
+    /// The node that it was taken from.
+    pub node: usize,
+    /// That node's epoch at the time.
+    pub life: usize,
+    /// The applied index of the Raft log.
+    pub applied: usize,
+    /// The persistent state.
+    pub durable: Durable,
+    /// The WAL.
+    pub wal: Wal,
+}
+
 /// One machine.
 pub struct Node {
     /// Its number.
@@ -224,7 +241,12 @@ pub struct Node {
     /// Since when it reaches a majority while it writes alone (I12).
     pub majority_since: Option<Time>,
     /// The one that it is to begin alone when its daemon starts.
-    pub begins: Option<ClusterGeneration>,
+    /// The flag is set if the operator chose this node over another epoch, so that the recovery cannot be overruled.
+    pub begins: Option<(ClusterGeneration, bool)>,
+    /// The boot and the instant at which it started its epoch.
+    pub epoch_start: Option<(u64, BootTime)>,
+    /// Whether it has learned of its removal.
+    pub membership: Membership,
     /// Since when word of a life that ends its own could reach it (I11).
     pub reached_since: Option<Time>,
     /// The node that its machine is by now, where that has joined again.
@@ -285,6 +307,8 @@ impl Node {
             aside: Vec::new(),
             majority_since: None,
             begins: None,
+            epoch_start: None,
+            membership: Membership::Member,
             reached_since: None,
             successor: None,
             is_powered: is_member,
@@ -331,6 +355,7 @@ impl Daemon {
             alone,
             started_at,
             ended_by,
+            epoch_changes: 0,
             is_young: true,
             asked_at: 0,
             core,

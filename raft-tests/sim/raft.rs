@@ -36,6 +36,10 @@ pub struct ClusterState {
     pub members: BTreeMap<NodeId, Info>,
     /// The cluster's options.
     pub options: Options,
+    /// The former members that were removed.
+    pub removed: BTreeSet<NodeId>,
+    /// The epochs that were overruled.
+    pub overruled: BTreeSet<ClusterGeneration>,
 }
 
 /// What is proposed.
@@ -65,6 +69,8 @@ pub enum Command {
     Durability(Durability),
     /// An operator sets `check_ttl_multiplier`, in thousandths.
     Multiplier(u32),
+    /// A node proposes to overrule an epoch.
+    Overrule(ClusterGeneration),
 }
 
 /// A proposal under way.
@@ -131,6 +137,10 @@ pub struct Life {
     pub group: Option<Raft>,
     /// The machines that it went on without and that have not come back.
     pub left: BTreeSet<usize>,
+    /// The epoch that it was recovered from.
+    pub parent: Option<usize>,
+    /// The machines that its node ids stand for, if not the originals: it may descend from a clone.
+    pub clones: BTreeMap<NodeId, usize>,
 }
 
 /// Whether neither votes nor commits of `record` depend on `node`.
@@ -171,5 +181,7 @@ pub fn first_state(members: &BTreeMap<NodeId, Info>, options: &Options) -> Clust
         goals: Goals::default(),
         members: members.clone(),
         options: options.clone(),
+        removed: BTreeSet::new(),
+        overruled: BTreeSet::new(),
     }
 }

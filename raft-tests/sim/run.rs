@@ -124,6 +124,11 @@ impl fmt::Display for Report {
 
 /// Plays every seed of `seeds` on all cores.
 pub fn play_all(seeds: Range<u64>, rules: Rules) -> Report {
+    play_each(seeds, |seed| play(seed, rules, false))
+}
+
+/// Calls `play` with every seed of `seeds`, on all cores.
+pub fn play_each(seeds: Range<u64>, play: impl Fn(u64) -> Outcome + Sync) -> Report {
     let began = Instant::now();
     let count = seeds.end - seeds.start;
     let report = Mutex::new(Report {
@@ -136,7 +141,7 @@ pub fn play_all(seeds: Range<u64>, rules: Rules) -> Report {
         slowest: None,
     });
     on_all_cores(seeds, |seed| {
-        let outcome = play(seed, rules, false);
+        let outcome = play(seed);
         let mut report = report.lock().expect("no thread panics while it holds the report");
         report.acknowledgements += outcome.acknowledgements;
         report.promotions += outcome.promotions as u64;

@@ -147,6 +147,9 @@ fn words(fault: &Fault) -> Option<(Asked, Option<(Asked, Time)>)> {
         | Fault::Unfit { .. }
         | Fault::Pause { .. }
         | Fault::Durability { .. }
+        | Fault::Snapshot { .. }
+        | Fault::RecoverSnapshot { .. }
+        | Fault::ExpectHealthy
         | Fault::Multiplier { .. } => return None,
     })
 }
@@ -185,6 +188,7 @@ fn aim(fault: &mut Fault) -> Option<&mut Target> {
         | Fault::Remove { target }
         | Fault::Recover { target }
         | Fault::Rejoin { target }
+        | Fault::Snapshot { target }
         | Fault::Rebuild { target }
         | Fault::KeptBack { target, .. }
         | Fault::Unfit { target, .. }
@@ -203,6 +207,8 @@ fn aim(fault: &mut Fault) -> Option<&mut Target> {
         | Fault::Forge { .. }
         | Fault::Pause { .. }
         | Fault::Durability { .. }
+        | Fault::RecoverSnapshot { .. }
+        | Fault::ExpectHealthy
         | Fault::Multiplier { .. } => None,
     }
 }

@@ -4,6 +4,7 @@
 //! happens in it is told in `play`.
 
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::rc::Rc;
 
 use hasup_core::ha::durable::{DataState, Durable};
 use hasup_core::ha::quorum::majority_of_every;
@@ -19,7 +20,7 @@ use crate::event::{Event, Scheduled};
 use crate::faults::{Armed, Fault, Schedule};
 use crate::forge::Attacker;
 use crate::network::Network;
-use crate::node::Node;
+use crate::node::{DiskSnapshot, Node};
 use crate::postgres::Stream;
 use crate::raft::{ClusterState, Info, Life, Raft, first_state};
 use crate::rng::{MS, Rng, Time};
@@ -43,6 +44,21 @@ pub struct Rebuilt {
     pub rewinds: u32,
     /// By a copy.
     pub copies: u32,
+}
+
+/// The state of a run in which clones, rolled-back disks or removed nodes are recovered (I13).
+#[derive(Default)]
+pub struct Outsiders {
+    /// Whether such a recovery has happened.
+    pub exist: bool,
+    /// Whether the schedule promises that the first epoch stays healthy.
+    pub is_cluster_healthy: bool,
+    /// The most recent snapshot.
+    pub snapshot: Option<DiskSnapshot>,
+    /// The epoch that accepts writes now that all can reach each other.
+    pub writer: Option<usize>,
+    /// Whether the operator has chosen the epoch to continue with.
+    pub is_chosen: bool,
 }
 
 /// Everything of one run.
@@ -73,6 +89,8 @@ pub struct World {
     pub life: usize,
     /// The one that operators mean: it began last.
     pub present: usize,
+    /// Recoveries on machines that are not members.
+    pub outsiders: Outsiders,
     /// Faults that wait for a trigger.
     pub armed: Vec<Armed>,
     /// Those that were triggered, and when they struck.
@@ -160,7 +178,14 @@ impl World {
             streams: Vec::new(),
             instances: vec![first],
             raft: Raft::new(state, voters, 0),
-            lives: vec![Life { generation: ClusterGeneration(1), group: None, left: BTreeSet::new() }],
+            lives: vec![Life {
+                generation: ClusterGeneration(1),
+                group: None,
+                left: BTreeSet::new(),
+                parent: None,
+                clones: BTreeMap::new(),
+            }],
+            outsiders: Outsiders::default(),
             life: 0,
             present: 0,
             armed: schedule.armed.clone(),
@@ -301,7 +326,11 @@ impl World {
     pub fn takes_part(&self, node: usize) -> bool {
         let host = &self.nodes[node];
         let is_of_it = host.life == self.life && host.daemon.as_ref().is_some_and(|daemon| daemon.ended_by.is_none());
-        is_of_it && host.is_powered && host.frozen.is_none() && self.disk_refuses(node).is_none()
+        is_of_it
+            && !self.raft.newest().removed.contains(&host.id)
+            && host.is_powered
+            && host.frozen.is_none()
+            && self.disk_refuses(node).is_none()
     }
 
     /// Returns whether `node` reaches a majority of every set of voters, both ways.
@@ -333,7 +362,22 @@ impl World {
 
     /// Returns the index of a node by its number.
     pub fn index_of(&self, node: NodeId) -> usize {
-        usize::try_from(node.0 - 1).unwrap_or(0)
+        self.index_in(self.life, node)
+    }
+
+    /// Returns the index of the machine that has the id `node` in the epoch `life`.
+    pub fn index_in(&self, life: usize, node: NodeId) -> usize {
+        self.lives[life].clones.get(&node).copied().unwrap_or_else(|| usize::try_from(node.0 - 1).unwrap_or(0))
+    }
+
+    /// Returns the Raft log of the epoch `life`.
+    pub fn lives_log(&self, life: usize) -> &[Rc<ClusterState>] {
+        &self.lives[life].group.as_ref().unwrap_or(&self.raft).log
+    }
+
+    /// Returns whether the epoch `life` is `ancestor` or was recovered from it.
+    pub fn descends_from(&self, life: usize, ancestor: usize) -> bool {
+        life == ancestor || self.lives[life].parent.is_some_and(|parent| self.descends_from(parent, ancestor))
     }
 
     /// Returns whether commits of `instance` may be lost with its node, by the options or by the record under which it writes.

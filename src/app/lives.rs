@@ -13,8 +13,8 @@ use tokio::time::{sleep, timeout};
 
 use crate::config::Address;
 use crate::http::client::{Client, Target};
-use crate::node::LifeLink;
 use crate::node::handle::{Answer, Request};
+use crate::node::{LifeLink, LifeWord};
 use crate::tls::database::asking_client;
 use crate::tls::life::shown_at;
 
@@ -38,7 +38,7 @@ pub(super) async fn ask(life: LifeLink, ca_file: PathBuf) {
             let (life, looker) = (&life, looker.clone());
             async move {
                 let asked = timeout(LIMIT, shown_at(&address, speaks_postgres, looker?)).await;
-                life.hear_shown(asked.ok()?.ok()??);
+                life.hear_shown(asked.ok()?.ok()??).await;
                 Some(())
             }
         });
@@ -69,9 +69,16 @@ async fn look_at_addresses(life: &LifeLink) {
 async fn by_api(life: &LifeLink, address: String, authorities: &[u8]) -> Option<()> {
     let target = Target::Tcp(Address::parse(&address, API_PORT).ok()?);
     let client = Client::new(vec![target], None, Some(authorities)).ok()?;
-    let word = Some(life.word());
-    if let Answer::Life(word) = timeout(LIMIT, client.request(&Request::Life { word })).await.ok()?.ok()? {
-        life.hear(&word);
-    }
+    let rebuttal = exchange(life, &client, life.word()).await?;
+    // the other side may have no way to ask this one
+    exchange(life, &client, rebuttal).await;
     Some(())
+}
+
+/// Sends `word` and handles the response. Returns the rebuttal if the response announces an overruled epoch.
+async fn exchange(life: &LifeLink, client: &Client, word: LifeWord) -> Option<LifeWord> {
+    match timeout(LIMIT, client.request(&Request::Life { word: Some(word) })).await.ok()?.ok()? {
+        Answer::Life(word) => life.hear(&word),
+        _ => None,
+    }
 }

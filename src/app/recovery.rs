@@ -38,6 +38,7 @@ pub(super) async fn carry_out(data_dir: &Path, identity: Option<Identity>) -> an
             fs::rename(&new, &raft).context("put the new store in place")?;
         }
         fsync_dir(data_dir).context("save the new store")?;
+        order.record_start(data_dir).context("save when the new epoch started")?;
         identity.cluster_generation = order.generation.0;
         identity.peers.clear();
         identity.save(data_dir)?;

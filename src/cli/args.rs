@@ -270,6 +270,15 @@ pub enum Command {
         /// The nodes that are switched off for good; without this, it is asked for
         #[arg(long, value_name = "NODE", value_delimiter = ',')]
         off: Vec<String>,
+        /// Recover even on a removed node, on a clone, or on a node that another recovery has excluded
+        ///
+        /// Also skips the check that the nodes in --off do not run. Use it if no other copy of the database survives, or to continue
+        /// with this side of an epoch conflict. The other side then stops, and keeps its data.
+        #[arg(long)]
+        force: bool,
+        /// On a running cluster: confirm that the machine whose recovery was overruled is switched off
+        #[arg(long, conflicts_with_all = ["off", "force"])]
+        acknowledge: bool,
     },
     /// Join the cluster again that was recovered without this node; its former database is put aside
     Rejoin {

@@ -63,6 +63,9 @@ fn judge(status: &Status) -> (Verdict, Vec<String>) {
     if !status.cluster.majority {
         note(Verdict::Critical, format!("{} cannot reach a majority of the voters", status.me));
     }
+    for overruled in &status.cluster.overruled {
+        note(Verdict::Critical, overruled.clone());
+    }
     if status.cluster.writes_wait {
         note(Verdict::Critical, status.cluster.failure_cost.clone());
     }

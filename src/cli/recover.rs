@@ -21,7 +21,16 @@ use crate::node::status::Status;
 
 const LOOK_EVERY: Duration = Duration::from_millis(200);
 
-pub(super) async fn run(cli: &Cli, off: &[String], out: Out) -> Result<ExitCode, CliError> {
+/// Confirms that the machines of overruled recoveries are off.
+pub(super) async fn acknowledge(cli: &Cli, out: Out) -> Result<ExitCode, CliError> {
+    let Answer::Done(done) = super::local::client(cli)?.request(&Request::RecoverAcknowledge).await? else {
+        return Err(anyhow::anyhow!("the node gave an unexpected answer").into());
+    };
+    out.answer(&done, &done.message)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(super) async fn run(cli: &Cli, off: &[String], force: bool, out: Out) -> Result<ExitCode, CliError> {
     if !cli.reach.target.is_empty() {
         let text = "`hasup recover` has this machine's node go on alone. Nothing was done. Run it on the node that is left, without \
             --target and HASUP_TARGET";
@@ -29,7 +38,7 @@ pub(super) async fn run(cli: &Cli, off: &[String], out: Out) -> Result<ExitCode,
     }
     let config = Local::load(&cli.reach, &NodeFlags::default())?.config;
     let own = Client::new(vec![Target::Admin(config.admin_socket())], None, None).map_err(anyhow::Error::new)?;
-    let info = match own.request(&Request::RecoverLook).await {
+    let info = match own.request(&Request::RecoverLook { force }).await {
         Ok(Answer::Recovery(info)) => info,
         Ok(_) => return Err(anyhow::anyhow!("the node gave an unexpected answer. Nothing was done").into()),
         Err(error) => match here::silence_of(cli, Some(&config.admin_socket()), None).await {
@@ -43,11 +52,11 @@ pub(super) async fn run(cli: &Cli, off: &[String], out: Out) -> Result<ExitCode,
         },
     };
     let off = match off {
-        [] => asked(&info)?,
+        [] => asked(&info, if force { "hasup recover --force" } else { "hasup recover" })?,
         off => off.to_vec(),
     };
     let before = own.status().await.ok();
-    own.request(&Request::Recover { off }).await?;
+    own.request(&Request::Recover { off, force }).await?;
     let began = Instant::now();
     let life = |status: &Status| status.cluster.cluster_generation;
     loop {
@@ -79,14 +88,14 @@ fn names(info: &RecoveryInfo) -> Vec<&str> {
 }
 
 /// Says what it means, and returns the nodes that the person at the terminal has named as off.
-fn asked(info: &RecoveryInfo) -> Result<Vec<String>, CliError> {
+fn asked(info: &RecoveryInfo, command: &str) -> Result<Vec<String>, CliError> {
     let off: Vec<String> = info.off.iter().map(|(name, _)| name.clone()).collect();
     if off.is_empty() {
-        return chosen(info).map(|()| off);
+        return chosen(info, command).map(|()| off);
     }
     if !can_ask() {
         return Err(CliError::Refused(format!(
-            "{}\nNothing was done. If they are off for good, run `hasup recover --off {}`",
+            "{}\nNothing was done. If they are off for good, run `{command} --off {}`",
             meaning(info),
             off.join(",")
         )));
@@ -97,7 +106,7 @@ fn asked(info: &RecoveryInfo) -> Result<Vec<String>, CliError> {
 }
 
 /// Has the person say that this node is the one to stay, of two that went on apart. Nobody has to be off: the other one has stopped.
-fn chosen(info: &RecoveryInfo) -> Result<(), CliError> {
+fn chosen(info: &RecoveryInfo, command: &str) -> Result<(), CliError> {
     let told = format!("{} `hasup rejoin` there puts its database aside.", info.may_be_lost);
     if can_ask() {
         writeln!(std::io::stderr(), "{told}").context("write to standard error")?;
@@ -107,9 +116,7 @@ fn chosen(info: &RecoveryInfo) -> Result<(), CliError> {
         return Err(CliError::Refused("Nothing was done".to_owned()));
     }
     let others = names(info).join(",");
-    Err(CliError::Refused(format!(
-        "{told}\nNothing was done. To go on with this node, run `hasup recover --off {others}`"
-    )))
+    Err(CliError::Refused(format!("{told}\nNothing was done. To go on with this node, run `{command} --off {others}`")))
 }
 
 fn meaning(info: &RecoveryInfo) -> String {

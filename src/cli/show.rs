@@ -194,8 +194,21 @@ fn node_table(status: &Status) -> String {
             node.version.clone(),
         ]
     };
-    let rows: Vec<_> = status.nodes.iter().map(row).collect();
+    let excluded = status.excluded.iter().filter(|_| status.not_a_member.is_none());
+    let excluded_row = |node: &crate::node::status::ExcludedNode| {
+        let lag = if node.is_reachable { "-" } else { "silent" };
+        [&node.name, &node.address, "excluded", "-", "-", lag, &node.version].map(str::to_owned).to_vec()
+    };
+    let rows: Vec<_> = status.nodes.iter().map(row).chain(excluded.clone().map(excluded_row)).collect();
     let mut text = table(&["NAME", "ADDRESS", "STATE", "RAFT", "PRIORITY", "LAG", "VERSION"], &rows);
+    for node in excluded {
+        let name = &node.name;
+        let next = match node.is_reachable {
+            true => "It is back, and waits for `hasup rejoin` there unless it can rejoin by itself",
+            false => "It may rejoin when it is back",
+        };
+        text += &format!("{name} was excluded by a recovery. {next}; `hasup nodes remove {name}` shuts it out.\n");
+    }
     if let Some(age_ms) = status.stale_ms {
         text +=
             &format!("OLD: {} has not updated its status for {} s; this page is that old.\n", status.me, age_ms / 1000);

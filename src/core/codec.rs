@@ -39,6 +39,7 @@ const FORMAT_1: &[(&str, Option<&str>, usize)] = &[
     ("SharedReport", None, 3),
     ("Found", None, 3),
     ("Account", None, 3),
+    ("Datagram", None, 9),
 ];
 
 /// Whether this process writes format 2. One for all of it, as a process is one node: what is written by one part of it is read by others, and

@@ -216,14 +216,18 @@ impl Shared {
             Request::Files => self.files().await,
             Request::FilesWait { path, within } => self.wait_for_file(path, within).await,
             Request::PasswordSet { password } => self.set_password(password).await,
-            Request::RecoverLook => Ok(Answer::Recovery(self.look_before_recovery()?)),
-            Request::Recover { off } => self.recover(&off).await,
+            Request::RecoverLook { force } => Ok(Answer::Recovery(self.look_before_recovery(force)?)),
+            Request::Recover { off, force } => self.recover(&off, force).await,
+            Request::RecoverAcknowledge => Ok(Done::answer(match self.overruler.acknowledge().await?.as_slice() {
+                [] => "No overruled recovery waits for a confirmation. Nothing was changed".to_owned(),
+                machines => format!("Recorded as switched off: {}", machines.join(", ")),
+            })),
             Request::Rejoin { drops_data } => {
                 self.rejoin(if drops_data { Former::Dropped } else { Former::Aside }, |_| true).await
             }
             Request::Life { word } => {
-                word.iter().for_each(|word| self.hear_life(word));
-                Ok(Answer::Life(self.life()))
+                let rebuttal = word.and_then(|word| self.hear_life(&word));
+                Ok(Answer::Life(rebuttal.unwrap_or_else(|| self.life())))
             }
             Request::Shutdown { handover } => {
                 self.role.shutdown.send_replace(Some(handover));

@@ -150,9 +150,7 @@ impl Shared {
         if self.consensus.is_left() || self.role.pulses.newer_cluster().is_some() {
             return Err(LEFT_TOO.to_owned());
         }
-        if !state.are_left_behind().any(|left| left.id == from) {
-            return Err("another machine has taken its place".to_owned());
-        }
+        super::left_behind::check_may_rejoin(&state, from)?;
         let ended = state.ended_life(held.life).ok_or(
             "it went on alone itself, apart from the others, or the cluster was recovered by an earlier hasup, which did not note where it began",
         )?;
@@ -222,13 +220,15 @@ fn verdict(answers: impl Iterator<Item = Result<(NodeId, ClusterGeneration), Str
 pub(super) async fn watch(shared: Arc<Shared>) {
     let mut rounds = shared.signals.rounds.subscribe();
     let own = shared.own.cluster_generation.life();
-    while shared.role.pulses.newer_cluster().is_none_or(|newer| newer.life() <= own) {
-        if rounds.changed().await.is_err() {
-            return;
-        }
-    }
     let mut same_since = Instant::now();
     loop {
+        // The node is released again if its cluster overrules the recovery.
+        while shared.role.pulses.newer_cluster().is_none_or(|newer| newer.life() <= own) {
+            *shared.hindrance.0.lock() = None;
+            if rounds.changed().await.is_err() {
+                return;
+            }
+        }
         let (why, pause) = match shared.who_has_all().await {
             Ok(nodes) => match shared.rejoin(Former::Kept, |node| nodes.contains(&node)).await {
                 Ok(_) => return,

@@ -24,7 +24,7 @@ use crate::ha::record::{Assignment, MemberKind};
 use crate::ha::rules::Rules;
 use crate::ha::state::NodeState;
 use crate::ha::timing::Timing;
-use crate::ha::view::{Job, Lineage, NodeView};
+use crate::ha::view::{Job, Lineage, Membership, NodeView};
 use crate::peer::PeerAddress;
 use crate::role::{Known, Standing};
 use crate::sys::clock::boot_now;
@@ -317,6 +317,7 @@ impl ControlLoop {
             is_stopping: shared.hands_over(),
             newer_cluster: shared.role.pulses.newer_cluster(),
             may_be_left: shared.may_be_left(state, now),
+            membership: shared.membership.get(state),
             place: shared.place(state),
             kept_back: self.kept_back(state, now),
             troubles: shared.troubles(),
@@ -386,8 +387,9 @@ impl ControlLoop {
         let told = named(state, || sentence(plan, is_long, is_stopping, finds_primary));
         let Some(told) = told else { return };
         let has_begun = self.logged.is_none().then(|| self.changed_at.elapsed());
-        // who was removed is told that, and hears nobody for good
-        let is_removed = plan.state == NodeState::Minority && !self.shared.network.peers.disowned_by().is_empty();
+        // the publisher logs a removal, with advice
+        let is_disputed = plan.state == NodeState::Minority && view.membership == Membership::Disputed;
+        let is_removed = is_disputed || view.membership == Membership::Removed;
         if is_removed || is_too_early(plan.state, has_begun) {
             return;
         }

@@ -213,11 +213,18 @@ pub enum Request {
         within: Duration,
     },
     /// Return what it would mean to go on with the asked node alone.
-    RecoverLook,
+    RecoverLook {
+        /// Whether to judge the recovery as a forced one.
+        force: bool,
+    },
+    /// Confirm that the machines of overruled recoveries are off.
+    RecoverAcknowledge,
     /// Go on with the asked node alone, as the others are lost for good.
     Recover {
         /// The nodes that are off, by the word of a person.
         off: Vec<String>,
+        /// Whether to recover although the node was removed, is a clone or is superseded, or other nodes still run.
+        force: bool,
     },
     /// Join the cluster that was recovered without the asked node.
     Rejoin {
@@ -277,7 +284,7 @@ impl Request {
             | Self::Dsn
             | Self::Files
             | Self::FilesWait { .. }
-            | Self::RecoverLook
+            | Self::RecoverLook { .. }
             | Self::Life { .. }
             | Self::Declared { .. } => true,
             Self::Switchover { .. }
@@ -306,6 +313,7 @@ impl Request {
             | Self::PasswordSet { .. }
             | Self::SalvageDrop { .. }
             | Self::Recover { .. }
+            | Self::RecoverAcknowledge
             | Self::Rejoin { .. }
             | Self::Shutdown { .. } => false,
         }

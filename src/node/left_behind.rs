@@ -2,8 +2,8 @@
 //!
 //! A survivor that went on alone answers the pulses of those that are back, and sends them its own, as datagrams and over the peer port. Where
 //! neither passes, the API port is asked from both sides, and who was left behind reads the life in the certificate that the survivor's
-//! PostgreSQL shows, also at the cluster's addresses. That there is a life of the cluster stays true for ever, so its word needs no more
-//! than a seal by the cluster's secret: it may be repeated and passed on by anybody.
+//! PostgreSQL shows, also at the cluster's addresses. A notice is authenticated with the cluster secret, and any node may pass it
+//! on. [`ha::epoch`](crate::ha::epoch) decides whether it counts.
 
 use std::io;
 use std::net::IpAddr;
@@ -21,17 +21,19 @@ use tokio::runtime::Handle;
 use tokio::time::sleep;
 
 use super::dsn::bracketed;
+use super::status::ExcludedNode;
 use super::{Node, Shared};
+use crate::ha::epoch::{EpochDetails, EpochNotice};
 use crate::ha::lives;
 use crate::ha::pulse::PeerView;
 use crate::ha::record::{Member, MemberKind};
 use crate::ha::state::NodeState;
 use crate::ha::timing::Timing;
 use crate::peer::{PeerAddress, PeerClient, PeerRequest, PeerResponse};
-use crate::pulse::PulsePeer;
+use crate::pulse::{PulsePeer, Pulses};
 use crate::raft::Aloof;
 use crate::sys::clock::boot_now;
-use crate::sys::fs::write_durably;
+use crate::sys::fs::{remove_durably, write_durably};
 use crate::tables::State;
 use crate::tls::config::MemberProtocol;
 use crate::types::{BootTime, ClusterGeneration, NodeId};
@@ -46,6 +48,12 @@ const ANSWER_FIRST: Duration = Duration::from_millis(300);
 const NOTE_EVERY: Duration = Duration::from_secs(10);
 /// How often a daemon that has begun looks whether it hears all members.
 const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// A certificate carries no [`EpochDetails`]. A running cluster waits this long for the full notice, which is sent every second.
+const FULL_NOTICE_WAIT: Duration = Duration::from_secs(2);
+/// A cluster whose quorum is younger than this has just started, and stops for a certificate at once.
+const RUNNING_QUORUM_AGE: Duration = Duration::from_secs(10);
+/// An excluded machine counts as reachable for this long after the last contact: a few notices.
+const EXCLUDED_REACHABLE_FOR: Duration = Duration::from_secs(5);
 
 /// The sealed word that a life of a cluster has begun.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,19 +64,55 @@ pub struct LifeWord {
     pub generation: ClusterGeneration,
     /// The seal: only members of the cluster, present and former, can make it.
     pub seal: String,
+    /// The rest of the notice. Since 0.11.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub details: Option<SealedDetails>,
+}
+
+/// [`EpochDetails`] with their own MAC, because earlier releases compute [`LifeWord::seal`] without them.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SealedDetails {
+    /// The details as JSON. The MAC covers this text, so later releases can add fields.
+    pub json: String,
+    /// The MAC over the cluster id, the epoch and the text.
+    pub seal: String,
 }
 
 impl Shared {
-    fn seal_of_life(&self, generation: ClusterGeneration) -> String {
+    fn seal_of_life(&self, generation: ClusterGeneration, details: &str) -> String {
         let key = self.own.cluster_secret.derive("hasup 2026 life of a cluster");
-        let said = [self.own.cluster_id.as_bytes(), &generation.0.to_le_bytes()].concat();
+        let said = [self.own.cluster_id.as_bytes(), &generation.0.to_le_bytes(), details.as_bytes()].concat();
         blake3::keyed_hash(&key, &said).to_hex().to_string()
+    }
+
+    fn seal_notice(&self, notice: EpochNotice) -> LifeWord {
+        let EpochNotice { epoch, details } = notice;
+        let json = serde_json::to_string(&details).ok().filter(|_| details != EpochDetails::default());
+        LifeWord {
+            cluster: self.own.cluster_id.clone(),
+            generation: epoch,
+            seal: self.seal_of_life(epoch, ""),
+            details: json.map(|json| SealedDetails { seal: self.seal_of_life(epoch, &json), json }),
+        }
+    }
+
+    /// Returns the notice in `word`; `None` if it is from another cluster or a MAC is wrong.
+    fn open_notice(&self, word: &LifeWord) -> Option<EpochNotice> {
+        let is_sealed = |details: &str, seal: &str| {
+            bool::from(self.seal_of_life(word.generation, details).as_bytes().ct_eq(seal.as_bytes()))
+        };
+        let details = match &word.details {
+            Some(sealed) if is_sealed(&sealed.json, &sealed.seal) => serde_json::from_str(&sealed.json).ok()?,
+            Some(_) => return None,
+            None => EpochDetails::default(),
+        };
+        let is_authentic = word.cluster == self.own.cluster_id && is_sealed("", &word.seal);
+        is_authentic.then_some(EpochNotice { epoch: word.generation, details })
     }
 
     /// Returns this node's word about the life that it belongs to, or about the one that has ended that.
     pub(super) fn life(&self) -> LifeWord {
-        let generation = self.role.pulses.newer_cluster().unwrap_or(self.own.cluster_generation);
-        LifeWord { cluster: self.own.cluster_id.clone(), generation, seal: self.seal_of_life(generation) }
+        self.seal_notice(self.role.pulses.newest_notice())
     }
 
     /// Returns the life that this node's certificate tells of: whoever was left behind may reach no more of it than PostgreSQL.
@@ -76,29 +120,43 @@ impl Shared {
         Some(self.own.cluster_generation).filter(|generation| generation.life() > 0)
     }
 
-    /// Takes the word of a life of this cluster; one that is not sealed counts for nothing.
-    pub(super) fn hear_life(&self, word: &LifeWord) {
-        let is_sealed = self.seal_of_life(word.generation).as_bytes().ct_eq(word.seal.as_bytes()).into();
-        if is_sealed && word.cluster == self.own.cluster_id && word.generation.ends(self.own.cluster_generation) {
-            self.role.pulses.note_newer(word.generation);
-        }
+    /// Handles an epoch notice from the API. Returns the rebuttal to send back if its epoch is overruled.
+    pub(super) fn hear_life(&self, word: &LifeWord) -> Option<LifeWord> {
+        let rebuttal = self.role.pulses.receive_notice(self.open_notice(word)?)?;
+        Some(self.seal_notice(rebuttal))
     }
 
-    /// Says what became of a node that has heard of another life of the cluster.
+    /// Returns the message for operators if this node has stopped because of another epoch.
     pub(super) fn told_of_life(&self) -> Option<String> {
         let (name, own) = (&self.own.name, self.own.cluster_generation.life());
         let newer = self.role.pulses.newer_cluster()?.life();
-        Some(if newer > own {
+        let state = self.store.state();
+        let others = state.members.values().map(AsRef::as_ref).chain(state.are_left_behind());
+        let others: Vec<&str> =
+            others.filter(|other| other.id != self.own.me).map(|other| other.name.as_str()).collect();
+        let off = if others.is_empty() { String::new() } else { format!(" --off {}", others.join(",")) };
+        let stopped = "PostgreSQL is stopped here, and its database is kept";
+        let instead = format!(
+            "To continue with the data of {name} instead, which stops the other side, run `hasup recover --force{off}` here"
+        );
+        Some(if self.role.pulses.epochs(|epochs| epochs.is_overruled()) {
+            format!(
+                "The recovery of {name} was overruled: the cluster was running all along, and this machine is a clone or was \
+                 removed. {stopped}. To join the cluster, run `hasup destroy --yes` here, then `hasup join`. {SEPARATE_CLUSTER}. \
+                 {instead}"
+            )
+        } else if newer > own {
             let why = self.why_not_back().map(|why| format!(" {name} has not come back by itself yet: {why}."));
             format!(
-                "The cluster was recovered without {name} and goes on. PostgreSQL is stopped here, and its database is kept.{} `hasup rejoin` \
-                 joins the cluster again and puts that database aside",
+                "The cluster was recovered without {name}. {stopped}.{} `hasup rejoin` joins the recovered cluster and keeps \
+                 this database as salvage. {instead}",
                 why.unwrap_or_default()
             )
         } else {
             format!(
-                "{name} and another node both went on alone after the same failure, and have different data now. Both have stopped. Run \
-                 `hasup recover` on the one whose data are to stay, and `hasup rejoin` on the other one"
+                "Epoch conflict: {name} and another node were both recovered after the same failure, and their data have \
+                 diverged. Both have stopped. Run `hasup recover` on the one whose data are to stay, and `hasup rejoin` on the \
+                 other one"
             )
         })
     }
@@ -141,6 +199,34 @@ impl Shared {
             self.own.name
         ))
     }
+}
+
+/// The advice for a clone whose data are wanted apart from the cluster.
+pub(super) const SEPARATE_CLUSTER: &str =
+    "To use its database as a separate cluster, see \"Clones\" in `hasup manual failures`";
+
+/// Checks that `node` was excluded by a recovery and may rejoin. The error is the reason, as a clause.
+pub(super) fn check_may_rejoin(state: &State, node: NodeId) -> Result<(), &'static str> {
+    if state.may_rejoin().any(|excluded| excluded.id == node) {
+        return Ok(());
+    }
+    Err(match state.members.contains_key(&node) {
+        true => "the original of this node is still a member. Run `hasup destroy --yes` and `hasup join` on the clone",
+        false => {
+            "it was removed, or another machine has taken its place. Run `hasup destroy --yes` and `hasup join` there"
+        }
+    })
+}
+
+/// Returns the machines that a recovery excluded and that may still rejoin.
+pub(super) fn excluded_nodes(state: &State, pulses: &Pulses, now: BootTime) -> Vec<ExcludedNode> {
+    let status = |member: &Member| ExcludedNode {
+        name: member.name.to_string(),
+        address: member.peer_addresses.first().cloned().unwrap_or_default(),
+        is_reachable: pulses.former_reachable_at(member.id).is_some_and(|at| now.since(at) < EXCLUDED_REACHABLE_FOR),
+        version: member.version.clone(),
+    };
+    state.may_rejoin().map(status).collect()
 }
 
 /// What a daemon that has begun knows of the cluster's addresses, until it takes part.
@@ -235,10 +321,13 @@ impl LifeLink {
     }
 
     /// Takes what the cluster's authority has signed: that this life has begun.
-    pub fn hear_shown(&self, life: ClusterGeneration) {
-        if life.ends(self.0.own.cluster_generation) {
-            self.0.role.pulses.note_newer(life);
+    pub async fn hear_shown(&self, life: ClusterGeneration) {
+        let pulses = &self.0.role.pulses;
+        let is_running = pulses.quorum_age().is_some_and(|age| age > RUNNING_QUORUM_AGE);
+        if is_running && life.ends(self.0.own.cluster_generation) {
+            sleep(FULL_NOTICE_WAIT).await;
         }
+        pulses.receive_notice(EpochNotice::bare(life));
     }
 
     /// Returns this node's word.
@@ -246,9 +335,9 @@ impl LifeLink {
         self.0.life()
     }
 
-    /// Takes another's.
-    pub fn hear(&self, word: &LifeWord) {
-        self.0.hear_life(word);
+    /// Handles another node's notice. Returns the rebuttal to send back if its epoch is overruled.
+    pub fn hear(&self, word: &LifeWord) -> Option<LifeWord> {
+        self.0.hear_life(word)
     }
 }
 
@@ -274,6 +363,8 @@ fn remembered(data_dir: &Path) -> PathBuf {
 /// before it can know.
 pub(super) fn recall(shared: &Shared) {
     shared.consensus.stay_aloof(Aloof::Young, true);
+    // first, as the stored notice may have been overruled since
+    shared.role.pulses.set_epoch_context(shared.store.state().epoch_context());
     let found = std::fs::read(remembered(&shared.own.data_dir)).ok();
     if let Some(word) = found.and_then(|bytes| serde_json::from_slice::<LifeWord>(&bytes).ok()) {
         shared.hear_life(&word);
@@ -289,27 +380,35 @@ pub(super) async fn come_of_age(shared: Arc<Shared>) {
     shared.consensus.stay_aloof(Aloof::Young, false);
 }
 
-/// Keeps on disk that this node was left behind, once it hears so, and ends its part in Raft. Ends with the node.
+/// Stores the notice that has superseded this node and ends its part in Raft; undoes both if the notice is overruled. Runs until the
+/// node stops.
 pub(super) async fn remember(shared: Arc<Shared>) {
     let mut rounds = shared.signals.rounds.subscribe();
-    while shared.role.pulses.newer_cluster().is_none() {
+    let path = remembered(&shared.own.data_dir);
+    let mut stored = None;
+    loop {
+        let notice = shared.role.pulses.newest_notice();
+        // An age is meaningless after a restart.
+        let details = EpochDetails { overrules: notice.details.overrules, ..EpochDetails::default() };
+        let superseding = (notice.epoch != shared.own.cluster_generation).then_some(EpochNotice { details, ..notice });
+        if stored != Some(superseding) {
+            shared.consensus.stay_aloof(Aloof::Left, superseding.is_some());
+            let (word, path) = (superseding.map(|notice| shared.seal_notice(notice)), path.clone());
+            let written = tokio::task::spawn_blocking(move || match word {
+                Some(word) => write_durably(&path, &serde_json::to_vec(&word)?, 0o600),
+                None => remove_durably(&path).map(drop),
+            });
+            match written.await.map_err(io::Error::other).flatten() {
+                Ok(()) => stored = Some(superseding),
+                Err(error) => {
+                    tracing::warn!(%error, "could not save whether this node's epoch is superseded, retrying");
+                    sleep(TELL_EVERY).await;
+                }
+            }
+        }
         if rounds.changed().await.is_err() {
             return;
         }
-    }
-    shared.consensus.stay_aloof(Aloof::Left, true);
-    let (word, path) = (shared.life(), remembered(&shared.own.data_dir));
-    loop {
-        let (kept, place) = (serde_json::to_vec(&word), path.clone());
-        let written =
-            tokio::task::spawn_blocking(move || write_durably(&place, &kept.map_err(io::Error::other)?, 0o600));
-        match written.await {
-            Ok(Ok(())) | Err(_) => return,
-            Ok(Err(error)) => {
-                tracing::warn!(%error, "could not save that the cluster goes on without this node, retrying")
-            }
-        }
-        sleep(TELL_EVERY).await;
     }
 }
 
@@ -330,11 +429,13 @@ pub(super) async fn tell(shared: Arc<Shared>) {
                     addresses: shared.network.resolver.with_known(&member.peer_addresses),
                 }));
                 let told = shared.role.pulses.tell_former().into_iter().map(|(node, pulse)| {
-                    client.call(node, MemberProtocol::Raft, PeerRequest::Pulse(pulse), TELL_LIMIT)
+                    let answer = client.call(node, MemberProtocol::Raft, PeerRequest::Pulse(pulse), TELL_LIMIT);
+                    async move { (node, answer.await) }
                 });
-                for answer in join_all(told).await {
+                for (node, answer) in join_all(told).await {
                     // two survivors that went on apart tell each other
                     if let Ok(PeerResponse::Pulse(answers)) = answer {
+                        shared.role.pulses.mark_former_reachable(node);
                         answers.iter().for_each(|answer| drop(shared.role.pulses.take(answer)));
                     }
                 }

@@ -15,8 +15,9 @@ use super::names::name_of;
 use crate::codec;
 use crate::ha::options;
 use crate::ha::record::{EventKind, Member, MemberKind, Options, Trust};
+use crate::ha::view::Membership;
 use crate::peer::join::{JoinGrant, JoinRefusal, JoinRequest, OptionDiffers, dial_back, hash_of};
-use crate::peer::{Addresses, PeerRefusal, PeerRequest, PeerResponse, PeerService};
+use crate::peer::{Addresses, PeerRefusal, PeerRequest, PeerResponse, PeerService, PeerVerdict};
 use crate::raft::ProposeError;
 use crate::store::WriteError;
 use crate::sys::clock::{boot_now, wall_now};
@@ -43,7 +44,10 @@ pub(super) struct PeerAnswers {
 impl PeerService for PeerAnswers {
     fn handle(&self, from: NodeId, request: PeerRequest) -> BoxFuture<'_, PeerResponse> {
         let is_member = self.shared.store.state().members.contains_key(&from);
-        let is_of_return = matches!(request, PeerRequest::Pulse(_) | PeerRequest::Return | PeerRequest::HasAll(_));
+        let is_of_return = matches!(
+            request,
+            PeerRequest::Pulse(_) | PeerRequest::Return | PeerRequest::HasAll(_) | PeerRequest::Verdict
+        );
         if !is_member && self.is_left_behind(from) && !is_of_return {
             let because = "the cluster was recovered without the asking node".to_owned();
             return std::future::ready(PeerResponse::Refused(PeerRefusal::Unable { because })).boxed();
@@ -70,6 +74,16 @@ impl PeerService for PeerAnswers {
         // who was left behind is answered alone that it was
         let is_left = state.left_behind.get(&node).is_some_and(|left| left.name.as_str() == name);
         is_news || is_left || self.member(name) == Some(node)
+    }
+
+    fn verdict(&self, node: NodeId) -> PeerVerdict {
+        let (shared, state) = (&self.shared, self.shared.store.state());
+        let is_removed = shared.membership.get(&state) == Membership::Removed;
+        PeerVerdict {
+            epoch: shared.own.cluster_generation,
+            has_stopped: is_removed || shared.role.pulses.newer_cluster().is_some(),
+            is_asker_removed: state.is_removed(node),
+        }
     }
 
     fn join(&self, request: JoinRequest, _remote: SocketAddr) -> BoxFuture<'_, Result<JoinGrant, JoinRefusal>> {
@@ -176,12 +190,11 @@ impl PeerAnswers {
                 Ok(PeerResponse::UserSlots(codec::encode(&slots)))
             }
             PeerRequest::Return => {
-                if !self.is_left_behind(from) {
-                    return Err(unable("the asking node was not left behind here"));
-                }
+                super::left_behind::check_may_rejoin(&shared.store.state(), from).map_err(unable)?;
                 shared.let_return().await.map_err(unable)
             }
             PeerRequest::HasAll(held) => shared.has_all(from, &held).await.map_err(unable),
+            PeerRequest::Verdict => Ok(PeerResponse::Verdict(self.verdict(from))),
             PeerRequest::LeftSlots => Ok(PeerResponse::LeftSlots(codec::encode(&shared.user_slots.left()))),
             PeerRequest::Log { from_ms, until_ms, at_ms } => {
                 Ok(PeerResponse::Log(shared.account(from_ms, until_ms, at_ms).await))
@@ -327,7 +340,7 @@ impl PeerAnswers {
         let state = shared.store.state();
         let priority = priority_of_newcomer(state.members.values().map(|member| member.priority));
         let mut member = new_member(request, priority);
-        if let Some(left) = state.are_left_behind().filter(|left| left.name == request.name).last() {
+        if let Some(left) = state.may_rejoin().filter(|left| left.name == request.name).last() {
             (member.priority, member.nofailover) = (left.priority, left.nofailover);
         }
         if let Some(lost) = shared.predecessor(request, &state) {

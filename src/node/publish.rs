@@ -28,7 +28,7 @@ use crate::ha::record::{Assignment, Member, MemberKind};
 use crate::ha::state::NodeState;
 use crate::ha::timing::Timing;
 use crate::ha::trouble::Trouble;
-use crate::ha::view::{NodeView, Place};
+use crate::ha::view::{Membership, NodeView, Place};
 use crate::postgres::{Connections, PostgresFacts, commit_settings};
 use crate::raft::Leadership;
 use crate::sys::clock::{boot_now, wall_now};
@@ -55,22 +55,11 @@ pub(super) struct Publisher {
 impl Publisher {
     /// Says that this node is no member any more, where its own store or those who are members say so; the log is told once.
     fn not_a_member(&mut self, shared: &Shared, state: &State, cluster: &ClusterStatus) -> Option<String> {
-        let name_of = |node: NodeId| state.members.get(&node).map(|member| member.name.to_string());
-        let disowned_by: Vec<String> = shared.network.peers.disowned_by().into_iter().filter_map(name_of).collect();
-        // numbers are given once: one that was given and is nobody's now was this node's
-        let is_out = !state.members.contains_key(&shared.own.me) && shared.own.me < state.next_node_id;
-        let is_removed = is_out || !cluster.majority && !disowned_by.is_empty();
-        let was_removed = std::mem::replace(&mut self.was_removed, is_removed);
-        if !is_removed {
-            return None;
-        }
-        let said =
-            if disowned_by.is_empty() { String::new() } else { format!(" ({} said so)", disowned_by.join(", ")) };
-        let told = format!(
-            "{} is no longer a member of this cluster: it was removed, or another node has replaced it{said}. What is shown here about other \
-             nodes is out of date. To join again, run `hasup destroy --yes` here, then `hasup join`",
-            shared.own.name
-        );
+        // a node that reaches a majority is a member, whatever one peer says
+        let is_trusted = cluster.majority && shared.membership.get(state) == Membership::Disputed;
+        let told = shared.membership.message(shared.own.name.as_str(), state).filter(|_| !is_trusted);
+        let was_removed = std::mem::replace(&mut self.was_removed, told.is_some());
+        let told = told?;
         if !was_removed {
             tracing::error!("{told}");
         }
@@ -162,6 +151,8 @@ impl Publisher {
         cluster.warnings.extend(shared.mirrored.told());
         cluster.warnings.extend(shared.network.copies.told());
         cluster.warnings.extend(shared.told_of_address());
+        cluster.overruled = super::overrule::warnings(state);
+        cluster.warnings.extend(cluster.overruled.clone());
         cluster.warnings.extend(shared.alone.told(shared.own.name.as_str(), state.options.minority.budget));
         cluster.warnings.extend(shared.network.tcp_pulses.told(view.now, state));
         let place_taken = shared.network.copies.told_of(shared.own.me);
@@ -216,6 +207,7 @@ impl Publisher {
             waiting_on,
             progress,
             nodes,
+            excluded: super::left_behind::excluded_nodes(state, &shared.role.pulses, view.now),
             postgres: postgres_status(shared, view),
             versions: Versions {
                 hasup: env!("CARGO_PKG_VERSION").to_owned(),
@@ -404,6 +396,7 @@ fn cluster_status(
     let mut warnings = warnings::warnings(state, &name_of(view.me, state), majority, nodes, reached_by);
     warnings.extend(paused.as_ref().map(warnings::of_pause));
     ClusterStatus {
+        overruled: Vec::new(),
         id: identity.map(|identity| identity.id.clone()).unwrap_or_default(),
         name: identity.map(|identity| identity.name.clone()).unwrap_or_default(),
         cluster_generation: identity.map(|identity| identity.generation).unwrap_or_default(),

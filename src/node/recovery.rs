@@ -8,14 +8,20 @@ use serde::{Deserialize, Serialize};
 use super::Shared;
 use super::error::HandleError;
 use super::handle::{Answer, Done};
+use super::left_behind::SEPARATE_CLUSTER;
 use super::names::name_of;
+use super::probe;
 use super::progress::span;
+use crate::ha::epoch::EpochOrigin;
 use crate::ha::lives::{Obstacle, Survey};
 use crate::ha::record::{CommitSet, EventKind, Member, MemberKind, WhyRecord};
-use crate::sys::clock::boot_now;
+use crate::ha::view::{Membership, Place};
+use crate::peer::PeerAddress;
+use crate::sys::clock::{boot_id, boot_now};
 use crate::sys::fs::{remove_durably, write_durably};
 use crate::tables::{State, Survivor};
-use crate::types::{ClusterGeneration, NodeId};
+use crate::tls::NodeTrust;
+use crate::types::{BootId, BootTime, ClusterGeneration, NodeId};
 
 /// A recovery that was ordered, kept until it is done.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -26,9 +32,48 @@ pub struct RecoveryOrder {
     pub at_ms: u64,
     /// What the history is to say.
     pub why: WhyRecord,
+    /// Whether an operator chose this node over a higher epoch. The other side must then stop, and cannot overrule the recovery.
+    #[serde(default)]
+    pub is_final: bool,
+    /// The node's member record, if it has applied its own removal.
+    #[serde(default)]
+    pub member: Option<Member>,
+}
+
+/// The instant at which this node started its epoch, as stored in `epoch-start.json`. Epoch notices carry the time since then.
+#[derive(Debug, Serialize, Deserialize)]
+pub(super) struct EpochStart {
+    epoch: ClusterGeneration,
+    boot: BootId,
+    at: BootTime,
+}
+
+impl EpochStart {
+    fn path(data_dir: &Path) -> PathBuf {
+        data_dir.join("epoch-start.json")
+    }
+
+    /// Returns the origin of `epoch` if node `me` started it since this machine booted. Without one, its notices cannot be overruled.
+    pub(super) fn origin(data_dir: &Path, me: NodeId, epoch: ClusterGeneration) -> Option<EpochOrigin> {
+        let start: Self = serde_json::from_slice(&std::fs::read(Self::path(data_dir)).ok()?).ok()?;
+        let is_current = start.epoch == epoch && start.boot == boot_id();
+        is_current.then(|| EpochOrigin { node: me, age: boot_now().since(start.at) })
+    }
 }
 
 impl RecoveryOrder {
+    /// Records that the new epoch starts now. Call it only after the last heartbeat in the old epoch was sent.
+    ///
+    /// # Errors
+    /// The file cannot be written.
+    pub fn record_start(&self, data_dir: &Path) -> std::io::Result<()> {
+        if self.is_final {
+            return Ok(());
+        }
+        let start = EpochStart { epoch: self.generation, boot: boot_id(), at: boot_now() };
+        write_durably(&EpochStart::path(data_dir), &serde_json::to_vec(&start)?, 0o600)
+    }
+
     fn path(data_dir: &Path) -> PathBuf {
         data_dir.join("recovery.json")
     }
@@ -69,7 +114,8 @@ impl RecoveryOrder {
             why: self.why.clone(),
         };
         let heard = durable.acknowledged.max(durable.barred).max(durable.resigned);
-        Survivor { node: me, generation: self.generation, heard, incarnation: durable.incarnation, event }
+        let member = self.member.clone();
+        Survivor { node: me, generation: self.generation, heard, incarnation: durable.incarnation, event, member }
     }
 }
 
@@ -95,11 +141,14 @@ fn refused(message: impl Into<String>) -> HandleError {
 
 impl Shared {
     /// Tells what a recovery on this node would mean, or why there is none.
-    pub(super) fn look_before_recovery(&self) -> Result<RecoveryInfo, HandleError> {
+    pub(super) fn look_before_recovery(&self, is_forced: bool) -> Result<RecoveryInfo, HandleError> {
         let (state, pulses, now) = (self.store.state(), self.role.pulses.view(), boot_now());
         let name = self.own.name.as_str();
-        if !state.members.contains_key(&self.own.me) {
-            return Err(refused(format!("{name} is no member of the cluster. Nothing was done")));
+        if !state.members.contains_key(&self.own.me) && !state.is_removed(self.own.me) {
+            return Err(refused(format!("{name} has not finished joining the cluster. Nothing was done")));
+        }
+        if !is_forced {
+            self.refuse_outsider(&state)?;
         }
         if self.own.kind == MemberKind::Witness && state.assignment.is_some() {
             return Err(refused(format!(
@@ -120,13 +169,11 @@ impl Shared {
             pulses: &pulses,
             data: (self.own.kind == MemberKind::Data).then(|| self.role.durable.get().data),
             position: self.role.plan.borrow().stance.report.data.and_then(|data| data.position),
+            is_forced,
         };
         if let Some(obstacle) = survey.obstacle() {
             return Err(refused(match obstacle {
-                Obstacle::LeftBehind => format!(
-                    "The cluster goes on without {name}: it was recovered on another node. Nothing was done. `hasup status` says what to \
-                     do with this one"
-                ),
+                Obstacle::LeftBehind => format!("Nothing was done. {}", self.told_of_life().unwrap_or_default()),
                 Obstacle::Majority => {
                     "A majority of the nodes answers, so the cluster needs no recovery. Nothing was done. `hasup status` shows what it \
                      waits for"
@@ -164,6 +211,64 @@ impl Shared {
         })
     }
 
+    /// Refuses a recovery on a node that a peer has reported as removed or as a clone: the cluster was running without it.
+    fn refuse_outsider(&self, state: &State) -> Result<(), HandleError> {
+        let name = &self.own.name;
+        let what = if self.membership.is_clone() || self.place(state) == Place::Taken {
+            format!("This machine is a clone of {name}, and the cluster runs with the original")
+        } else if self.membership.get(state) != Membership::Member {
+            format!("{name} was removed from the cluster or replaced, so its database is out of date")
+        } else {
+            return Ok(());
+        };
+        Err(refused(format!(
+            "{what}. Nothing was done. {SEPARATE_CLUSTER}. If no other copy of the database survives, run `hasup recover --force`"
+        )))
+    }
+
+    /// Refuses a recovery if a node that is named in `off` still runs.
+    async fn refuse_running(&self, state: &State, off: &[String]) -> Result<(), HandleError> {
+        let known = state.members.values().map(AsRef::as_ref).chain(state.are_left_behind());
+        let named =
+            known.filter(|member| member.id != self.own.me && off.iter().any(|name| name == member.name.as_str()));
+        let address = |member: &Member| PeerAddress {
+            id: member.id,
+            name: member.name.clone(),
+            addresses: self.network.resolver.with_known(&member.peer_addresses),
+        };
+        let running = probe::running(std::sync::Arc::clone(&self.network.tls), named.map(address).collect()).await;
+        if running.is_empty() {
+            return Ok(());
+        }
+        let running: Vec<&str> = running.iter().map(|name| name.as_str()).collect();
+        Err(refused(format!(
+            "hasup is still running on {}, so a recovery could create a second writer. Nothing was done. Look at `hasup status` \
+             there. If this machine is a clone or was removed, do not recover it. {SEPARATE_CLUSTER}. Otherwise, switch those \
+             nodes off and run this command again",
+            running.join(" and ")
+        )))
+    }
+
+    /// Returns a new member record for this node, whose own store no longer has one.
+    fn own_member_record(&self) -> Result<Member, HandleError> {
+        let trust = NodeTrust::load(&self.own.data_dir)
+            .map_err(|error| refused(format!("The keys of this node cannot be read ({error}). Nothing was done")))?;
+        let addresses = self.own.addresses.clone();
+        Ok(Member {
+            id: self.own.me,
+            name: self.own.name.clone(),
+            kind: self.own.kind,
+            peer_addresses: addresses.peer,
+            api_address: addresses.api,
+            postgres_host: addresses.postgres_host,
+            postgres_port: addresses.postgres_port,
+            pulse_key: trust.keys.pulse_public(),
+            priority: super::FIRST_PRIORITY,
+            nofailover: false,
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+        })
+    }
+
     fn what_may_be_lost(&self, state: &State, off: &[&Member]) -> String {
         let Some(record) = state.assignment.as_ref().map(|record| &record.value) else {
             return "Keys that were written in the last moments before the others were lost may be missing.".to_owned();
@@ -195,8 +300,13 @@ impl Shared {
     }
 
     /// Has the next start of this daemon, which follows at once, go on alone. `off` are the nodes that a person says are off for good.
-    pub(super) async fn recover(&self, off: &[String]) -> Result<Answer, HandleError> {
-        let info = self.look_before_recovery()?;
+    pub(super) async fn recover(&self, off: &[String], is_forced: bool) -> Result<Answer, HandleError> {
+        if !is_forced {
+            // Refuse at once if possible. The probe takes time, so everything is checked again after it.
+            self.look_before_recovery(false)?;
+            self.refuse_running(&self.store.state(), off).await?;
+        }
+        let info = self.look_before_recovery(is_forced)?;
         let missing: Vec<&str> = info
             .off
             .iter()
@@ -205,9 +315,10 @@ impl Shared {
             .collect();
         if !missing.is_empty() {
             return Err(refused(format!(
-                "{} must be switched off for good first, and you have to say that they are: `hasup recover --off {}`. If one of them still \
+                "{} must be switched off for good first, and you have to say that they are: `hasup recover{} --off {}`. If one of them still \
                  runs, clients may write on both sides, and what one side wrote is lost. Nothing was done",
                 missing.join(" and "),
+                if is_forced { " --force" } else { "" },
                 info.off.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(",")
             )));
         }
@@ -216,6 +327,7 @@ impl Shared {
             None => format!("{name} was never heard since hasup started here"),
         });
         let mut facts = vec!["an operator said that the other nodes are off for good".to_owned()];
+        facts.extend(is_forced.then(|| "the operator forced the recovery".to_owned()));
         facts.extend(silences);
         facts.push(info.may_be_lost.clone());
         let why = WhyRecord {
@@ -226,10 +338,11 @@ impl Shared {
         let mut drawn = [0; 4];
         ring::rand::SecureRandom::fill(&ring::rand::SystemRandom::new(), &mut drawn)
             .map_err(|_| refused("The operating system provides no random numbers. Nothing was done"))?;
-        let newest = self.role.pulses.newer_cluster().max(Some(self.own.cluster_generation));
-        let generation = newest.unwrap_or(self.own.cluster_generation).recovered(u32::from_le_bytes(drawn));
+        let generation = self.role.pulses.epochs(|epochs| epochs.next(u32::from_le_bytes(drawn)));
+        let is_final = self.role.pulses.newer_cluster().is_some();
+        let member = self.store.state().is_removed(self.own.me).then(|| self.own_member_record()).transpose()?;
         let at_ms = u64::try_from(crate::sys::clock::wall_now().as_millis()).unwrap_or(u64::MAX);
-        let (order, data_dir) = (RecoveryOrder { generation, at_ms, why }, self.own.data_dir.clone());
+        let (order, data_dir) = (RecoveryOrder { generation, at_ms, why, is_final, member }, self.own.data_dir.clone());
         let saved = tokio::task::spawn_blocking(move || order.save(&data_dir)).await;
         saved.map_err(std::io::Error::other).and_then(|saved| saved).map_err(|error| {
             refused(format!("The order cannot be saved ({error}). Nothing was done. Check the disk of {}", info.node))

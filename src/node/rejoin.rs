@@ -123,6 +123,11 @@ impl Shared {
     pub(super) async fn rejoin(&self, former: Former, among: impl Fn(NodeId) -> bool) -> Result<Answer, HandleError> {
         let name = self.own.name.as_str();
         let own = self.own.cluster_generation;
+        if self.role.pulses.newer_cluster().is_none()
+            && let Some(removed) = self.membership.message(name, &self.store.state())
+        {
+            return Err(refused(format!("Nothing was done. {removed}")));
+        }
         if self.role.pulses.newer_cluster().is_none_or(|newer| newer.life() <= own.life()) {
             return Err(refused(match self.told_of_life() {
                 Some(told) => format!("Nothing was done. {told}"),

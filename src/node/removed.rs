@@ -1,57 +1,195 @@
-//! Whether this node still belongs to the cluster: one that was removed hears nobody, and would think the other nodes are down.
+//! This node's own membership (L29): it asks unreachable members whether it was removed, and records the answer durably.
+//!
+//! A removed node receives no heartbeats, and would otherwise conclude that the other nodes are down.
 
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep_until, timeout_at};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::time::{sleep, timeout};
 
 use super::Shared;
-use crate::peer::{PeerError, PeerRequest};
+use super::names::name_of;
+use crate::ha::view::{Membership, Place};
+use crate::peer::{PeerClient, PeerError, PeerRequest};
+use crate::raft::Aloof;
 use crate::sys::clock::boot_now;
+use crate::sys::fs::write_durably;
+use crate::tables::State;
 use crate::tls::config::MemberProtocol;
+use crate::types::{ClusterGeneration, NodeId};
 
-/// How often a node that hears nobody asks, and for how long nobody was heard then.
-const EVERY: Duration = Duration::from_secs(3);
-/// The same for one that the cluster is known to be removing: three pulses.
-const SOON: Duration = Duration::from_millis(300);
-/// How long an answer may take.
-const LIMIT: Duration = Duration::from_secs(2);
+/// Interval between checks. Shorter than the time after which a node that has just started may accept minority writes.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval while the cluster is removing this node: three heartbeats.
+const LEAVING_CHECK_INTERVAL: Duration = Duration::from_millis(300);
+/// Timeout for asking one member.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Asks the other members while none of them is heard: who is none of them any more is told, which the peer client remembers. Ends
-/// with the node.
-pub(super) async fn ask(shared: Arc<Shared>) {
-    let mut states = shared.store.records();
-    loop {
-        let until = Instant::now() + EVERY;
-        if !is_leaving(&shared) {
-            let ordered = states.wait_for(|applied| applied.state.goals.removing.contains(&shared.own.me));
-            if let Ok(Err(_)) = timeout_at(until, ordered).await {
-                return;
+/// The reports of peers about this node, as stored in `membership.json`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Reports {
+    /// The node and the epoch that the reports are about. They lapse if the machine rejoins or is recovered.
+    node: NodeId,
+    epoch: ClusterGeneration,
+    /// The member that has shown this node's committed removal; the node itself if its own store has it.
+    removed_by: Option<NodeId>,
+    /// Whether a member has reported that this machine is a clone of the node.
+    is_clone: bool,
+}
+
+/// Tracks whether this node was removed from the cluster or is a clone.
+pub(super) struct OwnMembership {
+    me: NodeId,
+    epoch: ClusterGeneration,
+    path: PathBuf,
+    peers: PeerClient,
+    reports: Mutex<Reports>,
+}
+
+impl OwnMembership {
+    /// Loads the reports that an earlier daemon stored. If they are unreadable, the peers are asked again.
+    pub(super) fn load(data_dir: &Path, me: NodeId, epoch: ClusterGeneration, peers: PeerClient) -> Self {
+        let path = data_dir.join("membership.json");
+        let stored = std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Reports>(&bytes)?));
+        if let Some(error) = stored.as_ref().err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
+            tracing::warn!(%error, path = %path.display(), "could not read whether this node was removed; asking the members");
+        }
+        let stored = stored.ok().filter(|reports| (reports.node, reports.epoch) == (me, epoch));
+        let reports = stored.unwrap_or(Reports { node: me, epoch, removed_by: None, is_clone: false });
+        Self { me, epoch, path, peers, reports: Mutex::new(reports) }
+    }
+
+    /// Returns the member that vouches for this node's removal, if it was removed.
+    ///
+    /// A peer counts only if it is in this node's epoch and has applied both the join and the removal of this node id.
+    fn removed_by(&self, state: &State) -> Option<NodeId> {
+        let mut reports = self.reports.lock();
+        if reports.removed_by.is_none() {
+            let mut verdicts = self.peers.verdicts().into_iter();
+            let peer = verdicts.find(|(_, verdict)| verdict.is_asker_removed && verdict.epoch == self.epoch);
+            reports.removed_by = peer.map(|(peer, _)| peer).or_else(|| state.is_removed(self.me).then_some(self.me));
+        }
+        reports.removed_by
+    }
+
+    /// Returns the membership that the decision logic acts on.
+    pub(super) fn get(&self, state: &State) -> Membership {
+        match self.removed_by(state) {
+            Some(_) => Membership::Removed,
+            None if self.peers.disowned_by().is_empty() => Membership::Member,
+            None => Membership::Disputed,
+        }
+    }
+
+    /// Returns whether a member has reported this machine as a clone, now or before a restart.
+    pub(super) fn is_clone(&self) -> bool {
+        self.reports.lock().is_clone
+    }
+
+    /// Returns the message for operators if this node, called `name`, was removed or a member does not know it.
+    pub(super) fn message(&self, name: &str, state: &State) -> Option<String> {
+        let stale = "What is shown here about other nodes is out of date. To join again, run `hasup destroy --yes` here, \
+            then `hasup join`";
+        if let Some(by) = self.removed_by(state) {
+            let source = if by == self.me { String::new() } else { format!(" (reported by {})", name_of(by, state)) };
+            return Some(format!(
+                "{name} is no longer a member of this cluster: it was removed or replaced{source}. PostgreSQL is stopped \
+                 here, and its data directory is kept. {stale}"
+            ));
+        }
+        let peers: Vec<String> = self.peers.disowned_by().into_iter().map(|peer| name_of(peer, state)).collect();
+        (!peers.is_empty()).then(|| {
+            format!(
+                "{name} is no longer a member of this cluster according to {}, but its removal is not confirmed. It accepts \
+                 no writes. Run `hasup nodes list` on another node to see whether it was removed or replaced. {stale}",
+                peers.join(" and ")
+            )
+        })
+    }
+
+    async fn save(&self, reports: &Reports) -> io::Result<()> {
+        let (path, bytes) = (self.path.clone(), serde_json::to_vec(reports)?);
+        tokio::task::spawn_blocking(move || write_durably(&path, &bytes, 0o600)).await?
+    }
+
+    /// Sends a request to `member`. The peer client records the refusal that a removed node gets.
+    async fn ask(&self, member: NodeId) {
+        // A connection from before the removal is closed at the first request, and the second one is refused.
+        for _ in 0..2 {
+            let response = self.peers.call(member, MemberProtocol::Raft, PeerRequest::Ping, REQUEST_TIMEOUT).await;
+            if !matches!(response, Err(PeerError::Unknown { .. })) {
+                break;
             }
-        }
-        let silence = if is_leaving(&shared) { SOON } else { EVERY };
-        sleep_until(until.min(Instant::now() + silence)).await;
-        let now = boot_now();
-        if shared.role.pulses.view().peers.values().any(|peer| now.since(peer.proved_at) < silence) {
-            continue;
-        }
-        for node in shared.store.state().members.keys().copied().filter(|node| *node != shared.own.me) {
-            // the answer itself is of no use here; who was a member until just now is cut off at the first call and told at the next
-            for _ in 0..2 {
-                let asked = shared.network.peers.call(node, MemberProtocol::Raft, PeerRequest::Ping, LIMIT).await;
-                if !matches!(asked, Err(PeerError::Unknown { .. })) {
-                    break;
-                }
-            }
-        }
-        if !shared.network.peers.disowned_by().is_empty() {
-            shared.signals.news.notify_one();
         }
     }
 }
 
-/// Returns whether the cluster is removing this node, as far as it has heard, and it was not told yet that this is done: that word may
-/// not reach it any more.
-fn is_leaving(shared: &Shared) -> bool {
-    shared.store.state().goals.removing.contains(&shared.own.me) && shared.network.peers.disowned_by().is_empty()
+/// Keeps the membership current and stores each change. Runs until the node stops.
+pub(super) async fn watch(shared: Arc<Shared>) {
+    tokio::join!(ask_unreachable_members(&shared), store_changes(&shared));
+}
+
+async fn ask_unreachable_members(shared: &Shared) {
+    let own = &shared.membership;
+    let mut states = shared.store.records();
+    loop {
+        let state = shared.store.state();
+        let before = own.get(&state);
+        if before == Membership::Removed {
+            return;
+        }
+        let is_leaving = state.goals.removing.contains(&own.me);
+        let interval = if is_leaving { LEAVING_CHECK_INTERVAL } else { CHECK_INTERVAL };
+        let (heartbeats, now, disowned_by) = (shared.role.pulses.view().peers, boot_now(), own.peers.disowned_by());
+        let is_reachable =
+            |node: &NodeId| heartbeats.get(node).is_some_and(|peer| now.since(peer.proved_at) < interval);
+        let others = state.members.keys().copied().filter(|node| *node != own.me);
+        let asked = others.filter(|node| !is_reachable(node) || disowned_by.contains(node)).map(|node| async move {
+            own.ask(node).await;
+            // at once, without waiting for members that are down
+            if own.get(&shared.store.state()) != before {
+                shared.signals.news.notify_one();
+            }
+        });
+        join_all(asked).await;
+        let starts_leaving = states.wait_for(|applied| !is_leaving && applied.state.goals.removing.contains(&own.me));
+        if let Ok(Err(_)) = timeout(interval, starts_leaving).await {
+            return;
+        }
+    }
+}
+
+async fn store_changes(shared: &Shared) {
+    let own = &shared.membership;
+    let mut stored = own.reports.lock().clone();
+    let mut rounds = shared.signals.rounds.subscribe();
+    loop {
+        let state = shared.store.state();
+        if own.get(&state) == Membership::Removed {
+            shared.consensus.stay_aloof(Aloof::Removed, true);
+        }
+        match shared.place(&state) {
+            Place::Taken => own.reports.lock().is_clone = true,
+            Place::Known => own.reports.lock().is_clone = false,
+            Place::Moved => {}
+        }
+        let reports = own.reports.lock().clone();
+        if reports != stored {
+            match own.save(&reports).await {
+                Ok(()) => stored = reports,
+                Err(error) => {
+                    tracing::warn!(%error, "could not save that this node was removed or is a clone, retrying");
+                    sleep(CHECK_INTERVAL).await;
+                }
+            }
+        }
+        if rounds.changed().await.is_err() {
+            return;
+        }
+    }
 }

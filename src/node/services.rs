@@ -36,6 +36,9 @@ impl Shared {
     fn order(&self, status: &RootStatus, left: &Left) -> Option<Order> {
         let role = *self.role.published.borrow();
         let state = self.store.state();
+        if status.can_retire() && self.membership.get(&state) == crate::ha::view::Membership::Removed {
+            return Some(Order::Retire {});
+        }
         let record = &state.assignment.as_ref()?.value;
         let news = || {
             let mut news = self.news(&state, record, self.role.plan.borrow().state);

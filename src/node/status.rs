@@ -78,6 +78,9 @@ pub struct Status {
     pub progress: Option<ProgressStatus>,
     /// Every member, in the order of their numbers.
     pub nodes: Vec<NodeStatus>,
+    /// The machines that a recovery excluded and that may still rejoin. Since 0.11.0.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub excluded: Vec<ExcludedNode>,
     /// This node's PostgreSQL.
     pub postgres: PostgresStatus,
     /// Versions of programs on this node.
@@ -154,6 +157,9 @@ pub struct ClusterStatus {
     pub writes_wait: bool,
     /// What an operator should look at, one sentence each.
     pub warnings: Vec<String>,
+    /// The warnings about overruled recoveries whose machines may still accept writes. They are critical. Since 0.11.0.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub overruled: Vec<String>,
     /// What is good to know and needs nobody at once, one sentence each.
     #[serde(default)]
     pub notes: Vec<String>,
@@ -163,6 +169,19 @@ pub struct ClusterStatus {
     /// That all is to stay as it is; absent where nobody has paused the cluster.
     #[serde(default)]
     pub paused: Option<PauseStatus>,
+}
+
+/// A former member that a recovery excluded.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExcludedNode {
+    /// The name that it had as a member.
+    pub name: String,
+    /// The address of its peer port at the time of the recovery.
+    pub address: String,
+    /// Whether hasup runs there again. It then rejoins by itself or waits for `hasup rejoin`.
+    pub is_reachable: bool,
+    /// The version of hasup that it ran at the time of the recovery.
+    pub version: String,
 }
 
 /// A pause.
@@ -457,6 +476,7 @@ impl Status {
             waiting_on: vec!["the node to start".to_owned()],
             progress: None,
             nodes: Vec::new(),
+            excluded: Vec::new(),
             postgres: PostgresStatus::default(),
             versions: Versions { hasup: env!("CARGO_PKG_VERSION").to_owned(), postgres: None },
             certificate_days_left: None,

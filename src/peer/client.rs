@@ -15,7 +15,7 @@ use tokio::time::{Instant, timeout_at};
 use super::dial::DialError;
 use super::frame::PAYLOAD_MAX;
 use super::link::Link;
-use super::message::{Envelope, PeerRequest, PeerResponse};
+use super::message::{Envelope, PeerRequest, PeerResponse, PeerVerdict};
 use crate::codec;
 use crate::tls::TlsContext;
 use crate::tls::config::MemberProtocol;
@@ -140,7 +140,7 @@ struct Inner {
     entrances: Mutex<BTreeMap<(NodeId, MemberProtocol), Arc<Entrance>>>,
     new_links: mpsc::UnboundedSender<Link>,
     /// Members whose newest answer was that this node is none.
-    disowned_by: Mutex<BTreeSet<NodeId>>,
+    disowned_by: Mutex<BTreeMap<NodeId, Option<PeerVerdict>>>,
 }
 
 /// Calls members. Cheap to clone; all clones share one connection per member and purpose.
@@ -208,7 +208,12 @@ impl PeerClient {
 
     /// Returns the members whose newest answer was that this node is no member: it was removed, or another took its place.
     pub fn disowned_by(&self) -> BTreeSet<NodeId> {
-        self.inner.disowned_by.lock().clone()
+        self.inner.disowned_by.lock().keys().copied().collect()
+    }
+
+    /// Returns the verdicts that came with those answers.
+    pub fn verdicts(&self) -> BTreeMap<NodeId, PeerVerdict> {
+        self.inner.disowned_by.lock().iter().filter_map(|(node, verdict)| Some((*node, (*verdict)?))).collect()
     }
 
     /// Asks `target` and waits `within` for its answer, which may be a refusal.
@@ -250,8 +255,8 @@ impl PeerClient {
                 self.inner.disowned_by.lock().remove(&target);
                 codec::decode(&payload).map_err(|error| unknown(Unknown::BadAnswer(error.to_string())))
             }
-            Ok(Ok(Err(DialError::NotAMember))) => {
-                self.inner.disowned_by.lock().insert(target);
+            Ok(Ok(Err(DialError::NotAMember(verdict)))) => {
+                self.inner.disowned_by.lock().insert(target, verdict);
                 Err(not_sent(NotSent::NotAMember))
             }
             Ok(Ok(Err(DialError::Unreachable(tried)))) => Err(not_sent(NotSent::Unreachable(tried))),

@@ -11,7 +11,7 @@ use tokio_rustls::client::TlsStream;
 
 use super::client::PeerAddress;
 use super::frame::{STRANGER_PAYLOAD_MAX, read_frame};
-use super::message::Welcome;
+use super::message::{PeerVerdict, Welcome};
 use super::prepare_socket;
 use crate::codec;
 use crate::tls::config::{MemberProtocol, server_name};
@@ -25,8 +25,8 @@ const HEAD_START: Duration = Duration::from_millis(150);
 /// A member could not be reached, or did not let us in. Nothing was asked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum DialError {
-    /// It answered: this node is no member.
-    NotAMember,
+    /// It answered: this node is no member. Releases before 0.11.0 give no verdict.
+    NotAMember(Option<PeerVerdict>),
     /// What was tried, and how each attempt ended.
     Unreachable(String),
 }
@@ -53,7 +53,7 @@ pub(super) async fn dial(
             let result = timeout(ADDRESS_LIMIT, dial_one(peer, address, protocol, tls)).await;
             match result {
                 Ok(Ok(stream)) => Ok((stream, address.to_owned())),
-                Ok(Err(Failure::NotAMember)) => Err(DialError::NotAMember),
+                Ok(Err(Failure::NotAMember(verdict))) => Err(DialError::NotAMember(verdict)),
                 Ok(Err(Failure::Other(because))) => Err(DialError::Unreachable(format!("{address}: {because}"))),
                 Err(_) => Err(DialError::Unreachable(format!("{address}: no answer within {ADDRESS_LIMIT:?}"))),
             }
@@ -70,7 +70,7 @@ pub(super) async fn dial(
 }
 
 enum Failure {
-    NotAMember,
+    NotAMember(Option<PeerVerdict>),
     Other(String),
 }
 
@@ -101,7 +101,11 @@ async fn dial_one(
     let frame = frame.ok_or_else(|| Failure::Other("it closed the connection without an answer".into()))?;
     match codec::decode::<Welcome>(&frame.payload)? {
         Welcome::Member { .. } => Ok(stream),
-        Welcome::NotAMember => Err(Failure::NotAMember),
+        Welcome::NotAMember => {
+            let frame = read_frame(&mut stream, STRANGER_PAYLOAD_MAX).await.ok().flatten();
+            let verdict = frame.and_then(|frame| codec::decode_from_stranger(&frame.payload).ok());
+            Err(Failure::NotAMember(verdict.map(|(verdict, _)| verdict)))
+        }
     }
 }
 

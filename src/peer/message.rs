@@ -23,7 +23,20 @@ pub enum Welcome {
         version: String,
     },
     /// The certificate is of this cluster, but its node is no present member: it was removed, or replaced.
+    ///
+    /// From 0.11.0 on, a second frame with a [`PeerVerdict`] follows.
     NotAMember,
+}
+
+/// A node's report on its own epoch and on the membership of the node that asks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PeerVerdict {
+    /// The epoch of the responding node.
+    pub epoch: ClusterGeneration,
+    /// Whether the responding node has stopped, because its epoch is superseded or it was removed.
+    pub has_stopped: bool,
+    /// Whether the responding node has applied the removal of the asking node's id.
+    pub is_asker_removed: bool,
 }
 
 /// A request and how long its sender waits.
@@ -114,6 +127,8 @@ pub enum PeerRequest {
     Salvage,
     /// Tell whether the cluster has all that the asking node holds, which it was recovered without. From 0.10.0 on.
     HasAll(Holdings),
+    /// Report the responding node's [`PeerVerdict`]. From 0.11.0 on.
+    Verdict,
 }
 
 /// What a node holds that was left behind: it runs neither PostgreSQL nor Raft any more, so none of it changes.
@@ -276,6 +291,8 @@ pub enum PeerResponse {
     Salvage(#[serde(with = "bytes")] Vec<u8>),
     /// To `HasAll`: it has. The life of the cluster that the answering node belongs to.
     HasAll(ClusterGeneration),
+    /// To `Verdict`.
+    Verdict(PeerVerdict),
 }
 
 /// Something that root has declared, as it is on a node.
@@ -331,6 +348,7 @@ impl PeerResponse {
             | Self::Log(_)
             | Self::Salvage(_)
             | Self::HasAll(_)
+            | Self::Verdict(_)
             | Self::Files(_) => "it gave an unexpected answer".to_owned(),
         }
     }

@@ -23,7 +23,7 @@ use tokio_rustls::server::TlsStream;
 use super::frame::{Frame, PAYLOAD_MAX, STRANGER_PAYLOAD_MAX, put_frame, read_frame};
 use super::gate::{HandshakeGate, JoinThrottle};
 use super::join::{JoinGrant, JoinRefusal, JoinRequest};
-use super::message::{Envelope, PeerRefusal, PeerRequest, PeerResponse, Welcome};
+use super::message::{Envelope, PeerRefusal, PeerRequest, PeerResponse, PeerVerdict, Welcome};
 use super::prepare_socket;
 use crate::codec;
 use crate::tls::{CertificateFacts, NodeIdentity, PeerProtocol, TlsContext};
@@ -58,6 +58,9 @@ pub trait PeerService: Send + Sync + 'static {
     fn is_member(&self, name: &str, node: NodeId) -> bool {
         self.member(name) == Some(node)
     }
+
+    /// Returns the verdict for `node`, which is refused because it is not a member. Must not block.
+    fn verdict(&self, node: NodeId) -> PeerVerdict;
 
     /// Decides about a node that wants to join. Attempts are limited before this is asked; the token is not yet checked.
     fn join(&self, request: JoinRequest, remote: SocketAddr) -> BoxFuture<'_, Result<JoinGrant, JoinRefusal>>;
@@ -217,7 +220,9 @@ impl Member {
                 tracing::warn!(remote = %self.remote, node = %self.identity.node, name = %self.identity.name,
                     "a node that is no member any more tries to connect: it was removed or replaced. To join again, run `hasup destroy --yes` there, then `hasup join`");
             }
-            let refused = send(&mut writer, 0, &codec::encode_for_stranger(&Welcome::NotAMember)).await;
+            send(&mut writer, 0, &codec::encode_for_stranger(&Welcome::NotAMember)).await?;
+            let verdict = self.shared.service.verdict(self.identity.node);
+            let refused = send(&mut writer, 0, &codec::encode_for_stranger(&verdict)).await;
             let _ = writer.shutdown().await;
             return refused;
         }

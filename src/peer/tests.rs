@@ -72,6 +72,10 @@ struct TestService {
 }
 
 impl PeerService for TestService {
+    fn verdict(&self, _node: NodeId) -> super::PeerVerdict {
+        super::PeerVerdict { epoch: crate::types::ClusterGeneration(1), has_stopped: false, is_asker_removed: true }
+    }
+
     fn handle(&self, from: NodeId, request: PeerRequest) -> BoxFuture<'_, PeerResponse> {
         self.asked.lock().push((from, request.clone()));
         Box::pin(async move {

@@ -220,7 +220,8 @@ impl Fence {
     pub(crate) fn take(&self, order: &Order) -> Result<(), String> {
         let now = boot_now();
         let mut state = self.0.state.lock();
-        let gives_up = matches!(order, Order::Leave { .. } | Order::Standby { .. } | Order::End { .. });
+        let gives_up =
+            matches!(order, Order::Leave { .. } | Order::Standby { .. } | Order::End { .. } | Order::Retire {});
         if !(gives_up && state.outlives_role()) {
             state.orders.take(order, now)?;
         }

@@ -54,6 +54,8 @@ pub(crate) struct Orders {
     ended: Generation,
     /// The newest one after which the time alone has ended as well.
     ended_alone: Generation,
+    /// Whether the last order was [`Order::Retire`]: the node does not become a standby once its active role has ended.
+    is_retired: bool,
 }
 
 impl Orders {
@@ -91,6 +93,10 @@ impl Orders {
             | Order::Alone { generation, .. }
             | Order::End { generation, .. } => *generation,
             Order::Reload {} | Order::Hold { .. } | Order::Release { .. } => return Ok(()),
+            Order::Retire {} => {
+                self.retire(now);
+                return Ok(());
+            }
         };
         if let Order::Active { news: Some(news), .. } | Order::Standby { news: Some(news), .. } = order
             && !news.cluster.is_empty()
@@ -161,10 +167,27 @@ impl Orders {
                     Standing::Active | Standing::Leaving | Standing::Standby | Standing::Unknown | Standing::Alone => {}
                 }
             }
-            Order::Reload {} | Order::Hold { .. } | Order::Release { .. } => {}
+            Order::Reload {} | Order::Hold { .. } | Order::Release { .. } | Order::Retire {} => {}
         }
+        self.is_retired &= matches!(order, Order::End { .. });
         self.newest.generation = newest.max(generation);
         Ok(())
+    }
+
+    fn retire(&mut self, now: BootTime) {
+        self.is_retired = true;
+        if let Some(held) = self.role.held() {
+            self.ended = self.ended.max(held);
+            self.ended_alone = self.ended_alone.max(held);
+            self.role = Role::ending(now);
+        } else if self.role.standing == Standing::Standby {
+            self.role = Role::default();
+        }
+    }
+
+    /// Returns the role that follows once everything of the active role has stopped.
+    fn role_after_ending(&self) -> Role {
+        if self.is_retired { Role::default() } else { Role::of(Standing::Standby) }
     }
 
     /// Takes a later deadline; one of another generation, or too far off, counts for nothing.
@@ -186,7 +209,7 @@ impl Orders {
             self.ended = self.ended.max(held);
             self.role = Role::default();
         } else {
-            self.role = Role::of(Standing::Standby);
+            self.role = self.role_after_ending();
         }
         true
     }
@@ -194,7 +217,7 @@ impl Orders {
     /// Notes that nothing is left of what the role needed.
     pub(crate) fn note_gone(&mut self) {
         if self.role.standing == Standing::Ending {
-            self.role = Role::of(Standing::Standby);
+            self.role = self.role_after_ending();
         }
     }
 }

@@ -14,8 +14,9 @@ use super::declared::Declared;
 /// The longest line that either side reads.
 pub(crate) const LINE_BYTES_MAX: u64 = 256 << 10;
 /// What this `hasup root` understands: 0, that of 0.4.0, knows neither [`News`] nor [`Order::Leave`]; 1, that of 0.5.0, mirrors no files.
-/// 2, that of 0.6.0, does not know [`News::fixed`]; 3 knows neither [`News::jobs`] nor [`Order::Alone`].
-pub(crate) const SPEAKS: u32 = 4;
+/// 2, that of 0.6.0, does not know [`News::fixed`]; 3 knows neither [`News::jobs`] nor [`Order::Alone`]; 4 does not know
+/// [`Order::Retire`].
+pub(crate) const SPEAKS: u32 = 5;
 /// The longest name of work that hooks are told.
 const JOB_BYTES_MAX: usize = 200;
 
@@ -77,6 +78,8 @@ pub enum Order {
         /// Its name.
         service: String,
     },
+    /// This node was removed from its cluster: everything that follows a role stops, including what runs on standbys. Since 0.11.0.
+    Retire {},
 }
 
 /// What a node knows of its cluster.
@@ -419,6 +422,11 @@ impl RootStatus {
     /// Returns whether it understands [`News::jobs`] and [`Order::Alone`], and says [`Self::begun`].
     pub fn knows_jobs(&self) -> bool {
         self.speaks >= 4
+    }
+
+    /// Returns whether it understands [`Order::Retire`].
+    pub fn can_retire(&self) -> bool {
+        self.speaks >= 5
     }
 
     /// Returns whether it mirrors files, and so understands [`News::others`].

@@ -124,6 +124,7 @@ impl Root {
             | Order::Leave { .. }
             | Order::Standby { .. }
             | Order::Alone { .. }
+            | Order::Retire {}
             | Order::End { .. } => {
                 let taken = self.machine.fence.take(order);
                 let refused = taken.as_ref().err().map(|why| self.told_refusal(why));

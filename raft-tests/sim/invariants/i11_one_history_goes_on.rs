@@ -37,6 +37,8 @@ pub fn look(world: &mut World) {
     }
     let now = world.now;
     for (host, is_reached) in world.nodes.iter_mut().zip(reached) {
+        // an outsider's epoch may be overruled, so I13 judges such runs
+        let is_reached = is_reached && !world.outsiders.exist;
         host.reached_since = host.reached_since.filter(|_| is_reached).or(is_reached.then_some(now));
     }
 }

@@ -11,6 +11,7 @@ mod i09_one_node_serves;
 pub mod i10_it_heals;
 pub mod i11_one_history_goes_on;
 pub mod i12_who_writes_alone_ends;
+pub mod i13_outsiders_do_no_harm;
 
 use hasup_core::ha::pulse::Datagram;
 use hasup_core::types::Generation;
@@ -22,6 +23,7 @@ use crate::world::World;
 pub fn at_the_end(world: &mut World) {
     i10_it_heals::check(world);
     i12_who_writes_alone_ends::check_kept(world);
+    i13_outsiders_do_no_harm::check_kept(world);
 }
 
 /// A node was told to promote.
@@ -46,6 +48,7 @@ pub fn on_acknowledged(world: &mut World, node: usize, instance: usize, lsn: u64
 /// A client was told that its commit is done.
 pub fn on_served(world: &mut World, node: usize) {
     i11_one_history_goes_on::check(world, node);
+    i13_outsiders_do_no_harm::check_served(world, node);
 }
 
 /// A client was told that its commit is done on a node that writes alone.

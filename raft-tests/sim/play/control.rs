@@ -2,6 +2,7 @@
 
 use hasup_core::ha::alone::Run as RunAlone;
 use hasup_core::ha::decide::decide;
+use hasup_core::ha::epoch::{EpochNotice, EpochOrigin};
 use hasup_core::ha::pulse::PulseCore;
 use hasup_core::ha::record::MemberKind;
 use hasup_core::ha::rules::Mutation;
@@ -55,7 +56,8 @@ impl World {
             // it cannot open its log, and is started again and again
             return self.after(500 * MS, Event::DaemonStart { node });
         }
-        if let Some(generation) = self.nodes[node].begins.take() {
+        if let Some((generation, is_final)) = self.nodes[node].begins.take() {
+            self.nodes[node].epoch_start = (!is_final).then(|| (self.nodes[node].boots, self.local(node)));
             self.begin_life(node, generation);
         }
         let host = &self.nodes[node];
@@ -77,7 +79,10 @@ impl World {
         );
         core.set_rules(self.rules);
         if let Some(newer) = ended_by {
-            core.note_newer(newer);
+            core.receive_notice(local, EpochNotice::bare(newer));
+        }
+        if let Some((_, at)) = host.epoch_start.filter(|(boot, _)| *boot == host.boots) {
+            core.set_epoch_origin(local, EpochOrigin { node: host.id, age: local.since(at) });
         }
         let daemon = Daemon::new(core, host.disk.durable.clone(), local, ended_by, RunAlone::noted(alone_after));
         self.nodes[node].daemon = Some(daemon);
@@ -85,7 +90,7 @@ impl World {
             self.after(0, Event::GuardBack { node });
         }
         let is_member = self.raft.newest().members.contains_key(&self.nodes[node].id);
-        if is_member {
+        if is_member || self.raft.newest().removed.contains(&self.nodes[node].id) {
             self.take_applied(node);
         }
         self.note(|| format!("the daemon of node {} starts", node + 1));
@@ -254,6 +259,7 @@ impl World {
             is_stopping: daemon.is_stopping || self.now < host.unfit_until,
             newer_cluster: daemon.ended_by,
             may_be_left: daemon.is_young,
+            membership: host.membership,
             place: Default::default(),
             kept_back: daemon.kept_back.clone(),
             troubles: self.disk_refuses(node).into_iter().collect(),

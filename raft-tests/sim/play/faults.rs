@@ -191,7 +191,7 @@ impl World {
             }
             Fault::Recover { target } => {
                 let node = self.resolve(target);
-                if let Err(why) = self.recover(node) {
+                if let Err(why) = self.recover(node, false) {
                     self.note(|| format!("node {} does not go on alone: {why}", node + 1));
                 }
             }
@@ -201,6 +201,9 @@ impl World {
                     self.note(|| format!("node {} does not come back: {why}", node + 1));
                 }
             }
+            Fault::Snapshot { target } => self.take_snapshot(self.resolve(target)),
+            Fault::RecoverSnapshot { is_rollback, isolated_for } => self.recover_snapshot(is_rollback, isolated_for),
+            Fault::ExpectHealthy => self.outsiders.is_cluster_healthy = true,
             Fault::Rebuild { target } => {
                 let node = self.resolve(target);
                 self.propose(None, 0, Command::Rebuild(self.nodes[node].id));
@@ -309,7 +312,7 @@ impl World {
         match heal {
             Heal::Power { node } => {
                 let host = &mut self.nodes[node];
-                if host.is_powered {
+                if host.is_powered || host.successor.is_some() {
                     return;
                 }
                 host.is_powered = true;
@@ -349,7 +352,9 @@ impl World {
                     self.heal(Heal::Mark { node });
                     self.heal(Heal::Clocks { node });
                     let is_member = self.raft.newest().members.contains_key(&self.nodes[node].id);
-                    if is_member || self.is_left_behind(node) {
+                    let is_beside = self.outsiders.exist && self.nodes[node].successor.is_none();
+                    let is_rolled_back = self.nodes[node].successor.is_some();
+                    if (is_member && !is_rolled_back) || is_beside || self.is_left_behind(node) {
                         self.heal(Heal::Power { node });
                     }
                     let host = &mut self.nodes[node];

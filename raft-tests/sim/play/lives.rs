@@ -3,9 +3,11 @@
 use std::collections::BTreeSet;
 
 use hasup_core::ha::durable::Durable;
+use hasup_core::ha::epoch::EpochNotice;
 use hasup_core::ha::lives::{ASK_FOR, Survey, first_record, silent};
 use hasup_core::ha::record::{Goals, MemberKind};
 use hasup_core::ha::rules::Mutation;
+use hasup_core::ha::view::Membership;
 use hasup_core::types::{ClusterGeneration, NodeId};
 
 use crate::disk::Disk;
@@ -37,7 +39,7 @@ impl World {
     }
 
     /// Has `node` go on alone, as `hasup recover` does: an error is what keeps it from that.
-    pub fn recover(&mut self, node: usize) -> Result<(), String> {
+    pub fn recover(&mut self, node: usize, is_forced: bool) -> Result<(), String> {
         let now = self.local(node);
         let life = self.nodes[node].life;
         self.enter(life);
@@ -60,6 +62,7 @@ impl World {
             pulses: &daemon.core.view(),
             data: Some(daemon.durable.data),
             position: daemon.report.data.and_then(|data| data.position),
+            is_forced,
         };
         if let Some(obstacle) = survey.obstacle() {
             return Err(format!("{obstacle:?}"));
@@ -67,17 +70,32 @@ impl World {
         if let Some(why) = self.disk_refuses(node) {
             return Err(why.of("its disk"));
         }
-        let newest = daemon.ended_by.max(Some(own)).unwrap_or(own);
-        let drawn = u32::try_from(self.rng.between(0, u64::from(u32::MAX))).unwrap_or(0);
-        self.nodes[node].begins = Some(newest.recovered(drawn));
+        let runs = |member: &NodeId| {
+            let other = self.index_of(*member);
+            let is_running = self.nodes[other].daemon.as_ref().is_some_and(|daemon| daemon.ended_by.is_none());
+            let responds = self.nodes[other].frozen.is_none() && self.passes(node, other) && self.passes(other, node);
+            !survey.is_heard(*member) && is_running && responds
+        };
+        if !is_forced && (host.membership == Membership::Removed || state.members.keys().any(runs)) {
+            return Err("it was removed, or a node that should be off runs".to_owned());
+        }
+        let (epochs, is_final) = (daemon.core.epochs().clone(), daemon.ended_by.is_some());
+        self.nodes[node].begins = Some((epochs.next(self.random_epoch_part()), is_final));
         self.daemon_killed(node);
         let delay = self.rng.millis(50, 600);
         self.after(delay, Event::DaemonStart { node });
         Ok(())
     }
 
+    /// Draws the part of a new epoch that makes it unique.
+    pub fn random_epoch_part(&mut self) -> u32 {
+        u32::try_from(self.rng.between(0, u64::from(u32::MAX))).unwrap_or(0)
+    }
+
     /// Begins a life of the cluster with `node` alone, from what that has applied.
     pub fn begin_life(&mut self, node: usize, generation: ClusterGeneration) {
+        let is_outsider = self.is_outsider(node);
+        self.outsiders.exist |= is_outsider;
         let host = &self.nodes[node];
         let state = &self.raft.log[host.applied];
         let Durable { acknowledged, barred, resigned, incarnation, .. } = host.disk.durable;
@@ -96,14 +114,20 @@ impl World {
                 .map(|(id, info)| (*id, Info { nofailover: false, ..*info }))
                 .collect(),
             options: state.options.clone(),
+            removed: state.removed.clone(),
+            overruled: state.overruled.clone(),
         };
         let group = Raft::new(begun, vec![[host.id].into()], self.raft.term + 1);
         let life = self.lives.len();
-        self.lives.push(Life { generation, group: Some(group), left });
+        let mut clones = self.lives[self.life].clones.clone();
+        clones.insert(host.id, node);
+        self.lives.push(Life { generation, group: Some(group), left, parent: Some(self.life), clones });
         let host = &mut self.nodes[node];
         (host.life, host.applied, host.ended_by, host.reached_since) = (life, 0, None, None);
-        host.is_marked = false;
-        self.present = life;
+        (host.is_marked, host.membership) = (false, Membership::Member);
+        if !is_outsider {
+            self.present = life;
+        }
         self.enter(life);
         self.note(|| format!("node {} goes on alone, in life {generation:?}", node + 1));
         self.after(MS, Event::Raft { life });
@@ -161,9 +185,18 @@ impl World {
 
     /// An operator does the next step to have one cluster again, and looks again later.
     pub fn reunite(&mut self) {
+        if self.outsiders.exist && !self.outsiders.is_chosen {
+            if !self.choose_side() {
+                self.after(700 * MS, Event::Heal { heal: Heal::Lives });
+            }
+            return;
+        }
         let present = self.present;
         let is_of = |host: &Node| host.life == present && host.successor.is_none();
-        let has_ended = |host: &Node| host.daemon.as_ref().is_some_and(|daemon| daemon.ended_by.is_some());
+        let has_ended = |host: &Node| {
+            host.membership == Membership::Member
+                && host.daemon.as_ref().is_some_and(|daemon| daemon.ended_by.is_some())
+        };
         let survivors: Vec<usize> =
             (0..self.nodes.len()).filter(|node| is_of(&self.nodes[*node]) && has_ended(&self.nodes[*node])).collect();
         let told: Vec<(usize, Result<(), String>)> = if survivors.is_empty() {
@@ -173,11 +206,13 @@ impl World {
                 return;
             }
             out.into_iter().map(|node| (node, self.come_back(node))).collect()
+        } else if self.outsiders.is_chosen {
+            return self.break_rule("I13", format!("the side that the operator chose has stopped: {survivors:?}"));
         } else {
             // two went on apart: the data of the last one are to stay
             let mut tried = Vec::new();
             for node in survivors {
-                let done = self.recover(node);
+                let done = self.recover(node, false);
                 let is_done = done.is_ok();
                 tried.push((node, done));
                 if is_done {
@@ -202,14 +237,25 @@ impl World {
         self.rejoin(node)
     }
 
-    /// Takes the word that there is a life of the cluster, as any node may tell.
-    pub fn hear_life(&mut self, node: usize, newer: ClusterGeneration) {
-        let own = self.lives[self.nodes[node].life].generation;
+    /// Acts on the decisions of a daemon's epoch logic, if there are new ones.
+    pub fn follow_epochs(&mut self, node: usize) {
         let Some(daemon) = &mut self.nodes[node].daemon else { return };
-        if newer.ends(own) && daemon.ended_by < Some(newer) {
-            daemon.ended_by = Some(newer);
-            daemon.core.note_newer(newer);
-            self.note(|| format!("node {} hears of life {newer:?}", node + 1));
+        let epochs = daemon.core.epochs();
+        if std::mem::replace(&mut daemon.epoch_changes, epochs.changes()) == epochs.changes() {
+            return;
+        }
+        let (to_overrule, superseded_by) = (epochs.to_overrule(), epochs.superseded_by());
+        let is_changed = std::mem::replace(&mut daemon.ended_by, superseded_by) != superseded_by;
+        for (epoch, _) in to_overrule {
+            self.outsiders.exist = true;
+            self.note(|| format!("node {} proposes to overrule {epoch:?}", node + 1));
+            self.propose(None, 0, Command::Overrule(epoch));
+        }
+        if is_changed {
+            self.note(|| format!("node {} is superseded by {superseded_by:?}", node + 1));
+            if superseded_by.is_some() {
+                crate::invariants::i13_outsiders_do_no_harm::check_superseded(self, node);
+            }
             self.remember(node);
             self.news(node);
         }
@@ -252,9 +298,10 @@ impl World {
         let members = self.raft.log[host.applied].members.keys().copied();
         let silent = silent(members, host.id, &daemon.core.view(), local, &daemon.timing);
         let left: BTreeSet<usize> = self.lives[host.life].left.clone();
+        let ids: Vec<NodeId> = left.iter().map(|left| self.nodes[*left].id).collect();
         let Some(daemon) = &mut self.nodes[node].daemon else { return };
         daemon.asked_at = now;
-        let told = left.iter().map(|left| (NodeId(*left as u64 + 1), daemon.core.farewell(local))).collect();
+        let told = ids.into_iter().map(|left| (left, daemon.core.farewell(local))).collect();
         self.send(node, told);
         let asked: Vec<usize> = silent.into_iter().map(|silent| self.index_of(silent)).chain(left).collect();
         for other in asked {
@@ -268,15 +315,24 @@ impl World {
 
     /// A daemon's API is asked, and answers: each hears of the newest life that the other knows.
     pub fn word(&mut self, from: usize, to: usize) {
-        let known = |node: usize| {
-            let host = &self.nodes[node];
-            let daemon = host.daemon.as_ref()?;
-            Some(daemon.ended_by.unwrap_or(self.lives[host.life].generation))
+        let newest =
+            |world: &Self, node: usize| Some(world.nodes[node].daemon.as_ref()?.core.newest_notice(world.local(node)));
+        let Some(request) = newest(self, from).filter(|_| self.passes(from, to) && self.passes(to, from)) else {
+            return;
         };
-        let (Some(asking), Some(asked)) = (known(from), known(to)) else { return };
-        if self.passes(from, to) && self.passes(to, from) {
-            self.hear_life(to, asking);
-            self.hear_life(from, asked);
+        let rebuttal = self.deliver_notice(to, request);
+        let Some(response) = rebuttal.or_else(|| newest(self, to)) else { return };
+        if let Some(rebuttal) = self.deliver_notice(from, response) {
+            self.deliver_notice(to, rebuttal);
         }
+    }
+
+    /// Passes a notice to the daemon of `node`, in that node's epoch. Returns its rebuttal.
+    fn deliver_notice(&mut self, node: usize, notice: EpochNotice) -> Option<EpochNotice> {
+        self.enter(self.nodes[node].life);
+        let local = self.local(node);
+        let rebuttal = self.nodes[node].daemon.as_mut()?.core.receive_notice(local, notice);
+        self.follow_epochs(node);
+        rebuttal
     }
 }

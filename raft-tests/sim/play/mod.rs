@@ -8,6 +8,7 @@ mod faults;
 mod guard;
 mod lives;
 mod network;
+mod outsiders;
 mod postgres;
 mod raft;
 mod streams;

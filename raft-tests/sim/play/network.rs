@@ -51,8 +51,10 @@ impl World {
         let Some(daemon) = &mut self.nodes[to].daemon else { return };
         let mut received = daemon.core.receive(local, from_id, datagram);
         daemon.core.fall_in(local, from_id, &mut received);
-        if let Some(newer) = received.newer_cluster {
-            self.hear_life(to, newer);
+        self.follow_epochs(to);
+        if let Some(rebuttal) = received.rebuttal.filter(|_| self.passes(to, from)) {
+            let delay = self.network.delay(&mut self.rng, to, from);
+            self.after(delay, Event::Datagram { to: from, from: to, datagram: Box::new(rebuttal) });
         }
         self.extend(to);
         for (_, reply) in &received.replies {
@@ -74,6 +76,8 @@ impl World {
         let round = daemon.core.tick(local);
         self.extend(node);
         self.send(node, round);
+        self.follow_epochs(node);
+        self.ask_membership(node);
         if self.lives.len() > 1 {
             self.tell_lives(node);
         }

@@ -5,6 +5,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use hasup_core::ha::assign::{Order, assign};
+use hasup_core::ha::epoch::EpochContext;
 use hasup_core::ha::planned::Due;
 use hasup_core::ha::record::{DataMember, MemberKind, Multiplier, ResignReason, SwitchoverGoal};
 use hasup_core::ha::timing::Timing;
@@ -127,7 +128,8 @@ impl World {
             .raft
             .leader
             .is_some_and(|leader| leader == node || (self.passes(leader, node) && self.passes(node, leader)));
-        let has_stopped = self.disk_refuses(node).is_some();
+        let has_stopped =
+            self.disk_refuses(node).is_some() || self.raft.newest().removed.contains(&self.nodes[node].id);
         let host = &mut self.nodes[node];
         let is_slow = self.now < host.slow_apply_until && self.raft.leader != Some(node);
         if !hears || is_slow || has_stopped || host.applied >= upto || host.daemon.is_none() {
@@ -158,6 +160,9 @@ impl World {
         daemon.timing = Timing::from_options(&state.options);
         let peers = state.members.keys().copied().filter(|peer| *peer != me).collect();
         daemon.core.set_peers(&peers);
+        let (removed, overruled) = (state.removed.clone(), state.overruled.clone());
+        daemon.core.set_epoch_context(EpochContext { may_overrule: true, removed, overruled });
+        self.follow_epochs(node);
     }
 
     /// Plans a look of the leader.
@@ -292,7 +297,7 @@ impl World {
                 if !is_free(record, node) {
                     return;
                 }
-                state.members.remove(&node);
+                state.removed.extend(state.members.remove(&node).map(|_| node));
                 state.goals = state.goals.without(node);
             }
             Command::Switchover(to) => {
@@ -319,6 +324,9 @@ impl World {
                 if let Some(info) = state.members.get_mut(&node) {
                     info.nofailover = is_marked;
                 }
+            }
+            Command::Overrule(epoch) => {
+                state.overruled.insert(epoch);
             }
             Command::Durability(durability) => state.options.durability = durability,
             Command::Multiplier(thousandths) => state.options.check_ttl_multiplier = Multiplier { thousandths },

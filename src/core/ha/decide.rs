@@ -15,14 +15,14 @@ use super::pulse::{ActiveReport, DataReport, Report, Stance, StatedPosition};
 use super::record::{MemberKind, ResignReason};
 use super::rules::Mutation;
 use super::state::NodeState;
-use super::view::{Job, NodeView, Place};
+use super::view::{Job, Membership, NodeView, Place};
 use crate::types::{BootTime, Generation, NodeId};
 
 /// Decides what this node does now. Total: every view has a plan.
 pub fn decide(view: &NodeView) -> Plan {
     let mut draft = Draft::new(view);
-    if let Some(newer) = view.newer_cluster.filter(|_| !view.rules.broken(Mutation::ServeLeftBehind)) {
-        stand_aside(view, WaitingOn::LeftBehind { newer }, &mut draft);
+    if let Some(why) = exclusion(view) {
+        stand_aside(view, why, &mut draft);
         if draft.steps.is_empty() && view.guard.has_processes {
             // nobody may read here what the cluster has left behind
             draft.step(Step::Fence { generation: view.durable.acknowledged });
@@ -56,6 +56,15 @@ pub fn decide(view: &NodeView) -> Plan {
         }
     }
     draft.finish()
+}
+
+/// Returns why this node must not serve at all: it was removed (L29), or its epoch is superseded (L26).
+fn exclusion(view: &NodeView) -> Option<WaitingOn> {
+    if view.membership == Membership::Removed && !view.rules.broken(Mutation::ServeRemoved) {
+        return Some(WaitingOn::Removed);
+    }
+    let newer = view.newer_cluster.filter(|_| !view.rules.broken(Mutation::ServeLeftBehind))?;
+    Some(WaitingOn::LeftBehind { newer })
 }
 
 /// The plan as it grows.

@@ -49,6 +49,8 @@ pub struct Survey<'a> {
     pub data: Option<DataState>,
     /// Where its log ends.
     pub position: Option<WalPosition>,
+    /// Whether the operator overrides [`Obstacle::LeftBehind`].
+    pub is_forced: bool,
 }
 
 /// Why the cluster does not go on with one node alone.
@@ -70,9 +72,14 @@ impl Survey<'_> {
         node == self.me || self.pulses.peers.get(&node).is_some_and(|peer| peer.is_heard_lately(self.now))
     }
 
+    /// Returns whether a higher epoch supersedes the node's own, so that other nodes may still be serving.
+    pub fn is_outranked(&self) -> bool {
+        self.ended_by.is_some_and(|newer| newer.life() > self.life.life())
+    }
+
     /// Returns what keeps the node from going on alone, if anything does.
     pub fn obstacle(&self) -> Option<Obstacle> {
-        if self.ended_by.is_some_and(|newer| newer.life() > self.life.life()) {
+        if self.is_outranked() && !self.is_forced {
             return Some(Obstacle::LeftBehind);
         }
         // two that went on apart have both stopped: one of them goes on, whoever answers
@@ -148,7 +155,8 @@ mod tests {
             let pulses = PulseView { peers, ..PulseView::default() };
             let (members, position) = (members.clone(), Some(at(50)));
             let (me, voter_sets, pulses) = (NodeId(1), &voter_sets[..], &pulses);
-            Survey { now, me, life, ended_by, members, voter_sets, pulses, data: Some(data), position }.obstacle()
+            let (data, is_forced) = (Some(data), false);
+            Survey { now, me, life, ended_by, members, voter_sets, pulses, data, position, is_forced }.obstacle()
         };
         let obstacle = |peers: &[(u64, PeerView)], data| obstacle_in(first, None, peers, data);
         let (behind, ahead, lost) = (heard(40, 0), heard(60, 0), heard(60, 9));

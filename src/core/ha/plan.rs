@@ -202,6 +202,8 @@ pub enum WaitingOn {
         /// Which life.
         newer: ClusterGeneration,
     },
+    /// This node was removed from the cluster (L29).
+    Removed,
     /// A member is silent, and may have gone on without this node, which has only just begun: it is asked first (L26).
     SilentMembers,
     /// Others have a newer record, which names another active node perhaps.
@@ -291,6 +293,9 @@ impl fmt::Display for WaitingOn {
             Self::FirstRecord => f.write_str("the cluster's first assignment"),
             Self::LeftBehind { .. } => f.write_str(
                 "an operator: the cluster was recovered without this node, or on two nodes apart. `hasup status` on this node says what to do",
+            ),
+            Self::Removed => f.write_str(
+                "an operator: this node is no longer a member of this cluster. `hasup status` on this node says what to do",
             ),
             Self::SilentMembers => {
                 f.write_str("members that are silent, and may have gone on without this node, to be asked")

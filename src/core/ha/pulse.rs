@@ -13,7 +13,8 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::quorum::majority_of;
+use super::epoch::{EpochContext, EpochDetails, EpochNotice, EpochOrigin, Epochs, PeerEvidence};
+use super::quorum::{majority_of, majority_of_every};
 use super::record::{CommitSet, DataMember, ResignReason, known_reason};
 use super::rules::{Mutation, Rules};
 use super::state::{self, NodeState};
@@ -51,6 +52,12 @@ pub struct Datagram {
     pub echo: Option<Echo>,
     /// The sender's word about itself.
     pub report: Report,
+    /// The rest of the notice of [`Self::cluster_generation`]. Since 0.11.0.
+    #[serde(default)]
+    pub epoch_details: EpochDetails,
+    /// For how long the cluster has kept quorum, as far as the sender knows. Since 0.11.0.
+    #[serde(default)]
+    pub quorum_age: Option<Duration>,
 }
 
 /// A generation, and how long it is held from the sending of the datagram that asks for it (L1).
@@ -241,8 +248,9 @@ pub struct Received {
     pub lease: Option<(Generation, BootTime)>,
     /// Whether the control loop should look: a peer's report changed, or a lease began.
     pub is_news: bool,
-    /// Another life of the cluster, which ends this one: this node has been left behind (L26).
-    pub newer_cluster: Option<ClusterGeneration>,
+    /// The answer to a notice of an overruled epoch (L26). It goes to the source address of the datagram, because a clone is not at
+    /// the address of the member whose key it has.
+    pub rebuttal: Option<Datagram>,
     /// When that was sent which the datagram answers, if it answers anything.
     pub proved_at: Option<BootTime>,
 }
@@ -256,13 +264,16 @@ struct Peer {
     granted: Option<(Generation, BootTime)>,
 }
 
+/// Returns an instant after which `node` provably sent a heartbeat.
+fn last_heartbeat(peers: &BTreeMap<NodeId, Peer>, node: NodeId) -> Option<BootTime> {
+    Some(peers.get(&node)?.view.as_ref()?.proved_at)
+}
+
 /// One node's pulses.
 #[derive(Debug, Clone)]
 pub struct PulseCore {
     me: NodeId,
-    cluster_generation: ClusterGeneration,
-    /// Another life of the cluster, which ends this node's own.
-    ended_by: Option<ClusterGeneration>,
+    epochs: Epochs,
     boot: BootId,
     incarnation: DaemonIncarnation,
     timing: Timing,
@@ -290,8 +301,7 @@ impl PulseCore {
     ) -> Self {
         Self {
             me,
-            cluster_generation,
-            ended_by: None,
+            epochs: Epochs::new(me, cluster_generation),
             boot,
             incarnation,
             timing,
@@ -319,9 +329,54 @@ impl PulseCore {
         self.timing = timing;
     }
 
-    /// Takes that a life of the cluster has ended this node's own: whoever still speaks to it is told.
-    pub fn note_newer(&mut self, newer: ClusterGeneration) {
-        self.ended_by = self.ended_by.max(Some(newer));
+    /// Returns this node's knowledge of cluster epochs.
+    pub fn epochs(&self) -> &Epochs {
+        &self.epochs
+    }
+
+    /// Records the recovery that started this node's epoch.
+    pub fn set_epoch_origin(&mut self, now: BootTime, origin: EpochOrigin) {
+        self.epochs.set_origin(now, origin);
+    }
+
+    /// Updates the replicated facts that decide about epoch notices.
+    pub fn set_epoch_context(&mut self, context: EpochContext) {
+        let may_overrule = context.may_overrule && !self.rules.broken(Mutation::NeverOverrule);
+        self.epochs.set_context(EpochContext { may_overrule, ..context });
+    }
+
+    /// Handles an authenticated epoch notice, however it arrived. Returns the rebuttal to send back if its epoch is overruled.
+    pub fn receive_notice(&mut self, now: BootTime, notice: EpochNotice) -> Option<EpochNotice> {
+        let last_heartbeat = |node| last_heartbeat(&self.peers, node);
+        self.epochs.receive(now, notice, &PeerEvidence { lease: self.timing.lease, last_heartbeat: &last_heartbeat })
+    }
+
+    /// Returns the notice of the epoch that superseded this node, or else of its own.
+    pub fn newest_notice(&self, now: BootTime) -> EpochNotice {
+        let superseding = self.epochs.superseding_notice(now, self.has_stopped());
+        superseding.unwrap_or_else(|| self.epochs.own_notice(now, self.has_stopped()))
+    }
+
+    /// Returns for how long the cluster has kept quorum; `None` if this node has not seen one lately.
+    pub fn quorum_age(&self, now: BootTime) -> Option<Duration> {
+        self.epochs.quorum_age(now, self.timing.lease)
+    }
+
+    fn has_stopped(&self) -> bool {
+        self.stance.report.state == NodeState::Failed
+    }
+
+    fn notice_datagram(&mut self, now: BootTime, notice: EpochNotice) -> Datagram {
+        Datagram { cluster_generation: notice.epoch, epoch_details: notice.details, ..self.datagram(now, None, true) }
+    }
+
+    fn tick_epochs(&mut self, now: BootTime) {
+        let last_heartbeat = |node| last_heartbeat(&self.peers, node);
+        let lease = self.timing.lease;
+        let is_reachable = |node| node == self.me || last_heartbeat(node).is_some_and(|sent| now.since(sent) <= lease);
+        let voters = &self.stance.voter_sets;
+        let has_quorum = !voters.is_empty() && majority_of_every(voters, is_reachable);
+        self.epochs.tick(now, has_quorum, &PeerEvidence { lease, last_heartbeat: &last_heartbeat });
     }
 
     /// Replaces the rules in force: for the simulator, which leaves one out to see that it is missed.
@@ -368,21 +423,23 @@ impl PulseCore {
     /// Takes a datagram whose sender the transport has authenticated as `from`.
     pub fn receive(&mut self, now: BootTime, from: NodeId, datagram: Datagram) -> Received {
         let mut received = Received::default();
-        if datagram.cluster_generation != self.cluster_generation {
-            if datagram.cluster_generation.ends(self.cluster_generation) {
-                received.newer_cluster = Some(datagram.cluster_generation);
-            }
-            if self.cluster_generation.ends(datagram.cluster_generation) && !datagram.is_reply {
-                // who was left behind may hear of it on no other way than this one
+        let (own, changes) = (self.epochs.own(), self.epochs.changes());
+        let notice = EpochNotice { epoch: datagram.cluster_generation, details: datagram.epoch_details };
+        let rebuttal = self.receive_notice(now, notice);
+        if notice.epoch != own {
+            received.is_news = self.epochs.changes() != changes;
+            received.rebuttal = rebuttal.map(|rebuttal| self.notice_datagram(now, rebuttal));
+            if own.ends(notice.epoch) && !datagram.is_reply {
+                // a stale member may have no other way to learn of this epoch
                 let told = self.datagram(now, None, true);
                 received.replies.push((from, told));
             }
             return received;
         }
-        let is_mutated = self.rules.broken(Mutation::TellNobodyOfLife);
-        if let Some(newer) = self.ended_by.filter(|_| !datagram.is_reply && !is_mutated) {
-            // it may have no other way to hear of that, and still be one of a majority
-            let told = Datagram { cluster_generation: newer, ..self.datagram(now, None, true) };
+        let is_relayed = !datagram.is_reply && !self.rules.broken(Mutation::TellNobodyOfLife);
+        if let Some(newer) = self.epochs.superseding_notice(now, self.has_stopped()).filter(|_| is_relayed) {
+            // the sender may have no other way to learn of it, and still be part of a majority
+            let told = self.notice_datagram(now, newer);
             received.replies.push((from, told));
         }
         let proved_at = datagram.echo.and_then(|echo| self.stamp_of(&echo));
@@ -416,6 +473,9 @@ impl PulseCore {
                     .as_ref()
                     .is_none_or(|view| view.report != datagram.report || !view.is_fresh(now, &self.timing));
                 peer.view = Some(PeerView { report: datagram.report, proved_at });
+            }
+            if let Some(age) = datagram.quorum_age.filter(|_| now.since(proved_at) <= self.timing.lease) {
+                self.epochs.adopt_quorum_age(now, age, self.timing.lease);
             }
         }
         if let (Some(Echo { grants: Some(granted), .. }), Some(mut stamp)) = (datagram.echo, proved_at)
@@ -523,6 +583,7 @@ impl PulseCore {
     /// Returns a pulse for each peer; `answer` goes with the one for the peer that it is for.
     fn round(&mut self, now: BootTime, answer: Option<(NodeId, Echo)>) -> Vec<(NodeId, Datagram)> {
         self.next_round = now + self.timing.pulse;
+        self.tick_epochs(now);
         let peers: Vec<_> = self.peers.iter().map(|(node, peer)| (*node, peer.newest)).collect();
         let round = peers.into_iter().map(|(node, newest)| {
             let answer = answer.filter(|(to, _)| *to == node).map(|(_, echo)| echo);
@@ -542,8 +603,11 @@ impl PulseCore {
         }
         let mut report = self.stance.report.clone();
         report.hears = self.heard_now(now);
+        let own = self.epochs.own_notice(now, self.has_stopped());
         Datagram {
-            cluster_generation: self.cluster_generation,
+            cluster_generation: own.epoch,
+            epoch_details: own.details,
+            quorum_age: self.quorum_age(now),
             from: self.me,
             boot: self.boot,
             incarnation: self.incarnation,

@@ -600,6 +600,10 @@ pub enum EventKind {
     Paused,
     /// That is over.
     Resumed,
+    /// The cluster overruled a recovery on a clone or on a removed node.
+    RecoveryOverruled,
+    /// The other side of an overruled recovery is known to have stopped.
+    OverruledStopped,
 }
 
 impl EventKind {
@@ -630,6 +634,8 @@ impl EventKind {
             Self::Recovered => "recovered",
             Self::Paused => "paused",
             Self::Resumed => "resumed",
+            Self::RecoveryOverruled => "recovery_overruled",
+            Self::OverruledStopped => "overruled_stopped",
         }
     }
 }

@@ -61,6 +61,10 @@ pub enum Mutation {
     AcceptStale,
     /// A node serves on though it has heard that the cluster goes on without it (L26).
     ServeLeftBehind,
+    /// A node keeps serving although it has learned of its removal (L29).
+    ServeRemoved,
+    /// A cluster stops for a recovery on a clone or on a removed node instead of overruling it (L26).
+    NeverOverrule,
     /// A daemon that has begun does not ask whom it does not hear (L26).
     BeginWithoutAsking,
     /// A node that has heard that the cluster goes on without it does not tell those that still speak to it (L26).

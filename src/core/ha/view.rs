@@ -66,6 +66,8 @@ pub struct NodeView {
     pub newer_cluster: Option<ClusterGeneration>,
     /// Whether this node has only just begun, and still asks a member that is silent whether the cluster has gone on without it (L26).
     pub may_be_left: bool,
+    /// Whether this node is still a member.
+    pub membership: Membership,
     /// Whether the members know where this node is.
     pub place: Place,
     /// The members that an operator marked never to be made active.
@@ -74,6 +76,18 @@ pub struct NodeView {
     pub troubles: BTreeSet<Trouble>,
     /// What it does without a majority (L28).
     pub alone: AloneView,
+}
+
+/// A node's knowledge of its own membership (L29).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Membership {
+    /// Nothing suggests that the node was removed.
+    #[default]
+    Member,
+    /// A peer does not know the node, but has shown no committed removal. That peer may have been rolled back.
+    Disputed,
+    /// The node's removal is committed.
+    Removed,
 }
 
 /// What a node may do that reaches no majority.

@@ -11,6 +11,8 @@ pub enum Aloof {
     Young,
     /// The cluster was recovered without it: its group decides nothing any more, and answers nobody.
     Left,
+    /// The node was removed from the cluster: its copy of the store is stale for good.
+    Removed,
 }
 
 /// The reasons that hold now.

@@ -12,7 +12,7 @@ use crate::ha::planned::PlannedSwitchover;
 use crate::ha::record::{
     Assignment, ClusterIdentity, Event, Goals, JoinToken, Limits, Member, MemberKind, Options, Trust,
 };
-use crate::types::{Generation, NodeId, NodeName};
+use crate::types::{ClusterGeneration, Generation, NodeId, NodeName};
 
 /// The longest key.
 pub const KEY_BYTES_MAX: usize = 4 << 10;
@@ -187,6 +187,19 @@ pub enum Command {
         /// How many parts they were.
         parts: u64,
     },
+    /// Overrules the epoch that a clone or a removed node has started. This and the next command are written once
+    /// [all members know them](super::State::may_exclude).
+    OverruleEpoch {
+        /// The epoch whose notices no longer count.
+        epoch: ClusterGeneration,
+        /// The node that recovered.
+        node: NodeId,
+    },
+    /// Records that the nodes of an overruled epoch have stopped.
+    ConfirmEpochStopped {
+        /// The overruled epoch.
+        epoch: ClusterGeneration,
+    },
 }
 
 impl Command {
@@ -247,6 +260,8 @@ impl Command {
             Self::Transact { .. } => "transact",
             Self::Stage { .. } => "stage",
             Self::Unstage { .. } => "unstage",
+            Self::OverruleEpoch { .. } => "overrule_epoch",
+            Self::ConfirmEpochStopped { .. } => "confirm_epoch_stopped",
         }
     }
 }

@@ -23,6 +23,8 @@ pub struct Survivor {
     pub incarnation: DataIncarnation,
     /// What to write into the history.
     pub event: Event,
+    /// Its member record, if it has applied its own removal and an operator forces the recovery.
+    pub member: Option<Member>,
 }
 
 impl State {
@@ -33,20 +35,24 @@ impl State {
     /// The survivor is no member, or the cluster has no identity: nothing is changed.
     pub fn recover(&mut self, index: u64, survivor: &Survivor) -> Result<(), &'static str> {
         let node = survivor.node;
-        let own = self.members.get(&node).ok_or("this node is no member of the cluster")?;
+        let own = self.members.get(&node).map(Arc::as_ref).or(survivor.member.as_ref());
+        let own = own.ok_or("this node is no member of the cluster")?;
         // nobody else is there to take the role, should its PostgreSQL end: the others join by a copy of it
-        let own = Arc::new(Member { nofailover: false, ..(**own).clone() });
+        let own = Arc::new(Member { nofailover: false, ..own.clone() });
         let mut identity = (*self.identity.as_ref().ok_or("the cluster was never begun")?.value).clone();
         identity.generation = survivor.generation;
         self.identity = Some(Versioned { value: Arc::new(identity), index });
 
         let addresses = self.client_addresses();
+        self.former.remove(&node);
+        self.members.clone().values().for_each(|member| self.shut_out_predecessors(member));
         for (id, member) in self.members.iter().filter(|(id, _)| **id != node) {
             self.left_behind.insert(*id, Arc::clone(member));
         }
         while self.left_behind.len() > LEFT_KEPT {
             self.left_behind = self.left_behind.without_min().1;
         }
+        self.shut_out = self.shut_out.iter().copied().filter(|id| self.left_behind.contains_key(id)).collect();
         let lost: Vec<_> = self.members.values().filter(|member| member.id != node).cloned().collect();
         lost.into_iter().for_each(|member| self.note_former(member.id, member.name.clone()));
         self.members = [(node, Arc::clone(&own))].into_iter().collect();
@@ -67,19 +73,6 @@ impl State {
         self.events.push_back(Arc::new(StoredEvent { id: EventId { index, part: 0 }, event }));
         Ok(())
     }
-
-    /// Returns the members that the cluster was recovered without and that nothing has taken the place of since: they are told that it has gone on,
-    /// and must not serve.
-    pub fn are_left_behind(&self) -> impl Iterator<Item = &Member> {
-        let is_replaced = |left: &&Member| {
-            let is_same = |member: &Member| {
-                member.name == left.name
-                    || left.peer_addresses.iter().any(|address| member.peer_addresses.contains(address))
-            };
-            self.members.values().any(|member| is_same(member))
-        };
-        self.left_behind.values().map(AsRef::as_ref).filter(move |left| !is_replaced(left))
-    }
 }
 
 #[cfg(test)]
@@ -97,6 +90,7 @@ mod tests {
             heard: Generation(9),
             incarnation: DataIncarnation(4),
             event: event("recovered"),
+            member: None,
         }
     }
 

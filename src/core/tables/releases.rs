@@ -23,6 +23,9 @@ const COMPARES_ITEMS: [u32; 3] = [0, 10, 0];
 /// The first release that knows [`Goals::pause`](crate::ha::record::Goals::pause).
 const PAUSES: [u32; 3] = [0, 9, 0];
 
+/// The first release that knows [`State::overruled`] and [`State::shut_out`].
+const EXCLUDES: [u32; 3] = [0, 11, 0];
+
 impl State {
     /// Returns whether every member runs this release of hasup or a later one. An older one leaves out the fields of a record that it does not
     /// know, and keeps it without them: until all members know a field, it must have its default.
@@ -55,6 +58,11 @@ impl State {
         self.all_run(COMPARES_ITEMS)
     }
 
+    /// Returns whether all members can overrule an epoch and shut out a member that a recovery excluded.
+    pub fn may_exclude(&self) -> bool {
+        self.all_run(EXCLUDES)
+    }
+
     /// Returns the members that know of no pause. While there are any, none may be written: they would go on as if there was none.
     pub fn without_pauses(&self) -> Vec<&Member> {
         self.members.values().map(AsRef::as_ref).filter(|member| !member.runs(PAUSES)).collect()
@@ -67,7 +75,8 @@ impl State {
         let needs_catalog = self.catalog.indexes.any > 0 && !member.runs(TRANSACTS);
         let needs_pause = self.goals.pause.is_some() && !member.runs(PAUSES);
         let needs_access = !self.catalog.access.is_unused() && !member.runs(GUARDS_ACCESS);
-        if needs_format_2 || needs_postgres || needs_catalog || needs_pause || needs_access {
+        let needs_exclusion = !(self.overruled.is_empty() && self.shut_out.is_empty()) && !member.runs(EXCLUDES);
+        if needs_format_2 || needs_postgres || needs_catalog || needs_pause || needs_access || needs_exclusion {
             return Err(Refusal::TooOld { name: member.name.clone(), version: member.version.clone() });
         }
         Ok(())

@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::Bytes;
 use super::addresses::FormerAddresses;
 use super::command::Reply;
+use super::exclusion::OverruledEpoch;
 use super::kv::{Entry, TableFacts, Tombstone};
 use super::lives::EndedLife;
 use super::state::{State, StoredEvent, Versioned};
@@ -107,6 +108,8 @@ const FORMER_ADDRESSES: &str = "former_addresses";
 const LEFT_BEHIND: &str = "left_behind";
 /// How earlier lives of the cluster ended: without it, who was left behind then comes back by a person's command alone.
 const ENDED_LIVES: &str = "ended_lives";
+/// The excluded members that may never rejoin, and the overruled epochs; absent if there are none.
+const EXCLUSIONS: &str = "exclusions";
 /// The switchover that is planned for later, which the facts lack in format 1; absent where none is.
 const PLANNED: &str = "planned_switchover";
 /// The time limits among the options, which the facts lack in format 1; absent where they are the defaults.
@@ -135,6 +138,12 @@ impl Named {
         Self { name: ENDED_LIVES.to_owned(), format: 1, since: "0.10.0".to_owned(), is_needed: false, body }
     }
 
+    fn exclusions(codec: Format, state: &State) -> Self {
+        let shut_out: Vec<_> = state.shut_out.iter().collect();
+        let body = encode_as(codec, &(shut_out, state.overruled.values().collect::<Vec<_>>()));
+        Self { name: EXCLUSIONS.to_owned(), format: 1, since: "0.11.0".to_owned(), is_needed: true, body }
+    }
+
     /// A part of the facts that their own section lacks in format 1, and that each member must have.
     fn needed(name: &str, part: &impl Serialize) -> Self {
         let body = encode_as(Format::One, part);
@@ -156,6 +165,11 @@ impl Named {
                 state.left_behind.extend(members.into_iter().map(|member| (member.id, member)));
             }
             (ENDED_LIVES, 1) => state.ended_lives.extend(decode::<Vec<EndedLife>>(&self.body)?),
+            (EXCLUSIONS, 1) => {
+                let (shut_out, overruled) = decode::<(Vec<NodeId>, Vec<OverruledEpoch>)>(&self.body)?;
+                state.shut_out.extend(shut_out);
+                state.overruled.extend(overruled.into_iter().map(|overruled| (overruled.epoch, overruled)));
+            }
             (PLANNED, 1) => Arc::make_mut(&mut state.goals.value).planned = Some(decode(&self.body)?),
             (LIMITS, 1) => Arc::make_mut(&mut state.options.value).limits = decode(&self.body)?,
             (POSTGRES, 1) => state.postgres = decode(&self.body)?,
@@ -225,6 +239,9 @@ pub fn write(state: &State, label: &[u8], out: impl Write) -> io::Result<()> {
     out.frames(former, |names| Section::Named(Named::former(codec, &names)))?;
     out.frames(state.left_behind.values().cloned(), |left| Section::Named(Named::left_behind(codec, &left)))?;
     out.frames(state.ended_lives.iter().copied(), |lives| Section::Named(Named::ended_lives(codec, &lives)))?;
+    if !state.shut_out.is_empty() || !state.overruled.is_empty() {
+        out.frame(&Section::Named(Named::exclusions(codec, state)))?;
+    }
     let addresses = state.former_addresses.iter().cloned();
     out.frames(addresses, |addresses| Section::Named(Named::former_addresses(codec, &addresses)))?;
     out.frames(state.tokens.values().cloned(), Section::Tokens)?;

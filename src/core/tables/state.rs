@@ -4,19 +4,20 @@ use std::fmt;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use imbl::{OrdMap, Vector};
+use imbl::{OrdMap, OrdSet, Vector};
 use serde::{Deserialize, Serialize};
 
 use super::addresses::FormerAddresses;
 use super::catalog::Catalog;
 use super::command::{Command, NewMember, Proposal, Refusal, Reply};
+use super::exclusion::OverruledEpoch;
 use super::kv::KvTable;
 use super::lives::EndedLife;
 use super::transaction::{Failure, Staged};
 use super::watch::Changes;
 use crate::config::SharedPostgres;
 use crate::ha::record::{Assignment, ClusterIdentity, Event, Goals, JoinToken, Member, Options, Trust};
-use crate::types::{NodeId, NodeName};
+use crate::types::{ClusterGeneration, NodeId, NodeName};
 
 /// How many events the history holds.
 pub const EVENTS_KEPT: usize = 10_000;
@@ -97,6 +98,10 @@ pub struct State {
     pub former: OrdMap<NodeId, NodeName>,
     /// The members that the cluster was recovered without, as they were. Since 0.9.0.
     pub left_behind: OrdMap<NodeId, Arc<Member>>,
+    /// The members among [`Self::left_behind`] that may never rejoin, because they were removed or replaced. Since 0.11.0.
+    pub shut_out: OrdSet<NodeId>,
+    /// The epochs that this cluster has overruled. Since 0.11.0.
+    pub overruled: OrdMap<ClusterGeneration, OverruledEpoch>,
     /// The lives of the cluster that have ended, oldest first. Since 0.10.0.
     pub ended_lives: Vector<EndedLife>,
     /// How connection strings of earlier times name the cluster, oldest first: for people, whose clients may still have them.
@@ -251,6 +256,17 @@ impl State {
                 let steps: Vec<_> = staged.parts.iter().flat_map(|part| part.iter().cloned()).collect();
                 return Ok(self.transact(index, &steps, false));
             }
+            // Several members may propose these two at once. The conflict keeps their events out of the history.
+            Command::OverruleEpoch { epoch, node } => {
+                if !self.overrule(*epoch, *node) {
+                    return Err(NotApplied::Conflict(index));
+                }
+            }
+            Command::ConfirmEpochStopped { epoch } => {
+                if !self.confirm_stopped(*epoch) {
+                    return Err(NotApplied::Conflict(index));
+                }
+            }
         }
         Ok(Reply::Applied { index })
     }
@@ -339,8 +355,12 @@ impl State {
     }
 
     fn remove_member(&mut self, index: u64, id: NodeId) -> Result<(), NotApplied> {
-        let Some(name) = self.members.get(&id).map(|member| member.name.clone()) else {
-            return Err(Refusal::UnknownMember { id }.into());
+        let Some(member) = self.members.get(&id).cloned() else {
+            if !self.may_exclude() || !self.left_behind.contains_key(&id) {
+                return Err(Refusal::UnknownMember { id }.into());
+            }
+            self.shut_out.insert(id);
+            return Ok(());
         };
         if let Some(record) = &self.assignment {
             if record.node == id {
@@ -352,11 +372,14 @@ impl State {
                 return Err(Refusal::MemberInSets { id }.into());
             }
         }
+        if self.may_exclude() {
+            self.shut_out_predecessors(&member);
+        }
         let addresses = self.client_addresses();
         self.members.remove(&id);
         self.members_index = index;
         self.note_addresses(addresses);
-        self.note_former(id, name);
+        self.note_former(id, member.name.clone());
         Ok(())
     }
 

@@ -70,6 +70,22 @@ impl ClusterGeneration {
     pub fn ends(self, other: Self) -> bool {
         self != other && self.life() >= other.life()
     }
+
+    /// Returns the epoch with which a cluster in this epoch answers the overruled epoch `other`. It is higher than `other`, and keeps
+    /// this epoch's random part, by which the cluster's own members recognise it.
+    #[must_use]
+    pub fn overruling(self, other: Self) -> Self {
+        self.max(Self((other.life() + 1) << LIFE_SHIFT | self.random_part()))
+    }
+
+    /// Returns whether both epochs are announced by the same Raft group: they are equal, or differ by [`overruling`](Self::overruling).
+    pub fn is_same_cluster(self, other: Self) -> bool {
+        self.random_part() == other.random_part()
+    }
+
+    fn random_part(self) -> u64 {
+        self.0 & u64::from(u32::MAX)
+    }
 }
 
 /// Names one boot of the machine: instants on the boot-time clock compare only within it.

@@ -181,6 +181,8 @@ fn wait_usual() -> f64 {
 #[serde(deny_unknown_fields)]
 struct RecoverBody {
     off: Vec<String>,
+    #[serde(default)]
+    force: bool,
 }
 
 #[derive(Deserialize)]
@@ -282,8 +284,14 @@ fn write_request(request: &Request) -> Call {
         Request::PasswordSet { password } => {
             call(Method::PUT, "/v1/password", Some(json!({"password": password.as_ref().map(Secret::expose)})))
         }
-        Request::RecoverLook => call(Method::GET, "/v1/recovery", None),
-        Request::Recover { off } => call(Method::POST, "/v1/recovery", Some(json!({"off": off}))),
+        Request::RecoverLook { force: false } => call(Method::GET, "/v1/recovery", None),
+        Request::RecoverLook { force: true } => call(Method::GET, "/v1/recovery?force=true", None),
+        // a daemon of an earlier release refuses the field `force`
+        Request::Recover { off, force: false } => call(Method::POST, "/v1/recovery", Some(json!({"off": off}))),
+        Request::Recover { off, force } => {
+            call(Method::POST, "/v1/recovery", Some(json!({"off": off, "force": force})))
+        }
+        Request::RecoverAcknowledge => call(Method::POST, "/v1/recovery/acknowledge", None),
         Request::Rejoin { drops_data } => call(Method::POST, "/v1/rejoin", Some(json!({"drops_data": drops_data}))),
         Request::Life { word: None } => call(Method::GET, LIFE, None),
         Request::Life { word: Some(word) } => call(Method::POST, LIFE, Some(json!(word))),
@@ -433,10 +441,11 @@ pub(in crate::http) fn read(
             let PasswordBody { password } = from_json(body)?;
             Request::PasswordSet { password }
         }
-        ("GET", "recovery", None) => Request::RecoverLook,
+        ("GET", "recovery", None) => Request::RecoverLook { force: query.has("force") },
+        ("POST", "recovery", Some("acknowledge")) => Request::RecoverAcknowledge,
         ("POST", "recovery", None) => {
-            let RecoverBody { off } = from_json(body)?;
-            Request::Recover { off }
+            let RecoverBody { off, force } = from_json(body)?;
+            Request::Recover { off, force }
         }
         ("POST", "rejoin", None) => {
             Request::Rejoin { drops_data: json_or_default(body)?.is_some_and(|RejoinBody { drops_data }| drops_data) }
@@ -511,6 +520,7 @@ pub(in crate::http) fn read_answer(asked: &Asked, body: &[u8]) -> serde_json::Re
         | Request::PasswordSet { .. }
         | Request::SalvageDrop { .. }
         | Request::Recover { .. }
+        | Request::RecoverAcknowledge
         | Request::Shutdown { .. } => Answer::Done(serde_json::from_slice(body)?),
         Request::TerminatedList { .. } => Answer::Terminated(serde_json::from_slice(body)?),
         Request::OptionsList | Request::OptionsSet { .. } => Answer::Options(serde_json::from_slice(body)?),
@@ -531,7 +541,7 @@ pub(in crate::http) fn read_answer(asked: &Asked, body: &[u8]) -> serde_json::Re
         Request::Declared { .. } => Answer::Declared(serde_json::from_slice(body)?),
         Request::Files => Answer::Files(serde_json::from_slice(body)?),
         Request::FilesWait { .. } => Answer::Safe(serde_json::from_slice(body)?),
-        Request::RecoverLook => Answer::Recovery(serde_json::from_slice(body)?),
+        Request::RecoverLook { .. } => Answer::Recovery(serde_json::from_slice(body)?),
         Request::Rejoin { .. } => Answer::Rejoining(serde_json::from_slice(body)?),
         Request::Life { .. } => Answer::Life(serde_json::from_slice(body)?),
     })
@@ -628,12 +638,20 @@ mod tests {
             Asked::Node(Request::FilesWait { path: "/srv/a b".into(), within: Duration::from_millis(1500) }),
             Asked::Node(Request::PasswordSet { password: None }),
             Asked::Node(Request::PasswordSet { password: Some(Secret::new("a\"b ä")) }),
-            Asked::Node(Request::RecoverLook),
-            Asked::Node(Request::Recover { off: vec![text("n1"), text("n2")] }),
+            Asked::Node(Request::RecoverLook { force: false }),
+            Asked::Node(Request::RecoverLook { force: true }),
+            Asked::Node(Request::Recover { off: vec![text("n1"), text("n2")], force: false }),
+            Asked::Node(Request::Recover { off: Vec::new(), force: true }),
+            Asked::Node(Request::RecoverAcknowledge),
             Asked::Node(Request::Rejoin { drops_data: true }),
             Asked::Node(Request::Life { word: None }),
             Asked::Node(Request::Life {
-                word: Some(LifeWord { cluster: text("c"), generation: ClusterGeneration(1), seal: text("ab") }),
+                word: Some(LifeWord {
+                    cluster: text("c"),
+                    generation: ClusterGeneration(1),
+                    seal: text("ab"),
+                    details: None,
+                }),
             }),
             Asked::Node(Request::Shutdown { handover: false }),
         ];

@@ -35,6 +35,9 @@ impl Shared {
     /// Takes a member out that is not active: of voters and commit sets first, so that nothing counts on it any more.
     pub(super) async fn remove(&self, name: &str) -> Outcome {
         let state = self.store.state();
+        if let Some(excluded) = state.may_rejoin().find(|excluded| excluded.name.as_str() == name) {
+            return self.shut_out(&state, excluded).await;
+        }
         let Member { id, kind, .. } = *find(&state, name)?;
         let is_active = |state: &State| state.assignment.as_ref().is_some_and(|record| record.value.node == id);
         if is_active(&state) && state.members.len() == 1 {
@@ -99,6 +102,24 @@ impl Shared {
         };
         Ok(Done::answer(format!(
             "{name} was removed from the cluster. Run `hasup destroy --yes` there before it joins again{clients}"
+        )))
+    }
+
+    /// Removes a machine that a recovery excluded, so that it can never rejoin.
+    async fn shut_out(&self, state: &State, excluded: &Member) -> Outcome {
+        let name = &excluded.name;
+        if !state.may_exclude() {
+            return Err(refused(format!(
+                "{name} was excluded by a recovery, and can only be removed once all members run hasup 0.11.0. Nothing was \
+                 removed. Upgrade them first"
+            )));
+        }
+        let facts = vec![format!("an operator asked to remove {name}, which a recovery had excluded")];
+        let event = self.event_of_setting(EventKind::MemberRemoved, facts, format!("removes {name}"));
+        self.store.write(Command::RemoveMember { id: excluded.id }, event, WRITE_LIMIT).await?;
+        Ok(Done::answer(format!(
+            "{name} was removed from the cluster and can no longer rejoin. Its database may hold rows that the cluster lacks. \
+             Run `hasup destroy --yes` there before it joins again"
         )))
     }
 

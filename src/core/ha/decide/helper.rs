@@ -11,7 +11,7 @@ use crate::ha::record::{Assignment, CommitSet, DataMember, MemberKind, Minority,
 use crate::ha::rules::Mutation;
 use crate::ha::state::NodeState;
 use crate::ha::timing::Timing;
-use crate::ha::view::{Followed, Lineage, NodeView, Place};
+use crate::ha::view::{Followed, Lineage, Membership, NodeView, Place};
 use crate::types::{BootTime, DataIncarnation, Generation, NodeId, WalPosition};
 
 /// How often who writes alone is allowed another moment.
@@ -89,6 +89,7 @@ impl Helper<'_> {
             && view.guard.is_present
             && !view.is_stopping
             && !view.may_be_left
+            && (view.membership == Membership::Member || view.rules.broken(Mutation::ServeRemoved))
             && view.goals.pause.is_none();
         let is_mutated = view.alone.writes && view.rules.broken(Mutation::WriteOnWithMajority);
         let is_alone = draft.state == NodeState::Minority && self.is_left(draft);

@@ -56,15 +56,15 @@ fn the_rounds_of_all_nodes_fall_together() {
 fn who_was_left_behind_is_told_by_the_answer_to_its_first_pulse() {
     let now = BootTime::from_millis(1000);
     let (mut left, mut survivor) = (core(1, 1, now), core(2, 1, now));
-    survivor.cluster_generation = ClusterGeneration(1).recovered(9);
+    survivor.epochs = Epochs::new(NodeId(2), ClusterGeneration(1).recovered(9));
     // a survivor has no peers
     survivor.set_peers(&BTreeSet::new());
     let (_, pulse) = left.tick(now).pop().unwrap();
     let heard = survivor.receive(now, NodeId(1), pulse);
-    assert_eq!(heard.newer_cluster, None);
+    assert_eq!(survivor.epochs.superseded_by(), None);
     let [(to, told)] = &heard.replies[..] else { panic!("{heard:?}") };
     let received = left.receive(now, NodeId(2), told.clone());
-    assert_eq!((*to, received.newer_cluster), (NodeId(1), Some(survivor.cluster_generation)));
+    assert_eq!((*to, left.epochs.superseded_by()), (NodeId(1), Some(survivor.epochs.own())));
     assert!(received.replies.is_empty(), "{received:?}");
     assert!(left.view().peers.is_empty(), "what it says of itself counts for nothing in the former life");
 }
@@ -74,11 +74,11 @@ fn who_has_heard_that_the_cluster_goes_on_tells_those_that_still_speak_to_it() {
     let now = BootTime::from_millis(1000);
     let (mut left, mut other) = (core(1, 1, now), core(2, 1, now));
     let newer = ClusterGeneration(1).recovered(9);
-    left.note_newer(newer);
+    left.receive_notice(now, EpochNotice::bare(newer));
     let (_, pulse) = other.tick(now).pop().unwrap();
     let replies = left.receive(now, NodeId(2), pulse).replies;
-    let heard = replies.into_iter().map(|(_, told)| other.receive(now, NodeId(1), told));
-    assert_eq!(heard.filter_map(|heard| heard.newer_cluster).collect::<Vec<_>>(), [newer]);
+    replies.into_iter().for_each(|(_, told)| drop(other.receive(now, NodeId(1), told)));
+    assert_eq!(other.epochs.superseded_by(), Some(newer));
 }
 
 #[test]

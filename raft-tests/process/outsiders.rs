@@ -1,0 +1,201 @@
+//! A clone, a removed node or a machine that a recovery excluded never stops a healthy cluster, and does not keep writing beside it.
+
+use raft_tests::program::{beside_one, lacks_hosts, lacks_postgres, skip};
+use serde_json::Value;
+
+use crate::network::Network;
+use crate::node::{Node, is_whole, three, until_check};
+use crate::services::{Root, declare};
+
+/// A long lease, so that a busy machine causes no failover that the tests would take for harm.
+const LEASE: &str = "check_ttl_multiplier=3";
+/// Exit code of `hasup check` for CRITICAL.
+const CRITICAL: Option<i32> = Some(2);
+
+/// Forms a cluster of n1, n2 and n3 on the first three machines of `network`, with a table `t`.
+fn cluster(network: &Network, options: &str) -> [Node; 3] {
+    let mut nodes = [1, 2, 3].map(|number| {
+        let mut node = Node::new(number);
+        network.place(&mut node, number.into());
+        node
+    });
+    let [one, two, last] = &mut nodes;
+    let started = one.start(&["--options", options]);
+    let token = started["join_token"].as_str().unwrap();
+    two.join(one, token);
+    last.join(one, token);
+    one.sql("create table t (n int)");
+    one.until("a healthy cluster", is_whole);
+    nodes
+}
+
+fn until_told(node: &Node, words: &str) {
+    node.until(words, |status| {
+        status["me"] == node.name.as_str() && status["not_a_member"].to_string().contains(words)
+    });
+}
+
+/// Waits until `node` explains with `words` why it has stopped, and its PostgreSQL accepts no connection.
+fn until_stopped(node: &Node, words: &str) {
+    until_told(node, words);
+    node.until("PostgreSQL to stop", |_| !node.serves());
+}
+
+fn has_event(node: &Node, kind: &str) -> bool {
+    node.json(&["history"]).as_array().unwrap().iter().any(|event| event["kind"] == kind)
+}
+
+/// Runs the `hasup recover --force …` that the status of `node` advises.
+fn follow_advice_to_continue(node: &Node) {
+    let told = node.json(&["status"])["not_a_member"].as_str().unwrap().to_owned();
+    let command = told.split('`').find(|part| part.starts_with("hasup recover --force")).unwrap();
+    node.json(&command.split(' ').skip(1).collect::<Vec<_>>());
+}
+
+#[test]
+fn a_recovered_clone_is_overruled_and_either_side_can_continue() {
+    let name = "a_recovered_clone_is_overruled_and_either_side_can_continue";
+    if let Some(why) = lacks_postgres().or_else(lacks_hosts) {
+        return skip(name, &why);
+    }
+    let _place = beside_one();
+    let network = Network::new(91);
+    let [one, two, mut original] = cluster(&network, LEASE);
+    original.kill();
+    let mut clone = original.copied(4);
+    network.place(&mut clone, 4);
+    let address = clone.host.clone();
+    original.run();
+    original.until("the original", is_whole);
+    let primary_start = || one.sql("select pg_postmaster_start_time()");
+    let started = primary_start();
+
+    // The members cannot connect to the clone, so none reports it. The probe finds that they run.
+    let recover = ["recover", "--off", "n1,n2"];
+    let closed = format!(
+        "add table inet shut; table inet shut {{ chain c {{ type filter hook input priority 0; \
+        iifname eth0 meta l4proto udp drop; iifname eth0 tcp dport {} drop; }}; }}",
+        clone.ports[0]
+    );
+    network.inside(4, &format!("nft '{closed}'"));
+    clone.run_with(&["--host-ip", &address]);
+    clone.until("its WAL position", |status| status["state"] == "minority" && clone.serves());
+    clone.hasup(&recover).fails(3, &["hasup is still running on n1 and n2", "Nothing was done"]);
+    network.inside(4, "nft delete table inet shut");
+
+    // Once a member has reported the clone, it refuses even after a restart without a network.
+    until_told(&clone, "Two machines run as n3");
+    let refusal = ["is a clone of n3", "Nothing was done", "separate cluster", "--force"];
+    clone.hasup(&recover).fails(3, &refusal);
+    clone.kill();
+    network.cut(4);
+    clone.run_with(&["--host-ip", &address]);
+    clone.until("its WAL position", |status| status["state"] == "minority" && clone.serves());
+    clone.hasup(&recover).fails(3, &refusal);
+    clone.json(&[&recover[..], &["--force"]].concat());
+    clone.sql("insert into t values (-1)");
+
+    // The cluster receives the clone's notices, but its rebuttals are lost.
+    network.drop_packets(4, "in", None);
+    network.heal(4);
+    let warning = "`hasup recover` was run on a clone of n3";
+    until_check(&two, "the overruled clone", |check| check.code == CRITICAL && check.out.contains(warning));
+    clone.sql("insert into t values (-2)");
+    one.sql("insert into t values (1)");
+    clone.kill();
+    assert_eq!(two.hasup(&["check"]).code, CRITICAL, "silence does not prove that it has stopped");
+    two.json(&["recover", "--acknowledge"]);
+    until_check(&two, "the acknowledgement", |check| !check.out.contains(warning));
+
+    network.pass_packets(4);
+    clone.run_with(&["--host-ip", &address]);
+    until_stopped(&clone, "The recovery of n3 was overruled");
+    one.sql("insert into t values (2)");
+    assert_eq!(primary_start(), started, "the primary was never interrupted");
+    assert!(is_whole(&one.json(&["status"])));
+
+    follow_advice_to_continue(&clone);
+    assert_eq!(clone.sql("select sum(n) from t"), "-3");
+    for node in [&one, &two, &original] {
+        until_stopped(node, "was recovered without");
+    }
+    follow_advice_to_continue(&one);
+    assert_eq!(one.sql("select sum(n) from t"), "3");
+    until_stopped(&clone, "was recovered without");
+}
+
+#[test]
+fn a_removed_node_stops_for_good_and_its_recovery_is_overruled() {
+    let name = "a_removed_node_stops_for_good_and_its_recovery_is_overruled";
+    if let Some(why) = lacks_postgres().or_else(lacks_hosts) {
+        return skip(name, &why);
+    }
+    let _place = beside_one();
+    let network = Network::new(92);
+    let [mut removed, two, last] = cluster(&network, &format!("{LEASE},minority=active"));
+    removed.kill();
+    let is_other_active = |status: &Value| status["active_ready"] == true || status["postgres"]["is_streaming"] == true;
+    let status = two.until("a failover", |status| status["active"] != "n1" && is_other_active(status));
+    let active = if status["active"] == "n2" { &two } else { &last };
+    active.until("writes", |status| status["active_ready"] == true);
+    active.json(&["nodes", "remove", "n1"]);
+
+    // It was the active node, so it would accept minority writes if it did not learn of its removal.
+    declare(&removed, &[("reader", "standby", "exec sleep 1000", "")]);
+    let _root = Root::of(&removed);
+    removed.run();
+    until_stopped(&removed, "n1 is no longer a member of this cluster: it was removed or replaced");
+    removed.until("its service to stop", |status| status["services"][0]["state"] == "stopped");
+    assert!(!removed.log().contains("active_minority"), "{}", removed.log());
+
+    removed.kill();
+    network.cut(1);
+    removed.run();
+    until_stopped(&removed, "it was removed or replaced");
+    removed.until("its WAL position", |status| status["cluster"]["majority"] == false);
+    let recover = ["recover", "--off", "n2,n3"];
+    removed.hasup(&recover).fails(3, &["n1 was removed from the cluster", "Nothing was done", "--force"]);
+    removed.json(&[&recover[..], &["--force"]].concat());
+    removed.sql("insert into t values (-1)");
+
+    let started = active.sql("select pg_postmaster_start_time()");
+    network.heal(1);
+    until_stopped(&removed, "The recovery of n1 was overruled");
+    active.until("the report that it stopped", |_| has_event(active, "overruled_stopped"));
+    assert!(has_event(active, "recovery_overruled"));
+    active.sql("insert into t values (1)");
+    assert_eq!(active.sql("select pg_postmaster_start_time()"), started, "the primary was never interrupted");
+    until_check(active, "the end of the alarm", |check| !check.out.contains("overruled"));
+}
+
+#[test]
+fn a_machine_that_a_recovery_excluded_is_listed_and_can_be_shut_out() {
+    let name = "a_machine_that_a_recovery_excluded_is_listed_and_can_be_shut_out";
+    if let Some(why) = lacks_postgres() {
+        return skip(name, &why);
+    }
+    let [mut one, mut two, mut last] = three(11, &[]);
+    // n13 misses a key, so the others cannot rejoin by themselves
+    last.kill();
+    one.json(&["kv", "put", "missed", "1"]);
+    one.kill();
+    two.kill();
+    last.run();
+    last.until("a minority", |status| status["state"] == "minority" && last.serves());
+    last.json(&["recover", "--off", "n11,n12"]);
+    let excluded = |status: &Value| -> Vec<(String, bool)> {
+        let nodes = status["excluded"].as_array().into_iter().flatten();
+        nodes.map(|node| (node["name"].as_str().unwrap().to_owned(), node["is_reachable"] == true)).collect()
+    };
+    assert_eq!(excluded(&last.json(&["status"])), [("n11".to_owned(), false), ("n12".to_owned(), false)]);
+
+    one.run();
+    last.until("n11 to be back", |status| excluded(status) == [("n11".to_owned(), true), ("n12".to_owned(), false)]);
+    let list = last.hasup(&["nodes", "list"]).out;
+    assert!(list.contains("n11 was excluded by a recovery. It is back, and waits for `hasup rejoin`"), "{list}");
+    last.json(&["nodes", "remove", "n11"]);
+    assert_eq!(excluded(&last.json(&["status"])), [("n12".to_owned(), false)]);
+    until_stopped(&one, "it was removed, or another machine has taken its place");
+    one.hasup(&["rejoin"]).fails(3, &["it was removed", "Nothing was done"]);
+    assert!(one.data_dir().join("pgdata/PG_VERSION").exists(), "its database stays in place");
+}

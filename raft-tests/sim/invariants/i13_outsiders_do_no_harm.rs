@@ -1,0 +1,68 @@
+//! I13: a clone, a rolled-back disk or a removed node does no lasting harm, even if `hasup recover` runs on it (L26, L29).
+//!
+//! - Once all epochs can reach each other, at most one keeps writing.
+//! - A cluster that was healthy throughout is the one that does, and none of its nodes ever stops.
+//! - No acknowledged write is deleted.
+//! - One command continues with any side; `World::choose_side` plays it, and I10 then holds.
+//! - A removed node that reaches a member stops accepting writes.
+
+use crate::rng::{SECOND, Time};
+use crate::wal::Wal;
+use crate::world::World;
+
+/// A notice takes up to a second for each hop, and a node may contest it for five.
+pub const ONE_WRITER_WITHIN: Time = 12 * SECOND;
+/// A removed node asks every second, and its daemon may have to start first.
+const REMOVED_STOPS_WITHIN: Time = 3 * SECOND;
+
+/// Checks a node that acknowledges a write.
+pub fn check_served(world: &mut World, node: usize) {
+    let host = &world.nodes[node];
+    let is_removed = world.raft.newest().removed.contains(&host.id);
+    let Some(healed) = world.healed_at else { return };
+    if is_removed && world.now > healed + REMOVED_STOPS_WITHIN {
+        return world
+            .break_rule("I13", format!("node {} was removed, reaches the cluster and accepts writes", node + 1));
+    }
+    let life = host.life;
+    if world.outsiders.exist
+        && world.now > healed + ONE_WRITER_WITHIN
+        && let Some(other) = world.outsiders.writer.replace(life).filter(|other| *other != life)
+    {
+        let epochs = [other, life].map(|life| world.lives[life].generation);
+        world.break_rule("I13", format!("the epochs {epochs:?} reach each other and both accept writes"));
+    }
+}
+
+/// Checks a node that has just been superseded.
+pub fn check_superseded(world: &mut World, node: usize) {
+    let is_member = world.nodes[node].life == 0 && !world.is_outsider(node);
+    if world.outsiders.is_cluster_healthy && !world.outsiders.is_chosen && is_member {
+        world.break_rule("I13", format!("node {} of a healthy cluster stops for a recovery on an outsider", node + 1));
+    }
+}
+
+/// Checks the state in which the operator finds the epochs.
+pub fn check_before_choice(world: &mut World) {
+    if world.outsiders.is_cluster_healthy && world.outsiders.writer != Some(0) {
+        world.break_rule("I13", "the healthy cluster no longer accepts writes".to_owned());
+    }
+}
+
+/// Checks at the end of a run that every acknowledged write is still on some disk, whichever side won.
+pub fn check_kept(world: &mut World) {
+    if !world.outsiders.exist {
+        return;
+    }
+    let is_lost = |instance: &usize| {
+        let it = &world.instances[*instance];
+        let mut disks = world.nodes.iter().flat_map(|host| host.aside.iter().chain([&host.pg.wal]));
+        it.acknowledged > it.start.end() + 1 && !disks.any(|wal: &Wal| wal.holds(*instance, it.acknowledged))
+    };
+    if let Some(lost) = (0..world.instances.len()).filter(|instance| !world.may_lose(*instance)).find(is_lost) {
+        let lost = &world.instances[lost];
+        let what =
+            format!("the writes that node {} acknowledged up to {} are nowhere", lost.node + 1, lost.acknowledged);
+        world.break_rule("I13", what);
+    }
+}

@@ -1,0 +1,144 @@
+//! Schedules in which `hasup recover` runs on clones, on removed nodes and on disks rolled back to a snapshot (I13).
+//!
+//! `HASUP_SIM_OUTSIDER_SEEDS=n` sets how many are played, `HASUP_SIM_OUTSIDER_SEED=n` plays one and prints it.
+
+use hasup_core::ha::record::{MemberKind, Minority, Options};
+use hasup_core::ha::rules::{Mutation, Rules};
+
+use crate::cores::lowest;
+use crate::draw::draw_fault;
+use crate::faults::{Fault, Schedule, Target, Way};
+use crate::rng::{Rng, SECOND, Time};
+use crate::run::{Outcome, play_each, play_schedule};
+
+const SEEDS: u64 = 100;
+
+fn draw(seed: u64) -> Schedule {
+    use MemberKind::{Data, Witness};
+    let mut rng = Rng::new(seed ^ 0xC107_E000);
+    let kinds = match rng.between(0, 9) {
+        0 => vec![Data; 5],
+        1 => vec![Data, Data, Witness],
+        _ => vec![Data; 3],
+    };
+    let members = kinds.len();
+    let mut options = Options::default();
+    if rng.chance(300) {
+        options.minority.policy = Minority::Active;
+    }
+    let is_healthy = rng.chance(300);
+    let faults = if is_healthy { healthy_cluster(&mut rng) } else { troubled_cluster(&mut rng, members) };
+    Schedule {
+        kinds,
+        members,
+        options,
+        nofailover: None,
+        faults,
+        armed: Vec::new(),
+        heal_at: 32 * SECOND,
+        end: 85 * SECOND,
+    }
+}
+
+/// A standby is powered off and removed at `at`, boots without a network, is recovered, and is connected `isolated_for` later.
+fn removed_and_recovered(rng: &mut Rng, node: usize, at: Time, isolated_for: Time) -> Vec<(Time, Fault)> {
+    let target = Target::Node(node);
+    let recovered = rng.millis(7_000, 9_000);
+    vec![
+        (at, Fault::Isolate { target, way: Way::Both, lasts: recovered + SECOND + isolated_for }),
+        (at, Fault::Power { target, lasts: 4 * SECOND }),
+        (at + SECOND, Fault::Remove { target }),
+        (at + recovered, Fault::Recover { target }),
+    ]
+}
+
+/// One recovery on an outsider, while the cluster has no worse trouble than a failover or the restart of one daemon.
+fn healthy_cluster(rng: &mut Rng) -> Vec<(Time, Fault)> {
+    let at = rng.millis(4_000, 7_000);
+    let isolated_for = if rng.chance(200) { 0 } else { rng.millis(8_000, 14_000) };
+    let (mut faults, recovered_at) = if rng.chance(400) {
+        (removed_and_recovered(rng, 1, at, isolated_for), at + 9 * SECOND)
+    } else {
+        let snapshot = Fault::Snapshot { target: Target::Node(rng.between(0, 1) as usize) };
+        let recovered_at = at + rng.millis(100, 5_000);
+        (
+            vec![(at, snapshot), (recovered_at, Fault::RecoverSnapshot { is_rollback: false, isolated_for })],
+            recovered_at,
+        )
+    };
+    faults.push((0, Fault::ExpectHealthy));
+    if isolated_for > 0 {
+        let trouble = rng.pick(&[0, 1, 2]);
+        let trouble = match trouble {
+            0 => Fault::Switchover { to: None },
+            1 => Fault::Postgres { target: Target::Active },
+            _ => Fault::Daemon { target: Target::Active, back: rng.millis(100, 1_500) },
+        };
+        faults.push((recovered_at + rng.millis(0, 2_000), trouble));
+    }
+    faults
+}
+
+/// One or two outsiders, or a removed active node that boots again, among random faults.
+fn troubled_cluster(rng: &mut Rng, members: usize) -> Vec<(Time, Fault)> {
+    let mut faults = Vec::new();
+    for _ in 0..rng.between(1, 2) {
+        let (at, isolated_for) = (rng.millis(3_000, 12_000), if rng.chance(200) { 0 } else { rng.millis(500, 15_000) });
+        let node = rng.between(0, members as u64 - 1) as usize;
+        match rng.between(0, 9) {
+            0..=1 => faults.extend(removed_and_recovered(rng, node, at, isolated_for)),
+            2 => {
+                let target = Target::Node(0);
+                faults.push((at, Fault::Power { target, lasts: rng.millis(7_000, 12_000) }));
+                faults.push((at + 4 * SECOND, Fault::Remove { target }));
+            }
+            kind => {
+                let recovered_at = at + rng.millis(100, 8_000);
+                faults.push((at, Fault::Snapshot { target: Target::Node(node) }));
+                if rng.chance(300) {
+                    // a real disaster: the snapshot is all there is, until the old machines return
+                    faults.push((recovered_at - 1, Fault::PowerAll { lasts: rng.millis(2_000, 10_000) }));
+                }
+                faults.push((recovered_at, Fault::RecoverSnapshot { is_rollback: kind > 6, isolated_for }));
+            }
+        }
+    }
+    for _ in 0..rng.between(0, 4) {
+        // `members + 1` includes the first clone
+        faults.push((rng.millis(2_000, 29_000), draw_fault(rng, members + 1)));
+    }
+    faults.extend(rng.chance(200).then(|| (rng.millis(10_000, 31_000), Fault::Replay { count: 40 })));
+    faults
+}
+
+fn play(seed: u64, rules: Rules, is_traced: bool) -> Outcome {
+    play_schedule(seed, &draw(seed), rules, is_traced)
+}
+
+fn number(variable: &str) -> Option<u64> {
+    std::env::var(variable).ok()?.parse().ok()
+}
+
+#[test]
+fn clones_removals_and_rollbacks_leave_one_writer_and_lose_nothing() {
+    if let Some(seed) = number("HASUP_SIM_OUTSIDER_SEED") {
+        let outcome = play(seed, Rules::default(), true);
+        println!("{}", outcome.trace.join("\n"));
+        return assert_eq!(outcome.violation, None);
+    }
+    let first = number("HASUP_SIM_FIRST").unwrap_or(0);
+    let seeds = first..first + number("HASUP_SIM_OUTSIDER_SEEDS").unwrap_or(SEEDS);
+    let report = play_each(seeds, |seed| play(seed, Rules::default(), false));
+    println!("{report}");
+    assert!(report.failures.is_empty(), "replay a seed with HASUP_SIM_OUTSIDER_SEED");
+}
+
+/// These two rules are what release 0.10.0 lacked.
+#[test]
+fn a_cluster_that_never_overrules_or_a_removed_node_that_serves_is_noticed() {
+    for mutation in [Mutation::NeverOverrule, Mutation::ServeRemoved] {
+        let broken = |seed| play(seed, Rules::without(mutation), false).violation;
+        let found = lowest(500, broken).map(|(_, violation)| violation.rule);
+        assert!(matches!(found, Some("I12" | "I13")), "{mutation}: {found:?}");
+    }
+}

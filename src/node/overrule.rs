@@ -1,0 +1,134 @@
+//! Overruling a recovery that ran on a clone or on a removed node (L26): the writes to the store, and the warning for operators.
+//!
+//! [`ha::epoch`](crate::ha::epoch) decides which epochs to overrule.
+
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::names::name_of;
+use super::status::millis;
+use crate::ha::epoch::OVERRULE_TIMEOUT;
+use crate::ha::record::{Event, EventKind, WhyRecord};
+use crate::pulse::Pulses;
+use crate::store::{Store, WriteError};
+use crate::sys::clock::wall_now;
+use crate::tables::{Command, OverruledEpoch, State};
+use crate::types::{ClusterGeneration, NodeId};
+
+/// Delay before a failed write is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+
+/// Commits the decisions of this node about foreign epochs.
+#[derive(Clone)]
+pub(super) struct Overruler {
+    pub(super) me: NodeId,
+    pub(super) store: Store,
+    pub(super) pulses: Pulses,
+}
+
+impl Overruler {
+    /// Passes each change of the replicated state to the epoch logic. Runs until the node stops.
+    pub(super) async fn follow_store(self) {
+        let mut records = self.store.records();
+        loop {
+            self.pulses.set_epoch_context(self.store.state().epoch_context());
+            if records.changed().await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Proposes to overrule epochs, and records that they have stopped. `rounds` changes after each decision of the epoch logic.
+    pub(super) async fn run(self, mut rounds: watch::Receiver<u64>) {
+        while rounds.changed().await.is_ok() {
+            if let Err(error) = self.propose_pending().await {
+                tracing::info!(%error, "could not commit a decision about a recovery on another machine, retrying");
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+
+    async fn propose_pending(&self) -> Result<(), WriteError> {
+        let state = self.store.state();
+        for (epoch, node) in self.pulses.epochs(|epochs| epochs.to_overrule()) {
+            self.overrule(&state, epoch, node).await?;
+        }
+        let has_stopped =
+            |overruled: &&OverruledEpoch| self.pulses.epochs(|epochs| epochs.has_stopped(overruled.epoch));
+        for overruled in unconfirmed(&state).filter(has_stopped) {
+            self.confirm_stopped(&state, overruled, "it reported that it has stopped").await?;
+        }
+        Ok(())
+    }
+
+    async fn overrule(&self, state: &State, epoch: ClusterGeneration, node: NodeId) -> Result<(), WriteError> {
+        let machine = machine(state, node);
+        let facts = vec![
+            format!("`hasup recover` was run on {machine}"),
+            "this cluster has kept quorum since before that".to_owned(),
+        ];
+        let step = format!("the cluster overrules the recovery on {machine} and keeps running");
+        self.write(state, Command::OverruleEpoch { epoch, node }, EventKind::RecoveryOverruled, facts, step).await
+    }
+
+    async fn confirm_stopped(&self, state: &State, overruled: &OverruledEpoch, fact: &str) -> Result<(), WriteError> {
+        let step = format!("{} no longer accepts writes", machine(state, overruled.node));
+        let command = Command::ConfirmEpochStopped { epoch: overruled.epoch };
+        self.write(state, command, EventKind::OverruledStopped, vec![fact.to_owned()], step).await
+    }
+
+    /// Records an operator's confirmation that all overruled machines are off. Returns their descriptions.
+    pub(super) async fn acknowledge(&self) -> Result<Vec<String>, WriteError> {
+        let state = self.store.state();
+        let mut machines = Vec::new();
+        for overruled in unconfirmed(&state) {
+            self.confirm_stopped(&state, overruled, "an operator confirmed that it is off").await?;
+            machines.push(machine(&state, overruled.node));
+        }
+        Ok(machines)
+    }
+
+    async fn write(
+        &self,
+        state: &State,
+        command: Command,
+        kind: EventKind,
+        facts: Vec<String>,
+        step: String,
+    ) -> Result<(), WriteError> {
+        let generation = state.assignment.as_ref().map(|record| record.value.generation).unwrap_or_default();
+        let why = WhyRecord { facts, rule: "L26".to_owned(), step: step.clone() };
+        let event = Event { at_ms: millis(wall_now()), by: self.me, generation, kind: kind.as_str().to_owned(), why };
+        match self.store.write(command, Some(event), OVERRULE_TIMEOUT).await {
+            Ok(_) => tracing::warn!("{step}"),
+            // another member was quicker
+            Err(WriteError::Conflict { .. }) => {}
+            Err(error) => return Err(error),
+        }
+        Ok(())
+    }
+}
+
+fn unconfirmed(state: &State) -> impl Iterator<Item = &OverruledEpoch> {
+    state.overruled.values().filter(|overruled| !overruled.is_stopped)
+}
+
+/// Describes the machine that recovered as `node`.
+fn machine(state: &State, node: NodeId) -> String {
+    let name = name_of(node, state);
+    if state.members.contains_key(&node) { format!("a clone of {name}") } else { format!("the removed node {name}") }
+}
+
+/// Returns a critical warning for each overruled epoch that is not known to have stopped.
+pub(super) fn warnings(state: &State) -> Vec<String> {
+    let warning = |overruled: &OverruledEpoch| {
+        format!(
+            "`hasup recover` was run on {} while this cluster was running. The cluster has overruled it, but that machine \
+             may still accept writes, which never reach this cluster. Switch it off, then run `hasup recover --acknowledge`",
+            machine(state, overruled.node)
+        )
+    };
+    unconfirmed(state).map(warning).collect()
+}

@@ -1,0 +1,40 @@
+//! The check before a recovery that the nodes which an operator calls off really do not run (L26).
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::runtime::Handle;
+
+use crate::peer::client::NotSent;
+use crate::peer::{PeerAddress, PeerClient, PeerError, PeerRequest, PeerResponse};
+use crate::tls::TlsContext;
+use crate::tls::config::MemberProtocol;
+use crate::types::NodeName;
+
+/// Timeout for one probe, which delays a real recovery by as much. It covers one retransmitted SYN, which is sent after a second.
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Returns the `nodes` that authenticate on their peer port and have not stopped for a removal or an epoch conflict.
+///
+/// Uses new connections, so that one to a machine that has lost power cannot pass for a sign of life.
+pub(super) async fn running(tls: Arc<TlsContext>, nodes: Vec<PeerAddress>) -> Vec<NodeName> {
+    let (client, links) = PeerClient::new(tls);
+    client.set_peers(nodes.iter().cloned());
+    let probes = join_all(nodes.iter().map(|node| async {
+        let has_stopped = match client.call(node.id, MemberProtocol::Raft, PeerRequest::Verdict, PROBE_TIMEOUT).await {
+            Ok(PeerResponse::Verdict(verdict)) => verdict.has_stopped,
+            Err(PeerError::NotSent { because: NotSent::NotAMember, .. }) => {
+                client.verdicts().get(&node.id).is_some_and(|verdict| verdict.has_stopped)
+            }
+            Err(PeerError::NotSent { .. }) => return None,
+            // It has authenticated, and is slow or runs an earlier release.
+            Ok(_) | Err(PeerError::Unknown { .. }) => false,
+        };
+        (!has_stopped).then(|| node.name.clone())
+    }));
+    tokio::select! {
+        running = probes => running.into_iter().flatten().collect(),
+        () = links.run(Handle::current()) => nodes.iter().map(|node| node.name.clone()).collect(),
+    }
+}
