@@ -172,7 +172,7 @@
 //! - **L28** Writing in a minority begins only after a durable resignation and is no part of the cluster's history. Where the option `minority` is
 //!   `active`, the last active node does it, once for each role that it gave up, on the timeline that it made for that. It holds no lease, lets no log out, states no position
 //!   meanwhile, and ends as soon as it hears a majority, with what root has declared to follow it there. Where nobody was assigned since, its log
-//!   is the furthest (L12), and a leader that hears it again waits a while for its position; else it is put aside (L19).
+//!   is the furthest (L12), and a leader that hears it again, or has just regained quorum, waits a while for its position; else it is put aside (L19).
 //! - **L29** A node that learns of its removal records that durably, and stops PostgreSQL and everything that follows a role. Only a committed
 //!   removal of its node id in its own epoch counts. A peer that merely does not know the node may have been rolled back, and only keeps it
 //!   from minority writes.

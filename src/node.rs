@@ -287,6 +287,8 @@ struct RoleKeeper {
     assigned: watch::Sender<Arc<Assigned>>,
     /// The highest generation under which this node may have had a primary.
     acted_under: Mutex<Generation>,
+    /// When this node last regained quorum.
+    quorum: Mutex<crate::ha::alone::QuorumClock>,
     /// Set once the daemon is told to end, with whether it hands the role over first.
     shutdown: watch::Sender<Option<bool>>,
     /// Whether the daemon is about to end: that Raft stops is in order then.
@@ -438,6 +440,7 @@ impl Node {
                 assigned: watch::Sender::new(Arc::new(Assigned::default())),
                 acted_under,
                 shutdown: watch::Sender::new(None),
+                quorum: Mutex::default(),
                 is_ending: AtomicBool::new(false),
             },
             postgres: Arc::new(Database::new(parts.postgres, Arc::clone(&news))),

@@ -363,6 +363,7 @@ impl Script {
             holder_unheard_for: self.unheard_for,
             has_failed_to_hand_over: self.has_failed_to_hand_over,
             resigned_for: self.resigned_for,
+            quorum_regained_for: None,
             role_changes: self.role_changes,
             role_moves: self.role_moves,
             role_changes_max: 6,

@@ -203,6 +203,8 @@ pub struct Daemon {
     pub seen_resigned: BTreeMap<NodeId, Generation>,
     /// As leader: since when the active node is known to have resigned.
     pub holder_resigned_seen: Option<(Generation, BootTime)>,
+    /// When it last regained quorum.
+    pub quorum: hasup_core::ha::alone::QuorumClock,
     /// As leader: who does not stream.
     pub not_streaming_since: BTreeMap<NodeId, BootTime>,
     /// As leader: until when an answer to a proposal is awaited.
@@ -389,6 +391,7 @@ impl Daemon {
             failed_promotion: BTreeMap::new(),
             seen_resigned: BTreeMap::new(),
             holder_resigned_seen: None,
+            quorum: Default::default(),
             not_streaming_since: BTreeMap::new(),
             proposing_until: 0,
         }

@@ -1,6 +1,6 @@
 //! Schedules with a promise of their own, each played with many seeds of chance.
 
-use hasup_core::ha::record::{Durability, MemberKind, Options};
+use hasup_core::ha::record::{Durability, MemberKind, Minority, Options};
 use hasup_core::ha::rules::{Mutation, Rules};
 
 use crate::clock::DRIFT_ALLOWED;
@@ -8,6 +8,7 @@ use crate::cores::lowest;
 use crate::faults::{Armed, Fault, Schedule, Target, Trigger, Way};
 use crate::rng::{MS, SECOND, Time};
 use crate::run::play_schedule;
+use crate::world::World;
 
 fn three(faults: Vec<(Time, Fault)>) -> Schedule {
     Schedule {
@@ -62,6 +63,48 @@ fn standbys_that_all_diverged_do_not_stop_the_next_primary_for_ever() {
     let cut = Fault::Isolate { target: Target::Active, way: Way::Both, lasts: 3_986 * MS };
     let kill = Fault::Postgres { target: Target::Active };
     holds(&three(vec![(2_020 * MS, freeze), (3_055 * MS, cut), (7_048 * MS, kill)]), 60);
+}
+
+/// Plays up to `end` with `minority=active`. From 5 s on, the active node is cut off for `active_lasts`, and the
+/// standbys from each other for `standbys_last`.
+fn partition(seed: u64, active_lasts: Time, standbys_last: Option<Time>, end: Time) -> World {
+    let active = Fault::Isolate { target: Target::Active, way: Way::Both, lasts: active_lasts };
+    let standbys = standbys_last.map(|lasts| Fault::Link {
+        from: Target::Standby(0),
+        to: Target::Standby(1),
+        is_both: true,
+        lasts,
+    });
+    let mut schedule = three(standbys.into_iter().chain([active]).map(|fault| (5 * SECOND, fault)).collect());
+    schedule.options.minority.policy = Minority::Active;
+    let mut world = World::new(&schedule, Rules::default(), seed, false);
+    // No random stalls: they may keep the node from writing alone at all.
+    world.is_steady = true;
+    world.play(end);
+    assert_eq!(world.violation, None, "seed {seed}");
+    world
+}
+
+#[test]
+fn minority_writes_stay_if_the_links_of_a_three_way_partition_return_one_after_another() {
+    for seed in 0..40 {
+        let world = partition(seed, 12 * SECOND + seed * 100 * MS, Some(12 * SECOND), 40 * SECOND);
+        let alone = world.instances.iter().position(|instance| instance.alone_since.is_some()).unwrap();
+        let acknowledged = world.instances[alone].acknowledged;
+        assert!(world.nodes.iter().all(|node| node.pg.wal.holds(alone, acknowledged)), "seed {seed} lost them");
+    }
+}
+
+#[test]
+fn the_wait_for_minority_writes_is_bounded_and_does_not_delay_an_ordinary_failover() {
+    // The active node stays away. The standbys either keep their quorum, or regain it at 11 s.
+    for (standbys_last, deadline) in [(None, 11 * SECOND), (Some(6 * SECOND), 25 * SECOND)] {
+        for seed in 0..10 {
+            let world = partition(seed, 26 * SECOND, standbys_last, deadline);
+            let first = world.instances[0].node;
+            assert!(world.instances.iter().any(|instance| instance.node != first), "seed {seed}, {standbys_last:?}");
+        }
+    }
 }
 
 #[test]

@@ -213,6 +213,7 @@ impl ControlLoop {
             }
         }
         let view = self.view(&state);
+        shared.role.quorum.lock().observe(&view);
         let mut plan = named(&state, || decide(&view));
         if publish::is_behind(&view) {
             plan.heed_newer_record();

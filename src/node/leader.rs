@@ -68,7 +68,9 @@ pub(super) async fn lead(shared: Arc<Shared>) {
         let applied = states.borrow_and_update().clone();
         let pulse = shared.role.pulses.view();
         let own_report = shared.role.plan.borrow().stance.report.clone();
+        let quorum = *shared.role.quorum.lock();
         let view = memory.view(LeaderFacts {
+            quorum,
             now: boot_now(),
             me: shared.own.me,
             state: &applied.state,

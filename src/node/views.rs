@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::admin::replace::replaced;
+use crate::ha::alone::QuorumClock;
 use crate::ha::kept_back::kept_back;
 use crate::ha::pulse::{PulseView, Report};
 use crate::ha::record::{EventKind, Member, ResignReason};
@@ -64,7 +65,8 @@ pub(super) struct LeaderMemory {
 impl LeaderMemory {
     /// Returns the leader's view of the cluster.
     pub(super) fn view(&mut self, facts: LeaderFacts<'_>) -> ClusterView {
-        let LeaderFacts { now, me, state, pulse, own_report, leadership, has_failed_to_hand_over, caught_up } = facts;
+        let LeaderFacts { now, me, state, pulse, own_report, leadership, has_failed_to_hand_over, caught_up, quorum } =
+            facts;
         let timing = Timing::from_options(&state.options);
         let record = self.clock.record(state, now);
         let replaced = replaced(state, &caught_up, |node| {
@@ -105,6 +107,7 @@ impl LeaderMemory {
             durability: state.options.durability,
             has_failed_to_hand_over,
             resigned_for,
+            quorum_regained_for: quorum.regained_for(now, timing.lease),
             role_changes: changes_in_trouble(state),
             role_moves: moves_unasked(state),
             role_changes_max: state.options.role_changes_per_hour,
@@ -224,5 +227,6 @@ pub(super) struct LeaderFacts<'a> {
     pub(super) own_report: &'a Report,
     pub(super) leadership: &'a Leadership,
     pub(super) has_failed_to_hand_over: bool,
+    pub(super) quorum: QuorumClock,
     pub(super) caught_up: BTreeSet<NodeId>,
 }

@@ -135,6 +135,7 @@ impl World {
         let mut plan = decide(&view);
         if let Some(daemon) = &mut self.nodes[node].daemon {
             daemon.resigning.clone_from(&plan.resigning);
+            daemon.quorum.observe(&view);
         }
         let local = self.local(node);
         let now = self.now;

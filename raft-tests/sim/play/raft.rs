@@ -417,6 +417,7 @@ impl World {
         Some(ClusterView {
             now,
             me,
+            quorum_regained_for: daemon.quorum.regained_for(now, timing.lease),
             timing,
             rules,
             goals: state.goals.clone(),

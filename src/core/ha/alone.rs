@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
+use super::quorum::majority_of_every;
 use super::record::{Budget, Minority, MinorityRules};
-use super::view::AloneView;
+use super::view::{AloneView, NodeView};
 use crate::types::{BootTime, Generation};
 
 /// How long the guard lets it go on without another word.
@@ -115,6 +116,41 @@ impl Run {
     pub fn hold_until(&self, budget: Budget, now: BootTime) -> BootTime {
         let until = now + HOLD;
         self.limit(budget).map_or(until, |end| end.min(until))
+    }
+}
+
+/// Tracks when a node regained quorum after an outage that was long enough for minority writes to begin elsewhere.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct QuorumClock {
+    /// When the node last had fresh heartbeats from a majority, or when the daemon started.
+    last_quorum: Option<BootTime>,
+    /// When the last outage ended.
+    regained: Option<BootTime>,
+}
+
+impl QuorumClock {
+    /// Records whether the node has quorum in `view`. Called in each round of the control loop.
+    pub fn observe(&mut self, view: &NodeView) {
+        let is_heard = |voter| {
+            voter == view.me || view.pulse.peers.get(&voter).is_some_and(|peer| peer.is_fresh(view.now, &view.timing))
+        };
+        let has_quorum =
+            view.record.as_ref().is_none_or(|record| majority_of_every(&record.assignment.voter_sets, is_heard));
+        let last = *self.last_quorum.get_or_insert(view.now);
+        if has_quorum {
+            if view.now.since(last) > view.timing.lease {
+                self.regained = Some(view.now);
+            }
+            self.last_quorum = Some(view.now);
+        }
+    }
+
+    /// Returns how long ago the last outage ended: zero while it lasts, and `None` if there was none.
+    pub fn regained_for(&self, now: BootTime, lease: Duration) -> Option<Duration> {
+        if self.last_quorum.is_some_and(|last| now.since(last) > lease) {
+            return Some(Duration::ZERO);
+        }
+        self.regained.map(|at| now.since(at))
     }
 }
 

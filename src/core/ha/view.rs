@@ -342,6 +342,8 @@ pub struct ClusterView {
     pub has_failed_to_hand_over: bool,
     /// For how long the leader knows that the active node has resigned; zero while it has not.
     pub resigned_for: Duration,
+    /// How long ago the leader's node regained quorum; `None` if it has not lost it for longer than a lease.
+    pub quorum_regained_for: Option<Duration>,
     /// How often, in the last hour, the role moved because a node that lives gave it up in trouble.
     pub role_changes: u32,
     /// How often it moved without an order in that hour, for whatever reason.

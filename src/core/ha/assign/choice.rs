@@ -32,7 +32,7 @@ impl Leader<'_> {
     /// named. And who would be preferred among equals is given the time that an answer takes: else the first to answer would win, whatever
     /// the priorities are.
     pub(super) fn is_expected_to_state(&self, answers: &BTreeMap<NodeId, Answer>) -> Option<NodeId> {
-        let lone = || self.may_have_written_alone(answers);
+        let lone = || self.may_have_written_alone(answers).or_else(|| self.may_return_from_partition(answers));
         self.is_needed_to_state(answers).or_else(|| self.is_preferred_to_state(answers)).or_else(lone)
     }
 
@@ -47,6 +47,14 @@ impl Leader<'_> {
         let is_awaited =
             !answers.contains_key(&self.a.node) && self.view.resigned_for <= self.view.timing.promote_limit;
         (self.view.minority == Minority::Active && was_cut_off && is_back && is_awaited).then_some(self.a.node)
+    }
+
+    /// Returns the former active node for a while after all nodes were without quorum, even if it is not heard yet. Links do
+    /// not return in the same instant, and two standbys need only a few heartbeats to replace it and its minority writes (L28).
+    fn may_return_from_partition(&self, answers: &BTreeMap<NodeId, Answer>) -> Option<NodeId> {
+        let is_recent = self.view.quorum_regained_for.is_some_and(|since| since <= self.view.timing.promote_limit);
+        let is_awaited = self.view.members.contains_key(&self.a.node) && !answers.contains_key(&self.a.node);
+        (self.view.minority == Minority::Active && is_recent && is_awaited).then_some(self.a.node)
     }
 
     fn is_needed_to_state(&self, answers: &BTreeMap<NodeId, Answer>) -> Option<NodeId> {
