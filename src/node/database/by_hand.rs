@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use serde::{Deserialize, Serialize};
 
 use super::Database;
+use crate::guard::{GuardStatus, PostgresProcess};
 use crate::node::Shared;
 use crate::postgres::{PgError, PostgresFacts};
 use crate::types::{Timeline, WalPosition};
@@ -66,12 +67,21 @@ impl Shared {
     pub(in crate::node) fn promoted_by_hand(&self) -> Option<Timeline> {
         let state = self.store.state();
         let record = &state.assignment.as_ref()?.value;
+        let guard = self.role.guard.status()?;
         let observation = self.postgres.last_observation();
         let PostgresFacts::Live(live) = &observation.facts else { return None };
         let is_assigned = record.node == self.own.me && live.timeline == record.timeline;
-        let holds_role = self.role.guard.view().armed.is_some();
-        (!live.in_recovery && !holds_role && !is_assigned).then_some(live.timeline)
+        (!live.in_recovery && !is_assigned && is_unauthorized(&guard, observation.process)).then_some(live.timeline)
     }
+}
+
+/// Returns whether the guard runs the `observed` postmaster without having allowed it to write.
+///
+/// The assignment alone cannot tell: a node that takes minority writes may learn of its successor before it is fenced.
+/// The guard forgets a lease or a permission for minority writes only after the postmaster has exited, so one status
+/// of the guard answers both questions without a race.
+fn is_unauthorized(guard: &GuardStatus, observed: Option<PostgresProcess>) -> bool {
+    observed.is_some() && guard.postgres == observed && guard.lease.is_none() && guard.alone_until.is_none()
 }
 
 #[cfg(test)]
@@ -80,7 +90,30 @@ mod tests {
     use super::*;
     use crate::ha::view::Lineage;
     use crate::postgres::TimelineHistory;
-    use crate::types::{Generation, Lsn};
+    use crate::types::{BootTime, Generation, Lsn};
+
+    #[test]
+    fn a_primary_that_hasup_started_is_never_taken_for_one_promoted_by_hand() {
+        let postgres = Some(PostgresProcess { pid: 7, since: BootTime(1) });
+        let standby = GuardStatus {
+            revision: 1,
+            guard_pid: 6,
+            postgres,
+            processes_left: true,
+            last_exit: None,
+            lease: None,
+            fenced: None,
+            is_ending: false,
+            fence: None,
+            alone_until: None,
+            knows_alone: true,
+        };
+        assert!(is_unauthorized(&standby, postgres));
+        let minority = GuardStatus { alone_until: Some(BootTime(9)), ..standby.clone() };
+        assert!(!is_unauthorized(&minority, postgres));
+        let stopped_since = GuardStatus { postgres: None, ..standby };
+        assert!(!is_unauthorized(&stopped_since, postgres));
+    }
 
     /// Aim: what a person's timeline holds neither outranks the cluster's rows nor counts as part of its history, also where both have
     /// branched off at one place and have one number.
