@@ -18,6 +18,7 @@ mod drivers;
 mod dsn;
 mod files;
 mod here;
+mod kept_database;
 mod kv;
 mod leave;
 mod local;
@@ -151,6 +152,16 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
                 out,
             )
             .await
+        }
+        Command::Salvage { command: Some(salvage::SalvageCommand::Shell(args)) } => {
+            kept_database::run(cli, kept_database::Client::Shell, args)
+        }
+        Command::Salvage { command: Some(salvage::SalvageCommand::Dump(args)) } => {
+            kept_database::run(cli, kept_database::Client::Dump, args)
+        }
+        Command::Salvage { command: Some(salvage::SalvageCommand::Drop(args)) } => {
+            salvage::confirm_drop(args)?;
+            cluster::run(cli, out).await
         }
         Command::Destroy { yes } => destroy::run(cli, *yes, out).await,
         Command::Demo(args) => {
@@ -315,6 +326,9 @@ mod tests {
             "salvage show 17",
             "salvage export 17",
             "salvage drop 17",
+            "salvage drop 17 --yes",
+            "salvage shell 17",
+            "salvage dump 17 shop --data-dir /d -- --table orders",
             "services",
             "files",
             "files status --json",

@@ -152,6 +152,7 @@
 //!   active node's word that it is so names the record, by its place in the log, and counts for no other.
 //! - **L19** A rewind or a copy makes a new data incarnation, which answers nothing until it is whole again. Nobody deletes data
 //!   that a commit may still need: who is to be rebuilt first waits, for a while, until no commit set names it.
+//!   A data directory that may hold acknowledged writes which the cluster lacks is kept, unless they were provably all extracted.
 //! - **L20** The guard holds the deadline and the list of what it kills. Services follow only a certain end of their former host.
 //! - **L21** Only new acknowledgements extend the deadline. A primary without a guard is stopped. Who writes alone (L28) has a deadline of its
 //!   own, which its daemon moves on up to the budget.

@@ -52,6 +52,7 @@ pub(crate) mod password;
 mod paused;
 mod peer_answers;
 mod precedence;
+mod preservation;
 mod probe;
 pub mod progress;
 mod publish;
@@ -68,6 +69,7 @@ mod slots;
 pub mod status;
 pub mod takeover;
 mod tcp_pulses;
+mod unreplicated;
 mod user_slots;
 mod version;
 mod views;
@@ -502,6 +504,7 @@ impl Node {
             tasks.spawn("held up replay", paused::free_replay(Arc::clone(&shared)));
             tasks.spawn("log end", Arc::clone(&shared.postgres).read_wal_end_offline());
             tasks.spawn("mirrored files", mirrored::watch(Arc::clone(&shared)));
+            tasks.spawn("unreplicated writes", unreplicated::track(Arc::clone(&shared)));
             tasks.spawn("rows put aside", act::aside::complete(Arc::clone(&shared)));
         }
         tasks.spawn("consul", consul.work());

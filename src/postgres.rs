@@ -49,6 +49,7 @@ mod own_tls;
 mod packages;
 mod password;
 pub mod position;
+pub mod preserved;
 mod programs;
 pub mod provision;
 mod read_only;

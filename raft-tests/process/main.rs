@@ -20,6 +20,7 @@ mod full;
 mod haproxy;
 mod https;
 mod jobs;
+mod kept_database;
 mod killed;
 mod local_ports;
 mod logical;

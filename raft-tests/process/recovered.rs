@@ -10,7 +10,7 @@ use raft_tests::program::{beside_one, lacks_postgres, lacks_time, skip};
 use serde_json::Value;
 
 use crate::files::{declare, write};
-use crate::node::{Node, as_postgres, free_ports, is_whole, pause, programs, three};
+use crate::node::{Node, is_whole, pause, three};
 use crate::services::Root;
 
 /// How long writes may stay away, from the command on.
@@ -22,18 +22,12 @@ fn is_left(status: &Value) -> bool {
     status["state"] == "failed" && status["not_a_member"].to_string().contains("was recovered without")
 }
 
-/// Returns what `statement` gives in a database that was put aside, which is started without hasup.
-fn ask_aside(pgdata: &Path, statement: &str) -> String {
-    let place = pgdata.display().to_string();
-    std::fs::remove_file(pgdata.join("standby.signal")).unwrap();
-    let [port, ..] = free_ports("127.0.0.1").map(|port| port.to_string());
-    let options = format!("-p {port} -c listen_addresses= -c unix_socket_directories=/tmp");
-    let control = programs().join("pg_ctl");
-    as_postgres(&control, &["start", "-w", "-D", &place, "-o", &options, "-l", "/dev/null"]);
-    let answer =
-        as_postgres(&programs().join("psql"), &["-XAtq", "-h", "/tmp", "-p", &port, "-d", "postgres", "-c", statement]);
-    as_postgres(&control, &["stop", "-w", "-m", "fast", "-D", &place]);
-    answer.trim().to_owned()
+/// Returns what `statement` gives in the database that `node` has put aside in `pgdata`.
+fn ask_aside(node: &Node, pgdata: &Path, statement: &str) -> String {
+    let mut shell = node.command(&["salvage", "shell", pgdata.file_name().unwrap().to_str().unwrap(), "postgres"]);
+    let output = shell.args(["--", "-Atc", statement]).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
 /// Waits until the log of `node` is all that `active` has.
@@ -196,7 +190,11 @@ fn the_last_of_three_goes_on_alone_and_the_others_never_serve_again() {
     let rejoined = one.json(&["rejoin"]);
     let aside = std::path::PathBuf::from(rejoined["aside"].as_str().unwrap());
     assert!(aside.join("PG_VERSION").exists() && aside.starts_with(one.data_dir()), "{rejoined}");
-    assert_eq!(ask_aside(&aside, "select count(*) from kept where n = -1"), "50", "what the cluster lacks is kept");
+    assert_eq!(
+        ask_aside(&one, &aside, "select count(*) from kept where n = -1"),
+        "50",
+        "what the cluster lacks is kept"
+    );
     let asked = two.hasup(&["rejoin", "--drop"]);
     asked.fails(3, &["Nothing was done", "--drop --yes"]);
     two.json(&["rejoin", "--drop", "--yes"]);
@@ -271,7 +269,7 @@ fn two_survivors_that_both_went_on_stop_when_they_meet_and_a_person_says_which_s
     let aside = last.json(&["rejoin"])["aside"].as_str().unwrap().to_owned();
     last.until("the other's database", |status| status["me"] == "n216" && status["state"] == "standby");
     assert_eq!(last.sql("select n from kept"), "2");
-    assert_eq!(ask_aside(Path::new(&aside), "select n from kept"), "3");
+    assert_eq!(ask_aside(&last, Path::new(&aside), "select n from kept"), "3");
     let has = |name: &str| last.folder.path().join("uploads").join(name).exists();
     let status = last.until("the other's files", |_| has("stays") && !has("goes"));
     let sockets = last.folder.path().join("r-root").display().to_string();

@@ -331,7 +331,7 @@ pub enum Command {
     Why(WhyFlags),
     /// Show the logs of all nodes as one, by time
     Logs(LogsFlags),
-    /// List, show, export or drop rows and files that only one node had; alone, it lists them
+    /// List, read, export or drop rows, databases and files that only one node had
     Salvage {
         /// What to do; without it, the list.
         #[command(subcommand)]

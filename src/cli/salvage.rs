@@ -5,12 +5,13 @@ use std::path::PathBuf;
 use clap::{Args, Subcommand};
 use hasup_files::{Granted, Wish};
 
-use super::CliError;
 use super::args::Cli;
 use super::files::ask_root;
+use super::kept_database::ClientArgs;
 use super::show::{Out, table};
+use super::{CliError, prompt};
 use crate::node::handle::Request;
-use crate::node::salvage::{FILES, Salvage, SalvageRow, SalvageRows};
+use crate::node::salvage::{FILES, Salvage, SalvageInfo, SalvageRow, SalvageRows};
 
 /// `hasup salvage`.
 #[derive(Debug, Subcommand)]
@@ -21,8 +22,28 @@ pub enum SalvageCommand {
     Show(Which),
     /// Print SQL for psql that writes the rows once more
     Export(Which),
-    /// Delete what was put aside on this node
-    Drop(Which),
+    /// Open psql on a database that is kept on this node
+    ///
+    /// The database is started read-only on a private socket, and stopped when psql ends. Example:
+    /// hasup salvage shell 1798000621 shop
+    Shell(ClientArgs),
+    /// Print a dump of a database that is kept on this node
+    ///
+    /// With only an id, pg_dumpall prints all databases and roles. Otherwise pg_dump prints one database. Example:
+    /// hasup salvage dump 1798000621 shop -- --table orders > orders.sql
+    Dump(ClientArgs),
+    /// Delete what was put aside on this node; asks first at a terminal
+    Drop(DropArgs),
+}
+
+/// The arguments of `drop`.
+#[derive(Debug, Args)]
+pub struct DropArgs {
+    #[command(flatten)]
+    which: Which,
+    /// Do not ask
+    #[arg(long)]
+    yes: bool,
 }
 
 /// What a command is about.
@@ -38,7 +59,7 @@ pub struct Which {
 impl SalvageCommand {
     /// Returns the mirrored directory whose files it is about, if any, and where root's process is.
     fn of_files(&self) -> Option<(&str, &Which)> {
-        let (Self::Show(which) | Self::Export(which) | Self::Drop(which)) = self else { return None };
+        let (Self::Show(which) | Self::Export(which) | Self::Drop(DropArgs { which, .. })) = self else { return None };
         Some((which.id.strip_prefix(FILES)?, which))
     }
 
@@ -50,12 +71,22 @@ impl SalvageCommand {
 
 pub(super) fn request(command: Option<&SalvageCommand>) -> Request {
     match command {
-        None | Some(SalvageCommand::List) => Request::Salvage,
+        // `shell` and `dump` ask no daemon
+        None | Some(SalvageCommand::List | SalvageCommand::Shell(_) | SalvageCommand::Dump(_)) => Request::Salvage,
         Some(SalvageCommand::Show(which) | SalvageCommand::Export(which)) => {
             Request::SalvageRows { id: which.id.clone() }
         }
-        Some(SalvageCommand::Drop(which)) => Request::SalvageDrop { id: which.id.clone() },
+        Some(SalvageCommand::Drop(DropArgs { which, .. })) => Request::SalvageDrop { id: which.id.clone() },
     }
+}
+
+/// Asks an operator at a terminal before `drop`. Scripts are not asked.
+pub(super) fn confirm_drop(args: &DropArgs) -> Result<(), CliError> {
+    let question = format!("What is kept under {} may exist nowhere else. Delete it for good?", line(&args.which.id));
+    if args.yes || !prompt::can_ask() || prompt::is_agreed(&question)? {
+        return Ok(());
+    }
+    Err(CliError::Refused("Nothing was deleted".to_owned()))
 }
 
 /// Shows or deletes files that were put aside on this machine.
@@ -82,7 +113,7 @@ pub(super) async fn files(cli: &Cli, command: &SalvageCommand, out: Out) -> Resu
                 "`{id}` are files, so there is no SQL for them. They are in {folder}: copy those that you need to the active node"
             )));
         }
-        SalvageCommand::List | SalvageCommand::Show(_) => {
+        SalvageCommand::List | SalvageCommand::Show(_) | SalvageCommand::Shell(_) | SalvageCommand::Dump(_) => {
             let more = found.count - found.paths.len() as u64;
             let paths = found.paths.iter().map(|path| format!("{folder}/{path}"));
             paths.chain((more > 0).then(|| format!("and {more} more"))).collect::<Vec<_>>().join("\n")
@@ -96,6 +127,20 @@ fn line(text: &str) -> String {
     text.chars().flat_map(|c| if c.is_control() { c.escape_default().collect::<Vec<_>>() } else { vec![c] }).collect()
 }
 
+fn is_only_wal(info: &SalvageInfo) -> bool {
+    info.tables.is_empty() && info.besides.is_empty() && info.database.is_none()
+}
+
+/// Returns what an operator can do with the kept database of `info`, if there is one.
+fn database_advice(info: &SalvageInfo) -> Option<String> {
+    let (id, path) = (&info.id, line(&info.database.as_ref()?.to_string_lossy()));
+    let state = match info.is_waiting {
+        true => format!("the node waits for disk space to keep its database; `hasup salvage drop {id}` gives it up"),
+        false => format!("the whole database is kept in {path}"),
+    };
+    Some(format!("{state}. Read it there with `hasup salvage shell {id}` or `hasup salvage dump {id}`"))
+}
+
 /// Returns the list of what was put aside.
 pub(super) fn list(salvage: &Salvage) -> String {
     let mut rows = Vec::new();
@@ -106,7 +151,7 @@ pub(super) fn list(salvage: &Salvage) -> String {
             let name = [line(&it.database), line(&it.table)];
             rows.push([head.to_vec(), name.to_vec(), counts.to_vec()].concat());
         }
-        if info.tables.is_empty() && !info.besides.is_empty() {
+        if info.tables.is_empty() && !is_only_wal(info) {
             rows.push([head.to_vec(), vec!["-".to_owned(); 5]].concat());
         }
     }
@@ -128,16 +173,19 @@ pub(super) fn list(salvage: &Salvage) -> String {
         for what in &info.besides {
             text += &format!("\n{} on {}, not among the rows: {}", info.id, info.node, line(what));
         }
+        if let Some(advice) = database_advice(info) {
+            text += &format!("\n{} on {}: {advice}", info.id, info.node);
+        }
     }
     for nodes in salvage.found.chunk_by(|one, other| one.node == other.node) {
-        let logs = nodes.iter().filter(|info| info.tables.is_empty() && info.besides.is_empty());
-        let logs: Vec<&str> = logs.map(|info| info.id.as_str()).collect();
-        if !logs.is_empty() {
-            text += &format!(
-                "\n{} also keeps log in which no committed rows were found: {}",
-                nodes[0].node,
-                logs.join(", ")
-            );
+        for (is_extracted, what) in
+            [(true, "in which no committed rows were found"), (false, "that was not read for rows")]
+        {
+            let logs = nodes.iter().filter(|info| is_only_wal(info) && info.is_extracted == is_extracted);
+            let logs: Vec<&str> = logs.map(|info| info.id.as_str()).collect();
+            if !logs.is_empty() {
+                text += &format!("\n{} also keeps log {what}: {}", nodes[0].node, logs.join(", "));
+            }
         }
     }
     for why in &salvage.missing {
@@ -155,13 +203,12 @@ pub(super) fn rows(salvage: &SalvageRows) -> String {
         format!("{} {} {} {}: {}", row.at, line(&row.database), row.what, line(&row.table), line(what))
     };
     let besides = salvage.info.besides.iter().map(|what| format!("not among the rows: {}", line(what)));
-    salvage.rows.iter().map(row).chain(besides).collect::<Vec<_>>().join("\n")
+    salvage.rows.iter().map(row).chain(besides).chain(database_advice(&salvage.info)).collect::<Vec<_>>().join("\n")
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::node::salvage::SalvageInfo;
     use crate::postgres::lost::kept::Counted;
 
     #[test]
@@ -176,7 +223,11 @@ mod tests {
             besides: vec!["a sequence".to_owned()],
             ..SalvageInfo::default()
         };
-        let log = SalvageInfo { id: "18".to_owned(), node: "n1".to_owned(), ..SalvageInfo::default() };
+        let log =
+            SalvageInfo { id: "18".to_owned(), node: "n1".to_owned(), is_extracted: true, ..SalvageInfo::default() };
+        let unread =
+            list(&Salvage { found: vec![SalvageInfo { is_extracted: false, ..log.clone() }], ..Salvage::default() });
+        assert!(unread.ends_with("n1 also keeps log that was not read for rows: 18"), "{unread}");
         let missing = vec!["n2 is away".to_owned()];
         let text = list(&Salvage { found: vec![info.clone(), log], missing, files: Vec::new() });
         let rows: Vec<Vec<&str>> = text.lines().map(|line| line.split_whitespace().collect()).collect();

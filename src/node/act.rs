@@ -21,6 +21,7 @@ use super::Shared;
 use super::broken;
 use super::database::{Fails, JobPlace, Rebuilt, to_postgres};
 use super::events::why_rebuilt;
+use super::preservation::{Preservation, PreservationError};
 use crate::guard::{GuardError, Lease, StopMode};
 use crate::ha::durable::DataState;
 use crate::ha::plan::Step;
@@ -77,6 +78,9 @@ pub(super) enum StepError {
     /// This machine lacks what PostgreSQL would need after a copy.
     #[error("nothing is copied yet, as PostgreSQL could not start here afterwards: {0}. This continues by itself")]
     Lacking(String),
+    /// The writes that only this node has are not safe yet.
+    #[error(transparent)]
+    Preservation(#[from] PreservationError),
     /// What the step is about is not known here.
     #[error("{0}")]
     Unknown(String),
@@ -456,10 +460,17 @@ impl Shared {
     }
 
     async fn check_lineage(self: Arc<Self>, node: NodeId, promoted: Generation, place: JobPlace) {
+        if let Err(error) = self.compare_lineage(node, promoted).await {
+            place.fail(error, Duration::from_millis(100));
+        }
+    }
+
+    /// Compares this node's history with that of `node`. Returns `false` if there is nothing to compare yet.
+    async fn compare_lineage(&self, node: NodeId, promoted: Generation) -> Result<bool, String> {
         let view = self.postgres.view(&self.role.guard.view(), self.postgres_process());
         let record = self.store.state().assignment.as_ref().map(|record| (*record.value).clone());
         let (Some(own), Some(record)) = (view.position, record.filter(|record| record.promoted == promoted)) else {
-            return;
+            return Ok(false);
         };
         let request = PeerRequest::TimelineHistory { timeline: record.timeline };
         let compared = match self.network.peers.call(node, MemberProtocol::Raft, request, SHORT).await {
@@ -474,9 +485,7 @@ impl Shared {
             Ok(other) => Err(format!("the active node answered: {}", other.why_not())),
             Err(error) => Err(error.to_string()),
         };
-        if let Err(error) = compared {
-            place.fail(format!("compare the timeline histories: {error}"), Duration::from_millis(100));
-        }
+        compared.map(|()| true).map_err(|error| format!("compare the timeline histories: {error}"))
     }
 
     /// Gives this node the active one's data: by a rewind where the histories have a beginning in common, else by a copy (L19).
@@ -484,7 +493,9 @@ impl Shared {
         // whatever ended PostgreSQL before: it is not to run now
         self.postgres.forget_failure(Fails::ToRun);
         if let Err(error) = self.rebuild_or_fail(from, generation, may_rewind, &place).await {
-            let pause = if matches!(error, StepError::Lacking(_)) { LACKING_PAUSE } else { Duration::from_secs(1) };
+            let needs_operator =
+                matches!(error, StepError::Lacking(_) | StepError::Preservation(PreservationError::NoSpace { .. }));
+            let pause = if needs_operator { LACKING_PAUSE } else { Duration::from_secs(1) };
             let error = chain(&error);
             if self
                 .postgres
@@ -523,11 +534,12 @@ impl Shared {
         self.provide_login()
             .map_err(|error| StepError::Unknown(format!("write the password of the nodes: {error}")))?;
         let ssl = self.postgres.postgres.ssl();
-        let parted = self.postgres.fork_point();
-        if parted.is_none() {
+        if self.postgres.fork_point().is_none() {
             // it is copied, whatever lies here
             self.require_parts(from).await?;
         }
+        let wal = aside::own_wal(self, from, promoted).await?;
+        let parted = self.postgres.fork_point();
         // what is damaged stays so in a rewind
         let is_ordered = self.store.state().goals.rebuilding.iter().any(|data| data.node == self.own.me);
         let may_rewind = may_rewind && !is_ordered;
@@ -539,16 +551,21 @@ impl Shared {
             self.postgres.store_fork_point(parted)?;
         }
         if self.role.durable.get().data != (DataState::Rebuilding { until: None }) {
+            Preservation::reset(&layout)?;
             self.remember(|facts| {
                 facts.incarnation = facts.incarnation.next();
                 facts.data = DataState::Rebuilding { until: None };
             })
             .await?;
         }
-        let label = self.put_rows_aside(parted).await;
+        let exposure = aside::exposure(self, wal, source_timeline);
+        let mut preservation = Preservation::open(Arc::clone(&self.postgres.postgres), wal, exposure)?;
+        preservation.extract().await?;
         // in order and as a standby, which is what a rewind needs; nobody writes here
         self.role.guard.client()?.stop(StopMode::Fast { limit: Duration::from_secs(60) }).await?;
         self.postgres.note_change();
+        preservation.keep(&self.base_backup(from, from, ssl.clone())?).await?;
+        let may_rewind = may_rewind && preservation.is_in_place();
 
         let mut is_rewound = false;
         let mut failed = None;
@@ -566,7 +583,7 @@ impl Shared {
                 source_timeline,
                 fork: parted.fork,
                 own: parted.own,
-                label: label.clone(),
+                label: preservation.id().to_owned(),
                 limit: REWIND_LIMIT,
             };
             match rewind.run(&programs, &layout).await {
@@ -608,8 +625,9 @@ impl Shared {
         self.postgres.note_rebuilt(Rebuilt::new(promoted, source_timeline, promoted_now))?;
         self.remember(move |facts| facts.data = DataState::Rebuilding { until: Some(until) }).await?;
         self.postgres.store_fork_point(None)?;
+        aside::finish(self)?;
         let fact = failed.map_or(why.clone(), |error| format!("{why}, and the rewind failed: {error}"));
-        let fact = self.told_of_rows(&label).map_or(fact.clone(), |told| format!("{fact}; {told}"));
+        let fact = [vec![fact], preservation.facts()].concat().join("; ");
         let event = self.event_of_rebuild(generation, copied_from, fact);
         self.tell(event, false);
         Ok(())

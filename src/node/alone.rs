@@ -90,6 +90,11 @@ impl Alone {
         self.run.lock().held_until()
     }
 
+    /// Returns the generation after which this node last accepted minority writes; zero if it never did.
+    pub(super) fn last_generation(&self) -> Generation {
+        self.run.lock().after()
+    }
+
     /// Returns how many transactions no other node has, while it goes on.
     pub(super) fn commits(&self) -> Option<u64> {
         self.run.lock().written().map(|(_, commits)| commits)

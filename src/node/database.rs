@@ -425,12 +425,12 @@ pub(super) fn to_postgres(names: &SyncNames) -> PostgresNames {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
     use crate::postgres::{Layout, PostgresSetup, Programs, SslPaths, StaticSettings};
 
     /// A database in `folder`, as a start of the daemon finds it; no PostgreSQL runs.
-    pub(super) fn database(folder: &std::path::Path) -> Database {
+    pub(in crate::node) fn database(folder: &std::path::Path) -> Database {
         let file = |name: &str| folder.join(name);
         let settings = StaticSettings {
             port: 1,

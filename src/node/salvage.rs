@@ -38,6 +38,18 @@ pub struct SalvageInfo {
     pub tables: Vec<Counted>,
     /// What is not among the rows, in plain words.
     pub besides: Vec<String>,
+    /// Why the rows are not provably all that was lost. Empty if they are.
+    #[serde(default)]
+    pub incomplete: Vec<String>,
+    /// Whether the WAL was read for rows to its end. If not, an empty `tables` does not mean that there were none.
+    #[serde(default)]
+    pub is_extracted: bool,
+    /// The data directory that `hasup salvage shell` opens, if the whole database is kept.
+    #[serde(default)]
+    pub database: Option<PathBuf>,
+    /// Whether the node waits for disk space, and `hasup salvage drop` would let it go on.
+    #[serde(default)]
+    pub is_waiting: bool,
 }
 
 /// The files that one node has put aside of a mirrored directory.

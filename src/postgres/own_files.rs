@@ -41,11 +41,11 @@ const DATABASE: [&str; 13] = [
 /// Files that tell a server what to be.
 const SIGNALS: [&str; 3] = ["promote", "recovery.signal", "standby.signal"];
 /// Folders of the database that PostgreSQL itself copies where they are links, all others being left out.
-const MAY_BE_LINKS: [&str; 8] =
+pub(super) const MAY_BE_LINKS: [&str; 8] =
     ["pg_dynshmem", "pg_notify", "pg_replslot", "pg_serial", "pg_snapshots", "pg_stat_tmp", "pg_subtrans", "pg_wal"];
 
 /// Tells whether an entry of a data directory is the node's own.
-fn is_own(name: &str) -> bool {
+pub(super) fn is_own(name: &str) -> bool {
     let begins = |beginning: &&str| name.starts_with(beginning);
     let is_of_database = ["pg_", "pgsql_tmp"].iter().any(begins) || DATABASE.contains(&name) || SIGNALS.contains(&name);
     SETTINGS.contains(&name) || !(is_of_database || is_holder(name))
@@ -57,11 +57,11 @@ pub(super) fn is_holder(name: &str) -> bool {
 }
 
 /// Tells whether something stays where it is, whatever becomes of the rest.
-fn is_fixed(name: &str) -> bool {
+pub(super) fn is_fixed(name: &str) -> bool {
     is_holder(name) || name == "lost+found"
 }
 
-fn entries(folder: &Path) -> Result<Vec<(String, PathBuf)>, PgError> {
+pub(super) fn entries(folder: &Path) -> Result<Vec<(String, PathBuf)>, PgError> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).map_err(file_error("list", folder))? {
         let entry = entry.map_err(file_error("list", folder))?;
@@ -193,7 +193,7 @@ fn is_in_the_way(error: &io::Error) -> bool {
     [AlreadyExists, DirectoryNotEmpty, IsADirectory, NotADirectory].contains(&error.kind())
 }
 
-fn remove(path: &Path) -> io::Result<()> {
+pub(super) fn remove(path: &Path) -> io::Result<()> {
     match path.symlink_metadata() {
         Ok(found) if found.is_dir() => fs::remove_dir_all(path),
         Ok(_) => fs::remove_file(path),
@@ -202,7 +202,7 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-fn copy(layout: &Layout, from: &Path, to: &Path) -> io::Result<()> {
+pub(super) fn copy(layout: &Layout, from: &Path, to: &Path) -> io::Result<()> {
     let found = from.symlink_metadata()?;
     if found.is_symlink() {
         return std::os::unix::fs::symlink(fs::read_link(from)?, to);

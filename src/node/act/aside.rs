@@ -1,63 +1,69 @@
-//! Puts aside what this node has committed and the cluster went on without, before its database is rewound or copied over.
+//! Gathers the facts for a [`Preservation`] before a rebuild, and completes the extracted rows after it.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::chain;
+use super::{StepError, chain};
 use crate::ha::durable::DataState;
 use crate::ha::state::NodeState;
+use crate::ha::view::Lineage;
 use crate::node::Shared;
-use crate::node::database::ForkPoint;
-use crate::postgres::lost::kept::{self, Summary};
-use crate::sys::clock::wall_now;
+use crate::node::preservation::{OwnWal, Preservation};
+use crate::node::unreplicated::{Exposure, Unreplicated};
+use crate::postgres::basebackup;
+use crate::postgres::rewind::{self, RewindStep};
+use crate::types::{Generation, NodeId, Timeline};
 
-/// How long that may hold a node up that returns. Beyond it, its log alone is kept.
-const READ_LIMIT: Duration = Duration::from_secs(120);
 /// How long it may take to look rows up in the cluster's database.
 const LOOK_UP_LIMIT: Duration = Duration::from_secs(60);
 /// The pause after that failed.
 const AGAIN: Duration = Duration::from_secs(5);
 
-/// Returns how many rows were put aside, in words.
-fn told(rows: &Summary) -> Option<String> {
-    let sum: u64 = rows.tables.iter().map(|table| table.added + table.changed + table.deleted).sum();
-    let rows = if sum == 1 { "1 row that was".to_owned() } else { format!("{sum} rows that were") };
-    (sum > 0).then(|| format!("{rows} committed there alone: `hasup salvage` has them"))
+/// Returns how this node's WAL relates to that of `active`, which was promoted under `promoted`.
+///
+/// A rebuild that an operator ordered may start before the histories were compared. They are compared here then.
+pub(super) async fn own_wal(shared: &Shared, active: NodeId, promoted: Generation) -> Result<OwnWal, StepError> {
+    let layout = shared.postgres.postgres.layout();
+    // Only a rebuild by an earlier release gets this far without a journal, and it has left nothing to keep.
+    let is_overwritten = basebackup::is_pending(layout)
+        || rewind::pending(layout).is_some_and(|journal| journal.step != RewindStep::Quarantine);
+    if is_overwritten || !layout.pgdata.join("base").exists() {
+        return Ok(OwnWal::Replicated);
+    }
+    if let Some(fork) = shared.postgres.fork_point() {
+        return Ok(OwnWal::Diverged(fork));
+    }
+    let view = shared.postgres.view(&shared.role.guard.view(), shared.postgres_process());
+    let is_own = matches!(shared.role.durable.get().data, DataState::Intact | DataState::Rebuilding { until: None });
+    if !is_own || view.follows.is_some_and(|source| source.node == active && source.generation >= promoted) {
+        return Ok(OwnWal::Replicated);
+    }
+    if view.position.is_none() {
+        return Ok(OwnWal::Unknown);
+    }
+    let is_compared = shared.compare_lineage(active, promoted).await.map_err(StepError::Unknown)?;
+    Ok(match shared.postgres.fork_point() {
+        Some(fork) => OwnWal::Diverged(fork),
+        None if is_compared && shared.postgres.lineage() == Some((promoted, Lineage::Follows)) => OwnWal::Replicated,
+        None => OwnWal::Unknown,
+    })
 }
 
-impl Shared {
-    /// Reads the rows that go with the rewind or the copy that follows. Returns the name of their folder, under which the log goes, too.
-    pub(super) async fn put_rows_aside(&self, parted: Option<ForkPoint>) -> String {
-        let label = wall_now().as_secs().to_string();
-        let postgres = &self.postgres.postgres;
-        let Some(parted) = parted else { return label };
-        let is_it = |rows: &Summary| (rows.from, rows.to) == (parted.fork, parted.own);
-        let all = postgres.beside(kept::list).await;
-        match all.map(|all| all.into_iter().find(|aside| aside.rows.as_ref().is_some_and(is_it))) {
-            Ok(Some(known)) => return known.id,
-            // where it does not run, an earlier try has stopped it
-            Ok(None) if postgres.postmaster().is_some() => {}
-            _ => return label,
-        }
-        match postgres.put_rows_aside(parted.fork, parted.own, &label, READ_LIMIT).await {
-            Ok(lost) => {
-                if let Some(told) = lost.as_ref().and_then(told) {
-                    tracing::warn!("the cluster went on without {told}");
-                }
-            }
-            Err(error) => tracing::warn!(
-                error = %chain(&error),
-                "could not read which rows the cluster went on without; their log is saved in salvage/"
-            ),
-        }
-        label
-    }
+/// Returns why `wal` may hold acknowledged writes that the cluster, which writes on `timeline`, lacks.
+pub(super) fn exposure(shared: &Shared, wal: OwnWal, timeline: Timeline) -> Option<Exposure> {
+    let stored = Unreplicated::load(shared.postgres.postgres.layout());
+    // Two histories with one timeline number mean that one of them was promoted outside hasup (L13).
+    let is_by_hand = matches!(wal, OwnWal::Diverged(fork)
+        if fork.own.timeline == timeline || !shared.postgres.is_of_cluster(fork.own.timeline, timeline));
+    let exposure = stored.exposure(shared.alone.last_generation(), shared.store.state().options.durability);
+    exposure.or(is_by_hand.then_some(Exposure::PromotedByHand))
+}
 
-    /// Returns what is to be told of the rows under `label`.
-    pub(super) fn told_of_rows(&self, label: &str) -> Option<String> {
-        let aside = kept::list(self.postgres.postgres.layout()).ok()?.into_iter().find(|aside| aside.id == label)?;
-        told(&aside.rows?).map(|told| format!("the cluster went on without {told}"))
-    }
+/// Records that the rebuild has finished: nothing in the data directory is this node's own any more.
+pub(super) fn finish(shared: &Shared) -> Result<(), StepError> {
+    let layout = shared.postgres.postgres.layout();
+    Unreplicated::settled(shared.alone.last_generation(), shared.store.state().options.durability).save(layout)?;
+    Ok(Preservation::reset(layout)?)
 }
 
 /// Looks up which rows were replaced or deleted there, once this node has the cluster's database. Ends with the node.

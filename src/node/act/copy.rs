@@ -90,10 +90,9 @@ impl Shared {
         Ok(())
     }
 
-    async fn copy_from(&self, node: NodeId, active: NodeId, ssl: SslPaths) -> Result<(), StepError> {
-        let layout = self.postgres.postgres.layout().clone();
-        tracing::info!(from = name_of(node, &self.store.state()), "copying the database");
-        let backup = BaseBackup {
+    /// Returns the description of a base backup from `node`.
+    pub(super) fn base_backup(&self, node: NodeId, active: NodeId, ssl: SslPaths) -> Result<BaseBackup, StepError> {
+        Ok(BaseBackup {
             source: self.source(node)?,
             ssl,
             application: "hasup_copy".to_owned(),
@@ -101,7 +100,13 @@ impl Shared {
             limit: COPY_LIMIT,
             // who hangs as the active node is replaced, and the copy breaks off
             silence_limit: (node != active).then_some(COPY_SILENCE_LIMIT),
-        };
+        })
+    }
+
+    async fn copy_from(&self, node: NodeId, active: NodeId, ssl: SslPaths) -> Result<(), StepError> {
+        let layout = self.postgres.postgres.layout().clone();
+        tracing::info!(from = name_of(node, &self.store.state()), "copying the database");
+        let backup = self.base_backup(node, active, ssl)?;
         let (mut told, mut done_kib) = (0, 0);
         let (told, done) = (&mut told, &mut done_kib);
         let copied = backup

@@ -1,6 +1,6 @@
 //! `hasup salvage`: what nodes had committed and the cluster went on without.
 
-use std::path::PathBuf;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -13,11 +13,13 @@ use crate::node::act::chain;
 use crate::node::error::HandleError;
 use crate::node::handle::{Answer, Done};
 use crate::node::names::named;
+use crate::node::preservation::Preservation;
 use crate::node::salvage::{FILES, Salvage, SalvageFiles, SalvageInfo, SalvageRow, SalvageRows};
 use crate::peer::{PeerRequest, PeerResponse};
-use crate::postgres::PgError;
 use crate::postgres::lost::Lost;
 use crate::postgres::lost::kept::{self, Summary};
+use crate::postgres::preserved::{self, DataLock, Fate, Report};
+use crate::postgres::{Layout, PgError};
 use crate::tls::config::MemberProtocol;
 
 /// The first release that puts rows aside.
@@ -84,76 +86,135 @@ impl Shared {
     /// Returns what this node has put aside of its database.
     pub(in crate::node) async fn own_salvage(&self) -> Result<Vec<SalvageInfo>, PgError> {
         let node = self.own.name.to_string();
-        let list = self.postgres.postgres.beside(move |layout| {
-            let rows = kept::list(layout)?.into_iter().map(|aside| info(&node, aside.id, aside.rows));
-            let former = kept::former_databases(layout)?.into_iter().map(|(id, path)| {
-                let whole = format!("the database from before `hasup rejoin`, as a whole, in {}", path.display());
-                SalvageInfo { besides: vec![whole], ..info(&node, id, None) }
-            });
-            Ok(rows.chain(former).collect())
-        });
-        list.await
+        self.postgres.postgres.beside(move |layout| list(layout, &node)).await
     }
 
-    /// Makes sure that something was put aside under `id`. Returns where it is, if it is a former database.
-    async fn find_aside(&self, id: &str) -> Result<Option<PathBuf>, HandleError> {
-        let all = self.postgres.postgres.beside(|layout| Ok((kept::list(layout)?, kept::former_databases(layout)?)));
-        let (rows, former) = all.await.map_err(|error| unread(&error))?;
-        let former = former.into_iter().find(|(name, _)| name == id).map(|(_, path)| path);
-        if former.is_none() && !rows.iter().any(|aside| aside.id == id) {
-            return Err(refused(format!(
+    /// Returns the entry `id` of this node's list.
+    async fn find_aside(&self, id: &str) -> Result<SalvageInfo, HandleError> {
+        let all = self.own_salvage().await.map_err(|error| unread(&error))?;
+        all.into_iter().find(|info| info.id == id).ok_or_else(|| {
+            refused(format!(
                 "{} has put nothing aside under `{id}`. `hasup salvage` lists what there is, and on which node",
                 self.own.name
-            )));
-        }
-        Ok(former)
+            ))
+        })
     }
 
     /// Returns the rows that this node has put aside under `id`.
     pub(super) async fn salvage_rows(&self, id: String) -> Outcome {
-        if let Some(path) = self.find_aside(&id).await? {
-            return Err(refused(format!(
-                "`{id}` is a whole database, in {}: no rows were read from it. `hasup manual failures` shows how to look into it",
-                path.display()
-            )));
-        }
+        let listed = self.find_aside(&id).await?;
+        let refusal = without_rows(&listed);
         let (node, name) = (self.own.name.to_string(), id.clone());
         let read = self.postgres.postgres.beside(move |layout| {
             Ok(kept::rows(layout, &name).map(|lost| SalvageRows {
-                info: info(&node, name, Some(lost.summary())),
+                info: listed,
                 rows: rows(&lost),
                 script: lost.script(&node),
             }))
         });
         match read.await.map_err(|error| unread(&error))? {
             Some(rows) => Ok(Answer::SalvageRows(Box::new(rows))),
-            None => Err(refused(format!(
-                "Only the log was put aside under `{id}`: no committed rows were read from it. It lies in the folder salvage/{id} of the node's \
-                 data directory"
-            ))),
+            None => Err(refused(refusal)),
         }
     }
 
-    /// Deletes what this node has put aside under `id`.
+    /// Deletes what this node has put aside under `id`. A database that waits for disk space is given up instead.
     pub(super) async fn drop_salvage(&self, id: String) -> Outcome {
-        let (former, name) = (self.find_aside(&id).await?, id.clone());
-        let dropped = self.postgres.postgres.beside(move |layout| match former {
-            Some(pgdata) => kept::drop_former(&pgdata),
-            None => kept::drop_rows(layout, &name),
+        let (listed, node) = (self.find_aside(&id).await?, &self.own.name);
+        let lock = match listed.database.as_ref().filter(|pgdata| pgdata.exists()) {
+            Some(pgdata) => Some(DataLock::acquire(pgdata).await.map_err(|error| unread(&error))?),
+            None => None,
+        };
+        let is_waiting = listed.is_waiting;
+        let dropped = self.postgres.postgres.beside(move |layout| {
+            let _lock = lock;
+            remove(layout, &listed)
         });
         dropped.await.map_err(|error| unread(&error))?;
-        Ok(Done::answer(format!("What {} had put aside under {id} is deleted", self.own.name)))
+        Ok(Done::answer(match is_waiting {
+            true => format!(
+                "{node} gives up its database and becomes a standby. The rows that could be extracted stay under {id}"
+            ),
+            false => format!("What {node} had put aside under {id} is deleted"),
+        }))
     }
 }
 
-fn info(node: &str, id: String, rows: Option<Summary>) -> SalvageInfo {
-    let node = node.to_owned();
-    match rows {
-        Some(Summary { first, last, transactions, tables, besides, .. }) => {
-            SalvageInfo { id, node, first, last, transactions, tables, besides }
-        }
-        None => SalvageInfo { id, node, ..SalvageInfo::default() },
+/// Returns everything that the node `node` has preserved of its database.
+fn list(layout: &Layout, node: &str) -> Result<Vec<SalvageInfo>, PgError> {
+    let mut entries: BTreeMap<String, (Option<Summary>, Option<Report>)> =
+        kept::list(layout)?.into_iter().map(|aside| (aside.id, (aside.rows, None))).collect();
+    for (id, report) in Report::list(layout)? {
+        entries.entry(id).or_default().1 = Some(report);
     }
+    let entries = entries.into_iter().map(|(id, (rows, report))| info(layout, node, id, rows, report));
+    let former = kept::former_databases(layout)?.into_iter().map(|(id, path)| SalvageInfo {
+        besides: vec![format!("the database from before `hasup rejoin`, as a whole, in {}", path.display())],
+        database: Some(path),
+        ..info(layout, node, id, None, None)
+    });
+    Ok(entries.chain(former).collect())
+}
+
+fn info(layout: &Layout, node: &str, id: String, rows: Option<Summary>, report: Option<Report>) -> SalvageInfo {
+    let mut info = SalvageInfo { id, node: node.to_owned(), is_extracted: rows.is_some(), ..SalvageInfo::default() };
+    if let Some(Summary { first, last, transactions, tables, besides, incomplete, .. }) = rows {
+        info = SalvageInfo { first, last, transactions, tables, besides, incomplete, ..info };
+    }
+    let mut loss = None;
+    if let Some(report) = report {
+        info.database = report.pgdata(layout, &info.id);
+        info.is_waiting = report.database == Fate::Waiting;
+        let is_damaged = report.has_rows && !info.is_extracted;
+        match report.failure.or_else(|| is_damaged.then(|| "their file cannot be read".to_owned())) {
+            Some(failure) => info.incomplete.push(format!("any rows that could not be extracted: {failure}")),
+            None => info.is_extracted = true,
+        }
+        if let Fate::GivenUp(because) = report.database {
+            loss = Some(format!("the database, which is lost: {because}"));
+        }
+    }
+    // Earlier releases show only this field.
+    let unnamed: Vec<_> = info.incomplete.iter().filter(|reason| !info.besides.contains(reason)).cloned().collect();
+    info.besides.extend(unnamed.into_iter().chain(loss));
+    info
+}
+
+/// Explains why an entry has no rows to show.
+fn without_rows(info: &SalvageInfo) -> String {
+    let id = &info.id;
+    let why = match info.incomplete.is_empty() {
+        true => String::new(),
+        false => format!(" It lacks {}.", info.incomplete.join("; ")),
+    };
+    match &info.database {
+        Some(path) => format!(
+            "`{id}` is a whole database, in {}, with no extracted rows.{why} `hasup salvage shell {id}` opens it, and \
+             `hasup salvage dump {id}` dumps it",
+            path.display()
+        ),
+        None if info.is_extracted => format!("The WAL under `{id}` contains no committed rows"),
+        None => format!(
+            "No rows were extracted under `{id}`.{why} Only WAL is kept, in salvage/{id} of the node's data directory"
+        ),
+    }
+}
+
+/// Deletes the entry `listed`, or gives up its database if the node waits. The caller holds the database's lock.
+fn remove(layout: &Layout, listed: &SalvageInfo) -> Result<(), PgError> {
+    let id = &listed.id;
+    if let Some(pgdata) = listed.database.as_ref().filter(|_| id.starts_with(kept::FORMER)) {
+        return kept::drop_former(pgdata);
+    }
+    if Preservation::is_working_on(layout, id)? || preserved::find(layout, id)? != listed.database {
+        return Err(PgError::Refused("hasup is still saving it. Nothing was deleted. Try again later".to_owned()));
+    }
+    if listed.is_waiting {
+        return preserved::set_fate(layout, id, Fate::GivenUp("an operator gave it up".to_owned()));
+    }
+    // The report goes last, so that an interrupted deletion is still listed and can be repeated.
+    preserved::remove_database(layout, id)?;
+    kept::drop_rows(layout, id)
 }
 
 fn rows(lost: &Lost) -> Vec<SalvageRow> {

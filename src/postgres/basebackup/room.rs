@@ -6,7 +6,7 @@ use std::path::Path;
 
 use super::listing::{CONTROL, copied};
 use super::source::SourceFiles;
-use super::{BaseBackup, is_interruption};
+use super::{BaseBackup, Step, is_interruption, read_journal};
 use crate::postgres::layout::{Layout, free_bytes, remove_dir, remove_file, sync_dir, taken_bytes};
 use crate::postgres::{PgError, file_error, own_files};
 
@@ -38,6 +38,21 @@ impl BaseBackup {
         let has_tablespaces = files.iter().any(|entry| entry.path.starts_with("pg_tblspc/"));
         let files = copied(files);
         Ok((files.iter().filter(|entry| !entry.is_dir).map(|entry| entry.size).sum(), !has_tablespaces))
+    }
+
+    /// Returns how many bytes this base backup has yet to write to the disk of the data directory.
+    ///
+    /// # Errors
+    /// The source does not answer.
+    pub async fn missing_bytes(&self, layout: &Layout) -> Result<u64, PgError> {
+        if !matches!(read_journal(layout), None | Some(Step::Copying)) {
+            return Ok(0);
+        }
+        let size = match self.size_of_source().await {
+            Err(error) if !is_interruption(&error) => data_bytes(&layout.pgdata) / 10 * 11,
+            asked => asked?.0,
+        };
+        Ok(size.saturating_sub(data_bytes(&layout.new_holder().data())))
     }
 
     /// Asks the source how large it is. Where that does not fit beside the old data, but with their room, one of the two is left as the copy that

@@ -1,0 +1,377 @@
+//! Saves the writes that only this node has, before its database is rewound or replaced (L19).
+//!
+//! The rows are always extracted. If the node may hold acknowledged writes and the extraction is not provably
+//! complete, the whole data directory is kept as well, and the node takes a base backup. If the disk cannot hold both,
+//! a node with minority writes waits; any other node gives the data directory up and reports the loss.
+//!
+//! A journal makes each step repeatable after a crash, and keeps a retry of the rebuild from deciding anew.
+
+use std::panic::AssertUnwindSafe;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::FutureExt;
+use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, sleep};
+
+use super::act::chain;
+use super::database::ForkPoint;
+use super::unreplicated::Exposure;
+use crate::postgres::basebackup::BaseBackup;
+use crate::postgres::layout::remove_file;
+use crate::postgres::lost::kept::{self, Summary};
+use crate::postgres::preserved::{self, DataLock, Fate, Relocation, Report, Shortfall, read_json, write_json};
+use crate::postgres::{Layout, PgError, Postgres};
+use crate::sys::clock::wall_now;
+
+/// How long the extraction may delay a node's return.
+const EXTRACTION_TIMEOUT: Duration = Duration::from_secs(120);
+/// How long an exposed node waits for a starting PostgreSQL: an extraction saves it a base backup.
+const START_TIMEOUT: Duration = Duration::from_secs(20);
+/// How often an extraction is started. If it ends the daemon, for lack of memory perhaps, it must not do so for ever.
+const EXTRACTION_ATTEMPTS: u32 = 2;
+/// A shortfall is rounded up to this many MiB, so that the message stays the same while the node waits.
+const SHORTFALL_STEP_MIB: u64 = 64;
+
+/// The rebuild cannot go on yet.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PreservationError {
+    /// A node with minority writes lacks the space for a second database.
+    #[error(
+        "it holds minority writes that could not all be extracted as rows, and the disk of {} needs {} MiB more to \
+         keep this database beside a new copy. The node waits, and is no standby meanwhile. Free some space there. Or \
+         save the data with `hasup salvage dump {id}`, then give it up with `hasup salvage drop {id}`, both on that node",
+        shortfall.path.display(),
+        mebibytes(shortfall)
+    )]
+    NoSpace { id: String, shortfall: Shortfall },
+    /// An operator is reading the database that waits to be kept.
+    #[error(
+        "`hasup salvage shell` or `dump` is reading its minority writes. The node goes on when that has ended, if there \
+         is enough disk space by then or `hasup salvage drop {id}` has given the data up"
+    )]
+    InUse { id: String },
+    /// A file operation or a query failed.
+    #[error(transparent)]
+    Postgres(#[from] PgError),
+}
+
+fn mebibytes(shortfall: &Shortfall) -> u64 {
+    shortfall.bytes.div_ceil(SHORTFALL_STEP_MIB << 20) * SHORTFALL_STEP_MIB
+}
+
+/// How this node's WAL relates to the cluster's history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum OwnWal {
+    /// The cluster has all of it, or there is none.
+    Replicated,
+    /// It diverged at a known point.
+    Diverged(ForkPoint),
+    /// It cannot be compared, for example because it is damaged.
+    Unknown,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+enum Step {
+    /// The extraction was started so many times.
+    Extracting(u32),
+    /// The data directory has to be kept, and is untouched.
+    MustKeep,
+    /// The data directory is being moved.
+    Moving(Relocation),
+    /// The data directory was moved: only a base backup can follow.
+    Moved,
+    /// The data directory may be rewound or replaced.
+    Released,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Journal {
+    id: String,
+    wal: OwnWal,
+    exposure: Option<Exposure>,
+    step: Step,
+}
+
+/// The preservation of this node's own writes during one rebuild.
+pub(super) struct Preservation {
+    postgres: Arc<Postgres>,
+    journal: Journal,
+    /// Keeps readers away from a data directory that waited, until this attempt at the rebuild ends.
+    lock: Option<DataLock>,
+}
+
+fn journal_path(layout: &Layout) -> PathBuf {
+    layout.config_dir().join("preservation.json")
+}
+
+impl Preservation {
+    /// Removes the journal: before a new rebuild starts, and after one has finished.
+    pub(super) fn reset(layout: &Layout) -> Result<(), PgError> {
+        remove_file(&journal_path(layout))
+    }
+
+    /// Returns whether a rebuild still needs the files under `id` as they are.
+    pub(super) fn is_working_on(layout: &Layout, id: &str) -> Result<bool, PgError> {
+        let journal: Option<Journal> = read_json(&journal_path(layout))?;
+        Ok(journal.is_some_and(|journal| {
+            journal.id == id
+                && match journal.step {
+                    Step::Extracting(_) | Step::Moving(_) => true,
+                    Step::MustKeep => Report::load(layout, id).is_none_or(|report| report.database != Fate::Waiting),
+                    Step::Moved | Step::Released => false,
+                }
+        }))
+    }
+
+    /// Continues the journal of this rebuild, or starts one with the given facts.
+    pub(super) fn open(postgres: Arc<Postgres>, wal: OwnWal, exposure: Option<Exposure>) -> Result<Self, PgError> {
+        let layout = postgres.layout();
+        let journal = read_json(&journal_path(layout))?.unwrap_or_else(|| {
+            // The clock may have been set back.
+            let is_free = |id: &String| !layout.salvage_dir().join(id).exists();
+            let id = (wall_now().as_secs()..).map(|second| second.to_string()).find(is_free).unwrap_or_default();
+            let step = match (wal, exposure) {
+                (OwnWal::Replicated, _) | (OwnWal::Unknown, None) => Step::Released,
+                (OwnWal::Diverged(_), _) | (OwnWal::Unknown, Some(_)) => Step::Extracting(0),
+            };
+            Journal { id, wal, exposure, step }
+        });
+        let mut preservation = Self { postgres, journal, lock: None };
+        preservation.advance(preservation.journal.step.clone())?;
+        Ok(preservation)
+    }
+
+    /// Returns the name of the salvage directory.
+    pub(super) fn id(&self) -> &str {
+        &self.journal.id
+    }
+
+    /// Returns whether the data directory is still in place, so that it can be rewound.
+    pub(super) fn is_in_place(&self) -> bool {
+        self.journal.step == Step::Released
+    }
+
+    fn layout(&self) -> &Layout {
+        self.postgres.layout()
+    }
+
+    fn advance(&mut self, step: Step) -> Result<(), PgError> {
+        self.journal.step = step;
+        write_json(self.layout(), &journal_path(self.layout()), &self.journal)
+    }
+
+    /// Extracts the rows, and decides whether the data directory has to be kept. Call it before PostgreSQL is stopped.
+    pub(super) async fn extract(&mut self) -> Result<(), PreservationError> {
+        if let Step::Extracting(attempts) = self.journal.step {
+            self.advance(Step::Extracting(attempts + 1))?;
+            let (rows, failure) = match self.read_rows(attempts).await {
+                Ok(rows) => (rows, None),
+                Err(failure) => (None, Some(failure)),
+            };
+            let reasons: Vec<_> =
+                failure.iter().chain(rows.iter().flat_map(|rows| &rows.incomplete)).cloned().collect();
+            Report { failure, has_rows: rows.is_some(), database: Fate::NotNeeded }.save(self.layout(), self.id())?;
+            if let Some(rows) = rows.as_ref().and_then(describe_rows) {
+                tracing::warn!("{rows}");
+            }
+            if !reasons.is_empty() {
+                let because = reasons.join("; ");
+                tracing::warn!(because, "not everything that only this node had could be extracted as rows");
+            }
+            let must_keep = self.journal.exposure.is_some() && !reasons.is_empty();
+            self.advance(if must_keep { Step::MustKeep } else { Step::Released })?;
+        }
+        if matches!(self.journal.step, Step::MustKeep | Step::Moving(_)) {
+            let lock = DataLock::try_acquire(&self.layout().pgdata)?;
+            self.lock = Some(lock.ok_or_else(|| PreservationError::InUse { id: self.id().to_owned() })?);
+        }
+        Ok(())
+    }
+
+    /// Returns the extracted rows, `None` if there provably are none, or a sentence that says why it is not known.
+    async fn read_rows(&self, earlier_attempts: u32) -> Result<Option<Summary>, String> {
+        let OwnWal::Diverged(ForkPoint { fork, own }) = self.journal.wal else {
+            return Err("this node's WAL could not be compared with the cluster's".to_owned());
+        };
+        if earlier_attempts >= EXTRACTION_ATTEMPTS {
+            return Err("hasup was interrupted each time it extracted them".to_owned());
+        }
+        let deadline = Instant::now() + START_TIMEOUT;
+        while self.journal.exposure.is_some() && self.postgres.postmaster().is_some() && Instant::now() < deadline {
+            if self.postgres.run_sql("accept a query", "select 1", START_TIMEOUT).await.is_ok() {
+                break;
+            }
+            sleep(Duration::from_millis(100)).await;
+        }
+        if self.postgres.postmaster().is_none() {
+            return Err("PostgreSQL was not running".to_owned());
+        }
+        let extraction = self.postgres.put_rows_aside(fork, own, self.id(), EXTRACTION_TIMEOUT);
+        match AssertUnwindSafe(extraction).catch_unwind().await {
+            Ok(result) => result.map_err(|error| chain(&error)),
+            Err(_) => Err("the extraction failed with an internal error; hasup's log has the details".to_owned()),
+        }
+    }
+
+    /// Keeps the data directory if necessary, and checks that `backup` fits beside it. PostgreSQL must be stopped.
+    /// After `Ok`, whatever is left in the data directory may be rewound or replaced.
+    pub(super) async fn keep(&mut self, backup: &BaseBackup) -> Result<(), PreservationError> {
+        let id = self.id().to_owned();
+        let fate = Report::load(self.layout(), &id).map(|report| report.database);
+        match self.journal.step {
+            Step::Released => return Ok(()),
+            Step::MustKeep if matches!(fate, Some(Fate::GivenUp(_))) => return Ok(self.advance(Step::Released)?),
+            Step::Extracting(_) | Step::MustKeep => {
+                let (bytes, id) = (backup.missing_bytes(self.layout()).await?, id.clone());
+                let planned = self.postgres.beside(move |layout| {
+                    let relocation = Relocation::plan(layout, &id)?;
+                    Ok((relocation.shortfall(bytes)?, relocation))
+                });
+                match planned.await? {
+                    (None, relocation) => {
+                        // Readers must not open it from here on, even if this process dies and its lock with it.
+                        preserved::set_fate(self.layout(), self.id(), Fate::NotNeeded)?;
+                        self.advance(Step::Moving(relocation))?;
+                    }
+                    (Some(shortfall), _) => {
+                        self.give_up_or_wait(shortfall, Fate::Waiting)?;
+                        return Ok(self.advance(Step::Released)?);
+                    }
+                }
+            }
+            Step::Moved if fate == Some(Fate::Kept) => return self.check_space_again(backup).await,
+            // A crash may have interrupted the deletion.
+            Step::Moved if matches!(fate, Some(Fate::GivenUp(_))) => return Ok(self.remove_database().await?),
+            Step::Moved | Step::Moving(_) => {}
+        }
+        if let Step::Moving(relocation) = self.journal.step.clone() {
+            self.postgres.beside(move |layout| relocation.run(layout)).await?;
+            preserved::set_fate(self.layout(), &id, Fate::Kept)?;
+            self.advance(Step::Moved)?;
+            tracing::warn!("this node's database is kept as salvage; `hasup salvage shell {id}` opens it");
+        }
+        Ok(())
+    }
+
+    /// Applies the disk space rule to a retry of the base backup, as the source may have grown or the disk filled.
+    async fn check_space_again(&self, backup: &BaseBackup) -> Result<(), PreservationError> {
+        if self.layout().pgdata.join("PG_VERSION").exists() {
+            // An earlier base backup is in place, and the next one can reuse its space.
+            return Ok(());
+        }
+        let bytes = backup.missing_bytes(self.layout()).await?;
+        let Some(shortfall) = preserved::shortfall_for_backup(self.layout(), bytes)? else { return Ok(()) };
+        let Some(_lock) = DataLock::try_acquire(&preserved::kept_dir(self.layout(), self.id()))? else {
+            return Err(PreservationError::InUse { id: self.id().to_owned() });
+        };
+        self.give_up_or_wait(shortfall, Fate::Kept)?;
+        Ok(self.remove_database().await?)
+    }
+
+    async fn remove_database(&self) -> Result<(), PgError> {
+        let id = self.id().to_owned();
+        self.postgres.beside(move |layout| preserved::remove_database(layout, &id)).await
+    }
+
+    /// Records that the database is given up for lack of space, or fails and records `waiting` for minority writes.
+    fn give_up_or_wait(&self, shortfall: Shortfall, waiting: Fate) -> Result<(), PreservationError> {
+        if self.journal.exposure == Some(Exposure::MinorityWrites) {
+            preserved::set_fate(self.layout(), self.id(), waiting)?;
+            return Err(PreservationError::NoSpace { id: self.id().to_owned(), shortfall });
+        }
+        let because = format!(
+            "the disk of {} lacked {} MiB to keep it beside a new copy",
+            shortfall.path.display(),
+            mebibytes(&shortfall)
+        );
+        preserved::set_fate(self.layout(), self.id(), Fate::GivenUp(because.clone()))?;
+        tracing::warn!(
+            because,
+            "this node's database is given up: acknowledged writes that were not extracted are lost"
+        );
+        Ok(())
+    }
+
+    /// Returns facts for the cluster's history: what was saved, and what was lost.
+    pub(super) fn facts(&self) -> Vec<String> {
+        let (layout, id) = (self.layout(), self.id());
+        let Some(report) = Report::load(layout, id) else { return Vec::new() };
+        let rows = kept::list(layout).unwrap_or_default().into_iter().find(|aside| aside.id == id);
+        let rows = rows.and_then(|aside| aside.rows);
+        let is_incomplete = report.failure.is_some() || rows.as_ref().is_some_and(|rows| !rows.incomplete.is_empty());
+        let database = match report.database {
+            Fate::Kept | Fate::Waiting => {
+                Some(format!("its former database is kept: `hasup salvage shell {id}` opens it"))
+            }
+            Fate::GivenUp(because) => Some(format!(
+                "acknowledged writes that could not be extracted as rows are lost with its former database, as {because}"
+            )),
+            Fate::NotNeeded => {
+                is_incomplete.then(|| "not all of that WAL could be read as rows: `hasup salvage` says why".to_owned())
+            }
+        };
+        rows.as_ref().and_then(describe_rows).into_iter().chain(database).collect()
+    }
+}
+
+/// Returns a sentence about the number of extracted rows; `None` if there are none.
+fn describe_rows(rows: &Summary) -> Option<String> {
+    let sum: u64 = rows.tables.iter().map(|table| table.added + table.changed + table.deleted).sum();
+    let rows = if sum == 1 { "1 row that was".to_owned() } else { format!("{sum} rows that were") };
+    (sum > 0).then(|| format!("the cluster went on without {rows} committed there alone: `hasup salvage` has them"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::node::database::tests::database;
+    use crate::types::{Lsn, Timeline, WalPosition};
+
+    const DIVERGED: OwnWal =
+        OwnWal::Diverged(ForkPoint { fork: Lsn(1), own: WalPosition { timeline: Timeline(1), lsn: Lsn(9) } });
+
+    fn postgres(directory: &tempfile::TempDir) -> Arc<Postgres> {
+        let postgres = database(directory.path()).postgres;
+        std::fs::create_dir(&postgres.layout().pgdata).unwrap();
+        postgres
+    }
+
+    #[tokio::test]
+    async fn an_extraction_that_did_not_run_is_stored_as_a_failure_and_proves_nothing() {
+        let weak = Some(Exposure::WeakDurability);
+        for (wal, exposure, is_released, has_failed) in [
+            (DIVERGED, weak, false, true),
+            (OwnWal::Unknown, Some(Exposure::MinorityWrites), false, true),
+            (DIVERGED, None, true, true),
+            (OwnWal::Unknown, None, true, false),
+            (OwnWal::Replicated, weak, true, false),
+        ] {
+            let directory = tempfile::tempdir().unwrap();
+            let postgres = postgres(&directory);
+            let mut preservation = Preservation::open(Arc::clone(&postgres), wal, exposure).unwrap();
+            preservation.extract().await.unwrap();
+            let failure = Report::load(postgres.layout(), preservation.id()).and_then(|report| report.failure);
+            assert_eq!((preservation.is_in_place(), failure.is_some()), (is_released, has_failed), "{wal:?}");
+            // After a restart the facts may look different. The decision stands.
+            let again = Preservation::open(postgres, OwnWal::Replicated, None).unwrap();
+            assert_eq!(again.journal, preservation.journal);
+        }
+    }
+
+    #[tokio::test]
+    async fn without_disk_space_only_minority_writes_come_before_redundancy() {
+        for (exposure, waits) in
+            [(Exposure::MinorityWrites, true), (Exposure::WeakDurability, false), (Exposure::PromotedByHand, false)]
+        {
+            let directory = tempfile::tempdir().unwrap();
+            let mut preservation = Preservation::open(postgres(&directory), DIVERGED, Some(exposure)).unwrap();
+            preservation.extract().await.unwrap();
+            let result = preservation.give_up_or_wait(Shortfall { path: "/disk".into(), bytes: 1 }, Fate::Waiting);
+            let advice = format!("`hasup salvage drop {}`", preservation.id());
+            assert_eq!(result.is_err_and(|error| error.to_string().contains(&advice)), waits);
+            assert_eq!(preservation.facts().concat().contains("are lost"), !waits);
+        }
+    }
+}

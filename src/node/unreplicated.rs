@@ -1,0 +1,136 @@
+//! Tracks whether this node may hold acknowledged writes that the cluster lacks.
+//!
+//! The options at the time of a rebuild cannot tell: an operator may have changed them while the node was away. So the
+//! fact is stored when it arises, and cleared only when the node's WAL is known to be part of the cluster's history.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::Shared;
+use crate::ha::record::Durability;
+use crate::ha::state::NodeState;
+use crate::postgres::preserved::{read_json, write_json};
+use crate::postgres::{Layout, PgError};
+use crate::sys::rest::rest;
+use crate::types::Generation;
+
+/// How often a node that is exposed checks whether it still is.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Why a node may hold acknowledged writes that no other node has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum Exposure {
+    /// It accepted minority writes.
+    MinorityWrites,
+    /// Commits did not always wait for a standby.
+    WeakDurability,
+    /// Its PostgreSQL was promoted outside hasup.
+    PromotedByHand,
+}
+
+/// The stored part of a node's exposure.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub(super) struct Unreplicated {
+    /// The generation after which the last minority writes began that are replicated or salvaged.
+    settled_minority: Generation,
+    /// Whether `durability` was weaker than the default since the node's WAL was last known to be replicated.
+    was_weak: bool,
+}
+
+impl Unreplicated {
+    fn path(layout: &Layout) -> PathBuf {
+        layout.config_dir().join("unreplicated.json")
+    }
+
+    /// Reads the stored state. If the file is damaged, the node counts as exposed.
+    pub(super) fn load(layout: &Layout) -> Self {
+        read_json(&Self::path(layout)).map_or(Self { was_weak: true, ..Self::default() }, Option::unwrap_or_default)
+    }
+
+    /// Stores the state durably.
+    pub(super) fn save(self, layout: &Layout) -> Result<(), PgError> {
+        write_json(layout, &Self::path(layout), &self)
+    }
+
+    /// Returns the state of a node whose WAL is all replicated or salvaged. Its last minority writes followed `minority`.
+    pub(super) fn settled(minority: Generation, durability: Durability) -> Self {
+        Self { settled_minority: minority, was_weak: durability != Durability::TwoNodes }
+    }
+
+    /// Returns the exposure of a node whose last minority writes followed the generation `minority`.
+    pub(super) fn exposure(self, minority: Generation, durability: Durability) -> Option<Exposure> {
+        if minority != self.settled_minority {
+            Some(Exposure::MinorityWrites)
+        } else {
+            (self.was_weak || durability != Durability::TwoNodes).then_some(Exposure::WeakDurability)
+        }
+    }
+}
+
+/// Maintains the stored state. Ends with the node.
+pub(super) async fn track(shared: Arc<Shared>) {
+    let postgres = &shared.postgres.postgres;
+    let mut stored = Unreplicated::load(postgres.layout());
+    let (mut records, mut plans) = (shared.store.records(), shared.role.plan.subscribe());
+    loop {
+        // Read first, so that minority writes that begin during this round are not settled by it.
+        let minority = shared.alone.last_generation();
+        let durability = shared.store.state().options.durability;
+        let state = plans.borrow_and_update().state;
+        let settled = Unreplicated::settled(minority, durability);
+        let next = match is_replicated(&shared, state) {
+            true => settled,
+            false => Unreplicated { was_weak: stored.was_weak || settled.was_weak, ..stored },
+        };
+        if next != stored {
+            match postgres.beside(move |layout| next.save(layout)).await {
+                Ok(()) => stored = next,
+                Err(error) => tracing::debug!(%error, "could not record whether this node has unreplicated writes"),
+            }
+        }
+        if stored != settled {
+            rest(CHECK_INTERVAL).await;
+            continue;
+        }
+        let is_open = tokio::select! {
+            changed = records.changed() => changed.is_ok(),
+            changed = plans.wait_for(|plan| plan.state != state) => changed.is_ok(),
+        };
+        if !is_open {
+            return;
+        }
+    }
+}
+
+/// Returns whether the node streams from the active node, or is active with synchronous standbys that have caught up.
+fn is_replicated(shared: &Shared, state: NodeState) -> bool {
+    let store = shared.store.state();
+    let Some(record) = store.assignment.as_ref().map(|record| &record.value) else { return false };
+    let guard = shared.role.guard.view();
+    if record.node == shared.own.me {
+        let is_synchronous = matches!(record.commit_sets.as_slice(), [set] if set.k > 0);
+        return state == NodeState::Active && guard.armed.is_some() && record.opened && is_synchronous;
+    }
+    let view = shared.postgres.view(&guard, shared.postgres_process());
+    state == NodeState::Standby && view.is_streaming && view.follows.is_some_and(|source| source.node == record.node)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_stays_exposed_until_it_is_settled_whatever_the_options_say_by_then() {
+        let (never, default) = (Generation(0), Durability::TwoNodes);
+        assert_eq!(Unreplicated::default().exposure(never, default), None);
+        assert_eq!(Unreplicated::default().exposure(never, Durability::BestEffort), Some(Exposure::WeakDurability));
+        let weak = Unreplicated::settled(never, Durability::OneNode);
+        assert_eq!(weak.exposure(never, default), Some(Exposure::WeakDurability));
+        assert_eq!(weak.exposure(Generation(4), default), Some(Exposure::MinorityWrites));
+        assert_eq!(Unreplicated::settled(Generation(4), default).exposure(Generation(4), default), None);
+    }
+}
