@@ -18,6 +18,7 @@ mod recovery;
 mod rejoin;
 mod signals;
 pub mod stand_ins;
+mod store_repair;
 
 use std::ffi::OsString;
 use std::future::Future;
@@ -151,6 +152,7 @@ async fn run_node(
 ) -> anyhow::Result<Outcome> {
     let begin = rejoin::make_way(config)?.unwrap_or(begin);
     let identity = recovery::carry_out(&config.data_dir, Identity::load(&config.data_dir)?).await?;
+    let store_repair = store_repair::carry_out(&config.data_dir, identity.as_ref()).await?;
     let mut programs = find_programs(config, identity.as_ref())?;
     let layout = layout(config);
     layout.prepare().context("prepare the folders of PostgreSQL")?;
@@ -242,6 +244,7 @@ async fn run_node(
         services_dir: config.services_dir.clone(),
         declared_dir,
         begun,
+        store_repair,
         first_peers: identity.peers.iter().map(|member| (member.name.to_string(), member.id)).collect(),
         addresses: Addresses {
             peer: config.peer.advertise.iter().map(ToString::to_string).collect(),

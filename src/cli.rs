@@ -137,8 +137,11 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
         Command::Rejoin { drop, yes } => rejoin::run(cli, *drop, *yes, out).await,
         Command::Recover { acknowledge: true, .. } => recover::acknowledge(cli, out).await,
         Command::Recover { off, force, .. } => recover::run(cli, off, *force, out).await,
-        Command::Repair => {
-            repair::run(cli, out).await?;
+        Command::Repair { from } => {
+            match from {
+                Some(from) => repair::run_from(cli, from, out).await?,
+                None => repair::run(cli, out).await?,
+            }
             Ok(ExitCode::SUCCESS)
         }
         Command::Files { command } => {

@@ -100,7 +100,7 @@
 //!
 //! # Protocol
 //!
-//! How the office changes hands. Rules are L1–L29, promises I1–I13; code and simulator cite them by these names. *Durable*
+//! How the office changes hands. Rules are L1–L30, promises I1–I13; code and simulator cite them by these names. *Durable*
 //! means on disk before the next step. A *bar* is a peer's durable refusal to help a generation of the active node any more.
 //! A *commit set* (S, k) says that a commit waits for k of the standbys in S. The *record* (one, in Raft, changed only by
 //! compare-and-set) names the active node, its generation, timeline, voter sets and commit sets.
@@ -177,6 +177,10 @@
 //! - **L29** A node that learns of its removal records that durably, and stops PostgreSQL and everything that follows a role. Only a committed
 //!   removal of its node id in its own epoch counts. A peer that merely does not know the node may have been rolled back, and only keeps it
 //!   from minority writes.
+//! - **L30** Members compare a digest of their replicated state at one log index, at their start and periodically, and their histories before
+//!   Raft or heartbeats pass between them. A node stops serving only if a majority of the voters agrees on another digest. It then keeps its
+//!   vote and its promises, replaces its log, votes again only when it has caught up, revokes every generation that it has known, and
+//!   counts the timelines that only its old state had reserved as not the cluster's ([`node::store_repair`]).
 //!
 //! **What is promised**, and checked after each step of the simulator
 //!

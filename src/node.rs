@@ -67,6 +67,7 @@ mod services;
 mod signs;
 mod slots;
 pub mod status;
+pub mod store_repair;
 pub mod takeover;
 mod tcp_pulses;
 mod unreplicated;
@@ -156,6 +157,8 @@ pub struct NodeParts {
     pub declared_dir: Option<PathBuf>,
     /// What was there before the store.
     pub begun: Begun,
+    /// The repair of the store that is in progress, if any.
+    pub store_repair: Option<store_repair::RepairOrder>,
     /// The members by name as this node was told of them when it joined.
     pub first_peers: BTreeMap<String, NodeId>,
     /// Where it is to be found.
@@ -240,6 +243,7 @@ pub(crate) struct Shared {
     services: RootLink,
     files: files::FilesLink,
     mirrored: mirrored::Mirrored,
+    store_repair: store_repair::StoreRepair,
     declarations: Declarations,
     user_slots: user_slots::UserSlots,
     tasks: Tasks,
@@ -431,6 +435,7 @@ impl Node {
                 started_at: boot_now(),
             },
             store: store.clone(),
+            store_repair: store_repair::StoreRepair::new(parts.store_repair, &parts.consensus),
             consensus: parts.consensus,
             role: RoleKeeper {
                 pulses,
@@ -538,6 +543,8 @@ impl Node {
         tasks.spawn("version", version::tell(Arc::clone(&shared)));
         tasks.spawn("put back", events::tell_of_put_back(Arc::clone(&shared)));
         tasks.spawn("resolver", resolver::keep(Arc::clone(&shared)));
+        tasks.spawn("store audit", shared.consensus.clone().audit());
+        tasks.spawn("store repair", store_repair::run(Arc::clone(&shared)));
         tasks.spawn("log mark", log_mark::keep(Arc::clone(&shared)));
         tasks.spawn("certificates", certificate::keep(Arc::clone(&shared)));
         tasks.spawn("password", password::keep(Arc::clone(&shared)));
@@ -656,7 +663,9 @@ impl Node {
 impl Shared {
     /// Returns the other members, as far as pulses go.
     fn pulse_peers(&self, state: &State) -> Vec<PulsePeer> {
-        let others = state.members.values().filter(|member| member.id != self.own.me);
+        // a member of another history uses the same generations and timelines for other things (L30)
+        let isolated = self.consensus.findings().borrow().isolated.clone();
+        let others = state.members.values().filter(|member| member.id != self.own.me && !isolated.contains(&member.id));
         let pulse_peer = |member: &Arc<Member>| PulsePeer {
             id: member.id,
             key: member.pulse_key,

@@ -158,6 +158,7 @@ impl Script {
             newer_cluster: None,
             may_be_left: false,
             membership: Default::default(),
+            is_store_in_repair: false,
             place: Default::default(),
             kept_back: Default::default(),
             troubles: Default::default(),

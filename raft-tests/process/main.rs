@@ -48,6 +48,7 @@ mod removal;
 mod renewal;
 mod repaired;
 mod rights;
+mod rolled_back;
 mod root;
 mod salvage;
 mod savepoints;

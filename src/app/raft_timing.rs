@@ -16,6 +16,11 @@ pub(super) fn kept(raft_folder: &Path) -> RaftTiming {
     RaftTiming::scaled(kept.filter(|multiplier| (1..=10).contains(multiplier)).unwrap_or(1))
 }
 
+/// Gives the store in `into` the `raft_multiplier` that is kept in `from`, if one is.
+pub(super) fn copy(from: &Path, into: &Path) -> std::io::Result<()> {
+    std::fs::read(file(from)).map_or(Ok(()), |multiplier| write_durably(&file(into), &multiplier, 0o600))
+}
+
 /// Keeps the cluster's `raft_multiplier` in `raft_folder`, whenever it changes, until the store is closed.
 pub(super) async fn keep(consensus: Consensus, raft_folder: PathBuf) {
     // A store that was just opened says what its snapshot says, which may be older than what was kept.

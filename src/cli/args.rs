@@ -295,8 +295,16 @@ pub enum Command {
         #[arg(long)]
         yes: bool,
     },
-    /// Give this node the Raft log of the others where its own is lost or damaged; its database stays as it is
-    Repair,
+    /// Restore this node's Raft log from its peers
+    ///
+    /// Without --from, this is for a node that does not start because its Raft log is lost or damaged. Its database stays as
+    /// it is.
+    Repair {
+        /// Replace this running node's diverged state by that of NODE, as `hasup check` advises; the old state and diverged
+        /// rows are kept for `hasup salvage`
+        #[arg(long, value_name = "NODE")]
+        from: Option<String>,
+    },
     /// Stop this node and delete its data directory with the database; refused while it is a running member of a cluster
     Destroy {
         /// Confirm the deletion

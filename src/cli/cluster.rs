@@ -134,7 +134,7 @@ fn request(cli: &Cli) -> Result<Request, CliError> {
         | Command::Leave { .. }
         | Command::Recover { .. }
         | Command::Rejoin { .. }
-        | Command::Repair
+        | Command::Repair { .. }
         | Command::Dsn { .. }
         | Command::Destroy { .. }
         | Command::Check

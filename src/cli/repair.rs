@@ -1,4 +1,5 @@
 //! `hasup repair`: a node whose Raft log is lost or damaged gets the log of the others, and keeps its database.
+//! With `--from`, a running node replaces its diverged state by that of another member.
 
 use std::io::Write;
 use std::time::Duration;
@@ -21,11 +22,41 @@ use crate::http::client::{Client, Target};
 use crate::node::error::ErrorCode;
 use crate::node::handle::Request;
 use crate::node::status::RaftRole;
+use crate::node::store_repair::RepairOrder;
+use crate::sys::lent;
 
 /// Between two tries of a daemon that cannot start there is time for this command, and so long it tries to find that.
 const HOLD_LIMIT: Duration = Duration::from_secs(10);
 /// How often the others are asked, while they are no majority.
 const ASK_EVERY: Duration = Duration::from_secs(1);
+/// How long `--from` waits for the repair, which goes on after that.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Has this machine's node replace its replicated state by that of the member `from`, and waits until it has.
+pub(super) async fn run_from(cli: &Cli, from: &str, out: Out) -> Result<(), CliError> {
+    if !cli.reach.target.is_empty() {
+        return Err(CliError::Refused(
+            "--from repairs the node on this machine and cannot be combined with --target. Nothing was done".to_owned(),
+        ));
+    }
+    let config = Local::load(&cli.reach, &NodeFlags::default())?.config;
+    let own = Client::new(vec![Target::Admin(config.admin_socket())], None, None).context("prepare to ask the node")?;
+    // answered once the order is on disk; the node deletes it at the end
+    own.request(&Request::RepairStore { from: from.to_owned() }).await?;
+    let (name, deadline) = (config.node_name.as_str(), Instant::now() + REPAIR_TIMEOUT);
+    while !matches!(lent::with(|| RepairOrder::path(&config.data_dir).try_exists()), Ok(false)) {
+        if Instant::now() > deadline {
+            return Err(CliError::Failed(anyhow::anyhow!(
+                "{name} has not received the state of {from} within {} s. The repair continues, and needs {from} to become \
+                 the Raft leader. Run `hasup check` on {from}",
+                REPAIR_TIMEOUT.as_secs()
+            )));
+        }
+        sleep(LOOK_EVERY).await;
+    }
+    let text = format!("{name} has the replicated state of {from}. `hasup salvage` lists what only {name} had");
+    out.answer(&json!({"node": name, "from": from}), &text)
+}
 
 pub(super) async fn run(cli: &Cli, out: Out) -> Result<(), CliError> {
     let config = Local::load(&cli.reach, &NodeFlags::default())?.config;

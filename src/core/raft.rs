@@ -20,11 +20,15 @@
 //! - A log that lacks what its member had confirmed, as on a disk that was put back, is filled up again by who leads, and told
 //!   (`confirmed`). The price: until then that member may vote for one that lacks it too, so a second failure in that time can lose
 //!   entries. To refuse it would leave one machine less to every later failure until a person comes.
+//! - If a majority of the disks was rolled back, Raft commits other entries under indexes that were used before. Members compare their
+//!   states to detect that (`audit`). The price: one more round trip at the first contact with a member, and a periodic pass over all keys.
 //! - openraft runs on a thread of its own: what holds the node's runtime up does not hold up an election. Its clock ticks only while
 //!   something may come of it (`ticks`).
 //! - `histogram/`, a package of its own, stands in for a dependency of openraft's (why: there).
 
 mod aloof;
+mod audit;
+mod capture;
 mod confirmed;
 pub mod consensus;
 mod log_error;
@@ -36,6 +40,7 @@ mod memory_log;
 pub mod network;
 mod records;
 mod recovery;
+mod reset;
 pub mod runtime;
 mod serve;
 pub mod state_machine;
@@ -43,6 +48,7 @@ mod ticks;
 pub mod types;
 
 pub use aloof::Aloof;
+pub use audit::{Findings, Participation, Verdict};
 pub use confirmed::PutBack;
 pub use consensus::{
     Compaction, Consensus, Foundation, Leadership, LogHandle, LogMark, OpenError, ProposeError, RaftTiming, ReadError,
@@ -51,4 +57,5 @@ pub use memory_log::MemoryLog;
 pub use network::{Lane, RaftRpc, RaftTransport, TransportError};
 pub use records::Records;
 pub use recovery::begin_anew;
+pub use reset::{empty_log_with_vote, kept_vote};
 pub use state_machine::Applied;

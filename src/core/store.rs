@@ -371,7 +371,7 @@ mod tests {
     fn applied(index: u64) -> Arc<Applied> {
         let mut state = State::new();
         state.clock_ms = index;
-        Arc::new(Applied { state: Arc::new(state), index })
+        Arc::new(Applied { state: Arc::new(state), index, term: 1 })
     }
 
     fn change(state: &State) -> Result<(Command, Option<Event>, u64), WriteError> {

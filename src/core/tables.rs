@@ -21,6 +21,7 @@ mod addresses;
 mod bytes;
 pub mod catalog;
 pub mod command;
+pub mod digest;
 mod exclusion;
 pub mod kv;
 mod lives;

@@ -137,6 +137,10 @@ async fn ask(
             let text = "Whether Consul's clients need tokens is said on a member itself alone. Nothing was done. Run `hasup acl` there";
             failure(&HandleError::new(ErrorCode::Refused, text))
         }
+        Ok(Some(Asked::Node(NodeRequest::RepairStore { .. }))) if caller != Caller::Admin => {
+            let text = "A node is repaired only through its admin socket. Nothing was done. Run `hasup repair` there";
+            failure(&HandleError::new(ErrorCode::Refused, text))
+        }
         Ok(Some(Asked::Node(NodeRequest::Recover { .. } | NodeRequest::Rejoin { .. }))) if caller != Caller::Admin => {
             // a person stands at the machine
             let text =

@@ -542,7 +542,7 @@ impl Shared {
         let parted = self.postgres.fork_point();
         // what is damaged stays so in a rewind
         let is_ordered = self.store.state().goals.rebuilding.iter().any(|data| data.node == self.own.me);
-        let may_rewind = may_rewind && !is_ordered;
+        let may_rewind = may_rewind && !is_ordered && !self.postgres.has_abandoned_timelines();
         let why = match is_ordered {
             true => "an operator ordered it".to_owned(),
             false => why_rebuilt(self.role.durable.get().data, parted),

@@ -28,6 +28,7 @@ use super::faults::Demand;
 use super::handle::{Answer, CaBundle, Done, EventInfo, NewToken, Order, Request, TokenInfo};
 use super::names::name_of;
 use super::rejoin::Former;
+use super::store_repair;
 use crate::config::Secret;
 use crate::ha::options;
 use crate::ha::record::{Event, EventKind, Goals, Member, MemberKind, SwitchoverGoal, WhyRecord};
@@ -123,7 +124,13 @@ impl Shared {
     /// Answers, and for an order that this node's status shows, only once it does.
     async fn answer_and_show(&self, request: Request, limit: Instant) -> Outcome {
         let is_shown = !request.is_read()
-            && !matches!(request, Request::Shutdown { .. } | Request::Recover { .. } | Request::Rejoin { .. });
+            && !matches!(
+                request,
+                Request::Shutdown { .. }
+                    | Request::Recover { .. }
+                    | Request::Rejoin { .. }
+                    | Request::RepairStore { .. }
+            );
         let late = || {
             let message =
                 "The request did not finish in time. It may or may not have been carried out. Look at `hasup status`";
@@ -168,6 +175,7 @@ impl Shared {
             Request::NodesRebuild { name } => self.order_rebuild(&name).await,
             Request::NodesReplace { name } => self.keep_place_of(&name).await,
             Request::LogLost { name } => self.forget_log_of(&name).await,
+            Request::RepairStore { from } => store_repair::repair_from(self, &from).await,
             Request::TerminatedList { silent_for } => Ok(Answer::Terminated(self.terminated(silent_for)?)),
             Request::TerminatedRemove { silent_for, only } => self.remove_terminated(silent_for, &only).await,
             Request::Leave => {
@@ -200,6 +208,12 @@ impl Shared {
             Request::Why { at } => self.why(at).await,
             Request::Logs { since } => self.logs(since).await,
             Request::Salvage => self.salvage().await,
+            Request::SalvageRows { id } if store_repair::salvaged_at(&id).is_some() => {
+                store_repair::show_salvage(self, &id)
+            }
+            Request::SalvageDrop { id } if store_repair::salvaged_at(&id).is_some() => {
+                store_repair::drop_salvage(self, &id).await
+            }
             Request::SalvageRows { id } => self.salvage_rows(id).await,
             Request::SalvageDrop { id } => self.drop_salvage(id).await,
             Request::History { limit } => Ok(Answer::History(self.history(limit))),

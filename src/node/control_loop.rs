@@ -70,6 +70,7 @@ pub(super) async fn run(shared: Arc<Shared>, published: watch::Sender<Arc<Status
         clock: RecordClock::default(),
         members_index: None,
         resolved: None,
+        isolated: BTreeSet::new(),
         logged: None,
         logged_of_failing: BTreeSet::new(),
         has_promoted: false,
@@ -183,6 +184,8 @@ struct ControlLoop {
     members_index: Option<u64>,
     /// Up to which version of what their names stand for peers and pulses have been told.
     resolved: Option<u64>,
+    /// The members that were isolated when the heartbeats last got their peers.
+    isolated: BTreeSet<NodeId>,
     /// The line of state and reasons that was logged last.
     logged: Option<String>,
     /// The lines that were logged since PostgreSQL could not be started or rebuilt: what fails and begins again tells each once.
@@ -286,8 +289,10 @@ impl ControlLoop {
         let knows_all = |record: &&Assignment| {
             record.generation >= durable.acknowledged && durable.data == DataState::Intact && guard.armed.is_none()
         };
-        if let (Some(record), Some(end)) = (record.filter(knows_all), postgres.position)
-            && !shared.postgres.is_of_cluster(end.timeline, record.timeline)
+        let is_abandoned = shared.postgres.has_abandoned_timelines();
+        if let (Some(record), Some(end)) =
+            (record.filter(|record| is_abandoned || knows_all(record)), postgres.position)
+            && (is_abandoned || !shared.postgres.is_of_cluster(end.timeline, record.timeline))
         {
             postgres.position = shared.postgres.end_of_cluster_wal(end, record.timeline);
             if lineage != Some((record.promoted, Lineage::Diverged)) {
@@ -319,6 +324,7 @@ impl ControlLoop {
             newer_cluster: shared.role.pulses.newer_cluster(),
             may_be_left: shared.may_be_left(state, now),
             membership: shared.membership.get(state),
+            is_store_in_repair: shared.store_repair.is_in_progress(),
             place: shared.place(state),
             kept_back: self.kept_back(state, now),
             troubles: shared.troubles(),
@@ -346,10 +352,11 @@ impl ControlLoop {
         shared.role.pulses.set_timing(Timing::from_options(&state.options));
         let resolved = shared.network.resolver.version();
         let is_new = self.members_index != Some(state.members_index);
-        if !is_new && self.resolved == Some(resolved) {
+        let isolated = shared.consensus.findings().borrow().isolated.clone();
+        if !is_new && self.resolved == Some(resolved) && self.isolated == isolated {
             return;
         }
-        self.resolved = Some(resolved);
+        (self.resolved, self.isolated) = (Some(resolved), isolated);
         if !state.members.contains_key(&shared.own.me) {
             // not replayed up to its own admission: what the join was told still counts
             return;

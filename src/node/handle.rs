@@ -93,6 +93,11 @@ pub enum Request {
         /// The node.
         name: String,
     },
+    /// Replace the asked node's diverged replicated state by that of another member.
+    RepairStore {
+        /// The member whose state is kept.
+        from: String,
+    },
     /// Return the members that are gone for good.
     TerminatedList {
         /// Only those that have been unreachable for at least so long.
@@ -299,6 +304,7 @@ impl Request {
             | Self::NodesRebuild { .. }
             | Self::NodesReplace { .. }
             | Self::LogLost { .. }
+            | Self::RepairStore { .. }
             | Self::TerminatedRemove { .. }
             | Self::Leave
             | Self::OptionsSet { .. }

@@ -21,12 +21,16 @@ pub(super) struct PeerLink {
 impl RaftTransport for PeerLink {
     fn call(&self, target: NodeId, rpc: RaftRpc, deadline: Duration) -> BoxFuture<'_, Result<Vec<u8>, TransportError>> {
         let protocol = match rpc.lane {
-            Lane::Urgent | Lane::Entries => MemberProtocol::Raft,
+            Lane::Urgent | Lane::Entries | Lane::Audit => MemberProtocol::Raft,
             Lane::Bulk => MemberProtocol::Bulk,
         };
+        // an older release refuses an unknown peer request, but takes an unknown Raft call for a fatal mismatch
+        let request =
+            if rpc.lane == Lane::Audit { PeerRequest::Audit(rpc.bytes) } else { PeerRequest::Raft(rpc.bytes) };
         async move {
-            match self.peers.call(target, protocol, PeerRequest::Raft(rpc.bytes), deadline).await {
+            match self.peers.call(target, protocol, request, deadline).await {
                 Ok(PeerResponse::Raft(bytes)) => Ok(bytes),
+                Ok(PeerResponse::Refused(PeerRefusal::Unsupported)) => Err(TransportError::Unsupported { target }),
                 Ok(other) => Err(TransportError::NoAnswer { target, why: other.why_not() }),
                 Err(error @ PeerError::NotSent { .. }) => {
                     Err(TransportError::Unreachable { target, why: error.to_string() })

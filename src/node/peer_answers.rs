@@ -108,10 +108,12 @@ impl PeerAnswers {
                 name: shared.own.name.clone(),
                 version: env!("CARGO_PKG_VERSION").to_owned(),
             }),
-            PeerRequest::Raft(_) if shared.consensus.is_left() => {
+            PeerRequest::Raft(_) | PeerRequest::Audit(_) if shared.consensus.is_left() => {
                 Err(unable("the cluster was recovered without the answering node"))
             }
-            PeerRequest::Raft(bytes) => Ok(PeerResponse::Raft(shared.consensus.serve(from, &bytes).await)),
+            PeerRequest::Raft(bytes) | PeerRequest::Audit(bytes) => {
+                Ok(PeerResponse::Raft(shared.consensus.serve(from, &bytes).await))
+            }
             PeerRequest::Propose(bytes) => {
                 let proposal: Proposal = codec::decode(&bytes).map_err(unable)?;
                 match shared.consensus.propose(proposal, ANSWER_LIMIT).await {

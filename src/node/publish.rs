@@ -119,6 +119,11 @@ impl Publisher {
             node.troubles.extend(declared.troubles.remove(&node.id).unwrap_or_default());
             tell_failure(node, shared.postgres_failure(node.id));
         }
+        let findings = shared.consensus.findings().borrow().clone();
+        let divergence = shared.store_repair.trouble(shared.own.name.as_str(), &findings, state);
+        for own in nodes.iter_mut().filter(|node| node.id == shared.own.me) {
+            own.troubles.extend(divergence.clone().filter(|trouble| trouble.is_critical));
+        }
         // what is not heard is told for that alone
         declared.things.retain(|one| nodes.iter().any(|node| node.is_reachable && node.name == one.node));
         let lease = view.pulse.lease.filter(|_| view.guard.armed.is_some());
@@ -162,6 +167,11 @@ impl Publisher {
             // the others are well, and nothing is to be repaired there
             cluster.warnings = vec![told.clone()];
             cluster.failure_cost = String::new();
+        }
+        if let Some(TroubleStatus { text, .. }) = divergence {
+            // first: a member with another state also looks unreachable
+            cluster.warnings.retain(|warning| *warning != text);
+            cluster.warnings.insert(0, text);
         }
         if shared.is_stopping() {
             cluster.warnings.insert(0, format!("hasup is stopping on {}", shared.own.name));

@@ -29,7 +29,7 @@ const ASK_LIMIT: Duration = Duration::from_secs(10);
 const HEADROOM_BYTES: u64 = 256 << 20;
 
 /// The file that names the last time that the node left a history of its own behind.
-const PARTED: &str = "parted";
+pub const PARTED: &str = "parted";
 
 /// Returns what is in that file; nothing where that never happened.
 pub(super) fn parted(data_dir: &Path) -> String {

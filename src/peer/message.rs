@@ -129,6 +129,8 @@ pub enum PeerRequest {
     HasAll(Holdings),
     /// Report the responding node's [`PeerVerdict`]. From 0.11.0 on.
     Verdict,
+    /// A comparison of the replicated state, in the encoding of the raft module; answered like `Raft`. From 0.11.0 on.
+    Audit(#[serde(with = "bytes")] Vec<u8>),
 }
 
 /// What a node holds that was left behind: it runs neither PostgreSQL nor Raft any more, so none of it changes.

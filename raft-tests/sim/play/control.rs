@@ -261,6 +261,7 @@ impl World {
             newer_cluster: daemon.ended_by,
             may_be_left: daemon.is_young,
             membership: host.membership,
+            is_store_in_repair: false,
             place: Default::default(),
             kept_back: daemon.kept_back.clone(),
             troubles: self.disk_refuses(node).into_iter().collect(),

@@ -113,6 +113,19 @@ impl Disk {
         }
     }
 
+    /// Returns another disk with the durable contents of this one.
+    pub fn copy(&self) -> Self {
+        let durable = self.platter.lock().unwrap().durable.clone();
+        Self { platter: Arc::new(Mutex::new(Platter { durable, ..Platter::default() })) }
+    }
+
+    /// Returns another disk with an empty log and the vote of this one, as a repair makes it.
+    pub fn emptied(&self) -> Self {
+        let vote = self.platter.lock().unwrap().durable.vote.map(hasup_core::raft::kept_vote);
+        let durable = Image { vote, ..Image::default() };
+        Self { platter: Arc::new(Mutex::new(Platter { durable, ..Platter::default() })) }
+    }
+
     /// Opens it for a new life of node `me`.
     pub fn open(&self, me: NodeId, rules: Rules, oracle: Oracle) -> ModelLog {
         let (memory, life) = {

@@ -33,6 +33,12 @@ struct Machine {
     snapshots: Option<PathBuf>,
 }
 
+/// The Raft log and the snapshot files of a machine at one moment.
+pub struct DiskSnapshot {
+    disk: Disk,
+    files: PathBuf,
+}
+
 /// All machines. Cheap to clone.
 #[derive(Clone)]
 pub struct Group {
@@ -137,6 +143,38 @@ impl Group {
         }
         // It reaches neither disk nor wires any more; this frees its memory.
         self.tasks.spawn("end", async move { consensus.shutdown().await });
+    }
+
+    /// Runs `task` until `node`, which is on, loses its power.
+    pub fn spawn_on(&self, node: NodeId, task: impl Future<Output = ()> + Send + 'static) {
+        self.machines.lock().unwrap()[&node].tasks.as_ref().expect("it is on").spawn("task", task);
+    }
+
+    /// Takes a snapshot of the disk of `node`.
+    pub fn snapshot(&self, node: NodeId) -> DiskSnapshot {
+        let machines = self.machines.lock().unwrap();
+        let files = tempfile::tempdir_in(self.folder.path()).unwrap().keep();
+        for found in machines[&node].snapshots.iter().flat_map(|folder| std::fs::read_dir(folder).unwrap()) {
+            let found = found.unwrap();
+            std::fs::copy(found.path(), files.join(found.file_name())).unwrap();
+        }
+        DiskSnapshot { disk: machines[&node].disk.copy(), files }
+    }
+
+    /// Turns `node` off and restores its disk.
+    pub fn roll_back(&self, node: NodeId, snapshot: DiskSnapshot) {
+        self.crash(node);
+        let mut machines = self.machines.lock().unwrap();
+        let machine = machines.get_mut(&node).unwrap();
+        (machine.disk, machine.snapshots) = (snapshot.disk, Some(snapshot.files));
+    }
+
+    /// Turns `node` off and deletes everything but its vote.
+    pub fn empty_log(&self, node: NodeId) {
+        self.crash(node);
+        let mut machines = self.machines.lock().unwrap();
+        let machine = machines.get_mut(&node).unwrap();
+        (machine.disk, machine.snapshots) = (machine.disk.emptied(), None);
     }
 
     /// Sets how long syncs of `node` take, in microseconds.

@@ -16,6 +16,7 @@ mod files;
 mod group;
 mod net;
 mod oracle;
+mod rollback;
 
 use std::collections::BTreeSet;
 use std::sync::Mutex;

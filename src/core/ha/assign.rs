@@ -239,7 +239,13 @@ impl Leader<'_> {
 
     /// The same node under the next generation, its primary running on (L14, L22).
     fn renewed(&self, why: AssignmentReason) -> Assignment {
-        Assignment { generation: self.a.generation.next(), why, ..self.a.clone() }
+        Assignment { generation: self.next_generation(), why, ..self.a.clone() }
+    }
+
+    /// The first generation that no member has revoked. A repaired node has revoked all generations of its abandoned
+    /// history, which may be higher than the present one (L30).
+    fn next_generation(&self) -> Generation {
+        self.reports().map(|(_, _, report)| report.barred).fold(self.a.generation, Generation::max).next()
     }
 
     fn renew(&self) -> Assigned {
@@ -459,7 +465,7 @@ impl Leader<'_> {
 
     fn hand_to(&self, node: NodeId, answers: &BTreeMap<NodeId, Answer>) -> Assigned {
         let Some(answer) = answers.get(&node) else { return Assigned::default() };
-        let generation = self.a.generation.next();
+        let generation = self.next_generation();
         let mut since_opened = if self.a.opened { Vec::new() } else { self.a.since_opened.clone() };
         since_opened.push(self.a.to_prior());
         let (why, fact) = self.why_replaced();

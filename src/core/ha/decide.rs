@@ -38,6 +38,15 @@ pub fn decide(view: &NodeView) -> Plan {
         }
         return draft.finish();
     }
+    if view.is_store_in_repair {
+        stand_aside(view, WaitingOn::StoreRepair, &mut draft);
+        draft.state = NodeState::Rejoining;
+        if draft.steps.is_empty() && view.guard.has_processes {
+            // the database may belong to the abandoned history, too
+            draft.step(Step::Fence { generation: view.durable.acknowledged });
+        }
+        return draft.finish();
+    }
     match &view.record {
         None => {
             draft.state = if view.kind == MemberKind::Witness { NodeState::Witness } else { NodeState::Empty };
@@ -183,7 +192,7 @@ impl<'a> Draft<'a> {
 fn is_able(view: &NodeView) -> bool {
     let is_own = view.record.as_ref().is_none_or(|record| record.assignment.node == view.me);
     let may_have_role = view.goals.pause.is_none() || (is_own && !view.is_left_alone());
-    !view.is_stopping && view.guard.is_present && may_have_role
+    !view.is_stopping && !view.is_store_in_repair && view.guard.is_present && may_have_role
 }
 
 /// The cluster goes on without this node, in a later life (L26) or with another machine in its place: it asks for nothing, grants

@@ -210,6 +210,8 @@ pub enum WaitingOn {
     LatestRecord,
     /// Another machine runs as this same node, where the members know it: a person has to say which of the two is to stay.
     Copied,
+    /// The replicated state of this node differed from that of the other members, and is being replaced (L30).
+    StoreRepair,
     /// The members have to know where this node is now.
     Place,
     /// The store is behind a record that this node has acted on before.
@@ -301,6 +303,7 @@ impl fmt::Display for WaitingOn {
                 f.write_str("members that are silent, and may have gone on without this node, to be asked")
             }
             Self::LatestRecord => f.write_str("the latest changes of the cluster to be read"),
+            Self::StoreRepair => f.write_str("the replicated state to be copied from the other nodes"),
             Self::Copied => f.write_str(
                 "an operator: another machine runs as the same node, at the address that the members know. One of the \
                  two was copied from the other with its data directory. On the copy, run `hasup destroy --yes`, then \

@@ -604,6 +604,8 @@ pub enum EventKind {
     RecoveryOverruled,
     /// The other side of an overruled recovery is known to have stopped.
     OverruledStopped,
+    /// A node's replicated state differed from that of the other members, and was replaced.
+    StoreRepaired,
 }
 
 impl EventKind {
@@ -636,6 +638,7 @@ impl EventKind {
             Self::Resumed => "resumed",
             Self::RecoveryOverruled => "recovery_overruled",
             Self::OverruledStopped => "overruled_stopped",
+            Self::StoreRepaired => "store_repaired",
         }
     }
 }

@@ -68,6 +68,8 @@ pub struct NodeView {
     pub may_be_left: bool,
     /// Whether this node is still a member.
     pub membership: Membership,
+    /// Whether this node's replicated state is being replaced by that of the other members, so that nothing in it counts (L30).
+    pub is_store_in_repair: bool,
     /// Whether the members know where this node is.
     pub place: Place,
     /// The members that an operator marked never to be made active.

@@ -240,7 +240,7 @@ pub struct Why {
 }
 
 /// Events since the last change that are worth a word, although they moved nothing.
-const TOLD_LATER: [EventKind; 12] = [
+const TOLD_LATER: [EventKind; 13] = [
     EventKind::Resigned,
     EventKind::PersonAsked,
     EventKind::SwitchoverOrdered,
@@ -248,6 +248,7 @@ const TOLD_LATER: [EventKind; 12] = [
     EventKind::Renewed,
     EventKind::NodeCopied,
     EventKind::NodePutBack,
+    EventKind::StoreRepaired,
     EventKind::OptionsChanged,
     EventKind::PromotedByHand,
     EventKind::ServiceFailed,

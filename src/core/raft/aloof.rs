@@ -13,6 +13,8 @@ pub enum Aloof {
     Left,
     /// The node was removed from the cluster: its copy of the store is stale for good.
     Removed,
+    /// Its log is being replaced, as its state differed from the majority's.
+    Repairing,
 }
 
 /// The reasons that hold now.

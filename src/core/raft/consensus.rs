@@ -18,6 +18,7 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::aloof::{Aloof, Reasons};
+use super::audit::{Auditor, Findings, Participation};
 use super::confirmed::{Confirmed, PutBack};
 use super::log_store::{LogError, LogStore};
 use super::network::{Network, RPC_BYTES_MAX, RaftTransport};
@@ -299,6 +300,8 @@ impl Consensus {
         let Foundation { me, log, machine, incoming, timing, compaction, rules, transport } = on;
         let (applied, records, snapshot) = (machine.watch(), machine.records(), machine.snapshot_size());
         let confirmed = Confirmed::new();
+        let auditor = Arc::new(Auditor::new(me, transport, applied.clone(), machine.captures.clone()));
+        let transport = auditor.clone();
         let network = Network { me, heartbeat: timing.heartbeat, transport, confirmed: confirmed.clone() };
         let started = match config(timing, compaction).validate() {
             Ok(config) => Raft::new(me.0, Arc::new(config), network, log.clone(), machine)
@@ -314,7 +317,7 @@ impl Consensus {
             }
         };
         let log: Arc<dyn LogHandle> = Arc::new(log);
-        let server = Server::new(raft.clone(), incoming, rules);
+        let server = Server::new(raft.clone(), incoming, rules, auditor);
         let first = leadership(&raft.metrics().borrow_watched().clone(), log.as_ref());
         let (leadership, _) = watch::channel(first);
         Ok(Self {
@@ -417,6 +420,22 @@ impl Consensus {
     /// Keeps this node from asking for votes while `holds`, for this reason beside others.
     pub fn stay_aloof(&self, why: Aloof, holds: bool) {
         self.inner.aloof.set(why, holds, |is_aloof| self.inner.raft.runtime_config().elect(!is_aloof));
+    }
+
+    /// Compares this node's state with that of the other members, at once and then periodically, until it is dropped.
+    pub async fn audit(self) {
+        self.inner.server.auditor.run(|| self.inner.server.voters()).await;
+    }
+
+    /// Returns the results of [`audit`](Self::audit). Wakes when they change.
+    pub fn findings(&self) -> watch::Receiver<Findings> {
+        self.inner.server.auditor.findings.subscribe()
+    }
+
+    /// Sets how far this node takes part in Raft.
+    pub fn set_participation(&self, participation: Participation) {
+        self.stay_aloof(Aloof::Repairing, participation != Participation::Full);
+        self.inner.server.auditor.set_participation(participation);
     }
 
     /// Returns whether the cluster was recovered without this node.

@@ -18,6 +18,7 @@ use openraft::raft::{
 use openraft::{EmptyNode, StorageError};
 use serde::{Deserialize, Serialize};
 
+use super::audit::{AuditRequest, AuditResponse};
 use super::confirmed::Confirmed;
 use super::runtime::blocking;
 use super::state_machine::SnapshotFile;
@@ -44,6 +45,8 @@ pub enum Lane {
     Entries,
     /// Snapshots.
     Bulk,
+    /// Comparisons of the replicated state. Releases before 0.11.0 must refuse them with [`TransportError::Unsupported`].
+    Audit,
 }
 
 /// One call: opaque bytes for [`Consensus::serve`](super::Consensus::serve) on the other side.
@@ -74,6 +77,12 @@ pub enum TransportError {
         /// What happened.
         why: String,
     },
+    /// The member's release does not know calls of this lane.
+    #[error("{target} runs an older hasup, which does not know this call", target = target.called())]
+    Unsupported {
+        /// The node called.
+        target: NodeId,
+    },
 }
 
 /// Carries calls to other members. The peer module implements it, and tests do.
@@ -90,6 +99,7 @@ pub(super) enum Request {
     PreVote(VoteRequest<TypeConfig>),
     Transfer(TransferLeaderRequest<TypeConfig>),
     Snapshot(SnapshotPiece),
+    Audit(AuditRequest),
 }
 
 /// A piece of a snapshot. The first one has offset 0 and begins anew.
@@ -115,6 +125,7 @@ pub(super) enum Response {
     Snapshot(SnapshotResponse<TypeConfig>),
     /// The call was not carried out.
     Refused(String),
+    Audit(AuditResponse),
 }
 
 /// Makes a client for each member.
@@ -176,7 +187,9 @@ impl Client {
         let late = || RPCError::Timeout(Timeout { action, id: self.me.0, target: self.target.0, timeout: deadline });
         match tokio::time::timeout(deadline, self.transport.call(self.target, rpc, deadline)).await {
             Err(_) => Err(late()),
-            Ok(Err(error @ TransportError::Unreachable { .. })) => Err(Unreachable::new(&error).into()),
+            Ok(Err(error @ (TransportError::Unreachable { .. } | TransportError::Unsupported { .. }))) => {
+                Err(Unreachable::new(&error).into())
+            }
             Ok(Err(error @ TransportError::NoAnswer { .. })) => Err(NetworkError::new(&error).into()),
             Ok(Ok(bytes)) => match decode(&bytes) {
                 Ok(Response::Refused(why)) => Err(Unreachable::from_string(why).into()),

@@ -3,12 +3,15 @@
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::{AppendEntriesResponse, SnapshotResponse, VoteResponse};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
+use super::audit::{Auditor, Voters};
 use super::network::{Request, Response, SnapshotPiece};
 use super::runtime::blocking;
 use super::state_machine::SnapshotFile;
@@ -26,6 +29,7 @@ pub(super) struct Server {
     incoming: Mutex<Option<Incoming>>,
     pub(super) leader_heard: LeaderHeard,
     rules: Rules,
+    pub(super) auditor: Arc<Auditor>,
     /// Whether a call that could not be read was told: they come many times a second.
     has_complained: AtomicBool,
 }
@@ -39,16 +43,25 @@ struct Incoming {
 }
 
 impl Server {
-    pub(super) fn new(raft: Raft, path: PathBuf, rules: Rules) -> Self {
+    pub(super) fn new(raft: Raft, path: PathBuf, rules: Rules, auditor: Arc<Auditor>) -> Self {
         let has_complained = AtomicBool::new(false);
-        Self { raft, path, incoming: Mutex::new(None), leader_heard: LeaderHeard::new(None), rules, has_complained }
+        let leader_heard = LeaderHeard::new(None);
+        Self { raft, path, incoming: Mutex::new(None), leader_heard, rules, auditor, has_complained }
+    }
+
+    /// Returns the voters as this node knows them.
+    pub(super) fn voters(&self) -> Voters {
+        let members = self.raft.metrics().borrow_watched().membership_config.clone();
+        members.membership().get_joint_config().iter().map(|set| set.iter().copied().map(NodeId).collect()).collect()
     }
 
     /// Returns the encoded answer to the encoded call of `from`, whose name the transport has checked.
     pub(super) async fn serve(&self, from: NodeId, bytes: &[u8]) -> Vec<u8> {
         let response = match decode::<Request>(bytes) {
-            Ok(request) if speaker(&request) == from => self.answer(from, request).await,
-            Ok(request) => Err(format!("{from} spoke for {}", speaker(&request).called(), from = from.called())),
+            Ok(request) => match speaker(&request).filter(|speaker| *speaker != from) {
+                None => self.answer(from, request).await,
+                Some(other) => Err(format!("{from} spoke for {}", other.called(), from = from.called())),
+            },
             Err(error) => {
                 if !self.has_complained.swap(true, Ordering::Relaxed) {
                     tracing::error!(
@@ -65,8 +78,19 @@ impl Server {
 
     async fn answer(&self, from: NodeId, request: Request) -> Result<Response, String> {
         let told = |error: &dyn std::fmt::Display| error.to_string();
+        if !matches!(request, Request::Audit(_)) && !self.auditor.admits_caller(from).await {
+            return Err("the replicated states differ, or were not compared yet".to_owned());
+        }
         match request {
+            Request::Audit(request) => Ok(Response::Audit(self.auditor.answer(from, request, self.voters()).await)),
+            Request::Vote(request) | Request::PreVote(request)
+                if !self.auditor.may_vote_for(from, request.last_log_id.map_or(0, |last| last.index)) =>
+            {
+                Err("the candidate lacks committed entries, or this node does not vote at present".to_owned())
+            }
+            Request::Transfer(_) if !self.auditor.takes_full_part() => Err("this node is being repaired".to_owned()),
             Request::Append(request) => {
+                self.auditor.note_leader(request.vote.leader_id.term);
                 let at = Instant::now();
                 let response = self.raft.append_entries(request).await.map_err(|error| told(&error))?;
                 // one that is refused for a newer vote comes from a leader that is none any more
@@ -124,13 +148,14 @@ impl Server {
     }
 }
 
-/// Returns in whose name a call speaks.
-fn speaker(request: &Request) -> NodeId {
+/// Returns in whose name a call speaks, if in any.
+fn speaker(request: &Request) -> Option<NodeId> {
     let vote = match request {
         Request::Append(request) => &request.vote,
         Request::Vote(request) | Request::PreVote(request) => &request.vote,
         Request::Transfer(request) => request.from_leader(),
         Request::Snapshot(piece) => &piece.vote,
+        Request::Audit(_) => return None,
     };
-    NodeId(vote.leader_id.voted_for)
+    Some(NodeId(vote.leader_id.voted_for))
 }

@@ -12,6 +12,7 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftSnapshotBuilder, Raf
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::capture::Captures;
 use super::records::Records;
 use super::runtime::blocking;
 use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
@@ -31,6 +32,8 @@ pub struct Applied {
     pub state: Arc<State>,
     /// The log index, 0 before the first entry.
     pub index: u64,
+    /// The term of the entry at that index.
+    pub term: u64,
 }
 
 /// A snapshot's file, opened, so that it can be read on when a newer one has replaced it.
@@ -120,6 +123,7 @@ pub struct StateMachine {
     publish: watch::Sender<Arc<Applied>>,
     /// How often more than clients' own data has changed.
     records: watch::Sender<u64>,
+    pub(super) captures: Captures,
 }
 
 impl StateMachine {
@@ -146,6 +150,7 @@ impl StateMachine {
             stored: Arc::default(),
             publish,
             records: watch::Sender::new(0),
+            captures: Captures::default(),
         };
         if let Some(newest) = names.pop() {
             let file = SnapshotFile::open(&newest)?;
@@ -187,8 +192,8 @@ impl StateMachine {
     }
 
     fn publish(&self) {
-        let index = self.applied.map_or(0, |applied| applied.index);
-        self.publish.send_replace(Arc::new(Applied { state: self.state.clone(), index }));
+        let (index, term) = self.applied.map_or((0, 0), |applied| (applied.index, applied.committed_leader_id().term));
+        self.publish.send_replace(Arc::new(Applied { state: self.state.clone(), index, term }));
     }
 
     /// Publishes the state and only then answers, so that whoever gets an answer sees its effect.
@@ -262,6 +267,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                 }
             };
             self.applied = Some(entry.log_id);
+            self.captures.offer(entry.log_id.index, &self.state);
             replies.extend(responder.map(|responder| (responder, reply)));
             unpublished += 1;
             if unpublished == PUBLISH_EVERY {

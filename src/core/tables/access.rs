@@ -37,6 +37,11 @@ impl Access {
         of_kind.map(|((_, id), record)| (id, record.as_ref()))
     }
 
+    /// Returns all records by kind and id.
+    pub(super) fn of_all_kinds(&self) -> impl Iterator<Item = (&Name, &Name, &Record)> {
+        self.records.iter().map(|((kind, id), record)| (kind, id, record.as_ref()))
+    }
+
     /// Returns the log index of the last change of a kind, 0 where there was none.
     pub fn index_of(&self, kind: &str) -> u64 {
         self.indexes.get(kind).copied().unwrap_or(0)

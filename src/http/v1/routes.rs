@@ -236,6 +236,7 @@ fn write_request(request: &Request) -> Call {
         Request::NodesRebuild { name } => call(Method::POST, &format!("/v1/nodes/{}/rebuild", encode(name)), None),
         Request::NodesReplace { name } => call(Method::POST, &format!("/v1/nodes/{}/replace", encode(name)), None),
         Request::LogLost { name } => call(Method::POST, &format!("/v1/nodes/{}/log-lost", encode(name)), None),
+        Request::RepairStore { from } => call(Method::POST, &format!("/v1/repair/{}", encode(from)), None),
         Request::TerminatedList { silent_for } => {
             call(Method::GET, &format!("/v1/terminated?silent_seconds={}", silent_for.as_secs()), None)
         }
@@ -378,6 +379,7 @@ pub(in crate::http) fn read(
             Some((name, "log-lost")) => Request::LogLost { name: text(name)? },
             _ => return Ok(None),
         },
+        ("POST", "repair", Some(from)) => Request::RepairStore { from: text(from)? },
         ("GET", "terminated", None) => {
             let silent_for = number(&query, "silent_seconds")?.map_or(TERMINATED_AFTER, Duration::from_secs);
             Request::TerminatedList { silent_for }
@@ -512,6 +514,7 @@ pub(in crate::http) fn read_answer(asked: &Asked, body: &[u8]) -> serde_json::Re
         | Request::NodesRebuild { .. }
         | Request::NodesReplace { .. }
         | Request::LogLost { .. }
+        | Request::RepairStore { .. }
         | Request::TerminatedRemove { .. }
         | Request::Leave
         | Request::TokenRevoke { .. }
@@ -596,6 +599,7 @@ mod tests {
             Asked::Node(Request::NodesRebuild { name: text("n/2 ä") }),
             Asked::Node(Request::NodesReplace { name: text("n2") }),
             Asked::Node(Request::LogLost { name: text("n2") }),
+            Asked::Node(Request::RepairStore { from: text("n2") }),
             Asked::Node(Request::TerminatedList { silent_for: Duration::from_secs(90) }),
             Asked::Node(Request::TerminatedRemove { silent_for: Duration::from_secs(90), only: vec![text("n2")] }),
             Asked::Node(Request::Leave),

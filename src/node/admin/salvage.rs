@@ -86,7 +86,10 @@ impl Shared {
     /// Returns what this node has put aside of its database.
     pub(in crate::node) async fn own_salvage(&self) -> Result<Vec<SalvageInfo>, PgError> {
         let node = self.own.name.to_string();
-        self.postgres.postgres.beside(move |layout| list(layout, &node)).await
+        let all = self.postgres.postgres.beside(move |layout| {
+            Ok([list(layout, &node)?, crate::node::store_repair::list_salvage(&layout.data_dir, &node)?].concat())
+        });
+        all.await
     }
 
     /// Returns the entry `id` of this node's list.

@@ -2,6 +2,8 @@
 //!
 //! Its timeline may have a number that the cluster's next one has, too, and is newer than the present one in any case (L13). So what was written
 //! on it counts for nothing: this node states what it had up to there, until its data are rebuilt.
+//!
+//! The same holds for the timelines of a history that this node has abandoned in a repair of its replicated state (L30).
 
 use std::path::PathBuf;
 
@@ -10,13 +12,16 @@ use serde::{Deserialize, Serialize};
 use super::Database;
 use crate::guard::{GuardStatus, PostgresProcess};
 use crate::node::Shared;
-use crate::postgres::{PgError, PostgresFacts};
+use crate::postgres::{PgError, PostgresFacts, history};
 use crate::types::{Timeline, WalPosition};
 
 /// The timeline that was made by hand, as stored on disk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ByHand {
     timeline: Timeline,
+    /// Whether this timeline and all later ones belong to an abandoned history.
+    #[serde(default)]
+    is_abandoned: bool,
 }
 
 impl Database {
@@ -31,12 +36,37 @@ impl Database {
 
     /// Notes that `timeline` was made here by hand; returns whether that is new.
     pub(in crate::node) fn note_by_hand(&self, timeline: Timeline) -> Result<bool, PgError> {
-        let found = Some(ByHand { timeline });
+        if self.has_abandoned_timelines() {
+            // the new timeline is a later one
+            return Ok(false);
+        }
+        let found = Some(ByHand { timeline, is_abandoned: false });
         let is_new = std::mem::replace(&mut self.memory.lock().by_hand, found) != found;
         if is_new {
             self.postgres.layout().write(&self.by_hand_path(), &serde_json::to_vec(&found).unwrap_or_default())?;
         }
         Ok(is_new)
+    }
+
+    /// Records that timelines from `first` on are not the cluster's, if the database has one. Otherwise nothing is
+    /// recorded: the database may follow the cluster onto timelines with these numbers.
+    pub(in crate::node) fn abandon_timelines(&self, first: Timeline) -> Result<(), PgError> {
+        let layout = self.postgres.layout();
+        if !layout.wal_dir().is_dir() || history::newest(&history::read_all(&layout.wal_dir())?).timeline < first {
+            return Ok(());
+        }
+        let timeline = self.memory.lock().by_hand.map_or(first, |known| known.timeline.min(first));
+        let abandoned = ByHand { timeline, is_abandoned: true };
+        self.forget_rebuilt()?;
+        layout.write(&self.by_hand_path(), &serde_json::to_vec(&abandoned).unwrap_or_default())?;
+        self.memory.lock().by_hand = Some(abandoned);
+        Ok(())
+    }
+
+    /// Returns whether the database has timelines of an abandoned history. `pg_rewind` cannot tell them from the
+    /// cluster's timelines of the same number, so such a database is copied.
+    pub(in crate::node) fn has_abandoned_timelines(&self) -> bool {
+        self.memory.lock().by_hand.is_some_and(|known| known.is_abandoned)
     }
 
     /// Forgets that: the data were rebuilt, or the cluster has made this node active.
@@ -50,11 +80,16 @@ impl Database {
 
     /// Returns whether WAL that ends on `timeline` is the cluster's, whose newest timeline is `newest`.
     pub(in crate::node) fn is_of_cluster(&self, timeline: Timeline, newest: Timeline) -> bool {
-        timeline <= newest && self.memory.lock().by_hand != Some(ByHand { timeline })
+        let is_foreign =
+            |known: ByHand| known.timeline == timeline || (known.is_abandoned && known.timeline < timeline);
+        timeline <= newest && !self.memory.lock().by_hand.is_some_and(is_foreign)
     }
 
     /// Returns how far WAL that ends at `end` is the cluster's; none where that cannot be told.
     pub(in crate::node) fn end_of_cluster_wal(&self, end: WalPosition, newest: Timeline) -> Option<WalPosition> {
+        if self.is_of_cluster(end.timeline, newest) {
+            return Some(end);
+        }
         let history = self.postgres.history(end.timeline).ok().flatten()?;
         let mut ancestors = history.ancestors.into_iter().rev();
         let (timeline, lsn) = ancestors.find(|(timeline, _)| self.is_of_cluster(*timeline, newest))?;
@@ -145,5 +180,29 @@ mod tests {
         let known = database(folder.path());
         known.forget_by_hand();
         assert!(database(folder.path()).is_of_cluster(Timeline(3), Timeline(3)));
+    }
+
+    #[test]
+    fn abandoned_timelines_diverge_where_they_begin_even_if_the_cluster_branched_at_the_same_places() {
+        let folder = tempfile::tempdir().unwrap();
+        let known = database(folder.path());
+        let wal_dir = known.postgres.layout().wal_dir();
+        std::fs::create_dir_all(&wal_dir).unwrap();
+        let history = "1\t0/100\tx\n2\t0/200\tx\n";
+        std::fs::write(wal_dir.join("00000003.history"), history).unwrap();
+        known.abandon_timelines(Timeline(4)).unwrap();
+        assert!(!known.has_abandoned_timelines(), "the database never reached that timeline");
+
+        known.abandon_timelines(Timeline(2)).unwrap();
+        let theirs = TimelineHistory::parse(Timeline(3), history).unwrap();
+        let at = |timeline, lsn| WalPosition { timeline: Timeline(timeline), lsn: Lsn(lsn) };
+        for known in [known, database(folder.path())] {
+            assert_eq!(known.end_of_cluster_wal(at(3, 0x250), Timeline(3)), Some(at(1, 0x100)));
+            for (end, fork) in [(at(3, 0x250), Some(Lsn(0x100))), (at(1, 0x100), None)] {
+                known.compare(Generation(4), end, &theirs).unwrap();
+                assert_eq!(known.lineage(), Some((Generation(4), Lineage::Diverged)));
+                assert_eq!(known.fork_point().map(|parted| parted.fork), fork);
+            }
+        }
     }
 }

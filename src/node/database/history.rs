@@ -115,9 +115,19 @@ impl Database {
         let number = if is_of_cluster { own.timeline } else { Timeline(u32::MAX) };
         let (end, ours) =
             (WalPosition { timeline: number, ..own }, TimelineHistory { timeline: number, ..own_history });
-        let (verdict, fork) = match crate::postgres::diverged(end, &ours, primary) {
+        let mut divergence = crate::postgres::diverged(end, &ours, primary);
+        let has_abandoned = self.has_abandoned_timelines();
+        if let Some(common) = self.end_of_cluster_wal(own, own.timeline).filter(|_| has_abandoned) {
+            // equal numbers and branch points prove nothing about abandoned timelines
+            divergence = match divergence {
+                Divergence::At(fork) => Divergence::At(fork.min(common.lsn)),
+                Divergence::None if common.lsn < own.lsn => Divergence::At(common.lsn),
+                Divergence::None | Divergence::Unrelated => divergence,
+            };
+        }
+        let (verdict, fork) = match divergence {
             // its history file alone leads PostgreSQL astray
-            Divergence::None if !is_of_cluster => (Lineage::Diverged, None),
+            Divergence::None if !is_of_cluster || has_abandoned => (Lineage::Diverged, None),
             Divergence::None => (Lineage::Follows, None),
             Divergence::At(fork) => (Lineage::Diverged, Some(ForkPoint { fork, own })),
             Divergence::Unrelated => (Lineage::Diverged, None),
@@ -164,6 +174,13 @@ impl Database {
         let rebuilt_at = Some(boot_now());
         self.memory.lock().history = DataHistory { rebuilt_at, ..DataHistory::restored(Some(rebuilt)) };
         self.forget_by_hand();
+        Ok(())
+    }
+
+    /// Forgets from which primary the data was rebuilt, and every comparison: their generations are of an abandoned history.
+    pub(super) fn forget_rebuilt(&self) -> Result<(), PgError> {
+        crate::postgres::layout::remove_file(&self.rebuilt_path())?;
+        self.memory.lock().history = DataHistory::default();
         Ok(())
     }
 

@@ -1,0 +1,618 @@
+//! Compares this node's replicated state with that of the other members (L30).
+//!
+//! **First contact.** After a start, Raft exchanges nothing with a member until their [history marks](HistoryMark) have
+//! been compared. A member with a contradicting history stays *isolated*: Raft would otherwise splice the two histories,
+//! or let the node with the higher term overwrite the majority. Isolation never ends a connection that works already,
+//! so it cannot take a quorum away.
+//!
+//! **Rounds.** At the start, after each election and then periodically, the node compares marks and
+//! [digests](Digest) with all members, and publishes [`Findings`]. The audit itself stops nothing: the node acts on
+//! [`Verdict::Outvoted`].
+//!
+//! A member that does not know the comparison, or another version of the digest, is never counted as different.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, join_all};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
+
+use super::capture::Captures;
+use super::network::{Lane, RaftRpc, RaftTransport, Request, Response, TransportError};
+use super::runtime::blocking;
+use super::state_machine::Applied;
+use crate::codec::{decode, encode};
+use crate::ha::quorum::majority_of_every;
+use crate::tables::State;
+use crate::tables::digest::{DIGEST_VERSION, Digest, HistoryMark};
+use crate::types::NodeId;
+
+/// The time between two rounds while all members agree.
+const ROUND_INTERVAL: Duration = Duration::from_secs(60);
+/// The shortest time between two rounds. It doubles after each round that could not compare every member.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The longest time between two rounds while a member differs: an isolated member is admitted by a round.
+const DISPUTE_INTERVAL: Duration = Duration::from_secs(2);
+/// The pause after a round is at least this many times as long as hashing took. Each member asks for one digest per
+/// round, so three busy nodes spend about 1% of one core on it, whatever the size of the store.
+const INTERVAL_PER_HASHING: u32 = 300;
+/// The same for rounds that are repeated early.
+const RETRY_PER_HASHING: u32 = 10;
+/// The delay of the round after an election, which keeps hashing out of a failover.
+const ELECTION_DELAY: Duration = Duration::from_secs(2);
+/// Timeout for comparing marks.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a member's Raft calls are refused while this node cannot reach it to compare marks. After that it is
+/// admitted unchecked: the network may pass connections in one direction only.
+const UNCHECKED_GRACE: Duration = Duration::from_secs(2);
+/// How long a node waits for its state to reach the index of a digest.
+const CAPTURE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a digest, including the hashing of a very large store on a busy machine.
+const DIGEST_TIMEOUT: Duration = Duration::from_secs(60);
+/// How many log indexes a round tries while writes keep moving the members past them.
+const INDEX_ATTEMPTS: usize = 5;
+/// How long votes are refused to candidates that lack entries which another member has applied. If a majority was
+/// rolled back, this lets the member with the newest state win; it ends in case that member is lost.
+const NEWEST_PREFERRED_FOR: Duration = Duration::from_secs(10);
+
+/// One set of voters, or the old and the new one during a change.
+pub(super) type Voters = Vec<BTreeSet<NodeId>>;
+
+/// The result of the last round.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Findings {
+    /// The conclusion for this node.
+    pub verdict: Verdict,
+    /// The reachable members whose state differs from this node's.
+    pub different: BTreeSet<NodeId>,
+    /// The voters that could not be reached.
+    pub unreachable: BTreeSet<NodeId>,
+    /// The members with which Raft exchanges nothing, as their history contradicted this node's at first contact.
+    pub isolated: BTreeSet<NodeId>,
+}
+
+/// The conclusion of a round.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub enum Verdict {
+    /// No member is known to differ.
+    #[default]
+    Consistent,
+    /// Some members differ, and a majority of the voters has this node's state.
+    InMajority,
+    /// Some members differ, and no majority of the voters is known to agree on one state.
+    NoMajority,
+    /// A majority of the voters agrees on a state that is not this node's.
+    Outvoted {
+        /// The members that agree.
+        by: BTreeSet<NodeId>,
+        /// The log index at which they were compared.
+        index: u64,
+        /// Their digest at that index.
+        digest: Digest,
+    },
+}
+
+/// How far a node takes part in Raft.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Participation {
+    /// Without restriction.
+    #[default]
+    Full,
+    /// Not at all: its log is about to be replaced.
+    Withdrawn,
+    /// It receives the log, but neither votes nor campaigns: it has lost entries that it had acknowledged.
+    CatchingUp {
+        /// The member whose state an operator chose. Raft talks to this member alone, and votes for it.
+        source: Option<NodeId>,
+    },
+}
+
+/// A request of the audit. New variants are added at the end.
+#[derive(Serialize, Deserialize)]
+pub(super) enum AuditRequest {
+    /// Compare this mark with your state.
+    Probe(HistoryMark),
+    /// The result of a comparison that only the sender could make.
+    Report { differs: bool },
+    /// Send the digest of your state after this log index.
+    Digest { version: u32, index: u64 },
+    /// The sender's digest differs from yours: run a round.
+    Recheck,
+}
+
+/// A response of the audit. New variants are added at the end.
+#[derive(Serialize, Deserialize)]
+pub(super) enum AuditResponse {
+    Probe(ProbeResponse),
+    Noted,
+    Digest(Digest),
+    /// The state has passed the requested index, or has not reached it in time.
+    OtherIndex {
+        applied: u64,
+    },
+    /// The node does not compute digests of that version.
+    Unsupported,
+    /// The node is being repaired and cannot be compared.
+    Unavailable,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(super) struct ProbeResponse {
+    mark: HistoryMark,
+    voters: Voters,
+    /// `None` if the responder's state is the older one.
+    differs: Option<bool>,
+}
+
+/// The result of comparing marks with a member.
+struct Probe {
+    differs: bool,
+    index: u64,
+    voters: Voters,
+}
+
+/// Whether Raft talks to a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Contact {
+    /// The member has called since this instant, and marks were not compared yet.
+    Unchecked(Instant),
+    Isolated,
+    /// Final until this node restarts.
+    Admitted,
+}
+
+#[derive(Default)]
+struct Memory {
+    participation: Participation,
+    contacts: BTreeMap<NodeId, Contact>,
+    /// The members that have sent a probe. They support the audit, whatever this node's state says about their release.
+    probers: BTreeSet<NodeId>,
+    /// Whether each reachable member differed when it was last compared.
+    differs: BTreeMap<NodeId, bool>,
+    /// The highest index that a member with a matching history has applied, and when that was reported.
+    newest: Option<(u64, Instant)>,
+    leader_term: u64,
+    hashing_time: Duration,
+}
+
+/// The audit of one node. It is also Raft's transport, which refuses calls to isolated members.
+pub(super) struct Auditor {
+    me: NodeId,
+    transport: Arc<dyn RaftTransport>,
+    applied: watch::Receiver<Arc<Applied>>,
+    captures: Captures,
+    memory: Mutex<Memory>,
+    /// The last digest and its index. The lock is held while hashing, so that concurrent requests share the work.
+    last_digest: tokio::sync::Mutex<Option<(u64, Digest)>>,
+    /// When the next round is due; `None` while one is running and no other was requested.
+    due: watch::Sender<Option<Instant>>,
+    pub(super) findings: watch::Sender<Findings>,
+}
+
+impl Auditor {
+    pub(super) fn new(
+        me: NodeId,
+        transport: Arc<dyn RaftTransport>,
+        applied: watch::Receiver<Arc<Applied>>,
+        captures: Captures,
+    ) -> Self {
+        let (memory, last_digest, due, findings) = Default::default();
+        Self { me, transport, applied, captures, memory, last_digest, due, findings }
+    }
+
+    pub(super) fn set_participation(&self, participation: Participation) {
+        self.memory.lock().participation = participation;
+        self.schedule(Duration::ZERO);
+    }
+
+    fn applied(&self) -> Arc<Applied> {
+        Arc::clone(&self.applied.borrow())
+    }
+
+    /// Requests a round after `delay` at the latest.
+    fn schedule(&self, delay: Duration) {
+        let at = Instant::now() + delay;
+        self.due.send_if_modified(|due| {
+            let is_sooner = due.is_none_or(|due| at < due);
+            if is_sooner {
+                *due = Some(at);
+            }
+            is_sooner
+        });
+    }
+
+    /// Notes that a leader of `term` has sent entries or a heartbeat.
+    pub(super) fn note_leader(&self, term: u64) {
+        if std::mem::replace(&mut self.memory.lock().leader_term, term) != term {
+            self.schedule(ELECTION_DELAY);
+        }
+    }
+
+    fn is_compared(&self, peer: NodeId) -> bool {
+        self.applied().state.may_compare_states() || self.memory.lock().probers.contains(&peer)
+    }
+
+    // ---- first contact ----
+
+    /// Returns whether Raft may talk to `peer`, or `None` if marks have to be compared first.
+    fn admits(&self, peer: NodeId) -> Option<bool> {
+        {
+            let memory = self.memory.lock();
+            match memory.participation {
+                Participation::Withdrawn => return Some(false),
+                Participation::CatchingUp { source } => return Some(source.is_none_or(|source| source == peer)),
+                Participation::Full => {}
+            }
+            match memory.contacts.get(&peer) {
+                Some(Contact::Admitted) => return Some(true),
+                Some(Contact::Isolated) => return Some(false),
+                Some(Contact::Unchecked(_)) | None => {}
+            }
+        }
+        if self.is_compared(peer) {
+            return None;
+        }
+        self.note_contact(peer, false);
+        Some(true)
+    }
+
+    /// Returns whether a Raft call from `peer` is served.
+    pub(super) async fn admits_caller(&self, peer: NodeId) -> bool {
+        if let Some(admits) = self.admits(peer) {
+            return admits;
+        }
+        let contact = *self.memory.lock().contacts.entry(peer).or_insert(Contact::Unchecked(Instant::now()));
+        if let Contact::Unchecked(since) = contact {
+            match (since + UNCHECKED_GRACE).checked_duration_since(Instant::now()) {
+                // if it fails, the caller retries
+                Some(left) => drop(self.probe(peer, left).await),
+                None => self.note_contact(peer, false),
+            }
+        }
+        self.admits(peer) == Some(true)
+    }
+
+    /// Returns whether this node may vote for `candidate`, whose log ends at `last_index`.
+    pub(super) fn may_vote_for(&self, candidate: NodeId, last_index: u64) -> bool {
+        let memory = self.memory.lock();
+        match memory.participation {
+            // as long as no disk was rolled back, such a candidate cannot win in any case
+            Participation::Full => {
+                memory.newest.is_none_or(|(index, at)| last_index >= index || at.elapsed() > NEWEST_PREFERRED_FOR)
+            }
+            Participation::Withdrawn => false,
+            Participation::CatchingUp { source } => source == Some(candidate),
+        }
+    }
+
+    pub(super) fn takes_full_part(&self) -> bool {
+        self.memory.lock().participation == Participation::Full
+    }
+
+    /// Records the result of comparing marks with `peer`.
+    fn note_contact(&self, peer: NodeId, differs: bool) {
+        let mut memory = self.memory.lock();
+        let contact = memory.contacts.entry(peer).or_insert(Contact::Isolated);
+        if *contact != Contact::Admitted {
+            *contact = if differs { Contact::Isolated } else { Contact::Admitted };
+        }
+        let is_isolated = *contact == Contact::Isolated;
+        self.findings.send_if_modified(|findings| match is_isolated {
+            true => findings.isolated.insert(peer),
+            false => findings.isolated.remove(&peer),
+        });
+        if differs && memory.differs.get(&peer) != Some(&true) {
+            self.schedule(Duration::ZERO);
+        }
+    }
+
+    /// Records that a member whose history is not known to contradict this node's has applied `index`.
+    fn note_applied(&self, index: u64) {
+        let newest = &mut self.memory.lock().newest;
+        if newest.is_none_or(|(known, _)| index > known) {
+            *newest = Some((index, Instant::now()));
+        }
+    }
+
+    async fn ask(&self, peer: NodeId, request: AuditRequest, limit: Duration) -> Result<AuditResponse, TransportError> {
+        let rpc = RaftRpc { lane: Lane::Audit, bytes: encode(&Request::Audit(request)) };
+        match timeout(limit, self.transport.call(peer, rpc, limit)).await {
+            Ok(Ok(bytes)) => match decode(&bytes) {
+                Ok(Response::Audit(response)) => Ok(response),
+                Ok(_) | Err(_) => Ok(AuditResponse::Unsupported),
+            },
+            Ok(Err(TransportError::Unsupported { .. })) => Ok(AuditResponse::Unsupported),
+            Ok(Err(error)) => Err(error),
+            Err(_) => Err(TransportError::NoAnswer { target: peer, why: "timed out".to_owned() }),
+        }
+    }
+
+    /// Compares marks with `peer`; both nodes learn the result. Returns `None` if `peer` does not support that.
+    async fn probe(&self, peer: NodeId, limit: Duration) -> Result<Option<Probe>, TransportError> {
+        let own = self.applied();
+        let mark = own.state.history_mark(own.index, own.term);
+        let response = match self.ask(peer, AuditRequest::Probe(mark), limit).await? {
+            AuditResponse::Probe(response) => response,
+            AuditResponse::Unavailable => {
+                return Err(TransportError::Unreachable { target: peer, why: "it is being repaired".to_owned() });
+            }
+            AuditResponse::Unsupported
+            | AuditResponse::Noted
+            | AuditResponse::Digest(_)
+            | AuditResponse::OtherIndex { .. } => {
+                self.note_contact(peer, false);
+                return Ok(None);
+            }
+        };
+        let differs = response.differs.or_else(|| own.state.contradicts(own.index, own.term, &response.mark));
+        let differs = differs.unwrap_or(false);
+        if !differs {
+            self.note_applied(response.mark.index);
+        }
+        self.note_contact(peer, differs);
+        if response.differs.is_none() {
+            // if the report is lost, the peer sends a probe of its own
+            let _ = self.ask(peer, AuditRequest::Report { differs }, limit).await;
+        }
+        Ok(Some(Probe { differs, index: response.mark.index, voters: response.voters }))
+    }
+
+    /// Answers a request of member `from`. `voters` are the voters as this node knows them.
+    pub(super) async fn answer(&self, from: NodeId, request: AuditRequest, voters: Voters) -> AuditResponse {
+        let participation = self.memory.lock().participation;
+        if matches!(participation, Participation::CatchingUp { source: Some(source) } if source != from) {
+            // an empty state contradicts no history, so `from` would admit this node
+            return AuditResponse::Unavailable;
+        }
+        match request {
+            AuditRequest::Probe(theirs) => {
+                self.memory.lock().probers.insert(from);
+                let own = self.applied();
+                let differs = own.state.contradicts(own.index, own.term, &theirs);
+                match differs {
+                    Some(differs) => self.note_contact(from, differs),
+                    None => self.note_applied(theirs.index),
+                }
+                let mark = own.state.history_mark(own.index, own.term);
+                AuditResponse::Probe(ProbeResponse { mark, voters, differs })
+            }
+            AuditRequest::Report { differs } => {
+                if differs {
+                    // the index of its probe was of another history
+                    self.memory.lock().newest = None;
+                }
+                self.note_contact(from, differs);
+                AuditResponse::Noted
+            }
+            AuditRequest::Digest { version: DIGEST_VERSION, index } => self.digest_at(index).await,
+            AuditRequest::Digest { .. } => AuditResponse::Unsupported,
+            AuditRequest::Recheck => {
+                if !self.findings.borrow().different.contains(&from) {
+                    self.schedule(Duration::ZERO);
+                }
+                AuditResponse::Noted
+            }
+        }
+    }
+
+    // ---- digests ----
+
+    /// Returns the state after entry `index`, if that is the present one or is reached within [`CAPTURE_TIMEOUT`].
+    async fn state_at(&self, index: u64) -> Option<Arc<State>> {
+        let mut captured = self.captures.request(index);
+        let mut applied = self.applied.clone();
+        let reached = timeout(CAPTURE_TIMEOUT, applied.wait_for(|applied| applied.index >= index)).await;
+        let reached = Arc::clone(&*reached.ok()?.ok()?);
+        captured.try_recv().ok().or_else(|| (reached.index == index).then(|| Arc::clone(&reached.state)))
+    }
+
+    async fn digest_at(&self, index: u64) -> AuditResponse {
+        let Some(state) = self.state_at(index).await else {
+            return AuditResponse::OtherIndex { applied: self.applied().index };
+        };
+        let mut last = self.last_digest.lock().await;
+        if let Some((_, digest)) = last.filter(|(known, _)| *known == index) {
+            return AuditResponse::Digest(digest);
+        }
+        let began = Instant::now();
+        let Ok(digest) = blocking(move || Ok(state.digest())).await else { return AuditResponse::Unavailable };
+        self.memory.lock().hashing_time = began.elapsed();
+        *last = Some((index, digest));
+        AuditResponse::Digest(digest)
+    }
+
+    /// Collects the digests of `nodes` at one log index, `index` or a later one. Returns that index with them.
+    async fn digests(&self, nodes: &[NodeId], mut index: u64) -> (u64, BTreeMap<NodeId, Digest>) {
+        let mut best = (index, BTreeMap::new());
+        for _ in 0..INDEX_ATTEMPTS {
+            let responses = join_all(nodes.iter().map(async |node| match *node == self.me {
+                true => Ok(self.digest_at(index).await),
+                false => self.ask(*node, AuditRequest::Digest { version: DIGEST_VERSION, index }, DIGEST_TIMEOUT).await,
+            }));
+            let (mut digests, mut furthest) = (BTreeMap::new(), index);
+            for (node, response) in nodes.iter().zip(responses.await) {
+                if let Ok(AuditResponse::Digest(digest)) = response {
+                    digests.insert(*node, digest);
+                } else if let Ok(AuditResponse::OtherIndex { applied }) = response {
+                    furthest = furthest.max(applied);
+                }
+            }
+            if digests.len() > best.1.len() {
+                best = (index, digests);
+            }
+            if furthest == index {
+                break;
+            }
+            // writes go on: aim ahead of the members by twice as much as they had passed the index
+            let now = furthest.max(self.applied().index);
+            index = now.saturating_add((furthest - index).saturating_mul(2));
+        }
+        best
+    }
+
+    // ---- rounds ----
+
+    /// Runs rounds until it is dropped. `voters` returns the voters as this node knows them.
+    pub(super) async fn run(&self, voters: impl Fn() -> Voters) {
+        let mut due = self.due.subscribe();
+        let mut retry = RETRY_DELAY;
+        loop {
+            self.due.send_replace(None);
+            let is_complete = self.takes_full_part() && self.round(&voters()).await;
+            let is_disputed = {
+                let findings = self.findings.borrow();
+                findings.verdict != Verdict::Consistent || !findings.isolated.is_empty()
+            };
+            let hashing = self.memory.lock().hashing_time;
+            let interval = ROUND_INTERVAL.max(hashing * INTERVAL_PER_HASHING);
+            retry = if is_complete { RETRY_DELAY } else { interval.min(retry * 2) };
+            self.schedule(match (is_disputed, is_complete) {
+                (true, _) => DISPUTE_INTERVAL,
+                (false, true) => interval,
+                (false, false) => retry,
+            });
+            sleep(RETRY_DELAY.max(hashing * RETRY_PER_HASHING)).await;
+            loop {
+                let Some(at) = *due.borrow_and_update() else { break };
+                if timeout_at(at, due.changed()).await.is_err() {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Compares this node with all members and publishes the findings. Returns whether every member was compared.
+    async fn round(&self, voters: &Voters) -> bool {
+        let state = Arc::clone(&self.applied().state);
+        let peers: Vec<NodeId> = state.members.keys().copied().filter(|node| *node != self.me).collect();
+        let probed = join_all(peers.iter().map(async |peer| match self.is_compared(*peer) {
+            true => self.probe(*peer, PROBE_TIMEOUT).await,
+            false => Ok(None),
+        }));
+        let (mut probes, mut unreachable, mut is_supported) = (BTreeMap::new(), BTreeSet::new(), true);
+        for (peer, probe) in peers.iter().zip(probed.await) {
+            match probe {
+                Ok(Some(probe)) => drop(probes.insert(*peer, probe)),
+                Ok(None) => is_supported = false,
+                Err(_) => drop(unreachable.insert(*peer)),
+            }
+        }
+        let contradicting: BTreeSet<NodeId> = probes.iter().filter(|(_, it)| it.differs).map(|(id, _)| *id).collect();
+        // if a majority contradicts this node, it remains to be seen whether they agree with each other
+        let nodes: Vec<NodeId> = match is_majority(voters, &contradicting) {
+            true => contradicting.iter().copied().collect(),
+            false => probes.keys().copied().filter(|peer| !contradicting.contains(peer)).chain([self.me]).collect(),
+        };
+        let index_of = |node: &NodeId| probes.get(node).map_or_else(|| self.applied().index, |probe| probe.index);
+        let (index, digests) = match is_supported && nodes != [self.me] {
+            true => self.digests(&nodes, nodes.iter().map(index_of).max().unwrap_or(0)).await,
+            false => Default::default(),
+        };
+        let own = digests.get(&self.me);
+        if own.is_some_and(|own| digests.values().any(|digest| digest != own)) {
+            // marks do not show such a difference, so a peer would learn of it only in its next periodic round
+            let unaware = digests.iter().filter(|(_, digest)| Some(*digest) != own);
+            join_all(unaware.map(|(peer, _)| self.ask(*peer, AuditRequest::Recheck, PROBE_TIMEOUT))).await;
+        }
+        let by_digest = |peer: &NodeId| Some(own? != digests.get(peer)?);
+        let compared: BTreeMap<NodeId, bool> =
+            probes.iter().filter_map(|(peer, probe)| Some((*peer, probe.differs || by_digest(peer)?))).collect();
+        let is_complete = compared.len() == peers.len();
+
+        let voters_of = |node: NodeId| probes.get(&node).map(|probe| &probe.voters);
+        let outvoted = outvoting(voters, &compared, &digests, voters_of);
+        let mut memory = self.memory.lock();
+        memory.contacts.retain(|peer, contact| *contact != Contact::Isolated || peers.contains(peer));
+        // a member that answers but could not be compared this time keeps its last result
+        memory.differs.retain(|peer, _| probes.contains_key(peer));
+        memory.differs.extend(compared);
+        let those = |differs: bool| memory.differs.iter().filter(move |(_, it)| **it == differs).map(|(peer, _)| *peer);
+        let different: BTreeSet<NodeId> = those(true).collect();
+        let verdict = match outvoted {
+            Some((by, digest)) => Verdict::Outvoted { by, index, digest },
+            None if different.is_empty() => Verdict::Consistent,
+            None if is_majority(voters, &those(false).chain([self.me]).collect()) => Verdict::InMajority,
+            None => Verdict::NoMajority,
+        };
+        unreachable.retain(|peer| voters.iter().any(|set| set.contains(peer)));
+        let isolated = memory.contacts.iter().filter(|(_, it)| **it == Contact::Isolated).map(|(peer, _)| *peer);
+        let findings = Findings { verdict, different, unreachable, isolated: isolated.collect() };
+        self.findings.send_if_modified(|known| std::mem::replace(known, findings.clone()) != findings);
+        is_complete
+    }
+}
+
+fn is_majority(voters: &Voters, nodes: &BTreeSet<NodeId>) -> bool {
+    majority_of_every(voters, |voter| nodes.contains(&voter))
+}
+
+/// Returns the members that differ from this node and share one digest, with that digest, if they are a majority both
+/// of this node's `voters` and of the voters that each of them knows.
+fn outvoting<'a>(
+    voters: &Voters,
+    differs: &BTreeMap<NodeId, bool>,
+    digests: &BTreeMap<NodeId, Digest>,
+    voters_of: impl Fn(NodeId) -> Option<&'a Voters>,
+) -> Option<(BTreeSet<NodeId>, Digest)> {
+    let mut groups: BTreeMap<Digest, BTreeSet<NodeId>> = BTreeMap::new();
+    for (node, digest) in digests.iter().filter(|(node, _)| differs.get(node) == Some(&true)) {
+        groups.entry(*digest).or_default().insert(*node);
+    }
+    let decides = |group: &BTreeSet<NodeId>| {
+        is_majority(voters, group)
+            && group.iter().all(|node| voters_of(*node).is_some_and(|theirs| is_majority(theirs, group)))
+    };
+    groups.into_iter().find(|(_, group)| decides(group)).map(|(digest, group)| (group, digest))
+}
+
+impl RaftTransport for Auditor {
+    fn call(&self, target: NodeId, rpc: RaftRpc, deadline: Duration) -> BoxFuture<'_, Result<Vec<u8>, TransportError>> {
+        Box::pin(async move {
+            if self.admits(target).is_none() {
+                self.probe(target, deadline).await?;
+            }
+            if self.admits(target) != Some(true) {
+                return Err(TransportError::Unreachable { target, why: "the replicated states differ".to_owned() });
+            }
+            self.transport.call(target, rpc, deadline).await
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_majority_of_the_voters_with_one_other_digest_outvotes_a_node() {
+        let sets =
+            |sets: &[&[u64]]| -> Voters { sets.iter().map(|set| set.iter().copied().map(NodeId).collect()).collect() };
+        let (three, five) = (sets(&[&[1, 2, 3]]), sets(&[&[1, 2, 3, 4, 5]]));
+        let (joint, alone, none) = (sets(&[&[1, 2, 3], &[1, 4, 5]]), sets(&[&[2]]), sets(&[]));
+        // node 1 has digest 0: its voters, the voters that the others know, their digests, and whether it is outvoted
+        type Case<'a> = (&'a Voters, &'a Voters, &'a [(u64, u8)], bool);
+        let cases: [Case<'_>; 11] = [
+            (&three, &three, &[(2, 7), (3, 7)], true),
+            (&three, &three, &[(2, 0), (3, 0)], false),
+            (&three, &three, &[(2, 7), (3, 8)], false),
+            (&three, &three, &[(2, 7), (3, 0)], false),
+            (&three, &three, &[(2, 7), (4, 7)], false),
+            (&five, &five, &[(2, 7), (3, 7), (4, 0)], false),
+            (&five, &five, &[(2, 7), (3, 7), (4, 7), (5, 8)], true),
+            (&three, &five, &[(2, 7), (3, 7)], false),
+            (&joint, &three, &[(2, 7), (3, 7)], false),
+            (&alone, &alone, &[(2, 7)], true),
+            (&none, &three, &[(2, 7), (3, 7)], false),
+        ];
+        for (own, theirs, others, expected) in cases {
+            let differs: BTreeMap<_, _> = others.iter().map(|(node, digest)| (NodeId(*node), *digest != 0)).collect();
+            let digests: BTreeMap<_, _> =
+                others.iter().map(|(node, digest)| (NodeId(*node), Digest([*digest; 32]))).collect();
+            assert_eq!(outvoting(own, &differs, &digests, |_| Some(theirs)).is_some(), expected, "{own:?} {others:?}");
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! An empty Raft log that keeps the vote of the log that it replaces.
+
+use std::path::Path;
+
+use openraft::storage::{RaftLogReader, RaftLogStorage};
+
+use super::consensus::{LogHandle, OpenError};
+use super::log_store::LogStore;
+use super::types::Vote;
+use crate::types::NodeId;
+
+/// Returns the vote that a node keeps when its log is replaced: the same term and candidate, without the claim that
+/// the candidate was elected. In the history that the node is about to follow, another node may lead that term.
+pub fn kept_vote(vote: Vote) -> Vote {
+    Vote::new(vote.leader_id.term, vote.leader_id.voted_for)
+}
+
+/// Creates an empty log under `into` with the vote of node `me` from the log under `from`, which is not changed.
+///
+/// The new log lacks entries that the node has acknowledged, so the node must not vote until it has them again
+/// ([`Participation::CatchingUp`](super::Participation::CatchingUp)).
+///
+/// # Errors
+/// The old log cannot be read, or the new one cannot be written.
+pub async fn empty_log_with_vote(from: &Path, into: &Path, me: NodeId) -> Result<(), OpenError> {
+    let mut old = LogStore::open(&from.join("log"), me)?;
+    let vote = old.read_vote().await;
+    old.close().await;
+    let mut new = LogStore::open(&into.join("log"), me)?;
+    let saved = match vote {
+        Ok(Some(vote)) => new.save_vote(&kept_vote(vote)).await,
+        other => other.map(drop),
+    };
+    new.close().await;
+    Ok(saved?)
+}
+
+#[cfg(test)]
+mod tests {
+    use openraft::EntryPayload;
+    use openraft::storage::RaftLogStorageExt;
+    use openraft::vote::leader_id_std::CommittedLeaderId;
+
+    use super::*;
+    use crate::raft::types::{Entry, LogId};
+
+    #[tokio::test]
+    async fn the_new_log_has_the_vote_and_no_entry() {
+        let folder = tempfile::tempdir().unwrap();
+        let (from, into) = (folder.path().join("old"), folder.path().join("new"));
+        let mut log = LogStore::open(&from.join("log"), NodeId(3)).unwrap();
+        let entry = Entry { log_id: LogId::new(CommittedLeaderId { term: 7 }, 0), payload: EntryPayload::Blank };
+        log.blocking_append([entry]).await.unwrap();
+        log.save_vote(&Vote::new_committed(7, 2)).await.unwrap();
+        log.close().await;
+
+        empty_log_with_vote(&from, &into, NodeId(3)).await.unwrap();
+        let mut log = LogStore::open(&into.join("log"), NodeId(3)).unwrap();
+        assert_eq!((log.read_vote().await.unwrap(), log.end()), (Some(Vote::new(7, 2)), None));
+        assert_eq!(LogStore::open(&from.join("log"), NodeId(3)).unwrap().end(), Some((7, 0)));
+    }
+}

@@ -1,0 +1,570 @@
+//! Replaces this node's replicated state when it has diverged from the cluster's (L30).
+//!
+//! 1. The node withdraws from Raft, stops PostgreSQL, exports its keys and saves a [`RepairOrder`].
+//! 2. The daemon restarts within its process. The old store is kept for salvage, and an empty log with the old vote takes
+//!    its place ([`crate::app`]). The file with the lease promises and revocations stays.
+//! 3. The node receives the log without voting, until it has applied an entry that it proposed after step 2. It then
+//!    holds every committed entry that it can have acknowledged.
+//! 4. It revokes the generations of the abandoned history and marks that history's timelines as foreign, so that the
+//!    control loop salvages their rows and copies the database. Then it deletes the order and takes part again.
+//!
+//! Every step can be repeated after a crash.
+
+use std::collections::BTreeSet;
+use std::io::{self, BufWriter, Write};
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::Shared;
+use super::act::chain;
+use super::admin::refused;
+use super::error::HandleError;
+use super::handle::{Answer, Done};
+use super::names::name_of;
+use super::salvage::SalvageInfo;
+use super::status::TroubleStatus;
+use crate::ha::record::{EventKind, WhyRecord};
+use crate::postgres::{PgError, file_error};
+use crate::raft::{Consensus, Findings, Participation, ReadError, Verdict};
+use crate::store::WriteError;
+use crate::sys::clock::{boot_now, wall_now};
+use crate::sys::fs::{remove_durably, write_durably, write_durably_with};
+use crate::tables::digest::EventMark;
+use crate::tables::kv::RESERVED_PREFIX;
+use crate::tables::{Command, Reply, State};
+use crate::types::{ClusterGeneration, NodeId, Timeline};
+
+/// The name of a salvaged store in the data directory is this prefix and the time of the repair in seconds since 1970.
+const SALVAGE_PREFIX: &str = "store-diverged-";
+/// The file in a salvaged store with its keys, in the format of `consul kv export`.
+const KEYS_FILE: &str = "keys.json";
+/// A node whose state keeps diverging has a defect that another repair would not cure, and each one takes disk space.
+const REPAIRS_PER_HOUR: usize = 3;
+/// The number of newest promotions that an order remembers. An abandoned history with more is treated as having this many.
+const PROMOTIONS_KEPT: usize = 1000;
+/// Timeout for one attempt to write the event that ends a repair, and for applying it.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay before a failed step is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// A repair in progress. It is on disk from before the old store is touched until the node takes part again.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RepairOrder {
+    /// The node that is repaired. The order is void if the machine has joined again under another number.
+    pub node: NodeId,
+    /// The cluster epoch of the order. The order is void after a recovery.
+    pub epoch: ClusterGeneration,
+    /// The name of the directory for the old store, in the data directory.
+    pub salvage: String,
+    /// Whether the empty log is in place.
+    pub is_log_replaced: bool,
+    /// The member whose state an operator chose; `None` if a majority decided.
+    source: Option<NodeId>,
+    /// The reason, for the history.
+    reason: String,
+    /// The timeline of the old state's assignment.
+    timeline: Timeline,
+    /// The promotions in the old state's history, newest first.
+    promotions: Vec<EventMark>,
+}
+
+impl RepairOrder {
+    /// Returns the path of the order of the node of `data_dir`.
+    pub fn path(data_dir: &Path) -> PathBuf {
+        data_dir.join("store-repair.json")
+    }
+
+    /// Reads the order of the node of `data_dir`, if there is one.
+    ///
+    /// # Errors
+    /// The order cannot be read.
+    pub fn load(data_dir: &Path) -> io::Result<Option<Self>> {
+        match std::fs::read(Self::path(data_dir)) {
+            Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(io::Error::other),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Saves the order durably.
+    ///
+    /// # Errors
+    /// The order cannot be written.
+    pub fn save(&self, data_dir: &Path) -> io::Result<()> {
+        write_durably(&Self::path(data_dir), &serde_json::to_vec(self).map_err(io::Error::other)?, 0o600)
+    }
+
+    /// Creates the directory for the old store, unless it exists, and returns its path.
+    ///
+    /// # Errors
+    /// The directory cannot be created.
+    pub fn create_salvage_dir(&self, data_dir: &Path) -> io::Result<PathBuf> {
+        let path = data_dir.join(&self.salvage);
+        std::fs::DirBuilder::new().recursive(true).mode(0o700).create(&path)?;
+        Ok(path)
+    }
+
+    /// Returns the first timeline that was reserved in the abandoned history but not in `cluster`'s, if there is one.
+    /// The cluster may use the same numbers for other WAL.
+    fn first_abandoned_timeline(&self, cluster: &State) -> Option<Timeline> {
+        let oldest = cluster.events.front().map_or(0, |stored| stored.id.index);
+        let is_abandoned = |promotion: &EventMark| {
+            promotion.id.index >= oldest && !cluster.events.iter().any(|stored| EventMark::of(stored) == *promotion)
+        };
+        // each promotion reserves the next number; timeline 1 is that of initdb
+        let later = u32::try_from(self.promotions.iter().rposition(is_abandoned)?).ok()?;
+        Some(Timeline(self.timeline.0.saturating_sub(later).max(2)))
+    }
+}
+
+/// A step of a repair failed. It is retried.
+#[derive(Debug, thiserror::Error)]
+enum RepairError {
+    #[error("save the progress of the repair")]
+    Disk(#[from] io::Error),
+    #[error("mark the timelines of the abandoned history")]
+    Timelines(#[from] PgError),
+    #[error("write to the history")]
+    Write(#[from] WriteError),
+    #[error("receive the Raft log")]
+    CatchUp(#[from] ReadError),
+}
+
+/// The state of this node's repair.
+#[derive(Debug)]
+pub(super) struct StoreRepair {
+    order: Mutex<Option<RepairOrder>>,
+    /// The member whose state an operator has chosen.
+    chosen: watch::Sender<Option<NodeId>>,
+    /// Whether this run of the daemon has saved an order.
+    is_saved: watch::Sender<bool>,
+}
+
+impl StoreRepair {
+    /// Continues the repair of `order`, if there is one. Call this before Raft is served to other members.
+    pub(super) fn new(order: Option<RepairOrder>, consensus: &Consensus) -> Self {
+        if let Some(order) = &order {
+            consensus.set_participation(Participation::CatchingUp { source: order.source });
+        }
+        Self { order: Mutex::new(order), chosen: watch::Sender::new(None), is_saved: watch::Sender::new(false) }
+    }
+
+    /// Returns whether a repair has begun and is not finished.
+    pub(super) fn is_in_progress(&self) -> bool {
+        self.order.lock().is_some()
+    }
+
+    /// Returns what the node `name` has to report about diverged states.
+    pub(super) fn trouble(&self, name: &str, findings: &Findings, state: &State) -> Option<TroubleStatus> {
+        if self.is_in_progress() {
+            let text = format!(
+                "The replicated state of {name} had diverged from the cluster's. {name} serves nothing until it has \
+                 received the state of the other nodes, which needs a Raft leader among them"
+            );
+            return Some(TroubleStatus { text, is_critical: true });
+        }
+        describe(name, findings, |node| name_of(node, state))
+    }
+}
+
+/// Describes `findings` to the operator of the node `name`.
+fn describe(name: &str, findings: &Findings, name_of: impl Fn(NodeId) -> String) -> Option<TroubleStatus> {
+    let names = |nodes: &BTreeSet<NodeId>| nodes.iter().map(|node| name_of(*node)).collect::<Vec<_>>().join(" and ");
+    let different = names(&findings.different);
+    let other = name_of(*findings.different.first()?);
+    let (text, is_critical) = match &findings.verdict {
+        Verdict::Consistent => return None,
+        Verdict::InMajority => {
+            let text = format!(
+                "The replicated state of {different} differs from the majority's and is replaced automatically. If this \
+                 warning stays, run `hasup status` on {other}"
+            );
+            (text, false)
+        }
+        Verdict::NoMajority => {
+            let choose = match findings.unreachable.is_empty() {
+                true => "Choose".to_owned(),
+                false => format!(
+                    "Start hasup on {}, so that a majority can decide. If that is not possible, choose",
+                    names(&findings.unreachable)
+                ),
+            };
+            let text = format!(
+                "The replicated state of {name} differs from that of {different}, as happens when machines are restored \
+                 from snapshots. No majority of the voters agrees on one state, so the nodes cannot protect each other. \
+                 {choose} the state to keep: run `hasup repair --from {name}` on {other}, or `hasup repair --from {other}` \
+                 on {name}"
+            );
+            (text, true)
+        }
+        Verdict::Outvoted { by, .. } => {
+            let text = format!(
+                "The replicated state of {name} differs from that of the majority ({}), and was not repaired \
+                 automatically; the log of hasup shows why. Run `hasup repair --from {}` on {name}",
+                names(by),
+                by.first().map_or(other, |node| name_of(*node))
+            );
+            (text, true)
+        }
+    };
+    Some(TroubleStatus { text, is_critical })
+}
+
+/// Returns the salvaged stores in `data_dir` by name, oldest first.
+///
+/// # Errors
+/// The directory cannot be read.
+fn salvaged_stores(data_dir: &Path) -> io::Result<Vec<(String, PathBuf)>> {
+    let mut found = Vec::new();
+    for entry in std::fs::read_dir(data_dir)? {
+        let entry = entry?;
+        if let Some(name) = entry.file_name().to_str().filter(|name| salvaged_at(name).is_some()) {
+            found.push((name.to_owned(), entry.path()));
+        }
+    }
+    found.sort();
+    Ok(found)
+}
+
+/// Returns when the store `name` was salvaged, in seconds since 1970; `None` if `name` is not that of a salvaged store.
+pub(super) fn salvaged_at(name: &str) -> Option<u64> {
+    name.strip_prefix(SALVAGE_PREFIX)?.parse().ok()
+}
+
+/// Lists the salvaged stores of the node `name` for `hasup salvage`.
+///
+/// # Errors
+/// The data directory cannot be read.
+pub(super) fn list_salvage(data_dir: &Path, name: &str) -> Result<Vec<SalvageInfo>, PgError> {
+    let stores = salvaged_stores(data_dir).map_err(file_error("list", data_dir))?;
+    let info = |(id, path): (String, PathBuf)| SalvageInfo {
+        id,
+        node: name.to_owned(),
+        besides: vec![describe_salvage(&path)],
+        ..SalvageInfo::default()
+    };
+    Ok(stores.into_iter().map(info).collect())
+}
+
+/// Returns the path of the salvaged store `id`, which [`salvaged_at`] has accepted.
+fn find_salvage(shared: &Shared, id: &str) -> Result<PathBuf, HandleError> {
+    let path = shared.own.data_dir.join(id);
+    match path.is_dir() {
+        true => Ok(path),
+        false => Err(refused(format!(
+            "{} has no salvage `{id}`. `hasup salvage` lists what there is, and on which node",
+            shared.own.name
+        ))),
+    }
+}
+
+/// Answers `hasup salvage show` and `export` for a salvaged store, which has no rows.
+pub(super) fn show_salvage(shared: &Shared, id: &str) -> Result<Answer, HandleError> {
+    let description = describe_salvage(&find_salvage(shared, id)?);
+    Err(refused(format!("`{id}` has no rows. It is {description}. `hasup manual failures` shows how to restore keys")))
+}
+
+/// Carries out `hasup salvage drop` for a salvaged store.
+pub(super) async fn drop_salvage(shared: &Shared, id: &str) -> Result<Answer, HandleError> {
+    let (path, name) = (find_salvage(shared, id)?, shared.own.name.as_str());
+    if shared.store_repair.is_in_progress() {
+        return Err(refused(format!(
+            "{name} is still being repaired. Nothing was deleted. Try again when that has ended"
+        )));
+    }
+    let removed = blocking(move || std::fs::remove_dir_all(path)).await;
+    removed.map_err(|error| refused(format!("`{id}` could not be deleted completely: {error}")))?;
+    Ok(Done::answer(format!("The salvaged store {id} of {name} is deleted")))
+}
+
+fn describe_salvage(path: &Path) -> String {
+    let keys = path.join(KEYS_FILE);
+    match keys.is_file() {
+        true => format!("the replicated state from before its repair; its keys are in {}", keys.display()),
+        false => format!("the replicated state from before its repair, in {}", path.display()),
+    }
+}
+
+/// Writes the clients' keys as `consul kv export` does.
+fn export_keys(state: &State, out: impl Write) -> io::Result<()> {
+    let mut out = BufWriter::new(out);
+    out.write_all(b"[")?;
+    for (number, (key, entry)) in state.table.list(b"").filter(|(key, _)| !key.starts_with(RESERVED_PREFIX)).enumerate()
+    {
+        out.write_all(if number == 0 { b"\n" } else { b",\n" })?;
+        let (key, value) = (String::from_utf8_lossy(key), STANDARD.encode(&*entry.value));
+        serde_json::to_writer(&mut out, &json!({"key": key, "flags": entry.flags, "value": value}))?;
+    }
+    out.write_all(b"\n]\n")?;
+    out.flush()
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+}
+
+/// Finishes a repair that is in progress, then starts one whenever a majority outvotes this node. Ends with the node.
+pub(super) async fn run(shared: Arc<Shared>) {
+    let order = shared.store_repair.order.lock().clone();
+    if let Some(order) = order {
+        retry("could not finish the repair of the replicated state yet", || finish(&shared, &order)).await;
+    }
+    let (mut findings, mut chosen) = (shared.consensus.findings(), shared.store_repair.chosen.subscribe());
+    let mut logged = None;
+    loop {
+        let found = findings.borrow_and_update().clone();
+        shared.signals.news.notify_one();
+        let state = shared.store.state();
+        let source = *chosen.borrow_and_update();
+        if let Some(node) = source {
+            return begin(&shared, source, format!("an operator chose the state of {}", name_of(node, &state))).await;
+        }
+        let mut trouble = describe(shared.own.name.as_str(), &found, |node| name_of(node, &state));
+        if let Verdict::Outvoted { by, index, digest } = &found.verdict
+            && !shared.consensus.is_left()
+        {
+            let by: Vec<String> = by.iter().map(|node| name_of(*node, &state)).collect();
+            let reason = format!(
+                "a majority of the voters ({}) agreed on another state, with digest {digest} at log index {index}",
+                by.join(", ")
+            );
+            if !has_repaired_too_often(&shared.own.data_dir) {
+                return begin(&shared, None, reason).await;
+            }
+            if let Some(trouble) = &mut trouble {
+                trouble.text += &format!(" (this node was repaired {REPAIRS_PER_HOUR} times within an hour already)");
+            }
+        }
+        match trouble.as_ref().filter(|trouble| logged.as_ref() != Some(*trouble)) {
+            Some(TroubleStatus { text, is_critical: true }) => tracing::error!("{text}"),
+            Some(TroubleStatus { text, is_critical: false }) => tracing::warn!("{text}"),
+            None => {}
+        }
+        logged = trouble;
+        // `shared` holds both senders
+        tokio::select! {
+            _ = findings.changed() => {}
+            _ = chosen.changed() => {}
+        }
+    }
+}
+
+fn has_repaired_too_often(data_dir: &Path) -> bool {
+    let is_recent =
+        |(name, _): &&(String, PathBuf)| salvaged_at(name).is_some_and(|at| at.abs_diff(wall_now().as_secs()) < 3600);
+    salvaged_stores(data_dir).is_ok_and(|stores| stores.iter().filter(is_recent).count() >= REPAIRS_PER_HOUR)
+}
+
+/// Repeats `step` until it succeeds, and logs each new error once.
+async fn retry<F: Future<Output = Result<(), RepairError>>>(failure: &str, step: impl Fn() -> F) {
+    let mut logged = String::new();
+    while let Err(error) = step().await {
+        let error = chain(&error);
+        if error != logged {
+            tracing::warn!(error, "{failure}, retrying");
+            logged = error;
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Carries out `hasup repair --from NAME`: replaces this node's state by that of the member `from`.
+pub(super) async fn repair_from(shared: &Shared, from: &str) -> Result<Answer, HandleError> {
+    let (state, name) = (shared.store.state(), shared.own.name.as_str());
+    if shared.store_repair.is_in_progress() {
+        return Err(refused(format!(
+            "{name} is being repaired already. Nothing was done. `hasup status` shows its state"
+        )));
+    }
+    let Some(source) = state.member_named(from).map(|member| member.id) else {
+        return Err(refused(format!("{from} is not a member. Nothing was done. `hasup nodes list` shows the members")));
+    };
+    let findings = shared.consensus.findings().borrow().clone();
+    if !findings.different.contains(&source) || shared.consensus.is_left() {
+        return Err(refused(format!(
+            "The replicated state of {name} is not known to differ from that of {from}, or {from} is unreachable. Nothing \
+             was done. `hasup check` reports states that differ"
+        )));
+    }
+    let is_against_majority = match &findings.verdict {
+        Verdict::InMajority => true,
+        Verdict::Outvoted { by, .. } => !by.contains(&source),
+        Verdict::Consistent | Verdict::NoMajority => false,
+    };
+    if is_against_majority {
+        return Err(refused(format!(
+            "A majority of the voters agrees on another state than that of {from}. Nothing was done. Run `hasup status` on \
+             {from}"
+        )));
+    }
+    // carried out by `run`: a repair that has begun must go on if the client disconnects
+    shared.store_repair.chosen.send_replace(Some(source));
+    let _ = shared.store_repair.is_saved.subscribe().wait_for(|is_saved| *is_saved).await;
+    Ok(Done::answer(format!("{name} replaces its replicated state by that of {from}")))
+}
+
+/// Stops serving, saves the order and restarts the daemon (step 1).
+async fn begin(shared: &Shared, source: Option<NodeId>, reason: String) {
+    let (state, data_dir) = (shared.store.state(), &shared.own.data_dir);
+    let kinds = [EventKind::Assigned, EventKind::Reassigned, EventKind::SwitchedOver];
+    let promotions = state.events.iter().rev().filter(|stored| kinds.iter().any(|kind| stored.event.is(*kind)));
+    let name = |at: u64| format!("{SALVAGE_PREFIX}{at}");
+    let order = RepairOrder {
+        node: shared.own.me,
+        epoch: shared.own.cluster_generation,
+        salvage: (wall_now().as_secs()..).map(name).find(|name| !data_dir.join(name).exists()).unwrap_or_default(),
+        is_log_replaced: false,
+        source,
+        reason,
+        timeline: state.assignment.as_ref().map(|assignment| assignment.timeline).unwrap_or_default(),
+        promotions: promotions.take(PROMOTIONS_KEPT).map(|stored| EventMark::of(stored)).collect(),
+    };
+    *shared.store_repair.order.lock() = Some(order.clone());
+    shared.consensus.set_participation(Participation::Withdrawn);
+    shared.signals.news.notify_one();
+    tracing::warn!(
+        because = order.reason,
+        salvage = %data_dir.join(&order.salvage).display(),
+        "the replicated state of this node has diverged from the cluster's; stopping PostgreSQL, keeping the state for \
+         salvage, and restarting hasup to receive that of the other nodes"
+    );
+    let (exported, dir) = (order.clone(), data_dir.clone());
+    let export = blocking(move || {
+        let path = exported.create_salvage_dir(&dir)?.join(KEYS_FILE);
+        write_durably_with(&path, 0o600, |file| export_keys(&state, file))
+    });
+    if let Err(error) = export.await {
+        tracing::warn!(%error, "could not export the keys of the diverged state; its Raft log and snapshot are kept");
+    }
+    let save = || {
+        let (order, dir) = (order.clone(), data_dir.clone());
+        async move { Ok(blocking(move || order.save(&dir)).await?) }
+    };
+    retry("could not begin the repair of the replicated state", save).await;
+    shared.store_repair.is_saved.send_replace(true);
+    shared.signals.renewal.notify_one();
+}
+
+/// Waits for the cluster's state, disowns the abandoned history and takes part again (steps 3 and 4).
+async fn finish(shared: &Arc<Shared>, order: &RepairOrder) -> Result<(), RepairError> {
+    // a write needs a leader, and its address from the log
+    let is_ready = |state: &State| state.members.contains_key(&order.node);
+    let _ = shared.store.records().wait_for(|applied| is_ready(&applied.state)).await;
+    let why = WhyRecord {
+        facts: vec![order.reason.clone(), format!("`hasup salvage` lists the old state as {}", order.salvage)],
+        rule: "L30".to_owned(),
+        step: format!("the replicated state of {} had diverged and was replaced", shared.own.name),
+    };
+    let generation = shared.store.state().assignment.as_ref().map(|it| it.generation).unwrap_or_default();
+    let event = shared.event(EventKind::StoreRepaired, generation, why);
+    let Reply::Applied { index } = shared.store.write(Command::AppendEvents, Some(event), WRITE_TIMEOUT).await? else {
+        return Err(WriteError::Unknown.into());
+    };
+    let applied = loop {
+        // a snapshot of a large store takes long, and the event is written once
+        match shared.consensus.wait_applied(index, WRITE_TIMEOUT).await {
+            Err(ReadError::Unconfirmed) => {}
+            applied => break applied?,
+        }
+    };
+    if let Some(timeline) = order.first_abandoned_timeline(&applied.state) {
+        shared.postgres.abandon_timelines(timeline)?;
+    }
+    // a revocation tells the leader that this node's lease promise has ended (L8)
+    sleep(shared.role.pulses.promise_end().since(boot_now())).await;
+    let finishing = Arc::clone(shared);
+    blocking(move || {
+        // the leader then moves on to a generation that neither history has used (L14)
+        finishing
+            .role
+            .durable
+            .change(|facts| facts.barred = facts.barred.max(facts.acknowledged).max(facts.resigned))?;
+        remove_durably(&RepairOrder::path(&finishing.own.data_dir))
+    })
+    .await?;
+    *shared.store_repair.order.lock() = None;
+    shared.consensus.set_participation(Participation::Full);
+    tracing::info!("this node has the replicated state of the cluster, and takes part again");
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ha::record::Event;
+    use crate::tables::{KvCommand, Proposal};
+    use crate::types::Generation;
+
+    /// Returns a state with a promotion at each of these log indexes and times.
+    fn promoted(at: &[(u64, u64)]) -> State {
+        let mut state = State::new();
+        for (index, at_ms) in at.iter().copied() {
+            let kind = EventKind::Assigned.as_str().to_owned();
+            let event = Event { at_ms, by: NodeId(1), generation: Generation(1), kind, why: WhyRecord::default() };
+            state.apply(index, &Proposal::new(index.into(), at_ms, Command::AppendEvents).with_event(event));
+        }
+        state
+    }
+
+    #[test]
+    fn only_timelines_that_the_cluster_never_reserved_are_abandoned() {
+        let own = promoted(&[(5, 50), (10, 100), (20, 200), (30, 300)]);
+        let order = RepairOrder {
+            node: NodeId(3),
+            epoch: ClusterGeneration(1),
+            salvage: String::new(),
+            is_log_replaced: true,
+            source: None,
+            reason: String::new(),
+            timeline: Timeline(5),
+            promotions: own.events.iter().rev().map(|stored| EventMark::of(stored)).collect(),
+        };
+        let cases: [(&[(u64, u64)], Option<u32>); 5] = [
+            (&[(5, 50), (10, 100), (20, 200), (30, 300), (40, 400)], None),
+            (&[(5, 50), (10, 100), (20, 200), (30, 301)], Some(5)),
+            (&[(5, 50), (10, 100)], Some(4)),
+            (&[(5, 50), (11, 900), (20, 901), (30, 902)], Some(3)),
+            // the cluster's history no longer reaches back to the first two
+            (&[(20, 200), (30, 300)], None),
+        ];
+        for (cluster, expected) in cases {
+            assert_eq!(order.first_abandoned_timeline(&promoted(cluster)), expected.map(Timeline), "{cluster:?}");
+        }
+    }
+
+    #[test]
+    fn exported_keys_are_in_the_format_of_consul() {
+        let mut state = State::new();
+        let export = |state: &State| {
+            let mut bytes = Vec::new();
+            export_keys(state, &mut bytes).unwrap();
+            serde_json::from_slice::<serde_json::Value>(&bytes).unwrap()
+        };
+        assert_eq!(export(&state), json!([]));
+        for (index, key) in [(1, "a\""), (2, "b")] {
+            let put = KvCommand::Put { key: key.into(), value: vec![0, 255].into(), flags: index, expected: None };
+            state.apply(index, &Proposal::new(index.into(), 1, Command::Kv(put)));
+        }
+        let expected = json!([{"key": "a\"", "flags": 1, "value": "AP8="}, {"key": "b", "flags": 2, "value": "AP8="}]);
+        assert_eq!(export(&state), expected);
+    }
+
+    #[test]
+    fn automatic_repairs_stop_after_three_within_an_hour() {
+        let dir = tempfile::tempdir().unwrap();
+        for (age, is_too_often) in [(4000, false), (3000, false), (20, false), (10, true)] {
+            std::fs::create_dir(dir.path().join(format!("{SALVAGE_PREFIX}{}", wall_now().as_secs() - age))).unwrap();
+            assert_eq!(has_repaired_too_often(dir.path()), is_too_often, "{age}");
+        }
+    }
+}
