@@ -409,10 +409,11 @@ async fn serve_api(
         (token("api.token", "hasup api token")?, token("metrics.token", "hasup metrics token")?);
     let balancer = match &config.balancer {
         Some(balancer) => {
-            let password = std::fs::read_to_string(&balancer.password_file).with_context(|| {
+            let password = crate::sys::input::read_text(&balancer.password_file).with_context(|| {
                 format!("read the password of load balancers, {}", balancer.password_file.display())
             })?;
-            Some(BasicCredentials { user: balancer.user.clone(), password: Secret::new(password.trim().to_owned()) })
+            let password = Secret::new(password.trim().lines().next().unwrap_or_default().trim());
+            Some(BasicCredentials { user: balancer.user.clone(), password })
         }
         None => None,
     };

@@ -10,6 +10,7 @@ mod args;
 mod begin;
 mod check;
 mod cluster;
+mod config_access;
 mod declared;
 mod described;
 mod destroy;

@@ -19,6 +19,7 @@ mod foreign;
 mod full;
 mod haproxy;
 mod https;
+mod input;
 mod jobs;
 mod kept_database;
 mod killed;

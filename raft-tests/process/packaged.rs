@@ -204,3 +204,47 @@ ls -d /var/lib/hasup /etc/hasup 2>&1 | grep -c 'No such file'
     assert!(!purged.contains("\nmasked-units\n") && purged.contains("\n2\n"), "{told}");
     assert!(empty.contains("Deleting /etc/hasup") && empty.contains("\n2\n"), "{told}");
 }
+
+#[test]
+fn an_upgrade_lets_the_daemon_read_its_settings_before_it_restarts() {
+    let name = "an_upgrade_lets_the_daemon_read_its_settings_before_it_restarts";
+    if let Some(why) = raft_tests::program::lacks_postgres() {
+        return skip(name, &why);
+    }
+    let script = r##"
+touch /run/is-active
+config=/etc/hasup/hasup.toml
+upgrade() {
+    chmod 700 /etc/hasup
+    command dpkg --force-depends --install /hasup.deb >/out 2>&1
+    echo "$1: $(stat -c '%a %G' /etc/hasup $config | xargs), restarts: $(grep -c '^systemctl restart' /out)"
+    rm $config
+}
+umask 077
+echo "# Written when this machine's node began" >$config
+upgrade written
+echo 'log.level = "info"' >$config
+upgrade edited
+echo >/secret
+ln -s /secret $config
+upgrade linked
+stat -c '%a %G' /secret
+echo 'node_name = "n3"' >$config
+mkdir /run/hasup
+touch /run/hasup/n4.sock
+upgrade misnamed
+grep -c 'Set node_name' /out
+"##;
+    let Some(told) = played(name, script) else { return };
+    assert_eq!(
+        told.lines().collect::<Vec<_>>(),
+        [
+            "written: 755 root 644 root, restarts: 1",
+            "edited: 755 root 640 postgres, restarts: 1",
+            "linked: 755 root 777 root, restarts: 0",
+            "600 root",
+            "misnamed: 755 root 640 postgres, restarts: 0",
+            "1",
+        ]
+    );
+}

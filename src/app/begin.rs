@@ -269,6 +269,8 @@ pub fn keep(path: &Path, bytes: &[u8], mode: u32, owner: Option<(Uid, Gid)>) -> 
         }
         // Made anew, so that neither a link nor an older mode is followed.
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&beside)?;
+        // The umask has removed bits from the mode.
+        file.set_permissions(std::os::unix::fs::PermissionsExt::from_mode(mode))?;
         if let Some((user, group)) = owner {
             fchown(&file, Some(user), Some(group))?;
         }

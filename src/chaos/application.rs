@@ -16,6 +16,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::forming::WayIn;
 use super::process;
+use hasup_core::sys::input::read_text;
 
 /// How long the program may take until it has begun, and how long to its verdict once it was told to end.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -60,7 +61,7 @@ impl Application {
     pub fn settings(&self) -> anyhow::Result<toml::Table> {
         let Some(path) = &self.settings else { return Ok(toml::Table::new()) };
         let told = || format!("read the settings {}; nothing was started", path.display());
-        fs::read_to_string(path).with_context(told)?.parse().with_context(told)
+        read_text(path).with_context(told)?.parse().with_context(told)
     }
 }
 

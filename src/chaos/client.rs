@@ -256,7 +256,8 @@ fn trusted(
     let wrong = |why: String| ClientError::Ca { path: path.clone(), why };
     let file = ca.ok_or_else(|| wrong("give one with --ca".into()))?;
     let mut roots = RootCertStore::empty();
-    for certificate in CertificateDer::pem_file_iter(file).map_err(|error| wrong(error.to_string()))? {
+    let pem = hasup_core::sys::input::read_pem(file).map_err(|error| wrong(error.to_string()))?;
+    for certificate in CertificateDer::pem_slice_iter(&pem) {
         let certificate = certificate.map_err(|error| wrong(error.to_string()))?;
         roots.add(certificate).map_err(|error| wrong(error.to_string()))?;
     }

@@ -18,6 +18,7 @@ use super::client::{Access, Target, tls_config};
 use super::dsn::SslMode;
 use super::recorder::Recorder;
 use super::writer::{ReachArgs, die_with_parent, parse_target, reach, wait_for_end};
+use hasup_core::sys::input::read_text;
 
 mod lists;
 mod store;
@@ -72,8 +73,7 @@ pub async fn run(args: ClientsArgs) -> anyhow::Result<u8> {
         die_with_parent()?;
     }
     let (access, targets) = reach(&args.reach)?;
-    let token =
-        std::fs::read_to_string(&args.token_file).with_context(|| format!("read {}", args.token_file.display()))?;
+    let token = read_text(&args.token_file).with_context(|| format!("read {}", args.token_file.display()))?;
     let plan = Arc::new(Plan {
         access,
         targets,

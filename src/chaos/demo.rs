@@ -61,6 +61,7 @@ impl Progress {
 /// # Errors
 /// When the cluster does not form, or something of the machine is missing. Nothing is left behind either way.
 pub fn main(args: DemoArgs) -> anyhow::Result<u8> {
+    crate::set_usual_umask();
     on_own_runtime(async move {
         let progress = Progress { to_stderr: args.json };
         let mut stop = Stop::new()?;
@@ -83,6 +84,7 @@ pub fn main(args: DemoArgs) -> anyhow::Result<u8> {
 /// # Errors
 /// As [`main`].
 pub fn bench(args: BenchArgs) -> anyhow::Result<u8> {
+    crate::set_usual_umask();
     on_own_runtime(async move {
         let progress = Progress { to_stderr: args.json };
         let mut stop = Stop::new()?;

@@ -36,6 +36,7 @@ mod play;
 pub mod report;
 pub mod window;
 
+use hasup_core::types::units::parse_size;
 use plan::{Deed, Needs, Step};
 use play::Play;
 use report::{Course, DrillRecord, Objective};
@@ -54,7 +55,7 @@ pub struct DrillArgs {
     #[arg(long, value_name = "ROWS", default_value_t = 0)]
     pub objective_loss: usize,
     /// How far a standby may be behind before a step
-    #[arg(long, value_name = "SIZE", default_value = "16MB", value_parser = bytes)]
+    #[arg(long, value_name = "SIZE", default_value = "16MB", value_parser = parse_size)]
     pub lag_max: u64,
     /// How long a risk may take to pass between two steps, as when a standby comes back
     #[arg(long, value_name = "TIME", default_value = "2m", value_parser = span)]
@@ -237,30 +238,9 @@ fn list_as_text() -> String {
     plan::STEPS.iter().map(row).collect::<Vec<_>>().join("\n")
 }
 
-/// Reads a size like `16MB`, in PostgreSQL's units.
-fn bytes(text: &str) -> Result<u64, String> {
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let shift = match &text[digits.len()..] {
-        "kB" => 10,
-        "MB" => 20,
-        "GB" => 30,
-        _ => return Err("use a whole number with kB, MB or GB, like 16MB".to_owned()),
-    };
-    let number: u64 = digits.parse().map_err(|_| "use a whole number with kB, MB or GB, like 16MB".to_owned())?;
-    number.checked_mul(1 << shift).ok_or_else(|| format!("`{text}` is more than there is"))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn sizes_are_read_in_postgresql_s_units() {
-        assert_eq!((bytes("16MB"), bytes("1kB"), bytes("2GB")), (Ok(16 << 20), Ok(1024), Ok(2 << 30)));
-        for bad in ["", "16", "MB", "1.5MB", "16mb", "99999999999999GB"] {
-            assert!(bytes(bad).is_err(), "{bad}");
-        }
-    }
 
     #[test]
     fn a_drill_begins_by_a_yes_alone() {

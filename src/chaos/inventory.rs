@@ -7,6 +7,7 @@ use serde::Deserialize;
 
 use super::operator::Declined;
 use super::view::View;
+use hasup_core::sys::input::read_text;
 
 /// What an operator says of his cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -65,7 +66,7 @@ impl Inventory {
                 why.trim()
             ))
         };
-        let text = std::fs::read_to_string(path).map_err(|error| wrong(error.to_string()))?;
+        let text = read_text(path).map_err(|error| wrong(error.to_string()))?;
         let mut inventory = Self::parse(&text).map_err(wrong)?;
         let folder = path.parent().unwrap_or(Path::new(""));
         for file in

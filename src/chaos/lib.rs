@@ -114,12 +114,21 @@ pub fn main(args: ChaosArgs, reach: operator::Reach) -> anyhow::Result<u8> {
         ChaosCommand::Hand(args) => on_own_runtime(hand::run(args, reach)),
         #[cfg(feature = "mutations")]
         ChaosCommand::Clocks => Ok(hosts::tell_clocks()),
-        ChaosCommand::Run(args) => on_own_runtime(run::run(args)),
+        ChaosCommand::Run(args) => {
+            set_usual_umask();
+            on_own_runtime(run::run(args))
+        }
         ChaosCommand::Replay(args) => on_own_runtime(replay::run(args)),
         ChaosCommand::List(args) => Ok(list::run(&args)),
         ChaosCommand::Drill(args) => on_own_runtime(drill::run(args, reach)),
         ChaosCommand::Bench(args) => crate::demo::bench(args),
     }
+}
+
+/// Sets the umask to 022. The nodes of a demonstration or run are another user, and must get through the directories
+/// that the harness creates for them. Files with secrets are created with modes of their own.
+pub(crate) fn set_usual_umask() {
+    rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o022));
 }
 
 /// Runs `work` to its end on a thread with a runtime of its own.

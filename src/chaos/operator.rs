@@ -9,6 +9,7 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use super::view::{EventView, View};
+use hasup_core::sys::input::read_text;
 
 /// What a command that only asks may take.
 const ASK_LIMIT: Duration = Duration::from_secs(10);
@@ -121,7 +122,7 @@ impl Operator {
     /// [`Declined::Usage`] where hasup knows no user; else that the file cannot be read, or the cluster does not tell.
     pub async fn dsn(&self, file: Option<&Path>) -> anyhow::Result<serde_json::Value> {
         if let Some(path) = file {
-            let uri = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+            let uri = read_text(path).with_context(|| format!("read {}", path.display()))?;
             let path = std::path::absolute(path).context("find the working directory")?;
             return Ok(serde_json::json!({"uri": uri.trim(), "dsn_file": path}));
         }

@@ -22,6 +22,7 @@ use hasup_core::schedule::kinds::{Kind, Need};
 use hasup_core::schedule::random;
 use hasup_core::schedule::{Addresses, HOSTS_MAX, Schedule, hosts_needed, pace, span};
 use hasup_core::sys::fs::write_volatile;
+use hasup_core::sys::input::read_text;
 
 /// Play a schedule of faults against a cluster on hosts of its own, and judge it
 #[derive(Debug, Clone, clap::Args)]
@@ -98,7 +99,7 @@ pub async fn run(args: RunArgs) -> anyhow::Result<u8> {
     let text = args.schedule.as_ref().map(|path| {
         let unread =
             |error| usage(format!("could not read the schedule {} ({error}). Nothing was started", path.display()));
-        fs::read_to_string(path).map_err(unread)
+        read_text(path).map_err(unread)
     });
     let text = text.transpose()?;
     let hosts = args.hosts.unwrap_or_else(|| hosts_needed(text.as_deref().unwrap_or_default()));

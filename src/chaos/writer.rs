@@ -26,6 +26,7 @@ use super::dsn::{Dsn, SslMode};
 use super::journal::{Found, Journal, Line, Look, Outcome, Row, Span};
 use super::recorder::{Lines, Recorder};
 use hasup_core::sys::clock::boot_now;
+use hasup_core::sys::input::read_text;
 use hasup_core::types::{BootTime, Timeline};
 
 /// Between two looks at the same node.
@@ -233,7 +234,7 @@ fn is_plain(text: &str) -> bool {
 pub fn reach(args: &ReachArgs) -> anyhow::Result<(Access, Vec<Target>)> {
     let dsn = match &args.dsn_file {
         Some(path) => {
-            let text = std::fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+            let text = read_text(path).with_context(|| format!("read {}", path.display()))?;
             Some(Dsn::parse(&text)?)
         }
         None => None,
@@ -250,7 +251,7 @@ pub fn reach(args: &ReachArgs) -> anyhow::Result<(Access, Vec<Target>)> {
     let file = args.password_file.clone().or(dsn.as_ref().and_then(|dsn| dsn.password_file.clone()));
     let password = match file {
         Some(path) => {
-            let text = std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
+            let text = read_text(&path).with_context(|| format!("read {}", path.display()))?;
             let hosts = targets.iter().map(|target| (target.host.clone(), target.port)).collect();
             let place = Dsn {
                 hosts,

@@ -32,6 +32,7 @@ use crate::node::error::{ErrorCode, HandleError};
 use crate::node::status::Status;
 use crate::peer::join::RootPart;
 use crate::sys::fs::PROBE;
+use crate::sys::input::read_text;
 use crate::sys::{lent, program};
 
 /// How long the server in an adopted directory may take to end.
@@ -261,6 +262,9 @@ fn set_out(
         "# The settings from the command line of `hasup start` or `hasup join` are in the node file.\n"
             .clone_into(&mut remembered);
     }
+    if !flags.foreground {
+        super::config_access::grant(Path::new(NODE_FILE))?;
+    }
     make_folders(&local, owner)?;
     // what hasup's user makes is its own
     let given = owner.filter(|_| lent::user().is_none());
@@ -344,9 +348,9 @@ fn first_entry(folder: &Path) -> Option<String> {
 /// node file.
 fn write_node_file(config: &Config, sources: &Sources) -> Result<bool, CliError> {
     let path = Path::new(NODE_FILE);
-    if !path.exists() || fs::read_to_string(path).is_ok_and(|text| is_left_over(&text)) {
+    if !path.exists() || read_text(path).is_ok_and(|text| is_left_over(&text)) {
         let folder = path.parent().unwrap_or(Path::new("/"));
-        fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
+        crate::sys::fs::ensure_dir(folder, 0o755).with_context(|| format!("make {}", folder.display()))?;
         // A file named by --config is copied whole; the flags beside it stay remembered in the data directory.
         let named = sources.files.first();
         let text = named.map_or_else(|| config::render(sources), |layer| Ok(layer.text.clone()))?;
@@ -361,7 +365,7 @@ fn write_node_file(config: &Config, sources: &Sources) -> Result<bool, CliError>
         );
         return Err(CliError::Refused(text));
     }
-    let alone = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+    let alone = read_text(path).with_context(|| format!("read {}", path.display()))?;
     let alone =
         Sources { files: vec![config::Layer { name: NODE_FILE.to_owned(), text: alone }], ..Sources::default() };
     for (key, wanted, default) in

@@ -1,7 +1,6 @@
 //! Commands that ask a running node and print its answer.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::process::ExitCode;
 
 use serde_json::json;
@@ -106,7 +105,7 @@ fn request(cli: &Cli) -> Result<Request, CliError> {
         Command::Password { generate } => Request::PasswordSet { password: dsn::new_password(*generate)? },
         Command::Ca { command: CaCommand::Export } => Request::CaExport,
         Command::Ca { command: CaCommand::Import { file } } => {
-            let bundle = fs::read_to_string(file)
+            let bundle = crate::sys::input::read_text(file)
                 .map_err(|error| usage(format!("could not read {} ({error}). Nothing was changed", file.display())))?;
             Request::CaImport { bundle: Secret::new(bundle) }
         }

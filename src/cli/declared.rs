@@ -3,7 +3,6 @@
 //! Root runs what is declared, and the daemons between are not trusted with it: a person looks at the text, or a join token vouches for it. The
 //! folder that is written to is named by whoever runs the command, never by what hasup's user may write.
 
-use std::fs;
 use std::io::{self, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
@@ -32,7 +31,8 @@ use crate::node::error::HandleError;
 use crate::node::handle::{Answer, DeclaredThere, Request};
 use crate::node::status::Status;
 use crate::peer::join::{RootPart, hash_of};
-use crate::sys::fs::write_durably;
+use crate::sys::fs::{ensure_dir, write_durably};
+use crate::sys::input::{read_text, read_verbatim};
 use crate::sys::trusted;
 use crate::tls::random;
 
@@ -56,13 +56,19 @@ pub(super) fn folder(reach: &Reach, config: &Config) -> Option<PathBuf> {
 /// Fails where root would refuse what is declared on this machine.
 pub(super) fn require(reach: &Reach, config: &Config) -> Result<(), CliError> {
     let Some(path) = folder(reach, config).map(|folder| folder.join("declared.toml")) else { return Ok(()) };
-    // who may not read it is not who declares
-    let Ok(text) = fs::read_to_string(&path) else { return Ok(()) };
     let shown = path.display().to_string();
-    let wrong = match (trusted::check(&path), hasup_services::parse(&shown, &text)) {
-        (Err(why), _) => why,
-        (_, Err(wrong)) => wrong.to_string(),
-        _ => return Ok(()),
+    let wrong = match read_text(&path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        // Only hasup-root must be able to read the file.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && !geteuid().is_root() => {
+            return Ok(note(&format!("warning: {shown} was not checked ({error}). Run this command as root"))?);
+        }
+        Err(error) => format!("it cannot be read: {error}"),
+        Ok(text) => match (trusted::check(&path), hasup_services::parse(&shown, &text)) {
+            (Err(why), _) => why,
+            (_, Err(wrong)) => wrong.to_string(),
+            _ => return Ok(()),
+        },
     };
     Err(CliError::Usage(format!(
         "hasup-root does not take what {shown} declares:\n{wrong}\nNothing was started or stopped. Correct the file, then run \
@@ -113,19 +119,20 @@ fn own_key(folder: &Path) -> anyhow::Result<Zeroizing<[u8; 32]>> {
         return Ok(key);
     };
     let text = Zeroizing::new(text);
-    let key = std::str::from_utf8(&text).ok().and_then(|text| RootPart::key_of(text.trim()));
+    let key =
+        std::str::from_utf8(&text).ok().and_then(|text| RootPart::key_of(text.trim_start_matches('\u{feff}').trim()));
     key.with_context(|| format!("{} holds no key. Remove it: a new one is made then", path.display()))
 }
 
 fn keep_key(folder: &Path, key: &Zeroizing<[u8; 32]>) -> anyhow::Result<()> {
-    fs::create_dir_all(folder).with_context(|| format!("make {}", folder.display()))?;
+    ensure_dir(folder, 0o755).with_context(|| format!("make {}", folder.display()))?;
     let (path, text) = (folder.join(KEY), Zeroizing::new(format!("{}\n", *RootPart::text_of(key))));
     write_durably(&path, text.as_bytes(), 0o600).with_context(|| format!("write {}", path.display()))
 }
 
 fn read_if_there(path: &Path) -> anyhow::Result<Option<Vec<u8>>> {
-    match fs::read(path) {
-        Ok(bytes) => Ok(Some(bytes)),
+    match read_verbatim(path) {
+        Ok(text) => Ok(Some(text.into_bytes())),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
     }
@@ -148,10 +155,10 @@ pub(super) async fn pull(cli: &Cli, flags: &PullFlags, out: Out) -> Result<(), C
     let vouched = match &flags.token_file {
         None => None,
         Some(file) => {
-            let text = fs::read_to_string(file).map(Zeroizing::new).map_err(|error| {
+            let text = read_text(file).map(Zeroizing::new).map_err(|error| {
                 CliError::Usage(format!("could not read {} ({error}). Nothing was changed", file.display()))
             })?;
-            let part = RootPart::split(&text).ok().and_then(|(_, part)| part);
+            let part = RootPart::find(&text).ok().and_then(|(_, part)| part);
             Some(part.ok_or_else(|| {
                 CliError::Usage(format!(
                     "{} holds no join token that root made. Nothing was changed. Once all nodes run hasup 0.5.0 or later, run \
@@ -208,7 +215,13 @@ impl Place {
         if let Some(part) = vouched.filter(|_| is_root) {
             keep_key(&self.folder, &part.key)?;
         }
-        let present = read_if_there(&path)?.unwrap_or_default();
+        // A file in a wrong encoding can still be replaced.
+        let present = match read_verbatim(&path) {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                std::fs::read(&path).with_context(|| format!("read {shown}"))?
+            }
+            _ => read_if_there(&path)?.unwrap_or_default(),
+        };
         if present == found.text.as_bytes() {
             let told = format!("{shown} is already the same as on {node}");
             return Ok(Taken { has_changed: false, told });
@@ -235,7 +248,7 @@ impl Place {
                 "{why}. {shown} was not changed. To copy it, run `hasup config pull` in a terminal"
             )));
         }
-        fs::create_dir_all(&self.folder).with_context(|| format!("make {}", self.folder.display()))?;
+        ensure_dir(&self.folder, 0o755).with_context(|| format!("make {}", self.folder.display()))?;
         write_durably(&path, found.text.as_bytes(), 0o644).with_context(|| format!("write {shown}"))?;
         let told = format!("{shown} is now as on {node}. {}", self.have_it_read().await);
         Ok(Taken { has_changed: true, told })
@@ -350,7 +363,7 @@ impl Joining {
 /// Runs this command again with the join token in a pipe, if root's key is in it: processes of hasup's user, which this one starts or becomes,
 /// could read it in their environment or arguments.
 pub(super) fn hide_token(token: &str) -> Result<(), CliError> {
-    if !geteuid().is_root() || !RootPart::split(token).is_ok_and(|(_, part)| part.is_some()) {
+    if !geteuid().is_root() || !RootPart::find(token).is_ok_and(|(_, part)| part.is_some()) {
         return Ok(());
     }
     let hide = || -> anyhow::Result<io::Error> {

@@ -78,7 +78,7 @@ pub(super) async fn run(cli: &Cli, yes: bool, out: Out) -> Result<ExitCode, CliE
         anyhow::Ok(())
     })?;
     // read before anything is gone
-    let node_file = fs::read_to_string(NODE_FILE).unwrap_or_default();
+    let node_file = crate::sys::input::read_text(Path::new(NODE_FILE)).unwrap_or_default();
     let is_of_this_node = is_own_node_file(&node_file) && data_dir_of(&node_file) == *data_dir;
     if let Some(folder) = lent::with(|| place_of_originals(&config)).filter(|_| !is_inside) {
         let owner = local::owner(&config)?;

@@ -1,6 +1,5 @@
 //! `hasup dsn` and `hasup password`: how clients connect, and what they log in with.
 
-use std::fs;
 use std::io::{IsTerminal, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -118,7 +117,8 @@ pub(super) fn explained(dsn: &Dsn) -> String {
 fn use_own_files(dsn: &mut Dsn, ca_file: Option<&Path>) -> Option<String> {
     let of_node = dsn.ca_file.as_ref().map(PathBuf::from)?;
     let there = lent::read(&of_node).ok();
-    let given = ca_file.and_then(|path| Some((std::path::absolute(path).ok()?, fs::read(path).ok()?)));
+    let given =
+        ca_file.and_then(|path| Some((std::path::absolute(path).ok()?, crate::sys::input::read_pem(path).ok()?)));
     // another cluster's node may lie here in the same place
     let is_node_here = there.is_some_and(|found| given.as_ref().is_none_or(|(_, given)| found.starts_with(given)));
     if is_node_here {
@@ -161,6 +161,8 @@ pub(super) fn new_password(is_made: bool) -> Result<Option<Secret>, CliError> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

@@ -68,7 +68,7 @@ pub(super) async fn run(cli: &Cli, command: Option<&FilesCommand>, out: Out) -> 
 
 /// Tells how far the first copies of the mirrored directories are that `declared` names, until they are whole. They go on without this.
 pub(super) async fn tell_first_copies(config: &Config, declared: &Path) -> anyhow::Result<()> {
-    let text = std::fs::read_to_string(declared).unwrap_or_default();
+    let text = crate::sys::input::read_text(declared).unwrap_or_default();
     let is_any = hasup_services::parse("", &text).is_ok_and(|declared| !declared.files.is_empty());
     let client =
         Client::new(vec![Target::Admin(config.admin_socket())], None, None).context("prepare to ask the node")?;

@@ -5,24 +5,26 @@ use std::ffi::CString;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context;
-use nix::unistd::{Gid, Uid, User, fchown, getegid, geteuid, initgroups, setgid, setuid};
+use nix::unistd::{Gid, Group, Uid, User, fchown, getegid, geteuid, initgroups, setgid, setuid};
 
 use super::args::{Cli, NodeFlags, Reach};
 use super::show::{Out, table};
-use super::{CliError, accepted, declared};
+use super::{CliError, accepted, config_access, declared};
 use crate::app;
 pub(super) use crate::app::begin::REMEMBERED;
 use crate::app::identity::Identity;
 use crate::config::{self, Address, Config, Effective, Facts, Layer, Secret, Sources};
 use crate::http::client::{Client, Members, Target};
 use crate::node::status::Status;
-use crate::sys::fs::{is_read_only, try_to_write};
+use crate::sys::fs::{create_dir, is_read_only, try_to_write};
+use crate::sys::input::{read_pem, read_text};
 use crate::sys::{lent, priority, program, trusted};
+use crate::types::text;
 
 /// The node file that is read where none is named.
 pub(super) const NODE_FILE: &str = "/etc/hasup/hasup.toml";
@@ -155,34 +157,44 @@ pub(super) fn data_dir_of(text: &str) -> PathBuf {
 
 /// Removes a node file that hasup wrote for a node that did not come to be; an operator's own stays.
 pub(super) fn remove_left_over() -> Result<(), CliError> {
-    match fs::read_to_string(NODE_FILE) {
+    match read_text(Path::new(NODE_FILE)) {
         Ok(text) if is_left_over(&text) => remove_if_there(Path::new(NODE_FILE)),
         _ => Ok(()),
     }
 }
 
-/// Reads a file of settings; one that nobody named may be absent, or closed to the user of a plain command.
+/// Reads a file of settings. The default file may be absent, but not unreadable: its settings would be ignored.
 fn read_layer(path: &Path, is_named: bool) -> Result<Option<Layer>, CliError> {
-    layer(path, is_named, fs::read_to_string(path))
+    match read_text(path) {
+        Ok(text) => Ok(Some(Layer { name: path.display().to_string(), text })),
+        Err(error) if !is_named && error.kind() == ErrorKind::NotFound => Ok(None),
+        Err(error) if !is_named && error.kind() == ErrorKind::PermissionDenied => {
+            let group = Group::from_gid(getegid()).ok().flatten().map_or_else(|| getegid().to_string(), |it| it.name);
+            let hint = config_access::hint(path, &group);
+            Err(unreadable(path, &error, &format!("Use sudo, or let this user read the file. {hint}")))
+        }
+        Err(error) => Err(unreadable(path, &error, "Correct the path or the file, or let this user read it")),
+    }
 }
 
 /// Reads what the node of `data_dir` remembers.
 fn read_remembered(data_dir: &Path) -> Result<Option<Layer>, CliError> {
     let path = data_dir.join(REMEMBERED);
-    lent::with(|| layer(&path, false, lent::read_to_string(&path)))
+    let decode = |bytes: Vec<u8>| text::decode(&bytes).map_err(io::Error::other);
+    lent::with(|| match lent::read(&path).and_then(decode) {
+        Ok(read) => Ok(Some(Layer { name: path.display().to_string(), text: text::normalize(&read).into_owned() })),
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        // The data directory is closed to all users but hasup's, and their commands do without it.
+        Err(error) if error.kind() == ErrorKind::PermissionDenied && path.symlink_metadata().is_err() => Ok(None),
+        Err(error) => Err(unreadable(&path, &error, "Correct the file, or give it to hasup's user with chown")),
+    })
 }
 
-fn layer(path: &Path, is_named: bool, read: io::Result<String>) -> Result<Option<Layer>, CliError> {
-    match read {
-        Ok(text) => Ok(Some(Layer { name: path.display().to_string(), text })),
-        Err(error) if !is_named && error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) if !is_named && error.kind() == ErrorKind::PermissionDenied && !geteuid().is_root() => Ok(None),
-        Err(error) => Err(CliError::Usage(format!(
-            "could not read the settings from {} ({error}). Nothing was started. Correct the path, or let this user \
-             read the file",
-            path.display()
-        ))),
-    }
+fn unreadable(path: &Path, error: &io::Error, hint: &str) -> CliError {
+    CliError::Usage(format!(
+        "could not read the settings from {} ({error}). Nothing was started. {hint}",
+        path.display()
+    ))
 }
 
 /// The settings among the flags that are paths.
@@ -292,12 +304,7 @@ pub(super) fn make_folders(local: &Local, owner: Option<(Uid, Gid)>) -> Result<(
 /// root makes: where root itself has named it, or directly in `/run`, which is empty after each start of the machine.
 pub(super) fn make_folder(path: &Path, mode: u32, owner: Option<(Uid, Gid)>, is_named: bool) -> io::Result<bool> {
     let (user, group) = owner.unwrap_or_else(|| (geteuid(), getegid()));
-    let make = || {
-        if let Some(parent) = path.parent() {
-            fs::create_dir_all(parent)?;
-        }
-        fs::DirBuilder::new().mode(mode).create(path)
-    };
+    let make = || create_dir(path, mode);
     // tests of parts lend no rights
     let may_lend = owner.is_none() || lent::user().is_some();
     if path.is_dir() {
@@ -410,9 +417,11 @@ fn stand_ins(data_dir: &Path, named: &[String]) -> Vec<String> {
 
 /// Returns a client for `targets`, with the token and the authority that the command names, else those of the node in `data_dir`.
 pub(super) fn client_of(reach: &Reach, data_dir: &Path, targets: Vec<Target>) -> Result<Client, CliError> {
-    let api_token = read_if_there(reach.api_token_file.as_deref(), &data_dir.join("api.token"))?;
-    let api_token = api_token.map(|text| Secret::new(String::from_utf8_lossy(&text).trim()));
-    let ca_pem = read_if_there(reach.ca_file.as_deref(), &data_dir.join("tls/ca.crt"))?;
+    let api_token = read_if_there(reach.api_token_file.as_deref(), &data_dir.join("api.token"), |path| {
+        read_text(path).map(String::into_bytes)
+    })?;
+    let api_token = api_token.map(|bytes| Secret::new(text::token_line(&String::from_utf8_lossy(&bytes))));
+    let ca_pem = read_if_there(reach.ca_file.as_deref(), &data_dir.join("tls/ca.crt"), read_pem)?;
     Ok(Client::new(targets, api_token, ca_pem.as_deref()).context("prepare to ask a node")?)
 }
 
@@ -434,9 +443,13 @@ fn admin_socket(config: &Config) -> PathBuf {
 }
 
 /// Reads the file that was `named`, else that of this machine's node, if there is one.
-fn read_if_there(named: Option<&Path>, of_node: &Path) -> Result<Option<Vec<u8>>, CliError> {
+fn read_if_there(
+    named: Option<&Path>,
+    of_node: &Path,
+    read: fn(&Path) -> io::Result<Vec<u8>>,
+) -> Result<Option<Vec<u8>>, CliError> {
     let Some(path) = named else { return Ok(lent::read(of_node).ok()) };
-    let bytes = fs::read(path)
+    let bytes = read(path)
         .map_err(|error| CliError::Usage(format!("could not read {} ({error}). No node was asked", path.display())))?;
     Ok(Some(bytes))
 }
@@ -461,6 +474,9 @@ pub(super) fn remember(status: &Status) {
 /// Prints every setting in effect with its origin, or those that PostgreSQL does not accept.
 pub(super) async fn config_check(cli: &Cli, node: &NodeFlags, out: Out) -> Result<ExitCode, CliError> {
     let local = Local::load(&cli.reach, node)?;
+    if cli.reach.config.is_none() && super::systemd::is_here() {
+        config_access::require_readable(Path::new(NODE_FILE))?;
+    }
     accepted::require(&local, None)?;
     declared::require(&cli.reach, &local.config)?;
     let rows: Vec<_> = local

@@ -6,6 +6,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use crate::sys::clock::wall_now;
+use crate::types::units::parse_duration;
 
 const DAY: u64 = 24 * 3600;
 
@@ -49,21 +50,11 @@ fn time_of_day(text: &str) -> Option<u64> {
     Some(number(hour, 24)? * 3600 + number(minute, 60)? * 60 + number(second, 60)?)
 }
 
-/// Reads a span like `30s`, `10m`, `2h` or `7d`.
+/// Parses the duration of a flag, from a second to a year.
 pub(super) fn parse_span(text: &str) -> Result<Duration, String> {
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit: u64 = match &text[digits.len()..] {
-        "s" => 1,
-        "m" => 60,
-        "h" => 3600,
-        "d" => 86400,
-        _ => return Err("use a whole number with s, m, h or d, like 30m".to_owned()),
-    };
-    let count: u64 = digits.parse().map_err(|_| "use a whole number with s, m, h or d, like 30m".to_owned())?;
-    match count.checked_mul(unit).filter(|seconds| (1..=366 * 86400).contains(seconds)) {
-        Some(seconds) => Ok(Duration::from_secs(seconds)),
-        None => Err("use a value from 1s to 366d".to_owned()),
-    }
+    let span = parse_duration(text).map_err(|error| error.to_string())?;
+    let range = Duration::from_secs(1)..=Duration::from_secs(366 * DAY);
+    if range.contains(&span) { Ok(span) } else { Err("use a value from 1s to 366d".to_owned()) }
 }
 
 #[cfg(test)]
@@ -89,6 +80,16 @@ mod tests {
         assert_eq!(read("1970-01-02T01:00:00+01:00", noon), Ok(DAY), "whether it is past is for the node to say");
         for bad in ["", "soon", "2:30", "24:00", "02:60", "+2:30", "02:30:60", "2026-03-01", "2026-03-01T02:30:00"] {
             assert!(read(bad, noon).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn flags_take_the_durations_of_all_settings() {
+        for text in ["90m", "1.5h", "1h30m", "90 min"] {
+            assert_eq!(parse_span(text), Ok(Duration::from_secs(5400)), "{text}");
+        }
+        for text in ["30", "0s", "367d", "1M"] {
+            assert!(parse_span(text).is_err(), "{text}");
         }
     }
 }

@@ -1,6 +1,5 @@
 //! Secrets that a person types, or that come by a file or standard input: never shown, and in no list of processes.
 
-use std::fs;
 use std::io::{BufRead, IsTerminal, Write};
 use std::path::Path;
 
@@ -11,18 +10,23 @@ use zeroize::Zeroizing;
 use super::CliError;
 use crate::config::Secret;
 use crate::peer::join::RootPart;
+use crate::sys::input::read_text;
 
 /// Returns the join token from wherever it was given, at last from the terminal, and apart from it what root has added for root.
 pub(super) fn join_token(flag: Option<&str>, file: Option<&Path>) -> Result<(Secret, Option<RootPart>), CliError> {
     let text = match (flag, file) {
         (Some(text), _) => Zeroizing::new(text.to_owned()),
-        (None, Some(path)) => fs::read_to_string(path).map(Zeroizing::new).map_err(|error| {
+        (None, Some(path)) => read_text(path).map(Zeroizing::new).map_err(|error| {
             CliError::Usage(format!(
                 "could not read the join token from {} ({error}). The node did not join",
                 path.display()
             ))
         })?,
-        (None, None) => prompt("Join token: ", "the join token")?,
+        (None, None) => match prompt("Join token: ", "the join token")? {
+            // the first of the two lines that `hasup token create` prints
+            line if line.starts_with("valid until ") => prompt("", "the join token")?,
+            line => line,
+        },
     };
     match text.trim() {
         "" => Err(CliError::Usage(
@@ -30,7 +34,7 @@ pub(super) fn join_token(flag: Option<&str>, file: Option<&Path>) -> Result<(Sec
              with --token-file or at the prompt"
                 .to_owned(),
         )),
-        token => match RootPart::split(token) {
+        token => match RootPart::find(token) {
             Ok((token, part)) => Ok((Secret::new(token.expose().to_string()), part)),
             Err(error) => Err(CliError::Usage(error.to_string())),
         },
@@ -79,5 +83,5 @@ pub(super) fn prompt(question: &str, what: &str) -> Result<Zeroizing<String>, Cl
         writeln!(std::io::stderr()).context("end the question's line")?;
     }
     read.with_context(|| format!("read {what}"))?;
-    Ok(Zeroizing::new(line.trim_end_matches(['\n', '\r']).to_owned()))
+    Ok(Zeroizing::new(line.trim_start_matches('\u{feff}').trim_end_matches(['\n', '\r']).to_owned()))
 }

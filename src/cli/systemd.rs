@@ -21,6 +21,7 @@ use super::local::{NODE_FILE, data_dir_of, remove_if_there};
 use crate::app::begin;
 use crate::config::Config;
 use crate::sys::fs::closed_folder;
+use crate::sys::fs::ensure_dir;
 use crate::sys::program::apart;
 
 /// The daemon's unit.
@@ -292,7 +293,7 @@ pub(super) fn retire() -> Result<(), CliError> {
 
 /// Returns whether the units run the node of `data_dir`.
 pub(super) fn runs(data_dir: &Path) -> bool {
-    let text = fs::read_to_string(NODE_FILE).unwrap_or_default();
+    let text = crate::sys::input::read_text(Path::new(NODE_FILE)).unwrap_or_default();
     is_here() && data_dir_of(&text) == data_dir
 }
 
@@ -341,7 +342,7 @@ fn mask_postgres() -> Result<(), CliError> {
         masked.push(unit.clone());
         let text: String = masked.iter().map(|unit| format!("{unit}\n")).collect();
         // Noted first: what is masked is never forgotten.
-        fs::create_dir_all("/etc/hasup").context("make /etc/hasup")?;
+        ensure_dir(Path::new("/etc/hasup"), 0o755).context("make /etc/hasup")?;
         begin::keep(Path::new(MASKED), text.as_bytes(), 0o644, None).context("note the masked units")?;
         if withhold(Path::new(FOLDER), &unit)? {
             is_held_back = true;
@@ -382,7 +383,7 @@ fn withhold(units: &Path, unit: &str) -> Result<bool, CliError> {
 /// Keeps `unit`, whose file is root's own, from being started while this file is there.
 fn hold_back(units: &Path, unit: &str) -> Result<(), CliError> {
     let path = units.join(format!("{unit}.d"));
-    fs::create_dir_all(&path).with_context(|| format!("make {}", path.display()))?;
+    ensure_dir(&path, 0o755).with_context(|| format!("make {}", path.display()))?;
     let path = path.join(HELD_BACK);
     let text = format!("{MARK}[Unit]\nConditionPathExists=!{}\n", path.display());
     Ok(begin::keep(&path, text.as_bytes(), 0o644, None).context("keep PostgreSQL's unit from being started")?)

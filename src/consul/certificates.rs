@@ -120,7 +120,7 @@ fn unread(path: &Path, why: &dyn fmt::Display) -> String {
 }
 
 fn bytes(path: &Path) -> Result<Vec<u8>, String> {
-    std::fs::read(path).map_err(|error| unread(path, &error))
+    hasup_core::sys::input::read_pem(path).map_err(|error| unread(path, &error))
 }
 
 /// Returns a file, or all files of a folder in their order.

@@ -3,6 +3,7 @@
 pub mod clock;
 pub mod exec;
 pub mod fs;
+pub mod input;
 pub mod journal;
 pub mod lent;
 pub mod log_tap;

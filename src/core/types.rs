@@ -7,7 +7,9 @@ mod called;
 mod ids;
 mod mode;
 mod size;
+pub mod text;
 mod time;
+pub mod units;
 mod wal;
 
 pub use called::with_names;

@@ -130,7 +130,7 @@ fn listen(options: &KeeperOptions) -> io::Result<UnixListener> {
 
 impl Keeper {
     pub(crate) fn begin_with(options: KeeperOptions) -> io::Result<(Arc<Self>, UnixListener)> {
-        fs::create_dir_all(&options.state_dir)?;
+        hasup_core::sys::fs::ensure_dir(&options.state_dir, 0o700)?;
         fs::set_permissions(&options.state_dir, fs::Permissions::from_mode(0o700))?;
         let listener = listen(&options)?;
         let keeper = Self {

@@ -82,7 +82,7 @@ impl Pace {
 /// # Errors
 /// Why there is none, and what to do.
 fn read_key(path: &Path) -> Result<Zeroizing<[u8; 32]>, String> {
-    let text = std::fs::read_to_string(path).map(Zeroizing::new);
+    let text = hasup_core::sys::input::read_text(path).map(Zeroizing::new);
     let text = text.map_err(|error| format!("{} cannot be read ({error}). {GIVE_KEY}", path.display()))?;
     let mut key = Zeroizing::new([0; 32]);
     let digits = text.trim().as_bytes();

@@ -54,7 +54,12 @@ pub(crate) fn open(path: &Path, makes: bool) -> io::Result<OwnedFd> {
         match openat(&at, name, PASS | OFlags::DIRECTORY, Mode::empty()) {
             Ok(next) => at = next,
             Err(Errno::NOENT) if makes && is_own => match mkdirat(&at, name, Mode::from_raw_mode(0o755)) {
-                Ok(()) | Err(Errno::EXIST) => at = openat(&at, name, PASS | OFlags::DIRECTORY, Mode::empty())?,
+                Ok(()) => {
+                    // The umask has removed bits from the mode. Only root can replace what root created in `at`.
+                    rustix::fs::chmodat(&at, name, Mode::from_raw_mode(0o755), rustix::fs::AtFlags::empty())?;
+                    at = openat(&at, name, PASS | OFlags::DIRECTORY, Mode::empty())?;
+                }
+                Err(Errno::EXIST) => at = openat(&at, name, PASS | OFlags::DIRECTORY, Mode::empty())?,
                 Err(error) => return Err(error.into()),
             },
             Err(Errno::NOTDIR | Errno::LOOP) => {

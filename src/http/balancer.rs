@@ -22,6 +22,7 @@ use crate::node::status::Status;
 use crate::role::Known;
 use crate::sys::clock;
 use crate::types::BootTime;
+use crate::types::units::parse_size_or_bytes;
 
 /// How old the node's word may be while it still counts as alive: the heartbeat interval of its checks.
 const ALIVE_WITHIN: Duration = Duration::from_secs(15);
@@ -211,15 +212,7 @@ fn serves_as_standby(status: &Status) -> bool {
 /// Patroni's `lag` parameter: the most bytes behind that the balancer accepts, with `kB`, `MB` or `GB` if it likes.
 fn lag_is_within(status: &Status, query: &Query) -> bool {
     let Some(text) = query.get("lag") else { return true };
-    let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
-    let unit = match &text[digits.len()..] {
-        "" | "B" => 1,
-        "kB" => 1 << 10,
-        "MB" => 1 << 20,
-        "GB" => 1 << 30,
-        _ => return false,
-    };
-    let Some(limit) = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(unit)) else { return false };
+    let Ok(limit) = parse_size_or_bytes(text) else { return false };
     let active = status.active.as_ref().and_then(|name| status.node(name));
     // cut off from the active node alone, it would compare itself with what that once said
     let told_within = LAG_TOLD_WITHIN + Duration::from_millis(status.cluster.lease_ms);

@@ -74,6 +74,10 @@ fn read(file: &Path) -> Result<String, String> {
     let mut bytes = Vec::new();
     match File::open(file).and_then(|file| file.take(BYTES_MAX + 1).read_to_end(&mut bytes)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
+            let file = file.display();
+            return Err(format!("hasup's user cannot read {file} there. `chmod 644 {file}` allows that"));
+        }
         Err(error) => return Err(format!("it cannot read {} ({error})", file.display())),
         Ok(_) => {}
     }
@@ -84,7 +88,7 @@ fn read(file: &Path) -> Result<String, String> {
             file.display()
         ));
     }
-    String::from_utf8(bytes).map_err(|_| format!("{} is not UTF-8 text", file.display()))
+    crate::types::text::decode(&bytes).map_err(|error| format!("in {}, {error}", file.display()))
 }
 
 fn told(active: NodeId, hashes: &BTreeMap<NodeId, [u8; 32]>, name: impl Fn(NodeId) -> String) -> Option<String> {

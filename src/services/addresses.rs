@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hasup_core::role::Standing;
 use hasup_core::sys::clock::boot_now;
-use hasup_core::sys::fs::write_volatile;
+use hasup_core::sys::fs::{ensure_dir, write_volatile};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -253,7 +253,7 @@ impl Holder {
             }
         }
         let place = Place { ip, prefix: self.prefix(&link), link: link.index };
-        let noted = fs::create_dir_all(self.note.parent().unwrap_or(Path::new("/")))
+        let noted = ensure_dir(self.note.parent().unwrap_or(Path::new("/")), 0o755)
             .and_then(|()| write_volatile(&self.note, format!("{ip} {} {}", place.prefix, place.link).as_bytes()));
         noted.map_err(|error| format!("{} could not be written: {error}", self.note.display()))?;
         self.held = Some(place);

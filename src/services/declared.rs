@@ -191,8 +191,7 @@ impl Change {
 /// # Errors
 /// Every mistake in it.
 pub fn parse(file: &str, text: &str) -> Result<Declared, Wrong> {
-    // editors of Windows begin a file with this mark
-    let text = text.strip_prefix('\u{feff}').unwrap_or(text);
+    let text = &*hasup_core::types::text::normalize(text);
     let mut reader = Reader::new(file, text);
     let (table, errors) = DeTable::parse_recoverable(text);
     for error in &errors {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hasup_core::role::{Standing, Taken};
 use hasup_core::sys::clock::wall_now;
-use hasup_core::sys::fs::write_volatile;
+use hasup_core::sys::fs::{ensure_dir, write_volatile};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -125,7 +125,7 @@ impl Follower {
 
     fn remember(&self, occasion: Option<&str>) {
         let written = match occasion {
-            Some(occasion) => fs::create_dir_all(self.machine.folder.join("hooks"))
+            Some(occasion) => ensure_dir(&self.machine.folder.join("hooks"), 0o755)
                 .and_then(|()| write_volatile(&self.note, occasion.as_bytes())),
             None => fs::remove_file(&self.note),
         };

@@ -7,7 +7,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hasup_core::sys::fs::write_volatile;
+use hasup_core::sys::fs::{ensure_dir, write_volatile};
+use hasup_core::sys::input::read_text;
 use hasup_core::sys::tasks::Tasks;
 use hasup_core::sys::trusted;
 use hasup_core::types::Generation;
@@ -180,7 +181,7 @@ impl Root {
         }
         let note = held_folder(&self.options.folder).join(name);
         let noted = match is_held {
-            true => fs::create_dir_all(held_folder(&self.options.folder)).and_then(|()| write_volatile(&note, b"")),
+            true => ensure_dir(&held_folder(&self.options.folder), 0o755).and_then(|()| write_volatile(&note, b"")),
             false => fs::remove_file(&note).or_else(|error| match error.kind() {
                 io::ErrorKind::NotFound => Ok(()),
                 _ => Err(error),
@@ -257,7 +258,7 @@ impl Root {
     /// Reads the declarations; where they are wrong, those before them hold.
     pub(crate) fn read_declared(&mut self) {
         let path = &self.options.declared;
-        let read = match fs::read_to_string(path) {
+        let read = match read_text(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Declared::default()),
             Err(error) => Err(vec![format!("{} cannot be read: {error}", path.display())]),
             Ok(text) => match trusted::check(path) {

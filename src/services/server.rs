@@ -83,7 +83,8 @@ pub async fn run(options: RootOptions) -> Result<(), RootError> {
         signal(SignalKind::interrupt()).map_err(os("await signals"))?,
         signal(SignalKind::hangup()).map_err(os("await signals"))?,
     );
-    fs::create_dir_all(&options.folder).map_err(os(format!("make {}", options.folder.display())))?;
+    hasup_core::sys::fs::ensure_dir(&options.folder, 0o755)
+        .map_err(os(format!("make {}", options.folder.display())))?;
     fs::set_permissions(&options.folder, fs::Permissions::from_mode(0o755)).map_err(os("open its folder to others"))?;
     trusted::check(&options.folder).map_err(RootError::Open)?;
     let (listener, deadlines) = open_sockets(&options)?;

@@ -5,7 +5,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hasup_core::sys::fs::{write_durably, write_volatile};
+use hasup_core::sys::fs::{ensure_dir, write_durably, write_volatile};
 use hasup_core::sys::trusted;
 use tokio::time::sleep;
 
@@ -142,7 +142,7 @@ impl Unit {
         if fs::read_to_string(&path).is_ok_and(|found| found == text) {
             return Ok(false);
         }
-        let written = fs::create_dir_all(&folder).and_then(|()| write_durably(&path, text.as_bytes(), 0o644));
+        let written = ensure_dir(&folder, 0o755).and_then(|()| write_durably(&path, text.as_bytes(), 0o644));
         written.map(|()| true).map_err(|error| format!("{} could not be written: {error}", path.display()))
     }
 
@@ -184,7 +184,7 @@ impl Unit {
         self.find().await?;
         // the lease may end before systemd has an answer
         alive.note(self.members().await?, self.permits())?;
-        fs::create_dir_all(&self.permits)
+        ensure_dir(&self.permits, 0o755)
             .and_then(|()| self.permits().iter().try_for_each(|permit| write_volatile(permit, b"")))
             .map_err(|error| format!("{} could not be written: {error}", self.permits.display()))?;
         self.systemd.run(&["start", "--", &self.name], START_LIMIT).await?;

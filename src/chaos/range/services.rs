@@ -1,6 +1,5 @@
 //! What follows the role on the hosts of a run: `hasup root` with what it is told to run, a service of the run's own among it.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -12,6 +11,7 @@ use crate::application::{Application, Outside};
 use crate::forming::{WayIn, write_private};
 use crate::hosts::Host;
 use hasup_core::sys::fs::write_volatile;
+use hasup_core::sys::input::read_text;
 
 /// Where a host finds what the run declares there: in its own `/run`, as that is root's alone.
 const OF_THE_RUN: &str = "/run/declared.toml";
@@ -35,7 +35,7 @@ pub(super) fn declare(
     root_key: &str,
 ) -> anyhow::Result<Option<PathBuf>> {
     let mut text = match &application.declared {
-        Some(path) => fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?,
+        Some(path) => read_text(path).with_context(|| format!("read {}", path.display()))?,
         None => String::new(),
     };
     if let Some(program) = program {

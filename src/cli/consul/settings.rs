@@ -80,9 +80,10 @@ impl Settings {
         let address = said("http-addr", "CONSUL_HTTP_ADDR").unwrap_or_else(|| "127.0.0.1:8500".to_owned());
         let mut token = said("token", "CONSUL_HTTP_TOKEN");
         if let Some(file) = said("token-file", "CONSUL_HTTP_TOKEN_FILE") {
-            let text = std::fs::read_to_string(&file)
+            let text = hasup_core::sys::input::read_text(Path::new(&file))
                 .map_err(|error| format!("Error loading token file: {}", unopened(Path::new(&file), &error)))?;
-            token = Some(text.trim().to_owned()).filter(|text| !text.is_empty()).or(token);
+            token =
+                Some(hasup_core::types::text::token_line(&text).to_owned()).filter(|text| !text.is_empty()).or(token);
         }
         let path = |flag, name| said(flag, name).map(PathBuf::from);
         let mut query = Vec::new();

@@ -30,7 +30,7 @@ pub(crate) fn config(settings: &Settings) -> Result<Arc<ClientConfig>, String> {
         None => builder.with_no_client_auth(),
         Some((certificate, key)) => {
             let chain = certificates(certificate)?;
-            let key = PrivateKeyDer::from_pem_file(key).map_err(|error| unread(key, &error))?;
+            let key = PrivateKeyDer::from_pem_slice(&pem(key)?).map_err(|error| unread(key, &error))?;
             builder.with_client_auth_cert(chain, key).map_err(|error| unread(certificate, &unusable(&error)))?
         }
     };
@@ -41,9 +41,12 @@ fn unread(path: &Path, error: &dyn std::fmt::Display) -> String {
     format!("Error reading {}: {error}", path.display())
 }
 
+fn pem(path: &Path) -> Result<Vec<u8>, String> {
+    hasup_core::sys::input::read_pem(path).map_err(|error| unread(path, &error))
+}
+
 fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let read = CertificateDer::pem_file_iter(path).map_err(|error| unread(path, &error))?;
-    read.collect::<Result<_, _>>().map_err(|error| unread(path, &error))
+    CertificateDer::pem_slice_iter(&pem(path)?).collect::<Result<_, _>>().map_err(|error| unread(path, &error))
 }
 
 /// Returns whom to trust: those who were named, else those of the machine.

@@ -12,6 +12,7 @@ use super::host::{Address, Host};
 use super::owned::{WAL_LEVEL, is_owned, why_idle};
 use super::raw::{Origin, Outvoted, Problem, Problems, Said, Sources, Value, gather_all};
 use super::{BalancerConfig, Config, Endpoint, LogConfig, LogFormat, PostgresConfig};
+use crate::types::units::parse_rate;
 use crate::types::{Mode, NodeName};
 
 /// What the machine says about itself, from which defaults follow.
@@ -412,11 +413,7 @@ fn copy_rate(text: &str) -> Option<Option<u32>> {
     if text.is_empty() {
         return Some(None);
     }
-    let (number, kib) = match (text.strip_suffix("MB"), text.strip_suffix("kB")) {
-        (Some(number), _) => (number, 1024),
-        (None, number) => (number?, 1),
-    };
-    let rate = number.trim().parse::<u32>().ok()?.checked_mul(kib)?;
+    let rate = u32::try_from(parse_rate(text).ok()? / 1024).ok()?;
     (32..=1024 * 1024).contains(&rate).then_some(Some(rate))
 }
 
@@ -649,11 +646,24 @@ port = 6432
         {
             assert_eq!(copy_rate(text), Some(rate), "{text}");
         }
-        for text in ["50", "31kB", "1025MB", "-1MB", "9999999999MB", "MB", "50GB"] {
+        for (text, rate) in [("1.5 MB/s", 1536), ("1GB", 1024 * 1024), ("100 Mbit/s", 12_207)] {
+            assert_eq!(copy_rate(text), Some(Some(rate)), "{text}");
+        }
+        for text in ["50", "50000", "31kB", "1025MB", "-1MB", "9999999999MB", "MB", "50GB"] {
             assert_eq!(copy_rate(text), None, "{text}");
         }
-        let loaded = load(&file("[postgres]\ncopy_rate = \"1GB\"\n"), &facts());
+        let loaded = load(&file("[postgres]\ncopy_rate = \"2GB\"\n"), &facts());
         assert!(format!("{:?}", loaded.unwrap_err()).contains("from 32kB to 1024MB"));
+    }
+
+    #[test]
+    fn a_wrong_file_gets_a_short_refusal() {
+        let keys: String = (0..20_000).map(|number| format!("k{number} = {number}\n")).collect();
+        let long = format!("{0} = \"{0}\"\n", "k".repeat(200_000));
+        for text in [keys, "not toml\n".repeat(20_000), long] {
+            let message = load(&file(&text), &facts()).unwrap_err().to_string();
+            assert!(message.contains("hasup.toml:1: ") && message.len() < 10_000, "{}", message.len());
+        }
     }
 
     #[test]

@@ -6,6 +6,8 @@ use std::fmt;
 use toml::de::{DeTable, DeValue};
 
 use super::defaults::{Kind, SETTINGS, setting};
+use super::shared::trim_value;
+use crate::types::text::{LineIndex, PROBLEMS_MAX, shorten};
 
 /// Where a value came from, weakest first.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -70,9 +72,13 @@ pub struct Problems(pub Vec<Problem>);
 impl fmt::Display for Problems {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let count = self.0.len();
-        write!(f, "the configuration has {count} problem{}:", if count == 1 { "" } else { "s" })?;
-        for problem in &self.0 {
-            write!(f, "\n  {problem}")?;
+        if count > PROBLEMS_MAX {
+            write!(f, "the configuration has more than {PROBLEMS_MAX} problems. The first are:")?;
+        } else {
+            write!(f, "the configuration has {count} problem{}:", if count == 1 { "" } else { "s" })?;
+        }
+        for problem in self.0.iter().take(PROBLEMS_MAX) {
+            write!(f, "\n  {}", shorten(&problem.to_string()))?;
         }
         f.write_str("\nNothing was started. Correct the settings, then run `hasup config check`.")
     }
@@ -234,10 +240,10 @@ fn blame_unknown_variables(env: &BTreeMap<String, String>, problems: &mut Vec<Pr
 }
 
 fn read_file(layer: &Layer, said: &mut Said, problems: &mut Vec<Problem>) {
-    let line_of = |offset: usize| layer.text.get(..offset).map_or(1, |before| before.matches('\n').count() + 1);
-    let origin = |offset: usize| Origin::File { name: layer.name.clone(), line: line_of(offset) };
+    let lines = LineIndex::new(&layer.text);
+    let origin = |offset: usize| Origin::File { name: layer.name.clone(), line: lines.line_of(offset) };
     let (table, errors) = DeTable::parse_recoverable(&layer.text);
-    for error in &errors {
+    for error in errors.iter().take(PROBLEMS_MAX + 1) {
         problems.push(Problem {
             origin: origin(error.span().map_or(0, |span| span.start)),
             key: String::new(),
@@ -258,7 +264,12 @@ fn walk(
     said: &mut Said,
     problems: &mut Vec<Problem>,
 ) {
-    for (name, value) in table {
+    let mut entries: Vec<_> = table.iter().collect();
+    if entries.len() > PROBLEMS_MAX {
+        // Not all problems will be reported, so begin with the top of the file.
+        entries.sort_by_key(|(name, _)| name.span().start);
+    }
+    for (name, value) in entries {
         let key = if prefix.is_empty() { name.get_ref().to_string() } else { format!("{prefix}.{}", name.get_ref()) };
         let place = origin(name.span().start);
         match (setting(&key), value.get_ref()) {
@@ -279,6 +290,8 @@ fn walk(
                 }),
             },
             (None, DeValue::Table(inner)) if is_section(&key) => walk(&key, inner, origin, said, problems),
+            // Known keys are still read: `peek` must find them in a file with any number of problems.
+            (None, _) if problems.len() > PROBLEMS_MAX => {}
             (None, found) => problems.push(Problem {
                 origin: place,
                 value: show(found),
@@ -366,8 +379,11 @@ fn take_text(key: &str, text: &str, origin: Origin, said: &mut Said, problems: &
         Kind::List => {
             Some(items().map(str::to_owned).collect::<Vec<_>>()).filter(|all| !all.is_empty()).map(Value::List)
         }
-        Kind::Map => items()
-            .map(|item| item.split_once('=').map(|(name, value)| (name.trim().to_owned(), value.trim().to_owned())))
+        Kind::Map => text
+            .split(',')
+            .filter(|item| !item.trim().is_empty())
+            .map(|item| item.split_once('='))
+            .map(|pair| pair.map(|(name, value)| (name.trim().to_owned(), trim_value(value).to_owned())))
             .collect::<Option<_>>()
             .map(Value::Map),
     };
@@ -387,6 +403,10 @@ fn take_text(key: &str, text: &str, origin: Origin, said: &mut Said, problems: &
 
 /// Returns the setting that `key` most likely was meant to be: few letters differ, or only the section does.
 fn nearest(key: &str) -> Option<&'static str> {
+    // No setting is nearly this long, and the edit distance takes time for each character.
+    if key.len() > 100 {
+        return None;
+    }
     let last = |key: &str| key.rsplit('.').next().unwrap_or_default().to_owned();
     let close = SETTINGS.iter().map(|setting| (edits(key, setting.key), setting.key)).min()?;
     if close.0 <= 2 {

@@ -129,22 +129,35 @@ fn hint(name: &str) -> &'static str {
 }
 
 /// Reads `name=value` pairs as people type them: spaces around the sign and quotes around the value are not part of it.
+/// Trailing spaces are, as `log_line_prefix` needs one.
 ///
 /// # Errors
 /// One of them is none.
 pub fn parse_settings(pairs: &[String]) -> Result<BTreeMap<String, String>, SharedError> {
     let read = |pair: &String| {
         let (name, value) = pair.split_once('=').ok_or_else(|| SharedError::Form(pair.clone()))?;
-        Ok((name.trim().to_owned(), unquoted(value.trim())))
+        Ok((name.trim().to_owned(), unquoted(value).unwrap_or_else(|| trim_value(value).to_owned())))
     };
     pairs.iter().map(read).collect()
 }
 
-/// Returns a value without the quotes that `postgresql.conf` would have around it.
-fn unquoted(value: &str) -> String {
-    match value.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\'')) {
-        Some(inner) => inner.replace("''", "'"),
-        None => value.to_owned(),
+/// Returns a value without the quotes that `postgresql.conf` would have around it, or `None` if it is not one quoted
+/// string.
+fn unquoted(value: &str) -> Option<String> {
+    let inner = value.trim().strip_prefix('\'')?.strip_suffix('\'')?;
+    // `'/opt/my tool' '%p'` is a shell command with two quoted words.
+    (!inner.replace("''", "").contains('\'')).then(|| inner.replace("''", "'"))
+}
+
+/// Trims an unquoted value. Trailing spaces stay, except after a number or a keyword, where they cannot be meant.
+pub(super) fn trim_value(value: &str) -> &str {
+    const KEYWORDS: [&str; 8] = ["on", "off", "true", "false", "yes", "no", "replica", "logical"];
+    let word = value.trim();
+    let is_number = word.trim_end_matches(char::is_alphabetic).trim_end().parse::<f64>().is_ok();
+    if is_number || KEYWORDS.iter().any(|keyword| word.eq_ignore_ascii_case(keyword)) {
+        word
+    } else {
+        value.trim_start().trim_end_matches(['\r', '\n'])
     }
 }
 
@@ -315,5 +328,19 @@ mod tests {
         }
         let told = one.changes_to(&two.without_row("2").unwrap());
         assert_eq!(told.len(), 3, "{told:?}");
+    }
+
+    #[test]
+    fn a_value_keeps_its_trailing_space_and_inner_quotes() {
+        for (typed, value) in [
+            ("log_line_prefix=%m [%p] ", "%m [%p] "),
+            ("log_line_prefix = %m \r", "%m "),
+            ("log_line_prefix = ' %m ' ", " %m "),
+            ("archive_command='/opt/my tool' '%p'", "'/opt/my tool' '%p'"),
+            ("jit = off ", "off"),
+            ("work_mem=16MB ", "16MB"),
+        ] {
+            assert_eq!(parse_settings(&[typed.to_owned()]).unwrap().into_values().collect::<Vec<_>>(), [value]);
+        }
     }
 }

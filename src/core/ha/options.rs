@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::ha::record::{Budget, Durability, Minority, Multiplier, Options};
+use crate::types::units::parse_duration;
 
 /// An option cannot be set so.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -88,7 +89,7 @@ const ROWS: &[Row] = &[
     },
     Row {
         name: "degrade_after",
-        cure: "a span from 1s to 24h, like 10s",
+        cure: "whole seconds from 1s to 24h, like 10s",
         get: |options| seconds(options.limits.degrade_after),
         set: |options, text| {
             options.limits.degrade_after = span(text, 1, 24 * 3600)?;
@@ -97,7 +98,7 @@ const ROWS: &[Row] = &[
     },
     Row {
         name: "write_stall_limit",
-        cure: "a span from 5s to 1h, like 30s",
+        cure: "whole seconds from 5s to 1h, like 30s",
         get: |options| seconds(options.limits.write_stall_limit),
         set: |options, text| {
             options.limits.write_stall_limit = span(text, 5, 3600)?;
@@ -120,7 +121,7 @@ const ROWS: &[Row] = &[
     },
     Row {
         name: "minority_budget",
-        cure: "a span from 1s to 24h, like 60s, or a number of commits from 1 to 1000000000",
+        cure: "whole seconds from 1s to 24h, like 60s, or a number of commits from 1 to 1000000000",
         get: |options| match options.minority.budget {
             Budget::Time(time) => seconds(time),
             Budget::Commits(count) => count.to_string(),
@@ -140,12 +141,9 @@ fn seconds(span: Duration) -> String {
     format!("{}s", span.as_secs())
 }
 
-/// Reads a whole number with its unit, like `10s`, `5m` or `1h`, that is from `least` to `most` seconds.
+/// Parses a duration of `least` to `most` whole seconds. Options are listed in seconds, which would hide a fraction.
 fn span(text: &str, least: u64, most: u64) -> Option<Duration> {
-    let units = [("s", 1), ("m", 60), ("h", 3600)];
-    let (count, unit) = units.into_iter().find_map(|(unit, seconds)| Some((text.strip_suffix(unit)?, seconds)))?;
-    let seconds = count.parse::<u64>().ok()?.checked_mul(unit)?;
-    (least..=most).contains(&seconds).then(|| Duration::from_secs(seconds))
+    parse_duration(text).ok().filter(|span| span.subsec_nanos() == 0 && (least..=most).contains(&span.as_secs()))
 }
 
 fn names() -> String {
@@ -254,7 +252,7 @@ mod tests {
     fn options_are_read_as_they_are_printed() {
         let texts = [
             "check_ttl_multiplier=0.5,check_fail_fast=false,minority=active,minority_budget=500",
-            "raft_multiplier=3,degrade_after=2m",
+            "raft_multiplier=3,degrade_after=1 min 60 s",
         ];
         let texts = texts.map(str::to_owned);
         let changed = apply(&Options::default(), &parse(&texts).unwrap()).unwrap();
@@ -275,6 +273,7 @@ mod tests {
             "durability=x",
             "degrade_after=10",
             "degrade_after=0s",
+            "degrade_after=1500ms",
             "write_stall_limit=2h",
             "minority=alone",
             "minority_budget=0",

@@ -3,22 +3,32 @@
 use super::kinds::KINDS;
 use super::parse::{Draft, span};
 use super::{STATEMENTS, VICTIMS};
+use crate::types::units::{parse_duration, parse_rate};
 
 /// Words that no statement needs: `switchover to n2`, `silent from 5s to 8s`.
 const FILLERS: &[&str] = &["to", "from", "on", "of", "and", "the", "by", "until", "at", "host", "node"];
-/// Units that may have been parted from their number.
-const UNITS: &[&str] = &["ms", "s", "m", "h", "%", "MB", "GB", "ppm", "kB/s", "MB/s"];
 /// Stands for a time that was left out.
 const TIME: &str = "TIME";
 
 /// Returns an error that names the right form of `words`, which are no statement; none where nothing similar is one.
 pub(super) fn right_form(words: &[&str], hosts: &[&str]) -> Option<String> {
+    // The number of variants grows with the square of a line's length, and no statement is this long.
+    if words.iter().map(|word| word.len() + 1).sum::<usize>() > 200 {
+        return None;
+    }
     let meant = with_time(without_fillers(tidy(words, hosts), hosts));
     let right = variants(&meant).into_iter().find(|variant| *variant != words && is_statement(variant, hosts))?;
     // the time of a step that has one needs no word
     let is_step = words[0] == "at" && words.get(1).is_some_and(|time| *time == right[1]);
     let shown = if is_step { 2 } else { 0 };
     Some(format!("`{}` cannot be read; write `{}`", words[shown..].join(" "), right[shown..].join(" ")))
+}
+
+/// Returns whether `word` is a unit that a space may have separated from its number.
+fn is_unit(word: &str) -> bool {
+    let quantity = format!("1{word}");
+    let is_known = parse_duration(&quantity).is_ok() || parse_rate(&quantity).is_ok();
+    ["%", "ppm"].contains(&word) || word.starts_with(char::is_alphabetic) && is_known
 }
 
 fn is_statement(words: &[String], hosts: &[&str]) -> bool {
@@ -38,7 +48,7 @@ fn tidy(words: &[&str], hosts: &[&str]) -> Vec<String> {
         let is_host = hosts.contains(&word);
         match (word.split_once('-'), tidy.last_mut()) {
             _ if word.is_empty() => {}
-            (_, Some(number)) if UNITS.contains(&word) && number.ends_with(|c: char| c.is_ascii_digit()) => {
+            (_, Some(number)) if is_unit(word) && !is_host && number.ends_with(|c: char| c.is_ascii_digit()) => {
                 number.push_str(word);
             }
             (Some((from, until)), _) if span(from).is_ok() && span(until).is_ok() => {

@@ -5,6 +5,8 @@ use std::time::Duration;
 use crate::schedule::clocks::DRIFT_MAX;
 use crate::schedule::kinds::{KINDS, Kind, Row};
 use crate::schedule::wire::Wire;
+use crate::types::text::{PROBLEMS_MAX, shorten};
+use crate::types::units::{parse_duration, parse_size};
 
 use super::{
     Addresses, Direction, DiskFault, Expects, Fault, Part, STATEMENTS, Schedule, ScheduleError, Step, Stretch, VICTIMS,
@@ -45,7 +47,11 @@ impl Schedule {
             }
             if let Err(problem) = read {
                 let problem = advice::right_form(&words, hosts).unwrap_or(problem);
-                problems.push(format!("line {}: {problem}", index + 1));
+                if problems.len() == PROBLEMS_MAX {
+                    problems.push(format!("line {}: too many problems; the rest was not read", index + 1));
+                    return Err(ScheduleError(problems));
+                }
+                problems.push(format!("line {}: {}", index + 1, shorten(&problem)));
             }
         }
         let Draft { mut schedule, end, .. } = draft;
@@ -140,10 +146,13 @@ impl Schedule {
             matches!((&step.fault, &step.victim), (Fault::Part(Victim::Host(other)), Victim::Host(host)) if other == host)
         });
         let mut found: Vec<String> =
-            alone.map(|step| format!("`{step}`: a host cannot be parted from itself")).collect();
+            alone.map(|step| format!("`{step}`: a host cannot be parted from itself")).take(PROBLEMS_MAX).collect();
         let of = |is_silent: bool| self.stretches.iter().filter(move |it| (it.expects == Expects::Silent) == is_silent);
         for silent in of(true) {
             for writes in of(false).filter(|it| it.from >= silent.from && it.until <= silent.until) {
+                if found.len() == PROBLEMS_MAX {
+                    return found;
+                }
                 let told = |stretch: &Stretch| {
                     format!("from {} s to {} s", stretch.from.as_secs_f64(), stretch.until.as_secs_f64())
                 };
@@ -295,20 +304,13 @@ fn victim_words() -> String {
     VICTIMS.iter().map(|(word, _)| *word).collect::<Vec<_>>().join(", ")
 }
 
-/// Reads a time: a number with ms, s, m or h.
+/// Parses a duration of up to a day.
 pub fn span(text: &str) -> Result<Duration, String> {
     let wrong = || format!("`{text}` is no time; use a number with ms, s, m or h, as `1500ms`, `5s`, `2m`");
-    let split = text.find(|c: char| !c.is_ascii_digit() && c != '.').ok_or_else(wrong)?;
-    let number: f64 = text[..split].parse().map_err(|_| wrong())?;
-    let seconds = match &text[split..] {
-        "ms" => number / 1000.0,
-        "s" => number,
-        "m" => number * 60.0,
-        "h" => number * 3600.0,
-        _ => return Err(wrong()),
-    };
+    // `at +5s` would be meant as five seconds after the previous step, which schedules cannot express.
+    let span = parse_duration(text).ok().filter(|_| !text.starts_with('+')).ok_or_else(wrong)?;
     // A day is longer than any run, and keeps the arithmetic far from overflow.
-    if seconds > 86_400.0 { Err(wrong()) } else { Ok(Duration::from_secs_f64(seconds)) }
+    if span > Duration::from_secs(86_400) { Err(format!("`{text}` is too long; use at most 24h")) } else { Ok(span) }
 }
 
 /// Reads how often a writer writes: from `1ms` to `1s`.
@@ -331,10 +333,9 @@ fn count(text: &str) -> Result<u64, String> {
 /// Reads a size in whole mebibytes, and returns its bytes.
 fn size(text: &str) -> Result<u64, String> {
     let wrong = || format!("`{text}` is no size; use a number with MB or GB, as `130MB`, from 16MB to 1024GB");
-    let units = [("MB", 20), ("GB", 30)];
-    let read =
-        |(unit, bits): (&str, u32)| Some(text.strip_suffix(unit)?.parse::<u64>().ok()?.saturating_mul(1 << bits));
-    units.into_iter().find_map(read).filter(|bytes| (16 << 20..=1 << 40).contains(bytes)).ok_or_else(wrong)
+    let bytes = parse_size(text).ok().filter(|bytes| (16 << 20..=1 << 40).contains(bytes)).ok_or_else(wrong)?;
+    // A schedule is printed in whole MB, and must parse to itself.
+    Ok(bytes >> 20 << 20)
 }
 
 /// Reads how far a clock is set ahead or, where negative, back, and returns milliseconds.
@@ -485,6 +486,7 @@ mod tests {
             "at 1s squeeze 5 n1",
             "at 1s squeeze 1MB n1",
             "at 1s connections 10001 n1",
+            "at +1s cut n1",
             "at 1s clock 1h n1",
             "at 1s clock +999ms n1",
             "at 1s clock +25h n1",
@@ -583,5 +585,19 @@ mod tests {
         );
         assert_eq!(schedule.addresses, Addresses::Names);
         assert!(schedule.lossy && schedule.rewound && schedule.aside == Some(7));
+    }
+
+    #[test]
+    fn units_are_those_of_all_settings() {
+        let parse = |text: &str| Schedule::parse(text, HOSTS).unwrap();
+        assert_eq!(parse("at 1m30s squeeze 0.5GiB n1\nend 2min"), parse("at 90s squeeze 512MB n1\nend 120s"));
+    }
+
+    #[test]
+    fn a_wrong_file_gets_a_short_refusal() {
+        for text in ["no statement\n".repeat(20_000), "word ".repeat(100_000), "x".repeat(500_000)] {
+            let message = Schedule::parse(&text, HOSTS).unwrap_err().to_string();
+            assert!(message.contains("line 1: ") && message.len() < 30_000, "{}", message.len());
+        }
     }
 }

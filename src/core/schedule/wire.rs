@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use super::kinds::Kind;
 use super::{percent, span};
+use crate::types::units::parse_rate;
 
 /// No packet is held longer: beyond it, nobody would call the host slow, but gone.
 const HELD_MAX: Duration = Duration::from_secs(2);
@@ -233,12 +234,7 @@ fn delay(text: &str) -> Result<Wire, String> {
 
 fn rate(text: &str) -> Result<Wire, String> {
     let wrong = || format!("`{text}` is no rate of a wire; use {SLOWEST}kB/s to {}MB/s", FASTEST / 1024);
-    let size = text.strip_suffix("/s").ok_or_else(wrong)?;
-    let (number, kb) = match (size.strip_suffix("MB"), size.strip_suffix("kB")) {
-        (Some(number), _) => (number, 1024),
-        (None, number) => (number.ok_or_else(wrong)?, 1),
-    };
-    let rate = number.parse::<u32>().ok().and_then(|number| number.checked_mul(kb)).ok_or_else(wrong)?;
+    let rate = parse_rate(text).ok().and_then(|bytes| u32::try_from(bytes / 1024).ok()).ok_or_else(wrong)?;
     if (SLOWEST..=FASTEST).contains(&rate) { Ok(Wire::Rate(rate)) } else { Err(wrong()) }
 }
 
@@ -256,6 +252,8 @@ mod tests {
             (Kind::Reorder, "20ms", Wire::Reorder(MS(20))),
             (Kind::Duplicate, "5%", Wire::Duplicate(5)),
             (Kind::Rate, "2MB/s", Wire::Rate(2048)),
+            (Kind::Rate, "1.5MB", Wire::Rate(1536)),
+            (Kind::Rate, "8Mbit/s", Wire::Rate(976)),
             (Kind::Rate, "64kB/s", Wire::Rate(64)),
         ];
         for (kind, text, wire) in good {
@@ -269,7 +267,7 @@ mod tests {
             (Kind::Delay, "10ms+-20ms", "before they are sent"),
             (Kind::Delay, "10", "is no time"),
             (Kind::Duplicate, "100%", "never end"),
-            (Kind::Rate, "1MB", "use 32kB/s to 10MB/s"),
+            (Kind::Rate, "64000", "use 32kB/s to 10MB/s"),
             (Kind::Rate, "1kB/s", "use 32kB/s to 10MB/s"),
             (Kind::Rate, "4194304MB/s", "use 32kB/s to 10MB/s"),
         ];

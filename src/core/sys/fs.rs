@@ -7,13 +7,13 @@ mod two_slot;
 
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use rustix::fs::{AtFlags, CWD, StatxAttributes, StatxFlags, statx};
+use rustix::fs::{AtFlags, CWD, Mode, OFlags, StatxAttributes, StatxFlags, open, statx};
 
 pub use two_slot::TwoSlotFile;
 
@@ -46,6 +46,34 @@ pub fn write_durably_with(path: &Path, mode: u32, fill: impl FnOnce(&mut File) -
         return Err(error);
     }
     fsync_dir(folder_of(path))
+}
+
+/// Creates the directory `path` with exactly `mode`, and missing parents with 0755, whatever the umask is.
+///
+/// # Errors
+/// A directory cannot be created, or `path` exists already.
+pub fn create_dir(path: &Path, mode: u32) -> io::Result<()> {
+    if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
+        ensure_dir(parent, 0o755)?;
+    }
+    fs::DirBuilder::new().mode(mode).create(path)?;
+    // Through a descriptor, so that a symbolic link that replaced the directory is not followed.
+    let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    File::from(open(path, flags, Mode::empty())?).set_permissions(Permissions::from_mode(mode))
+}
+
+/// Creates the directory `path` like [`create_dir`] if it is missing. An existing directory keeps its mode.
+///
+/// # Errors
+/// A directory cannot be created.
+pub fn ensure_dir(path: &Path, mode: u32) -> io::Result<()> {
+    if path.is_dir() {
+        return Ok(());
+    }
+    match create_dir(path, mode) {
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists && path.is_dir() => Ok(()),
+        result => result,
+    }
 }
 
 /// Writes what need not outlive a power cut: a trigger for a running process, or an entry of `/proc`.
@@ -173,5 +201,17 @@ mod tests {
         write_durably(&path, b"", 0o600).unwrap();
         assert!(remove_durably(&path).unwrap());
         assert!(!remove_durably(&path).unwrap());
+    }
+
+    #[test]
+    fn a_new_directory_has_exactly_its_mode_and_an_existing_one_keeps_its_own() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("a/b");
+        let mode = |path: &Path| fs::metadata(path).unwrap().mode() & 0o777;
+        // Any usual umask removes bits from 0777.
+        ensure_dir(&path, 0o777).unwrap();
+        ensure_dir(&path, 0o700).unwrap();
+        assert_eq!((mode(&dir.path().join("a")), mode(&path)), (0o755, 0o777));
+        assert_eq!(create_dir(&path, 0o700).unwrap_err().kind(), io::ErrorKind::AlreadyExists);
     }
 }

@@ -53,6 +53,19 @@ impl RootPart {
         Ok((parts.next().ok_or(TokenTextError)?.parse()?, Some(Self { declarations, key })))
     }
 
+    /// Finds the one token in a saved text and takes it apart. The text may be the whole output of the command that
+    /// created the token, also as JSON. Lines that start with `#` are comments.
+    ///
+    /// # Errors
+    /// The text holds no token, a damaged one, or several different ones.
+    pub fn find(text: &str) -> Result<(TokenText, Option<Self>), TokenTextError> {
+        let lines = text.lines().filter(|line| !line.trim_start().starts_with('#'));
+        let words = lines.flat_map(|line| line.split(|c: char| c.is_whitespace() || "\u{feff}\"'`=".contains(c)));
+        let mut tokens = words.filter(|word| word.starts_with("hasup1-"));
+        let token = tokens.next().ok_or(TokenTextError)?;
+        if tokens.all(|other| other == token) { Self::split(token) } else { Err(TokenTextError) }
+    }
+
     /// Returns `token` with this part.
     pub fn add_to(&self, token: &TokenText) -> Zeroizing<String> {
         let key = Self::text_of(&self.key);
@@ -146,5 +159,23 @@ mod tests {
             }
         }
         assert!(accepted > 100, "most changes of one digit are another token: {accepted}");
+    }
+
+    #[test]
+    fn the_one_token_of_a_saved_file_is_found() {
+        let (token, part) = example();
+        let (text, other) = (part.add_checked_to(&token).to_string(), example().0.expose().to_string());
+        for saved in [
+            format!("\u{feff}{text}\r\n"),
+            format!("valid until 2026-03-02T09:00:00Z\n{text}\n"),
+            format!("{{\"join_token\":\"{text}\",\"expires_at\":1}}"),
+            format!("# {other}\n'{text}'"),
+        ] {
+            assert_eq!(RootPart::find(&saved), Ok((token.clone(), Some(part.clone()))), "{saved}");
+        }
+        for saved in ["valid until".to_owned(), format!("{text}\n{other}"), format!("{}\n{}", &text[..80], &text[80..])]
+        {
+            assert_eq!(RootPart::find(&saved), Err(TokenTextError), "{saved}");
+        }
     }
 }

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use hasup_core::types::units::parse_rate_or_bytes;
 use hasup_files::{Directory, check_patterns};
 use toml::Spanned;
 use toml::de::DeValue;
@@ -82,21 +83,9 @@ fn directory(text: &str) -> Option<PathBuf> {
     (path.is_absolute() && is_plain && path.parent().is_some()).then_some(path)
 }
 
-/// Reads bytes in a second: `20 MB/s`, `500k`.
+/// Parses a limit into bytes per second.
 fn rate(text: &str) -> Option<u64> {
-    let lower = text.to_ascii_lowercase();
-    let text = ["/s", "ps"].iter().find_map(|end| lower.strip_suffix(end)).unwrap_or(&lower);
-    let text = text.trim();
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let number: u64 = text[..digits].parse().ok()?;
-    let shift = match text[digits..].trim().trim_end_matches('b').trim_end_matches('i') {
-        "" => 0,
-        "k" => 10,
-        "m" => 20,
-        "g" => 30,
-        _ => return None,
-    };
-    number.checked_mul(1 << shift).filter(|bytes| *bytes > 0)
+    parse_rate_or_bytes(text).ok().filter(|bytes| *bytes > 0)
 }
 
 #[cfg(test)]

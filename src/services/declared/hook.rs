@@ -10,7 +10,7 @@ use super::{Change, Hook};
 
 const FIELDS: &str = "name, on, command, user, within, environment, directory";
 const WITHIN: Duration = Duration::from_secs(30);
-const WITHIN_MAX: Duration = Duration::from_secs(600);
+const WITHIN_MAX: Duration = Duration::from_secs(3600);
 
 impl Reader<'_> {
     pub(super) fn hook<'a>(&mut self, entry: &'a Spanned<DeValue<'a>>) -> Option<(usize, Hook)> {

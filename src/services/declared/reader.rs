@@ -4,6 +4,8 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use hasup_core::types::text::{LineIndex, PROBLEMS_MAX, shorten};
+use hasup_core::types::units::parse_duration_or_seconds;
 use toml::Spanned;
 use toml::de::DeValue;
 
@@ -18,7 +20,7 @@ pub struct Wrong(pub Vec<String>);
 
 pub(super) struct Reader<'a> {
     file: &'a str,
-    text: &'a str,
+    lines: LineIndex,
     /// Each with its line.
     wrong: Vec<(usize, String)>,
 }
@@ -43,7 +45,7 @@ impl Fields<'_> {
 
 impl<'t> Reader<'t> {
     pub(super) fn new(file: &'t str, text: &'t str) -> Self {
-        Self { file, text, wrong: Vec::new() }
+        Self { file, lines: LineIndex::new(text), wrong: Vec::new() }
     }
 
     /// Returns what was found wrong, in the order of the file.
@@ -52,12 +54,14 @@ impl<'t> Reader<'t> {
             return Ok(());
         }
         self.wrong.sort_by_key(|(line, _)| *line);
-        Err(Wrong(self.wrong.into_iter().map(|(_, what)| what).collect()))
+        let more = self.wrong.len().saturating_sub(PROBLEMS_MAX);
+        let more = (more > 0).then(|| format!("{}: and {more} more mistakes", self.file));
+        Err(Wrong(self.wrong.into_iter().take(PROBLEMS_MAX).map(|(_, what)| what).chain(more).collect()))
     }
 
     pub(super) fn blame(&mut self, at: usize, what: &str) {
-        let line = self.text.get(..at).map_or(1, |before| before.matches('\n').count() + 1);
-        self.wrong.push((line, format!("{}:{line}: {what}", self.file)));
+        let line = self.lines.line_of(at);
+        self.wrong.push((line, format!("{}:{line}: {}", self.file, shorten(what))));
     }
 
     /// How much is wrong so far: an entry is good if nothing was added by it.
@@ -149,15 +153,13 @@ impl<'t> Reader<'t> {
     /// Returns a time, `default` where there is none.
     pub(super) fn span(&mut self, fields: &mut Fields<'_>, key: &str, default: Duration, max: Duration) -> Duration {
         let Some(text) = self.text(fields, key) else { return default };
-        match span(&text) {
-            Some(span) if span <= max => span,
-            _ => {
-                let what =
-                    format!("{key} = {text:?} is not valid: use a time like \"10s\", up to \"{}s\"", max.as_secs());
-                self.blame(fields.place(key), &what);
-                default
-            }
-        }
+        let why = match parse_duration_or_seconds(&text) {
+            Ok(span) if span <= max => return span,
+            Ok(_) => format!("use at most \"{}s\"", max.as_secs()),
+            Err(error) => error.to_string(),
+        };
+        self.blame(fields.place(key), &format!("{key} = {text:?} is not a valid duration: {why}"));
+        default
     }
 
     pub(super) fn list(&mut self, fields: &mut Fields<'_>, key: &str) -> Option<Vec<String>> {
@@ -227,15 +229,4 @@ fn is_variable(name: &str) -> bool {
 /// Returns a text for a message: no control characters.
 pub(super) fn plain(text: &str) -> String {
     text.escape_debug().to_string()
-}
-
-fn span(text: &str) -> Option<Duration> {
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let number: u32 = text[..digits].parse().ok()?;
-    match text[digits..].trim() {
-        "ms" => Some(Duration::from_millis(number.into())),
-        "" | "s" | "sec" => Some(Duration::from_secs(number.into())),
-        "m" | "min" => Some(Duration::from_secs(u64::from(number) * 60)),
-        _ => None,
-    }
 }

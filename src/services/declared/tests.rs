@@ -163,3 +163,28 @@ fn the_example_can_be_read() {
     let declared = parse("d", include_str!("../../../examples/declared.toml")).unwrap();
     assert_eq!((declared.services.len(), declared.addresses.len(), declared.hooks.len()), (3, 2, 1));
 }
+
+#[test]
+fn durations_and_limits_are_read_as_people_mean_them() {
+    let read = |within: &str, limit: &str| -> Result<(u64, u64), Wrong> {
+        let program = format!("command = [\"/a\"]\nuser = \"b\"\nwithin = \"{within}\"\n");
+        let text = format!(
+            "[[hook]]\nname = \"h\"\non = \"active\"\n{program}\
+             [[files]]\nname = \"f\"\npath = \"/f\"\nlimit = \"{limit}\"\n[files.on_change]\n{program}"
+        );
+        let declared = parse("d", &text)?;
+        assert_eq!(declared.files[0].on_change.as_ref().unwrap().1, declared.hooks[0].within);
+        Ok((declared.hooks[0].within.as_secs(), declared.files[0].directory.bytes_per_second.unwrap()))
+    };
+    assert_eq!(read("1h", "1.5 MB/s"), Ok((3600, 3 << 19)));
+    assert_eq!(read("1m30s", "100 Mbps"), Ok((90, 12_500_000)));
+    assert_eq!(read("30", "500"), Ok((30, 500)));
+    assert!(read("1M", "1,5 MB/s").is_err_and(|Wrong(mistakes)| mistakes.len() == 3));
+}
+
+#[test]
+fn a_wrong_file_gets_a_short_refusal() {
+    let mistakes = wrong(&(0..20_000).map(|number| format!("k{number} = 1\n")).collect::<String>());
+    assert!(mistakes[0].starts_with("d:1: `k0`"), "{}", mistakes[0]);
+    assert_eq!(mistakes[50..], ["d: and 19950 more mistakes"]);
+}

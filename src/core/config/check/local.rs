@@ -137,7 +137,8 @@ impl Checker {
             self.of_this_machine(LISTEN, items, port)
         };
         let ttl = self.text("consul.dns_ttl", "0s");
-        let ttl_s = ttl.strip_suffix('s').and_then(|seconds| seconds.parse().ok());
+        let ttl = crate::types::units::parse_duration(&ttl).ok().filter(|ttl| ttl.subsec_nanos() == 0);
+        let ttl_s = ttl.and_then(|ttl| u32::try_from(ttl.as_secs()).ok());
         if ttl_s.is_none() {
             self.blame("consul.dns_ttl", "is not a time in whole seconds", "use a text like \"10s\"");
         }
@@ -306,8 +307,8 @@ mod tests {
         assert_eq!(listen("consul.listen = \"off\"\nconsul.dns_listen = \"127.0.0.2\"\n"), ["127.0.0.2:8600"]);
         assert!(listen("consul.listen = \"off\"\n").is_empty() && listen("consul.dns_listen = \"OFF\"\n").is_empty());
         let said =
-            dns("[consul]\ndns_ttl = \"5s\"\ndns_only_passing = true\ndns_recursors = [\"::1\", \"10.0.0.1:54\"]\n");
-        assert_eq!((said.ttl_s, said.only_passing), (5, true));
+            dns("[consul]\ndns_ttl = \"5m\"\ndns_only_passing = true\ndns_recursors = [\"::1\", \"10.0.0.1:54\"]\n");
+        assert_eq!((said.ttl_s, said.only_passing), (300, true));
         assert_eq!(said.recursors.iter().map(ToString::to_string).collect::<Vec<_>>(), ["[::1]:53", "10.0.0.1:54"]);
         // the default may be another setting's, whose owner never heard of it
         for other in ["postgres.port", "local.read_port"] {
@@ -320,7 +321,7 @@ mod tests {
             ("consul.dns_port = 5432\n", "consul.dns_port = 5432 is the same as postgres.port"),
             ("consul.dns_port = 8500\n", "consul.dns_port = 8500 is the same as consul.port"),
             ("consul.dns_listen = \"10.0.0.1\"\n", "can be reached from other machines"),
-            ("consul.dns_ttl = \"5m\"\n", "is not a time in whole seconds"),
+            ("consul.dns_ttl = \"500ms\"\n", "is not a time in whole seconds"),
             ("consul.dns_recursors = \"dns.example.org\"\n", "is not an address"),
             ("consul.dns_recursors = \"127.0.0.1:8600\"\n", "names hasup's own port"),
         ] {

@@ -1,0 +1,52 @@
+//! Whether hasup's user can read the node file. systemd runs the daemon as that user, and a file that root created
+//! with `umask 077` is closed to it. `scripts/debian/postinst` makes the same repair on an upgrade.
+
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::path::Path;
+
+use anyhow::Context;
+
+use super::CliError;
+use crate::sys::{lent, trusted};
+
+/// Fails if the daemon could not read the node file at `path`, or could not tell that there is none.
+pub(super) fn require_readable(path: &Path) -> Result<(), CliError> {
+    let Some(user) = lent::user().filter(|_| is_closed(path)) else { return Ok(()) };
+    Err(CliError::Usage(format!(
+        "user {} cannot read {}, so hasup does not start on this machine. {}",
+        user.name,
+        path.display(),
+        hint(path, &user.gid.to_string())
+    )))
+}
+
+/// Returns the commands that let `group` read the node file at `path`.
+pub(super) fn hint(path: &Path, group: &str) -> String {
+    let (directory, file) = (path.parent().unwrap_or(path).display(), path.display());
+    format!("As root, run `chmod 755 {directory}`, and if the file exists, `chgrp {group} {file} && chmod g+r {file}`")
+}
+
+/// Lets hasup's user read the node file at `path`. The file may hold secrets, so other users gain no access to it.
+pub(super) fn grant(path: &Path) -> Result<(), CliError> {
+    let (Some(user), Some(directory)) = (lent::user(), path.parent()) else { return Ok(()) };
+    let add_mode = |path: &Path, bits: u32| {
+        fs::set_permissions(path, Permissions::from_mode(fs::metadata(path)?.mode() & 0o7777 | bits))
+    };
+    let report = |path: &Path| writeln!(io::stderr(), "made {} readable for user {}", path.display(), user.name);
+    if is_closed(&directory.join(".")) && trusted::check(directory).is_ok() {
+        add_mode(directory, 0o055).with_context(|| format!("change the mode of {}", directory.display()))?;
+        report(directory).context("write to standard error")?;
+    }
+    if is_closed(path) && !path.is_symlink() && trusted::check(path).is_ok() {
+        let granted = chown(path, None, Some(user.gid)).and_then(|()| add_mode(path, 0o040));
+        granted.with_context(|| format!("change the group and mode of {}", path.display()))?;
+        report(path).context("write to standard error")?;
+    }
+    require_readable(path)
+}
+
+fn is_closed(path: &Path) -> bool {
+    lent::with(|| File::open(path).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied))
+}

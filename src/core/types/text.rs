@@ -1,0 +1,149 @@
+//! Text files as people save them: encodings, byte order marks and line ends, and limits for the error messages about
+//! them. [`crate::sys::input`] reads such files.
+
+use std::borrow::Cow;
+
+/// A parser reports at most this many problems. More mean a wrong file, and a longer list helps nobody.
+pub const PROBLEMS_MAX: usize = 50;
+/// The message of one problem is cut after this many characters, as it may quote a line of any length.
+const MESSAGE_CHARS_MAX: usize = 1000;
+const BYTE_ORDER_MARK: char = '\u{feff}';
+
+/// A file's content is not text in a supported encoding.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("line {line} is not UTF-8 text; save the file as UTF-8")]
+pub struct EncodingError {
+    /// The first line that cannot be decoded, from 1.
+    pub line: usize,
+}
+
+/// Decodes UTF-8, which stays byte for byte as it is, or UTF-16 with a byte order mark, as Windows PowerShell writes.
+///
+/// # Errors
+/// The bytes are in another encoding, or binary.
+pub fn decode(bytes: &[u8]) -> Result<String, EncodingError> {
+    let after = |valid: &str| EncodingError { line: valid.matches('\n').count() + 1 };
+    let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
+        let mut text = String::with_capacity(bytes.len());
+        for decoded in char::decode_utf16(bytes.chunks_exact(2).map(|pair| unit([pair[0], pair[1]]))) {
+            text.push(decoded.map_err(|_| after(&text))?);
+        }
+        if bytes.chunks_exact(2).remainder().is_empty() { Ok(text) } else { Err(after(&text)) }
+    };
+    let text = match bytes {
+        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes)?,
+        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes)?,
+        _ => match std::str::from_utf8(bytes) {
+            Ok(text) => text.to_owned(),
+            Err(error) => return Err(after(&String::from_utf8_lossy(&bytes[..error.valid_up_to()]))),
+        },
+    };
+    // UTF-32, and UTF-16 without a byte order mark, decode to text with null characters.
+    match text.find('\0') {
+        Some(at) => Err(after(&text[..at])),
+        None => Ok(text),
+    }
+}
+
+/// Removes byte order marks from the starts of lines, where concatenated files have them, and converts line ends to
+/// `\n`. Line numbers stay those that an editor shows.
+pub fn normalize(text: &str) -> Cow<'_, str> {
+    if !text.contains([BYTE_ORDER_MARK, '\r']) {
+        return Cow::Borrowed(text);
+    }
+    let text = text.replace("\r\n", "\n").replace('\r', "\n");
+    text.split_inclusive('\n').map(|line| line.trim_start_matches(BYTE_ORDER_MARK)).collect()
+}
+
+/// Returns the token in a token file: the only line that is one word and not a comment, as commands print a sentence
+/// before a token. Without exactly one such line, returns the whole trimmed text.
+pub fn token_line(text: &str) -> &str {
+    let is_token = |line: &&str| !line.is_empty() && !line.starts_with('#') && !line.contains(char::is_whitespace);
+    let mut tokens = text.lines().map(str::trim).filter(is_token);
+    match (tokens.next(), tokens.next()) {
+        (Some(token), None) => token,
+        _ => text.trim(),
+    }
+}
+
+/// Cuts the middle out of an overlong message. Its start says where the problem is, and its end what to do.
+pub fn shorten(message: &str) -> Cow<'_, str> {
+    let head = message.char_indices().nth(MESSAGE_CHARS_MAX / 2);
+    let tail = message.char_indices().nth_back(MESSAGE_CHARS_MAX / 2);
+    match head.zip(tail) {
+        Some(((head, _), (tail, _))) if head < tail => format!("{}…{}", &message[..head], &message[tail..]).into(),
+        _ => message.into(),
+    }
+}
+
+/// Maps byte offsets in a text to line numbers in logarithmic time.
+#[derive(Debug, Clone)]
+pub struct LineIndex(Vec<usize>);
+
+impl LineIndex {
+    /// Indexes the line ends of `text`.
+    pub fn new(text: &str) -> Self {
+        Self(text.match_indices('\n').map(|(at, _)| at).collect())
+    }
+
+    /// Returns the line that contains `offset`, from 1.
+    pub fn line_of(&self, offset: usize) -> usize {
+        self.0.partition_point(|end| *end < offset) + 1
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand_xoshiro::Xoshiro256PlusPlus;
+    use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+
+    use super::*;
+
+    #[test]
+    fn random_text_is_the_same_however_it_was_saved() {
+        let mut random = Xoshiro256PlusPlus::seed_from_u64(45);
+        let mut below = |limit: usize| usize::try_from(random.next_u32()).unwrap() % limit;
+        for _ in 0..2000 {
+            let text: String = (0..below(12)).map(|_| ["a", " ", "\n", "é", "€", "🐘", "#"][below(7)]).collect();
+            for line_end in ["\n", "\r\n", "\r"] {
+                let plain = text.replace('\n', line_end);
+                let marked = format!("\u{feff}{plain}");
+                let little: Vec<u8> = marked.encode_utf16().flat_map(u16::to_le_bytes).collect();
+                let big: Vec<u8> = marked.encode_utf16().flat_map(u16::to_be_bytes).collect();
+                for bytes in [plain.as_bytes(), marked.as_bytes(), &little, &big] {
+                    assert_eq!(normalize(&decode(bytes).unwrap()), text, "{bytes:?}");
+                }
+            }
+            let offset = below(text.len() + 1);
+            let line = text.bytes().take(offset).filter(|byte| *byte == b'\n').count() + 1;
+            assert_eq!(LineIndex::new(&text).line_of(offset), line);
+            let noise: Vec<u8> = (0..below(8)).map(|_| [0xff, 0xfe, 0xd8, 0, b'\n', b'a'][below(6)]).collect();
+            assert!(!decode(&noise).is_ok_and(|text| text.contains('\0')), "{noise:?}");
+        }
+        assert_eq!(normalize("\u{feff}a\r\n\u{feff}b\r\n"), "a\nb\n");
+    }
+
+    #[test]
+    fn other_encodings_are_refused_with_the_line() {
+        for (bytes, line) in [(&b"a\n# caf\xe9\n"[..], 2), (b"a\0\n\0", 1), (b"\xff\xfe\0\0", 1), (b"\xff\xfe\n\0a", 2)]
+        {
+            assert_eq!(decode(bytes), Err(EncodingError { line }), "{bytes:?}");
+        }
+    }
+
+    #[test]
+    fn a_token_is_found_beside_sentences_and_comments() {
+        for text in ["abc", " abc \n\n", "#prod\nabc\n", "This token is shown once:\nabc\n"] {
+            assert_eq!(token_line(text), "abc");
+        }
+        assert_eq!(token_line("abc\ndef\n"), "abc\ndef", "two tokens are not guessed between");
+    }
+
+    #[test]
+    fn a_long_message_keeps_its_start_and_end() {
+        let long = format!("line 3: {} is wrong", "é".repeat(5000));
+        let short = shorten(&long);
+        assert!(short.starts_with("line 3: é") && short.ends_with("é is wrong") && short.chars().count() < 1010);
+        assert_eq!(shorten("short"), "short");
+    }
+}
