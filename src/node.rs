@@ -70,6 +70,7 @@ pub mod status;
 pub mod store_repair;
 pub mod takeover;
 mod tcp_pulses;
+mod timers;
 mod unreplicated;
 mod user_slots;
 mod version;

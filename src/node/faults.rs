@@ -339,6 +339,13 @@ impl Here<'_> {
             );
             return Some((text, service.required && !is_up));
         }
+        if is_up && service.needs_check {
+            let text = format!(
+                "service {name} on {node} needs a `check`: systemd knows no main process of its unit, so its death may \
+                 go unnoticed. Add a `check` in declared.toml, or make the unit `Type=forking` with a `PIDFile=`"
+            );
+            return Some((text, false));
+        }
         (is_wanted && service.state == ServiceState::Waiting).then(|| {
             let text = format!(
                 "service {name} on {node} has not started, as it waits for another service, for an address or for mirrored files. `hasup \
@@ -426,6 +433,7 @@ mod tests {
             done: false,
             held: false,
             required: false,
+            needs_check: false,
         }
     }
 
@@ -456,6 +464,8 @@ mod tests {
             assert_eq!(required.is_some_and(|(_, is_critical)| is_critical), text.is_some() && state != Running);
         }
         assert_eq!(told(ServiceStatus { held: true, ..service(Failed, 5) }), None, "root knows");
+        let blind = told(ServiceStatus { needs_check: true, required: true, ..service(Running, 0) }).unwrap();
+        assert!(blind.0.starts_with("service web on n1 needs a `check`") && !blind.1, "{blind:?}");
     }
 
     #[test]

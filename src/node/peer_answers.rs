@@ -182,6 +182,10 @@ impl PeerAnswers {
                 let text = shared.declarations.read().await.map_err(unable)?;
                 Ok(PeerResponse::Declared { hash: hash_of(text.as_bytes()), text: with_text.then_some(text) })
             }
+            PeerRequest::TimerStamps => {
+                let stamps = super::timers::own_stamps().await;
+                Ok(PeerResponse::TimerStamps(stamps.map_err(|error| unable(error.to_string()))?))
+            }
             PeerRequest::DeclaredThings => {
                 let postgres = shared.postgres.lasting_failure();
                 Ok(PeerResponse::DeclaredThings { things: shared.own_things(), fixed: shared.own_fixed(), postgres })

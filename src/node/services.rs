@@ -11,6 +11,7 @@ use super::Shared;
 use super::faults::Demand;
 use super::jobs::Left;
 use super::names::name_of;
+use super::timers::TimerHandover;
 use crate::ha::record::{Assignment, AssignmentReason, EventKind, MemberKind, WhyRecord};
 use crate::ha::state::NodeState;
 use crate::role::Taken;
@@ -84,6 +85,7 @@ impl Shared {
             fixed: self.fixed_elsewhere(state),
             jobs: Vec::new(),
             parted: self.own.parted.clone(),
+            last_runs: None,
         }
     }
 
@@ -187,6 +189,7 @@ pub(super) async fn follow(shared: Arc<Shared>) {
     let (mut told, mut tried): (_, Option<Instant>) = (None, None);
     let mut has_reads = Lasting::default();
     let mut left = Left::default();
+    let mut timers = TimerHandover::default();
     loop {
         let now = status.borrow_and_update().clone();
         if now.is_none() {
@@ -197,13 +200,15 @@ pub(super) async fn follow(shared: Arc<Shared>) {
         if let Some(Order::Active { news: Some(news), .. } | Order::Standby { news: Some(news), .. }) = &mut order {
             news.reads = has_reads.look(shared.has_reads());
         }
-        if let (Some(status), Some(Order::Active { news: Some(news), .. })) = (&now, &order) {
+        if let (Some(status), Some(Order::Active { news: Some(news), .. })) = (&now, &mut order) {
             if !news.taken.is_known() {
                 // the plan that goes with the role follows at once
                 order = None;
-            } else if left.prepare(&shared, news, status).await {
+            } else if left.prepare(&shared, news, status).await || timers.prepare(&shared, news, status).await {
                 // the role may have ended meanwhile
                 continue;
+            } else {
+                news.last_runs = timers.last_runs(news, status);
             }
         }
         let kind = order.as_ref().map(kind);

@@ -131,6 +131,8 @@ pub enum PeerRequest {
     Verdict,
     /// A comparison of the replicated state, in the encoding of the raft module; answered like `Raft`. From 0.11.0 on.
     Audit(#[serde(with = "bytes")] Vec<u8>),
+    /// Report the last runs of the persistent systemd timers on that machine. From 0.11.0 on.
+    TimerStamps,
 }
 
 /// What a node holds that was left behind: it runs neither PostgreSQL nor Raft any more, so none of it changes.
@@ -295,6 +297,8 @@ pub enum PeerResponse {
     HasAll(ClusterGeneration),
     /// To `Verdict`.
     Verdict(PeerVerdict),
+    /// To `TimerStamps`: microseconds since 1970 by unit name.
+    TimerStamps(std::collections::BTreeMap<String, u64>),
 }
 
 /// Something that root has declared, as it is on a node.
@@ -347,6 +351,7 @@ impl PeerResponse {
             | Self::UserSlots(_)
             | Self::MayReturn { .. }
             | Self::LeftSlots(_)
+            | Self::TimerStamps(_)
             | Self::Log(_)
             | Self::Salvage(_)
             | Self::HasAll(_)

@@ -45,6 +45,8 @@ pub(crate) struct Seen {
     pub(crate) failures: u32,
     /// Whether it was a task with an end, which it has reached: it counts as running.
     pub(crate) is_done: bool,
+    /// Whether only a check could detect its failure, and it has none.
+    pub(crate) needs_check: bool,
     /// Whether it is no longer declared, or declared otherwise: it stops, and its task ends.
     pub(crate) is_retired: bool,
 }
@@ -60,6 +62,7 @@ impl Seen {
             failure: None,
             failures: 0,
             is_done: false,
+            needs_check: false,
             is_retired: false,
         }
     }

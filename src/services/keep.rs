@@ -141,6 +141,10 @@ impl Runner {
         }
     }
 
+    fn restarts_itself(&self) -> bool {
+        matches!(self, Self::Unit(unit) if unit.restarts_itself())
+    }
+
     async fn retire(&self) {
         if let Self::Unit(unit) = self {
             unit.give_back().await;
@@ -228,7 +232,9 @@ impl Keeper {
             return None;
         }
         // whatever it had started goes with it
-        self.end(Duration::ZERO).await;
+        if !self.runner.restarts_itself() {
+            self.end(Duration::ZERO).await;
+        }
         Some(why)
     }
 
@@ -254,7 +260,11 @@ impl Keeper {
 
     async fn start(&mut self) -> Result<Begun, String> {
         match &mut self.runner {
-            Runner::Unit(unit) => unit.start(&self.alive).await,
+            Runner::Unit(unit) => {
+                let last_runs =
+                    self.board.borrow().news.last_runs.clone().filter(|_| self.service.runs == Runs::Active);
+                unit.start(&self.alive, last_runs.as_ref()).await
+            }
             Runner::Command(running) => {
                 let Service { name, what, runs, .. } = &self.service;
                 let What::Command(program) = what else { return Err("it is a unit".to_owned()) };
@@ -272,7 +282,17 @@ impl Keeper {
 
     async fn ended(&mut self) -> String {
         match &mut self.runner {
-            Runner::Unit(unit) => unit.ended(&self.alive).await,
+            Runner::Unit(unit) => {
+                let (board, service) = (&self.board, &self.service);
+                let report = |needs_check: bool| {
+                    let needs_check = needs_check && service.check.is_none();
+                    board.send_if_modified(|board| {
+                        let seen = board.services.get_mut(&service.name);
+                        seen.is_some_and(|seen| std::mem::replace(&mut seen.needs_check, needs_check) != needs_check)
+                    });
+                };
+                unit.ended(&self.alive, report).await
+            }
             Runner::Command(Some(running)) => running.ended().await.told,
             Runner::Command(None) => "it was not started".to_owned(),
         }
@@ -347,6 +367,9 @@ impl Keeper {
         tokio::select! {
             () = until(&mut self.seen, |board| !board.wants(&name)) => {}
             () = sleep(pause) => {}
+        }
+        if self.runner.restarts_itself() && !self.board.borrow().wants(&name) {
+            self.stop().await;
         }
     }
 }

@@ -13,7 +13,8 @@
 //! The board says what is so: the role, and how each entry is. Each task reconciles its own entry to it, again and again.
 //!
 //! The daemon runs as PostgreSQL's superuser does, so root takes nothing from it but the role with its generation and deadline, the
-//! names and addresses of the nodes, and names of interrupted work: never a command, a path or a user. Those are in a file that only root can write.
+//! names and addresses of the nodes, names of interrupted work, and the times of timers' last runs:
+//! never a command, a path or a user. Those are in a file that only root can write.
 //!
 //! At the deadline of the lease, what may run on the active node alone is killed. The fence does that, on a thread that nothing holds up: all
 //! else here may wait for a disk. The watchdog is a process that does the same where the fence hangs or `hasup root` has died.
@@ -38,6 +39,7 @@ mod orders;
 mod protocol;
 mod root;
 mod server;
+mod supervision;
 mod systemd;
 #[cfg(test)]
 mod tests;
@@ -47,6 +49,7 @@ mod tests_of_addresses;
 mod tests_of_fence;
 #[cfg(test)]
 mod tests_of_units;
+mod timers;
 mod told;
 mod unit;
 mod watchdog;
@@ -61,6 +64,7 @@ pub use root::forget_role;
 pub use server::{RootError, RootOptions, run};
 
 pub use systemd::Systemd;
+pub use timers::{LastRuns, TimerStamps, read_timer_stamps};
 pub use told::order;
 pub use unit::release_units;
 pub use watchdog::watch_over;

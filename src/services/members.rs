@@ -141,11 +141,21 @@ fn kill_group(leader: u32) {
 
 /// Tells whether a process lives in the process group `leader`.
 fn is_alive_in(pid: u32, leader: u32) -> bool {
-    let Ok(stat) = fs::read(format!("/proc/{pid}/stat")) else { return false };
+    process_group(pid) == Some(leader)
+}
+
+/// Returns whether a process exists and is not a zombie.
+pub(crate) fn is_alive(pid: u32) -> bool {
+    process_group(pid).is_some()
+}
+
+/// Returns the process group of a process, or `None` if the process is dead.
+fn process_group(pid: u32) -> Option<u32> {
+    let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
     let text = String::from_utf8_lossy(&stat);
     let mut fields = text.rsplit(')').next().unwrap_or_default().split_ascii_whitespace();
     let is_dead = matches!(fields.next(), Some("Z" | "X") | None);
-    !is_dead && fields.nth(1).and_then(|group| group.parse().ok()) == Some(leader)
+    fields.nth(1)?.parse().ok().filter(|_| !is_dead)
 }
 
 fn has_variable(pid: u32, wanted: &[u8]) -> bool {

@@ -9,7 +9,8 @@ use hasup_core::types::{BootTime, Generation, NodeName};
 use hasup_files::{Directory, DirectoryStatus};
 use serde::{Deserialize, Serialize};
 
-use super::declared::Declared;
+use super::declared::{Declared, Runs, What};
+use super::timers::LastRuns;
 
 /// The longest line that either side reads.
 pub(crate) const LINE_BYTES_MAX: u64 = 256 << 10;
@@ -114,6 +115,9 @@ pub struct News {
     /// Since 0.10.0.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub parted: String,
+    /// The last runs of the previous active node's timers. Sent only if [`RootStatus::has_timers`]. Since 0.11.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_runs: Option<LastRuns>,
 }
 
 impl News {
@@ -220,6 +224,9 @@ pub struct ServiceStatus {
     /// Whether the active role moves, once, where it cannot run.
     #[serde(default)]
     pub required: bool,
+    /// Whether it is a unit without a check, and systemd knows no main process of it. Since 0.11.0.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub needs_check: bool,
 }
 
 /// What an address is doing on this machine.
@@ -365,6 +372,9 @@ pub struct RootStatus {
     /// What it understands.
     #[serde(default)]
     pub speaks: u32,
+    /// Whether a timer is declared for the active node. Since 0.11.0.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_timers: bool,
 }
 
 impl RootStatus {
@@ -379,6 +389,7 @@ impl RootStatus {
             done: false,
             held: false,
             required: service.required,
+            needs_check: false,
         });
         let addresses = declared.addresses.iter().map(|address| AddressStatus {
             name: address.name.clone(),
@@ -405,6 +416,9 @@ impl RootStatus {
             addresses: addresses.collect(),
             hooks: hooks.collect(),
             files: files.collect(),
+            has_timers: declared.services.iter().any(|service| {
+                service.runs == Runs::Active && matches!(&service.what, What::Unit(unit) if unit.ends_with(".timer"))
+            }),
             ..Self::default()
         }
     }

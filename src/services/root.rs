@@ -27,7 +27,7 @@ use super::keep::keep;
 use super::members::Groups;
 use super::network::Kernel;
 use super::orders::Newest;
-use super::protocol::{HookState, Order, RootStatus, SPEAKS};
+use super::protocol::{HookState, Order, RootStatus, SPEAKS, ServiceState};
 use super::server::RootOptions;
 
 /// How long services may take to stop when this process is told to end: less than supervisors wait.
@@ -227,6 +227,7 @@ impl Root {
             let Some(seen) = board.services.get(&service.name) else { return false };
             (service.runs, service.state, service.done) = (seen.runs.to_string(), seen.state, seen.is_done);
             (service.failure, service.failures) = (seen.failure.clone(), seen.failures);
+            service.needs_check = seen.needs_check && seen.state == ServiceState::Running;
             true
         });
         for address in &mut status.addresses {

@@ -16,11 +16,17 @@ pub struct Systemd {
     pub systemctl: PathBuf,
     /// Where root's own units and additions to units are.
     pub units: PathBuf,
+    /// The directory in which systemd records the last runs of persistent timers.
+    pub timers: PathBuf,
 }
 
 impl Default for Systemd {
     fn default() -> Self {
-        Self { systemctl: PathBuf::from("systemctl"), units: PathBuf::from("/etc/systemd/system") }
+        Self {
+            systemctl: PathBuf::from("systemctl"),
+            units: PathBuf::from("/etc/systemd/system"),
+            timers: PathBuf::from("/var/lib/systemd/timers"),
+        }
     }
 }
 

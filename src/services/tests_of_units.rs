@@ -34,13 +34,15 @@ for unit in "$@"; do
         theirs.service) printf 'User=nobody\nExecStart={ path=FOLDER/open ; argv[]=open ; }\n' ;;
         esac
         if [ -e up/$unit ]; then echo ActiveState=active; else echo ActiveState=inactive; fi
-        printf 'ControlGroup=\nSlice=-.slice\nSubState=dead\nResult=success\n' ;;
+        printf 'ControlGroup=\nSlice=-.slice\nSubState=dead\nResult=success\n'
+        [ ! -e up/$unit ] || cat up/$unit ;;
     start)
         condition=$(sed -n 's/^ConditionPathExists=//p' units/$unit.d/50-hasup.conf)
-        [ -e "$condition" ] || exit 0
+        [ $unit = everywhere.service ] || [ -e "$condition" ] || exit 0
+        [ ! -e timers/stamp-$unit ] || stat -c %Y timers/stamp-$unit >stamp-at-start
         echo "start $unit" >>log
-        [ $unit = once.service ] || touch up/$unit ;;
-    stop) rm -f up/$unit ;;
+        [ $unit = once.service ] || cp next/$unit up/$unit 2>/dev/null || : >up/$unit ;;
+    stop) rm -f up/$unit; echo $unit >>stopped ;;
     esac
 done
 "#;
@@ -51,7 +53,9 @@ async fn machine(units: &[&str], more: &str) -> (tempfile::TempDir, Apart) {
     let systemctl = folder.path().join("systemctl");
     fs::write(&systemctl, SYSTEMCTL.replace("FOLDER", &folder.path().display().to_string())).unwrap();
     fs::set_permissions(&systemctl, fs::Permissions::from_mode(0o755)).unwrap();
+    // Files there hold further properties of a unit that is up, and of its next start.
     fs::create_dir(folder.path().join("up")).unwrap();
+    fs::create_dir(folder.path().join("next")).unwrap();
     let old = folder.path().join("units/alias.service.d");
     fs::create_dir_all(&old).unwrap();
     fs::write(old.join("50-hasup.conf"), "# Written by hasup: of an earlier release\n").unwrap();
@@ -62,7 +66,7 @@ async fn machine(units: &[&str], more: &str) -> (tempfile::TempDir, Apart) {
             format!("[[service]]\nname = \"{name}\"\nunit = \"{unit}\"\nruns = \"active\"\n")
         })
         .collect();
-    let systemd = Systemd { systemctl, units: folder.path().join("units") };
+    let systemd = Systemd { systemctl, units: folder.path().join("units"), timers: folder.path().join("timers") };
     let apart = Apart::with(&(declared + more), Some(systemd)).await;
     (folder, apart)
 }
@@ -98,6 +102,46 @@ async fn an_alias_a_task_and_a_timer_follow_the_role() {
     let additions = read("units/real.service.d/50-hasup.conf");
     assert!(additions.contains("\nStartLimitIntervalSec=0\n[Service]\nRestart=no\n"), "{additions}");
     assert!(read("units/job.service.d/50-hasup.conf").contains("may-run/job.service"));
+}
+
+#[tokio::test]
+async fn failures_are_seen_that_leave_a_unit_activating_or_populated() {
+    let everywhere = "[[service]]\nname = \"everywhere\"\nunit = \"everywhere.service\"\nruns = \"everywhere\"\n";
+    let (folder, machine) = machine(&["looping.service", "queue.service", "script.service"], everywhere).await;
+    let write = |path: &str, text: &str| fs::write(folder.path().join(path), text).unwrap();
+    let count = |path: &str, text: &str| fs::read_to_string(folder.path().join(path)).unwrap().matches(text).count();
+    let service = |status: &RootStatus, name: &str| status.services.iter().find(|it| it.name == name).cloned().unwrap();
+    let mut main = std::process::Command::new("sleep").arg("100").spawn().unwrap();
+    write("next/looping.service", "ActiveState=activating\nSubState=auto-restart\nResult=exit-code\n");
+    write("next/queue.service", &format!("MainPID={}\n", main.id()));
+    write("next/script.service", "Type=forking\nSubState=running\n");
+    machine.until(|status| is(status, "everywhere", ServiceState::Running)).await;
+    write("up/everywhere.service", "NRestarts=1\n");
+    machine.active(1, AMPLE).await;
+    machine.until(|status| service(status, "looping").failures >= 3 && service(status, "script").needs_check).await;
+    machine.until(|status| is(status, "queue", ServiceState::Running) && !service(status, "queue").needs_check).await;
+
+    write("next/queue.service", "");
+    write("up/queue.service", "ActiveState=failed\nResult=signal\n");
+    main.kill().unwrap();
+    main.wait().unwrap();
+    machine.until(|status| service(status, "queue").failures == 1 && is(status, "queue", ServiceState::Running)).await;
+    assert_eq!(count("log", "start queue.service"), 2);
+
+    machine.until(|status| service(status, "everywhere").failures == 1).await;
+    assert_eq!(count("stopped", "everywhere"), 0, "systemd has restarted it already");
+}
+
+#[tokio::test]
+async fn a_timer_starts_with_the_stamp_of_the_previous_active_node() {
+    let (folder, machine) = machine(&["night.timer"], "").await;
+    assert!(machine.link.status().unwrap().has_timers);
+    let stamps = ["night.timer", "../undeclared.timer"].map(|timer| (timer.to_owned(), 1_700_000_000_000_000));
+    let news = Some(News { last_runs: Some(LastRuns::Reported(stamps.into())), ..News::default() });
+    machine.link.tell(Order::Active { generation: Generation(1), until: boot_now() + AMPLE, news }).await.unwrap();
+    machine.until(|status| is(status, "night", ServiceState::Running)).await;
+    assert_eq!(fs::read_to_string(folder.path().join("stamp-at-start")).unwrap(), "1700000000\n");
+    assert_eq!(fs::read_dir(folder.path().join("timers")).unwrap().count(), 1);
 }
 
 #[tokio::test]

@@ -1,24 +1,31 @@
 //! A service that is a systemd unit. It starts and stops by hasup alone: not at boot, and not by itself after it has failed.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use hasup_core::sys::clock::boot_now;
 use hasup_core::sys::fs::{ensure_dir, write_durably, write_volatile};
 use hasup_core::sys::trusted;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::command::Alive;
-use super::members::{Members, mount_of_units};
+use super::members::{Members, is_alive, mount_of_units};
+use super::supervision::{Processes, Properties, Supervision, Verdict};
 use super::systemd::{ASK_LIMIT, Systemd};
+use super::timers::{LastRuns, advance_stamp};
 
 /// The file that holds hasup's additions to a unit.
 const FILE: &str = "50-hasup.conf";
 /// How often a unit is looked at by the kernel's word, which costs nothing.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How often systemd is asked about a unit that needs no process.
+/// How often systemd is asked about a unit without a main process.
 const ASK_EVERY: Duration = Duration::from_secs(5);
+/// How often systemd is asked while the main process lives. Its death is noticed at once, and each request costs a
+/// process.
+const HEALTHY_POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// How often systemd is asked while a unit is between two states.
+const CHANGING_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// systemd has its own limits for a start; this one is for a systemd that does not answer.
 const START_LIMIT: Duration = Duration::from_secs(600);
 
@@ -56,6 +63,9 @@ pub(crate) struct Unit {
     /// Where units find whether they may run.
     permits: PathBuf,
     systemd: Systemd,
+    supervision: Supervision,
+    /// Whether the unit has exited, and its own `Restart=` brings it back.
+    restarts_itself: bool,
 }
 
 /// How a start went.
@@ -71,7 +81,16 @@ impl Unit {
     /// Returns the unit `name`, whose permission to run is in `folder`.
     pub(crate) fn new(name: &str, is_owned: bool, folder: &Path, systemd: &Systemd) -> Self {
         let (name, permits) = (name.to_owned(), folder.join("may-run"));
-        Self { declared: name.clone(), name, triggered: None, is_owned, permits, systemd: systemd.clone() }
+        Self {
+            declared: name.clone(),
+            name,
+            triggered: None,
+            is_owned,
+            permits,
+            systemd: systemd.clone(),
+            supervision: Supervision::default(),
+            restarts_itself: false,
+        }
     }
 
     /// Returns the unit and what it starts.
@@ -172,16 +191,23 @@ impl Unit {
         }
     }
 
-    async fn facts(&self, name: &str) -> Result<BTreeMap<String, String>, String> {
-        self.systemd.show(name, &["ActiveState", "ControlGroup", "Result", "Slice", "SubState", "Type"]).await
+    async fn facts(&self, name: &str) -> Result<Properties, String> {
+        self.systemd.show(name, &Properties::NAMES).await.map(Properties)
     }
 
-    /// Starts the unit and waits until systemd says that it is up.
+    /// Starts the unit and waits until systemd says that it is up. A timer continues from its `last_runs` on another
+    /// node.
     ///
     /// # Errors
     /// The text that says why it is not.
-    pub(crate) async fn start(&mut self, alive: &Alive) -> Result<Begun, String> {
+    pub(crate) async fn start(&mut self, alive: &Alive, last_runs: Option<&LastRuns>) -> Result<Begun, String> {
+        self.restarts_itself = false;
         self.find().await?;
+        if let Some(last_runs) = last_runs.filter(|_| self.triggered.is_some())
+            && let Err(error) = advance_stamp(&self.systemd.timers, &self.name, last_runs)
+        {
+            tracing::warn!(%error, "could not record the last run of {}; its job may run again now", self.name);
+        }
         // the lease may end before systemd has an answer
         alive.note(self.members().await?, self.permits())?;
         ensure_dir(&self.permits, 0o755)
@@ -190,11 +216,11 @@ impl Unit {
         self.systemd.run(&["start", "--", &self.name], START_LIMIT).await?;
         alive.note(self.members().await?, self.permits())?;
         let facts = self.facts(&self.name).await.unwrap_or_default();
-        let is = |name: &str, value: &str| facts.get(name).is_some_and(|found| found == value);
-        match is_down(&facts) {
+        self.supervision = Supervision::new(&facts);
+        match facts.is_down() || facts.awaits_restart() {
             false => Ok(Begun::Up),
-            true if is("Type", "oneshot") && is("Result", "success") => Ok(Begun::Done),
-            true => Err(self.told_end(&facts)),
+            true if facts.get("Type") == "oneshot" && facts.get("Result") == "success" => Ok(Begun::Done),
+            true => Err(self.with_hint(&facts.exit())),
         }
     }
 
@@ -203,13 +229,9 @@ impl Unit {
     async fn members(&self) -> Result<Members, String> {
         let name = self.triggered.as_ref().unwrap_or(&self.name);
         let facts = self.facts(name).await?;
-        let named = facts.get("ControlGroup").filter(|group| !group.is_empty()).cloned();
-        let group = match named {
-            Some(group) => group,
-            None => {
-                let slice = facts.get("Slice").map_or("", String::as_str);
-                format!("{}/{}", self.systemd.root_group().await?, group_in(slice, name))
-            }
+        let group = match facts.get("ControlGroup") {
+            "" => format!("{}/{}", self.systemd.root_group().await?, group_in(facts.get("Slice"), name)),
+            group => group.to_owned(),
         };
         let mount = mount_of_units().ok_or("this machine has no control groups, so no unit can follow the role")?;
         Ok(Members::Group { folder: mount.join(group.trim_start_matches('/')), leader: None })
@@ -219,33 +241,54 @@ impl Unit {
     pub(crate) async fn is_active(&self) -> bool {
         for name in self.names() {
             // without an answer nothing is known to have changed
-            if self.facts(name).await.map_or(true, |facts| !is_down(&facts)) {
+            if self.facts(name).await.map_or(true, |facts| !facts.is_down()) {
                 return true;
             }
         }
         false
     }
 
-    fn told_end(&self, facts: &BTreeMap<String, String>) -> String {
-        let result = facts.get("Result").map_or("", String::as_str);
-        format!("the unit ended ({result}); `systemctl status {}` says more", self.name)
+    fn with_hint(&self, failure: &str) -> String {
+        format!("{failure}; `systemctl status {}` says more", self.name)
     }
 
-    /// Returns how the unit ended, once it has.
-    pub(crate) async fn ended(&self, alive: &Alive) -> String {
+    /// Waits until the unit fails or exits, and returns how. Meanwhile reports whether the unit needs a check.
+    pub(crate) async fn ended(&mut self, alive: &Alive, report_needs_check: impl Fn(bool)) -> String {
+        // a timer goes on, whatever becomes of what it starts
+        let is_timer = self.triggered.is_some();
+        let is_populated = || !is_timer && alive.members().is_some_and(|members| !members.is_gone());
         loop {
-            let is_populated = alive.members().is_some_and(|members| !members.is_gone());
-            // a timer goes on, whatever becomes of what it starts
-            if is_populated && self.triggered.is_none() {
-                sleep(LOOK_EVERY).await;
+            let Ok(facts) = self.facts(&self.name).await else {
+                sleep(ASK_EVERY).await;
                 continue;
-            }
-            match self.facts(&self.name).await {
-                Ok(facts) if is_down(&facts) => return self.told_end(&facts),
-                // one that stays active without a process, or has restarted
-                _ => sleep(ASK_EVERY).await,
+            };
+            let is_main_alive = || facts.main_pid().is_some_and(is_alive);
+            let processes = Processes { is_main_alive: is_main_alive(), is_populated: is_populated() };
+            match self.supervision.judge(&facts, processes, boot_now()) {
+                Verdict::Failed(failure) => return self.with_hint(&failure),
+                Verdict::Restarted(failure) => {
+                    self.restarts_itself = !self.is_owned;
+                    return self.with_hint(&failure);
+                }
+                Verdict::Changing => sleep(CHANGING_POLL_INTERVAL).await,
+                Verdict::Running { needs_check } => {
+                    report_needs_check(needs_check);
+                    if processes.is_main_alive {
+                        wait_while(is_main_alive, HEALTHY_POLL_INTERVAL).await;
+                    } else if processes.is_populated {
+                        wait_while(&is_populated, ASK_EVERY).await;
+                    } else {
+                        sleep(ASK_EVERY).await;
+                    }
+                }
             }
         }
+    }
+
+    /// Returns whether the last failure is left to the unit's own `Restart=`. Only a unit that runs everywhere may
+    /// restart without hasup, and stopping it would kill children that `KillMode=process` is meant to keep.
+    pub(crate) fn restarts_itself(&self) -> bool {
+        self.restarts_itself
     }
 
     async fn tell_to_stop(&self, words: &[&str], limit: Duration) -> Result<(), String> {
@@ -275,7 +318,7 @@ impl Unit {
                 break;
             }
             let facts = self.facts(&self.name).await.unwrap_or_default();
-            if matches!(facts.get("SubState").map(String::as_str), Some("stop" | "stop-post")) {
+            if matches!(facts.get("SubState"), "stop" | "stop-post") {
                 // it takes back what it has done to the machine, and may end that
                 alive.clear();
                 left = None;
@@ -291,8 +334,14 @@ fn program_of(command: &str) -> Option<&str> {
     Some(command.split_once("path=")?.1.split(" ;").next()?.trim())
 }
 
-fn is_down(facts: &BTreeMap<String, String>) -> bool {
-    matches!(facts.get("ActiveState").map(String::as_str), Some("inactive" | "failed"))
+/// Polls `condition` until it is false, for at most `longest`.
+async fn wait_while(condition: impl Fn() -> bool, longest: Duration) {
+    let poll = async {
+        while condition() {
+            sleep(LOOK_EVERY).await;
+        }
+    };
+    let _has_timed_out = timeout(longest, poll).await;
 }
 
 /// Returns where systemd will have the unit `name` of `slice`, below its own group.
