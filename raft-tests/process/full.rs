@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use raft_tests::program::{beside_one, lacks_postgres, lacks_time, skip};
 
-use crate::node::{Node, is_whole, pause, until_check};
+use crate::node::{Node, active, is_whole, pause, until_check};
 
 /// What may pass until a full disk is seen and the role has moved, on a busy machine.
 const LIMIT: Duration = Duration::from_secs(90);
@@ -20,8 +20,10 @@ impl Disk {
     fn mount(node: &Node) -> Option<Self> {
         let folder = node.data_dir();
         fs::create_dir(&folder).unwrap();
-        let mounted =
-            Command::new("mount").args(["-t", "tmpfs", "-o", "size=800m,mode=0700", "tmpfs"]).arg(&folder).status();
+        let mounted = Command::new("mount")
+            .args(["-t", "tmpfs", "-o", "size=800m,nr_inodes=20000,mode=0700", "tmpfs"])
+            .arg(&folder)
+            .status();
         mounted.is_ok_and(|ended| ended.success()).then_some(Self(folder))
     }
 
@@ -39,6 +41,17 @@ impl Disk {
         for _ in 0..free.saturating_sub(left) >> 20 {
             file.write_all(&vec![0; 1 << 20]).unwrap();
         }
+    }
+
+    /// Creates empty files in a directory until no inode is left, and returns that directory.
+    fn use_up_inodes(&self) -> PathBuf {
+        let junk = self.0.join("junk");
+        fs::create_dir_all(&junk).unwrap();
+        let mut number = fs::read_dir(&junk).unwrap().count();
+        while File::create(junk.join(number.to_string())).is_ok() {
+            number += 1;
+        }
+        junk
     }
 
     fn empty(&self) {
@@ -176,5 +189,18 @@ fn a_node_whose_disk_is_nearly_full_is_no_candidate_while_its_postgresql_still_r
     two.until("the check that passes", |status| check(status)["is_passing"] == true);
     three.until("a whole cluster", is_whole);
     three.json(&["switchover"]);
-    two.until("the preferred node active", |status| status["active"] == "n155");
+    two.until("the preferred node active", |status| status["active"] == "n155" && status["active_ready"] == true);
+
+    // no inode is left on the active node, while `df` shows room
+    two.until("a whole cluster", is_whole);
+    let junk = disk.use_up_inodes();
+    until_check(&one, "a full disk", |ended| {
+        disk.use_up_inodes();
+        ended.code == Some(2) && ended.out.contains("n155's ") && ended.out.contains("inodes")
+    });
+    one.until("another active node", |status| status["active"].as_str().is_some_and(|active| active != "n155"));
+    let others = [&one, &three];
+    others[active(&others)].sql("create table written as select 1");
+    fs::remove_dir_all(junk).unwrap();
+    until_check(&one, "no full disk", |ended| !ended.out.contains("inodes"));
 }

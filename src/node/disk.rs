@@ -11,7 +11,6 @@ use super::Shared;
 use crate::ha::durable::DataState;
 use crate::ha::trouble::Trouble;
 use crate::postgres::controldata::system_identifier;
-use crate::postgres::layout::{free_bytes, size_bytes};
 use crate::sys::clock::boot_now;
 use crate::sys::fs::{PROBE, is_read_only, try_to_write, write_durably};
 use crate::sys::rest::rest;
@@ -21,6 +20,11 @@ pub(super) const LOOK_EVERY: Duration = Duration::from_secs(2);
 /// A disk with less room is nearly full, as is one with less than a hundredth of it free, if that is not plenty.
 const LOW_BYTES: u64 = 64 << 20;
 const PLENTY_BYTES: u64 = 1 << 30;
+/// The same limits for inodes.
+const LOW_INODES: u64 = 256;
+const PLENTY_INODES: u64 = 10_000;
+/// With fewer inodes a disk is full, although the probe may get one: a new table with its index and TOAST table takes about as many.
+const FULL_INODES: u64 = 8;
 /// What is written to a disk that is nearly full, to see whether it takes writes.
 const PROBE_BYTES: usize = 256 << 10;
 /// A disk is called full, or read-only, after so many such writes in a row have failed for that reason: of nodes that share a disk,
@@ -49,22 +53,48 @@ impl Room {
         }
     }
 
+    /// Judges a file system with `free` of `total` inodes. One that allocates inodes on demand reports a total of 0.
+    fn of_inodes(total: u64, free: u64) -> Self {
+        if total == 0 || free >= LOW_INODES.max((total / 100).min(PLENTY_INODES)) {
+            Self::Enough
+        } else if free >= FULL_INODES {
+            Self::Low
+        } else {
+            Self::Full
+        }
+    }
+
     /// Looks at the disk under `folder`. One that cannot be looked at is not called full.
     fn look(folder: &Path) -> Self {
-        if try_to_write(folder).is_err_and(|error| is_read_only(&error)) {
-            return Self::ReadOnly;
+        match try_to_write(folder) {
+            Err(error) if is_read_only(&error) => return Self::ReadOnly,
+            // a quota, or the space for metadata, can run out while the file system reports room
+            Err(error) if is_full(&error) => return Self::Full,
+            Ok(()) | Err(_) => {}
         }
-        let (Ok(size), Ok(free)) = (size_bytes(folder), free_bytes(folder)) else { return Self::Enough };
-        Self::of(size, free, || {
+        let Ok(stat) = rustix::fs::statvfs(folder) else { return Self::Enough };
+        let by_bytes = Self::of(stat.f_blocks * stat.f_frsize, stat.f_bavail * stat.f_frsize, || {
             let probe = folder.join(PROBE);
             let written = write_durably(&probe, &vec![0xA5; PROBE_BYTES], 0o600);
             // One that failed may have left nothing to remove.
             let _ = std::fs::remove_file(&probe);
-            let is_full =
-                |error: std::io::Error| matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded);
-            !written.is_err_and(is_full)
-        })
+            !written.is_err_and(|error| is_full(&error))
+        });
+        by_bytes.max(Self::of_inodes(stat.f_files, stat.f_favail))
     }
+}
+
+fn is_full(error: &std::io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded)
+}
+
+/// Returns the message for `trouble` of the node `name`. A full disk gets a hint, as it may look half empty.
+pub(super) fn describe(trouble: Trouble, name: &str) -> String {
+    let text = trouble.of(name);
+    if trouble.is_of_disk() && trouble != Trouble::DiskReadOnly {
+        return format!("{text}. If `df -h` shows room, inodes (`df -i`) or a quota have run out: delete files");
+    }
+    text
 }
 
 /// The same failure in a row.
@@ -109,7 +139,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
         let is_new = shared.disk.send_if_modified(|known| std::mem::replace(known, trouble) != trouble);
         if is_new {
             match trouble {
-                Some(trouble) => tracing::error!("{}", trouble.of(shared.own.name.as_str())),
+                Some(trouble) => tracing::error!("{}", describe(trouble, shared.own.name.as_str())),
                 None => tracing::info!("the disk works again"),
             }
             shared.signals.news.notify_one();
@@ -219,5 +249,15 @@ mod tests {
         assert_eq!(of(4_000_000, 2000), Room::Enough, "two gigabytes are plenty");
         assert_eq!(of(4_000_000, 1000), Room::Low);
         assert_eq!(of(1000, 0), Room::Full);
+    }
+
+    #[test]
+    fn a_disk_is_low_or_full_by_its_inodes() {
+        use Room::{Enough, Full, Low};
+        let cases = [(0, 0), (4000, 256), (4000, 255), (500_000, 4999), (90_000_000, 10_000), (4000, 8), (4000, 7)];
+        assert_eq!(
+            cases.map(|(total, free)| Room::of_inodes(total, free)),
+            [Enough, Enough, Low, Low, Enough, Low, Full]
+        );
     }
 }
