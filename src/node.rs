@@ -44,6 +44,7 @@ pub mod keys;
 mod leader;
 mod leader_link;
 mod left_behind;
+mod listeners;
 mod log_mark;
 mod mirrored;
 mod names;

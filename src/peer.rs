@@ -34,7 +34,7 @@ mod tests;
 pub use client::{PeerAddress, PeerClient, PeerError};
 pub use message::{
     Addresses, DaemonStart, DeclaredFault, DeclaredThing, HeldDatabase, Holdings, PeerRefusal, PeerRequest,
-    PeerResponse, PeerVerdict,
+    PeerResponse, PeerVerdict, PostgresAtAddress,
 };
 pub use server::{PeerService, serve};
 

@@ -10,9 +10,9 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use nix::sched::{CloneFlags, unshare};
-use raft_tests::program::{lacks_hosts, lacks_postgres, lacks_time, over_ipv6, skip};
+use raft_tests::program::{beside_one, lacks_hosts, lacks_postgres, lacks_time, over_ipv6, skip};
 
-use crate::node::{Ended, Node, pause, three};
+use crate::node::{Ended, Node, is_whole, pause, three};
 use crate::services::Root;
 
 /// A service that has failed is told for a minute after it runs again, and a busy machine takes its time.
@@ -249,6 +249,64 @@ fn check_says_what_is_not_as_declared_until_it_is() {
     let played = std::thread::spawn(|| {
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
         play();
+    });
+    if let Err(panic) = played.join() {
+        std::panic::resume_unwind(panic);
+    }
+}
+
+/// Aim: `check` agrees with a client of a virtual IP. Method: one of three nodes listens at its own address only.
+fn move_an_address_to_a_node_that_does_not_listen() {
+    sh("ip link set lo up");
+    let mut nodes = [111, 112, 113].map(Node::new);
+    let listen_everywhere = |node: &Node| {
+        fs::write(node.folder.path().join("node.toml"), "postgres.listen = [\"0.0.0.0\"]\n").unwrap();
+    };
+    nodes[..2].iter().for_each(listen_everywhere);
+    let [one, two, three] = &mut nodes;
+    let started = one.start(&[]);
+    let token = started["join_token"].as_str().unwrap();
+    two.join(one, token);
+    three.join(one, token);
+    one.until("a whole cluster", is_whole);
+    for node in &nodes {
+        let declared = "[[address]]\nname = \"front\"\nip = \"10.9.0.100/24\"\ninterface = \"a0\"\n";
+        fs::write(node.folder.path().join("declared.toml"), declared).unwrap();
+    }
+    // Each takes addresses in a network of its own, so that none sees the address as another's.
+    let network = "ip link set lo up; ip link add a0 type veth peer name b0; ip link set a0 up; ip link set b0 up; \
+                   ip addr add 10.9.0.1/24 dev a0";
+    let _roots = nodes.each_ref().map(|node| Root::apart(node, network));
+    sh("ip addr add 10.9.0.100/32 dev lo");
+    let connects = |node: &Node| TcpStream::connect(("10.9.0.100", node.ports[2])).is_ok();
+    assert_eq!(nodes.each_ref().map(connects), [true, true, false]);
+
+    let said = "PostgreSQL on n113 does not listen at the address front (10.9.0.100), but it does on n11";
+    until_each(&nodes, "a warning", |ended| ended.code == Some(1) && ended.out.contains(said));
+    nodes[0].json(&["switchover", "n113"]);
+    let critical = format!("HASUP CRITICAL: {said}");
+    until_each(&nodes, "a critical verdict", |ended| ended.code == Some(2) && ended.out.starts_with(&critical));
+
+    // the advice
+    listen_everywhere(&nodes[2]);
+    nodes[2].stop();
+    nodes[2].run();
+    until_each(&nodes, "all is well", |ended| ended.code == Some(0) && connects(&nodes[2]));
+}
+
+#[test]
+fn check_reports_an_address_at_which_postgresql_does_not_listen_on_every_node() {
+    let name = "check_reports_an_address_at_which_postgresql_does_not_listen_on_every_node";
+    if let Some(why) = lacks_postgres().or_else(lacks_hosts) {
+        return skip(name, &why);
+    }
+    if over_ipv6() {
+        return skip(name, "it has a network of its own");
+    }
+    let _place = beside_one();
+    let played = std::thread::spawn(|| {
+        unshare(CloneFlags::CLONE_NEWNET).unwrap();
+        move_an_address_to_a_node_that_does_not_listen();
     });
     if let Err(panic) = played.join() {
         std::panic::resume_unwind(panic);

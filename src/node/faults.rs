@@ -14,11 +14,12 @@ use hasup_services::{
 use parking_lot::Mutex;
 
 use super::Shared;
+use super::listeners::{self, Listeners};
 use super::names::name_of;
 use super::services::{FAILURES_TOLD, moved_for, rule_of};
 use super::status::{DeclaredStatus, TroubleStatus, millis};
 use crate::ha::record::MemberKind;
-use crate::peer::{DeclaredFault, DeclaredThing, PeerRequest, PeerResponse};
+use crate::peer::{DeclaredFault, DeclaredThing, PeerRequest, PeerResponse, PostgresAtAddress};
 use crate::sys::clock::boot_now;
 use crate::sys::rest::rest;
 use crate::tables::State;
@@ -56,6 +57,8 @@ struct Said {
     fixed: Vec<IpAddr>,
     /// Why its PostgreSQL does not run or follow.
     postgres: Option<String>,
+    /// Whether its PostgreSQL listens at each declared address.
+    listening: Vec<PostgresAtAddress>,
 }
 
 /// What is known of all that is declared.
@@ -67,6 +70,8 @@ pub(super) struct Faults {
     others: Mutex<BTreeMap<NodeId, Said>>,
     /// What `hasup root` said last, or what is in the file, while it says nothing.
     known: Mutex<RootStatus>,
+    /// The addresses at which this node's PostgreSQL listens.
+    pub(super) listeners: Listeners,
 }
 
 impl Faults {
@@ -125,6 +130,22 @@ impl ToldOfDeclared {
             self.notes.push(text);
         }
     }
+
+    /// Adds the nodes whose PostgreSQL does not listen at an address at which that of another node does.
+    fn compare_listeners(&mut self, reports: Vec<(NodeId, Vec<PostgresAtAddress>)>, state: &State) {
+        let (ids, named): (Vec<_>, Vec<_>) =
+            reports.into_iter().map(|(id, all)| (id, (name_of(id, state), all))).unzip();
+        for (id, (node, addresses)) in ids.into_iter().zip(&named) {
+            for address in addresses {
+                let Some(trouble) = listeners::mismatch(node, address, &named) else { continue };
+                self.troubles.entry(id).or_default().push(trouble);
+                for thing in &mut self.things {
+                    thing.is_ok &=
+                        !(thing.node == *node && thing.kind == Kind::Address.as_str() && thing.name == address.name);
+                }
+            }
+        }
+    }
 }
 
 /// Asks the other nodes how what is declared is there, again and again. Ends with the node.
@@ -135,8 +156,8 @@ pub(super) async fn ask(shared: Arc<Shared>) {
         let asked = others.map(async |member| {
             let request = PeerRequest::DeclaredThings;
             match shared.network.peers.call(member.id, MemberProtocol::Bulk, request, ANSWER_LIMIT).await {
-                Ok(PeerResponse::DeclaredThings { things, fixed, postgres }) => {
-                    Some((member.id, Said { at: boot_now(), things, fixed, postgres }))
+                Ok(PeerResponse::DeclaredThings { things, fixed, postgres, listening }) => {
+                    Some((member.id, Said { at: boot_now(), things, fixed, postgres, listening }))
                 }
                 Ok(_) | Err(_) => None,
             }
@@ -186,6 +207,12 @@ impl Shared {
         self.own_fixed().into_iter().map(|ip| (self.own.me, ip)).chain(others).collect()
     }
 
+    /// Returns whether this node's PostgreSQL listens at each declared address.
+    pub(super) fn own_listening(&self) -> Vec<PostgresAtAddress> {
+        let addresses = self.services.status().map(|status| status.addresses).unwrap_or_default();
+        self.declarations.faults.listeners.at(&addresses)
+    }
+
     /// Returns why the PostgreSQL of `node` does not run or follow, once that lasts.
     pub(super) fn postgres_failure(&self, node: NodeId) -> Option<String> {
         match node == self.own.me {
@@ -201,11 +228,14 @@ impl Shared {
             told.take((self.own.me, self.own.name.to_string()), true, thing, Duration::ZERO);
         }
         let now = boot_now();
+        let mut listening = vec![(self.own.me, self.own_listening())];
         for (node, said) in self.declarations.faults.others.lock().iter() {
+            listening.push((*node, said.listening.clone()));
             for thing in &said.things {
                 told.take((*node, name_of(*node, state)), false, thing.clone(), now.since(said.at));
             }
         }
+        told.compare_listeners(listening, state);
         told
     }
 

@@ -188,7 +188,8 @@ impl PeerAnswers {
             }
             PeerRequest::DeclaredThings => {
                 let postgres = shared.postgres.lasting_failure();
-                Ok(PeerResponse::DeclaredThings { things: shared.own_things(), fixed: shared.own_fixed(), postgres })
+                let (things, fixed, listening) = (shared.own_things(), shared.own_fixed(), shared.own_listening());
+                Ok(PeerResponse::DeclaredThings { things, fixed, postgres, listening })
             }
             PeerRequest::UserSlots { lacking } => {
                 shared.user_slots.note_lacking(from, lacking);

@@ -57,6 +57,13 @@ pub(super) async fn look(shared: Arc<Shared>) {
         rest(LISTENING_EVERY).await;
         let own = shared.store.state().members.get(&shared.own.me).cloned();
         if let Some(own) = own.filter(|_| shared.postgres_process().is_some()) {
+            let has_addresses = shared.services.status().is_some_and(|status| !status.addresses.is_empty());
+            if has_addresses
+                && runs(&shared)
+                && let Err(error) = shared.declarations.faults.listeners.refresh(own.postgres_port)
+            {
+                tracing::debug!(%error, "could not read at which addresses PostgreSQL listens, retrying");
+            }
             let mut listens = shared.listens_everywhere(&own).await;
             if !listens {
                 // it may just be starting

@@ -277,6 +277,9 @@ pub enum PeerResponse {
         /// Why PostgreSQL does not run or follow there, once that lasts. Since 0.9.0.
         #[serde(default)]
         postgres: Option<String>,
+        /// Whether PostgreSQL listens at each declared address. Since 0.11.0.
+        #[serde(default)]
+        listening: Vec<PostgresAtAddress>,
     },
     /// To `UserSlots`, in the encoding of the node.
     UserSlots(#[serde(with = "bytes")] Vec<u8>),
@@ -312,6 +315,19 @@ pub struct DeclaredThing {
     pub fault: Option<DeclaredFault>,
     /// Why it could not run there if the node became active.
     pub hindrance: Option<String>,
+}
+
+/// The state of a node's PostgreSQL at one declared address.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PostgresAtAddress {
+    /// The name under which the address is declared.
+    pub name: String,
+    /// The address.
+    pub ip: IpAddr,
+    /// Whether PostgreSQL accepts connections at the address while the node has it.
+    pub listens: bool,
+    /// Whether the node has the address now.
+    pub is_assigned: bool,
 }
 
 /// What is wrong with something that is declared.
