@@ -477,3 +477,71 @@ fn a_base_backup_takes_writes_without_hasup_and_a_new_cluster_takes_it_over() {
     assert_eq!(set.code, Some(0), "{set:?}");
     until_check(&two, "nothing to complain of", |ended| ended.code == Some(0));
 }
+
+/// Aim: the manual's restore to a point in time gives a cluster with the rows of that time, which admits the application and leaves the
+/// archive alone. Method: the manual's own commands, on a cluster with more connections than `postgresql.conf` has.
+#[test]
+fn a_point_in_time_restore_by_the_manual_serves_the_application() {
+    let name = "a_point_in_time_restore_by_the_manual_serves_the_application";
+    if let Some(why) = lacks_postgres() {
+        return skip(name, &why);
+    }
+    let _place = beside_one();
+    let [mut one, mut two] = [79, 80].map(Node::new);
+    let place = one.folder.path().join("srv");
+    let [archive, restored, plain] =
+        ["archive", "restored", "plain"].map(|name| place.join(name).display().to_string());
+    fs::create_dir_all(&archive).unwrap();
+    as_root(&["chown", "-R", "postgres:", &place.display().to_string()]);
+    one.start(&[]);
+    let (bin, sock, port) = (programs(), one.data_dir().join("sock").display().to_string(), one.ports[2].to_string());
+    let back_up = |to: &str| {
+        as_postgres(&bin.join("pg_basebackup"), &["-h", &sock, "-p", &port, "-D", to, "-c", "fast", "--no-sync"]);
+    };
+
+    // with default settings, archive recovery needs no option but the command
+    back_up(&plain);
+    as_postgres(Path::new("touch"), &[&format!("{plain}/recovery.signal")]);
+    let options = format!("-c restore_command=false -c listen_addresses= -k {}", place.display());
+    let server = |words: &[&str]| as_postgres(&bin.join("pg_ctl"), &[&["-D", &plain, "-s", "-w"], words].concat());
+    server(&["-o", &options, "start"]);
+    server(&["-m", "immediate", "stop"]);
+
+    one.json(&["postgres", "set", "max_connections=130"]);
+    // in the database's own file, so that the backup has it
+    let conf = Path::new(&one.sql("show data_directory")).join("postgresql.conf");
+    fs::write(&conf, fs::read_to_string(&conf).unwrap() + &format!("archive_command = 'cp %p {archive}/%f'\n"))
+        .unwrap();
+    one.stop();
+    one.run();
+    one.until("an active node", |status| status["active_ready"] == true);
+    assert_eq!(one.sql("show max_connections"), "130");
+    one.sql_in("app", "create table kept (row int); grant select on kept to app");
+    back_up(&restored);
+    one.sql_in("app", "insert into kept values (1)");
+    let time = one.sql("select clock_timestamp()");
+    one.sql_in("app", "insert into kept values (2)");
+    let last = one.sql("select pg_walfile_name(pg_switch_wal())");
+    let deadline = Instant::now() + Duration::from_secs(60);
+    while one.sql(&format!("select coalesce(last_archived_wal >= '{last}', false) from pg_stat_archiver")) != "t" {
+        assert!(Instant::now() < deadline, "{last} is not archived");
+        pause();
+    }
+
+    let (_, section) = include_str!("../../src/manual/operate.md").split_once("**A point in time**").unwrap();
+    let commands = section.split("```").nth(1).unwrap().trim_start_matches("sh");
+    let commands = commands
+        .replace("/srv/", &format!("{}/", place.display()))
+        .replace("/usr/lib/postgresql/15/bin", &bin.display().to_string())
+        .replace("2026-03-01 12:00:00+00", &time);
+    let replayed = Command::new("sh").args(["-ec", &commands]).output().unwrap();
+    assert!(replayed.status.success(), "{replayed:?}");
+
+    two.start(&["--adopt", &restored]);
+    two.json(&["password", "--generate"]);
+    let dsn = two.json(&["dsn"]);
+    let query = ["-XAtw", "-c", "select string_agg(row::text, ' ') from kept", "-d", dsn["uri"].as_str().unwrap()];
+    assert_eq!(as_postgres(&bin.join("psql"), &query).trim(), "1");
+    assert_eq!(two.sql("show archive_command"), "/bin/true");
+    until_check(&two, "nothing to complain of", |ended| ended.code == Some(0));
+}

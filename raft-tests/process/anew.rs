@@ -91,7 +91,7 @@ fn another_machine_takes_the_place_of_a_lost_one() {
         return skip(name, &why);
     }
     let _place = beside_one();
-    let [one, mut two, mut three] = three(194, &[]);
+    let [one, two, mut three] = three(194, &[]);
     one.sql("create table kept as select generate_series(1, 1000) as row");
     one.json(&["nodes", "set", "n196", "priority=150"]);
     one.hasup(&["nodes", "replace", "n196"])
@@ -102,11 +102,18 @@ fn another_machine_takes_the_place_of_a_lost_one() {
     (at_its_place.name, at_its_place.host, at_its_place.ports) = (three.name.clone(), three.host.clone(), three.ports);
     let three = replaced(&one, &three, at_its_place);
 
+    // the founder, so that the cluster's first connection string names no member any more
+    one.json(&["switchover", &two.name]);
+    let (one, mut two) = (two, one);
+    one.until("a whole cluster", |status| is_whole(status) && status["active_ready"] == true);
     two.kill();
     let mut elsewhere = Node::new(198);
     elsewhere.name.clone_from(&two.name);
     let new_two = replaced(&one, &two, elsewhere);
     assert_eq!(new_two.sql("select count(*) from kept"), "1000");
+    crate::node::until_check(&one, "a healthy cluster", |ended| ended.code == Some(0));
+    let notes = one.json(&["status"])["cluster"]["notes"].to_string();
+    assert!(notes.contains("clients whose connection string is from before"), "{notes}");
 
     // the former one comes back, and is nobody
     two.run();

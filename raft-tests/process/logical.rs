@@ -307,8 +307,10 @@ fn a_consumer_of_changes_reads_on_after_a_switchover_with_any_postgresql() {
         status["cluster"]["warnings"].to_string().contains("logical replication slot changes")
     });
     assert!(told["cluster"]["warnings"].to_string().contains("must start anew"), "{told}");
-    // whoever has made it again is told nothing more
-    nodes[next].sql("select pg_create_logical_replication_slot('changes', 'test_decoding')");
+    // the advice for an operator who no longer needs it
+    let dismissal = "select pg_create_physical_replication_slot('changes')";
+    assert!(told["cluster"]["warnings"].to_string().contains(dismissal), "{told}");
+    nodes[next].sql(dismissal);
     nodes[next].until("nothing more to do", |status| {
         !status["cluster"]["warnings"].to_string().contains("logical replication slot changes")
     });

@@ -80,7 +80,11 @@ fn settings_and_access_rows_are_made_once_for_all_nodes() {
     assert!(!nodes.iter().any(visits));
 
     // what was made on one node alone is told
+    one.sql("alter system set wal_log_hints = off");
     one.sql("alter system set temp_buffers = '9MB'");
     let told = one.until("a note", |status| status["cluster"]["notes"].to_string().contains("temp_buffers"));
     assert!(told["cluster"]["notes"].to_string().contains("on n171 by ALTER SYSTEM"), "{told}");
+    // what hasup has undone leaves nothing to fix
+    let undone = |status: &Value| status["cluster"]["notes"].to_string().contains("had changed wal_log_hints");
+    assert_eq!(one.until("a note of the undone setting", undone)["cluster"]["warnings"], serde_json::json!([]));
 }

@@ -15,7 +15,6 @@ use super::status::{DeclaredStatus, moment};
 use crate::ha::record::{Member, MemberKind};
 use crate::ha::timing::Timing;
 use crate::postgres::settings::NO_FILE;
-use crate::sys::clock::wall_now;
 use crate::tables::State;
 
 /// How long PostgreSQL may take to answer at a declared address.
@@ -39,8 +38,8 @@ impl Dsn {
     }
 }
 
-/// Says that clients who have the string of an earlier time cannot write.
-fn outdated(state: &State, now: Duration) -> Option<String> {
+/// Returns the note that clients with an earlier connection string cannot write. It is no warning, as hasup cannot know whether any exist.
+pub(super) fn outdated(state: &State, now: Duration) -> Option<String> {
     let former = state.lost_clients(u64::try_from(now.as_millis()).unwrap_or(u64::MAX))?;
     Some(format!(
         "clients whose connection string is from before {} cannot write: it names {}, and the active node is another one now. Give \
@@ -51,12 +50,6 @@ fn outdated(state: &State, now: Duration) -> Option<String> {
 }
 
 impl Shared {
-    /// Returns what keeps clients from connecting although the cluster works.
-    pub(super) fn client_warnings(&self, state: &State) -> Vec<String> {
-        let password = self.password_warning().map(|warning| format!("{}: {warning}", self.own.name));
-        password.into_iter().chain(outdated(state, wall_now())).collect()
-    }
-
     /// Returns a declared address where the PostgreSQL that takes writes answers: who connects there need not try dead hosts first.
     pub(super) async fn leading_address(&self) -> Option<String> {
         let state = self.store.state();

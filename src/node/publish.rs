@@ -139,10 +139,11 @@ impl Publisher {
         }
         cluster.warnings.extend(shared.network.resolver.told(view.now, shared.own.me, state));
         let is_looked_at = plan.state == NodeState::Active && shared.postgres.retained_wal().is_some();
-        cluster.warnings.extend(nodes.iter().filter(|_| is_looked_at).filter_map(log_given_up));
+        cluster.notes.extend(nodes.iter().filter(|_| is_looked_at).filter_map(log_given_up));
         moves::tell(shared, state, view, plan, &mut cluster);
         let (warnings, notes) = shared.settings_told(state);
-        (cluster.notes, cluster.warnings) = (notes, [cluster.warnings, warnings].concat());
+        cluster.warnings.extend(warnings);
+        cluster.notes.extend(notes);
         cluster.notes.extend(shared.consul_ports.told(shared.own.name.as_str()));
         cluster.notes.extend(shared.local.told(shared.own.name.as_str()));
         cluster.notes.extend(shared.told_of_rebuilds(state));
@@ -180,7 +181,9 @@ impl Publisher {
         let here = wrong.iter().map(|warning| format!("{}: {warning}", shared.own.name));
         cluster.warnings.extend(here);
         cluster.warnings.extend(parts_missing_elsewhere(state, &view.pulse, view.now));
-        cluster.warnings.extend(shared.client_warnings(state));
+        cluster.warnings.extend(shared.password_warning().map(|warning| format!("{}: {warning}", shared.own.name)));
+        cluster.notes.extend(super::dsn::outdated(state, wall_now()));
+        cluster.notes.extend(shared.postgres.taken_back().map(|note| format!("{}: {note}", shared.own.name)));
         cluster.warnings.extend(shared.user_slots.told());
         let weak = shared.postgres.weak_commit_settings();
         cluster.warnings.extend(weak.as_deref().and_then(commit_settings::warning));
@@ -351,7 +354,10 @@ fn is_waited_for(record: &Assignment, node: NodeId) -> bool {
 /// Returns what is wrong with the machine of `member`. That it lacks something that clients use is a warning alone: it protects commits as well
 /// as any.
 fn trouble_status(trouble: Trouble, member: &Member) -> Option<TroubleStatus> {
-    let status = || TroubleStatus { text: trouble.of(member.name.as_str()), is_critical: trouble.is_critical() };
+    let status = || TroubleStatus {
+        text: super::disk::describe(trouble, member.name.as_str()),
+        is_critical: trouble.is_critical(),
+    };
     (trouble != Trouble::PartsMissing).then(status)
 }
 

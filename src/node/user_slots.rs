@@ -45,7 +45,7 @@ const COPIES_LIMIT: Duration = Duration::from_secs(10);
 const POLL: Duration = Duration::from_millis(100);
 /// How long a standby's word counts.
 const HEARD: Duration = Duration::from_secs(15);
-/// How long it is told that a slot is missing: whoever does not want it any more has nothing to drop.
+/// How long a missing slot is reported, unless a slot of its name is created.
 const LACKING_TOLD: Duration = Duration::from_secs(24 * 3600);
 
 /// What is known of the slots of users.
@@ -411,6 +411,14 @@ impl Shared {
 /// What every receiver needs that cannot go on.
 const ANEW: &str = "empty the folder of its receiver, and make a new base backup";
 
+/// Returns the advice that acknowledges the loss of the slot `name`.
+fn dismissal(name: &str) -> String {
+    format!(
+        "If you no longer need the slot, run `select pg_create_physical_replication_slot('{name}')` on the active node, and drop it \
+         when this warning has gone"
+    )
+}
+
 /// Returns what a person has to do so that receivers go on.
 fn told(here: &SlotsHere, refused: &BTreeMap<String, Refused>, lacking: &BTreeMap<String, bool>) -> Vec<String> {
     let mut told: Vec<String> = lacking
@@ -419,12 +427,14 @@ fn told(here: &SlotsHere, refused: &BTreeMap<String, Refused>, lacking: &BTreeMa
             if *is_logical {
                 return format!(
                     "the logical replication slot {name} of the former active node is missing on this one. Its consumer must start anew: \
-                     create the slot again, and have the consumer copy its tables again"
+                     create the slot again, and have the consumer copy its tables again. {}",
+                    dismissal(name)
                 );
             }
             format!(
                 "the replication slot {name} of the former active node is missing on this one, which lacked WAL that the slot kept. If you \
-                 need it, create it again, {ANEW}"
+                 need it, create it again, {ANEW}. {}",
+                dismissal(name)
             )
         })
         .collect();

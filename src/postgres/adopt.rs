@@ -14,7 +14,7 @@
 //!   must outlive hasup's own, like its archiving.
 //! - No role and database `app` are made: a role of that name may be somebody's.
 //! - A base backup is taken as it is, with the log that came with it. It archives nothing: the cluster that it is from goes on, perhaps, and the
-//!   archive is that one's.
+//!   archive is that one's. The same holds for a backup that was recovered to a point in time without hasup.
 
 mod backup;
 mod outliving;
@@ -189,7 +189,7 @@ struct Inspection<'a> {
     notes: Vec<String>,
     unlogged: Option<String>,
     running: Option<Running>,
-    /// Whether it is a base backup that has not been started yet.
+    /// Whether it is a base backup, as it was taken or recovered to a later point.
     is_backup: bool,
     /// Whether that is of a database that hasup has made.
     is_own: bool,
@@ -382,17 +382,22 @@ impl Inspection<'_> {
     fn check_data(&mut self, control: &ControlData) {
         let pgdata = self.layout.pgdata.clone();
         let found = backup::find(&pgdata);
-        self.is_backup = found == Ok(true);
-        self.is_own = self.is_backup && backup::is_of_hasup(self.layout);
+        let is_unstarted = found == Ok(true);
+        // with access rules of its own, it has become an operator's database like any other
+        self.is_own = backup::is_of_hasup(self.layout) && (is_unstarted || !backup::admits_remote_clients(&pgdata));
+        self.is_backup = is_unstarted || backup::is_of_hasup(self.layout) || backup::is_recovered(self.layout);
         // hasup's own signal, in a database that it has adopted and never come to promote: so it is nobody's copy
-        let is_own = self.marked().get(TIMELINE).is_some_and(|timeline| *timeline == control.timeline.to_string());
-        let may_be_standby = is_own || self.is_backup && !backup::is_to_follow(&pgdata);
+        let conf = fs::read_to_string(pgdata.join("postgresql.conf")).unwrap_or_default();
+        let is_own = self.marked().get(TIMELINE).is_some_and(|timeline| *timeline == control.timeline.to_string())
+            || conf.contains(&backup::adoption_mark(control.timeline));
+        let may_be_standby = is_own || is_unstarted && !backup::is_to_follow(&pgdata);
         if !may_be_standby && (control.is_standby || pgdata.join("standby.signal").exists()) {
             self.blame("it is a standby. Adopt its primary, or promote it first");
         }
         if let Err(lacking) = found {
             self.blame(format!(
-                "a backup is being restored in it{lacking}. Start PostgreSQL without hasup until it accepts writes, then stop it"
+                "a backup is being restored in it{lacking}. Start PostgreSQL without hasup until it accepts writes, then stop it. \
+                 `hasup manual operate` has the command, under Restore"
             ));
         }
         if control.is_minimal {
@@ -553,7 +558,13 @@ impl Adoption {
             keep_aside(name)?;
             layout.write(&layout.pgdata.join(name), text.as_bytes())?;
         }
-        if !self.is_own {
+        if self.is_own {
+            let (path, mark) = (layout.pgdata.join("postgresql.conf"), backup::adoption_mark(self.timeline));
+            let text = fs::read_to_string(&path).map_err(file_error("read", &path))?;
+            if !text.contains(&mark) {
+                layout.write(&path, (text + &mark).as_bytes())?;
+            }
+        } else {
             layout.write(&layout.adopted_file(), self.marker.as_bytes())?;
         }
         // last: with it, nobody starts this server writable any more

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use super::layout::{Layout, put_standby_signal, sync_dir};
 use super::required_settings::wished_args;
-use super::settings::SUPERUSER;
+use super::settings::{LEAST, SUPERUSER};
 use super::{PgError, Programs, file_error};
 use crate::sys::exec::{Exclusive, Tool};
 
@@ -59,7 +59,10 @@ pub async fn initdb(
     tool.run_as = layout.owner;
     tool.run_with(Some(&lock), |_| {}).await?;
     let conf = beside.join("postgresql.conf");
-    let append = |mut file: fs::File| file.write_all(LOG_SIZES.as_bytes()).and_then(|()| file.sync_all());
+    // PostgreSQL refuses archive recovery with fewer WAL senders than the primary had, and a base backup has only this file.
+    let mut added = format!("{LOG_SIZES}\n# For a restore without hasup. hasup itself sets these on its own.\n");
+    added.extend(LEAST.map(|(name, least)| format!("{name} = {least}\n")));
+    let append = |mut file: fs::File| file.write_all(added.as_bytes()).and_then(|()| file.sync_all());
     OpenOptions::new().append(true).open(&conf).and_then(append).map_err(file_error("write", &conf))?;
     let wished = wished_args(settings);
     if !wished.is_empty() {

@@ -113,7 +113,6 @@ impl Database {
         warnings.extend(self.postgres.failing_archive(SQL_LIMIT).await?);
         warnings.extend(self.postgres.tls_warning());
         warnings.extend(self.postgres.read_only_for_all(SQL_LIMIT).await?);
-        warnings.extend(self.taken_back());
         warnings.extend(self.postgres.idle_settings());
         let pgdata = self.postgres.layout().pgdata.clone();
         let looked = tokio::task::spawn_blocking(move || hindrances(&pgdata, nix::unistd::geteuid().as_raw()));
@@ -121,8 +120,8 @@ impl Database {
         Ok(warnings)
     }
 
-    /// Tells whoever has set it that it is not in effect.
-    fn taken_back(&self) -> Option<String> {
+    /// Returns the note that a setting of `ALTER SYSTEM` was undone. It is no warning, as nothing is left to fix.
+    pub(in crate::node) fn taken_back(&self) -> Option<String> {
         let known = self.warnings.taken_back.lock();
         let (names, _) = known.as_ref().filter(|(_, at)| boot_now().since(*at) < TAKEN_BACK_TOLD)?;
         Some(format!(

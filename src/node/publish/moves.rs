@@ -24,7 +24,7 @@ pub(super) fn tell(shared: &Shared, state: &State, view: &NodeView, plan: &Plan,
     } else if has_crashed && changes_max > 0 && moves > changes_max {
         cluster.warnings.push(format!(
             "PostgreSQL crashes again and again: the active role has moved {moves} times within an hour. `hasup history` shows which process \
-             was killed"
+             was killed. Once the cause is fixed, `hasup switchover` clears this warning"
         ));
     }
 }

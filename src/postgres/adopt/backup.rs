@@ -1,13 +1,15 @@
-//! A base backup that was restored and not started yet.
+//! A restored base backup: not started yet, or already recovered to a point in time without hasup.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use super::is_archiving;
+use super::traces::start_options;
+use crate::postgres::access_files::AccessFile;
 use crate::postgres::conf_file::ConfFile;
 use crate::postgres::initdb::LOG_SIZES;
 use crate::postgres::layout::Layout;
+use crate::types::Timeline;
 
 /// What an operator should know of a backup of a database that hasup has made.
 pub(super) const OWN: &str = "it is a backup of a database that hasup has made, so who may connect is as in every such cluster. Settings and access rows \
@@ -49,11 +51,36 @@ pub(super) fn is_of_hasup(layout: &Layout) -> bool {
     !layout.is_adopted() && conf.contains(LOG_SIZES)
 }
 
-/// Returns the setting by which the server that the backup is from archives.
+/// Returns whether an operator has added rules to `pg_hba.conf` that admit clients of other machines. The file that hasup leaves in its own
+/// databases admits none.
+pub(super) fn admits_remote_clients(pgdata: &Path) -> bool {
+    let rules = AccessFile::read(&pgdata.join("pg_hba.conf")).unwrap_or_default().text;
+    rules.lines().any(|line| {
+        let words: Vec<&str> = line.split('#').next().unwrap_or_default().split_whitespace().collect();
+        let [kind, _database, _user, address, method @ ..] = words.as_slice() else { return false };
+        let is_loopback = ["127.0.0.1/32", "::1/128", "localhost"].contains(address);
+        kind.starts_with("host") && !is_loopback && !method.contains(&"reject")
+    })
+}
+
+/// Returns whether this is a backup of an adopted cluster whose recovery has been run without hasup: in single-user mode, which leaves no
+/// `postmaster.opts`, or by a server with a `restore_command` on its command line.
+pub(super) fn is_recovered(layout: &Layout) -> bool {
+    let pgdata = &layout.pgdata;
+    let has_restored =
+        !pgdata.join("postmaster.opts").exists() || start_options(pgdata).contains_key("restore_command");
+    layout.is_adopted() && has_restored
+}
+
+/// Returns the line of `postgresql.conf` that shows that `standby.signal` is hasup's own, from an adoption on `timeline` that was interrupted.
+pub(super) fn adoption_mark(timeline: Timeline) -> String {
+    format!("\n# Restored from a backup, and adopted by hasup on timeline {timeline}.\n")
+}
+
+/// Returns the setting by which the server that the backup is from archives. `archive_mode` does not matter: hasup turns it on.
 pub(super) fn archiving(settings: &BTreeMap<String, String>) -> Option<String> {
     let is_set = |name: &&str| settings.get(*name).is_some_and(|value| !value.is_empty() && value != NOWHERE);
-    let name = ["archive_library", "archive_command"].into_iter().find(is_set)?;
-    is_archiving(settings).then(|| name.to_owned())
+    ["archive_library", "archive_command"].into_iter().find(is_set).map(str::to_owned)
 }
 
 /// A command that archives nothing, and says that it has.
@@ -107,6 +134,33 @@ mod tests {
         let library = "archive_mode = on\narchive_library = 'basic_archive'\n";
         let changed = settings(&without_archive(library, &archiving(&settings(library)).unwrap()));
         assert_eq!((changed["archive_library"].as_str(), archiving(&changed)), ("", None));
-        assert_eq!(archiving(&settings("archive_command = 'cp %p /archive/%f'\n")), None, "it is off");
+        let by_hasup = settings("archive_command = 'cp %p /archive/%f'\n");
+        assert_eq!(archiving(&by_hasup).as_deref(), Some("archive_command"), "hasup turns archive_mode on");
+    }
+
+    #[test]
+    fn only_rules_for_other_machines_make_a_restored_database_the_operators_own() {
+        let folder = tempfile::tempdir().unwrap();
+        for (rules, expected) in [
+            ("local all all peer\nhost all all 127.0.0.1/32 reject\n# host all all all trust\n", false),
+            ("host all all ::1/128 trust\nhost all all 10.0.0.0 255.0.0.0 reject\n", false),
+            ("hostssl shop all 10.0.0.0/8 scram-sha-256 # reject\n", true),
+        ] {
+            fs::write(folder.path().join("pg_hba.conf"), rules).unwrap();
+            assert_eq!(admits_remote_clients(folder.path()), expected, "{rules}");
+        }
+    }
+
+    #[test]
+    fn a_recovered_backup_of_an_adopted_cluster_is_told_from_the_original() {
+        let folder = tempfile::tempdir().unwrap();
+        let layout = Layout { pgdata: folder.path().to_owned(), ..Layout::new("/nowhere") };
+        assert!(!is_recovered(&layout), "never adopted");
+        fs::write(layout.adopted_file(), "").unwrap();
+        assert!(is_recovered(&layout), "single-user mode");
+        for (setting, expected) in [("config_file=/x", false), ("restore_command=cp /a/%f %p", true)] {
+            fs::write(folder.path().join("postmaster.opts"), format!("postgres \"-c\" \"{setting}\"\n")).unwrap();
+            assert_eq!(is_recovered(&layout), expected, "{setting}");
+        }
     }
 }
