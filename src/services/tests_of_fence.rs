@@ -192,7 +192,7 @@ async fn play_hanging(name: &str, group: &Path) {
     let text = HANGING.replace("GROUP", &group.display().to_string());
     fs::write(&systemctl, text.replace("FOLDER", &folder.path().display().to_string())).unwrap();
     fs::set_permissions(&systemctl, fs::Permissions::from_mode(0o755)).unwrap();
-    let systemd = Systemd { systemctl, units: folder.path().join("units") };
+    let systemd = Systemd { systemctl, units: folder.path().join("units"), timers: folder.path().join("timers") };
     let declared = format!("[[service]]\nname = \"queue\"\nunit = \"{name}\"\nruns = \"active\"\n");
     let machine = Apart::with(&declared, Some(systemd)).await;
     let until = machine.active(1, Duration::from_secs(3)).await;
