@@ -329,6 +329,7 @@ mod tests {
             "salvage",
             "salvage show 17",
             "salvage export 17",
+            "salvage export 17 --on-conflict skip",
             "salvage drop 17",
             "salvage drop 17 --yes",
             "salvage shell 17",

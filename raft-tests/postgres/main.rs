@@ -11,6 +11,7 @@ mod own_sessions;
 mod rejoin;
 mod required_settings;
 mod roles;
+mod salvage_rows;
 mod slots;
 mod switchover;
 mod trial;

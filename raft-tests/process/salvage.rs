@@ -204,7 +204,7 @@ fn rows_that_a_node_committed_alone_are_put_aside_and_write_the_same_tables_agai
             assert_eq!(found["node"], one.name.as_str(), "{listed}");
             let id = found["id"].as_str().unwrap().to_owned();
             let script = one.hasup(&["salvage", "export", &id]).out;
-            if !script.contains("not named") {
+            if !script.contains("keys are unknown") {
                 println!("{}", one.hasup(&["salvage"]).out);
                 break (id, script);
             }
@@ -232,7 +232,7 @@ fn rows_that_a_node_committed_alone_are_put_aside_and_write_the_same_tables_agai
     next.sql_in(DATABASE, "delete from \"Order\" where number = 7000");
     next.sql_in(DATABASE, "insert into late values (1, 'since')");
     let refused = psql.output().unwrap();
-    assert!(String::from_utf8_lossy(&refused.stderr).contains("would have a duplicate key"), "{refused:?}");
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("has another row with this key"), "{refused:?}");
     next.sql_in(DATABASE, "delete from late");
     assert_eq!(contents(next), cut);
     let loaded = psql.output().unwrap();

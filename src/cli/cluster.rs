@@ -51,6 +51,13 @@ pub(super) async fn run(cli: &Cli, out: Out) -> Result<ExitCode, CliError> {
             if let Answer::Token(token) = &mut answer {
                 token.join_token = declared::for_root(cli, &client, &token.join_token).await?;
             }
+            if let (
+                Command::Salvage { command: Some(salvage::SalvageCommand::Export(export)) },
+                Answer::SalvageRows(rows),
+            ) = (&cli.command, &mut answer)
+            {
+                rows.script = export.script(&rows.script)?;
+            }
             let text = match (&cli.command, &answer) {
                 (Command::Postgres { command: Some(access) }, Answer::Postgres(info)) if lists_access(access) => {
                     access_text(info)

@@ -12,6 +12,7 @@ use super::show::{Out, table};
 use super::{CliError, prompt};
 use crate::node::handle::Request;
 use crate::node::salvage::{FILES, Salvage, SalvageInfo, SalvageRow, SalvageRows};
+use crate::postgres::lost::OnConflict;
 
 /// `hasup salvage`.
 #[derive(Debug, Subcommand)]
@@ -20,8 +21,11 @@ pub enum SalvageCommand {
     List,
     /// Show the rows or the files that were put aside on this node
     Show(Which),
-    /// Print SQL for psql that writes the rows once more
-    Export(Which),
+    /// Print SQL for psql that applies the rows to the cluster
+    ///
+    /// Load it on the active node as the superuser. The load first looks for conflicts: rows that both sides changed,
+    /// keys that both sides used, and foreign keys that would break. By default it prints them and writes nothing.
+    Export(Export),
     /// Open psql on a database that is kept on this node
     ///
     /// The database is started read-only on a private socket, and stopped when psql ends. Example:
@@ -56,10 +60,36 @@ pub struct Which {
     services_dir: PathBuf,
 }
 
+/// The arguments of `hasup salvage export`.
+#[derive(Debug, Args)]
+pub struct Export {
+    #[command(flatten)]
+    which: Which,
+    /// What the load does with rows that conflict with the cluster's [default: stop]
+    #[arg(long, value_name = "ACTION")]
+    on_conflict: Option<OnConflict>,
+}
+
+impl Export {
+    /// Returns the node's script, with the choice for conflicts built in.
+    pub(super) fn script(&self, script: &str) -> Result<String, CliError> {
+        let Some(choice) = self.on_conflict else { return Ok(script.to_owned()) };
+        choice.apply(script).ok_or_else(|| {
+            CliError::Refused(
+                "Nothing was exported: the node runs a release whose export does not detect conflicts. Upgrade the node \
+                 to 0.11.0 or later, and export again"
+                    .to_owned(),
+            )
+        })
+    }
+}
+
 impl SalvageCommand {
     /// Returns the mirrored directory whose files it is about, if any, and where root's process is.
     fn of_files(&self) -> Option<(&str, &Which)> {
-        let (Self::Show(which) | Self::Export(which) | Self::Drop(DropArgs { which, .. })) = self else { return None };
+        let (Self::Show(which) | Self::Export(Export { which, .. }) | Self::Drop(DropArgs { which, .. })) = self else {
+            return None;
+        };
         Some((which.id.strip_prefix(FILES)?, which))
     }
 
@@ -73,7 +103,7 @@ pub(super) fn request(command: Option<&SalvageCommand>) -> Request {
     match command {
         // `shell` and `dump` ask no daemon
         None | Some(SalvageCommand::List | SalvageCommand::Shell(_) | SalvageCommand::Dump(_)) => Request::Salvage,
-        Some(SalvageCommand::Show(which) | SalvageCommand::Export(which)) => {
+        Some(SalvageCommand::Show(which) | SalvageCommand::Export(Export { which, .. })) => {
             Request::SalvageRows { id: which.id.clone() }
         }
         Some(SalvageCommand::Drop(DropArgs { which, .. })) => Request::SalvageDrop { id: which.id.clone() },

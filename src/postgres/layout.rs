@@ -273,6 +273,16 @@ impl Layout {
         path.parent().map_or(Ok(()), sync_dir)
     }
 
+    /// As [`write`](Self::write), for JSON that is too large to build in memory.
+    pub fn write_json(&self, path: &Path, value: &impl serde::Serialize) -> Result<(), PgError> {
+        let beside = sibling(path, "tmp");
+        let mut file = io::BufWriter::new(self.write_beside(&beside, &[])?);
+        let written = serde_json::to_writer(&mut file, value).map_err(io::Error::from).and_then(|()| file.flush());
+        written.and_then(|()| file.get_ref().sync_all()).map_err(file_error("write", &beside))?;
+        fs::rename(&beside, path).map_err(file_error("put in place", path))?;
+        path.parent().map_or(Ok(()), sync_dir)
+    }
+
     fn write_beside(&self, beside: &Path, content: &[u8]) -> Result<File, PgError> {
         let mut file = OpenOptions::new()
             .create(true)

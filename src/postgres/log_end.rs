@@ -39,6 +39,14 @@ pub(super) struct Log<'a> {
     open: Option<(u64, Vec<u8>)>,
 }
 
+/// A record whose checksum is valid.
+pub(super) struct RawRecord {
+    pub(super) at: u64,
+    pub(super) bytes: Vec<u8>,
+    /// The position from which the WAL continues.
+    pub(super) next: u64,
+}
+
 /// What was read of a record.
 enum Read {
     Whole {
@@ -62,15 +70,57 @@ impl<'a> Log<'a> {
         let newest = history::newest(&history::read_all(wal_dir)?);
         let ancestors = newest.ancestors.iter().rev().map(|(timeline, _)| *timeline);
         let line = std::iter::once(newest.timeline).chain(ancestors).collect();
-        Ok(Self { wal_dir, line, segment_bytes, open: None })
+        Ok(Self::along(wal_dir, line, segment_bytes))
     }
 
-    /// Returns the record that begins at `at`, if a whole one does.
-    pub(super) fn record(&mut self, at: Lsn) -> io::Result<Option<Vec<u8>>> {
-        Ok(match self.checked(at.0)? {
-            Read::Whole { bytes, .. } => Some(bytes),
-            Read::Overwritten { .. } | Read::Broken => None,
+    /// Returns the history in `wal_dir` that consists of the timelines `line`, the newest first.
+    pub(super) fn along(wal_dir: &'a Path, line: Vec<Timeline>, segment_bytes: u64) -> Self {
+        Self { wal_dir, line, segment_bytes, open: None }
+    }
+
+    /// Returns the position of the first record that starts in or after the page at `page`, or `None` if a page is missing.
+    pub(super) fn first_record(&mut self, mut page: u64) -> io::Result<Option<u64>> {
+        loop {
+            let header = self.header(page);
+            let Some(bytes) = self.page(page)? else { return Ok(None) };
+            if u16::from_ne_bytes(number(bytes, 2)) & IS_CONTINUED == 0 {
+                return Ok(Some(page));
+            }
+            let end = header + u64::from(u32::from_ne_bytes(number(bytes, 16))).next_multiple_of(8);
+            if end <= PAGE_BYTES {
+                return Ok(Some(page + end));
+            }
+            page += PAGE_BYTES;
+        }
+    }
+
+    /// Returns the length that the record following the position `next` claims to have; zero if there is no such page.
+    pub(super) fn claimed_length(&mut self, next: u64) -> io::Result<u64> {
+        Ok(match self.read(self.past_header(next), 4)? {
+            Read::Whole { bytes, .. } => u64::from(u32::from_ne_bytes(number(&bytes, 0))),
+            Read::Overwritten { .. } | Read::Broken => 0,
         })
+    }
+
+    /// Returns the record that follows the position `next`, if it is valid and points back to `previous`.
+    pub(super) fn following(&mut self, mut next: u64, previous: Option<u64>) -> io::Result<Option<RawRecord>> {
+        loop {
+            let at = self.past_header(next);
+            match self.checked(at)? {
+                Read::Overwritten { at } => next = at,
+                Read::Broken => return Ok(None),
+                Read::Whole { bytes, end } => {
+                    let is_switch = [bytes[16] & KIND_BITS, bytes[17]] == SWITCH;
+                    let next = end.next_multiple_of(if is_switch { self.segment_bytes } else { 8 });
+                    let is_linked = previous.is_none_or(|previous| u64::from_ne_bytes(number(&bytes, 8)) == previous);
+                    return Ok(is_linked.then_some(RawRecord { at, bytes, next }));
+                }
+            }
+        }
+    }
+
+    fn past_header(&self, at: u64) -> u64 {
+        if at.is_multiple_of(PAGE_BYTES) { at + self.header(at) } else { at }
     }
 
     fn header(&self, page: u64) -> u64 {
@@ -177,27 +227,11 @@ impl<'a> Log<'a> {
 
     /// Returns where the last whole record ends, from the one that begins at `redo` on.
     fn end(&mut self, redo: u64) -> io::Result<u64> {
-        let (mut end, mut next, mut before) = (redo, redo, None);
-        loop {
-            let at = if next.is_multiple_of(PAGE_BYTES) { next + self.header(next) } else { next };
-            let (record, behind) = match self.checked(at)? {
-                Read::Whole { bytes, end } => (bytes, end),
-                Read::Overwritten { at } => {
-                    next = at;
-                    continue;
-                }
-                Read::Broken => return Ok(end),
-            };
-            if before.is_some_and(|before| u64::from_ne_bytes(number(&record, 8)) != before) {
-                return Ok(end);
-            }
-            before = Some(at);
-            end = behind.next_multiple_of(8);
-            if [record[16] & KIND_BITS, record[17]] == SWITCH {
-                end = end.next_multiple_of(self.segment_bytes);
-            }
-            next = end;
+        let (mut end, mut previous) = (redo, None);
+        while let Some(record) = self.following(end, previous)? {
+            (end, previous) = (record.next, Some(record.at));
         }
+        Ok(end)
     }
 }
 

@@ -1,63 +1,36 @@
-//! What this node has committed and the cluster went on without, as rows, before its database is rewound or copied over.
+//! Extracts the rows that this node committed and the cluster lacks, before its database is rewound or rebuilt.
 //!
-//! The log tells which places of which tables the lost transactions wrote ([`log`]). What they wrote is read there, while PostgreSQL still runs
-//! read-only at the end of its own log ([`read`]). What they deleted or replaced is no more to be seen, and is looked for in two places ([`former`]): in
-//! the image that the log has of its page ([`page`]); else at the same place in the cluster's database, which had the same beginning, once this node
-//! follows again.
+//! The binary WAL ([`record`]) shows which row versions the lost transactions wrote and removed ([`log`]). The written
+//! ones are read from PostgreSQL, which still runs read-only at the end of its own WAL ([`read`]). The removed ones are
+//! recovered from the WAL ([`former`], [`page`]). Whatever is not a row change of an ordinary table ([`catalog`]), and
+//! every failure, becomes a sentence in [`Lost::incomplete`]: only an empty list proves that the rows are everything.
+//! [`kept`] stores the result, and [`script`] turns it into an export that detects conflicts before it writes.
 //!
-//! Logical decoding would tell the same, but only of a server that had `wal_level = logical` and slots before the first lost row. This way needs no
-//! setting, slot or change of a table, so it serves after every failover, and nothing of it stays in the database of a minority that wins.
+//! Logical decoding would need `wal_level = logical` and a slot from before the first lost row. This method needs no
+//! setting, slot or change of a table, so it works after every failover.
 //!
-//! The log itself is put aside besides, for what is more than rows: see [`salvage`](super::salvage). [`kept`] has the folders.
+//! No code of an ordinary role runs as the superuser. The extraction uses only output functions and built-in types,
+//! and skips a table if planning a query on it would run such code. The export runs as the owner of each table.
 
+mod catalog;
 mod former;
 pub mod kept;
+mod literal;
 mod log;
 mod page;
 mod read;
+mod record;
+mod script;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
 use self::kept::{Counted, Summary};
+use self::literal::Value;
 use self::log::Place;
-use self::read::AS_TEXT;
+pub use self::script::OnConflict;
 use crate::types::{Lsn, Timeline, WalPosition};
-
-/// Has a superuser's session read the script as it was written, and run no function of the database's users in place of PostgreSQL's.
-const AS_WRITTEN: &str =
-    "set search_path = pg_catalog, pg_temp; set client_encoding = 'UTF8'; set standard_conforming_strings = on";
-
-/// Fails where a constraint of one of `TABLES` does not hold that PostgreSQL checks by triggers: foreign keys, and keys that may be deferred. The
-/// cluster may have deleted what the rows refer to, refer to what they delete, or have given their keys to others.
-const CHECK_CONSTRAINTS: &str = "declare k record; broken bigint; begin
-for k in with own as (select t from unnest(array[TABLES]::regclass[]) t), touched as (select t from own union select pg_partition_ancestors(t) from own)
-    select conname, contype, conrelid::regclass as child, confrelid::regclass as parent,
-        case when (select relkind from pg_class where oid = conrelid) = 'r' then 'only' end as only_child,
-        case when (select relkind from pg_class where oid = confrelid) = 'r' then 'only' end as only_parent,
-        string_agg(format('c.%I', c.attname), ', ') as key, string_agg(format('c.%I is not null', c.attname), ' and ') as has_key,
-        string_agg('p.' || quote_ident(p.attname) || ' operator(' || o.oprnamespace::regnamespace || '.' || o.oprname || ') c.' || quote_ident(c.attname), ' and ') as meets
-    from pg_constraint cross join unnest(conkey, confkey, conpfeqop) as pair (of_child, of_parent, equal)
-    join pg_attribute c on (c.attrelid, c.attnum) = (conrelid, of_child)
-    left join pg_attribute p on (p.attrelid, p.attnum) = (confrelid, of_parent) left join pg_operator o on o.oid = equal
-    where (contype = 'f' or contype in ('p', 'u') and condeferrable) and convalidated and conparentid = 0
-        and (conrelid in (table touched) or confrelid in (table touched))
-    group by conname, contype, conrelid, confrelid
-loop
-    if k.contype = 'f' then
-        execute format('select count(*) from %s %s c where %s and not exists (select from %s %s p where %s)',
-            k.only_child, k.child, k.has_key, k.only_parent, k.parent, k.meets) into broken;
-    else
-        execute format('select count(*) from (select from %s %s c where %s group by %s having count(*) > 1) twice',
-            k.only_child, k.child, k.has_key, k.key) into broken;
-    end if;
-    if broken > 0 then
-        raise integrity_constraint_violation using hint = 'Nothing was written. Change the statements that do not fit the cluster any more, and load the file again.',
-            message = format('%s rows of %s %s (constraint %s)', broken, k.child,
-                case k.contype when 'f' then format('would refer to no row of %s', k.parent) else 'would have a duplicate key' end, k.conname);
-    end if;
-end loop; end";
 
 /// What was put aside of one stretch of the log.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -77,13 +50,16 @@ pub struct Lost {
     pub sequences: Vec<LostSequence>,
     /// Other things that they made or changed, in plain words: these are not in the rows.
     pub besides: Vec<String>,
-    /// A number between the transactions from before and the cluster's since.
+    /// The lowest transaction ID that the cluster can have assigned after the fork; zero if unknown.
     next: u32,
     /// Whether the former versions of rows were looked up.
     pub is_complete: bool,
     /// One sentence for each reason why the extraction is not provably complete. Empty if it is proven complete.
     #[serde(default)]
     pub incomplete: Vec<String>,
+    /// The cluster's system identifier; zero if unknown. Transaction IDs and row positions mean nothing elsewhere.
+    #[serde(default)]
+    system_identifier: u64,
 }
 
 /// How far a sequence was, whose values stand in the rows.
@@ -112,8 +88,12 @@ pub struct LostTable {
     pub removed: Vec<Removed>,
     /// How many rows more were written, beyond what is kept.
     pub left_out: u64,
+    /// The table's file number; zero if the file was created after the fork.
     file: u32,
     key: Vec<String>,
+    /// Whether the table has changes that could not be extracted.
+    #[serde(default)]
+    is_partial: bool,
 }
 
 /// A row as it was in the end.
@@ -133,20 +113,19 @@ pub struct Written {
 pub struct Removed {
     /// The transaction.
     pub transaction: u32,
-    /// What names it, as a condition of SQL; none where it has changed in the cluster as well.
+    /// What names it, as a condition of SQL; `None` if the old values are unknown.
     pub key: Option<String>,
     /// Whether another version took its place.
     pub is_replaced: bool,
     place: Place,
     by: Option<Place>,
+    /// Set by 0.10.0 and earlier if the row may have been written after the fork.
     may_be_new: bool,
     #[serde(default)]
     has_other_key: bool,
-}
-
-/// Returns `text` as a string of SQL.
-fn quoted(text: &str) -> String {
-    format!("'{}'", text.replace('\'', "''"))
+    /// The partition that an update moved the row to, and its place there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    moved_to: Option<(String, Place)>,
 }
 
 impl LostTable {
@@ -177,25 +156,50 @@ impl LostTable {
         row.is_replaced && !self.key.is_empty() && !row.has_other_key && !row.may_be_new
     }
 
-    /// Returns the conditions of the rows that have to go. One whose new values were left out stays.
-    fn to_delete(&self) -> impl Iterator<Item = &str> {
-        let written: BTreeMap<Place, &Written> = self.written.iter().map(|row| (row.place, row)).collect();
-        self.removed.iter().filter_map(move |row| match row.by {
-            None => row.key.as_deref(),
-            Some(by) => {
-                let new = written.get(&by)?;
-                row.key.as_deref().or(Some(new.key.as_str()).filter(|_| self.keeps_key(row)))
-            }
-        })
+    fn has_rows(&self) -> bool {
+        !self.written.is_empty() || !self.removed.is_empty() || self.left_out > 0
     }
 
-    /// Returns what is known of this table and not in the script, in plain words.
+    /// Returns the removed rows whose key is unknown.
+    fn unidentified(&self) -> impl Iterator<Item = &Removed> {
+        self.removed.iter().filter(|row| row.key.is_none() && !self.keeps_key(row))
+    }
+
+    /// Returns the columns that identify a row: the key, or all columns if there is none.
+    fn identity(&self) -> &[String] {
+        if self.key.is_empty() { &self.columns } else { &self.key }
+    }
+
+    /// Returns the text before each value in the condition that identifies a row, and the text after the last one.
+    /// The export parses stored conditions by this, so it must not change.
+    fn condition_parts(&self) -> (Vec<String>, &'static str) {
+        let (start, comparison, end) = match self.key.is_empty() {
+            true => (
+                format!("ctid = (select ctid from only {} where ", self.name),
+                "::text is not distinct from ",
+                " limit 1)",
+            ),
+            false => (String::new(), " = ", ""),
+        };
+        let separators = std::iter::once(start.as_str()).chain(std::iter::repeat(" and "));
+        (separators.zip(self.identity()).map(|(before, column)| format!("{before}{column}{comparison}")).collect(), end)
+    }
+
+    /// Returns the condition for the row that has these values in the [`identity`](Self::identity) columns.
+    fn condition(&self, values: &[Value]) -> String {
+        let (prefixes, end) = self.condition_parts();
+        prefixes.into_iter().zip(values).map(|(prefix, value)| prefix + &value.literal()).collect::<String>() + end
+    }
+
+    /// Returns a sentence for each kind of row that is counted but not known.
     fn besides(&self) -> impl Iterator<Item = String> {
-        let is_unnamed = |row: &&Removed| row.key.is_none() && !self.keeps_key(row);
-        let unnamed = self.removed.iter().filter(is_unnamed).count() as u64;
         let kinds = [
-            (self.left_out, "written rows", "there were more than are kept"),
-            (unnamed, "deleted or replaced rows", "they are not named yet, or have changed in the cluster, too"),
+            (self.left_out, "written rows", "they exceed the size limit of the extraction"),
+            (
+                self.unidentified().count() as u64,
+                "deleted or replaced rows",
+                "their keys are unknown, so the export finds them only if the cluster has not changed or moved them",
+            ),
         ];
         let kinds = kinds.into_iter().filter(|(count, ..)| *count > 0);
         kinds.map(|(count, what, why)| {
@@ -213,7 +217,7 @@ impl Lost {
             transactions: self.transactions.len(),
             first: self.transactions.values().min().cloned(),
             last: self.transactions.values().max().cloned(),
-            tables: self.tables.iter().map(LostTable::counted).collect(),
+            tables: self.tables.iter().filter(|table| table.has_rows()).map(LostTable::counted).collect(),
             besides: self.all_besides().collect(),
             is_complete: self.is_complete,
             incomplete: self.incomplete.clone(),
@@ -222,134 +226,5 @@ impl Lost {
 
     fn all_besides(&self) -> impl Iterator<Item = String> {
         self.besides.iter().cloned().chain(self.tables.iter().flat_map(LostTable::besides))
-    }
-
-    /// Returns statements that write the rows once more, for `psql`.
-    pub fn script(&self, node: &str) -> String {
-        let mut text = format!(
-            "-- What {node} committed and the cluster went on without. `psql` loads it as a superuser, all of a database or nothing.\n\
-             -- Rows that were changed or deleted in the cluster since get these values, too: read it first.\n\\set ON_ERROR_STOP on\n"
-        );
-        let mut line = |line: String| {
-            text.push_str(&line);
-            text.push('\n');
-        };
-        for what in self.all_besides() {
-            line(format!("-- Not in here: {}", what.replace(['\n', '\r'], " ")));
-        }
-        let mut databases: Vec<&str> = self.tables.iter().map(|table| table.database.as_str()).collect();
-        databases.dedup();
-        for database in databases {
-            if database.contains(['\n', '\r']) {
-                // the rest of its name would be a command of psql
-                line(format!("-- Not in here: the database {database:?}, as psql takes no line break in a name"));
-                continue;
-            }
-            line(format!(
-                "\\connect -reuse-previous=on \"dbname='{}'\"",
-                database.replace('\\', "\\\\").replace('\'', "\\'").replace('"', "\"\"")
-            ));
-            line(format!("{AS_WRITTEN}; {AS_TEXT};"));
-            line("begin;".to_owned());
-            line("-- triggers had their say when the rows were written; constraints are checked at the end".to_owned());
-            line("set local session_replication_role = replica;".to_owned());
-            let tables: Vec<&LostTable> = self.tables.iter().filter(|table| table.database == database).collect();
-            // what is gone makes room for others under the same key
-            for table in &tables {
-                for key in table.to_delete() {
-                    line(format!("delete from only {} where {key};", table.name));
-                }
-            }
-            for table in &tables {
-                let columns = table.columns.join(", ");
-                for row in &table.written {
-                    line(format!(
-                        "insert into {} ({columns}) overriding system value values ({});",
-                        table.name, row.values
-                    ));
-                }
-            }
-            let names: Vec<String> = tables.iter().map(|table| quoted(&table.name)).collect();
-            line(format!("do {};", quoted(&CHECK_CONSTRAINTS.replace("TABLES", &names.join(", ")))));
-            for LostSequence { name, value, .. } in self.sequences.iter().filter(|one| one.database == database) {
-                let farther = format!("greatest({value}, (select last_value from {name}))");
-                line(format!("select setval({}, {farther}) \\g /dev/null", quoted(name)));
-            }
-            line("commit;".to_owned());
-        }
-        text
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn no_name_of_a_database_becomes_a_command() {
-        let table = LostTable { database: "a\n\\! touch x".to_owned(), left_out: 1, ..LostTable::default() };
-        let script = Lost { tables: vec![table], ..Lost::default() }.script("n1");
-        assert!(script.lines().all(|line| line.starts_with("--") || line.starts_with("\\set ")), "{script}");
-    }
-
-    #[test]
-    fn a_script_makes_room_before_it_writes() {
-        let row = |transaction, values: &str, key: &str, place| Written {
-            transaction,
-            values: values.to_owned(),
-            key: key.to_owned(),
-            place,
-        };
-        let gone = |key: Option<&str>, place, by: Option<Place>| Removed {
-            transaction: 7,
-            key: key.map(str::to_owned),
-            is_replaced: by.is_some(),
-            place,
-            by,
-            may_be_new: false,
-            has_other_key: false,
-        };
-        let table = LostTable {
-            database: "shop".to_owned(),
-            name: "public.\"order\"".to_owned(),
-            columns: vec!["id".to_owned(), "note".to_owned()],
-            key: vec!["id".to_owned()],
-            written: vec![row(7, "'1', 'it''s'", "id = '1'", (0, 9)), row(8, "'5', NULL", "id = '5'", (0, 8))],
-            removed: vec![
-                gone(Some("id = '2'"), (0, 1), None),
-                gone(None, (0, 2), Some((0, 9))),
-                gone(None, (0, 3), None),
-                // its new values are not kept
-                gone(Some("id = '4'"), (0, 4), Some((0, 10))),
-            ],
-            left_out: 1,
-            file: 1,
-        };
-        let Counted { added, changed, deleted, .. } = table.counted();
-        assert_eq!((added, changed, deleted), (1, 2, 2));
-        let sequence = LostSequence { database: "shop".to_owned(), name: "public.s".to_owned(), value: 9 };
-        let besides = vec!["a large object".to_owned()];
-        let lost = Lost { tables: vec![table], sequences: vec![sequence], besides, ..Lost::default() };
-        let script = lost.script("n1");
-        let (before, check) = script.split_once("do 'declare").unwrap();
-        let script = format!("{before}{}", check.split_once("end';\n").unwrap().1);
-        let statements: Vec<&str> = script.lines().filter(|line| !line.starts_with("--")).collect();
-        let expected = [
-            "\\set ON_ERROR_STOP on",
-            "\\connect -reuse-previous=on \"dbname='shop'\"",
-            &format!("{AS_WRITTEN}; {AS_TEXT};"),
-            "begin;",
-            "set local session_replication_role = replica;",
-            "delete from only public.\"order\" where id = '2';",
-            "delete from only public.\"order\" where id = '1';",
-            "insert into public.\"order\" (id, note) overriding system value values ('1', 'it''s');",
-            "insert into public.\"order\" (id, note) overriding system value values ('5', NULL);",
-            "select setval('public.s', greatest(9, (select last_value from public.s))) \\g /dev/null",
-            "commit;",
-        ];
-        assert_eq!(statements, expected);
-        for missing in ["a large object", "1 written rows of public", "1 deleted or replaced rows of public"] {
-            assert!(script.contains(&format!("-- Not in here: {missing}")), "{script}");
-        }
     }
 }

@@ -1,118 +1,166 @@
-//! Names the rows that lost transactions have deleted or replaced: by the log's images of their pages, else in the cluster's database.
+//! Recovers the rows that the lost transactions deleted or replaced. Queries no longer see them, so the WAL of their
+//! pages is replayed in memory up to the moment of their removal.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::ControlFlow;
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use super::log::{Done, Place, Table};
-use super::page::{self, Kind, Stored};
-use super::read::{AS_TEXT, AT_ONCE, WHAT, at_places, condition, place_of, until};
-use super::{LostTable, kept, quoted};
+use super::catalog::Description;
+use super::literal::quoted;
+use super::log::{Event, Operation, Place, Wal, WalError};
+use super::page::{self, Tuple};
+use super::read::{AT_ONCE, Reader, at_places, output_of};
+use super::record::{Block, Bytes, Record, Relation};
+use super::{LostTable, kept};
+use crate::postgres::PgError;
 use crate::postgres::control::Postgres;
-use crate::postgres::log_end::Log;
-use crate::postgres::{PgError, Session, file_error};
 use crate::types::Lsn;
 
-/// The columns of a table, as its pages have them.
-#[derive(Debug)]
-struct Columns {
-    stored: Vec<Stored>,
-    /// Those that name a row: their numbers from zero, their names and their types.
-    naming: Vec<(usize, String, String)>,
+/// The most bytes of old rows that are held in memory. Rows beyond it stay unidentified.
+const TUPLE_BYTES_MAX: usize = 96 << 20;
+/// The memory that a held row takes in addition to its bytes.
+const TUPLE_OVERHEAD: usize = 64;
+/// Flags of an update record: the start or the end of the new row equals the old row's, and is omitted.
+const PREFIX_FROM_OLD: u8 = 0x20;
+const SUFFIX_FROM_OLD: u8 = 0x40;
+
+/// The search for removed rows in the WAL.
+#[derive(Debug, Default)]
+pub(super) struct FormerRows {
+    /// The rows still to be found, by page and line pointer number, with the position of the record that removes them.
+    wanted: BTreeMap<(Relation, u32), BTreeMap<u32, Lsn>>,
+    /// The known rows of the wanted pages at the current point of the replay.
+    pages: BTreeMap<(Relation, u32), BTreeMap<u32, Tuple>>,
+    found: BTreeMap<(Relation, Place), Tuple>,
+    held_bytes: usize,
 }
 
-impl Columns {
-    async fn of(session: &mut Session, table: &LostTable, limit: Duration) -> Result<Self, PgError> {
-        let sql = format!(
-            "select quote_ident(a.attname), format_type(a.atttypid, a.atttypmod), a.attlen, a.attalign, a.atthasmissing,
-                case when b.typtype = 'e' then 'enum' when b.typtype = 'b' then b.typname::text end
-             from pg_attribute a left join pg_type t on t.oid = a.atttypid
-             left join pg_type b on b.oid = coalesce(nullif(t.typbasetype, 0), t.oid)
-             where a.attrelid = to_regclass({}) and a.attnum > 0 order by a.attnum",
-            quoted(&table.name)
-        );
-        let naming = if table.key.is_empty() { &table.columns } else { &table.key };
-        let mut columns = Self { stored: Vec::new(), naming: Vec::new() };
-        for (index, row) in session.query(WHAT, &sql, limit).await?.into_iter().enumerate() {
-            let mut row = row.into_iter().map(Option::unwrap_or_default);
-            let [name, of_type, length, align, has_default, kind] = [(); 6].map(|()| row.next().unwrap_or_default());
-            let align = ["c", "s", "i", "d"].iter().position(|one| *one == align).map_or(1, |power| 1 << power);
-            let (length, kind) = (length.parse().ok(), Kind::named(&kind));
-            columns.stored.push(Stored { length, align, kind, has_default: has_default == "t" });
-            if naming.contains(&name) {
-                columns.naming.push((index, name, of_type));
-            }
-        }
-        Ok(columns)
+fn weight(tuple: &Tuple) -> usize {
+    tuple.len() + TUPLE_OVERHEAD
+}
+
+impl FormerRows {
+    pub(super) fn want(&mut self, relation: Relation, (block, offset): Place, removed_at: Lsn) {
+        self.wanted.entry((relation, block)).or_default().insert(offset, removed_at);
     }
 
-    /// Returns what names row `number` of this page, as a row of a list of values.
-    fn values(&self, page: &[u8], number: u32) -> Option<String> {
-        let row = page::row(page, number, &self.stored)?;
-        let typed =
-            |(index, _, of_type): &(usize, String, String)| Some(format!("({})::{of_type}", row[*index].as_ref()?));
-        Some(format!("({})", self.naming.iter().map(typed).collect::<Option<Vec<_>>>()?.join(", ")))
+    pub(super) fn take(&mut self, relation: Relation, place: Place) -> Option<Tuple> {
+        self.found.remove(&(relation, place))
     }
+
+    /// Replays the WAL from `from` on. Rows whose page has no image there stay wanted, for a call that starts earlier.
+    pub(super) fn search(&mut self, wal: &Wal, from: Lsn) -> Result<(), WalError> {
+        let Some(last) = self.wanted.values().flat_map(BTreeMap::values).max().copied() else { return Ok(()) };
+        let result = wal.read(from, last, |at, record| {
+            if let Some(record) = record {
+                self.replay(at, record, wal.major);
+            }
+            Ok(if at >= last { ControlFlow::Break(()) } else { ControlFlow::Continue(()) })
+        });
+        self.pages.clear();
+        self.held_bytes = self.found.values().map(weight).sum();
+        result.map(drop)
+    }
+
+    fn replay(&mut self, at: Lsn, record: &Record<'_>, major: u32) {
+        let page_of = |block: &Block<'_>| (block.relation, block.number);
+        let is_wanted = |block: &&Block<'_>| block.is_main_fork && self.wanted.contains_key(&page_of(block));
+        let blocks: Vec<&Block<'_>> = record.blocks.iter().filter(is_wanted).collect();
+        if blocks.is_empty() {
+            return;
+        }
+        for block in &blocks {
+            // What is known of the page stays valid if an image is compressed: rows do not change in place.
+            for (offset, tuple) in block.image.and_then(|image| image.page()).iter().flat_map(|it| page::tuples(it)) {
+                self.put(page_of(block), offset, Some(tuple));
+            }
+        }
+        let Some(Event::Rows(relation, operations)) = Event::of(record, major) else { return };
+        if let Some(block) = blocks.iter().find(|block| block.id == 0)
+            && block.image.is_none_or(|image| image.page().is_none())
+        {
+            let mut data = Bytes(block.data);
+            for operation in &operations {
+                if let Some((_, offset)) = operation.written() {
+                    let tuple = self.new_tuple(record, relation, *operation, &mut data);
+                    self.put(page_of(block), offset, tuple);
+                }
+            }
+        }
+        for (block, offset) in operations.iter().filter_map(|operation| operation.old()) {
+            let page = (relation, block);
+            let Some(wanted) = self.wanted.get_mut(&page).filter(|it| it.get(&offset) == Some(&at)) else { continue };
+            let Some(tuple) = self.pages.get_mut(&page).and_then(|rows| rows.remove(&offset)) else { continue };
+            self.found.insert((relation, (block, offset)), tuple);
+            wanted.remove(&offset);
+            if wanted.is_empty() {
+                self.wanted.remove(&page);
+                self.held_bytes -=
+                    self.pages.remove(&page).iter().flat_map(BTreeMap::values).map(weight).sum::<usize>();
+            }
+        }
+    }
+
+    /// Records the row at a line pointer, or that it is unknown.
+    fn put(&mut self, page: (Relation, u32), offset: u32, tuple: Option<Tuple>) {
+        let rows = self.pages.entry(page).or_default();
+        self.held_bytes -= rows.remove(&offset).as_ref().map_or(0, weight);
+        if let Some(tuple) = tuple.filter(|tuple| self.held_bytes + weight(tuple) <= TUPLE_BYTES_MAX) {
+            self.held_bytes += weight(&tuple);
+            rows.insert(offset, tuple);
+        }
+    }
+
+    /// Takes the row that `operation` wrote from the data of the record's block 0.
+    fn new_tuple(
+        &self,
+        record: &Record<'_>,
+        relation: Relation,
+        operation: Operation,
+        data: &mut Bytes<'_>,
+    ) -> Option<Tuple> {
+        let Operation::Update { old: (block, offset), .. } = operation else {
+            if !Event::is_multi_insert(record) {
+                return Tuple::new(data.0.to_vec());
+            }
+            // Each row starts at an even offset, with the length of what follows its five header bytes.
+            let length = usize::from(data.u16()?) + page::SHORT_HEADER;
+            let tuple = Tuple::new(data.slice(length)?.to_vec());
+            data.skip(length % 2);
+            return tuple;
+        };
+        let flags = *record.main.get(7)?;
+        let mut length = |flag| if flags & flag == 0 { Some(0) } else { data.u16().map(usize::from) };
+        let (prefix, suffix) = (length(PREFIX_FROM_OLD)?, length(SUFFIX_FROM_OLD)?);
+        let middle = Tuple::new(data.0.to_vec())?;
+        if prefix + suffix == 0 {
+            return Some(middle);
+        }
+        let old = self.pages.get(&(relation, block))?.get(&offset)?.data();
+        let (prefix, suffix) = (old.get(..prefix)?, old.get(old.len().checked_sub(suffix)?..)?);
+        Tuple::new([middle.header(), prefix, middle.data(), suffix].concat())
+    }
+}
+
+/// Returns SQL expressions for the text of the given columns of a row, or `None` if one cannot be decoded.
+pub(super) fn decode(table: &Description, tuple: &Tuple, wanted: &[usize]) -> Option<Vec<String>> {
+    let stored: Vec<_> = table.columns.iter().take(wanted.iter().max()? + 1).map(|column| column.stored()).collect();
+    let mut values = tuple.values(&stored)?;
+    let value = |index: &usize| match &table.columns[*index].missing {
+        Some(hex) if *index >= tuple.column_count() => Some(format!("decode({}, 'hex')", quoted(hex))),
+        _ => values.get_mut(*index)?.take().map(|value| output_of(&format!("({value})"))),
+    };
+    wanted.iter().map(value).collect()
 }
 
 impl Postgres {
-    /// Names the rows that were removed from `found`, as far as the log has images of their pages. It is still this node's own log.
-    pub(super) async fn name_by_images(
-        &self,
-        session: &mut Session,
-        table: Table,
-        done: &Done,
-        owners: &BTreeMap<u32, u32>,
-        found: &mut LostTable,
-        deadline: Instant,
-    ) -> Result<(), PgError> {
-        // in the order of the log, so that each of its files is read once
-        let mut wanted: BTreeMap<(Lsn, u32), Vec<u32>> = BTreeMap::new();
-        for ((block, number), image) in done.removed.iter().filter_map(|(place, gone)| Some((*place, gone.image?))) {
-            wanted.entry((image, block)).or_default().push(number);
-        }
-        if wanted.is_empty() {
-            return Ok(());
-        }
-        let columns = Columns::of(session, found, until(deadline)).await?;
-        let names: Vec<&str> = columns.naming.iter().map(|(_, name, _)| name.as_str()).collect();
-        let names = names.join(", ");
-        let (segment_bytes, major) = (self.control_data().await?.wal_segment_bytes, self.programs().major);
-        let read = self.beside(move |layout| {
-            let (wal_dir, mut rows) = (layout.wal_dir(), Vec::new());
-            let mut log = Log::of(&wal_dir, segment_bytes)?;
-            for ((at, block), numbers) in wanted {
-                let record = log.record(at).map_err(file_error("read the log in", &wal_dir))?;
-                let Some(page) = record.and_then(|record| page::image(&record, table, block, major)) else { continue };
-                for number in numbers {
-                    let Some(maker) = page::maker(&page, number) else { continue };
-                    rows.push(((block, number), maker, columns.values(&page, number)));
-                }
-            }
-            Ok(rows)
-        });
-        // where a table was written anew as a whole, the log has no other word of what lost transactions had made in it
-        let (own, former): (Vec<_>, Vec<_>) =
-            read.await?.into_iter().partition(|(_, maker, _)| owners.contains_key(maker));
-        let own: BTreeSet<Place> = own.into_iter().map(|(place, ..)| place).collect();
-        found.removed.retain(|row| !own.contains(&row.place));
-        let former: Vec<(Place, String)> =
-            former.into_iter().filter_map(|(place, _, values)| Some((place, values?))).collect();
-        for part in former.chunks(AT_ONCE) {
-            let list: Vec<&str> = part.iter().map(|(_, values)| values.as_str()).collect();
-            let sql = format!("select {} from (values {}) as former ({names})", condition(found), list.join(", "));
-            for ((place, _), key) in part.iter().zip(session.query(WHAT, &sql, until(deadline)).await?) {
-                found.name_row(*place, key.into_iter().next().flatten());
-            }
-        }
-        Ok(())
-    }
-
-    /// Looks up the rows that lost transactions have replaced or deleted, where that is still to be done. This server has the cluster's database.
+    /// Looks up the keys of removed rows that the WAL did not show, in the cluster's database, which this server has.
+    /// The export does not depend on this: it finds an unchanged row by its position.
     ///
     /// # Errors
-    /// The server does not answer, or a file does not take it.
+    /// The server does not respond, or the result cannot be stored.
     pub async fn complete_rows(&self, limit: Duration) -> Result<(), PgError> {
         let mut failed = None;
         let all = self.beside(kept::list).await?.into_iter();
@@ -121,11 +169,11 @@ impl Postgres {
             let Some((id, mut lost)) = read.await? else { continue };
             let deadline = Instant::now() + limit;
             lost.is_complete = true;
-            for table in lost.tables.iter_mut().filter(|table| table.removed.iter().any(|row| row.key.is_none())) {
+            for table in lost.tables.iter_mut().filter(|table| table.unidentified().next().is_some()) {
                 match self.look_up(table, lost.next, deadline).await {
                     Ok(()) => {}
                     Err(error) if error.is_of_what_is_gone() => {
-                        tracing::debug!(%error, database = table.database, "no rows are looked up there");
+                        tracing::debug!(%error, database = table.database, "could not look up removed rows");
                     }
                     Err(error) => (lost.is_complete, failed) = (false, Some(error)),
                 }
@@ -137,41 +185,38 @@ impl Postgres {
         failed.map_or(Ok(()), Err)
     }
 
-    /// Finds the rows of before in the cluster's database, where they have not changed since.
+    /// Identifies the removed rows of `table` that are unchanged in the cluster.
     async fn look_up(&self, table: &mut LostTable, next: u32, deadline: Instant) -> Result<(), PgError> {
-        let mut session = self.session_in(&table.database, until(deadline)).await?;
-        session.query(WHAT, AS_TEXT, until(deadline)).await?;
-        let file = format!("select pg_relation_filenode(to_regclass({}))", quoted(&table.name));
-        let file = session.query(WHAT, &file, until(deadline)).await?.into_iter().flatten().next().flatten();
-        if file != Some(table.file.to_string()) {
-            // written anew as a whole: nothing is where it was
+        let mut reader = Reader::open(self, &table.database, deadline).await?;
+        let oid = format!("to_regclass({}) and pg_relation_filenode(c.oid) = {}", quoted(&table.name), table.file);
+        let limit = reader.time_left();
+        let Some(current) = Description::select(&mut reader.session, &oid, limit).await? else { return Ok(()) };
+        // This database is in use: an ordinary owner could add an index between a check of the table and the query.
+        if next == 0 || current.kind != 'r' || !current.is_superusers || current.planned_code.is_some() {
             return Ok(());
         }
-        let places: Vec<Place> = table.removed.iter().filter(|row| row.key.is_none()).map(|row| row.place).collect();
-        for places in places.chunks(AT_ONCE) {
-            // what has another number than before the fork is another row in the same place
-            let sql = format!(
-                "select ctid, {} from only {} where {} and (xmin::text::bigint - {next} + 4294967296) % 4294967296 >= 2147483648",
-                condition(table),
-                table.name,
-                at_places(places)
-            );
-            for row in session.query(WHAT, &sql, until(deadline)).await? {
-                if let [Some(place), key] = row.as_slice() {
-                    table.name_row(place_of(place).unwrap_or_default(), key.clone());
+        let places: BTreeSet<Place> = table.unidentified().map(|row| row.place).collect();
+        let columns: Vec<String> = table.identity().iter().map(|column| output_of(&format!("t.{column}"))).collect();
+        let (mut keys, mut room) = (BTreeMap::new(), TUPLE_BYTES_MAX as u64);
+        for places in Vec::from_iter(places).chunks(AT_ONCE) {
+            // A row that a later transaction wrote is another row in the same place.
+            let is_old = format!("(t.xmin::text::bigint - {next}) & 4294967295 >= 2147483648");
+            let sized = reader.sizes(&table.name, &columns, &format!("{} and {is_old}", at_places(places))).await?;
+            let fitting = sized.into_iter().map_while(|row| {
+                room = room.checked_sub(row.bytes).filter(|_| row.is_fetchable())?;
+                Some(row)
+            });
+            for batch in super::read::batches(fitting.collect()) {
+                let condition =
+                    format!("{} and {is_old}", at_places(&batch.iter().map(|row| row.place).collect::<Vec<_>>()));
+                for (place, values) in reader.values(&table.name, &columns, &condition).await? {
+                    keys.insert(place, table.condition(&values));
                 }
             }
         }
-        table.removed.retain(|row| row.key.is_some() || !row.may_be_new);
-        Ok(())
-    }
-}
-
-impl LostTable {
-    /// Notes what names the row that was removed at `place`. Those rows are in the order of their places.
-    fn name_row(&mut self, place: Place, key: Option<String>) {
-        if let Ok(at) = self.removed.binary_search_by_key(&place, |row| row.place) {
-            self.removed[at].key = key;
+        for row in table.removed.iter_mut().filter(|row| row.key.is_none()) {
+            row.key = keys.remove(&row.place);
         }
+        Ok(())
     }
 }

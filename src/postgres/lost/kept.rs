@@ -110,7 +110,7 @@ pub(super) fn save(layout: &Layout, id: &str, lost: &Lost) -> Result<(), PgError
     layout.make_dir(&folder)?;
     // no summary is better than that of other rows
     remove_file(&folder.join(SUMMARY))?;
-    layout.write(&folder.join(ROWS), &serde_json::to_vec(lost).unwrap_or_default())?;
+    layout.write_json(&folder.join(ROWS), lost)?;
     layout.write(&folder.join(SUMMARY), &serde_json::to_vec(&lost.summary()).unwrap_or_default())
 }
 

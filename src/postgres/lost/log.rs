@@ -1,414 +1,589 @@
-//! Reads what `pg_waldump` prints: which transactions a log holds, and which places of which tables they wrote.
+//! Scans the binary WAL for the transactions that committed after the fork, and for the rows that they changed.
+//!
+//! [`Event::of`] is an allow-list: a record that it does not know makes the extraction incomplete.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::ops::ControlFlow;
+use std::path::PathBuf;
 
-use crate::types::Lsn;
+use tokio::time::Instant;
 
-/// Where a table's rows are: tablespace, database, and the number of its file.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(super) struct Table {
-    pub(super) space: u32,
-    pub(super) database: u32,
-    pub(super) file: u32,
+use super::record::{Bytes, Record, Relation};
+use crate::postgres::log_end::{Log, PAGE_BYTES};
+use crate::types::{Lsn, Timeline};
+
+/// The most row changes that are held in memory, at 40 bytes each. Beyond it, the largest table is given up.
+const CHANGES_MAX: usize = 2_000_000;
+/// The most transactions and subtransactions that are held in memory.
+const TRANSACTIONS_MAX: usize = 2_000_000;
+/// A record is read into memory as a whole. Only logical messages and commits of huge transactions come near this.
+const RECORD_BYTES_MAX: u64 = 64 << 20;
+
+/// PostgreSQL's resource managers, from `rmgrlist.h`.
+mod manager {
+    pub(super) const XLOG: u8 = 0;
+    pub(super) const TRANSACTION: u8 = 1;
+    pub(super) const STORAGE: u8 = 2;
+    pub(super) const CLOG: u8 = 3;
+    pub(super) const DATABASE: u8 = 4;
+    pub(super) const TABLESPACE: u8 = 5;
+    pub(super) const MULTIXACT: u8 = 6;
+    pub(super) const RELATION_MAP: u8 = 7;
+    pub(super) const STANDBY: u8 = 8;
+    pub(super) const HEAP2: u8 = 9;
+    pub(super) const HEAP: u8 = 10;
+    pub(super) const BTREE: u8 = 11;
+    pub(super) const HASH: u8 = 12;
+    pub(super) const GIN: u8 = 13;
+    pub(super) const GIST: u8 = 14;
+    pub(super) const SEQUENCE: u8 = 15;
+    pub(super) const SPGIST: u8 = 16;
+    pub(super) const BRIN: u8 = 17;
+    pub(super) const COMMIT_TIMESTAMP: u8 = 18;
+    pub(super) const REPLICATION_ORIGIN: u8 = 19;
+    pub(super) const GENERIC: u8 = 20;
+    pub(super) const LOGICAL_MESSAGE: u8 = 21;
 }
 
-/// A version of a row: block, and number within it.
+/// In heap and transaction records, the bits of `info` that select the operation, and the remaining flag.
+const OPERATION: u8 = 0x70;
+const INITIALIZES_PAGE: u8 = 0x80;
+const HAS_EXTRA_INFO: u8 = 0x80;
+/// Flags in the main data of heap records.
+const KEYS_UPDATED: u8 = 0x10;
+const IS_PARTITION_MOVE: u8 = 0x10;
+
+/// The position of a row version (its `ctid`): block number and line pointer number.
 pub(super) type Place = (u32, u32);
 
-/// What one record did to a table.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Change {
-    Inserted(Place),
-    /// Several at once. It may not be said where in the block.
-    InsertedMany(u32, Vec<u32>),
-    /// From where to where, and whether a column of a key may have changed.
-    Updated(Place, Place, bool),
-    Deleted(Place),
-    /// The record here has an image of this block.
-    Imaged(u32, Lsn),
-}
-
-/// The newest image of a block, and what it cannot know of.
-#[derive(Debug)]
-struct Image {
-    at: Lsn,
-    /// The numbers under which rows were written since.
-    newer: BTreeSet<u32>,
-}
-
-/// What a log says, up to its end.
-#[derive(Debug, Default)]
-pub(super) struct Log {
-    /// The transactions that were committed from the fork on, by their numbers: when, and their parts.
-    committed: BTreeMap<u32, (String, Vec<u32>)>,
-    changes: Vec<(u32, Table, Change)>,
-    /// The sequences that were used, by transaction.
-    sequences: BTreeSet<(u32, Table)>,
-    /// What the first transaction after the fork is at least called.
-    next: Option<u32>,
-    /// The first number that was not yet given out somewhere before the fork.
-    free_at: Option<u32>,
-}
-
-/// What committed transactions did to a table.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub(super) struct Done {
-    /// The new versions of rows that are there in the end.
-    pub(super) written: BTreeSet<Place>,
-    /// The blocks that have further ones, somewhere.
-    pub(super) filled: BTreeSet<u32>,
-    /// The versions that were there at the fork and are no more.
-    pub(super) removed: BTreeMap<Place, Gone>,
-}
-
-/// A version of a row that is no more.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Gone {
-    /// The transaction that ended it.
-    pub(super) transaction: u32,
-    /// The version in its place, if any.
-    pub(super) by: Option<Place>,
-    /// Whether it may have been made since the fork: where several rows were written at once, the log's text does not always say where.
-    pub(super) may_be_new: bool,
-    /// Whether the version in its place may have another key.
-    pub(super) has_other_key: bool,
-    /// The record with an image of its page in which it is.
-    pub(super) image: Option<Lsn>,
-}
-
-/// Returns whether transaction `one` is older than `other`: their numbers begin anew after four billion.
+/// Returns whether transaction `one` is older than `other`. Transaction IDs wrap around.
 pub(super) fn is_older(one: u32, other: u32) -> bool {
     one.wrapping_sub(other).cast_signed() < 0
 }
 
-/// Returns the number behind the first of `names` that stands in `text`.
-fn number(text: &str, names: &[&str]) -> Option<u32> {
-    let rest = names.iter().find_map(|name| text.split_once(name))?.1;
-    rest[..rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len())].parse().ok()
+/// The change of one row.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Operation {
+    Insert(Place),
+    Update {
+        old: Place,
+        new: Place,
+        may_change_key: bool,
+    },
+    /// `is_move`: the transaction's next insert into the same partitioned table is this row.
+    Delete {
+        old: Place,
+        is_move: bool,
+    },
 }
 
-fn table(text: &str) -> Option<Table> {
-    let mut parts = text.split([' ', ',']).next()?.split('/').map(str::parse);
-    let mut part = || parts.next()?.ok();
-    Some(Table { space: part()?, database: part()?, file: part()? })
-}
-
-/// Returns the blocks of tables that a record speaks of; those of indexes and maps of free space look the same, or name their kind.
-fn blocks(description: &str, is_wanted: impl Fn(&str) -> bool) -> Vec<(Table, u32)> {
-    let references = description.split(", blkref #").skip(1);
-    let read = |reference: &str| Some((table(reference.split_once("rel ")?.1)?, number(reference, &[" blk "])?));
-    references.filter(|reference| is_wanted(reference) && !reference.contains(" fork ")).filter_map(read).collect()
-}
-
-impl Log {
-    /// Takes a line of the output. `fork` is where the log of this node parts from the cluster's.
-    pub(super) fn read(&mut self, line: &str, fork: Lsn) {
-        let Some((head, description)) = line.split_once(", desc: ") else { return };
-        let Some(manager) = head.strip_prefix("rmgr: ").and_then(|rest| rest.split(' ').next()) else { return };
-        let field = |name: &str| Some(head.split_once(name)?.1.split(',').next()?.trim());
-        let Some(transaction) = field(", tx:").and_then(|text| text.parse::<u32>().ok()) else { return };
-        let Some(at) = field(", lsn:").and_then(|text| text.parse::<Lsn>().ok()) else { return };
-        if at < fork {
-            self.before_fork(manager, transaction, description);
-        }
-        if matches!(manager, "Heap" | "Heap2" | "XLOG") && description.contains(" FPW") {
-            let imaged = blocks(description, |reference| reference.contains(" FPW")).into_iter();
-            self.changes.extend(imaged.map(|(table, block)| (transaction, table, Change::Imaged(block, at))));
-        }
-        match manager {
-            "Transaction" if at >= fork => self.end(transaction, description),
-            "Heap" | "Heap2" => {
-                let found = blocks(description, |_| true);
-                if let Some((table, change)) = change(description, &found) {
-                    self.changes.push((transaction, table, change));
-                }
-            }
-            "Sequence" => {
-                self.sequences.extend(blocks(description, |_| true).first().map(|(table, _)| (transaction, *table)))
-            }
-            _ => {}
+impl Operation {
+    pub(super) fn old(self) -> Option<Place> {
+        match self {
+            Self::Insert(_) => None,
+            Self::Update { old, .. } | Self::Delete { old, .. } => Some(old),
         }
     }
 
-    fn before_fork(&mut self, manager: &str, transaction: u32, description: &str) {
-        let mut is_given_out_below = |next: u32| {
-            if self.next.is_none_or(|known| is_older(known, next)) {
-                self.next = Some(next);
-            }
-        };
-        if transaction > 0 {
-            is_given_out_below(transaction.wrapping_add(1));
+    pub(super) fn written(self) -> Option<Place> {
+        match self {
+            Self::Insert(new) | Self::Update { new, .. } => Some(new),
+            Self::Delete { .. } => None,
         }
-        let told = match manager {
-            "Standby" => number(description, &["nextXid "]),
-            // with the epoch before it
-            "XLOG" => description.split_once("; xid ").and_then(|(_, rest)| number(rest, &[":"])),
+    }
+}
+
+/// The meaning of a WAL record for the extraction.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Event {
+    /// The record changes no data that a query can see.
+    Harmless,
+    Rows(Relation, Vec<Operation>),
+    /// Pages were written without a record for each row. That is harmless only in an index.
+    Pages(Vec<Relation>),
+    Sequence(Relation),
+    FileCreated(Relation),
+    DatabaseCreated(u32),
+    /// A catalog change that has a record of its own, described as a sentence.
+    Catalog(&'static str),
+    /// `time` is in microseconds since 2000.
+    End {
+        xid: u32,
+        subtransactions: Vec<u32>,
+        time: i64,
+        is_commit: bool,
+        was_prepared: bool,
+    },
+    Prepare(u32),
+    /// No transaction ID from `unassigned` on was in use at `since` (or at this record, if `None`). A server that has
+    /// replayed this record assigns none below `replayed`.
+    Horizon {
+        unassigned: u32,
+        since: Option<u64>,
+        replayed: u32,
+    },
+}
+
+impl Event {
+    /// Interprets a record of PostgreSQL `major`. Returns `None` if the record is not understood.
+    pub(super) fn of(record: &Record<'_>, major: u32) -> Option<Self> {
+        use manager::*;
+        let mut main = Bytes(record.main);
+        let place = |id: u8, offset: u16| Some((record.block(id)?.number, u32::from(offset)));
+        let rows = |operations: Vec<Operation>| Some(Self::Rows(record.block(0)?.relation, operations));
+        let operation = match record.manager {
+            HEAP | HEAP2 | TRANSACTION => record.info & OPERATION,
+            _ => record.info,
+        };
+        match (record.manager, operation) {
+            (HEAP, 0x00) => rows(vec![Operation::Insert(place(0, main.u16()?)?)]),
+            (HEAP, 0x10) => {
+                let old = place(0, main.skip(4)?.u16()?)?;
+                rows(vec![Operation::Delete { old, is_move: main.skip(1)?.u8()? & IS_PARTITION_MOVE != 0 }])
+            }
+            (HEAP, 0x20 | 0x40) => {
+                let (old, bits, new) = (main.skip(4)?.u16()?, main.u8()?, main.skip(5)?.u16()?);
+                // Block 1 is the old version's, if that is on another page.
+                let old = place(1, old).or(place(0, old))?;
+                rows(vec![Operation::Update { old, new: place(0, new)?, may_change_key: bits & KEYS_UPDATED != 0 }])
+            }
+            (HEAP2, 0x50) => {
+                let count = main.skip(2)?.u16()?;
+                let offset = |nth| if record.info & INITIALIZES_PAGE == 0 { main.u16() } else { Some(nth) };
+                let inserts = (1..=count).map(offset).map(|offset| Some(Operation::Insert(place(0, offset?)?)));
+                rows(inserts.collect::<Option<_>>()?)
+            }
+            // TRUNCATE and table rewrites also change pg_class. In-place updates are statistics, or accompany DDL.
+            // The others confirm speculative inserts, lock, prune and freeze rows, or serve logical decoding.
+            (HEAP, 0x30 | 0x50 | 0x60 | 0x70) | (HEAP2, 0x00..=0x40 | 0x60 | 0x70) => Some(Self::Harmless),
+            (TRANSACTION, 0x00 | 0x20 | 0x30 | 0x40) => Self::end(record, operation, major),
+            (TRANSACTION, 0x10) => Some(Self::Prepare(main.skip(8)?.u32()?)),
+            // Subtransaction assignment, cache invalidation.
+            (TRANSACTION, 0x50 | 0x60) => Some(Self::Harmless),
+            // Checkpoints.
+            (XLOG, 0x00 | 0x10) => {
+                let (redo, next) = (main.i64()?.cast_unsigned(), main.skip(16)?.u32()?);
+                Some(Self::Horizon { unassigned: next, since: Some(redo), replayed: next })
+            }
+            (XLOG, 0xB0) | (GENERIC, _) => {
+                let blocks = record.blocks.iter().filter(|block| block.is_main_fork);
+                Some(Self::Pages(blocks.map(|block| block.relation).collect()))
+            }
+            // Bookkeeping of the WAL itself, and page images for hint bits.
+            (XLOG, 0x20..=0xA0 | 0xD0 | 0xE0) => Some(Self::Harmless),
+            // Running transactions.
+            (STANDBY, 0x10) => {
+                let (next, completed) = (main.skip(12)?.u32()?, main.skip(4)?.u32()?);
+                Some(Self::Horizon { unassigned: next, since: None, replayed: completed.wrapping_add(1) })
+            }
+            (STORAGE, 0x10) => {
+                let (relation, fork) = (main.relation()?, main.u32()?);
+                Some(if fork == 0 { Self::FileCreated(relation) } else { Self::Harmless })
+            }
+            (SEQUENCE, 0x00) => Some(Self::Sequence(record.block(0)?.relation)),
+            (DATABASE, 0x00) => Some(Self::DatabaseCreated(main.u32()?)),
+            (DATABASE, 0x10) if major >= 15 => Some(Self::DatabaseCreated(main.u32()?)),
+            (DATABASE, _) => Some(Self::Catalog("a database was dropped or moved")),
+            (TABLESPACE, _) => Some(Self::Catalog("a tablespace was created or dropped")),
+            (RELATION_MAP, _) => Some(Self::Catalog("a system catalog was created or rewritten")),
+            // Locks and invalidations for standbys; VACUUM's truncation of empty pages.
+            (STANDBY, 0x00 | 0x20) | (STORAGE, 0x20) => Some(Self::Harmless),
+            (BTREE | HASH | GIN | GIST | SPGIST | BRIN, _) => Some(Self::Harmless),
+            (CLOG | MULTIXACT | COMMIT_TIMESTAMP | REPLICATION_ORIGIN | LOGICAL_MESSAGE, _) => Some(Self::Harmless),
             _ => None,
-        };
-        if let Some(next) = told {
-            is_given_out_below(next);
-            self.free_at.get_or_insert(next);
         }
     }
 
-    fn end(&mut self, transaction: u32, description: &str) {
-        let (what, rest) = description.split_once(' ').unwrap_or((description, ""));
-        let (transaction, when) = match what {
-            "COMMIT" => (transaction, rest),
-            "COMMIT_PREPARED" => match rest.split_once(": ") {
-                Some((number, when)) => (number.parse().unwrap_or_default(), when),
-                None => return,
-            },
-            _ => return,
-        };
-        let when = when.split(';').next().unwrap_or_default().trim().to_owned();
-        let parts =
-            rest.split_once("; subxacts: ").map_or("", |(_, parts)| parts.split(';').next().unwrap_or_default());
-        let parts = parts.split(' ').filter_map(|part| part.parse().ok()).collect();
-        self.committed.insert(transaction, (when, parts));
+    /// Returns whether a record that inserts rows has the layout for several rows.
+    pub(super) fn is_multi_insert(record: &Record<'_>) -> bool {
+        record.manager == manager::HEAP2
     }
 
-    /// Returns whether it reaches back to where none of the transactions that it lost had begun: what those wrote before the fork is lost with them.
-    pub(super) fn is_whole(&self) -> bool {
-        self.began_within(self)
-    }
-
-    /// Returns whether all transactions that it lost began after the beginning of `earlier`.
-    pub(super) fn began_within(&self, earlier: &Self) -> bool {
-        let parts = self.committed.iter().flat_map(|(whole, (_, parts))| parts.iter().chain([whole]));
-        earlier.free_at.is_some_and(|free| parts.copied().all(|part| !is_older(part, free)))
-    }
-
-    /// Puts the log up to the fork before this one, which begins there.
-    pub(super) fn put_before(&mut self, mut earlier: Self) {
-        self.changes.splice(0..0, earlier.changes);
-        self.sequences.append(&mut earlier.sequences);
-        (self.next, self.free_at) = (earlier.next, earlier.free_at);
-    }
-
-    /// Returns the committed transactions: when each was, and with which parts.
-    pub(super) fn committed(&self) -> &BTreeMap<u32, (String, Vec<u32>)> {
-        &self.committed
-    }
-
-    /// Returns a number between the transactions from before the fork and those of the cluster since.
-    pub(super) fn next(&self) -> Option<u32> {
-        self.next
-    }
-
-    /// Returns the transaction that each part belongs to, itself included.
-    pub(super) fn owners(&self) -> BTreeMap<u32, u32> {
-        let parts = |(whole, (_, parts)): (&u32, &(String, Vec<u32>))| {
-            let whole = *whole;
-            parts.iter().map(move |part| (*part, whole)).chain([(whole, whole)]).collect::<Vec<_>>()
-        };
-        self.committed.iter().flat_map(parts).collect()
-    }
-
-    /// Returns the sequences that committed transactions have used.
-    pub(super) fn sequences(&self) -> BTreeSet<Table> {
-        let owners = self.owners();
-        // one that was only asked for a value has no transaction
-        let is_lost = |transaction: &u32| *transaction == 0 || owners.contains_key(transaction);
-        self.sequences.iter().filter(|(transaction, _)| is_lost(transaction)).map(|(_, table)| *table).collect()
-    }
-
-    /// Returns what the committed transactions did to each table.
-    pub(super) fn done(&self) -> BTreeMap<Table, Done> {
-        let owners = self.owners();
-        let mut done: BTreeMap<Table, Done> = BTreeMap::new();
-        // versions that were made here, and so were never in the cluster
-        let mut own: BTreeSet<(Table, Place)> = BTreeSet::new();
-        // from the version in a row's place to the one that was there at the fork
-        let mut origins: BTreeMap<(Table, Place), Place> = BTreeMap::new();
-        let mut images: BTreeMap<(Table, u32), Image> = BTreeMap::new();
-        for (transaction, table, change) in &self.changes {
-            let table = *table;
-            let (old, new, filled): (Option<Place>, Vec<Place>, Option<u32>) = match change {
-                Change::Imaged(block, at) => {
-                    images.insert((table, *block), Image { at: *at, newer: BTreeSet::new() });
-                    continue;
-                }
-                Change::Inserted(new) => (None, vec![*new], None),
-                Change::InsertedMany(block, numbers) if numbers.is_empty() => (None, Vec::new(), Some(*block)),
-                Change::InsertedMany(block, numbers) => {
-                    (None, numbers.iter().map(|one| (*block, *one)).collect(), None)
-                }
-                Change::Updated(old, new, _) => (Some(*old), vec![*new], None),
-                Change::Deleted(old) => (Some(*old), Vec::new(), None),
-            };
-            // whoever wrote there since, an image may have another row under that number
-            for (block, number) in &new {
-                images.entry((table, *block)).and_modify(|image| image.newer.extend([*number]));
+    /// Interprets a commit or abort record. Its optional parts follow each other in the order of their flags.
+    fn end(record: &Record<'_>, operation: u8, major: u32) -> Option<Self> {
+        const DATABASE: u32 = 1;
+        const SUBTRANSACTIONS: u32 = 2;
+        const DROPPED_FILES: u32 = 4;
+        const INVALIDATIONS: u32 = 8;
+        const DROPPED_STATISTICS: u32 = 256;
+        let mut main = Bytes(record.main);
+        let time = main.i64()?;
+        let parts = if record.info & HAS_EXTRA_INFO == 0 { 0 } else { main.u32()? };
+        main.skip(if parts & DATABASE == 0 { 0 } else { 8 })?;
+        let count = if parts & SUBTRANSACTIONS == 0 { 0 } else { main.u32()? };
+        let subtransactions = (0..count).map(|_| main.u32()).collect::<Option<_>>()?;
+        let (is_commit, was_prepared) = (matches!(operation, 0x00 | 0x30), operation >= 0x30);
+        let mut xid = record.xid;
+        if was_prepared {
+            let arrays =
+                [(DROPPED_FILES, 12), (DROPPED_STATISTICS, if major < 18 { 12 } else { 16 }), (INVALIDATIONS, 16)];
+            for (_, item_bytes) in arrays.into_iter().filter(|(flag, _)| parts & flag != 0) {
+                let count = main.u32()? as usize;
+                main.skip(count.checked_mul(item_bytes)?)?;
             }
-            if let Some(block) = filled {
-                images.remove(&(table, block));
-            }
-            let Some(owner) = owners.get(transaction).copied() else { continue };
-            let of_table = done.entry(table).or_default();
-            of_table.filled.extend(filled);
-            of_table.written.extend(&new);
-            own.extend(new.iter().map(|place| (table, *place)));
-            let Some(old) = old else { continue };
-            of_table.written.remove(&old);
-            let origin = origins.remove(&(table, old)).or_else(|| (!own.contains(&(table, old))).then_some(old));
-            let Some(origin) = origin else { continue };
-            let by = new.first().copied();
-            origins.extend(by.map(|by| ((table, by), origin)));
-            let may_be_new = of_table.filled.contains(&origin.0);
-            let image = images.get(&(table, origin.0)).filter(|image| !may_be_new && !image.newer.contains(&origin.1));
-            let first =
-                Gone { transaction: owner, by, may_be_new, has_other_key: false, image: image.map(|image| image.at) };
-            let gone = of_table.removed.entry(origin).or_insert(first);
-            (gone.transaction, gone.by) = (owner, by);
-            gone.has_other_key |= matches!(change, Change::Updated(.., true));
+            xid = main.u32()?;
         }
-        done
+        Some(Self::End { xid, subtransactions, time, is_commit, was_prepared })
     }
 }
 
-/// Returns which rows of which table a record changed.
-fn change(description: &str, blocks: &[(Table, u32)]) -> Option<(Table, Change)> {
-    let (table, block) = *blocks.first()?;
-    // those that are about rows begin with what they do, and with more behind it where the block is new
-    let what = description.split([' ', '+']).next()?;
-    let change = match what {
-        "INSERT" => Change::Inserted((block, number(description, &["off: ", "off "])?)),
-        "MULTI_INSERT" => {
-            if description.starts_with("MULTI_INSERT+INIT ") {
-                // the first ones of a new block
-                let count = number(description, &["ntuples: ", "+INIT "])?;
-                return Some((table, Change::InsertedMany(block, (1..=count).collect())));
+/// Why the WAL could not be read.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum WalError {
+    #[error("a WAL segment cannot be read")]
+    Io(#[from] io::Error),
+    #[error("the time limit was reached at {0}")]
+    Timeout(Lsn),
+    #[error("the record at {0} is larger than {mib} MiB", mib = RECORD_BYTES_MAX >> 20)]
+    RecordTooLarge(Lsn),
+    #[error("it is damaged or missing at {0}")]
+    Broken(Lsn),
+    #[error("it has more than {TRANSACTIONS_MAX} transactions")]
+    TooManyTransactions,
+}
+
+/// The WAL segments of one history.
+#[derive(Debug, Clone)]
+pub(super) struct Wal {
+    pub(super) dir: PathBuf,
+    /// The timelines, the newest first.
+    pub(super) timelines: Vec<Timeline>,
+    pub(super) segment_bytes: u64,
+    pub(super) major: u32,
+    pub(super) deadline: Instant,
+}
+
+impl Wal {
+    /// Calls `visit` with the position of each record and its content (`None` if malformed), from the segment that
+    /// holds `from` until `visit` breaks or the WAL ends. Returns where it stopped. Fails if the WAL ends before
+    /// `required`, unless its last record may have been cut short there.
+    pub(super) fn read(
+        &self,
+        from: Lsn,
+        required: Lsn,
+        mut visit: impl FnMut(Lsn, Option<&Record<'_>>) -> Result<ControlFlow<()>, WalError>,
+    ) -> Result<Lsn, WalError> {
+        let mut log = Log::along(&self.dir, self.timelines.clone(), self.segment_bytes);
+        let start = from.0 - from.0 % self.segment_bytes;
+        let mut next = log.first_record(start)?.ok_or(WalError::Broken(Lsn(start)))?;
+        let mut previous = None;
+        loop {
+            if Instant::now() > self.deadline {
+                return Err(WalError::Timeout(Lsn(next)));
             }
-            let numbers = description.split_once("offsets: [").and_then(|(_, rest)| rest.split_once(']'));
-            let numbers = numbers.map_or("", |(numbers, _)| numbers).split(", ").filter_map(|one| one.parse().ok());
-            Change::InsertedMany(block, numbers.collect())
+            let length = log.claimed_length(next)?;
+            if length > RECORD_BYTES_MAX && next < required.0 {
+                return Err(WalError::RecordTooLarge(Lsn(next)));
+            }
+            let record = if length > RECORD_BYTES_MAX { None } else { log.following(next, previous)? };
+            let Some(record) = record else {
+                // A crash may have cut the last record short. Its page headers take less than a hundredth more.
+                let reach = next + length + length / 100 + 64;
+                let is_torn = length > 0 && reach > required.0 && next + length > next.next_multiple_of(PAGE_BYTES);
+                return if next >= required.0 || is_torn { Ok(Lsn(next)) } else { Err(WalError::Broken(Lsn(next))) };
+            };
+            if visit(Lsn(record.at), Record::parse(&record.bytes, self.major).as_ref())?.is_break() {
+                return Ok(Lsn(record.next));
+            }
+            (previous, next) = (Some(record.at), record.next);
         }
-        "UPDATE" | "HOT_UPDATE" => {
-            let old = number(description, &["old_off: ", "off "])?;
-            let new = number(description, &["new_off: ", "new off "])?;
-            // the second block is the old one, where that is another
-            let old_block = blocks.get(1).map_or(block, |(_, block)| *block);
-            Change::Updated((old_block, old), (block, new), description.contains("KEYS_UPDATED"))
+    }
+}
+
+/// A row change in the WAL.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Change {
+    pub(super) at: Lsn,
+    /// The transaction or subtransaction.
+    pub(super) xid: u32,
+    pub(super) operation: Operation,
+}
+
+/// The result of scanning the WAL.
+#[derive(Debug, Default)]
+pub(super) struct Scan {
+    /// The commit times of the transactions that committed after the fork, in microseconds since 2000.
+    pub(super) committed: BTreeMap<u32, i64>,
+    /// The top-level transaction of each of those and of their subtransactions.
+    pub(super) top_level: BTreeMap<u32, u32>,
+    /// The end of the last valid record.
+    pub(super) end: Lsn,
+    /// The position of the last commit record.
+    pub(super) last_commit: Lsn,
+    /// The row changes of each relation.
+    pub(super) changes: BTreeMap<Relation, Vec<Change>>,
+    /// The relations that had too many changes to hold.
+    pub(super) overflowed: BTreeSet<Relation>,
+    /// The relations in which pages were written as a whole.
+    pub(super) paged: BTreeSet<Relation>,
+    pub(super) sequences: BTreeSet<Relation>,
+    /// The transaction that created each new file.
+    pub(super) created: BTreeMap<Relation, u32>,
+    pub(super) new_databases: BTreeSet<u32>,
+    /// The lowest transaction ID that the cluster can have assigned after the fork.
+    pub(super) next_xid: Option<u32>,
+    /// Reasons why the row changes are not all that happened.
+    pub(super) doubts: BTreeSet<String>,
+    /// No transaction from this ID on wrote before the scanned part of the WAL.
+    unassigned: Option<u32>,
+    prepared: BTreeSet<u32>,
+    held_changes: usize,
+}
+
+impl Scan {
+    /// Scans from `fork` to the end of the WAL, which must not be before `end`.
+    pub(super) fn after_fork(wal: &Wal, fork: Lsn, end: Lsn) -> Result<Self, WalError> {
+        let mut scan = Self::default();
+        scan.end = wal.read(fork, end, |at, record| {
+            if at >= fork {
+                scan.add(at, record, wal.major);
+            }
+            let has_room = scan.top_level.len() <= TRANSACTIONS_MAX;
+            has_room.then_some(ControlFlow::Continue(())).ok_or(WalError::TooManyTransactions)
+        })?;
+        if !scan.prepared.is_empty() {
+            scan.doubts.insert(format!(
+                "{} prepared transactions were neither committed nor rolled back",
+                scan.prepared.len()
+            ));
         }
-        "DELETE" => Change::Deleted((block, number(description, &["off: ", "off "])?)),
-        _ => return None,
-    };
-    Some((table, change))
+        for changes in scan.changes.values_mut() {
+            changes.retain(|change| scan.top_level.contains_key(&change.xid));
+        }
+        scan.changes.retain(|_, changes| !changes.is_empty());
+        scan.held_changes = scan.changes.values().map(Vec::len).sum();
+        Ok(scan)
+    }
+
+    fn add(&mut self, at: Lsn, record: Option<&Record<'_>>, major: u32) {
+        let Some((record, event)) = record.and_then(|record| Some((record, Event::of(record, major)?))) else {
+            let kind = record.map(|record| format!("resource manager {}, type {:#04x}", record.manager, record.info));
+            let kind = kind.unwrap_or_else(|| "malformed".to_owned());
+            self.doubts.insert(format!("the WAL has records that hasup does not understand ({kind})"));
+            return;
+        };
+        match event {
+            Event::Harmless | Event::Horizon { .. } => {}
+            Event::Rows(relation, operations) => self.hold(at, record.xid, relation, operations),
+            Event::Pages(relations) => self.paged.extend(relations),
+            Event::Sequence(relation) => _ = self.sequences.insert(relation),
+            Event::FileCreated(relation) => _ = self.created.insert(relation, record.xid),
+            Event::DatabaseCreated(database) => _ = self.new_databases.insert(database),
+            Event::Catalog(what) => _ = self.doubts.insert(what.to_owned()),
+            Event::Prepare(xid) => _ = self.prepared.insert(xid),
+            Event::End { xid, is_commit, was_prepared: true, .. } if !self.prepared.contains(&xid) => {
+                // The cluster has this transaction's rows already, and waits for the decision.
+                let (done, command) = if is_commit { ("committed", "COMMIT") } else { ("rolled back", "ROLLBACK") };
+                self.doubts.insert(format!(
+                    "transaction {xid} was prepared before the fork and {done} after it: run {command} PREPARED \
+                     for it in the cluster"
+                ));
+            }
+            Event::End { xid, subtransactions, time, is_commit, .. } => {
+                self.prepared.remove(&xid);
+                if is_commit {
+                    self.last_commit = at;
+                    self.committed.insert(xid, time);
+                    self.top_level.extend(subtransactions.into_iter().chain([xid]).map(|part| (part, xid)));
+                }
+            }
+        }
+    }
+
+    fn hold(&mut self, at: Lsn, xid: u32, relation: Relation, operations: Vec<Operation>) {
+        if self.overflowed.contains(&relation) {
+            return;
+        }
+        self.held_changes += operations.len();
+        let changes = operations.into_iter().map(|operation| Change { at, xid, operation });
+        self.changes.entry(relation).or_default().extend(changes);
+        if self.held_changes > CHANGES_MAX
+            && let Some((&largest, _)) = self.changes.iter().max_by_key(|(_, changes)| changes.len())
+        {
+            self.held_changes -= self.changes.remove(&largest).map_or(0, |changes| changes.len());
+            self.overflowed.insert(largest);
+        }
+    }
+
+    /// Adds what the committed transactions wrote between `from`, the start of a segment, and `to`, which is the fork
+    /// or the `from` of the previous call.
+    pub(super) fn extend_back(&mut self, wal: &Wal, from: Lsn, to: Lsn) -> Result<(), WalError> {
+        wal.read(from, to, |at, record| {
+            if at >= to {
+                return Ok(ControlFlow::Break(()));
+            }
+            let Some(record) = record else { return Err(WalError::Broken(at)) };
+            let is_lost = self.top_level.contains_key(&record.xid);
+            self.note_assigned(record.xid);
+            match Event::of(record, wal.major) {
+                Some(Event::Horizon { unassigned, since, replayed }) => {
+                    self.note_assigned(replayed.wrapping_sub(1));
+                    let is_earliest = self.unassigned.is_none_or(|known| is_older(unassigned, known));
+                    if is_earliest && since.is_none_or(|since| since >= from.0) {
+                        self.unassigned = Some(unassigned);
+                    }
+                }
+                Some(Event::End { xid, subtransactions, .. }) => {
+                    subtransactions.into_iter().chain([xid]).for_each(|part| self.note_assigned(part));
+                }
+                Some(Event::Sequence(_) | Event::Pages(_)) => {}
+                _ if is_lost => self.add(at, Some(record), wal.major),
+                _ => {}
+            }
+            Ok(ControlFlow::Continue(()))
+        })
+        .map(drop)
+    }
+
+    fn note_assigned(&mut self, xid: u32) {
+        if xid != 0 && self.next_xid.is_none_or(|next| !is_older(xid, next)) {
+            self.next_xid = Some(xid.wrapping_add(1));
+        }
+    }
+
+    /// Returns whether the scan reaches back to before the first write of every committed transaction.
+    pub(super) fn covers_all_transactions(&self) -> bool {
+        self.unassigned.is_some_and(|unassigned| self.committed.keys().all(|xid| !is_older(*xid, unassigned)))
+    }
+}
+
+/// The net effect of the committed transactions on one table.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) struct Effect {
+    /// The new row versions that exist in the end.
+    pub(super) written: Vec<Place>,
+    /// The row versions that existed before and were deleted or replaced.
+    pub(super) removed: BTreeMap<Place, Removal>,
+}
+
+/// The end of a row version that existed before the fork.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Removal {
+    /// The record that removed it.
+    pub(super) at: Lsn,
+    /// The last transaction or subtransaction that changed the row.
+    pub(super) xid: u32,
+    /// The row's final version, with the index of its table. `None` if the row was deleted.
+    pub(super) successor: Option<(usize, Place)>,
+    pub(super) may_change_key: bool,
+}
+
+/// Reduces the changes of a table, or of the partitions of one table, to their net effect on each.
+pub(super) fn net_effects(tables: Vec<Vec<Change>>) -> Vec<Effect> {
+    type Version = (usize, Place);
+    let mut effects = vec![Effect::default(); tables.len()];
+    let numbered = |(table, changes): (usize, Vec<Change>)| changes.into_iter().map(move |change| (table, change));
+    let mut changes: Vec<(usize, Change)> = tables.into_iter().enumerate().flat_map(numbered).collect();
+    changes.sort_unstable_by_key(|(_, change)| change.at);
+    // For each new version that is still current, the version from before the fork that it descends from.
+    let mut origins: BTreeMap<Version, Option<Version>> = BTreeMap::new();
+    let mut moving: BTreeMap<u32, Option<Version>> = BTreeMap::new();
+    for (table, Change { at, xid, operation }) in changes {
+        let origin = match operation.old() {
+            Some(old) => origins.remove(&(table, old)).unwrap_or(Some((table, old))),
+            None => moving.remove(&xid).flatten(),
+        };
+        let successor = operation.written().map(|new| (table, new));
+        origins.extend(successor.map(|successor| (successor, origin)));
+        if let Operation::Delete { is_move: true, .. } = operation {
+            moving.insert(xid, origin);
+        }
+        if let Some((table, place)) = origin {
+            let first = Removal { at, xid, successor, may_change_key: false };
+            let removal = effects[table].removed.entry(place).or_insert(first);
+            (removal.xid, removal.successor) = (xid, successor);
+            removal.may_change_key |= !matches!(operation, Operation::Update { may_change_key: false, .. });
+        }
+    }
+    for (table, place) in origins.into_keys() {
+        effects[table].written.push(place);
+    }
+    effects
 }
 
 #[cfg(test)]
 mod tests {
+    use rand_xoshiro::Xoshiro256PlusPlus;
+    use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+
     use super::*;
 
-    const T: Table = Table { space: 1663, database: 5, file: 16384 };
+    const TABLE: Relation = Relation { space: 1663, database: 5, file: 16384 };
 
-    fn read(lines: &[&str], fork: &str) -> Log {
-        let mut log = Log::default();
-        for line in lines {
-            log.read(line, fork.parse().unwrap());
-        }
-        log
+    /// Returns a record of transaction 7 that refers to block 3 of `TABLE`.
+    fn record(manager: u8, info: u8, main: &[u8]) -> Vec<u8> {
+        let header = [&[0, 0, 0, 0, 7][..], &[0; 11], &[info, manager], &[0; 6]].concat();
+        let block = [0, TABLE.space, TABLE.database, TABLE.file, 3].map(u32::to_le_bytes).concat();
+        [&header[..], &block, &[255, main.len() as u8], main].concat()
     }
 
-    /// The same work, as the programs of two releases print it.
-    const OF_15: [&str; 8] = [
-        "rmgr: Standby     len (rec/tot):     50/    50, tx:          0, lsn: 0/01000000, prev 0/00FFFF00, desc: RUNNING_XACTS nextXid 720 latestCompletedXid 719 oldestRunningXid 720",
-        "rmgr: Heap        len (rec/tot):     54/  2778, tx:        725, lsn: 0/0152E4F0, prev 0/0152DFA0, desc: INSERT off 75 flags 0x00, blkref #0: rel 1663/5/16384 blk 1 FPW",
-        "rmgr: Heap        len (rec/tot):     80/    80, tx:        726, lsn: 0/01532830, prev 0/015307F8, desc: UPDATE off 1 xmax 726 flags 0x00 ; new off 76 xmax 0, blkref #0: rel 1663/5/16384 blk 1, blkref #1: rel 1663/5/16384 blk 0",
-        "rmgr: Heap        len (rec/tot):     70/    70, tx:        726, lsn: 0/01532920, prev 0/015328E8, desc: HOT_UPDATE off 76 xmax 726 flags 0x40 KEYS_UPDATED ; new off 77 xmax 0, blkref #0: rel 1663/5/16384 blk 1",
-        "rmgr: Heap        len (rec/tot):     54/    54, tx:        728, lsn: 0/01532A08, prev 0/015329D0, desc: DELETE off 3 flags 0x00 KEYS_UPDATED , blkref #0: rel 1663/5/16384 blk 0",
-        "rmgr: Transaction len (rec/tot):     50/    50, tx:        729, lsn: 0/01532C10, prev 0/01532BD0, desc: COMMIT 2026-12-23 04:34:54.957708 UTC; subxacts: 725 726; inval msgs: catcache 1",
-        "rmgr: Transaction len (rec/tot):     42/    42, tx:          0, lsn: 0/01532E40, prev 0/01532D18, desc: COMMIT_PREPARED 728: 2026-12-23 04:34:55.164739 UTC",
-        "rmgr: Heap        len (rec/tot):     54/    54, tx:        733, lsn: 0/01532C80, prev 0/01532C48, desc: DELETE off 4 flags 0x00 KEYS_UPDATED , blkref #0: rel 1663/5/16384 blk 0",
-    ];
-    const OF_17: [&str; 8] = [
-        "rmgr: XLOG        len (rec/tot):    114/   114, tx:          0, lsn: 0/01000000, prev 0/01573DB0, desc: CHECKPOINT_ONLINE redo 0/1573F58; tli 1; prev tli 1; fpw true; wal_level replica; xid 0:720; oid 16398",
-        "rmgr: Heap        len (rec/tot):     54/  2778, tx:        725, lsn: 0/0151FB48, prev 0/0152DFA0, desc: INSERT off: 75, flags: 0x00, blkref #0: rel 1663/5/16384 blk 1 FPW",
-        "rmgr: Heap        len (rec/tot):     80/    80, tx:        726, lsn: 0/01532830, prev 0/015307F8, desc: UPDATE old_xmax: 726, old_off: 1, old_infobits: [], flags: 0x00, new_xmax: 0, new_off: 76, blkref #0: rel 1663/5/16384 blk 1, blkref #1: rel 1663/5/16384 blk 0",
-        "rmgr: Heap        len (rec/tot):     70/    70, tx:        726, lsn: 0/01532920, prev 0/015328E8, desc: HOT_UPDATE old_xmax: 726, old_off: 76, old_infobits: [KEYS_UPDATED], flags: 0x40, new_xmax: 0, new_off: 77, blkref #0: rel 1663/5/16384 blk 1",
-        "rmgr: Heap        len (rec/tot):     54/    54, tx:        728, lsn: 0/01532A08, prev 0/015329D0, desc: DELETE xmax: 728, off: 3, infobits: [KEYS_UPDATED], flags: 0x00, blkref #0: rel 1663/5/16384 blk 0",
-        "rmgr: Transaction len (rec/tot):     50/    50, tx:        729, lsn: 0/01532C10, prev 0/01532BD0, desc: COMMIT 2026-12-23 04:34:54.957708 UTC; subxacts: 725 726",
-        "rmgr: Transaction len (rec/tot):     42/    42, tx:          0, lsn: 0/01532E40, prev 0/01532D18, desc: COMMIT_PREPARED 728: 2026-12-23 04:34:55.164739 UTC",
-        "rmgr: Heap2       len (rec/tot):     82/    82, tx:        749, lsn: 0/01532E70, prev 0/01532E40, desc: MULTI_INSERT ntuples: 2, flags: 0x02, offsets: [80, 81], blkref #0: rel 1663/5/16384 blk 1",
-    ];
+    fn scanned(records: &[Vec<u8>]) -> Scan {
+        let mut scan = Scan::default();
+        records.iter().for_each(|bytes| scan.add(Lsn(8), Record::parse(bytes, 15).as_ref(), 15));
+        scan
+    }
 
     #[test]
-    fn rows_are_found_in_what_both_kinds_of_programs_print() {
-        for lines in [OF_15, OF_17] {
-            let log = read(&lines, "0/1100000");
-            assert!(log.is_whole());
-            assert_eq!(log.next(), Some(720));
-            assert_eq!(log.committed()[&729], ("2026-12-23 04:34:54.957708 UTC".to_owned(), vec![725, 726]));
-            let done = log.done();
-            let gone = |transaction, by: Option<Place>| Gone {
-                transaction,
-                by,
-                may_be_new: false,
-                has_other_key: by.is_some(),
-                image: None,
-            };
-            let removed = BTreeMap::from([((0, 1), gone(729, Some((1, 77)))), ((0, 3), gone(728, None))]);
-            assert_eq!(
-                done,
-                BTreeMap::from([(T, Done { written: [(1, 75), (1, 77)].into(), filled: [].into(), removed })])
-            );
+    fn a_record_outside_the_allow_list_raises_a_doubt() {
+        let insert = record(manager::HEAP, 0x00, &[2, 0, 0]);
+        let known = scanned(&[insert.clone(), record(manager::LOGICAL_MESSAGE, 0, b"\nrmgr: Heap")]);
+        assert_eq!(known.changes[&TABLE], [Change { at: Lsn(8), xid: 7, operation: Operation::Insert((3, 2)) }]);
+        assert!(known.doubts.is_empty());
+        let truncated = insert[..insert.len() - 1].to_vec();
+        for unknown in
+            [record(128, 0, &[1]), record(manager::XLOG, 0xF0, &[1]), record(manager::HEAP, 0, &[1]), truncated]
+        {
+            assert_eq!(scanned(&[unknown]).doubts.len(), 1);
         }
     }
 
     #[test]
-    fn an_image_tells_of_a_row_only_if_nothing_was_written_in_its_place_since() {
-        let imaged = OF_15[1].replace("725", "600").replace("blk 1", "blk 0");
-        let image_of_deleted = |between: &str| {
-            let written = OF_15[1].replace("725", "601").replace("off 75", between).replace("blk 1 FPW", "blk 0");
-            let log = read(&[&imaged, &written, OF_15[4], OF_15[6]], "0/1532000");
-            log.done()[&T].removed[&(0, 3)].image
-        };
-        assert_eq!(image_of_deleted("off 4"), "0/152E4F0".parse().ok());
-        assert_eq!(image_of_deleted("off 3"), None);
-    }
-
-    #[test]
-    fn rows_that_were_written_at_once_and_deleted_again_were_never_there() {
-        let many = |what: &str| {
-            let line = OF_17[7].split_once("desc: ").unwrap().0.to_owned();
-            format!("{}desc: {what}, blkref #0: rel 1663/5/16384 blk 0", line.replace("749", "728"))
-        };
-        let removed = |what: &str| {
-            let log = read(&[&many(what), OF_15[4], OF_15[6]], "0/1100000");
-            log.done()[&T].removed.get(&(0, 3)).map(|gone| gone.may_be_new)
-        };
-        assert_eq!(removed("MULTI_INSERT ntuples: 2, flags: 0x02, offsets: [3, 4]"), None);
-        assert_eq!(removed("MULTI_INSERT ntuples: 2, flags: 0x02, offsets: [4, 5]"), Some(false));
-        assert_eq!(removed("MULTI_INSERT+INIT 3 tuples flags 0x02"), None);
-        assert_eq!(removed("MULTI_INSERT 2 tuples flags 0x02"), Some(true));
-    }
-
-    #[test]
-    fn what_began_before_the_log_that_is_there_is_known_to_be_missing() {
-        // 725 had begun before the first word of which numbers are free
-        let late = read(&[&OF_15[0].replace("720", "726"), OF_15[1], OF_15[5]], "0/1100000");
-        assert!(!late.is_whole());
-        assert!(!read(&OF_15[1..6], "0/1100000").is_whole());
-        let before = read(&OF_15[..5], "0/1600000");
-        assert!(before.committed().is_empty() && before.done().is_empty());
-        assert_eq!(before.next(), Some(729));
-    }
-
-    #[test]
-    fn numbers_of_transactions_begin_anew() {
-        assert!(is_older(3, 4) && !is_older(4, 3) && is_older(u32::MAX, 5) && !is_older(5, u32::MAX));
-    }
-
-    /// Aim: whatever stands in the output, for names are users' own, nothing breaks.
-    #[test]
-    fn lines_that_are_cut_anywhere_are_passed_over() {
-        let mut log = Log::default();
-        for line in OF_15.iter().chain(&OF_17) {
-            for end in 0..line.len() {
-                log.read(&line[..end], Lsn(0));
-                log.read(&line[end..], Lsn(0));
+    fn damaged_records_do_not_panic() {
+        let mut random = Xoshiro256PlusPlus::seed_from_u64(1);
+        let mut understood = 0;
+        for _ in 0..20_000 {
+            let mut below = |bound: usize| random.next_u32() as usize % bound;
+            let main: Vec<u8> = (0..below(40)).map(|_| [0, 1, below(256) as u8][below(3)]).collect();
+            let mut bytes = record(below(23) as u8, below(256) as u8, &main);
+            for _ in 0..below(3) {
+                let at = below(bytes.len());
+                bytes[at] = below(256) as u8;
             }
+            let major = 14 + below(5) as u32;
+            understood += usize::from(Record::parse(&bytes, major).and_then(|it| Event::of(&it, major)).is_some());
         }
+        assert!((1000..19_000).contains(&understood), "{understood}");
+    }
+
+    #[test]
+    fn only_the_largest_table_is_given_up_when_changes_exceed_the_limit() {
+        let (mut scan, small) = (Scan::default(), Relation { file: 1, ..TABLE });
+        scan.hold(Lsn(8), 7, small, vec![Operation::Insert((0, 1))]);
+        scan.hold(Lsn(16), 7, TABLE, vec![Operation::Insert((0, 1)); CHANGES_MAX]);
+        scan.hold(Lsn(24), 7, TABLE, vec![Operation::Insert((0, 2))]);
+        assert_eq!((scan.overflowed, scan.changes.into_keys().collect()), ([TABLE].into(), vec![small]));
+    }
+
+    #[test]
+    fn a_row_is_followed_through_updates_and_into_another_partition() {
+        let change = |at, operation| Change { at: Lsn(at), xid: 7, operation };
+        let first = vec![
+            change(1, Operation::Update { old: (0, 1), new: (0, 5), may_change_key: false }),
+            change(2, Operation::Delete { old: (0, 5), is_move: true }),
+            change(4, Operation::Insert((0, 6))),
+            change(5, Operation::Delete { old: (0, 6), is_move: false }),
+        ];
+        let removal = Removal { at: Lsn(1), xid: 7, successor: Some((1, (9, 9))), may_change_key: true };
+        let expected = [
+            Effect { written: Vec::new(), removed: [((0, 1), removal)].into() },
+            Effect { written: vec![(9, 9)], removed: BTreeMap::new() },
+        ];
+        assert_eq!(net_effects(vec![first, vec![change(3, Operation::Insert((9, 9)))]]), expected);
+    }
+
+    #[test]
+    fn transaction_ids_wrap_around() {
+        assert!(is_older(3, 4) && !is_older(4, 3) && is_older(u32::MAX, 5) && !is_older(5, u32::MAX));
     }
 }

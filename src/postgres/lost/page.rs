@@ -1,54 +1,65 @@
-//! Reads a row that is no more from an image of its page.
+//! Decodes heap rows from their stored bytes.
 //!
-//! The log has such an image with the first change of each page after a checkpoint, and a node that writes alone begins with a checkpoint. Values are
-//! given as expressions of SQL, so that PostgreSQL spells them. Deliberately absent: compressed images, values that are compressed or stored apart,
-//! and types other than those of [`Kind`]. Of these nothing is said, rather than something wrong.
+//! Values become SQL expressions over built-in types, so that PostgreSQL formats them and no cast or domain check of a
+//! user runs. Deliberately absent: values that are compressed or stored out of line, and types other than those of
+//! [`Kind`]. They are reported as unknown.
 
-use std::fmt::Write;
+use std::net::IpAddr;
 
-use super::log::Table;
-use crate::postgres::log_end::{PAGE_BYTES, RECORD_HEADER};
+use super::literal::hex;
+use super::record::Bytes;
 
-/// Numbers of a record's parts: up to here, they are blocks.
-const BLOCK_MAX: u8 = 32;
-/// Marks of a block in a record. The lower four bits say which of a table's files it is in; zero is that of the rows.
-const HAS_IMAGE: u8 = 0x10;
-const IS_SAME_TABLE: u8 = 0x80;
-/// Mark of an image: the free middle of the page is left out.
-const HAS_HOLE: u8 = 1;
-/// What a page has before the list of its rows, and a row before the bits that tell of nulls.
+/// The bytes of a page before its line pointers, and of a row before its null bitmap.
 const PAGE_HEADER: usize = 24;
 const ROW_HEADER: usize = 23;
+/// The end of a row's header, which is all of it that the WAL has: column count, flags, and offset of the data.
+pub(super) const SHORT_HEADER: usize = 5;
 const MICROSECONDS_A_DAY: i64 = 86_400_000_000;
 
-/// A type whose values can be read.
+/// A type whose values can be decoded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
     Boolean,
     Integer,
+    Oid,
     Float,
     Numeric,
     Text,
+    Name,
     Bytes,
     Uuid,
     Date,
+    Time,
     Timestamp,
+    TimestampTz,
+    Interval,
+    Inet,
+    Macaddr,
+    Ltree,
     Enum,
 }
 
 impl Kind {
-    /// Returns the kind of the type that PostgreSQL calls so; `enum` stands for all enums.
+    /// Returns the kind of the type with this name; `enum` stands for all enums.
     pub(super) fn named(name: &str) -> Option<Self> {
         Some(match name {
             "bool" => Self::Boolean,
             "int2" | "int4" | "int8" => Self::Integer,
+            "oid" => Self::Oid,
             "float4" | "float8" => Self::Float,
             "numeric" => Self::Numeric,
             "text" | "varchar" | "bpchar" | "citext" | "json" => Self::Text,
+            "name" => Self::Name,
             "bytea" => Self::Bytes,
             "uuid" => Self::Uuid,
             "date" => Self::Date,
-            "timestamp" | "timestamptz" => Self::Timestamp,
+            "time" => Self::Time,
+            "timestamp" => Self::Timestamp,
+            "timestamptz" => Self::TimestampTz,
+            "interval" => Self::Interval,
+            "inet" | "cidr" => Self::Inet,
+            "macaddr" | "macaddr8" => Self::Macaddr,
+            "ltree" => Self::Ltree,
             "enum" => Self::Enum,
             _ => return None,
         })
@@ -67,104 +78,65 @@ pub(super) struct Stored {
     pub(super) has_default: bool,
 }
 
-/// Takes bytes from the front.
-struct Bytes<'a>(&'a [u8]);
-
-impl Bytes<'_> {
-    fn take<const N: usize>(&mut self) -> Option<[u8; N]> {
-        let (taken, rest) = self.0.split_first_chunk()?;
-        self.0 = rest;
-        Some(*taken)
-    }
-
-    fn byte(&mut self) -> Option<u8> {
-        self.take().map(u8::from_le_bytes)
-    }
-
-    fn half(&mut self) -> Option<u16> {
-        self.take().map(u16::from_le_bytes)
-    }
-
-    fn word(&mut self) -> Option<u32> {
-        self.take().map(u32::from_le_bytes)
-    }
+/// A row version as the WAL holds it: the short header, the null bitmap with its padding, and the column data.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Tuple {
+    bytes: Box<[u8]>,
+    data_offset: usize,
 }
 
-/// Returns the page `block` of `table` where this record of PostgreSQL `major` has an image of it.
-pub(super) fn image(record: &[u8], table: Table, block: u32, major: u32) -> Option<Vec<u8>> {
-    if cfg!(target_endian = "big") {
-        return None;
+/// Returns the rows on a page, with their line pointer numbers.
+pub(super) fn tuples(page: &[u8]) -> impl Iterator<Item = (u32, Tuple)> {
+    let end = Bytes(page).skip(12).and_then(Bytes::u16).map_or(0, usize::from);
+    let pointers = page.get(PAGE_HEADER..end).unwrap_or_default().chunks(4);
+    pointers.zip(1..).filter_map(|(pointer, number)| {
+        let pointer = Bytes(pointer).u32()? as usize;
+        let (at, is_row, length) = (pointer & 0x7FFF, (pointer >> 15) & 3 == 1, pointer >> 17);
+        let row = page.get(at..at + length).filter(|_| is_row)?;
+        Some((number, Tuple::new(row.get(ROW_HEADER - SHORT_HEADER..)?.to_vec())?))
+    })
+}
+
+impl Tuple {
+    pub(super) fn new(bytes: Vec<u8>) -> Option<Self> {
+        let data_offset = usize::from(*bytes.get(SHORT_HEADER - 1)?).checked_sub(ROW_HEADER)? + SHORT_HEADER;
+        (data_offset <= bytes.len()).then(|| Self { bytes: bytes.into(), data_offset })
     }
-    let compressed = if major < 15 { 0x02 } else { 0x1C };
-    let mut rest = Bytes(record.get(RECORD_HEADER..)?);
-    // the heads of all parts come first, and their contents behind them in the same order
-    let (mut contents, mut named, mut found) = (0, None, None);
-    while rest.0.len() > contents {
-        contents += match rest.byte()? {
-            255 => usize::from(rest.byte()?),
-            254 => rest.word()? as usize,
-            253 => rest.half().map(|_| 0)?,
-            252 => rest.word().map(|_| 0)?,
-            0..=BLOCK_MAX => {
-                let (marks, data) = (rest.byte()?, usize::from(rest.half()?));
-                let (mut length, mut hole, mut is_plain) = (0, 0, false);
-                if marks & HAS_IMAGE != 0 {
-                    (length, hole) = (usize::from(rest.half()?), usize::from(rest.half()?));
-                    let of_image = rest.byte()?;
-                    is_plain = of_image & compressed == 0;
-                    if !is_plain && of_image & HAS_HOLE != 0 {
-                        rest.half()?;
-                    }
-                }
-                if marks & IS_SAME_TABLE == 0 {
-                    named = Some(Table { space: rest.word()?, database: rest.word()?, file: rest.word()? });
-                }
-                if rest.word()? == block && named == Some(table) && marks & 0x0F == 0 && is_plain {
-                    found = Some((contents, length, hole));
-                }
-                length + data
+
+    pub(super) fn len(&self) -> usize {
+        self.bytes.len()
+    }
+
+    pub(super) fn header(&self) -> &[u8] {
+        &self.bytes[..self.data_offset]
+    }
+
+    pub(super) fn data(&self) -> &[u8] {
+        &self.bytes[self.data_offset..]
+    }
+
+    /// Returns how many columns the table had when the row was written.
+    pub(super) fn column_count(&self) -> usize {
+        Bytes(&self.bytes).u16().map_or(0, |bits| usize::from(bits & 0x7FF))
+    }
+
+    /// Returns an expression for the value in each of the first columns; `None` for a value that cannot be decoded.
+    pub(super) fn values(&self, columns: &[Stored]) -> Option<Vec<Option<String>>> {
+        let has_nulls = self.header().get(2)? & 1 != 0;
+        let (mut at, mut values) = (0, Vec::new());
+        for (index, column) in columns.iter().enumerate() {
+            if index >= self.column_count() {
+                values.push((!column.has_default).then(|| "null::text".to_owned()));
+            } else if has_nulls && self.header().get(SHORT_HEADER + index / 8)? & (1 << (index % 8)) == 0 {
+                values.push(Some("null::text".to_owned()));
+            } else {
+                let bytes;
+                (bytes, at) = value(self.data(), at, column)?;
+                values.push(bytes.zip(column.kind).and_then(|(bytes, kind)| expression(kind, bytes)));
             }
-            _ => return None,
-        };
-    }
-    let (at, length, hole) = found?;
-    let (before, behind) = rest.0.get(at..at + length)?.split_at_checked(hole)?;
-    Some([before, &vec![0; (PAGE_BYTES as usize).checked_sub(length)?], behind].concat())
-}
-
-/// Returns the bytes of row `number` of this page.
-fn row_bytes(page: &[u8], number: u32) -> Option<&[u8]> {
-    let entry = PAGE_HEADER + 4 * (number as usize).checked_sub(1)?;
-    let list_end = usize::from(Bytes(page.get(12..)?).half()?);
-    let entry = Bytes(page.get(entry..list_end)?).word()? as usize;
-    let (at, is_row, length) = (entry & 0x7FFF, (entry >> 15) & 3 == 1, entry >> 17);
-    page.get(at..at + length).filter(|_| is_row)
-}
-
-/// Returns the transaction that made row `number` of this page.
-pub(super) fn maker(page: &[u8], number: u32) -> Option<u32> {
-    Bytes(row_bytes(page, number)?).word()
-}
-
-/// Returns an expression for the value in each column of row `number` of this page; none for a value that cannot be read.
-pub(super) fn row(page: &[u8], number: u32, columns: &[Stored]) -> Option<Vec<Option<String>>> {
-    let row = row_bytes(page, number)?;
-    let mut head = Bytes(row.get(18..)?);
-    let (count, has_nulls) = (usize::from(head.half()? & 0x7FF), head.half()? & 1 != 0);
-    let mut at = usize::from(head.byte()?);
-    let mut values = Vec::new();
-    for (index, column) in columns.iter().enumerate() {
-        if index >= count {
-            values.push((!column.has_default).then(|| "null".to_owned()));
-        } else if has_nulls && row.get(ROW_HEADER + index / 8)? & (1 << (index % 8)) == 0 {
-            values.push(Some("null".to_owned()));
-        } else {
-            let bytes;
-            (bytes, at) = value(row, at, column)?;
-            values.push(bytes.zip(column.kind).and_then(|(bytes, kind)| expression(kind, bytes)));
         }
+        Some(values)
     }
-    Some(values)
 }
 
 /// Returns the bytes of the value that follows `at`, unless they are compressed or elsewhere, and where it ends.
@@ -181,7 +153,7 @@ fn value<'a>(row: &'a [u8], at: usize, column: &Stored) -> Option<(Option<&'a [u
         1 => Some((None, at + usize::from(head.take::<2>()?[1]))),
         short if short & 1 == 1 => Some((Some(row.get(at + 1..at + (short >> 1))?), at + (short >> 1))),
         _ => {
-            let long = head.word()? as usize;
+            let long = head.u32()? as usize;
             let end = at + (long >> 2);
             Some((Some(row.get(at + 4..end)?).filter(|_| long & 3 == 0), end))
         }
@@ -196,53 +168,87 @@ fn integer(bytes: &[u8]) -> Option<i64> {
     }
 }
 
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().fold(String::new(), |mut text, byte| {
-        let _infallible = write!(text, "{byte:02x}");
-        text
-    })
+fn seconds(microseconds: i64) -> String {
+    format!("{}.{:06} seconds", microseconds / 1_000_000, microseconds % 1_000_000)
 }
 
-/// Returns what gives the value once it is cast to the column's type, in a session whose time zone is UTC.
+fn text(bytes: &[u8]) -> String {
+    format!("convert_from(decode('{}', 'hex'), getdatabaseencoding())", hex(bytes))
+}
+
+/// Returns an expression whose text is valid input for the column's type, in a session whose time zone is UTC.
 fn expression(kind: Kind, bytes: &[u8]) -> Option<String> {
+    let mut fields = Bytes(bytes);
     Some(match kind {
-        Kind::Boolean => (*bytes.first()? != 0).to_string(),
-        Kind::Integer => format!("'{}'", integer(bytes)?),
-        Kind::Float if bytes.len() == 4 => format!("'{:e}'", f32::from_le_bytes(Bytes(bytes).take()?)),
-        Kind::Float => format!("'{:e}'", f64::from_le_bytes(Bytes(bytes).take()?)),
-        Kind::Numeric => numeric(Bytes(bytes))?,
-        Kind::Text => format!("convert_from(decode('{}', 'hex'), getdatabaseencoding())", hex(bytes)),
+        Kind::Boolean => format!("text '{}'", fields.u8()? != 0),
+        Kind::Integer => format!("text '{}'", integer(bytes)?),
+        Kind::Oid => format!("text '{}'", fields.u32()?),
+        Kind::Float if bytes.len() == 4 => format!("float4 '{:e}'", f32::from_le_bytes(fields.take()?)),
+        Kind::Float => format!("float8 '{:e}'", f64::from_le_bytes(fields.take()?)),
+        Kind::Numeric => numeric(fields)?,
+        Kind::Text => text(bytes),
+        Kind::Name => text(bytes.split(|byte| *byte == 0).next()?),
         Kind::Bytes => format!("decode('{}', 'hex')", hex(bytes)),
-        Kind::Uuid => format!("'{}'", hex(bytes)),
+        Kind::Uuid => format!("uuid '{}'", hex(bytes)),
         Kind::Date => match i32::try_from(integer(bytes)?).ok()? {
             i32::MIN => "'-infinity'".to_owned(),
             i32::MAX => "'infinity'".to_owned(),
             days => format!("date '2000-01-01' + {days}"),
         },
-        Kind::Timestamp => match integer(bytes)? {
+        Kind::Time => format!("interval '{}'", seconds(fields.i64()?)),
+        Kind::Timestamp | Kind::TimestampTz => match fields.i64()? {
             i64::MIN => "'-infinity'".to_owned(),
             i64::MAX => "'infinity'".to_owned(),
             since => {
                 let (days, rest) = (since.div_euclid(MICROSECONDS_A_DAY), since.rem_euclid(MICROSECONDS_A_DAY));
-                format!("date '2000-01-01' + {days} + interval '{}.{:06} seconds'", rest / 1_000_000, rest % 1_000_000)
+                let zone = if kind == Kind::TimestampTz { "::timestamptz" } else { "" };
+                format!("(date '2000-01-01' + {days} + interval '{}'){zone}", seconds(rest))
             }
         },
-        Kind::Enum => format!("select enumlabel::text from pg_enum where oid = {}", Bytes(bytes).word()?),
+        Kind::Interval => {
+            let (time, days, months) = (fields.i64()?, fields.u32()?.cast_signed(), fields.u32()?.cast_signed());
+            // Older versions parse microseconds as a 32-bit number or a float, but these fields exactly.
+            let (sign, seconds) = (if time < 0 { '-' } else { '+' }, time.unsigned_abs() / 1_000_000);
+            let (hours, fraction) = (i32::try_from(seconds / 3600).ok()?, time.unsigned_abs() % 1_000_000);
+            let clock = format!("{sign}{hours}:{:02}:{:02}.{fraction:06}", seconds / 60 % 60, seconds % 60);
+            format!("interval '{months:+} months {days:+} days {clock}'")
+        }
+        Kind::Inet => {
+            let bits = fields.skip(1)?.u8()?;
+            let address = match fields.0.len() {
+                4 => IpAddr::from(fields.take::<4>()?),
+                _ => IpAddr::from(fields.take::<16>()?),
+            };
+            format!("inet '{address}/{bits}'")
+        }
+        Kind::Macaddr => format!("{} '{}'", if bytes.len() == 6 { "macaddr" } else { "macaddr8" }, hex(bytes)),
+        Kind::Ltree => {
+            // The labels start at multiples of eight bytes, counted from a length word that is not in `bytes`.
+            let (count, mut at) = (fields.u16()?, 4);
+            let label = |_| {
+                let mut label = Bytes(bytes.get(at..)?);
+                let length = usize::from(label.u16()?);
+                at += (2 + length).next_multiple_of(8);
+                label.slice(length)
+            };
+            text(&(0..count).map(label).collect::<Option<Vec<_>>>()?.join(&b'.'))
+        }
+        Kind::Enum => format!("select enumlabel::text from pg_enum where oid = {}", fields.u32()?),
     })
 }
 
 /// Reads sign, decimal places, and digits to the base 10,000 with the power of the first one.
 fn numeric(mut bytes: Bytes<'_>) -> Option<String> {
-    let head = bytes.half()?;
+    let head = bytes.u16()?;
     let (is_negative, places, power) = match (head, head >> 14) {
         (0xC000, _) => return Some("'NaN'".to_owned()),
         (0xD000, _) => return Some("'infinity'".to_owned()),
         (0xF000, _) => return Some("'-infinity'".to_owned()),
         (_, 3) => return None,
         (_, 2) => (head & 0x2000 != 0, (head >> 7) & 0x3F, i32::from(head & 0x3F) - i32::from(head & 0x40)),
-        (_, sign) => (sign == 1, head & 0x3FFF, i32::from(bytes.half()?.cast_signed())),
+        (_, sign) => (sign == 1, head & 0x3FFF, i32::from(bytes.u16()?.cast_signed())),
     };
-    let digits: String = std::iter::from_fn(|| bytes.half()).map(|digit| format!("{digit:04}")).collect();
+    let digits: String = std::iter::from_fn(|| bytes.u16()).map(|digit| format!("{digit:04}")).collect();
     let sign = if is_negative { "-" } else { "" };
     Some(format!("round(numeric '{sign}0.{digits}0e{}', {places})", 4 * (power + 1)))
 }
@@ -254,58 +260,50 @@ mod tests {
 
     use super::*;
 
-    const T: Table = Table { space: 1663, database: 5, file: 16384 };
-
     fn stored(length: Option<usize>, align: usize, kind: &str) -> Stored {
         Stored { length, align, kind: Kind::named(kind), has_default: false }
     }
 
-    /// Returns a record with an image of block 7, whose one row is `(-2, 'ab', null, 1.50)`, and the columns of that.
-    fn record() -> (Vec<u8>, [Stored; 4]) {
+    /// Returns a page whose one row is `(-2, 'ab', null, 1.50)`, and the columns of that row.
+    fn page() -> (Vec<u8>, [Stored; 4]) {
         let head = [&[0; 18][..], &[4, 0, 1, 0, 24, 0b1011]].concat();
         let row = [&head[..], &[0xFE, 0xFF], &[7, b'a', b'b'], &[15, 0x00, 0x81, 1, 0, 0x88, 0x13]].concat();
-        let entry = (8192 - row.len() as u32) | 1 << 15 | (row.len() as u32) << 17;
-        let image = [&[0; 12][..], &[28, 0], &[0; 10], &entry.to_le_bytes(), &row].concat();
-        let block = [0, HAS_IMAGE, 0, 0, image.len() as u8, 0, 28, 0, HAS_HOLE];
-        let place = [T.space, T.database, T.file, 7].map(u32::to_le_bytes).concat();
+        let pointer = 28 | 1 << 15 | (row.len() as u32) << 17;
         let columns =
             [stored(Some(2), 2, "int2"), stored(None, 4, "text"), stored(Some(8), 8, "?"), stored(None, 4, "numeric")];
-        ([&[0; RECORD_HEADER][..], &block, &place, &[255, 1], &image, &[9]].concat(), columns)
+        ([&[0; 12][..], &[28, 0], &[0; 10], &pointer.to_le_bytes(), &row].concat(), columns)
     }
 
     #[test]
-    fn a_row_is_read_from_the_image_of_its_own_page_alone() {
-        let (record, columns) = record();
-        let page = image(&record, T, 7, 15).unwrap();
-        let values: Vec<String> = row(&page, 1, &columns).unwrap().into_iter().flatten().collect();
+    fn a_row_is_decoded_from_its_page() {
+        let (page, columns) = page();
+        let rows: Vec<_> = tuples(&page).map(|(number, tuple)| (number, tuple.values(&columns).unwrap())).collect();
         let text = "convert_from(decode('6162', 'hex'), getdatabaseencoding())";
-        assert_eq!(values, ["'-2'", text, "null", "round(numeric '0.000150000e4', 2)"]);
-        assert_eq!(row(&page, 2, &columns), None);
-        assert_eq!(image(&record, T, 8, 15), None);
-        assert_eq!(image(&record, Table { file: 1, ..T }, 7, 15), None);
+        let values = ["text '-2'", text, "null::text", "round(numeric '0.000150000e4', 2)"];
+        assert_eq!(rows, [(1, values.map(|value| Some(value.to_owned())).to_vec())]);
     }
 
-    /// Aim: whatever the bytes are, nothing breaks, and nothing but digits and letters of them gets into a statement.
     #[test]
-    fn damaged_records_give_no_value_or_a_harmless_one() {
-        let mut chance = Xoshiro256PlusPlus::seed_from_u64(1);
-        let kinds = ["bool", "int8", "float4", "numeric", "text", "bytea", "uuid", "date", "timestamp", "enum"];
-        let mut read = 0;
+    fn damaged_pages_give_no_value_or_a_harmless_one() {
+        let mut random = Xoshiro256PlusPlus::seed_from_u64(1);
+        let kinds =
+            "bool int8 oid float4 numeric text name bytea uuid date time timestamp interval inet macaddr ltree enum";
+        let kinds: Vec<&str> = kinds.split(' ').collect();
+        let mut decoded = 0;
         for _ in 0..20_000 {
-            let mut below = |most: usize| chance.next_u32() as usize % most;
-            let (mut record, mut columns) = record();
+            let mut below = |bound: usize| random.next_u32() as usize % bound;
+            let (mut page, mut columns) = page();
             for _ in 0..=below(3) {
-                let at = below(record.len());
-                record[at] = below(256) as u8;
+                let at = below(page.len());
+                page[at] = below(256) as u8;
             }
-            record.truncate(record.len() - below(20) / 19 * below(record.len()));
+            page.truncate(page.len() - below(20) / 19 * below(page.len()));
             columns[below(4)] = stored([None, Some(4), Some(8)][below(3)], 1 << below(4), kinds[below(kinds.len())]);
-            let values = image(&record, T, 7, 14 + below(2) as u32).and_then(|page| row(&page, 1, &columns));
-            for value in values.into_iter().flatten().flatten() {
-                read += 1;
+            for value in tuples(&page).filter_map(|(_, tuple)| tuple.values(&columns)).flatten().flatten() {
+                decoded += 1;
                 assert!(value.matches('\'').count() % 2 == 0 && !value.contains([';', '\\']), "{value}");
             }
         }
-        assert!(read > 1000, "{read}");
+        assert!(decoded > 1000, "{decoded}");
     }
 }

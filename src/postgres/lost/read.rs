@@ -1,85 +1,94 @@
-//! Reads what lost transactions wrote, from the log and from the server that still has them.
+//! Extracts the changes of the lost transactions from the WAL and from the server that still has them.
+//!
+//! A failure affects one table or one database. It is recorded in the result, and the extraction continues.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use tokio::time::Instant;
+use tokio_postgres::Row;
+use tokio_postgres::types::{FromSql, Type};
 
-use super::log::{Done, Gone, Log, Place, Table};
-use super::{Lost, LostSequence, LostTable, Removed, Written, kept, quoted};
+use super::catalog::{Description, NAMES_MAX};
+use super::former::{self, FormerRows};
+use super::literal::{self, Value};
+use super::log::{Change, Effect, Place, Scan, Wal, WalError, net_effects};
+use super::record::Relation;
+use super::{Lost, LostSequence, LostTable, Removed, Written, kept};
 use crate::postgres::control::Postgres;
-use crate::postgres::history::TimelineHistory;
 use crate::postgres::layout::Layout;
+use crate::postgres::log_end::PAGE_BYTES;
+use crate::postgres::observe::chain;
 use crate::postgres::salvage::segments;
 use crate::postgres::{PgError, Session, file_error};
-use crate::sys::exec::{ExecError, Tool};
-use crate::types::{Lsn, Timeline, WalPosition};
+use crate::types::{Lsn, WalPosition};
 
-/// More log than that is kept and not read: nothing of it may hold the node up for long.
-const LOG_BYTES_MAX: u64 = 2 << 30;
-/// How much is kept of rows; what is beyond is counted. All of them are in memory while they are shown, and in one answer.
-const ROOM: Room = Room { rows: 1_000_000, bytes: 128 << 20 };
-/// How many files of the log from before the fork are read, until the beginnings of all lost transactions are found.
-const FILES_BEFORE: [u64; 4] = [1, 4, 16, 64];
-/// The numbers of things that come with PostgreSQL are below this one.
-const FIRST_OF_USERS: u32 = 16384;
-/// How many rows are asked for in one statement.
+/// More WAL than this is not read, so that the extraction does not delay the node for long.
+const WAL_BYTES_MAX: u64 = 2 << 30;
+/// How much of the rows is stored; the rest is counted. All stored rows are in memory at once, and in one response.
+const CAPACITY: Capacity = Capacity { rows: 1_000_000, bytes: 128 << 20 };
+/// The largest row that is fetched. It exists several times in memory on its way into the result.
+const ROW_BYTES_MAX: u64 = 32 << 20;
+/// The most bytes that one query fetches, unless a single row is larger.
+const BATCH_BYTES: u64 = 4 << 20;
+/// The most rows that one query fetches.
 pub(super) const AT_ONCE: usize = 1000;
+/// How many WAL segments before the fork are read in successive attempts to find the first writes of long transactions
+/// and the images of changed pages.
+const SEGMENTS_BEFORE: [u64; 5] = [0, 1, 4, 16, 64];
+/// The versions of PostgreSQL whose WAL records are known.
+const KNOWN_MAJORS: std::ops::RangeInclusive<u32> = 14..=18;
 
 pub(super) const WHAT: &str = "read the rows that the cluster lacks";
-/// Has values look so that every server reads them as they were.
-pub(super) const AS_TEXT: &str = "set datestyle = iso; set intervalstyle = postgres; set extra_float_digits = 3; set bytea_output = hex; set timezone = utc";
+/// Selects text formats that every server parses back exactly.
+pub(super) const AS_TEXT: &str = "set datestyle = iso; set intervalstyle = postgres; set extra_float_digits = 3; \
+    set bytea_output = hex; set timezone = utc; set quote_all_identifiers = off";
 
-/// How much more is kept of rows.
-#[derive(Debug, Clone, Copy)]
-struct Room {
-    rows: usize,
-    bytes: usize,
+/// Why a part of the extraction failed.
+#[derive(Debug, thiserror::Error)]
+enum ExtractError {
+    #[error(transparent)]
+    Postgres(#[from] PgError),
+    #[error("the WAL cannot be read")]
+    Wal(#[from] WalError),
+    #[error("{} MiB of WAL exceed the limit of {} MiB", .0 >> 20, WAL_BYTES_MAX >> 20)]
+    TooMuchWal(u64),
+    #[error("hasup does not know the WAL format of this PostgreSQL {0}")]
+    UnknownFormat(u32),
+    #[error("PostgreSQL has replayed its WAL only up to {0}")]
+    NotReplayed(Lsn),
+    #[error("PostgreSQL is not in recovery, so its tables may still change")]
+    NotReadOnly,
+    #[error("the time limit was reached")]
+    Timeout,
+    #[error("it has more changes than the extraction can hold")]
+    TooManyChanges,
+    #[error("it has no column that can be written")]
+    NoColumns,
+    #[error("an index or statistics object on it uses {0}, which a query would run as the superuser")]
+    UserCode(String),
+    #[error("{0} rows that the WAL shows as written are not in the table")]
+    MissingRows(usize),
 }
 
-impl Room {
-    fn take(&mut self, bytes: usize) -> bool {
+/// The remaining capacity for rows.
+#[derive(Debug, Clone, Copy)]
+struct Capacity {
+    rows: u64,
+    bytes: u64,
+}
+
+impl Capacity {
+    fn take(&mut self, bytes: u64) -> bool {
         let left = self.rows.checked_sub(1).zip(self.bytes.checked_sub(bytes));
         left.map(|left| (self.rows, self.bytes) = left).is_some()
     }
 }
 
-/// Returns the SQL that gives a condition for one row: its key or, without one, all that it holds.
-pub(super) fn condition(table: &LostTable) -> String {
-    let of_key =
-        table.key.iter().map(|column| format!("{} || quote_nullable({column})", quoted(&format!("{column} = "))));
-    let parts: Vec<String> = of_key.collect();
-    if !parts.is_empty() {
-        return format!("concat_ws(' and ', {})", parts.join(", "));
-    }
-    let all = table.columns.iter().map(|column| {
-        format!("{} || quote_nullable({column}::text)", quoted(&format!("{column}::text is not distinct from ")))
-    });
-    let all: Vec<String> = all.collect();
-    let begin = quoted(&format!("ctid = (select ctid from only {} where ", table.name));
-    format!("{begin} || concat_ws(' and ', {}) || ' limit 1)'", all.join(", "))
-}
-
-fn values(table: &LostTable) -> String {
-    let columns = table.columns.iter().map(|column| format!("quote_nullable({column})"));
-    format!("array_to_string(array[{}], ', ')", columns.collect::<Vec<_>>().join(", "))
-}
-
-pub(super) fn place_of(text: &str) -> Option<Place> {
-    let (block, number) = text.trim_matches(['(', ')']).split_once(',')?;
-    Some((block.parse().ok()?, number.parse().ok()?))
-}
-
-/// Returns the blocks as stretches, each from its first to behind its last.
-fn stretches(blocks: impl Iterator<Item = u32>) -> Vec<(u32, u32)> {
-    let mut found: Vec<(u32, u32)> = Vec::new();
-    for block in blocks {
-        match found.last_mut() {
-            Some((_, end)) if *end == block => *end += 1,
-            _ => found.push((block, block + 1)),
-        }
-    }
-    found
+/// Returns the SQL for the text of `value` as bytes in the database's encoding. `format` calls the type's output
+/// function, which only a superuser can define, whereas a cast to text may be any user's function.
+pub(super) fn output_of(value: &str) -> String {
+    format!("case when num_nulls({value}) = 0 then convert_to(format('%s', {value}), getdatabaseencoding()) end")
 }
 
 /// Returns the condition for the rows at these places.
@@ -88,17 +97,235 @@ pub(super) fn at_places(places: &[Place]) -> String {
     format!("ctid = any ('{{{}}}'::tid[])", places.join(","))
 }
 
-/// Returns what is left until `deadline`, and at least a moment: no time at all is no limit for PostgreSQL.
-pub(super) fn until(deadline: Instant) -> Duration {
+fn unexpected(detail: impl ToString) -> PgError {
+    PgError::Answer { what: WHAT, detail: detail.to_string() }
+}
+
+fn field<'a, T: FromSql<'a>>(row: &'a Row, index: usize) -> Result<T, PgError> {
+    row.try_get(index).map_err(unexpected)
+}
+
+fn place_of(row: &Row) -> Result<Place, PgError> {
+    let text: &str = field(row, 0)?;
+    let place = text.trim_matches(['(', ')']).split_once(',');
+    place.and_then(|(block, number)| block.parse().ok().zip(number.parse().ok())).ok_or_else(|| unexpected(text))
+}
+
+/// Formats a commit time, given in microseconds since 2000.
+fn commit_time(microseconds: i64) -> String {
+    const YEAR_2000: i128 = 946_684_800_000_000;
+    let time = time::OffsetDateTime::from_unix_timestamp_nanos((i128::from(microseconds) + YEAR_2000) * 1000);
+    time.map_or_else(
+        |_| String::new(),
+        |at| {
+            format!("{} {:02}:{:02}:{:02}.{:06} UTC", at.date(), at.hour(), at.minute(), at.second(), at.microsecond())
+        },
+    )
+}
+
+/// A row that has been measured but not fetched.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RowSize {
+    pub(super) place: Place,
+    xmin: u32,
+    pub(super) bytes: u64,
+}
+
+impl RowSize {
+    pub(super) fn is_fetchable(&self) -> bool {
+        self.bytes <= ROW_BYTES_MAX
+    }
+}
+
+/// Splits rows into groups that are small enough for one query.
+pub(super) fn batches(rows: Vec<RowSize>) -> Vec<Vec<RowSize>> {
+    let (mut batches, mut bytes) = (Vec::<Vec<RowSize>>::new(), 0);
+    for row in rows {
+        bytes += row.bytes;
+        match batches.last_mut() {
+            Some(batch) if bytes <= BATCH_BYTES => batch.push(row),
+            _ => {
+                batches.push(vec![row]);
+                bytes = row.bytes;
+            }
+        }
+    }
+    batches
+}
+
+/// A read-only session that fetches values without loss, whatever the database's encoding is.
+#[derive(Debug)]
+pub(super) struct Reader {
+    pub(super) session: Session,
+    deadline: Instant,
+    /// Whether text that is valid UTF-8 can be used without conversion.
+    is_utf8: bool,
+}
+
+/// Returns the time until `deadline`, and at least a moment, as PostgreSQL takes zero for no limit.
+fn until(deadline: Instant) -> Duration {
     deadline.saturating_duration_since(Instant::now()).max(Duration::from_millis(100))
 }
 
+impl Reader {
+    pub(super) async fn open(postgres: &Postgres, database: &str, deadline: Instant) -> Result<Self, PgError> {
+        let mut session = postgres.session_in(database, until(deadline)).await?;
+        // Constraint exclusion would evaluate parts of check constraints and partition keys.
+        let setup = format!(
+            "{AS_TEXT}; set constraint_exclusion = off; set default_transaction_read_only = on; \
+             set enable_seqscan = off; select getdatabaseencoding()"
+        );
+        let encoding = session.value(WHAT, &setup, until(deadline)).await?;
+        Ok(Self { session, deadline, is_utf8: matches!(encoding.as_str(), "UTF8" | "SQL_ASCII") })
+    }
+
+    pub(super) fn time_left(&self) -> Duration {
+        until(self.deadline)
+    }
+
+    async fn rows(&mut self, sql: &str) -> Result<Vec<Row>, PgError> {
+        self.session.rows(WHAT, sql, &[], until(self.deadline)).await
+    }
+
+    /// Measures the expressions `columns` in the rows of `table` that match `condition`.
+    pub(super) async fn sizes(
+        &mut self,
+        table: &str,
+        columns: &[String],
+        condition: &str,
+    ) -> Result<Vec<RowSize>, PgError> {
+        let lengths: Vec<String> = columns.iter().map(|column| format!("length({column})")).collect();
+        let sql = format!(
+            "select ctid::text, xmin::text::oid, (select coalesce(sum(n), 0) + count(*) * 4 from unnest(array[{}]) n)
+             from only {table} t where {condition}",
+            lengths.join(", ")
+        );
+        let size = |row: &Row| {
+            Ok(RowSize { place: place_of(row)?, xmin: field(row, 1)?, bytes: field::<i64>(row, 2)?.unsigned_abs() })
+        };
+        self.rows(&sql).await?.iter().map(size).collect()
+    }
+
+    /// Fetches the expressions `columns` from the rows of `table` that match `condition`.
+    pub(super) async fn values(
+        &mut self,
+        table: &str,
+        columns: &[String],
+        condition: &str,
+    ) -> Result<Vec<(Place, Vec<Value>)>, PgError> {
+        self.placed_values(&format!(
+            "select ctid::text, array[{}] from only {table} t where {condition}",
+            columns.join(", ")
+        ))
+        .await
+    }
+
+    /// Runs a query that returns a place and an array of [`output_of`] values in each row.
+    async fn placed_values(&mut self, sql: &str) -> Result<Vec<(Place, Vec<Value>)>, PgError> {
+        let mut rows = Vec::new();
+        for row in self.rows(sql).await? {
+            let value = |bytes: Option<Vec<u8>>| match bytes {
+                None => Value::Null,
+                Some(bytes) if self.is_utf8 || bytes.is_ascii() => {
+                    String::from_utf8(bytes).map_or_else(|error| Value::Bytes(error.into_bytes()), Value::Text)
+                }
+                Some(bytes) => Value::Bytes(bytes),
+            };
+            let values: Vec<Option<Vec<u8>>> = field(&row, 1)?;
+            rows.push((place_of(&row)?, values.into_iter().map(value).collect::<Vec<_>>()));
+        }
+        if !self.is_utf8 {
+            self.convert(rows.iter_mut().flat_map(|(_, values)| values).collect()).await?;
+        }
+        Ok(rows)
+    }
+
+    /// Turns bytes in the database's encoding into readable text, if the conversion is reversible.
+    async fn convert(&mut self, mut values: Vec<&mut Value>) -> Result<(), PgError> {
+        values.retain(|value| matches!(value, Value::Bytes(_)));
+        let encoded: Vec<&[u8]> = values
+            .iter()
+            .filter_map(|value| if let Value::Bytes(bytes) = value { Some(&bytes[..]) } else { None })
+            .collect();
+        if encoded.is_empty() {
+            return Ok(());
+        }
+        let sql = "select case when convert(utf8, 'UTF8', getdatabaseencoding()) = bytes then utf8 end
+            from unnest($1) with ordinality t (bytes, n),
+                convert(bytes, getdatabaseencoding(), 'UTF8') utf8 order by n";
+        let rows = match self.session.rows(WHAT, sql, &[(&encoded, Type::BYTEA_ARRAY)], until(self.deadline)).await {
+            // A character has no equivalent. The bytes are exact, only harder to read.
+            Err(error) if error.sql_state().is_some_and(|state| state.code().starts_with("22")) => return Ok(()),
+            other => other?,
+        };
+        for (value, row) in values.into_iter().zip(&rows) {
+            if let Some(text) = field::<Option<Vec<u8>>>(row, 0)?.and_then(|bytes| String::from_utf8(bytes).ok()) {
+                *value = Value::Text(text);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the values in the columns `wanted` of the removed rows that the WAL shows and that can be decoded.
+    async fn former_values(
+        &mut self,
+        table: &Touched,
+        wanted: &[usize],
+        places: &[Place],
+        former: &mut FormerRows,
+    ) -> Result<Vec<(Place, Vec<Value>)>, PgError> {
+        let row = |place: &Place| {
+            let values = former::decode(&table.description, &former.take(table.relation, *place)?, wanted)?;
+            Some(format!("('({},{})', array[{}])", place.0, place.1, values.join(", ")))
+        };
+        let rows: Vec<String> = places.iter().filter_map(row).collect();
+        if rows.is_empty() {
+            return Ok(Vec::new());
+        }
+        self.placed_values(&format!("values {}", rows.join(", "))).await
+    }
+}
+
+/// A table or catalog in which the lost transactions changed rows.
+#[derive(Debug)]
+struct Touched {
+    relation: Relation,
+    description: Description,
+    effect: Effect,
+    /// The names of the partitions that the successors in `effect` are numbered by, and this table's number.
+    partitions: Vec<String>,
+    partition: usize,
+    is_partial: bool,
+}
+
+/// The tables and catalogs of one database that the lost transactions changed.
+#[derive(Debug)]
+struct TouchedDatabase {
+    name: String,
+    /// Where the changes are, as the end of a sentence.
+    scope: String,
+    tables: Vec<Touched>,
+}
+
+/// The state of one extraction.
+struct Extraction<'a> {
+    postgres: &'a Postgres,
+    deadline: Instant,
+    scan: Scan,
+    /// Whether the WAL since the fork is incomplete.
+    has_gap: bool,
+    former: FormerRows,
+    capacity: Capacity,
+    lost: Lost,
+}
+
 impl Postgres {
-    /// Reads what this server has committed since `fork`, where its log parts from the cluster's, up to its end at `own`, and puts it aside under
-    /// `label`. It runs read-only. Returns nothing where there is nothing.
+    /// Extracts what this server has committed between `fork` and `own`, the end of its WAL, and stores it under
+    /// `label`. The server runs read-only. Returns `None` only if it is proven that there is nothing. Whatever could
+    /// not be extracted, within `limit` or at all, is named in [`kept::Summary::incomplete`].
     ///
     /// # Errors
-    /// The log or the server does not say, or not within `limit`. The log is put aside all the same.
+    /// The result cannot be stored.
     pub async fn put_rows_aside(
         &self,
         fork: Lsn,
@@ -109,35 +336,22 @@ impl Postgres {
         if own.lsn <= fork {
             return Ok(None);
         }
-        let deadline = Instant::now() + limit;
-        let (log, is_from_fork) = self.read_log(fork, own, deadline).await?;
-        let mut lost = Lost {
-            from: fork,
-            to: own.lsn,
-            timeline: own.timeline,
-            transactions: log.committed().iter().map(|(number, (at, _))| (*number, at.clone())).collect(),
-            next: log.next().unwrap_or_default(),
-            ..Lost::default()
+        let mut extraction = Extraction {
+            postgres: self,
+            deadline: Instant::now() + limit,
+            scan: Scan::default(),
+            has_gap: false,
+            former: FormerRows::default(),
+            capacity: CAPACITY,
+            lost: Lost { from: fork, to: own.lsn, timeline: own.timeline, ..Lost::default() },
         };
-        if !is_from_fork {
-            lost.besides
-                .push("the first of what was committed there alone: PostgreSQL had not kept that log".to_owned());
-        } else if !log.is_whole() && !lost.transactions.is_empty() {
-            lost.besides.push(
-                "rows that long transactions may have written before the cluster went on without this node".to_owned(),
-            );
+        if let Err(error) = extraction.run(fork, own).await {
+            extraction.lost.besides.push(format!("no rows could be extracted: {}", chain(&error)));
         }
-        let was = if is_from_fork { lost.besides.len() } else { 0 };
-        self.read_rows(&log, is_from_fork, &mut lost, deadline).await?;
-        let writers: BTreeSet<u32> = lost.tables.iter().flat_map(LostTable::transactions).collect();
-        if !writers.is_empty() {
-            lost.transactions.retain(|number, _| writers.contains(number));
-        }
-        if lost.tables.is_empty() && lost.besides.len() == was {
+        let lost = extraction.finish();
+        if lost.tables.is_empty() && lost.sequences.is_empty() && lost.incomplete.is_empty() {
             return Ok(None);
         }
-        lost.is_complete = lost.tables.iter().flat_map(|table| &table.removed).all(|row| row.key.is_some());
-        lost.incomplete = lost.all_besides().collect();
         let label = label.to_owned();
         self.beside(move |layout| kept::save(layout, &label, &lost).map(|()| Some(lost.summary()))).await
     }
@@ -154,228 +368,437 @@ impl Postgres {
         let done = tokio::task::spawn_blocking(move || work(&layout)).await;
         done.unwrap_or_else(|error| Err(file_error("work in", &self.layout().salvage_dir())(error.into())))
     }
+}
 
-    /// Returns the log, and whether its files reach back to the fork.
-    async fn read_log(&self, fork: Lsn, own: WalPosition, deadline: Instant) -> Result<(Log, bool), PgError> {
-        if own.lsn.0 - fork.0 > LOG_BYTES_MAX {
-            return Err(PgError::Refused(format!(
-                "{} MiB of log are more than is read for rows",
-                (own.lsn.0 - fork.0) >> 20
-            )));
-        }
-        let history = self.history(own.timeline)?;
-        let ancestors = history.map(|history: TimelineHistory| history.ancestors).unwrap_or_default();
-        let files = segments(&self.layout().wal_dir())?;
-        let size = files.first().map_or(1, |file| file.end().0 - file.begin().0);
-        // each timeline's part, the oldest first, as far back as its files go without a gap
-        let (mut parts, mut begin, mut is_from_fork) = (Vec::new(), Lsn(0), true);
-        for (timeline, end) in ancestors.iter().copied().chain([(own.timeline, own.lsn)]) {
-            let mut first = end;
-            for file in files.iter().rev().filter(|file| file.timeline == timeline && file.begin() < end) {
-                if file.end() < first {
-                    break;
-                }
-                first = file.begin();
+/// Scans the WAL after the fork, and before it back to the first write of a lost transaction. `starts` are the segment
+/// boundaries to try, the latest first.
+fn scan_wal(wal: &Wal, fork: Lsn, end: Lsn, starts: &[Lsn]) -> Result<Scan, WalError> {
+    let first = starts.last().map_or(fork, |first| fork.max(*first));
+    let mut scan = Scan::after_fork(wal, first, end)?;
+    if first > fork {
+        scan.doubts.insert(format!("the changes between {fork} and {first}: PostgreSQL has not kept that WAL"));
+    } else if !scan.committed.is_empty() {
+        let mut to = fork;
+        for from in starts.iter().copied().filter(|from| *from < fork) {
+            if scan.covers_all_transactions() || scan.extend_back(wal, from, to).is_err() {
+                break;
             }
-            if fork < end {
-                is_from_fork &= first <= begin.max(fork);
-                parts.push((timeline, first.max(begin), end));
-            }
-            begin = end;
+            to = from;
         }
-        let mut log = Log::default();
-        for (timeline, first, end) in parts.iter().copied().filter(|(_, first, end)| first < end) {
-            self.dump(&mut log, timeline, first.max(fork), end, fork, deadline).await?;
-        }
-        let mut earlier = Log::default();
-        if let Some((timeline, first, _)) = parts.first().copied().filter(|(_, first, _)| *first < fork) {
-            for files in FILES_BEFORE {
-                let from = Lsn((fork.0 / size).saturating_sub(files) * size).max(first);
-                earlier = Log::default();
-                self.dump(&mut earlier, timeline, from, fork, fork, deadline).await?;
-                if from == first || log.committed().is_empty() || log.began_within(&earlier) {
-                    break;
-                }
-            }
-        }
-        log.put_before(earlier);
-        Ok((log, is_from_fork))
-    }
-
-    async fn dump(
-        &self,
-        log: &mut Log,
-        timeline: Timeline,
-        from: Lsn,
-        to: Lsn,
-        fork: Lsn,
-        deadline: Instant,
-    ) -> Result<(), PgError> {
-        let words = [
-            "--path".to_owned(),
-            self.layout().wal_dir().to_string_lossy().into_owned(),
-            format!("--timeline={timeline}"),
-            format!("--start={from}"),
-            format!("--end={to}"),
-        ];
-        let mut tool =
-            Tool::new(self.programs().path("pg_waldump"), words, deadline.saturating_duration_since(Instant::now()));
-        tool.run_as = self.layout().owner;
-        let mut has_read = false;
-        let ended = tool.read(|line| {
-            has_read = true;
-            log.read(line, fork);
-        });
-        match ended.await {
-            // the last record of a log may be cut off, and what is there from before the fork may be less than one
-            Err(ExecError::Failed { .. }) if has_read || to == fork => Ok(()),
-            other => other.map(drop).map_err(PgError::from),
+        if !scan.covers_all_transactions() {
+            scan.doubts.insert("rows that long transactions may have written before the fork".to_owned());
         }
     }
+    Ok(scan)
+}
 
-    async fn read_rows(
-        &self,
-        log: &Log,
-        is_from_fork: bool,
-        lost: &mut Lost,
-        deadline: Instant,
-    ) -> Result<(), PgError> {
-        let (done, sequences) = (log.done(), log.sequences());
-        // what all databases share has none
-        let numbers = done.keys().chain(&sequences).map(|table| table.database).filter(|database| *database > 0);
-        let numbers: BTreeSet<u32> = numbers.collect();
-        let owners = log.owners();
-        let list = owners.keys().map(u32::to_string).collect::<Vec<_>>().join(",");
-        let mut room = ROOM;
-        for number in numbers {
-            let left = || until(deadline);
-            let name = format!("select datname from pg_database where oid = {number}");
-            let Ok(database) = self.new_session(left()).await?.value(WHAT, &name, left()).await else { continue };
-            let mut session = self.session_in(&database, left()).await?;
-            session.query(WHAT, AS_TEXT, left()).await?;
-            let of_here = done.iter().filter(|(table, _)| table.database == number);
-            if of_here.clone().any(|(table, _)| table.file < FIRST_OF_USERS) {
-                let sql = format!(
-                    "select format('%I.%I', n.nspname, c.relname) from pg_class c join pg_namespace n on n.oid = c.relnamespace \
-                     where c.xmin = any ('{{{list}}}'::xid[]) and c.relkind in ('r', 'p', 'v', 'm', 'f', 'S') \
-                     and n.nspname not in ('pg_catalog', 'pg_toast', 'information_schema') order by 1"
-                );
-                let made = session.query(WHAT, &sql, left()).await?;
-                let made = made.into_iter().flatten().flatten();
-                lost.besides.extend(made.map(|name| {
-                    format!("{name} in the database {database} was made, emptied or changed in its definition")
-                }));
-                let objects =
-                    format!("select count(*) from pg_largeobject_metadata where xmin = any ('{{{list}}}'::xid[])");
-                let objects = session.value(WHAT, &objects, left()).await?;
-                if objects != "0" {
-                    lost.besides.push(format!("{objects} large objects in the database {database}"));
-                }
+impl Extraction<'_> {
+    async fn run(&mut self, fork: Lsn, own: WalPosition) -> Result<(), ExtractError> {
+        let (wal, starts) = self.locate_wal(fork, own).await?;
+        self.has_gap = starts.last().is_some_and(|first| *first > fork);
+        let (scanned, scanned_starts) = (wal.clone(), starts.clone());
+        self.scan = self.postgres.beside(move |_| Ok(scan_wal(&scanned, fork, own.lsn, &scanned_starts))).await??;
+        self.lost.besides.extend(std::mem::take(&mut self.scan.doubts));
+        if !self.scan.committed.is_empty() || self.scan.end < own.lsn {
+            self.compare_with_replay().await?;
+        }
+        if self.scan.committed.is_empty() {
+            return Ok(());
+        }
+        let databases = self.describe_databases().await?;
+        let mut former = std::mem::take(&mut self.former);
+        // The search must leave time for reading the written rows, which matter more.
+        let wal = Wal { deadline: Instant::now() + until(self.deadline) / 2, ..wal };
+        let search = move |_: &Layout| {
+            // The rows that stay unknown are reported with their tables.
+            if let Err(error) = starts.iter().try_for_each(|from| former.search(&wal, *from)) {
+                tracing::debug!(error = %chain(&error), "could not search the WAL for all removed rows");
             }
-            for table in sequences.iter().filter(|table| table.database == number) {
-                let sql = format!(
-                    "select format('%I.%I', n.nspname, c.relname) from pg_class c join pg_namespace n on n.oid = c.relnamespace
-                     join pg_sequence s on s.seqrelid = c.oid where s.seqincrement > 0 and c.oid = pg_filenode_relation({}, {})",
-                    table.space, table.file
-                );
-                let Ok(name) = session.value(WHAT, &sql, left()).await else { continue };
-                let value = session.value(WHAT, &format!("select last_value from {name}"), left()).await?;
-                let value = value.parse().unwrap_or_default();
-                lost.sequences.push(LostSequence { database: database.clone(), name, value });
-            }
-            for (table, done) in of_here.filter(|(table, _)| table.file >= FIRST_OF_USERS) {
-                let Some(mut found) = describe(&mut session, &database, table, left()).await? else { continue };
-                read_table(&mut session, &mut found, done, &owners, &mut room, deadline).await?;
-                if !is_from_fork {
-                    // they may have been made in the log that is missing, under keys that the cluster has given to other rows
-                    found.removed.iter_mut().for_each(|row| row.may_be_new = true);
-                } else if let Err(error) =
-                    self.name_by_images(&mut session, *table, done, &owners, &mut found, deadline).await
-                {
-                    tracing::debug!(%error, table = found.name, "its former rows are looked up in the cluster's database");
-                }
-                if !found.written.is_empty() || !found.removed.is_empty() || found.left_out > 0 {
-                    lost.tables.push(found);
+            Ok(former)
+        };
+        self.former = self.postgres.beside(search).await?;
+        let mut tables_left: usize = databases.iter().map(|database| database.tables.len()).sum();
+        for database in databases {
+            let mut reader = None;
+            for table in &database.tables {
+                tables_left -= 1;
+                if let Err(error) = self.extract(&mut reader, &database, table, tables_left == 0).await {
+                    // The session may be unusable.
+                    reader = None;
+                    self.give_up(&database.name, &database.scope, &table.description, &error);
                 }
             }
         }
         Ok(())
     }
-}
 
-/// Returns what a table is called and how its rows are named; none where it is none of users.
-async fn describe(
-    session: &mut Session,
-    database: &str,
-    table: &Table,
-    limit: Duration,
-) -> Result<Option<LostTable>, PgError> {
-    let sql = format!(
-        "select format('%I.%I', n.nspname, c.relname),
-            (select json_agg(quote_ident(attname) order by attnum) from pg_attribute
-             where attrelid = c.oid and attnum > 0 and not attisdropped and attgenerated = ''),
-            (select json_agg(quote_ident(a.attname) order by a.attnum) from pg_attribute a,
-                (select i.indkey, i.indnkeyatts from pg_index i where i.indrelid = c.oid and i.indisunique and i.indimmediate and i.indisvalid
-                    and i.indpred is null and i.indexprs is null and not exists (
-                        select from generate_series(0, i.indnkeyatts - 1) at join pg_attribute b on b.attrelid = c.oid
-                            and b.attnum = i.indkey[at] where not b.attnotnull)
-                 order by i.indisprimary desc, i.indexrelid limit 1) i
-             where a.attrelid = c.oid and a.attnum in (select i.indkey[at] from generate_series(0, i.indnkeyatts - 1) at))
-         from pg_class c join pg_namespace n on n.oid = c.relnamespace
-         where c.oid = pg_filenode_relation({}, {}) and c.relkind = 'r' and n.nspname not in ('pg_catalog', 'pg_toast', 'information_schema')",
-        table.space, table.file
-    );
-    let Some(row) = session.query(WHAT, &sql, limit).await?.into_iter().next() else { return Ok(None) };
-    let mut row = row.into_iter().map(Option::unwrap_or_default);
-    let mut next = || row.next().unwrap_or_default();
-    let found = LostTable {
-        database: database.to_owned(),
-        name: next(),
-        columns: serde_json::from_str(&next()).unwrap_or_default(),
-        key: serde_json::from_str(&next()).unwrap_or_default(),
-        file: table.file,
-        ..LostTable::default()
-    };
-    Ok(Some(found).filter(|found| !found.columns.is_empty()))
-}
+    /// Returns the node's WAL, and the segment boundaries from which it can be read up to its end, the latest first.
+    async fn locate_wal(&mut self, fork: Lsn, own: WalPosition) -> Result<(Wal, Vec<Lsn>), ExtractError> {
+        let (control, major) = (self.postgres.control_data().await?, self.postgres.programs().major);
+        self.lost.system_identifier = control.system_identifier;
+        if !KNOWN_MAJORS.contains(&major) || control.wal_block_bytes != PAGE_BYTES || cfg!(target_endian = "big") {
+            return Err(ExtractError::UnknownFormat(major));
+        }
+        if own.lsn.0 - fork.0 > WAL_BYTES_MAX {
+            return Err(ExtractError::TooMuchWal(own.lsn.0 - fork.0));
+        }
+        let ancestors = self.postgres.history(own.timeline)?.map(|history| history.ancestors).unwrap_or_default();
+        let timelines: Vec<_> = [own.timeline].into_iter().chain(ancestors.iter().rev().map(|(it, _)| *it)).collect();
+        let (dir, size) = (self.postgres.layout().wal_dir(), control.wal_segment_bytes);
+        let files = segments(&dir)?.into_iter().filter(|file| timelines.contains(&file.timeline));
+        let present: BTreeSet<u64> = files.map(|file| file.begin().0 / size).collect();
+        let last = (own.lsn.0 - 1) / size;
+        let first = (0..=last).rev().take_while(|segment| present.contains(segment)).last().unwrap_or(last);
+        let mut starts =
+            SEGMENTS_BEFORE.map(|back| Lsn((fork.0 / size).saturating_sub(back).max(first) * size)).to_vec();
+        starts.dedup();
+        Ok((Wal { dir, timelines, segment_bytes: size, major, deadline: self.deadline }, starts))
+    }
 
-async fn read_table(
-    session: &mut Session,
-    table: &mut LostTable,
-    done: &Done,
-    owners: &BTreeMap<u32, u32>,
-    room: &mut Room,
-    deadline: Instant,
-) -> Result<(), PgError> {
-    let places: Vec<Place> = done.written.iter().copied().filter(|(block, _)| !done.filled.contains(block)).collect();
-    let blocks = stretches(done.filled.iter().copied()).into_iter();
-    let blocks = blocks.map(|(from, to)| format!("ctid >= '({from},0)' and ctid < '({to},0)'"));
-    let parts: Vec<String> = places.chunks(AT_ONCE).map(at_places).chain(blocks).collect();
-    let (values, condition) = (values(table), condition(table));
-    for part in parts {
-        // what is only counted is not read
-        let columns = if table.left_out > 0 { "'', ''".to_owned() } else { format!("{values}, {condition}") };
-        let sql = format!("select ctid, xmin, {columns} from only {} where {part} order by ctid", table.name);
-        for row in session.query(WHAT, &sql, until(deadline)).await? {
-            let [Some(place), Some(number), Some(values), Some(key)] = row.as_slice() else { continue };
-            let Some(transaction) = number.parse().ok().and_then(|number| owners.get(&number)) else { continue };
-            if table.left_out > 0 || !room.take(values.len() + key.len()) {
-                table.left_out += 1;
-                continue;
-            }
-            table.written.push(Written {
-                transaction: *transaction,
-                values: values.clone(),
-                key: key.clone(),
-                place: place_of(place).unwrap_or_default(),
-            });
+    /// Checks that the server shows every commit that the scan found, and that the scan read all that the server did.
+    async fn compare_with_replay(&self) -> Result<(), ExtractError> {
+        let limit = until(self.deadline);
+        let sql = "select case when pg_is_in_recovery() then pg_last_wal_replay_lsn() end";
+        let replayed = self.postgres.new_session(limit).await?.query(WHAT, sql, limit).await?;
+        let replayed: Lsn = match replayed.into_iter().flatten().flatten().next() {
+            Some(position) => position.parse().map_err(unexpected)?,
+            None => return Err(ExtractError::NotReadOnly),
+        };
+        if replayed <= self.scan.last_commit {
+            Err(ExtractError::NotReplayed(replayed))
+        } else if replayed > self.scan.end {
+            Err(WalError::Broken(self.scan.end).into())
+        } else {
+            Ok(())
         }
     }
-    table.removed.extend(done.removed.iter().map(|(place, gone)| {
-        let Gone { transaction, by, may_be_new, has_other_key, .. } = *gone;
-        Removed { transaction, key: None, is_replaced: by.is_some(), place: *place, by, may_be_new, has_other_key }
-    }));
-    Ok(())
+
+    /// Finds out what each changed file is, and reduces the changes of tables to their net effect.
+    async fn describe_databases(&mut self) -> Result<Vec<TouchedDatabase>, ExtractError> {
+        let limit = until(self.deadline);
+        let mut session = self.postgres.new_session(limit).await?;
+        let scan = &self.scan;
+        let files = scan.changes.keys().chain(&scan.overflowed).chain(&scan.paged).chain(&scan.sequences);
+        let mut by_database: BTreeMap<u32, BTreeSet<Relation>> = BTreeMap::new();
+        for file in files.chain(scan.created.keys()) {
+            by_database.entry(file.database).or_default().insert(*file);
+        }
+        by_database.extend(scan.new_databases.iter().map(|oid| (*oid, BTreeSet::new())));
+        let mut databases = Vec::new();
+        for (oid, files) in by_database {
+            // The shared catalogs have no database of their own.
+            let which = if oid == 0 { "datname = current_database()".to_owned() } else { format!("oid = {oid}") };
+            let name = session.query(WHAT, &format!("select datname from pg_database where {which}"), limit).await;
+            let name = match name.map(|rows| rows.into_iter().flatten().flatten().next()) {
+                Ok(Some(name)) => name,
+                Ok(None) => {
+                    self.lost.besides.push(format!("the database with OID {oid} was changed and then dropped"));
+                    continue;
+                }
+                Err(error) => {
+                    self.lost.besides.push(format!("the database with OID {oid} cannot be read: {}", chain(&error)));
+                    continue;
+                }
+            };
+            if self.scan.new_databases.contains(&oid) {
+                self.lost
+                    .besides
+                    .push(format!("the database {name} was created or moved; none of its rows were extracted"));
+                continue;
+            }
+            let scope = if oid == 0 { "in the shared catalogs".to_owned() } else { format!("in the database {name}") };
+            match self.describe_files(&name, &scope, files).await {
+                Ok(tables) => databases.push(TouchedDatabase { name, scope, tables }),
+                Err(error) => self.lost.besides.push(format!("the changes {scope} cannot be read: {}", chain(&error))),
+            }
+        }
+        Ok(databases)
+    }
+
+    async fn describe_files(
+        &mut self,
+        database: &str,
+        scope: &str,
+        files: BTreeSet<Relation>,
+    ) -> Result<Vec<Touched>, PgError> {
+        let mut session = Reader::open(self.postgres, database, self.deadline).await?.session;
+        let mut trees: BTreeMap<u32, Vec<(Touched, Vec<Change>)>> = BTreeMap::new();
+        let mut gone = 0;
+        for relation in files {
+            let mut changes = self.scan.changes.remove(&relation).unwrap_or_default();
+            let is_overflowed = self.scan.overflowed.contains(&relation);
+            let description = match Description::of(&mut session, relation, until(self.deadline)).await {
+                Ok(Some(description)) => description,
+                Ok(None) => {
+                    // Without committed rows, it is the file of an aborted transaction, or pg_class shows the change.
+                    gone += usize::from(is_overflowed || !changes.is_empty());
+                    continue;
+                }
+                Err(error) if session.survives(&error) && !error.is_late() => {
+                    let (file, error) = (relation.file, chain(&error));
+                    self.lost
+                        .besides
+                        .push(format!("the relation with file number {file} {scope} cannot be read: {error}"));
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            let name = &description.name;
+            if description.kind == 'S' {
+                let sql = format!("select last_value from {name} where is_called");
+                let value =
+                    session.query(WHAT, &sql, until(self.deadline)).await?.into_iter().flatten().flatten().next();
+                match value.and_then(|value| value.parse().ok()) {
+                    Some(value) => self.lost.sequences.push(LostSequence {
+                        database: database.to_owned(),
+                        name: name.clone(),
+                        value,
+                    }),
+                    None => self.lost.besides.push(format!("the sequence {name} {scope} was created or reset")),
+                }
+                continue;
+            } else if description.is_derived() {
+                continue;
+            } else if description.kind != 'r' {
+                self.lost
+                    .besides
+                    .push(format!("{name} {scope} was refreshed or changed, and is not an ordinary table"));
+                continue;
+            } else if is_overflowed {
+                self.give_up(database, scope, &description, &ExtractError::TooManyChanges);
+                continue;
+            }
+            let creator = self.scan.created.get(&relation).map(|xid| self.scan.top_level.get(xid));
+            // A table's first file has the table's OID as its number.
+            let is_rewritten = creator.is_some() && description.oid != relation.file;
+            let is_paged = creator.is_none() && self.scan.paged.contains(&relation);
+            if is_rewritten {
+                // What that transaction wrote into the new file cannot be told from copies of old rows.
+                changes.retain(|change| Some(self.scan.top_level.get(&change.xid)) != creator);
+                self.lost.besides.push(format!(
+                    "{name} {scope} was truncated or rewritten; only the changes of later transactions were extracted"
+                ));
+            } else if is_paged {
+                self.lost
+                    .besides
+                    .push(format!("pages of {name} {scope} were written without WAL records for their rows"));
+            }
+            let is_partial = is_rewritten || is_paged || self.has_gap;
+            let (effect, partitions) = (Effect::default(), Vec::new());
+            let table = Touched { relation, description, effect, partitions, partition: 0, is_partial };
+            trees.entry(table.description.root).or_default().push((table, changes));
+        }
+        if gone > 0 {
+            self.lost.besides.push(format!(
+                "rows were changed {scope} in {gone} tables that were then dropped, truncated or rewritten"
+            ));
+        }
+        let mut touched = Vec::new();
+        for tree in trees.into_values() {
+            let (tables, changes): (Vec<Touched>, Vec<_>) = tree.into_iter().unzip();
+            let partitions: Vec<String> = tables.iter().map(|table| table.description.name.clone()).collect();
+            let effects = self.postgres.beside(move |_| Ok(net_effects(changes))).await?;
+            for (partition, (table, effect)) in tables.into_iter().zip(effects).enumerate() {
+                let has_key = table.description.columns.iter().any(|column| column.is_key);
+                for (place, removal) in &effect.removed {
+                    let is_needed = match table.description.is_catalog() {
+                        true => removal.successor.is_none() && table.description.name_column().is_some(),
+                        false => !has_key || removal.may_change_key,
+                    };
+                    if is_needed {
+                        self.former.want(table.relation, *place, removal.at);
+                    }
+                }
+                touched.push(Touched { effect, partitions: partitions.clone(), partition, ..table });
+            }
+        }
+        Ok(touched)
+    }
+
+    /// Records that no changes of a table were extracted.
+    fn give_up(&mut self, database: &str, scope: &str, table: &Description, error: &ExtractError) {
+        self.lost.besides.push(format!("the changes of {} {scope} were not extracted: {}", table.name, chain(error)));
+        if !table.is_catalog() {
+            let (database, name) = (database.to_owned(), table.name.clone());
+            self.lost.tables.push(LostTable { database, name, is_partial: true, ..LostTable::default() });
+        }
+    }
+
+    async fn extract(
+        &mut self,
+        reader: &mut Option<Reader>,
+        database: &TouchedDatabase,
+        table: &Touched,
+        is_last: bool,
+    ) -> Result<(), ExtractError> {
+        if Instant::now() > self.deadline {
+            return Err(ExtractError::Timeout);
+        }
+        let reader = match reader {
+            Some(reader) => reader,
+            None => reader.insert(Reader::open(self.postgres, &database.name, self.deadline).await?),
+        };
+        if table.description.is_catalog() {
+            return Ok(self.name_catalog_change(reader, &database.scope, table).await?);
+        }
+        if let Some(code) = &table.description.planned_code {
+            return Err(ExtractError::UserCode(code.clone()));
+        }
+        let names = |is_wanted: fn(&super::catalog::Column) -> bool| {
+            table.description.columns.iter().filter(|it| is_wanted(it)).map(|it| it.name.clone()).collect()
+        };
+        let mut rows = LostTable {
+            database: database.name.clone(),
+            name: table.description.name.clone(),
+            columns: names(|column| column.is_writable),
+            key: names(|column| column.is_key),
+            file: if self.scan.created.contains_key(&table.relation) { 0 } else { table.relation.file },
+            is_partial: table.is_partial,
+            ..LostTable::default()
+        };
+        if rows.columns.is_empty() {
+            return Err(ExtractError::NoColumns);
+        }
+        // One large table must leave capacity for the others.
+        let reserve = |total: u64| if is_last { 0 } else { total / 8 };
+        let reserved = Capacity { rows: reserve(self.capacity.rows), bytes: reserve(self.capacity.bytes) };
+        let mut capacity =
+            Capacity { rows: self.capacity.rows - reserved.rows, bytes: self.capacity.bytes - reserved.bytes };
+        self.read_written(reader, table, &mut rows, &mut capacity).await?;
+        self.read_removed(reader, table, &mut rows, &mut capacity).await?;
+        self.capacity = Capacity { rows: capacity.rows + reserved.rows, bytes: capacity.bytes + reserved.bytes };
+        if rows.has_rows() || rows.is_partial {
+            self.lost.tables.push(rows);
+        }
+        Ok(())
+    }
+
+    async fn read_written(
+        &self,
+        reader: &mut Reader,
+        table: &Touched,
+        rows: &mut LostTable,
+        capacity: &mut Capacity,
+    ) -> Result<(), ExtractError> {
+        // A key may have generated columns, which are not among those that are written.
+        let mut fetched = rows.columns.clone();
+        fetched.extend(rows.key.iter().filter(|column| !rows.columns.contains(column)).cloned());
+        let identity: Vec<usize> =
+            rows.identity().iter().filter_map(|column| fetched.iter().position(|it| it == column)).collect();
+        let columns: Vec<String> = fetched.iter().map(|column| output_of(&format!("t.{column}"))).collect();
+        'table: for places in table.effect.written.chunks(AT_ONCE) {
+            let mut sizes = reader.sizes(&rows.name, &columns, &at_places(places)).await?;
+            sizes.retain(|row| self.scan.top_level.contains_key(&row.xmin));
+            if sizes.len() != places.len() {
+                return Err(ExtractError::MissingRows(places.len().abs_diff(sizes.len())));
+            }
+            sizes.retain(RowSize::is_fetchable);
+            for batch in batches(sizes) {
+                let xmins: BTreeMap<Place, u32> = batch.iter().map(|row| (row.place, row.xmin)).collect();
+                let condition = at_places(&xmins.keys().copied().collect::<Vec<_>>());
+                for (place, values) in reader.values(&rows.name, &columns, &condition).await? {
+                    let key: Vec<Value> = identity.iter().filter_map(|index| values.get(*index).cloned()).collect();
+                    let (key, values) = (rows.condition(&key), literal::list(values.iter().take(rows.columns.len())));
+                    if !capacity.take((key.len() + values.len()) as u64) {
+                        break 'table;
+                    }
+                    let transaction = xmins.get(&place).map_or(0, |xmin| self.top_level(*xmin));
+                    rows.written.push(Written { transaction, values, key, place });
+                }
+            }
+        }
+        rows.left_out = (table.effect.written.len() - rows.written.len()) as u64;
+        Ok(())
+    }
+
+    async fn read_removed(
+        &mut self,
+        reader: &mut Reader,
+        table: &Touched,
+        rows: &mut LostTable,
+        capacity: &mut Capacity,
+    ) -> Result<(), ExtractError> {
+        let identity: Vec<usize> = table.description.identity().map(|(index, _)| index).collect();
+        let places: Vec<Place> = table.effect.removed.keys().copied().collect();
+        // Each value is an expression that PostgreSQL has to parse and plan.
+        for places in places.chunks((AT_ONCE / identity.len().max(1)).max(1)) {
+            let mut former: BTreeMap<Place, Vec<Value>> =
+                reader.former_values(table, &identity, places, &mut self.former).await?.into_iter().collect();
+            for (place, removal) in places.iter().filter_map(|place| table.effect.removed.get_key_value(place)) {
+                let key = former.remove(place).map(|values| rows.condition(&values));
+                let key = key.filter(|key| {
+                    capacity.bytes.checked_sub(key.len() as u64).map(|left| capacity.bytes = left).is_some()
+                });
+                let (here, elsewhere) = match removal.successor {
+                    Some((partition, place)) if partition == table.partition => (Some(place), None),
+                    Some((partition, place)) => {
+                        (None, table.partitions.get(partition).map(|name| (name.clone(), place)))
+                    }
+                    None => (None, None),
+                };
+                rows.removed.push(Removed {
+                    transaction: self.top_level(removal.xid),
+                    key,
+                    is_replaced: here.is_some(),
+                    place: *place,
+                    by: here,
+                    may_be_new: false,
+                    has_other_key: removal.may_change_key,
+                    moved_to: elsewhere,
+                });
+            }
+        }
+        Ok(())
+    }
+
+    async fn name_catalog_change(
+        &mut self,
+        reader: &mut Reader,
+        scope: &str,
+        catalog: &Touched,
+    ) -> Result<(), PgError> {
+        let Touched { description, effect, .. } = catalog;
+        if effect.written.is_empty() && effect.removed.is_empty() {
+            // For example, a temporary table was created and dropped.
+            return Ok(());
+        }
+        let (mut written, mut dropped) = (Vec::new(), Vec::new());
+        if let Some(sql) = description.names_query(&at_places(&effect.written[..effect.written.len().min(AT_ONCE)])) {
+            written
+                .extend(reader.session.query(WHAT, &sql, until(self.deadline)).await?.into_iter().flatten().flatten());
+        }
+        if let Some(column) = description.name_column() {
+            let deleted = effect.removed.iter().filter(|(_, removal)| removal.successor.is_none());
+            let places: Vec<Place> = deleted.map(|(place, _)| *place).take(10 * NAMES_MAX).collect();
+            let names = reader.former_values(catalog, &[column], &places, &mut self.former).await?;
+            let names = names.into_iter().flat_map(|(_, values)| values).map(|value| match value {
+                Value::Text(name) => name,
+                Value::Null | Value::Bytes(_) => value.literal(),
+            });
+            let is_internal = |name: &String| {
+                name.starts_with("pg_toast_")
+                    || ["ctid", "xmin", "xmax", "cmin", "cmax", "tableoid"].contains(&name.as_str())
+            };
+            dropped.extend(names.filter(|name| !is_internal(name)).collect::<BTreeSet<_>>());
+        }
+        self.lost.besides.push(description.catalog_change(scope, &written, &dropped));
+        Ok(())
+    }
+
+    fn top_level(&self, xid: u32) -> u32 {
+        self.scan.top_level.get(&xid).copied().unwrap_or(xid)
+    }
+
+    fn finish(self) -> Lost {
+        let Self { scan, mut lost, .. } = self;
+        let writers: BTreeSet<u32> = lost.tables.iter().flat_map(LostTable::transactions).collect();
+        let listed = scan.committed.into_iter().filter(|(xid, _)| writers.is_empty() || writers.contains(xid));
+        lost.transactions = listed.map(|(xid, time)| (xid, commit_time(time))).collect();
+        lost.next = scan.next_xid.unwrap_or_default();
+        lost.is_complete = lost.tables.iter().all(|table| table.unidentified().next().is_none());
+        lost.incomplete = lost.all_besides().collect();
+        lost
+    }
 }
 
 #[cfg(test)]
@@ -383,8 +806,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blocks_in_a_row_are_read_at_once() {
-        assert_eq!(stretches([1, 2, 3, 7, 9, 10].into_iter()), [(1, 4), (7, 8), (9, 11)]);
-        assert_eq!(place_of("(3,14)"), Some((3, 14)));
+    fn a_batch_exceeds_its_size_only_with_a_single_row() {
+        let rows = [1, 2, 9, 3, 1, 1].map(|mib| RowSize { place: (0, 1), xmin: 7, bytes: mib << 20 });
+        let sizes = |batch: Vec<RowSize>| batch.iter().map(|row| row.bytes >> 20).collect::<Vec<_>>();
+        let expected: [&[u64]; 4] = [&[1, 2], &[9], &[3, 1], &[1]];
+        assert_eq!(batches(rows.to_vec()).into_iter().map(sizes).collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn commit_times_are_in_utc() {
+        assert_eq!(commit_time(86_400_000_000 + 3_723_000_004), "2000-01-02 01:02:03.000004 UTC");
     }
 }
