@@ -268,6 +268,10 @@ impl Keeper {
                 }
                 let mut state = mirror.state();
                 state.epoch += 1;
+                if matches!(before, Some(Work::Copy { .. })) {
+                    // an error from following the previous source no longer applies
+                    state.status.trouble = None;
+                }
                 if !matches!(part, Work::Source { .. }) {
                     state.status.role = DirectoryRole::Waiting;
                     state.status.equal = false;

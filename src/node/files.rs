@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::Shared;
 use super::error::{ErrorCode, HandleError};
 use super::handle::{Answer, FilesInfo};
+use super::names::named;
 use crate::peer::{PeerRequest, PeerResponse};
 use crate::sys::rest::rest;
 use crate::tls::config::MemberProtocol;
@@ -84,6 +85,10 @@ impl Answers for Carrier {
         let shared = &self.0;
         let member = shared.store.state().member_named(&node).map(|member| (member.id, member.runs(CARRIES)));
         let (target, carries) = member.ok_or_else(|| format!("{node} is no member any more"))?;
+        if target == shared.own.me {
+            // a `hasup root` before 0.11.0 takes a former primary for its own source until it learns of the next one
+            return Err(format!("{node} has given up the active role, and no other node has taken it yet"));
+        }
         if !carries {
             return Err(NOT_DECLARED.to_owned());
         }
@@ -91,7 +96,7 @@ impl Answers for Carrier {
         match shared.network.peers.call(target, MemberProtocol::Bulk, request, CARRY_LIMIT).await {
             Ok(PeerResponse::Files(answer)) => Ok(answer),
             Ok(other) => Err(other.why_not()),
-            Err(error) => Err(error.to_string()),
+            Err(error) => Err(named(&shared.store.state(), || error.to_string())),
         }
     }
 }

@@ -162,7 +162,8 @@ fn told(board: &Board, files: &[Files]) -> Told {
         standing: if news.taken.is_known() { board.role.standing } else { Standing::Unknown },
         taken: news.taken,
         in_order: news.reason == Reason::Switchover,
-        source: news.active.clone(),
+        // After its own role has ended, this node is a standby whose last news still name it as the active node.
+        source: news.active.clone().filter(|active| news.others.contains(active)),
         others: news.others.clone(),
     }
 }
