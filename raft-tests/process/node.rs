@@ -273,8 +273,13 @@ impl Node {
 
     /// Stops the daemon in order and returns its exit code.
     pub(crate) fn stop(&mut self) -> Option<i32> {
+        self.stop_by(Signal::SIGTERM)
+    }
+
+    /// As [`stop`](Self::stop), with another signal.
+    pub(crate) fn stop_by(&mut self, signal: Signal) -> Option<i32> {
         let mut child = self.daemon.take()?;
-        process::send(i32::try_from(child.id()), Signal::SIGTERM);
+        process::send(i32::try_from(child.id()), signal);
         let deadline = Instant::now() + Duration::from_secs(60);
         loop {
             if let Some(status) = child.try_wait().unwrap() {

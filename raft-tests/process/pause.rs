@@ -2,6 +2,7 @@
 
 use std::path::Path;
 
+use nix::sys::signal::Signal;
 use raft_tests::program::{beside_one, lacks_postgres, skip};
 use serde_json::Value;
 
@@ -16,6 +17,19 @@ fn pg_ctl(node: &Node, words: &[&str]) {
 fn start_by_hand(node: &Node) {
     let config = format!("-c config_file={}", node.data_dir().join("postgres/hasup.conf").display());
     pg_ctl(node, &["-W", "-l", "/dev/null", "-o", &config, "start"]);
+}
+
+/// Stops and starts the daemon while the guard keeps running, as `systemctl stop hasup` and `start` do.
+fn restart_unit(node: &mut Node) {
+    // with these variables, the daemon leaves the guard to systemd
+    node.kill_daemon();
+    node.environment = vec![("INVOCATION_ID", "1".into()), ("NOTIFY_SOCKET", node.folder.path().join("notify"))];
+    node.run();
+    node.until("the daemon", |status| status["me"] == node.name.as_str() && status["cluster"]["majority"] == true);
+    assert_eq!(node.stop_by(Signal::SIGINT), Some(0), "{}", node.log());
+    assert!(!runs(node) && !node.processes().is_empty(), "only the guard is left");
+    node.environment.clear();
+    node.run();
 }
 
 fn runs(node: &Node) -> bool {
@@ -36,7 +50,7 @@ fn in_a_pause_the_servers_are_the_operators() {
         return skip(name, &why);
     }
     let _place = beside_one();
-    let [one, two, three] = three(221, &[]);
+    let [one, two, mut three] = three(221, &[]);
     one.sql("create table kept as select 1 as row");
     let told = two.json(&["pause", "--for", "1h"])["message"].to_string();
     assert!(
@@ -52,8 +66,15 @@ fn in_a_pause_the_servers_are_the_operators() {
         one.hasup(refused).fails(3, &["is paused since", "Nothing was done", "hasup resume"]);
     }
 
+    restart_unit(&mut three);
+    three.until("a standby that hasup had stopped itself", |status| {
+        status["me"] == three.name.as_str() && status["postgres"]["is_streaming"] == true
+    });
+
     pg_ctl(&three, &["-m", "fast", "stop"]);
     one.until("a standby that is left alone", |status| state_of(status, &three) == "paused");
+    restart_unit(&mut three);
+    three.until("a standby that is still left alone", |status| status["state"] == "paused");
     assert!(!runs(&three), "somebody works on it");
     start_by_hand(&three);
     two.until("the standby again", |status| state_of(status, &three) == "standby");
@@ -78,6 +99,9 @@ fn in_a_pause_the_servers_are_the_operators() {
     until_check(&three, "a cluster without trouble", |ended| ended.code == Some(0));
     assert_eq!(two.sql("select count(*) from kept"), "2");
     let history = one.json(&["history"]).to_string();
+    assert!(history.contains("shut down outside hasup") && !history.contains("crashed"), "{history}");
+    let cause = two.json(&["why"])["cause"].to_string();
+    assert!(cause.contains("shut down outside hasup") && cause.contains("fast shutdown request"), "{cause}");
     assert!(history.contains("\"paused\"") && history.contains("\"resumed\""), "{history}");
 
     // one that has an end needs nobody

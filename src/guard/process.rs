@@ -354,9 +354,9 @@ impl Guard {
                     code: status.exit_status(),
                     signal: status.terminating_signal(),
                     at: boot_now(),
+                    was_requested: self.state.is_stopping(),
                 };
-                let is_meant = self.state.is_stopping();
-                let priority = if is_meant { Priority::Info } else { Priority::Warning };
+                let priority = if exit.was_requested { Priority::Info } else { Priority::Warning };
                 log(priority, &format!("PostgreSQL has exited: {exit}"));
                 self.last_exit = Some(exit);
                 // What it left behind goes too, at once: without its postmaster it has nothing to save, and the next active node waits for the

@@ -132,6 +132,9 @@ pub struct PostgresExit {
     pub signal: Option<i32>,
     /// When the guard saw it.
     pub at: BootTime,
+    /// Whether hasup stopped or fenced the server. Guards before 0.11.0 do not report this.
+    #[serde(default)]
+    pub was_requested: bool,
 }
 
 impl fmt::Display for PostgresExit {
@@ -235,7 +238,7 @@ mod tests {
     #[test]
     fn what_the_guard_logs_are_sentences() {
         let ms = BootTime::from_millis;
-        let exit = |code, signal| PostgresExit { pid: 7, code, signal, at: ms(1) }.to_string();
+        let exit = |code, signal| PostgresExit { pid: 7, code, signal, at: ms(1), was_requested: false }.to_string();
         assert_eq!(exit(None, Some(9)), "process 7 was killed by signal 9");
         assert_eq!(exit(Some(1), None), "process 7 exited with status 1");
         let fence = |generation, complete| FenceStatus { generation, begun: ms(10), complete }.to_string();

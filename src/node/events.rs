@@ -35,6 +35,10 @@ impl Shared {
         if *reason == ResignReason::PostgresCrashed {
             facts.extend(self.postgres.last_words().map(|said| format!("PostgreSQL's log says: {said}")));
         }
+        // a shutdown that waits for sessions or for a long checkpoint ends the role by `write_stall_limit`
+        if matches!(reason, ResignReason::PostgresShutDown | ResignReason::PostgresFailed) {
+            facts.extend(self.postgres.shutdown_request().map(|said| format!("PostgreSQL's log says: {said}")));
+        }
         if matches!(reason, ResignReason::LeaseOver | ResignReason::PostgresFailed | ResignReason::PostgresCrashed) {
             let (now, state) = (boot_now(), self.store.state());
             let age = |at: BootTime| format!("{:.1} s ago", now.since(at).as_secs_f64());

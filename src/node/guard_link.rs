@@ -103,6 +103,8 @@ impl GuardLink {
         let armed = status.lease.map(|lease| lease.generation);
         let extended = armed.and_then(|armed| self.extended.lock().get(&armed).copied());
         let told = status.lease.map_or(BootTime(0), |lease| lease.deadline);
+        // In a pause, a server that hasup stopped is started again, and any other one is left to the operator.
+        let exit = status.last_exit.filter(|exit| status.postgres.is_none() && !exit.was_requested);
         GuardView {
             is_present: true,
             armed,
@@ -110,7 +112,9 @@ impl GuardLink {
             has_fence_begun: status.is_fencing() || (armed.is_some() && status.fenced >= armed),
             has_processes: status.processes_left,
             has_postmaster_died: armed.is_some() && status.postgres.is_none(),
-            ended_at: status.last_exit.filter(|_| status.postgres.is_none()).map(|exit| exit.at),
+            ended_at: exit.map(|exit| exit.at),
+            // the postmaster exits with status 0 only after a shutdown request
+            was_shut_down: exit.is_some_and(|exit| exit.code == Some(0)),
         }
     }
 }

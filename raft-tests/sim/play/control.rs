@@ -253,6 +253,7 @@ impl World {
                 has_processes: pg.run != Run::Stopped,
                 has_postmaster_died: host.guard.has_postmaster_died,
                 ended_at: pg.ended_at.filter(|_| pg.run == Run::Stopped),
+                was_shut_down: false,
             },
             postgres,
             job: daemon.running.as_ref().map(|running| running.job.clone()),

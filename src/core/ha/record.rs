@@ -170,6 +170,8 @@ pub enum ResignReason {
     Superseded,
     /// Its PostgreSQL ended by itself while it served, as it does when one of its processes is killed. Known since 0.4.0.
     PostgresCrashed,
+    /// Its PostgreSQL was shut down outside hasup while it served, by `pg_ctl stop` or a signal. Known since 0.11.0.
+    PostgresShutDown,
 }
 
 /// Reads a reason from a pulse or a file, where it is its number: none where only a later build has a name for it.
@@ -183,7 +185,7 @@ pub fn known_reason<'de, D: Deserializer<'de>>(from: D) -> Result<Option<ResignR
 
 impl ResignReason {
     /// All of them, in their order.
-    pub const ALL: [Self; 8] = [
+    pub const ALL: [Self; 9] = [
         Self::LeaseOver,
         Self::PostgresFailed,
         Self::Switchover,
@@ -192,7 +194,14 @@ impl ResignReason {
         Self::Restarted,
         Self::Superseded,
         Self::PostgresCrashed,
+        Self::PostgresShutDown,
     ];
+
+    /// Returns whether PostgreSQL served until it exited without a request from hasup. A crash and a shutdown from
+    /// outside lead to the same decisions, and differ only in how they are reported.
+    pub fn is_unexpected_exit(&self) -> bool {
+        matches!(self, Self::PostgresCrashed | Self::PostgresShutDown)
+    }
 
     /// Returns whether the trouble may be the same on the next node: a node that lives and cannot serve. One that served until its PostgreSQL
     /// crashed could: the next one serves as well.
@@ -204,15 +213,18 @@ impl ResignReason {
             | Self::Stopping
             | Self::Restarted
             | Self::Superseded
-            | Self::PostgresCrashed => false,
+            | Self::PostgresCrashed
+            | Self::PostgresShutDown => false,
         }
     }
 
-    /// Returns the reason as all members can read it: those of 0.3.0 and before know of no crash.
+    /// Returns the reason as all members can read it: those of 0.3.0 and before know of no crash. A shutdown from
+    /// outside is never stored in the assignment, which stays readable for 0.10.0; the history has the exact reason.
     #[must_use]
     pub fn for_members(self, know_crashes: bool) -> Self {
         match self {
             Self::PostgresCrashed if !know_crashes => Self::PostgresFailed,
+            Self::PostgresShutDown => Self::PostgresFailed,
             known => known,
         }
     }
@@ -226,7 +238,8 @@ impl ResignReason {
             | Self::PromotionFailed
             | Self::Restarted
             | Self::Superseded
-            | Self::PostgresCrashed => false,
+            | Self::PostgresCrashed
+            | Self::PostgresShutDown => false,
         }
     }
 }
@@ -242,6 +255,7 @@ impl fmt::Display for ResignReason {
             Self::Restarted => "hasup restarted there and found no running primary",
             Self::Superseded => "a newer generation is active",
             Self::PostgresCrashed => "its PostgreSQL crashed",
+            Self::PostgresShutDown => "its PostgreSQL was shut down outside hasup, by pg_ctl stop or a signal",
         })
     }
 }

@@ -114,12 +114,13 @@ impl NodeView {
     /// What hasup has ended it starts again: after a fence, a stop in order, or while it makes the data. So it does with what somebody has started past
     /// the guard, which takes that over.
     pub fn is_left_alone(&self) -> bool {
-        use ResignReason::{PostgresCrashed, PostgresFailed};
+        use ResignReason::{PostgresCrashed, PostgresFailed, PostgresShutDown};
         let has_ended = self.guard.is_present && !self.guard.has_processes && self.guard.ended_at.is_some();
         let had_role = self.record.as_ref().is_some_and(|record| {
             record.assignment.node == self.me && self.durable.resigned >= record.assignment.generation
         });
-        let ended_with_role = had_role && !matches!(self.durable.resign_reason, Some(PostgresCrashed | PostgresFailed));
+        let ended_with_role = had_role
+            && !matches!(self.durable.resign_reason, Some(PostgresCrashed | PostgresFailed | PostgresShutDown));
         self.goals.pause.is_some()
             && self.kind == MemberKind::Data
             && self.durable.data == DataState::Intact
@@ -157,8 +158,10 @@ pub struct GuardView {
     pub has_processes: bool,
     /// Whether the postmaster ended by itself while armed.
     pub has_postmaster_died: bool,
-    /// When the postmaster that ran last has ended; absent while one runs.
+    /// When the last postmaster exited; `None` while one runs, or if hasup stopped it.
     pub ended_at: Option<BootTime>,
+    /// Whether that exit followed a shutdown request from outside hasup, such as `pg_ctl stop`.
+    pub was_shut_down: bool,
 }
 
 /// What PostgreSQL says, or its files where it is stopped.

@@ -112,7 +112,7 @@ impl Sign {
     fn explains(self, reason: Option<&ResignReason>) -> bool {
         use ResignReason::{LeaseOver, PostgresCrashed, PostgresFailed, PromotionFailed, Restarted, Superseded};
         match reason {
-            Some(ResignReason::Switchover | ResignReason::Stopping) => false,
+            Some(ResignReason::Switchover | ResignReason::Stopping | ResignReason::PostgresShutDown) => false,
             Some(PostgresCrashed) => matches!(self, Self::OutOfMemory | Self::Trouble),
             Some(PostgresFailed | PromotionFailed) => {
                 matches!(self, Self::OutOfMemory | Self::Trouble | Self::SettingsRefused | Self::DiskStalled)
@@ -237,6 +237,9 @@ pub struct Why {
     /// The work of services that was interrupted when the role moved.
     #[serde(default)]
     pub jobs: Vec<Fact>,
+    /// Why writes are blocked now and what to do next, as `hasup status` prints it; `None` for a moment of the past.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writes_blocked: Option<String>,
 }
 
 /// Events since the last change that are worth a word, although they moved nothing.
@@ -423,6 +426,9 @@ impl Reign<'_> {
                     ResignReason::PostgresCrashed => {
                         "`role_changes_per_hour`: with 0, each change after a crash waits for an operator"
                     }
+                    ResignReason::PostgresShutDown => {
+                        "none. Run `hasup pause` before you stop PostgreSQL by hand, and the role stays with its node"
+                    }
                     ResignReason::PostgresFailed => {
                         "`write_stall_limit`: for how long the active node may write nothing"
                     }
@@ -443,7 +449,7 @@ impl Reign<'_> {
             Some(ResignReason::Switchover | ResignReason::Stopping) => {
                 "an active node that is told to hands its role over to a standby that has all its WAL"
             }
-            Some(ResignReason::PostgresCrashed | ResignReason::PostgresFailed | ResignReason::PromotionFailed) => {
+            Some(ResignReason::PostgresCrashed | ResignReason::PostgresShutDown | ResignReason::PostgresFailed | ResignReason::PromotionFailed) => {
                 "an active node that cannot take writes gives the role up, and the standby with the newest WAL takes over"
             }
             None | Some(ResignReason::LeaseOver | ResignReason::Restarted | ResignReason::Superseded) => {

@@ -25,6 +25,20 @@ impl Database {
         let from = self.memory.lock().startup.server_log_start();
         last_words(&self.server_log(from))
     }
+
+    /// Returns the line with which PostgreSQL logged a smart or fast shutdown request since it last became ready.
+    pub(in crate::node) fn shutdown_request(&self) -> Option<String> {
+        let from = self.memory.lock().startup.server_log_start();
+        shutdown_request(&self.server_log(from)).map(str::to_owned)
+    }
+}
+
+/// Finds a request for a clean shutdown in a server log. Immediate shutdowns are left out: hasup fences with them.
+fn shutdown_request(text: &str) -> Option<&str> {
+    const REQUESTS: [&str; 2] = ["received smart shutdown request", "received fast shutdown request"];
+    let newest_first = text.lines().rev().filter_map(|line| message(line, "LOG:  "));
+    let is_start = |said: &str| said.starts_with("database system is ready") || said.starts_with("starting PostgreSQL");
+    newest_first.take_while(|said| !is_start(said)).find(|said| REQUESTS.contains(said))
 }
 
 /// What a server says next that ends because one of its processes did.

@@ -19,8 +19,7 @@ const CRASH_PAUSE: Duration = Duration::from_secs(20);
 /// crashed, unless no such change at all is allowed. `holder` is what the record's node says, if it lives; `changes` counts the last hour's
 /// assignments after a node gave the role up in trouble.
 pub fn is_for_a_person(a: &Assignment, holder: Option<&Report>, goals: &Goals, changes: u32, changes_max: u32) -> bool {
-    let counts =
-        |reason: &ResignReason| reason.is_trouble() || (changes_max == 0 && *reason == ResignReason::PostgresCrashed);
+    let counts = |reason: &ResignReason| reason.is_trouble() || (changes_max == 0 && reason.is_unexpected_exit());
     let has_given_up = holder
         .is_some_and(|report| report.resigned >= a.generation && report.resign_reason.as_ref().is_some_and(counts));
     let is_ordered = goals.switchover.as_ref().is_some_and(|goal| a.is_meant(goal.from));
@@ -38,7 +37,8 @@ impl Leader<'_> {
             return Some(AssignWait::Person { changes: view.role_changes });
         }
         let has_crashed = holder.is_some_and(|report| {
-            report.resigned >= self.a.generation && report.resign_reason == Some(ResignReason::PostgresCrashed)
+            report.resigned >= self.a.generation
+                && report.resign_reason.as_ref().is_some_and(ResignReason::is_unexpected_exit)
         });
         let is_ordered = view.goals.switchover.as_ref().is_some_and(|goal| self.a.is_meant(goal.from));
         let is_often = view.role_moves >= CRASHES_AT_ONCE.max(view.role_changes_max);

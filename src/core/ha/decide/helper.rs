@@ -566,7 +566,7 @@ impl Helper<'_> {
     fn makes_way(&self, draft: &mut Draft<'_>) -> bool {
         let view = self.view;
         let stopped = view.postgres.cleanly_stopped;
-        let has_crashed = view.durable.resign_reason == Some(ResignReason::PostgresCrashed);
+        let has_crashed = view.durable.resign_reason.as_ref().is_some_and(ResignReason::is_unexpected_exit);
         let crashed = view.guard.ended_at.filter(|_| has_crashed).map(|at| (view.durable.resigned, at));
         let Some((generation, at)) = stopped.map(|stopped| (stopped.generation, stopped.at)).or(crashed) else {
             return false;

@@ -82,6 +82,7 @@ impl Holder<'_> {
             let could_write = !view.troubles.iter().any(|trouble| trouble.stops_writes());
             return Some(match view.guard.has_fence_begun {
                 true => ResignReason::LeaseOver,
+                false if self.a.opened && view.guard.was_shut_down => ResignReason::PostgresShutDown,
                 false if self.a.opened && could_write => ResignReason::PostgresCrashed,
                 false => ResignReason::PostgresFailed,
             });
