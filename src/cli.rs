@@ -25,6 +25,7 @@ mod leave;
 mod local;
 mod manual;
 mod moment;
+mod moved;
 mod progress;
 mod prompt;
 mod rebuild;

@@ -18,8 +18,10 @@
 
 mod act;
 mod address_change;
+mod address_hints;
 mod admin;
 mod alone;
+pub mod blocked;
 mod broken;
 mod certificate;
 mod checks;
@@ -256,6 +258,8 @@ pub(crate) struct Shared {
     hindrance: come_back::Hindrance,
     /// What is wrong with this node's disks.
     disk: watch::Sender<Option<Trouble>>,
+    /// Why writes are blocked, as last published.
+    writes_blocked: Mutex<Option<blocked::WritesBlocked>>,
 }
 
 /// What this node is: none of it changes while the daemon runs.
@@ -310,6 +314,8 @@ struct Network {
     /// Notified when the certificates on disk are to be read at once.
     reread_certificates: Notify,
     resolver: resolver::Resolver,
+    /// New addresses of members that an operator gave this node.
+    hints: Arc<address_hints::AddressHints>,
     /// The machines that were seen to run as one member.
     copies: address_change::Copies,
     /// The members that answer no datagrams.
@@ -417,6 +423,13 @@ impl Node {
         let membership =
             removed::OwnMembership::load(&parts.data_dir, parts.me, parts.cluster_generation, parts.peers.clone());
         let overruler = overrule::Overruler { me: parts.me, store: store.clone(), pulses: pulses.clone() };
+        let hints = Arc::new(address_hints::AddressHints::load(
+            &parts.data_dir,
+            address_hints::LocalNode { id: parts.me, addresses: parts.addresses.peer.clone(), start },
+            store.clone(),
+            Arc::clone(&parts.tls),
+            Arc::clone(&news),
+        ));
         let shared = Arc::new(Shared {
             own: Own {
                 me: parts.me,
@@ -458,6 +471,7 @@ impl Node {
                 tls: parts.tls,
                 reread_certificates: Notify::new(),
                 resolver: resolver::Resolver::default(),
+                hints,
                 copies: address_change::Copies::default(),
                 tcp_pulses: tcp_pulses::TcpPulses::default(),
                 is_unreached: AtomicBool::new(false),
@@ -481,6 +495,7 @@ impl Node {
             youth,
             hindrance: come_back::Hindrance::default(),
             disk: watch::Sender::new(None),
+            writes_blocked: Mutex::default(),
         });
         let (published, status) = watch::channel(Arc::new(Status::starting(shared.own.name.to_string())));
         let (handle, orders) = Handle::new(status, 1024);
@@ -542,6 +557,7 @@ impl Node {
         tasks.spawn("addresses for the next start", left_behind::note_addresses(Arc::clone(&shared)));
         tasks.spawn("first elections", left_behind::come_of_age(Arc::clone(&shared)));
         tasks.spawn("addresses", address_change::tell(Arc::clone(&shared)));
+        tasks.spawn("address hints", Arc::clone(&shared.network.hints).expire());
         tasks.spawn("version", version::tell(Arc::clone(&shared)));
         tasks.spawn("put back", events::tell_of_put_back(Arc::clone(&shared)));
         tasks.spawn("resolver", resolver::keep(Arc::clone(&shared)));
@@ -671,7 +687,7 @@ impl Shared {
         let pulse_peer = |member: &Arc<Member>| PulsePeer {
             id: member.id,
             key: member.pulse_key,
-            addresses: self.network.resolver.sockets(&member.peer_addresses),
+            addresses: self.network.resolver.sockets(&self.network.hints.addresses_of(member)),
         };
         others.map(pulse_peer).collect()
     }

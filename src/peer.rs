@@ -31,7 +31,7 @@ pub mod server;
 #[cfg(test)]
 mod tests;
 
-pub use client::{PeerAddress, PeerClient, PeerError};
+pub use client::{NotSent, PeerAddress, PeerClient, PeerError};
 pub use message::{
     Addresses, DaemonStart, DeclaredFault, DeclaredThing, HeldDatabase, Holdings, PeerRefusal, PeerRequest,
     PeerResponse, PeerVerdict, PostgresAtAddress,

@@ -4,6 +4,7 @@
 mod adopt;
 mod anew;
 mod begin;
+mod blocked;
 mod both_sides;
 mod called_consul;
 mod causes;

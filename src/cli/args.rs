@@ -481,6 +481,14 @@ pub enum NodesCommand {
         /// The lost node
         node: String,
     },
+    /// Give this node the new addresses of nodes that were moved
+    ///
+    /// Use this if a majority of the nodes has new IP addresses, so that there is no quorum to record them. First set
+    /// host_ip on each moved node and restart hasup there. Then run the same command on every node, for example:
+    /// hasup nodes moved db1=10.1.0.1 db2=10.1.0.2 db3=10.1.0.3
+    ///
+    /// Each node must present its certificate at the new address, and must no longer answer at the old one.
+    Moved(super::moved::MovedFlags),
     /// Change a node's failover priority, or exclude it from failover
     Set {
         /// The node

@@ -58,7 +58,11 @@ fn judge(status: &Status) -> (Verdict, Vec<String>) {
     }
     if let Some(not_a_member) = &status.not_a_member {
         // the rest is of the past
-        return (Verdict::Critical, vec![not_a_member.clone()]);
+        let blocked = status.writes_blocked.iter().map(|blocked| blocked.summary.clone());
+        return (Verdict::Critical, [not_a_member.clone()].into_iter().chain(blocked).collect());
+    }
+    if let Some(blocked) = &status.writes_blocked {
+        note(Verdict::Critical, format!("{} Next: {}", blocked.summary, blocked.next.trim_end_matches('.')));
     }
     if !status.cluster.majority {
         note(Verdict::Critical, format!("{} cannot reach a majority of the voters", status.me));

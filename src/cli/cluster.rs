@@ -9,7 +9,7 @@ use super::args::{AccessCommand, CaCommand, Cli, Command, NodesCommand, OptionsC
 use super::here::{self, Told};
 use super::show::{self, Out, table};
 use super::token::TokenCommand;
-use super::{CliError, acl, declared, dsn, local, rebuild, replace, salvage, services, terminated, why};
+use super::{CliError, acl, declared, dsn, local, moved, rebuild, replace, salvage, services, terminated, why};
 use crate::config::{Secret, SharedReport, parse_settings};
 use crate::ha::options;
 use crate::node::handle::{Answer, PostgresInfo, Request};
@@ -42,6 +42,7 @@ pub(super) async fn run(cli: &Cli, out: Out) -> Result<ExitCode, CliError> {
             rebuild::run(cli, node, *no_wait, out).await?;
         }
         Command::Nodes { command: Some(NodesCommand::Replace { node }) } => replace::run(cli, node, out).await?,
+        Command::Nodes { command: Some(NodesCommand::Moved(flags)) } => moved::run(cli, flags, out).await?,
         Command::Salvage { command: Some(command) } if command.is_of_files() => {
             salvage::files(cli, command, out).await?
         }
@@ -129,6 +130,7 @@ fn request(cli: &Cli) -> Result<Request, CliError> {
                     NodesCommand::List
                     | NodesCommand::Remove { node: None, .. }
                     | NodesCommand::Rebuild { .. }
+                    | NodesCommand::Moved(_)
                     | NodesCommand::Replace { .. },
                 ),
         }

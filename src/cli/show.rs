@@ -231,8 +231,10 @@ pub(super) fn status(status: &Status, notice: Option<&str>) -> String {
         let others = status.nodes.iter().filter(|node| node.name != status.me);
         let others: Vec<_> = others.map(|node| format!("  {} {}\n", node.name, node.address)).collect();
         text += &format!("{not_a_member}\n");
+        text.extend(status.writes_blocked.iter().map(|blocked| format!("{}\n", blocked.summary)));
         return if others.is_empty() { text } else { text + "\nlast known members:\n" + &others.concat() };
     }
+    text.extend(status.writes_blocked.iter().map(|blocked| format!("{blocked}\n\n")));
     let cluster = &status.cluster;
     let active = match &status.active {
         Some(name) => match status.node(name) {
@@ -251,7 +253,7 @@ pub(super) fn status(status: &Status, notice: Option<&str>) -> String {
         cluster.generation,
         durability_name(cluster.durability),
     );
-    if !cluster.failure_cost.is_empty() {
+    if !cluster.failure_cost.is_empty() && status.writes_blocked.is_none() {
         text += &format!("{}\n", cluster.failure_cost);
     }
     if let Some(planned) = &cluster.planned_switchover {

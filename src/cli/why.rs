@@ -50,7 +50,8 @@ fn rows(title: &str, facts: &[Fact]) -> String {
 
 /// Returns the page of `why`.
 pub(super) fn why(why: &Why) -> String {
-    let mut text = match (&why.active, why.since_ms) {
+    let mut text: String = why.writes_blocked.iter().map(|blocked| format!("{blocked}\n\n")).collect();
+    text += &match (&why.active, why.since_ms) {
         (Some(active), Some(since)) => {
             let before = why.before.as_ref().filter(|before| *before != active);
             let before = before.map(|before| format!(", after {before}")).unwrap_or_default();

@@ -147,6 +147,11 @@ async fn ask(
                 "This is done on the node itself alone. Nothing was done. Run `hasup recover` or `hasup rejoin` there";
             failure(&HandleError::new(ErrorCode::Refused, text))
         }
+        Ok(Some(Asked::Node(NodeRequest::NodesMoved { .. }))) if caller != Caller::Admin => {
+            let text = "New addresses are accepted only on the admin socket. Nothing was changed. Run \
+                `hasup nodes moved` on the node itself";
+            failure(&HandleError::new(ErrorCode::Refused, text))
+        }
         Ok(Some(asked)) => {
             let answer = match asked {
                 Asked::Node(request) => api.handle.request(request).await,

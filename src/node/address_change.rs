@@ -145,8 +145,8 @@ pub(super) async fn tell(shared: Arc<Shared>) {
                     now,
                     %why,
                     "the members do not know this node's new address yet, so it does not take part in the cluster; it \
-                     keeps telling them. This needs a majority of members at their old addresses. If several nodes \
-                     have moved, give some of them their old addresses back, and move them one after the other"
+                     keeps telling them. This needs a quorum. If a majority of the nodes has moved, run \
+                     `hasup nodes moved NODE=ADDRESS ...` on each node"
                 );
             }
         }
@@ -284,6 +284,7 @@ impl Shared {
             self.tell_of_copy(&state, generation, member, &now, told.clone()).await;
             return Err(AddressRefused::Copied(told));
         }
+        self.network.hints.release_addresses(node, &addresses.peer, WRITE_LIMIT).await?;
         let why = WhyRecord {
             facts: vec![format!("{} reports the new address {now}", member.name)],
             rule: "members report their own addresses".to_owned(),

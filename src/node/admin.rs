@@ -174,6 +174,7 @@ impl Shared {
             Request::NodesRemove { name } => self.remove(&name).await,
             Request::NodesRebuild { name } => self.order_rebuild(&name).await,
             Request::NodesReplace { name } => self.keep_place_of(&name).await,
+            Request::NodesMoved { addresses } => Ok(Done::answer(self.network.hints.set(&addresses).await?)),
             Request::LogLost { name } => self.forget_log_of(&name).await,
             Request::RepairStore { from } => store_repair::repair_from(self, &from).await,
             Request::TerminatedList { silent_for } => Ok(Answer::Terminated(self.terminated(silent_for)?)),

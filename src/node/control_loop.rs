@@ -182,10 +182,10 @@ struct ControlLoop {
     published: watch::Sender<Arc<Status>>,
     clock: RecordClock,
     members_index: Option<u64>,
-    /// Up to which version of what their names stand for peers and pulses have been told.
-    resolved: Option<u64>,
     /// The members that were isolated when the heartbeats last got their peers.
     isolated: BTreeSet<NodeId>,
+    /// The versions of the resolved names and of the address hints that peers and pulses were last given.
+    resolved: Option<(u64, u64)>,
     /// The line of state and reasons that was logged last.
     logged: Option<String>,
     /// The lines that were logged since PostgreSQL could not be started or rebuilt: what fails and begins again tells each once.
@@ -233,6 +233,7 @@ impl ControlLoop {
         // before the steps, as a disk may hold them up
         let status = self.publisher.status(&shared, &state, &view, &plan);
         shared.consul.manage(consul::managed(&status));
+        shared.writes_blocked.lock().clone_from(&status.writes_blocked);
         self.published.send_replace(Arc::new(status));
         shared.signals.rounds.send_modify(|round| *round += 1);
 
@@ -276,10 +277,21 @@ impl ControlLoop {
         let now = boot_now();
         // before what it leaves behind: work that ends in between would else have ended without a trace, as a failure does
         let job = shared.postgres.job(now);
-        let guard = shared.role.guard.view();
+        let mut guard = shared.role.guard.view();
+        // an older Raft leader would not understand this reason for a resignation
+        guard.was_shut_down &= state.all_run([0, 11, 0]);
         let mut postgres = shared.postgres.view(&guard, shared.postgres_process());
-        let followed = postgres.follows.filter(|_| !postgres.is_streaming);
+        let pulse = shared.role.pulses.view();
+        // The source's former address may belong to another member by now, whose PostgreSQL serves a stream as well.
+        let is_unseen = |source: NodeId| {
+            let active = pulse.peers.get(&source).and_then(|peer| peer.report.active.as_ref());
+            active.is_some_and(|active| {
+                active.is_primary && !active.streaming.iter().any(|standby| standby.node == shared.own.me)
+            })
+        };
+        let followed = postgres.follows.filter(|followed| !postgres.is_streaming || is_unseen(followed.node));
         postgres.has_source_moved = followed.is_some_and(|followed| shared.follows_elsewhere(followed));
+        postgres.is_streaming &= !postgres.has_source_moved;
         let is_stopped_in_pause = state.goals.pause.is_some() && guard.is_present && !guard.has_processes;
         postgres.is_started_by_hand = is_stopped_in_pause && shared.postgres.postgres.postmaster().is_some();
         let mut lineage = shared.postgres.lineage();
@@ -350,7 +362,7 @@ impl ControlLoop {
     fn follow_members(&mut self, state: &State) {
         let shared = &self.shared;
         shared.role.pulses.set_timing(Timing::from_options(&state.options));
-        let resolved = shared.network.resolver.version();
+        let resolved = (shared.network.resolver.version(), shared.network.hints.version());
         let is_new = self.members_index != Some(state.members_index);
         let isolated = shared.consensus.findings().borrow().isolated.clone();
         if !is_new && self.resolved == Some(resolved) && self.isolated == isolated {
@@ -365,7 +377,7 @@ impl ControlLoop {
         let addresses = others().map(|member| PeerAddress {
             id: member.id,
             name: member.name.clone(),
-            addresses: shared.network.resolver.with_known(&member.peer_addresses),
+            addresses: shared.network.resolver.with_known(&shared.network.hints.addresses_of(member)),
         });
         shared.network.peers.set_peers(addresses);
         if is_new {

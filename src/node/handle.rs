@@ -88,6 +88,11 @@ pub enum Request {
         /// The lost node.
         name: String,
     },
+    /// Give the asked node the new addresses of members whose machines were moved. Needs no quorum.
+    NodesMoved {
+        /// `host` or `host:port` of the peer port, by node name.
+        addresses: BTreeMap<String, String>,
+    },
     /// Take the vote of a node away that has lost its Raft log, so that it may begin a new one.
     LogLost {
         /// The node.
@@ -265,6 +270,7 @@ impl Request {
             // some seconds a node, minutes where a server has much to replay
             Self::PostgresRestart { .. } => Duration::from_secs(1200),
             Self::PasswordSet { .. } => Duration::from_secs(40),
+            Self::NodesMoved { .. } => Duration::from_secs(20),
             // up to a million rows, or a whole database
             Self::SalvageRows { .. } | Self::SalvageDrop { .. } => Duration::from_secs(300),
             Self::FilesWait { within, .. } => *within + Duration::from_secs(10),
@@ -303,6 +309,7 @@ impl Request {
             | Self::NodesRemove { .. }
             | Self::NodesRebuild { .. }
             | Self::NodesReplace { .. }
+            | Self::NodesMoved { .. }
             | Self::LogLost { .. }
             | Self::RepairStore { .. }
             | Self::TerminatedRemove { .. }

@@ -12,6 +12,7 @@ use hasup_services::RootStatus;
 
 use self::cost::{failure_cost, survived, why_writes_wait};
 use super::Shared;
+use super::blocked::{self, Exclusion};
 use super::checks::Checks;
 use super::names::{name_of, named};
 use super::services;
@@ -47,6 +48,7 @@ pub(super) struct Publisher {
     /// Since when each standby has not been streaming, by the active node's word.
     idle_since: BTreeMap<NodeId, BootTime>,
     checks: Checks,
+    blocked: blocked::Detector,
     takeover: TakeoverWatch,
     /// The role for which all was started that follows it: what fails later is no reason to send clients away.
     ready: Option<Generation>,
@@ -156,6 +158,7 @@ impl Publisher {
         cluster.warnings.extend(shared.declarations.told(state));
         cluster.warnings.extend(shared.mirrored.told());
         cluster.warnings.extend(shared.network.copies.told());
+        cluster.warnings.extend(shared.network.hints.warnings(state));
         cluster.warnings.extend(shared.told_of_address());
         cluster.overruled = super::overrule::warnings(state);
         cluster.warnings.extend(cluster.overruled.clone());
@@ -169,6 +172,7 @@ impl Publisher {
             cluster.warnings = vec![told.clone()];
             cluster.failure_cost = String::new();
         }
+        let critical_divergence = divergence.clone().filter(|trouble| trouble.is_critical).map(|trouble| trouble.text);
         if let Some(TroubleStatus { text, .. }) = divergence {
             // first: a member with another state also looks unreachable
             cluster.warnings.retain(|warning| *warning != text);
@@ -204,13 +208,14 @@ impl Publisher {
         }
         let RootStatus { services, addresses, hooks, files, hindrances, wrong: mistakes, .. } =
             services.unwrap_or_default();
-        Status {
+        let mut status = Status {
             cluster,
             me: shared.own.name.to_string(),
             published_at: boot_now(),
             stale_ms: None,
             not_a_member,
             is_elsewhere: view.place != Place::Known,
+            writes_blocked: None,
             state: plan.state,
             active: record.and_then(|record| name_of(record.node)),
             active_ready: plan.serves_until.is_some(),
@@ -240,7 +245,38 @@ impl Publisher {
             declared: declared.things,
             takeover: self.takeover.look(Seen::of(view, plan), millis(wall_now())),
             ca_pem: state.trust.as_ref().map(|trust| trust.value.ca_certificates.concat()).unwrap_or_default(),
-        }
+        };
+        let facts = blocked_facts(shared, state, view, plan, critical_divergence);
+        status.writes_blocked = self.blocked.detect(&status, &facts);
+        status
+    }
+}
+
+/// Collects what [`blocked::Detector`] needs besides the status.
+fn blocked_facts<'a>(
+    shared: &Shared,
+    state: &State,
+    view: &'a NodeView,
+    plan: &'a Plan,
+    divergence: Option<String>,
+) -> blocked::Facts<'a> {
+    let heard = view.pulse.peers.iter().filter(|(_, peer)| peer.is_heard_lately(view.now));
+    let reports = heard.map(|(node, peer)| (*node, &peer.report)).chain([(view.me, &plan.stance.report)]);
+    let exclusion = match view.newer_cluster {
+        _ if view.place == Place::Taken => Exclusion::Cloned,
+        Some(newer) if newer.life() > shared.own.cluster_generation.life() => Exclusion::Recovery,
+        Some(_) => Exclusion::EpochConflict,
+        None => Exclusion::Removed,
+    };
+    blocked::Facts {
+        now: view.now,
+        assignment: view.record.as_ref().map(|record| &record.assignment),
+        reports: reports.collect(),
+        exclusion,
+        divergence,
+        is_behind: is_behind(view),
+        needs_operator: moves::is_for_a_person(shared, state, view, plan),
+        is_stalled: view.postgres.stalled_for > view.timing.write_stall_limit,
     }
 }
 
@@ -490,11 +526,11 @@ fn exhausted(name: &str, connections: Option<Connections>, are_left: bool) -> Op
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use super::*;
 
     /// A standby that streams.
-    pub(super) fn standby_status(id: u64) -> NodeStatus {
+    pub(in crate::node) fn standby_status(id: u64) -> NodeStatus {
         NodeStatus {
             id: NodeId(id),
             name: format!("n{id}"),

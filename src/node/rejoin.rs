@@ -109,7 +109,7 @@ impl Shared {
 
     async fn ask_to_return(&self, member: &Member) -> Result<PeerResponse, String> {
         let (client, links) = PeerClient::new(Arc::clone(&self.network.tls));
-        let addresses = self.network.resolver.with_known(&member.peer_addresses);
+        let addresses = self.network.resolver.with_known(&self.network.hints.addresses_of(member));
         client.set_peers([PeerAddress { id: member.id, name: member.name.clone(), addresses }]);
         let asked = client.call(member.id, MemberProtocol::Bulk, PeerRequest::Return, ASK_LIMIT);
         tokio::select! {
@@ -129,9 +129,18 @@ impl Shared {
             return Err(refused(format!("Nothing was done. {removed}")));
         }
         if self.role.pulses.newer_cluster().is_none_or(|newer| newer.life() <= own.life()) {
-            return Err(refused(match self.told_of_life() {
-                Some(told) => format!("Nothing was done. {told}"),
-                None => format!(
+            let isolated = self.writes_blocked.lock().clone().filter(|blocked| blocked.reason.is_isolated());
+            return Err(refused(match (self.told_of_life(), isolated) {
+                (Some(told), _) => format!("Nothing was done. {told}"),
+                (None, Some(blocked)) if blocked.reason.is_outside_cluster() => {
+                    format!("Nothing was done. {}", blocked.next)
+                }
+                (None, Some(blocked)) => format!(
+                    "{name} has no quorum and has not learned of a recovery, so it cannot tell whether it has to rejoin. \
+                     Nothing was done. If the cluster was recovered on a node that has a new address, run \
+                     `hasup nodes moved NODE=ADDRESS` here first.\n{blocked}"
+                ),
+                (None, None) => format!(
                     "{name} belongs to the cluster that goes on, so there is nothing to join again. Nothing was done. `hasup status` shows how it is"
                 ),
             }));
@@ -186,7 +195,7 @@ impl Shared {
                 )));
             }
             let order = RejoinOrder {
-                targets: member.peer_addresses.clone(),
+                targets: self.network.hints.addresses_of(member),
                 token: Secret::new(token),
                 aside: aside.clone(),
                 keeps_data: former == Former::Kept,

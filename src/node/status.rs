@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
+use super::blocked::WritesBlocked;
 use super::names::name_of;
 use super::progress::ProgressStatus;
 use super::takeover::Takeover;
@@ -58,6 +59,9 @@ pub struct Status {
     /// Whether the members know it elsewhere than where it is: it may have moved just now, or be the copy of a machine that goes on.
     #[serde(default)]
     pub is_elsewhere: bool,
+    /// Why writes are blocked as far as this node knows, and what to do next. Since 0.11.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub writes_blocked: Option<WritesBlocked>,
     /// Its own state.
     pub state: NodeState,
     /// The name of the active node, by the newest record applied.
@@ -467,6 +471,7 @@ impl Status {
             stale_ms: None,
             not_a_member: None,
             is_elsewhere: false,
+            writes_blocked: None,
             state: NodeState::Empty,
             active: None,
             active_ready: false,

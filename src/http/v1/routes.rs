@@ -235,6 +235,7 @@ fn write_request(request: &Request) -> Call {
         Request::NodesRemove { name } => call(Method::DELETE, &format!("/v1/nodes/{}", encode(name)), None),
         Request::NodesRebuild { name } => call(Method::POST, &format!("/v1/nodes/{}/rebuild", encode(name)), None),
         Request::NodesReplace { name } => call(Method::POST, &format!("/v1/nodes/{}/replace", encode(name)), None),
+        Request::NodesMoved { addresses } => call(Method::POST, "/v1/moved", Some(json!(addresses))),
         Request::LogLost { name } => call(Method::POST, &format!("/v1/nodes/{}/log-lost", encode(name)), None),
         Request::RepairStore { from } => call(Method::POST, &format!("/v1/repair/{}", encode(from)), None),
         Request::TerminatedList { silent_for } => {
@@ -380,6 +381,7 @@ pub(in crate::http) fn read(
             _ => return Ok(None),
         },
         ("POST", "repair", Some(from)) => Request::RepairStore { from: text(from)? },
+        ("POST", "moved", None) => Request::NodesMoved { addresses: from_json(body)? },
         ("GET", "terminated", None) => {
             let silent_for = number(&query, "silent_seconds")?.map_or(TERMINATED_AFTER, Duration::from_secs);
             Request::TerminatedList { silent_for }
@@ -513,6 +515,7 @@ pub(in crate::http) fn read_answer(asked: &Asked, body: &[u8]) -> serde_json::Re
         | Request::NodesRemove { .. }
         | Request::NodesRebuild { .. }
         | Request::NodesReplace { .. }
+        | Request::NodesMoved { .. }
         | Request::LogLost { .. }
         | Request::RepairStore { .. }
         | Request::TerminatedRemove { .. }

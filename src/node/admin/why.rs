@@ -55,6 +55,7 @@ impl Shared {
                 why.waiting_on.extend(account.waiting_on.iter().map(|what| format!("{node} waits for {what}")));
             }
         }
+        why.writes_blocked = self.writes_blocked.lock().as_ref().filter(|_| at.is_none()).map(ToString::to_string);
         why.jobs = interrupted(&state, at_ms);
         Ok(Answer::Why(Box::new(why)))
     }

@@ -30,7 +30,7 @@ pub(super) fn tell(shared: &Shared, state: &State, view: &NodeView, plan: &Plan,
 }
 
 /// Returns whether the role was given up so often that the cluster waits for a person, as the leader does.
-fn is_for_a_person(shared: &Shared, state: &State, view: &NodeView, plan: &Plan) -> bool {
+pub(super) fn is_for_a_person(shared: &Shared, state: &State, view: &NodeView, plan: &Plan) -> bool {
     let Some(record) = &view.record else { return false };
     let holder = word(shared, view, plan, record.assignment.node).filter(|(_, age)| *age <= view.timing.promise());
     let (changes, changes_max) = (changes_in_trouble(state), state.options.role_changes_per_hour);

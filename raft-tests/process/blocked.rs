@@ -1,0 +1,455 @@
+//! The states in which writes are blocked: `status`, `check` and `why` say so first and name a command, and following
+//! that advice brings writes back. A client's attempt to write is the outside observation.
+
+use std::fs::{self, Permissions};
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::os::unix::fs::PermissionsExt;
+use std::process::Command;
+use std::time::Instant;
+
+use hasup::schedule::Part;
+use hasup_chaos::process;
+use nix::sys::signal::Signal;
+use raft_tests::program::{beside_one, lacks_postgres, lacks_time, over_ipv6, skip};
+use serde_json::Value;
+
+use crate::node::{Node, active, hostport, is_whole, three};
+
+/// A state in which writes are blocked.
+struct Blocked {
+    /// `writes_blocked.reason` in the status.
+    reason: &'static str,
+    /// The beginning of the command that the advice must name.
+    command: &'static str,
+    /// Whether the state is played in full runs only.
+    is_slow: bool,
+    /// Brings a healthy cluster into the state, and returns the index of the node to ask. The first node is active.
+    cause: fn(&mut Vec<Node>) -> usize,
+    /// Follows the advice, given the asked node and the words of the command as printed. Afterwards, some node must
+    /// accept writes without further help.
+    follow: fn(&mut Vec<Node>, usize, &[&str]),
+}
+
+const STATES: &[Blocked] = &[
+    Blocked {
+        reason: "paused",
+        command: "resume",
+        is_slow: false,
+        cause: |nodes| {
+            pause_cluster(nodes);
+            signal_postgres(&nodes[0], Signal::SIGKILL);
+            1
+        },
+        follow: run_as_printed,
+    },
+    Blocked {
+        reason: "no_synchronous_standby",
+        command: "resume",
+        is_slow: true,
+        cause: |nodes| {
+            pause_cluster(nodes);
+            nodes[1..].iter().for_each(|node| signal_postgres(node, Signal::SIGKILL));
+            0
+        },
+        follow: run_as_printed,
+    },
+    Blocked {
+        reason: "no_synchronous_standby",
+        command: "options set durability=one_node",
+        is_slow: false,
+        cause: |nodes| {
+            nodes[1..].iter().for_each(break_postgres);
+            1
+        },
+        follow: run_as_printed,
+    },
+    Blocked {
+        reason: "failover_limit",
+        command: "promote n",
+        is_slow: false,
+        cause: |nodes| {
+            nodes[0].json(&["options", "set", "role_changes_per_hour=0"]);
+            signal_postgres(&nodes[0], Signal::SIGKILL);
+            2
+        },
+        follow: run_as_printed,
+    },
+    Blocked {
+        reason: "no_candidate",
+        command: "nodes set n",
+        is_slow: true,
+        cause: |nodes| {
+            for node in &nodes[1..] {
+                node.json(&["nodes", "set", &node.name, "nofailover=true"]);
+            }
+            nodes[0].kill();
+            1
+        },
+        follow: run_as_printed,
+    },
+    Blocked {
+        reason: "failover",
+        command: "why",
+        is_slow: true,
+        cause: |nodes| {
+            nodes[0].json(&["options", "set", "check_ttl_multiplier=10"]);
+            nodes[0].until("a long lease", |status| status["lease_remaining_ms"].as_u64() > Some(15_000));
+            nodes[0].kill();
+            1
+        },
+        follow: run_as_printed,
+    },
+    Blocked {
+        reason: "primary_stalled",
+        command: "logs",
+        is_slow: true,
+        cause: |nodes| {
+            nodes[0].json(&["options", "set", "write_stall_limit=5s"]);
+            pause_cluster(nodes);
+            signal_postgres(&nodes[0], Signal::SIGSTOP);
+            0
+        },
+        follow: |nodes, asked, words| {
+            run_as_printed(nodes, asked, words);
+            signal_postgres(&nodes[0], Signal::SIGCONT);
+        },
+    },
+    Blocked {
+        reason: "postgres_down",
+        command: "check",
+        is_slow: true,
+        cause: |nodes| {
+            nodes.iter().rev().for_each(break_postgres);
+            1
+        },
+        follow: |nodes, _, _| nodes.iter().for_each(repair_postgres),
+    },
+    Blocked {
+        reason: "cloned",
+        command: "destroy --yes",
+        is_slow: false,
+        cause: |nodes| {
+            nodes[2].stop();
+            let mut clone = nodes[2].copied(209);
+            if over_ipv6() {
+                clone.ports = Node::new(209).ports;
+            }
+            start(&mut nodes[2]);
+            nodes[2].until("the original", is_whole);
+            start(&mut clone);
+            nodes.push(clone);
+            3
+        },
+        follow: |nodes, asked, words| {
+            a_clone_is_not_taken_for_a_moved_node(nodes);
+            run_as_printed(nodes, asked, words);
+            nodes.truncate(3);
+        },
+    },
+    Blocked {
+        reason: "address_changed",
+        command: "nodes moved n",
+        is_slow: false,
+        cause: |nodes| {
+            nodes.iter_mut().for_each(Node::kill);
+            // two swap their addresses, and the third gets one that nobody had
+            let [one, two, last] = &mut nodes[..] else { unreachable!() };
+            std::mem::swap(&mut one.host, &mut two.host);
+            std::mem::swap(&mut one.ports, &mut two.ports);
+            move_away(last, 0);
+            nodes.iter_mut().for_each(start);
+            0
+        },
+        follow: |nodes, _, _| give_new_addresses(nodes),
+    },
+    Blocked {
+        reason: "no_quorum",
+        command: "recover",
+        is_slow: false,
+        cause: |nodes| {
+            nodes[1..].iter_mut().for_each(Node::kill);
+            0
+        },
+        follow: |nodes, asked, _| {
+            nodes[asked].hasup(&["rejoin"]).fails(3, &["has no quorum", "Nothing was done", "hasup nodes moved"]);
+            recover(nodes, asked);
+        },
+    },
+    Blocked {
+        reason: "commits_unavailable",
+        command: "recover",
+        is_slow: true,
+        cause: |nodes| {
+            break_postgres(&nodes[2]);
+            // without its WAL, the standby cannot prove that it lacks no commit
+            fs::set_permissions(nodes[2].data_dir().join("pgdata/pg_wal"), Permissions::from_mode(0o000)).unwrap();
+            nodes[0].kill();
+            1
+        },
+        follow: |nodes, asked, _| {
+            nodes[2].kill();
+            fs::set_permissions(nodes[2].data_dir().join("pgdata/pg_wal"), Permissions::from_mode(0o700)).unwrap();
+            recover(nodes, asked);
+        },
+    },
+    Blocked {
+        reason: "excluded_by_recovery",
+        command: "rejoin",
+        is_slow: true,
+        cause: |nodes| {
+            nodes[2].kill();
+            nodes[0].sql("insert into attempts values (1)");
+            nodes[..2].iter_mut().for_each(Node::kill);
+            // at an address that the excluded nodes do not know
+            move_away(&mut nodes[2], 1);
+            start(&mut nodes[2]);
+            recover(nodes, 2);
+            move_away(&mut nodes[0], 2);
+            start(&mut nodes[0]);
+            until_blocked(&nodes[0], "address_changed");
+            let survivor = format!("{}={}", nodes[2].name, nodes[2].peer());
+            nodes[0].json(&["nodes", "moved", &survivor, "--yes"]);
+            0
+        },
+        follow: |nodes, asked, words| {
+            run_as_printed(nodes, asked, words);
+            start(&mut nodes[1]);
+        },
+    },
+    Blocked {
+        reason: "epoch_conflict",
+        command: "recover",
+        is_slow: true,
+        cause: |nodes| {
+            nodes.iter_mut().for_each(Node::kill);
+            for survivor in [1, 2] {
+                start(&mut nodes[survivor]);
+                recover(nodes, survivor);
+                nodes[survivor].kill();
+            }
+            nodes[1..].iter_mut().for_each(start);
+            1
+        },
+        follow: |nodes, asked, _| {
+            until_blocked(&nodes[2], "epoch_conflict");
+            recover(nodes, asked);
+        },
+    },
+    Blocked {
+        reason: "removed",
+        command: "destroy --yes",
+        is_slow: true,
+        cause: |nodes| {
+            nodes[0].json(&["nodes", "remove", &nodes[2].name]);
+            2
+        },
+        follow: |nodes, asked, words| {
+            run_as_printed(nodes, asked, words);
+            let token = nodes[0].json(&["token", "create"])["join_token"].as_str().unwrap().to_owned();
+            let [member, _, removed] = &mut nodes[..] else { unreachable!() };
+            removed.kill();
+            removed.join(member, &token);
+        },
+    },
+];
+
+#[allow(clippy::ptr_arg, reason = "the type of `Blocked::follow`")]
+fn run_as_printed(nodes: &mut Vec<Node>, asked: usize, words: &[&str]) {
+    let ended = nodes[asked].hasup(words);
+    assert_eq!(ended.code, Some(0), "{words:?}: {ended:?}");
+}
+
+fn pause_cluster(nodes: &[Node]) {
+    nodes[0].json(&["pause"]);
+    for node in nodes {
+        node.until("the pause", |status| status["cluster"]["paused"].is_object());
+    }
+}
+
+fn signal_postgres(node: &Node, signal: Signal) {
+    process::send(process::parts(&process::scan(), &node.processes(), Part::Postgres), signal);
+}
+
+/// Kills PostgreSQL, which then refuses to start on a data directory that everybody may write to.
+fn break_postgres(node: &Node) {
+    fs::set_permissions(node.data_dir().join("pgdata"), Permissions::from_mode(0o777)).unwrap();
+    signal_postgres(node, Signal::SIGKILL);
+}
+
+fn repair_postgres(node: &Node) {
+    // a node that joins again may have none yet
+    let _ = fs::set_permissions(node.data_dir().join("pgdata"), Permissions::from_mode(0o700));
+}
+
+/// Gives `node` an address that no other node of these tests has; `index` is from 0 to 2.
+fn move_away(node: &mut Node, index: u8) {
+    let elsewhere = Node::new(251 + index);
+    (node.host, node.ports) = (elsewhere.host.clone(), elsewhere.ports);
+}
+
+/// Runs hasup on `node` at its current address.
+fn start(node: &mut Node) {
+    let (host, [peer, api, postgres]) = (node.host.clone(), node.ports.map(|port| port.to_string()));
+    node.run_with(&["--host-ip", &host, "--peer-port", &peer, "--api-port", &api, "--postgres-port", &postgres]);
+}
+
+/// Runs `hasup recover`, which without a terminal prints the command line that confirms it, and then that.
+fn recover(nodes: &[Node], survivor: usize) {
+    let node = &nodes[survivor];
+    node.until("no quorum, or a conflict", |status| {
+        let reason = status["writes_blocked"]["reason"].as_str().unwrap_or_default();
+        status["me"] == node.name.as_str() && ["no_quorum", "address_changed", "epoch_conflict"].contains(&reason)
+    });
+    let asked = node.hasup(&["recover"]);
+    node.json(&command_in(&asked.err, "recover --off"));
+}
+
+fn a_clone_is_not_taken_for_a_moved_node(nodes: &[Node]) {
+    let [member, _, original, clone] = nodes else { unreachable!() };
+    let moved = |node: &Node| format!("{}={}", node.name, node.peer());
+    let refusal = ["still answers at its old address", &original.peer(), "is a copy", "Nothing was changed"];
+    member.hasup(&["nodes", "moved", &moved(clone), "--yes"]).fails(3, &refusal);
+    clone.hasup(&["nodes", "moved", &moved(member), "--yes"]).fails(3, &refusal);
+    assert!(!has_hints(member) && !has_hints(clone));
+}
+
+fn has_hints(node: &Node) -> bool {
+    node.data_dir().join("address-hints.json").exists()
+}
+
+fn give_new_addresses(nodes: &mut [Node]) {
+    nodes.iter().for_each(|node| drop(until_blocked(node, "address_changed")));
+    let moves: Vec<String> = nodes.iter().map(|node| format!("{}={}", node.name, node.peer())).collect();
+    let unconfirmed = [&["nodes", "moved"], &moves.iter().map(String::as_str).collect::<Vec<_>>()[..]].concat();
+    let confirmed = [&unconfirmed[..], &["--yes"]].concat();
+
+    let first = &nodes[0];
+    first.hasup(&unconfirmed).fails(3, &["moved and not copied", "--yes"]);
+    let mixed_up = format!("{}={}", nodes[1].name, nodes[2].peer());
+    let refused = first.hasup(&["nodes", "moved", &mixed_up, &moves[2], "--yes"]);
+    refused.fails(3, &["does not answer with its certificate", "Nothing was changed"]);
+    first.hasup(&["nodes", "moved", &format!("stranger={}", first.peer()), "--yes"]).fails(1, &["no node stranger"]);
+    let token = fs::read_to_string(first.data_dir().join("api.token")).unwrap();
+    let mut api = TcpStream::connect(hostport(&first.host, first.ports[1])).unwrap();
+    let head = format!("Host: hasup\r\nAuthorization: Bearer {token}\r\nConnection: close\r\nContent-Length: 2");
+    write!(api, "POST /v1/moved HTTP/1.1\r\n{head}\r\n\r\n{{}}").unwrap();
+    let mut response = String::new();
+    api.read_to_string(&mut response).unwrap();
+    assert!(response.contains("only on the admin socket"), "{response}");
+    assert!(!has_hints(first), "a refused command stores nothing");
+
+    nodes.iter().for_each(|node| drop(node.json(&confirmed)));
+    for node in nodes.iter() {
+        node.until("the new addresses in the replicated store, and no hint left", |status| {
+            let is_recorded = |moved: &Node| member(status, moved)["address"] == moved.peer().as_str();
+            nodes.iter().all(is_recorded) && !has_hints(node)
+        });
+    }
+    nodes[0].json(&confirmed);
+    assert!(!has_hints(&nodes[0]), "repeating the command changes nothing");
+}
+
+fn member<'a>(status: &'a Value, node: &Node) -> &'a Value {
+    let mut members = status["nodes"].as_array().into_iter().flatten();
+    members.find(|member| member["name"] == node.name.as_str()).unwrap_or(&Value::Null)
+}
+
+/// Returns the words of the first command in `text` that begins with `beginning`.
+#[track_caller]
+fn command_in<'a>(text: &'a str, beginning: &str) -> Vec<&'a str> {
+    let mut commands = text.split('`').filter_map(|quoted| quoted.strip_prefix("hasup "));
+    let found = commands.find(|command| command.starts_with(beginning));
+    found.unwrap_or_else(|| panic!("`hasup {beginning}` is not named: {text}")).split(' ').collect()
+}
+
+#[track_caller]
+fn until_blocked(node: &Node, reason: &str) -> Value {
+    node.until(reason, |status| status["me"] == node.name.as_str() && status["writes_blocked"]["reason"] == reason)
+}
+
+fn accepts_a_write(node: &Node) -> bool {
+    let mut psql = Command::new("timeout");
+    psql.args(["2", "psql", "-XAtq", "-U", "postgres", "-p", &node.ports[2].to_string(), "-h"]);
+    psql.arg(node.data_dir().join("sock")).args(["-c", "insert into attempts values (0)"]);
+    psql.output().unwrap().status.success()
+}
+
+/// Undoes what a state has left behind, waits for a healthy cluster, and puts the active node first.
+fn restore(nodes: &mut [Node]) {
+    let writer = &nodes[active(nodes)];
+    if writer.json(&["status"])["cluster"]["paused"].is_object() {
+        writer.json(&["resume"]);
+    }
+    writer.json(&[&["options", "set"], &OPTIONS[..]].concat());
+    for node in nodes.iter_mut() {
+        repair_postgres(node);
+        if node.processes().is_empty() {
+            start(node);
+        }
+    }
+    for node in nodes.iter() {
+        let status = node.until("a healthy cluster", |status| {
+            if status["not_a_member"].to_string().contains("has not come back by itself") {
+                node.hasup(&["rejoin", "--drop", "--yes"]);
+            }
+            status["me"] == node.name.as_str() && is_whole(status) && status["writes_blocked"].is_null()
+        });
+        if member(&status, node)["nofailover"] == true {
+            node.json(&["nodes", "set", &node.name, "nofailover=false"]);
+        }
+    }
+    nodes[0].until("redundancy", |status| status["cluster"]["failure_cost"].to_string().contains("Losing any one"));
+    nodes.swap(0, active(nodes));
+}
+
+/// A lease of 2 s, so that a busy machine causes no failover between the states, and the defaults of what they change.
+const OPTIONS: [&str; 4] =
+    ["check_ttl_multiplier=1", "durability=two_nodes", "role_changes_per_hour=100", "write_stall_limit=30s"];
+
+fn play(first_node: u8, is_slow: bool) {
+    let _place = beside_one();
+    let began = Instant::now();
+    let mut nodes = Vec::from(three(first_node, &["--options", &OPTIONS.join(",")]));
+    nodes[0].sql("create table attempts (n int); create table kept as select generate_series(1, 100)");
+    for state in STATES.iter().filter(|state| state.is_slow == is_slow) {
+        restore(&mut nodes);
+        println!("{} after {:?}", state.reason, began.elapsed());
+        let asked = (state.cause)(&mut nodes);
+        let node = &nodes[asked];
+        until_blocked(node, state.reason);
+        let [status, check, why] = ["status", "check", "why"].map(|command| node.hasup(&[command]));
+        assert_eq!(check.code, Some(2), "{check:?}");
+        let [status, check, why] = [status, check, why].map(|it| it.out.lines().take(2).collect::<Vec<_>>().join("\n"));
+        println!("{status}");
+        for first_lines in [&status, &check, &why] {
+            assert!(first_lines.contains("Writes are blocked"), "{first_lines}");
+            command_in(first_lines, state.command);
+        }
+        let affected = if status.contains("Writes are blocked on") { &nodes[asked..=asked] } else { &nodes[..] };
+        assert!(!affected.iter().any(accepts_a_write), "{status}");
+
+        (state.follow)(&mut nodes, asked, &command_in(&status, state.command));
+        let running = nodes.iter().find(|node| node.serves()).unwrap_or(&nodes[0]);
+        running.until("a write", |_| nodes.iter().any(accepts_a_write));
+        let writer = &nodes[active(&nodes)];
+        writer.until("a status without a diagnosis", |status| status["writes_blocked"].is_null());
+        assert_eq!(writer.sql("select count(*) from kept"), "100");
+    }
+}
+
+#[test]
+fn the_advice_for_common_blocked_states_brings_writes_back() {
+    match lacks_postgres() {
+        Some(why) => skip("the_advice_for_common_blocked_states_brings_writes_back", &why),
+        None => play(166, false),
+    }
+}
+
+#[test]
+fn the_advice_for_rare_blocked_states_brings_writes_back() {
+    match lacks_postgres().or_else(lacks_time) {
+        Some(why) => skip("the_advice_for_rare_blocked_states_brings_writes_back", &why),
+        None => play(205, true),
+    }
+}

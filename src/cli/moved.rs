@@ -1,0 +1,79 @@
+//! `hasup nodes moved`: gives this machine's node the new addresses of its peers, without a quorum.
+
+use std::collections::BTreeMap;
+
+use clap::Args;
+
+use super::args::{Cli, NodeFlags};
+use super::local::Local;
+use super::prompt::{can_ask, is_agreed};
+use super::show::Out;
+use super::{CliError, cluster, here};
+use crate::config::Address;
+use crate::http::client::{Client, Target};
+use crate::node::handle::Request;
+
+/// `hasup nodes moved`.
+#[derive(Debug, Clone, Args)]
+pub struct MovedFlags {
+    /// A node and its new address, as host or host:port of its peer port; default port: the one it had
+    #[arg(required = true, value_name = "NODE=ADDRESS", value_parser = parse_move)]
+    moves: Vec<(String, String)>,
+    /// Confirm that the machines were moved and not copied; without this, it is asked for
+    #[arg(long)]
+    yes: bool,
+}
+
+fn parse_move(text: &str) -> Result<(String, String), String> {
+    let (node, address) = text.split_once('=').ok_or("expected NODE=ADDRESS, as in db2=10.1.0.2")?;
+    Address::parse(address, 0).map_err(|error| error.to_string())?;
+    Ok((node.to_owned(), address.to_owned()))
+}
+
+pub(super) async fn run(cli: &Cli, flags: &MovedFlags, out: Out) -> Result<(), CliError> {
+    if !cli.reach.target.is_empty() {
+        let text = "`hasup nodes moved` works only on this machine's node. Nothing was changed. Run it on each node, \
+            without --target and HASUP_TARGET";
+        return Err(CliError::Usage(text.to_owned()));
+    }
+    let mut addresses = BTreeMap::new();
+    for (node, address) in &flags.moves {
+        if addresses.insert(node.clone(), address.clone()).is_some() {
+            return Err(CliError::Usage(format!(
+                "{node} is named twice. Nothing was changed. Give one address a node"
+            )));
+        }
+    }
+    let config = Local::load(&cli.reach, &NodeFlags::default())?.config;
+    let socket = config.admin_socket();
+    let own = Client::new(vec![Target::Admin(socket.clone())], None, None).map_err(anyhow::Error::new)?;
+    if let Err(error) = own.status().await {
+        return Err(match here::silence_of(cli, Some(&socket), None).await {
+            Some(silence) => CliError::Refused(format!("{}. Nothing was changed", silence.told)),
+            None => error.into(),
+        });
+    }
+    if !flags.yes {
+        confirm(&addresses)?;
+    }
+    let answer = own.request(&Request::NodesMoved { addresses }).await?;
+    out.answer(&answer, &cluster::text(&answer))
+}
+
+/// Asks the operator what no probe can prove: the originals may be running in a network that this node cannot reach.
+fn confirm(addresses: &BTreeMap<String, String>) -> Result<(), CliError> {
+    let names = addresses.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
+    let risk = format!(
+        "If the machines of {names} were copied and the originals still run or start again, two clusters accept \
+         writes, and the writes of one of them are lost."
+    );
+    if !can_ask() {
+        return Err(CliError::Refused(format!(
+            "{risk} Nothing was changed. If the machines were moved and not copied, run this again with --yes"
+        )));
+    }
+    if is_agreed(&format!("{risk}\nWere the machines moved, and not copied?"))? {
+        return Ok(());
+    }
+    Err(CliError::Refused("Nothing was changed".to_owned()))
+}

@@ -1,0 +1,442 @@
+//! Why writes are blocked, and what the operator does next: the first lines of `status`, `check` and `why`.
+//!
+//! The diagnosis is a function of what this node knows. No decision of the cluster depends on it.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::status::{CONSENSUS, NodeStatus, Status};
+use crate::ha::pulse::Report;
+use crate::ha::quorum::{Answer, covers_every_commit, majority_of};
+use crate::ha::record::{Assignment, MemberKind};
+use crate::ha::state::NodeState;
+use crate::types::{BootTime, NodeId};
+
+/// How long a condition must last that also occurs in every failover or restart of a standby. Before that, the
+/// operator would get drastic advice for something that resolves itself.
+const GRACE: Duration = Duration::from_secs(5);
+
+/// A state in which writes are blocked. The names are part of the JSON output.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Reason {
+    /// This node was removed or replaced.
+    Removed,
+    /// The cluster was recovered without this node.
+    ExcludedByRecovery,
+    /// This node and another one were recovered separately.
+    EpochConflict,
+    /// This node is a copy of a machine that is still a member.
+    Cloned,
+    /// The cluster has had no active node so far, or this node has not received the assignment.
+    Starting,
+    /// This node's replicated state differs from that of other members.
+    StoreDiverged,
+    /// This node reaches no majority of the voters.
+    NoQuorum,
+    /// This node has a new address, and no quorum to record it.
+    AddressChanged,
+    /// No node is active, and a pause prevents a failover.
+    Paused,
+    /// The active role was given up more often than `role_changes_per_hour` allows.
+    FailoverLimit,
+    /// No node is active, and there is no Raft leader to choose one.
+    NoRaftLeader,
+    /// PostgreSQL cannot run on any reachable node.
+    PostgresDown,
+    /// The latest commits may exist only on nodes that do not answer.
+    CommitsUnavailable,
+    /// Every node that could take over is marked `nofailover`.
+    NoCandidate,
+    /// The active role is moving.
+    Failover,
+    /// The primary waits for synchronous standbys that do not stream.
+    NoSynchronousStandby,
+    /// The primary cannot write to its disk or hangs, and no other node has taken over.
+    PrimaryStalled,
+    /// A reason that only a later release knows.
+    #[serde(other)]
+    Unknown,
+}
+
+impl Reason {
+    /// Returns whether only this node is affected, because it no longer takes part in the cluster.
+    pub fn is_outside_cluster(self) -> bool {
+        matches!(self, Self::Removed | Self::ExcludedByRecovery | Self::EpochConflict | Self::Cloned)
+    }
+
+    /// Returns whether this node cannot know the current state of the cluster.
+    pub fn is_isolated(self) -> bool {
+        self.is_outside_cluster() || matches!(self, Self::NoQuorum | Self::AddressChanged)
+    }
+}
+
+/// The diagnosis of blocked writes. The texts name each node, as they may be read on another machine.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WritesBlocked {
+    /// The state, for programs.
+    pub reason: Reason,
+    /// That writes are blocked, and why.
+    pub summary: String,
+    /// What to do, with the commands.
+    pub next: String,
+}
+
+impl fmt::Display for WritesBlocked {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}\nNext: {}", self.summary, self.next)
+    }
+}
+
+/// The cause of [`Status::not_a_member`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Exclusion {
+    Removed,
+    Recovery,
+    EpochConflict,
+    Cloned,
+}
+
+/// The inputs of the diagnosis that the [`Status`] lacks.
+#[derive(Debug, Clone)]
+pub(super) struct Facts<'a> {
+    pub(super) now: BootTime,
+    pub(super) assignment: Option<&'a Assignment>,
+    /// The reports of this node and of all reachable peers.
+    pub(super) reports: BTreeMap<NodeId, &'a Report>,
+    /// Applies only if the status says that this node is not a member.
+    pub(super) exclusion: Exclusion,
+    /// The critical report that this node's replicated state has diverged, with its advice.
+    pub(super) divergence: Option<String>,
+    /// Whether a peer has a newer assignment than this node.
+    pub(super) is_behind: bool,
+    /// Whether the next failover waits for `hasup promote`.
+    pub(super) needs_operator: bool,
+    /// Whether this node's PostgreSQL has taken no write for `write_stall_limit`.
+    pub(super) is_stalled: bool,
+}
+
+/// Diagnoses blocked writes, and holds back the reasons that count only once they last.
+#[derive(Debug, Default)]
+pub(super) struct Detector {
+    since: Option<(Reason, BootTime)>,
+}
+
+impl Detector {
+    /// Returns why writes are blocked; `None` if they are not, or if this node has no evidence that they are.
+    pub(super) fn detect(&mut self, status: &Status, facts: &Facts<'_>) -> Option<WritesBlocked> {
+        let found = diagnose(status, facts);
+        let reason = found.as_ref().map(|found| found.reason);
+        let earlier = self.since.filter(|(known, _)| Some(*known) == reason);
+        self.since = earlier.or(reason.map(|reason| (reason, facts.now)));
+        let (reason, since) = self.since?;
+        if facts.now.since(since) >= GRACE {
+            return found;
+        }
+        match reason {
+            Reason::NoSynchronousStandby if facts.assignment.is_some_and(|assignment| assignment.opened) => None,
+            Reason::NoSynchronousStandby | Reason::CommitsUnavailable | Reason::NoRaftLeader => Some(failover(status)),
+            _ => found,
+        }
+    }
+}
+
+fn diagnose(status: &Status, facts: &Facts<'_>) -> Option<WritesBlocked> {
+    if let Some(notice) = &status.not_a_member {
+        return Some(excluded(&status.me, facts.exclusion, notice));
+    }
+    let found = diagnose_member(status, facts)?;
+    // members with another state look unreachable, and `hasup recover` would be the wrong advice
+    Some(match &facts.divergence {
+        Some(report) => WritesBlocked {
+            reason: Reason::StoreDiverged,
+            summary: format!("Writes are blocked on {}: its replicated state has diverged.", status.me),
+            next: format!("{report}."),
+        },
+        None => found,
+    })
+}
+
+fn diagnose_member(status: &Status, facts: &Facts<'_>) -> Option<WritesBlocked> {
+    let Some(assignment) = facts.assignment else {
+        let cause = format!("{} has not learned of an active node yet", status.me);
+        let next = "Wait a few seconds. If this lasts, `hasup logs` shows what the start is waiting for.";
+        return Some(blocked(Reason::Starting, &cause, next));
+    };
+    if facts.is_behind || status.nodes.iter().any(|node| node.state == Some(NodeState::ActiveMinority)) {
+        return None;
+    }
+    let active = status.nodes.iter().find(|node| node.id == assignment.node)?;
+    let is_serving_elsewhere = active.name != status.me && active.state == Some(NodeState::Active);
+    if !status.cluster.majority && !is_serving_elsewhere {
+        return Some(no_quorum(status, facts, assignment));
+    }
+    let diagnosis = Diagnosis { status, facts, assignment, active };
+    let is_primary = diagnosis.report(active).and_then(|report| report.active.as_ref()).is_some_and(|it| it.is_primary);
+    if is_primary && let Some(found) = diagnosis.stalled_primary().or_else(|| diagnosis.missing_standbys()) {
+        return Some(found);
+    }
+    // if only hasup restarted on the active node, PostgreSQL keeps serving while the node reports `promoting`
+    let is_serving =
+        active.state == Some(NodeState::Active) || (assignment.opened && active.state == Some(NodeState::Promoting));
+    let is_leased = |report: &&Report| {
+        report.hears.contains(&active.id)
+            && report.grants == assignment.generation
+            && report.suspects < assignment.generation
+    };
+    if is_serving || (!active.is_reachable && facts.reports.values().any(is_leased)) {
+        return None;
+    }
+    Some(diagnosis.without_active_node())
+}
+
+fn blocked(reason: Reason, cause: &str, next: &str) -> WritesBlocked {
+    WritesBlocked { reason, summary: format!("Writes are blocked: {cause}."), next: next.to_owned() }
+}
+
+fn names<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> String {
+    nodes.into_iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(" and ")
+}
+
+fn excluded(me: &str, exclusion: Exclusion, notice: &str) -> WritesBlocked {
+    let (reason, cause) = match exclusion {
+        Exclusion::Removed => (Reason::Removed, "it is reported as removed from the cluster"),
+        Exclusion::Recovery => (Reason::ExcludedByRecovery, "it was excluded by a recovery"),
+        Exclusion::EpochConflict => (Reason::EpochConflict, "there is an epoch conflict"),
+        Exclusion::Cloned => (Reason::Cloned, "it is a clone of a running member"),
+    };
+    WritesBlocked { reason, summary: format!("Writes are blocked on {me}: {cause}."), next: notice.to_owned() }
+}
+
+fn no_quorum(status: &Status, facts: &Facts<'_>, assignment: &Assignment) -> WritesBlocked {
+    let me = &status.me;
+    let lost: Vec<_> = status.nodes.iter().filter(|node| !node.is_reachable).collect();
+    let lost_names = names(lost.iter().copied());
+    let reachable = |node: &&NodeId| status.nodes.iter().any(|known| known.id == **node && known.is_reachable);
+    let counts = assignment.voter_sets.iter().map(|voters| (voters.iter().filter(reachable).count(), voters.len()));
+    let (reached, voters) = counts.min_by_key(|(reached, all)| *reached >= majority_of(*all)).unwrap_or_default();
+    let cause = format!(
+        "no quorum. It reaches {reached} of {voters} voters and needs {}; {lost_names} cannot be reached",
+        majority_of(voters)
+    );
+    let moves: Vec<_> = lost.iter().map(|node| format!("{}=ADDRESS", node.name)).collect();
+    let moved = format!("`hasup nodes moved {}`", moves.join(" "));
+    // `hasup recover` needs a complete database, and insists on the node with the most WAL
+    let complete = |node: &&NodeStatus| facts.reports.get(&node.id).is_some_and(|it| has_complete_database(it));
+    let survivor = status.nodes.iter().filter(complete).max_by_key(|node| (node.timeline, node.lsn, node.name == *me));
+    let last_resort = match survivor {
+        Some(node) => format!("switch them off and run `hasup recover` on {}", node.name),
+        None => "restore a backup (`hasup manual operate`): `hasup recover` needs a node with a complete database"
+            .to_owned(),
+    };
+    if status.is_elsewhere {
+        return WritesBlocked {
+            reason: Reason::AddressChanged,
+            summary: format!("Writes are blocked on {me}: its address has changed, and it has {cause}."),
+            next: format!(
+                "If other nodes have new addresses too, run {moved} on {me}, and likewise on every other node. \
+                 Otherwise start them or repair the network. Only if they are lost for good, {last_resort}."
+            ),
+        };
+    }
+    WritesBlocked {
+        reason: Reason::NoQuorum,
+        summary: format!("Writes are blocked on {me}: {cause}."),
+        next: format!(
+            "Run `hasup status` on {lost_names}: the cluster may be accepting writes without {me}. Start them \
+             (`systemctl start hasup`) or repair the network. If they have new addresses, run {moved}. If they are lost \
+             for good, {last_resort}."
+        ),
+    }
+}
+
+fn has_complete_database(report: &Report) -> bool {
+    report.data.is_some_and(|data| data.is_intact)
+}
+
+/// Describes the node of the last assignment, which does not serve.
+fn former_active(status: &Status) -> String {
+    let node = status.active.as_ref().and_then(|name| status.node(name));
+    node.map(|node| format!("{} was made active and {}", node.name, node.why_not_active())).unwrap_or_default()
+}
+
+fn failover(status: &Status) -> WritesBlocked {
+    let cause = format!("a failover or switchover is in progress ({})", former_active(status));
+    let next = "Wait a few seconds. If this lasts, `hasup why` shows what each node is waiting for.";
+    blocked(Reason::Failover, &cause, next)
+}
+
+/// Returns why PostgreSQL cannot run or write on `node`. The texts include the remedy.
+fn defect(node: &NodeStatus, report: &Report) -> Option<String> {
+    use crate::ha::trouble::Trouble::{DatabaseForeign, DatabaseMissing};
+    let trouble =
+        report.troubles.iter().find(|it| it.stops_writes() || matches!(it, DatabaseMissing | DatabaseForeign));
+    let failure = || node.postgres_failure.as_ref().map(|failure| format!("{}: {failure}", node.name));
+    trouble.map(|trouble| trouble.of(&node.name)).or_else(failure)
+}
+
+/// The state of a cluster that has a quorum.
+struct Diagnosis<'a> {
+    status: &'a Status,
+    facts: &'a Facts<'a>,
+    assignment: &'a Assignment,
+    active: &'a NodeStatus,
+}
+
+impl Diagnosis<'_> {
+    fn report(&self, node: &NodeStatus) -> Option<&Report> {
+        self.facts.reports.get(&node.id).copied()
+    }
+
+    fn stalled_primary(&self) -> Option<WritesBlocked> {
+        let name = &self.active.name;
+        let disk = self.report(self.active)?.troubles.iter().find(|trouble| trouble.stops_writes());
+        if let Some(trouble) = disk {
+            let cause = format!("the disk of the active node {name} is full or read-only");
+            let next = format!("{}. Then run `hasup check`.", trouble.of(name));
+            return Some(blocked(Reason::PrimaryStalled, &cause, &next));
+        }
+        (self.facts.is_stalled && *name == self.status.me).then(|| {
+            let cause = format!("PostgreSQL on the active node {name} does not respond, and no standby has taken over");
+            let next = format!("Check the disk and the load of {name}. `hasup logs` shows what hasup observed.");
+            blocked(Reason::PrimaryStalled, &cause, &next)
+        })
+    }
+
+    fn missing_standbys(&self) -> Option<WritesBlocked> {
+        let set = self.assignment.commit_sets.last()?;
+        let streaming = &self.report(self.active)?.active.as_ref()?.streaming;
+        let lacking = (set.k as usize).saturating_sub(set.members.intersection(streaming).count());
+        if lacking == 0 {
+            return None;
+        }
+        let is_missing = |node: &&NodeStatus| set.members.difference(streaming).any(|member| member.node == node.id);
+        let missing: Vec<_> = self.status.nodes.iter().filter(is_missing).collect();
+        let active = &self.active.name;
+        let cause = format!(
+            "commits on {active} wait for a synchronous standby. {lacking} more of {} must stream from it",
+            names(missing.iter().copied())
+        );
+        if missing.iter().any(|node| node.state == Some(NodeState::Paused)) {
+            let next = "Run `hasup resume`: a PostgreSQL that was stopped during a pause stays stopped until then.";
+            return Some(blocked(Reason::NoSynchronousStandby, &cause, next));
+        }
+        let remedy = |node: &&NodeStatus| match self.report(node) {
+            None => format!("Start {} (`systemctl start hasup`) or repair the network.", node.name),
+            Some(report) => match defect(node, report) {
+                Some(defect) => format!("{}.", defect.trim_end_matches('.')),
+                None => {
+                    format!("Run `hasup status` on {}, and check that it reaches PostgreSQL on {active}.", node.name)
+                }
+            },
+        };
+        let next = format!(
+            "{} To accept writes without a standby, at the risk of losing them with {active}, run \
+             `hasup options set durability=one_node`.",
+            missing.iter().map(remedy).collect::<Vec<_>>().join(" ")
+        );
+        Some(blocked(Reason::NoSynchronousStandby, &cause, &next))
+    }
+
+    fn without_active_node(&self) -> WritesBlocked {
+        let status = self.status;
+        let former = former_active(status);
+        let own = status.node(&status.me).and_then(|own| own.checks.get(CONSENSUS));
+        if own.is_some_and(|check| !check.is_passing) {
+            let cause = format!("no node is active, and there is no Raft leader to choose one ({former})");
+            let next = "Open the peer port (TCP) between the nodes, and free disk space where `hasup check` reports \
+                that Raft has stopped.";
+            return blocked(Reason::NoRaftLeader, &cause, next);
+        }
+        let is_stopped = |node: &NodeStatus| node.state == Some(NodeState::Paused);
+        let is_returning = self.active.state == Some(NodeState::Promoting) && !status.nodes.iter().any(is_stopped);
+        if status.cluster.paused.is_some() && !is_returning {
+            let cause = format!("no node is active, and the cluster is paused, so there is no failover ({former})");
+            let next = format!("Run `hasup resume` to allow a failover, or start {} again.", self.active.name);
+            return blocked(Reason::Paused, &cause, &next);
+        }
+        let data = status.nodes.iter().filter(|node| node.kind == MemberKind::Data);
+        let reachable: Vec<_> = data.filter_map(|node| Some((node, self.report(node)?))).collect();
+        let defects: Vec<_> = reachable.iter().filter_map(|(node, report)| defect(node, report)).collect();
+        if !defects.is_empty() && defects.len() == reachable.len() {
+            let next = format!("{}. Correct that, then run `hasup check`.", defects.join(". "));
+            return blocked(Reason::PostgresDown, "PostgreSQL cannot run on any reachable node", &next);
+        }
+        let complete = reachable.iter().filter(|(_, report)| has_complete_database(report)).map(|(node, _)| *node);
+        // the node with the most WAL is the one that can be promoted
+        let best = |node: &&NodeStatus| (!node.nofailover, node.timeline, node.lsn, node.id != self.active.id);
+        let candidate = complete.max_by_key(best);
+        if self.facts.needs_operator {
+            let cause = "no node is active, and automatic failover has stopped at the limit `role_changes_per_hour`";
+            let name = candidate.map_or("NODE", |node| node.name.as_str());
+            let next = format!("Find the cause with `hasup history`, then run `hasup promote {name}`.");
+            return blocked(Reason::FailoverLimit, cause, &next);
+        }
+        if self.active.state == Some(NodeState::Promoting) {
+            return failover(status);
+        }
+        if let Some(found) = self.unavailable_commits(candidate, &defects) {
+            return found;
+        }
+        match candidate.filter(|node| node.nofailover) {
+            Some(node) => {
+                let cause = format!("no node is active, and all that could take over are marked nofailover ({former})");
+                let next = format!("Run `hasup nodes set {} nofailover=false`.", node.name);
+                blocked(Reason::NoCandidate, &cause, &next)
+            }
+            None => failover(status),
+        }
+    }
+
+    /// Applies the Raft leader's rule for a safe promotion (L11) to the reports that this node has.
+    fn unavailable_commits(&self, candidate: Option<&NodeStatus>, defects: &[String]) -> Option<WritesBlocked> {
+        // nodes report their final WAL position only after the lease has expired, which may take a minute
+        let has_ended = |report: &&Report| report.barred.max(report.resigned) >= self.assignment.generation;
+        if !self.facts.reports.values().any(has_ended) {
+            return None;
+        }
+        let answer = |(node, report): (&NodeId, &&Report)| {
+            let data = report.data.filter(|data| data.is_intact)?;
+            let stated = data.stated.filter(|stated| stated.under >= self.assignment.generation)?;
+            Some((
+                *node,
+                Answer { incarnation: data.incarnation, position: stated.position, resigned: report.resigned },
+            ))
+        };
+        let answers: BTreeMap<_, _> = self.facts.reports.iter().filter_map(answer).collect();
+        let uncovered = covers_every_commit(self.assignment, &answers).err()?;
+        let may_hold = |node: &&NodeStatus| {
+            let is_standby = uncovered.set.members.iter().any(|member| member.node == node.id);
+            (node.id == self.active.id || is_standby) && !answers.contains_key(&node.id)
+        };
+        let (running, lost): (Vec<_>, Vec<_>) =
+            self.status.nodes.iter().filter(may_hold).partition(|node| node.is_reachable);
+        let cause = format!(
+            "no node is active, and a failover could lose commits that only {} may have",
+            names(lost.iter().chain(&running).copied())
+        );
+        let mut next: Vec<String> = defects.iter().map(|defect| format!("{defect}.")).collect();
+        let is_replaying = |node: &&NodeStatus| self.report(node).is_some_and(|report| defect(node, report).is_none());
+        let running: Vec<_> = running.into_iter().filter(is_replaying).collect();
+        if !running.is_empty() {
+            let running = names(running.iter().copied());
+            next.push(format!("Run `hasup status` on {running}: the failover continues once it has replayed its WAL."));
+        }
+        if !lost.is_empty() {
+            next.push(format!("Start {} (`systemctl start hasup`) or repair the network.", names(lost)));
+        }
+        if let Some(survivor) = candidate.filter(|node| running.is_empty() && answers.contains_key(&node.id)) {
+            // `hasup recover` refuses while a majority answers
+            let others = self.status.nodes.iter().filter(|node| node.is_reachable && node.id != survivor.id);
+            next.push(format!(
+                "If those commits are lost for good, stop hasup on {} and run `hasup recover` on {}.",
+                names(others),
+                survivor.name
+            ));
+        }
+        Some(blocked(Reason::CommitsUnavailable, &cause, &next.join(" ")))
+    }
+}
