@@ -4,7 +4,7 @@ use raft_tests::program::{beside_one, lacks_hosts, lacks_postgres, skip};
 use serde_json::Value;
 
 use crate::network::Network;
-use crate::node::{Node, is_whole, three, until_check};
+use crate::node::{Node, as_postgres, is_whole, programs, three, until_check};
 use crate::services::{Root, declare};
 
 /// A long lease, so that a busy machine causes no failover that the tests would take for harm.
@@ -64,6 +64,8 @@ fn a_recovered_clone_is_overruled_and_either_side_can_continue() {
     original.kill();
     let mut clone = original.copied(4);
     network.place(&mut clone, 4);
+    // it names the original's data directory, whereas a real clone has the same paths
+    std::fs::remove_file(clone.data_dir().join("pgdata/postmaster.pid")).unwrap();
     let address = clone.host.clone();
     original.run();
     original.until("the original", is_whole);
@@ -122,6 +124,24 @@ fn a_recovered_clone_is_overruled_and_either_side_can_continue() {
     follow_advice_to_continue(&one);
     assert_eq!(one.sql("select sum(n) from t"), "3");
     until_stopped(&clone, "was recovered without");
+
+    // The manual's steps give the clone's database a cluster of its own.
+    assert_eq!(clone.stop(), Some(0), "{}", clone.log());
+    let mut separate = Node::new(4);
+    network.place(&mut separate, 4);
+    let copy = separate.folder.path().join("copy");
+    std::fs::rename(clone.data_dir().join("pgdata"), &copy).unwrap();
+    clone.json(&["destroy", "--yes"]);
+    std::fs::remove_file(copy.join("standby.signal")).unwrap();
+    let copy = copy.to_str().unwrap();
+    as_postgres(&programs().join("postgres"), &["--single", "-D", copy, "postgres"]);
+    separate.start(&["--adopt", copy]);
+    separate.sql("insert into t values (-4)");
+    assert_eq!(
+        (separate.sql("select sum(n) from t"), one.sql("select sum(n) from t")),
+        ("-7".to_owned(), "3".to_owned())
+    );
+    assert_ne!(separate.json(&["status"])["cluster"]["id"], one.json(&["status"])["cluster"]["id"]);
 }
 
 #[test]
