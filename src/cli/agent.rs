@@ -6,12 +6,11 @@ mod ports;
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::fs;
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
-use anyhow::Context;
+use hasup_consul::config_file::{self, Format};
 use hasup_consul::{Defined, Scripts};
 use serde_json::{Map, Value};
 
@@ -44,9 +43,11 @@ Options, as those of Consul's agent:
   -enable-script-checks   Let checks run programs, those of any client too
   -enable-local-script-checks
                           Let checks run programs that the agent's own files define
-  -config-file FILE       Read options, services and checks from a JSON file of Consul's agent;
+  -config-file FILE       Read options, services and checks from a file of Consul's agent, in HCL or JSON;
                           may be repeated
-  -config-dir DIR         Read all files there whose names end with .json
+  -config-dir DIR         Read all files there whose names end with .hcl or .json; may be repeated
+  -config-format FORMAT   Read all files as hcl or as json, whatever their names
+  -hcl TEXT               Read options from this text, after all files; may be repeated
   -log-level LEVEL        trace, debug, info, warn or error; default: info
   -log-json               Log in JSON
   -pid-file FILE          Write the process id there while the agent runs
@@ -109,11 +110,13 @@ const OF_CLUSTERS: [&str; 5] = ["retry_join", "start_join", "join", "retry_join_
 /// # Errors
 /// A flag or a file is not understood, or asks for what this agent does not do.
 pub(super) fn read(words: &[OsString], host_name: &str) -> Result<Option<Agent>, CliError> {
-    let Some(said) = said(words)? else {
+    let Some(Input { settings, skipped }) = said(words)? else {
         print!("{HELP}");
         return Ok(None);
     };
-    options(said, host_name).map(|agent| Some(Agent { words: words.to_vec(), ..agent }))
+    let mut agent = options(settings, host_name)?;
+    agent.ignored.extend(skipped.iter().map(|path| format!("{} (not a .hcl or .json file)", path.display())));
+    Ok(Some(Agent { words: words.to_vec(), ..agent }))
 }
 
 /// Reads the services and checks in the files that `words` name.
@@ -122,7 +125,7 @@ pub(super) fn read(words: &[OsString], host_name: &str) -> Result<Option<Agent>,
 /// The text that tells why a file cannot be read.
 pub(super) fn defined(words: &[OsString]) -> Result<Defined, String> {
     let said = said(words).map_err(|error| error.to_string())?;
-    let mut taken = Taken(said.unwrap_or_default());
+    let mut taken = Taken(said.map(|input| input.settings).unwrap_or_default());
     Ok(Defined { services: taken.list("services"), checks: taken.list("checks") })
 }
 
@@ -130,9 +133,23 @@ fn usage(text: impl Into<String>) -> CliError {
     CliError::Usage(text.into())
 }
 
-/// Returns every option by its name in a file, later ones first; none for help.
-fn said(words: &[OsString]) -> Result<Option<BTreeMap<String, Value>>, CliError> {
-    let mut said = BTreeMap::new();
+/// A source of settings on the command line.
+enum Source {
+    Path(PathBuf),
+    Text(String),
+}
+
+/// The merged content of flags and files.
+struct Input {
+    /// Every option by its name in a file.
+    settings: BTreeMap<String, Value>,
+    /// The entries of configuration directories that were not read.
+    skipped: Vec<PathBuf>,
+}
+
+/// Merges the files in their order, then the flags; `None` for help.
+fn said(words: &[OsString]) -> Result<Option<Input>, CliError> {
+    let (mut sources, mut format) = (Vec::new(), None);
     let mut flags = BTreeMap::new();
     let mut words = words.iter().map(|word| word.to_string_lossy().into_owned());
     while let Some(word) = words.next() {
@@ -149,8 +166,11 @@ fn said(words: &[OsString]) -> Result<Option<BTreeMap<String, Value>>, CliError>
         };
         match name.as_str() {
             "h" | "help" => return Ok(None),
-            "config-file" => read_path(Path::new(&value_of()?), &mut said)?,
-            "config-dir" => read_folder(Path::new(&value_of()?), &mut said)?,
+            "config-file" | "config-dir" => sources.push(Source::Path(value_of()?.into())),
+            "hcl" => sources.push(Source::Text(value_of()?)),
+            "config-format" => {
+                format = Some(Format::named(&value_of()?).ok_or_else(|| usage("-config-format is hcl or json"))?);
+            }
             "node-meta" => {
                 let pair = value_of()?;
                 let (key, value) = pair.split_once(':').unwrap_or((&pair, ""));
@@ -175,7 +195,11 @@ fn said(words: &[OsString]) -> Result<Option<BTreeMap<String, Value>>, CliError>
                     )));
                 };
                 let value = if *is_switch {
-                    Value::Bool(!matches!(value.as_deref(), Some("false" | "0" | "f" | "F" | "FALSE" | "False")))
+                    Value::Bool(match value.as_deref() {
+                        None | Some("true" | "1" | "t" | "T" | "TRUE" | "True") => true,
+                        Some("false" | "0" | "f" | "F" | "FALSE" | "False") => false,
+                        Some(other) => return Err(usage(format!("-{name}={other} is not valid: use true or false"))),
+                    })
                 } else {
                     Value::String(value_of()?)
                 };
@@ -183,15 +207,18 @@ fn said(words: &[OsString]) -> Result<Option<BTreeMap<String, Value>>, CliError>
             }
         }
     }
-    said.extend(flags);
-    Ok(Some(said))
+    sources.sort_by_key(|source| matches!(source, Source::Text(_)));
+    let mut settings = BTreeMap::new();
+    let skipped = read_sources(&sources, format, &mut settings)?;
+    settings.extend(flags);
+    Ok(Some(Input { settings, skipped }))
 }
 
 /// Returns the first option that closes an agent to some who reach its port, where it is in force.
 fn closing(said: &BTreeMap<String, Value>) -> Option<&str> {
     let is_on = |value: &Value| match value {
         Value::Bool(truth) => *truth,
-        Value::String(text) => matches!(text.as_str(), "1" | "t" | "T" | "true" | "TRUE" | "True"),
+        Value::String(text) => !text.is_empty(),
         Value::Array(items) => !items.is_empty(),
         _ => false,
     };
@@ -209,56 +236,56 @@ fn no_cluster(name: &str) -> CliError {
     ))
 }
 
-fn read_folder(folder: &Path, said: &mut BTreeMap<String, Value>) -> Result<(), CliError> {
-    let entries = fs::read_dir(folder).with_context(|| format!("read the folder {}", folder.display()))?;
-    let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
-    files.retain(|file| file.extension().is_some_and(|end| end == "json"));
-    files.sort();
-    files.iter().try_for_each(|file| read_path(file, said))
-}
-
-fn read_path(file: &Path, said: &mut BTreeMap<String, Value>) -> Result<(), CliError> {
-    if file.is_dir() {
-        return read_folder(file, said);
-    }
-    let text = fs::read_to_string(file).with_context(|| format!("read {}", file.display()))?;
-    // editors of other systems put a mark in front
-    let text = text.trim_start_matches('\u{feff}');
-    if text.trim().is_empty() {
-        return Ok(());
-    }
-    match serde_json::from_str(text) {
-        Ok(Value::Object(fields)) => {
-            flatten("", fields, said);
-            Ok(())
+/// Reads the configuration files and `-hcl` texts in their order. Returns the directory entries that were skipped.
+fn read_sources(
+    sources: &[Source],
+    format: Option<Format>,
+    said: &mut BTreeMap<String, Value>,
+) -> Result<Vec<PathBuf>, CliError> {
+    let refused = |error: config_file::Error| usage(format!("{error}. Nothing was started"));
+    let mut enter = |origin: &str, settings: Map<String, Value>| {
+        if let Some(key) = config_file::unknown_access_keys(&settings).first() {
+            return Err(usage(format!(
+                "invalid config key {key} in {origin}: without it, the agent might let in more clients than intended. \
+                 Nothing was started. Correct the key, or remove it"
+            )));
         }
-        Ok(_) => Err(usage(format!("{} holds no options: it must be a JSON object", file.display()))),
-        Err(error) => Err(usage(format!(
-            "{} is not valid JSON: {error}. `hasup agent` reads Consul's options in JSON, not in HCL",
-            file.display()
-        ))),
-    }
-}
-
-/// Enters `ports.http` for an object within an object. Services and checks of all files are kept together.
-fn flatten(prefix: &str, fields: Map<String, Value>, said: &mut BTreeMap<String, Value>) {
-    for (name, value) in fields {
-        let name = format!("{prefix}{}", name.to_ascii_lowercase());
-        let value = match value {
-            // a block may be written as a list of one
-            Value::Array(mut blocks) if matches!(blocks[..], [Value::Object(_)]) => blocks.remove(0),
-            value => value,
-        };
-        if let "service" | "services" | "check" | "checks" = name.as_str() {
-            let all = said.entry(format!("{}s", name.trim_end_matches('s'))).or_insert_with(|| Value::Array(vec![]));
-            if let Value::Array(all) = all {
-                all.extend(if let Value::Array(some) = value { some } else { vec![value] });
+        flatten("", settings, said);
+        Ok(())
+    };
+    let mut skipped = Vec::new();
+    for source in sources {
+        match source {
+            Source::Text(text) => enter("-hcl", config_file::parse(text, Format::Hcl, "-hcl").map_err(refused)?)?,
+            Source::Path(path) => {
+                let listing = config_file::list(path, format).map_err(refused)?;
+                for file in listing.files {
+                    enter(&file.display().to_string(), config_file::read(&file, format).map_err(refused)?)?;
+                }
+                skipped.extend(listing.skipped);
             }
-            continue;
         }
-        match value {
-            Value::Object(inner) if name != "node_meta" => flatten(&format!("{name}."), inner, said),
-            value => drop(said.insert(name, value)),
+    }
+    Ok(skipped)
+}
+
+/// Enters `ports.http` for an object within an object. As in Consul, lists and `node_meta` add to those of earlier
+/// files, and null changes nothing. Services and checks of all files are kept together.
+fn flatten(prefix: &str, fields: Map<String, Value>, said: &mut BTreeMap<String, Value>) {
+    for (name, value) in fields.into_iter().filter(|(_, value)| !value.is_null()) {
+        let name = format!("{prefix}{}", name.to_ascii_lowercase());
+        let (name, value) = match name.as_str() {
+            "service" | "services" | "check" | "checks" => {
+                let list = if value.is_array() { value } else { Value::Array(vec![value]) };
+                (format!("{}s", name.trim_end_matches('s')), list)
+            }
+            _ => (name, value),
+        };
+        match (said.get_mut(&name), value) {
+            (_, Value::Object(inner)) if name != "node_meta" => flatten(&format!("{name}."), inner, said),
+            (Some(Value::Object(known)), Value::Object(more)) => known.extend(more),
+            (Some(Value::Array(known)), Value::Array(more)) => known.extend(more),
+            (_, value) => drop(said.insert(name, value)),
         }
     }
 }
@@ -411,6 +438,7 @@ fn options(said: BTreeMap<String, Value>, host_name: &str) -> Result<Agent, CliE
         return Err(usage(format!("node_id = {id:?} is not valid: use a UUID, as `uuidgen` prints it")));
     }
     let options = AgentOptions {
+        acl: acl::settings(&mut taken, &datacenter)?,
         id,
         meta: taken.texts("node_meta")?,
         node,
@@ -421,7 +449,6 @@ fn options(said: BTreeMap<String, Value>, host_name: &str) -> Result<Agent, CliE
         https,
         certificates: ports::certificates(&mut taken)?,
         socket_owner: ports::socket_owner(&mut taken)?,
-        acl: acl::settings(&mut taken)?,
         dns_settings: dns::settings(&mut taken, &dns)?,
         dns,
         // -dev wins, as with Consul
@@ -448,6 +475,10 @@ fn options(said: BTreeMap<String, Value>, host_name: &str) -> Result<Agent, CliE
 
 #[cfg(test)]
 pub(super) mod tests {
+    use std::fs;
+
+    use hasup_consul::AclMode;
+
     use super::*;
 
     pub(super) fn agent(words: &[&str]) -> Result<Agent, String> {
@@ -572,5 +603,61 @@ pub(super) mod tests {
             let error = agent(&words).unwrap_err();
             assert!(error.contains(told), "{words:?}: {error}");
         }
+    }
+
+    /// Returns the agent that a directory with these files configures, and its definitions.
+    fn with_directory(files: &[(&str, &str)]) -> Result<(Agent, Defined), String> {
+        let folder = tempfile::tempdir().unwrap();
+        for (name, text) in files {
+            fs::write(folder.path().join(name), text).unwrap();
+        }
+        let agent = agent(&["-dev", "-config-dir", folder.path().to_str().unwrap()])?;
+        defined(&agent.words).map(|defined| (agent, defined))
+    }
+
+    const DENY: &str = "acl {\n  enabled = true\n  default_policy = \"deny\"\n}\n";
+
+    #[test]
+    fn hcl_and_json_files_are_merged_in_lexical_order() {
+        let (agent, defined) = with_directory(&[
+            ("a.json", r#"{"node_name":"first","recursors":["10.0.0.1"],"node_meta":{"a":"1"}}"#),
+            (
+                "b.hcl",
+                &format!("{DENY}node_name = \"second\" service {{ name = \"web\" }} service {{ name = \"db\" }}"),
+            ),
+            ("c.json", r#"{"acl":{"enabled":null},"recursors":["10.0.0.2"],"node_meta":{"b":"2"}}"#),
+            ("d.hcl", "acl_enable_key_list_policy = true acl { tokens { dns = \"d\" } }"),
+            ("consul.env", "A=1"),
+        ])
+        .unwrap();
+        let options = agent.options;
+        assert_eq!((options.acl.mode, options.node.as_str(), defined.services.len()), (AclMode::Deny, "second", 2));
+        assert_eq!((options.dns_settings.recursors.len(), options.meta.len()), (2, 2));
+        assert!(options.acl.asks_for_list && options.acl.dns_token.is_some());
+        assert!(matches!(&agent.ignored[..], [only] if only.contains("consul.env")), "{:?}", agent.ignored);
+        assert_eq!(self::agent(&["-dev", "-hcl", DENY]).unwrap().options.acl.mode, AclMode::Deny);
+    }
+
+    #[test]
+    fn an_agent_never_starts_more_open_than_its_files_say() {
+        for (text, message) in [
+            ("acl { enable = true default_policy = \"deny\" }", "invalid config key acl.enable "),
+            ("acls { enabled = true }", "invalid config key acls.enabled"),
+            ("acl = true", "invalid config key acl "),
+            ("acl { enabled = true } default_policy = \"deny\"", "invalid config key default_policy"),
+            ("acl { enabled = \"yes\" }", "true or false"),
+            ("acl { enabled = true", "a.hcl: At 1:"),
+            ("acl = ", "value expected"),
+            ("tls { verify_incoming = true }", "invalid config key tls.verify_incoming"),
+            ("addresses { htp = \"127.0.0.1\" }", "invalid config key addresses.htp"),
+            ("tls_min_version = \"1.3\"", "TLSv1_3"),
+            ("acl { enabled = true } primary_datacenter = \"other\"", "primary_datacenter"),
+            ("http_config { block_endpoints = [\"/v1/kv\"] }", "Keep Consul"),
+        ] {
+            let later = ("b.json", r#"{"http_config":{"block_endpoints":[]}}"#);
+            let refusal = with_directory(&[("a.hcl", text), later]).unwrap_err();
+            assert!(refusal.contains(message), "{text}: {refusal}");
+        }
+        assert!(agent(&["-dev", "-enable-script-checks=no"]).unwrap_err().contains("true or false"));
     }
 }

@@ -11,7 +11,6 @@
 //! Absent on purpose: methods to log in, and replication from another datacenter. Reads of them are answered as by a Consul without any.
 
 mod bootstrap;
-mod hcl;
 mod links;
 mod policies;
 mod records;
@@ -67,6 +66,8 @@ pub struct AclSettings {
     pub management: Option<Secret>,
     /// What counts for whoever shows no token.
     pub default_token: Option<Secret>,
+    /// The token for DNS queries; the default token if `None`.
+    pub dns_token: Option<Secret>,
     /// A token for this agent alone, which counts also while nobody leads.
     pub recovery: Option<Secret>,
     /// The file by which whoever owns the data may have the first token made once more.
@@ -214,6 +215,7 @@ impl Consul {
     /// Returns what questions by DNS may learn: they show no token.
     pub(crate) fn anonymous_rights(&self, state: &State) -> Arc<Rights> {
         let default = self.inner.guard.default_token.lock().clone().or_else(|| self.acl().default_token.clone());
+        let default = self.acl().dns_token.clone().or(default);
         // a default token that has ended is as good as none
         let rights = self.rights_of(state, default.as_ref()).or_else(|_| self.rights_of(state, None));
         rights.unwrap_or_else(|_| Arc::new(Rights::new([], Otherwise::Deny)))

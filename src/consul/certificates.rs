@@ -11,7 +11,7 @@ use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
-use rustls::{RootCertStore, ServerConfig};
+use rustls::{RootCertStore, ServerConfig, SupportedCipherSuite};
 use tokio::task::spawn_blocking;
 
 /// How often the files are looked at.
@@ -26,6 +26,27 @@ pub struct CertificateFiles {
     pub key: PathBuf,
     /// The authorities, a file or a folder, one of which must have issued a client's certificate. None where clients need none.
     pub clients: Option<PathBuf>,
+    /// The TLS versions and cipher suites that clients may use.
+    pub policy: TlsPolicy,
+}
+
+/// Restrictions on TLS. By default, TLS 1.2 and 1.3 are offered with all of rustls's cipher suites.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct TlsPolicy {
+    /// Whether TLS 1.2 is refused.
+    pub requires_tls13: bool,
+    /// The IANA names of the cipher suites allowed with TLS 1.2; all if empty. As in Go, TLS 1.3 is not affected.
+    pub cipher_suites: Vec<String>,
+}
+
+impl TlsPolicy {
+    fn allows(&self, suite: SupportedCipherSuite) -> bool {
+        let name = suite.suite().as_str().unwrap_or_default();
+        // Go's older names of the ChaCha20 suites lack the hash
+        let is_named = |listed: &String| listed == name || format!("{listed}_SHA256") == name;
+        let is_listed = self.cipher_suites.is_empty() || self.cipher_suites.iter().any(is_named);
+        suite.tls13().is_some() || !self.requires_tls13 && is_listed
+    }
 }
 
 /// What the files hold.
@@ -150,9 +171,14 @@ impl Read {
             let found = found.map_err(|error| unread(path, &error))?;
             if found.is_empty() { Err(unread(path, &"it holds no certificate")) } else { Ok(found) }
         };
-        let provider = Arc::new(ring::default_provider());
+        let mut provider = ring::default_provider();
+        provider.cipher_suites.retain(|suite| files.policy.allows(*suite));
+        let has_tls12 = provider.cipher_suites.iter().any(|suite| suite.tls13().is_none());
+        let only_tls13 = [&rustls::version::TLS13];
+        let versions = if has_tls12 { rustls::DEFAULT_VERSIONS } else { &only_tls13[..] };
+        let provider = Arc::new(provider);
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
-            .with_safe_default_protocol_versions()
+            .with_protocol_versions(versions)
             .map_err(|error| error.to_string())?;
         let builder = match files.clients.as_deref().zip(self.clients.as_deref()) {
             None => builder.with_no_client_auth(),
@@ -172,5 +198,24 @@ impl Read {
         config.send_tls13_tickets = 0;
         config.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(config)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_configured_versions_and_cipher_suites_are_offered() {
+        let of_tls12 = |requires_tls13, listed: &[&str]| {
+            let policy = TlsPolicy { requires_tls13, cipher_suites: listed.iter().map(|&name| name.into()).collect() };
+            let offered = ring::ALL_CIPHER_SUITES.iter().filter(|suite| policy.allows(**suite));
+            let (newer, older): (Vec<&SupportedCipherSuite>, Vec<_>) =
+                offered.partition(|suite| suite.tls13().is_some());
+            assert_eq!(newer.len(), 3);
+            older.len()
+        };
+        let listed = ["TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384", "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305", "OTHER"];
+        assert_eq!([of_tls12(false, &[]), of_tls12(false, &listed), of_tls12(true, &listed)], [6, 2, 0]);
     }
 }

@@ -31,12 +31,14 @@ mod autopilot;
 mod catalog;
 mod certificates;
 mod clerk;
+pub mod config_file;
 mod dns;
 mod event;
 mod filter;
 mod go;
 #[cfg(test)]
 mod hand_overs;
+pub mod hcl;
 mod health;
 mod kv;
 mod machine;
@@ -75,7 +77,7 @@ use serde_json::Value;
 use tokio::sync::{Semaphore, watch};
 
 pub use self::acl::{AclMode, AclSettings};
-pub use self::certificates::{CertificateFiles, Certificates, unusable};
+pub use self::certificates::{CertificateFiles, Certificates, TlsPolicy, unusable};
 pub use self::dns::{DnsPort, DnsSettings, Domain, Soa, serve_dns};
 pub use self::go::parse_base64;
 pub use self::managed::{Managed, Place};

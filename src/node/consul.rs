@@ -224,7 +224,7 @@ async fn serve_https(shared: Arc<Shared>, address: Address, config: HttpsConfig,
     let own = TrustPaths::below(&shared.own.data_dir);
     let (certificate, key) = config.certificate.unwrap_or((own.certificate, own.key));
     let clients = config.asks_for_certificate.then(|| config.clients.unwrap_or(own.ca));
-    let files = CertificateFiles { certificate, key, clients };
+    let files = CertificateFiles { certificate, key, clients, policy: Default::default() };
     let (is_far, place) = (!address.host.is_loopback(), (Use::Https, address.to_string()));
     while !stop.is_cancelled() {
         if is_far && !is_guarded(&shared) {

@@ -6,10 +6,18 @@ use super::{CliError, Taken, usage};
 use crate::config::Secret;
 
 /// Takes what is said of tokens.
-pub(super) fn settings(taken: &mut Taken) -> Result<AclSettings, CliError> {
+pub(super) fn settings(taken: &mut Taken, datacenter: &str) -> Result<AclSettings, CliError> {
     let is_enabled = taken.truth("acl.enabled")?;
     // before Consul 1.4, to name the datacenter that kept the tokens turned them on
-    let is_enabled = taken.text("acl_datacenter")?.is_some() || is_enabled;
+    let legacy = taken.text("acl_datacenter")?;
+    let is_enabled = legacy.is_some() || is_enabled;
+    let primary = taken.text("primary_datacenter")?.or(legacy);
+    if let Some(primary) = primary.filter(|primary| is_enabled && !primary.eq_ignore_ascii_case(datacenter)) {
+        return Err(usage(format!(
+            "the tokens are kept in the datacenter {primary:?}, which `hasup agent` cannot ask: any client could \
+             bootstrap new ones here. Nothing was started. Set `primary_datacenter` to {datacenter:?}"
+        )));
+    }
     let policy = first(taken, &["acl.default_policy", "acl_default_policy"])?;
     let mode = match policy.as_deref().map(str::to_ascii_lowercase).as_deref() {
         _ if !is_enabled => AclMode::Off,
@@ -19,13 +27,14 @@ pub(super) fn settings(taken: &mut Taken) -> Result<AclSettings, CliError> {
             return Err(usage(format!("acl.default_policy = {other:?} is not valid: use \"allow\" or \"deny\"")));
         }
     };
-    let asks_for_list = taken.truth("acl.enable_key_list_policy")?;
+    let asks_for_list = taken.truth("acl.enable_key_list_policy")? | taken.truth("acl_enable_key_list_policy")?;
     let mut secret = |names: &[&str]| Ok::<_, CliError>(first(taken, names)?.map(Secret::new));
     let settings = AclSettings {
         mode,
         asks_for_list,
         management: secret(&["acl.tokens.initial_management", "acl.tokens.master", "acl_master_token"])?,
         default_token: secret(&["acl.tokens.default", "acl_token"])?,
+        dns_token: secret(&["acl.tokens.dns"])?,
         recovery: secret(&["acl.tokens.agent_recovery", "acl.tokens.agent_master", "acl_agent_master_token"])?,
         reset_file: None,
     };
@@ -35,7 +44,7 @@ pub(super) fn settings(taken: &mut Taken) -> Result<AclSettings, CliError> {
 }
 
 /// Takes all of these, and returns the first that is there.
-fn first(taken: &mut Taken, names: &[&str]) -> Result<Option<String>, CliError> {
+pub(super) fn first(taken: &mut Taken, names: &[&str]) -> Result<Option<String>, CliError> {
     let found = names.iter().map(|name| taken.text(name)).collect::<Result<Vec<_>, _>>()?;
     Ok(found.into_iter().flatten().next())
 }

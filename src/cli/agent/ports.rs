@@ -2,9 +2,10 @@
 
 use std::path::PathBuf;
 
-use hasup_consul::{CertificateFiles, SocketOwner};
+use hasup_consul::{CertificateFiles, SocketOwner, TlsPolicy};
 use nix::unistd::{Group, User};
 
+use super::acl::first;
 use super::{CliError, Taken, usage};
 
 /// Takes whose the sockets are, and who may connect to them.
@@ -44,6 +45,7 @@ pub(super) fn certificates(taken: &mut Taken) -> Result<Option<CertificateFiles>
     let asks = own.transpose()?.unwrap_or_else(|| others.contains(&true));
     // for traffic between servers, of which there is none
     taken.truth("verify_incoming_rpc")?;
+    let policy = tls_policy(taken)?;
     let Some((certificate, key)) = certificate.zip(key) else { return Ok(None) };
     let clients = file.or(folder);
     if asks && clients.is_none() {
@@ -52,7 +54,21 @@ pub(super) fn certificates(taken: &mut Taken) -> Result<Option<CertificateFiles>
              Set one of them",
         ));
     }
-    Ok(Some(CertificateFiles { certificate, key, clients: clients.filter(|_| asks) }))
+    Ok(Some(CertificateFiles { certificate, key, clients: clients.filter(|_| asks), policy }))
+}
+
+/// Takes the TLS versions and cipher suites for HTTPS.
+fn tls_policy(taken: &mut Taken) -> Result<TlsPolicy, CliError> {
+    let mut text = |name: &str| first(taken, &[&format!("tls.https.{name}"), &format!("tls.defaults.{name}"), name]);
+    let version = text("tls_min_version")?.unwrap_or_default();
+    let requires_tls13 = match version.to_ascii_lowercase().as_str() {
+        "tlsv1_3" | "tls13" => true,
+        "" | "tls_auto" | "tlsv1_0" | "tlsv1_1" | "tlsv1_2" | "tls10" | "tls11" | "tls12" => false,
+        _ => return Err(usage(format!("tls_min_version = {version:?} is not valid: use TLSv1_2 or TLSv1_3"))),
+    };
+    let suites = text("tls_cipher_suites")?.unwrap_or_default();
+    let cipher_suites = suites.split([',', ' ']).filter(|name| !name.is_empty()).map(str::to_owned).collect();
+    Ok(TlsPolicy { requires_tls13, cipher_suites })
 }
 
 #[cfg(test)]
@@ -75,6 +91,7 @@ mod tests {
             certificate: "/a.crt".into(),
             key: "/a.key".into(),
             clients: clients.map(PathBuf::from),
+            policy: TlsPolicy::default(),
         };
         assert_eq!(options.certificates, Some(files(Some("/ca.crt"))));
         assert_eq!(options.socket_owner, SocketOwner { mode: Some(0o600), user: Some(0), group: Some(0) });
@@ -83,6 +100,10 @@ mod tests {
         let options = with_file(newer).unwrap().options;
         assert_eq!((options.certificates, options.https.len()), (Some(files(None)), 0));
         assert_eq!(options.http, ["unix:///run/c.sock", "127.0.0.1:8500"]);
+        let strict = r#"{"cert_file":"/a","key_file":"/b","tls":{"defaults":{"tls_min_version":"TLSv1_3"}},
+            "tls_cipher_suites":"A, B"}"#;
+        let policy = with_file(strict).unwrap().options.certificates.unwrap().policy;
+        assert_eq!(policy, TlsPolicy { requires_tls13: true, cipher_suites: vec!["A".into(), "B".into()] });
     }
 
     #[test]

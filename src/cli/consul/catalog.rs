@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
+use hasup_consul::config_file;
+use hasup_core::types::escape;
 use serde_json::{Map, Value, json};
 
 use crate::client::{Ask, Client};
@@ -164,10 +166,11 @@ fn of_files(given: &Given) -> Result<Vec<Value>, String> {
     let mut found = Vec::new();
     for index in 0..given.args.len() {
         let name = given.arg(index);
-        let text = std::fs::read_to_string(&name).map_err(|error| unopened(Path::new(&name), &error))?;
-        let file: Value = serde_json::from_str(&text)
-            .map_err(|error| format!("{name}: {error}. hasup reads files in JSON alone, not in HCL"))?;
-        for (key, value) in file.as_object().into_iter().flatten() {
+        let file = config_file::read(Path::new(&name), None).map_err(|error| match error {
+            config_file::Error::Read { path, error } => unopened(&path, &error),
+            syntax @ config_file::Error::Syntax { .. } => syntax.to_string(),
+        })?;
+        for (key, value) in &file {
             match (key.as_str(), value) {
                 ("service", service) => found.push(as_asked(service, false)),
                 ("services", Value::Array(services)) => {

@@ -8,7 +8,7 @@
 //! Each command asks an agent by its HTTP API alone, so that it works with Consul's own agents too, and nothing here knows hasup's nodes.
 //! What is printed is the interface: scripts read it. Help is in words of our own, as people read that.
 //!
-//! Absent on purpose: `exec`, as no port of hasup lets others run programs; the service mesh; files in HCL.
+//! Absent on purpose: `exec`, as no port of hasup lets others run programs; the service mesh.
 
 // Unit tests write fixtures; the bans are for what ships, which is linted without `test`.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]

@@ -1,16 +1,17 @@
 //! `consul validate`: looks for mistakes in files of the agent's settings.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
+use hasup_consul::config_file::{self, Format, Settings};
 use serde_json::Value;
 
 use crate::flags::{Flag, Given, text, truth};
 use crate::printed::say;
-use crate::settings::{reason, unopened};
+use crate::settings::reason;
 use crate::{Done, Stop};
 
 pub(crate) const VALIDATE: &[Flag] =
-    &[text("config-format", "json, for files with another ending"), truth("quiet", "Print nothing where all is well")];
+    &[text("config-format", "Read all files as hcl or as json"), truth("quiet", "Print nothing where all is well")];
 
 /// The settings of Consul's agent.
 const KNOWN: &str = "acl acl_agent_master_token acl_agent_token acl_datacenter acl_default_policy acl_down_policy \
@@ -23,11 +24,11 @@ const KNOWN: &str = "acl acl_agent_master_token acl_agent_token acl_datacenter a
     enable_central_service_config enable_debug enable_local_script_checks enable_script_checks enable_syslog encrypt \
     encrypt_verify_incoming encrypt_verify_outgoing gossip_lan gossip_wan http_config key_file leave_on_terminate license_path limits \
     log_file log_json log_level log_rotate_bytes log_rotate_duration log_rotate_max_files max_query_time node_id node_meta node_name \
-    non_voting_server performance pid_file ports primary_datacenter primary_gateways primary_gateways_interval protocol raft_protocol \
+    non_voting_server peering performance pid_file ports primary_datacenter primary_gateways primary_gateways_interval protocol raft_protocol \
     raft_snapshot_interval raft_snapshot_threshold raft_trailing_logs read_replica reconnect_timeout reconnect_timeout_wan recursors \
     rejoin_after_leave retry_interval retry_interval_wan retry_join retry_join_wan retry_max retry_max_wan rpc segment segments \
     serf_lan serf_lan_allowed_cidrs serf_wan serf_wan_allowed_cidrs server server_name service services session_ttl_min \
-    skip_leave_on_interrupt start_join start_join_wan syslog_facility telemetry tls_cipher_suites tls_min_version \
+    skip_leave_on_interrupt start_join start_join_wan syslog_facility telemetry tls tls_cipher_suites tls_min_version \
     tls_prefer_server_cipher_suites translate_wan_addrs ui ui_config ui_content_path ui_dir unix_sockets use_streaming_backend \
     verify_incoming verify_incoming_https verify_incoming_rpc verify_outgoing verify_server_hostname watches";
 
@@ -40,27 +41,15 @@ const SWITCHES: &str = "bootstrap enable_local_script_checks enable_script_check
 const TEXTS: &str =
     "advertise_addr bind_addr ca_file cert_file client_addr data_dir datacenter encrypt key_file log_level node_name";
 
-/// Returns the files that a word means: itself, or those of a folder.
-fn files(word: &str) -> Result<Vec<PathBuf>, String> {
-    let path = Path::new(word);
-    if !path.is_dir() {
-        return Ok(vec![path.to_owned()]);
-    }
-    let entries = path.read_dir().map_err(|error| unopened(path, &error))?;
-    let mut found: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).collect();
-    found.retain(|path| path.extension().is_some_and(|ending| ending == "json" || ending == "hcl"));
-    found.sort();
-    Ok(found)
-}
-
 /// Returns the names in a file that are no settings.
-fn unknown(settings: &Value) -> Vec<String> {
-    let beyond = |object: &Value, known: &str, prefix: &str| {
-        let names = object.as_object().into_iter().flatten().map(|(name, _)| name);
-        let names = names.filter(|name| !known.split_whitespace().any(|known| known.eq_ignore_ascii_case(name)));
-        names.map(|name| format!("{prefix}{name}")).collect::<Vec<_>>()
-    };
-    [beyond(settings, KNOWN, ""), beyond(&settings["ports"], PORTS, "ports.")].concat()
+fn unknown(settings: &Settings) -> Vec<String> {
+    let is_known = |name: &&String| KNOWN.split_whitespace().any(|known| known.eq_ignore_ascii_case(name));
+    let mut unknown: Vec<String> = settings.keys().filter(|name| !is_known(name)).cloned().collect();
+    let is_listed = |path: &String| unknown.iter().any(|name| path.starts_with(&name.to_ascii_lowercase()));
+    let nested: Vec<_> =
+        config_file::unknown_access_keys(settings).into_iter().filter(|path| !is_listed(path)).collect();
+    unknown.extend(nested);
+    unknown
 }
 
 /// Returns the first value in a file that is of the wrong kind, or missing.
@@ -88,16 +77,20 @@ fn mistake(settings: &Value) -> Option<String> {
     (!services.all(is_named)).then(|| "a service has no name".to_owned())
 }
 
-fn check(words: &[String]) -> Result<(), String> {
+fn check(words: &[String], format: Option<Format>) -> Result<(), String> {
     let (mut has_data_dir, mut is_server, mut expects_servers) = (false, false, false);
-    for path in words.iter().map(|word| files(word)).collect::<Result<Vec<_>, _>>()?.iter().flatten() {
+    let describe = |error| match error {
+        config_file::Error::Read { path, error } => {
+            format!("config: ReadFile failed on {}: {}", path.display(), reason(&error))
+        }
+        syntax @ config_file::Error::Syntax { .. } => syntax.to_string(),
+    };
+    let listings = words.iter().map(|word| config_file::list(Path::new(word), format));
+    for path in listings.collect::<Result<Vec<_>, _>>().map_err(describe)?.iter().flat_map(|listing| &listing.files) {
         let shown = path.display();
-        let text = std::fs::read_to_string(path)
-            .map_err(|error| format!("config: ReadFile failed on {shown}: {}", reason(&error)))?;
-        let settings: Value = serde_json::from_str(&text).map_err(|error| {
-            format!("failed to parse {shown}: {error}. hasup reads files in JSON alone, not in HCL")
-        })?;
+        let settings = config_file::read(path, format).map_err(describe)?;
         let unknown = unknown(&settings);
+        let settings = Value::Object(settings);
         if !unknown.is_empty() {
             let errors = if unknown.len() == 1 { "error" } else { "errors" };
             let lines: String = unknown.iter().map(|name| format!("\t* invalid config key {name}\n")).collect();
@@ -122,7 +115,10 @@ pub(crate) async fn run(given: &Given) -> Done {
         return Err(Stop::new("Must specify at least one config file or directory"));
     }
     let words: Vec<String> = (0..given.args.len()).map(|index| given.arg(index)).collect();
-    check(&words).map_err(|error| Stop::new(format!("Config validation failed: {error}")))?;
+    let format = given
+        .said("config-format")
+        .map(|name| Format::named(name).ok_or_else(|| Stop::new("-config-format must be either 'hcl' or 'json'")));
+    check(&words, format.transpose()?).map_err(|error| Stop::new(format!("Config validation failed: {error}")))?;
     if !given.has("quiet") {
         say("Configuration is valid!");
     }
@@ -131,7 +127,26 @@ pub(crate) async fn run(given: &Given) -> Done {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    fn check(words: &[String]) -> Result<(), String> {
+        super::check(words, None)
+    }
+
+    #[test]
+    fn files_in_hcl_are_validated() {
+        let folder = tempfile::tempdir().unwrap();
+        let validate = |text: &str| {
+            std::fs::write(folder.path().join("consul.hcl"), format!("data_dir = \"/d\"\n{text}")).unwrap();
+            check(&[folder.path().to_str().unwrap().to_owned()])
+        };
+        assert_eq!(validate("acl { enabled = true } tls { defaults { verify_incoming = true } }"), Ok(()));
+        for (text, message) in [
+            ("acl { enable = true }", "invalid config key acl.enable"),
+            ("acl {", "expected closing RBRACE"),
+            ("service { name = \"a\" } service { port = 80 }", "has no name"),
+        ] {
+            assert!(validate(text).unwrap_err().contains(message), "{text}");
+        }
+    }
 
     #[test]
     fn a_name_that_is_no_setting_is_told() {

@@ -1,7 +1,7 @@
 //! Rules: what a policy's text says, checked as Consul checks it, and the same text in the words of before Consul 1.4.
 
-use super::hcl::{self, Value};
 use crate::go::quoted;
+use crate::hcl::{self, Value};
 
 /// What a rule is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -85,7 +85,7 @@ const TOLD: &str = "Failed to parse ACL rules: ";
 /// # Errors
 /// What is wrong, in Consul's words.
 pub(crate) fn parse(text: &str) -> Result<Vec<Rule>, String> {
-    read(&hcl::parse(text).map_err(|told| format!("{TOLD}{told}"))?)
+    read(&hcl::parse_rules(text).map_err(|told| format!("{TOLD}{told}"))?)
 }
 
 fn read(items: &[(String, Value)]) -> Result<Vec<Rule>, String> {
@@ -176,7 +176,7 @@ fn grant(resource: Resource, is_prefix: bool, name: &str, fields: &[(String, Val
 /// # Errors
 /// As for [`parse`].
 pub(crate) fn translated(text: &str) -> Result<String, String> {
-    let items = hcl::parse(text).map_err(|told| format!("{TOLD}{told}"))?;
+    let items = hcl::parse_rules(text).map_err(|told| format!("{TOLD}{told}"))?;
     // one by one, so that they keep their order
     let rules = items.iter().map(|item| read(std::slice::from_ref(item))).collect::<Result<Vec<_>, _>>()?;
     let written = rules.into_iter().flatten().map(|rule| {

@@ -1,65 +1,134 @@
-//! The text of rules: HCL in its first version, or JSON, read into texts, lists and objects. Errors have the words and places that Consul gives.
+//! A parser for HCL version 1, the syntax of Consul's configuration files and ACL rules. JSON is valid HCL.
+//!
+//! The result keeps the order of keys and repeated keys; what those mean is up to the caller. Errors have Consul's
+//! wording and positions.
 
-use serde_json::Value as Json;
+use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 
 /// How deep objects and lists may be nested: what is deeper is refused before it fills the stack.
 const DEPTH_MAX: usize = 32;
+const TOO_DEEP: &str = "objects and lists are nested too deeply";
 
-/// What a name stands for.
+/// The value of a key.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Value {
+pub enum Value {
+    /// A quoted string or a heredoc, unescaped.
     Text(String),
-    /// A number or a truth, as written.
+    /// A number, a boolean or JSON's null, as written.
     Word(String),
+    /// A list.
     List(Vec<Value>),
-    /// Names may repeat.
+    /// A block or an object. Keys may repeat, and `a "b" { … }` is `a { b { … } }`.
     Object(Vec<(String, Value)>),
 }
 
-/// Reads a text into its outermost names and what they stand for.
+/// A syntax error, with its line and column.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct SyntaxError(String);
+
+/// Parses a document in HCL or JSON into its top-level keys and their values.
 ///
 /// # Errors
-/// What is wrong, and where.
-pub(super) fn parse(text: &str) -> Result<Vec<(String, Value)>, String> {
-    if text.trim_start().starts_with('{') {
-        return json(text);
+/// The text is not valid.
+pub fn parse(text: &str) -> Result<Vec<(String, Value)>, SyntaxError> {
+    if is_json(text) { parse_json(text) } else { parse_native(text, false) }
+}
+
+/// Parses ACL rules. Stored policies must keep their meaning, so two things differ from [`parse`]: an unfinished last
+/// assignment is ignored, as in Consul, and of a repeated key in JSON only the last counts.
+pub(crate) fn parse_rules(text: &str) -> Result<Vec<(String, Value)>, SyntaxError> {
+    if !is_json(text) {
+        return parse_native(text, true);
     }
-    let mut reader = Reader { letters: Letters::new(text), again: None, depth: 0 };
+    top_level(serde_json::from_str::<serde_json::Value>(text).and_then(Value::deserialize))
+}
+
+/// Parses a document that must be JSON.
+///
+/// # Errors
+/// The text is not a JSON object.
+pub fn parse_json(text: &str) -> Result<Vec<(String, Value)>, SyntaxError> {
+    top_level(serde_json::from_str(text))
+}
+
+fn is_json(text: &str) -> bool {
+    text.trim_start().starts_with('{')
+}
+
+fn parse_native(text: &str, allows_unfinished: bool) -> Result<Vec<(String, Value)>, SyntaxError> {
+    let mut reader = Reader { letters: Letters::new(text), again: None, depth: 0, allows_unfinished };
     let items = reader.items(false);
     // a letter that belongs nowhere explains what came of it
     match reader.letters.fault.take() {
-        Some(fault) => Err(fault),
+        Some(fault) => Err(SyntaxError(fault)),
         None => items.map_err(|stop| match stop {
-            Stop::Wrong(told) => told,
-            Stop::End => "At 1:1: EOF token found".to_owned(),
+            Stop::Wrong(told) => SyntaxError(told),
+            Stop::End => SyntaxError("At 1:1: EOF token found".to_owned()),
         }),
     }
 }
 
-fn json(text: &str) -> Result<Vec<(String, Value)>, String> {
-    fn read(value: Json) -> Value {
-        match value {
-            Json::String(text) => Value::Text(text),
-            Json::Array(items) => Value::List(items.into_iter().map(read).collect()),
-            Json::Object(fields) => {
-                Value::Object(fields.into_iter().map(|(name, value)| (name, read(value))).collect())
-            }
-            other => Value::Word(other.to_string()),
-        }
-    }
-    match serde_json::from_str(text) {
-        Ok(value) => match read(value) {
-            Value::Object(items) => Ok(items),
-            _ => Err("At 1:1: object expected".to_owned()),
-        },
+fn top_level(json: serde_json::Result<Value>) -> Result<Vec<(String, Value)>, SyntaxError> {
+    Err(SyntaxError(match json {
+        Ok(Value::Object(items)) => return Ok(items),
+        Ok(_) => "At 1:1: object expected".to_owned(),
         Err(error) if error.is_eof() => {
-            Err(format!("At {}:{}: object expected closing RBRACE got: EOF", error.line(), error.column() + 1))
+            format!("At {}:{}: object expected closing RBRACE got: EOF", error.line(), error.column() + 1)
         }
         Err(error) => {
-            let told = error.to_string();
-            let told = told.split(" at line ").next().unwrap_or_default();
-            Err(format!("At {}:{}: {told}", error.line(), error.column()))
+            let message = error.to_string();
+            let message = message.split(" at line ").next().unwrap_or_default();
+            format!("At {}:{}: {message}", error.line(), error.column())
         }
+    }))
+}
+
+impl<'de> Deserialize<'de> for Value {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(JsonVisitor)
+    }
+}
+
+struct JsonVisitor;
+
+impl<'de> Visitor<'de> for JsonVisitor {
+    type Value = Value;
+
+    fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("a JSON value")
+    }
+
+    fn visit_unit<E>(self) -> Result<Value, E> {
+        Ok(Value::Word("null".to_owned()))
+    }
+
+    fn visit_bool<E>(self, value: bool) -> Result<Value, E> {
+        Ok(Value::Word(value.to_string()))
+    }
+
+    fn visit_i64<E>(self, value: i64) -> Result<Value, E> {
+        Ok(Value::Word(value.to_string()))
+    }
+
+    fn visit_u64<E>(self, value: u64) -> Result<Value, E> {
+        Ok(Value::Word(value.to_string()))
+    }
+
+    fn visit_f64<E>(self, value: f64) -> Result<Value, E> {
+        Ok(Value::Word(format!("{value:?}")))
+    }
+
+    fn visit_str<E>(self, value: &str) -> Result<Value, E> {
+        Ok(Value::Text(value.to_owned()))
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Value, A::Error> {
+        std::iter::from_fn(|| list.next_element().transpose()).collect::<Result<_, _>>().map(Value::List)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Value, A::Error> {
+        std::iter::from_fn(|| map.next_entry().transpose()).collect::<Result<_, _>>().map(Value::Object)
     }
 }
 
@@ -359,6 +428,8 @@ struct Reader<'a> {
     /// A token that was looked at and not taken.
     again: Option<Token>,
     depth: usize,
+    /// Whether the text may end where a value is expected.
+    allows_unfinished: bool,
 }
 
 impl Reader<'_> {
@@ -401,6 +472,7 @@ impl Reader<'_> {
         let value = loop {
             let token = self.next();
             match token.kind {
+                Kind::Name | Kind::Text if self.depth + names.len() > DEPTH_MAX => return wrong(token.at, TOO_DEEP),
                 Kind::Name | Kind::Text => {
                     written.push(token.text.clone());
                     names.push(if token.kind == Kind::Text { token.said } else { token.text });
@@ -441,7 +513,7 @@ impl Reader<'_> {
 
     fn deeper(&mut self, at: Place) -> Result<(), Stop> {
         self.depth += 1;
-        if self.depth > DEPTH_MAX { wrong(at, "objects and lists are nested too deeply") } else { Ok(()) }
+        if self.depth > DEPTH_MAX { wrong(at, TOO_DEEP) } else { Ok(()) }
     }
 
     fn value(&mut self) -> Result<Value, Stop> {
@@ -451,7 +523,8 @@ impl Reader<'_> {
             Kind::Number | Kind::Float | Kind::Truth => Ok(Value::Word(token.text)),
             Kind::Open => self.object(token.at),
             Kind::ListOpen => self.list(token.at),
-            Kind::End => Err(Stop::End),
+            Kind::End if self.allows_unfinished => Err(Stop::End),
+            Kind::End => wrong(token.at, "value expected, got: EOF"),
             kind => {
                 let ((line, column), kind) = (token.at, kind.word());
                 wrong(token.at, &format!("Unknown token: {line}:{column} {kind} {}", token.text))

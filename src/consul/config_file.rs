@@ -1,0 +1,327 @@
+//! Consul's configuration files, in HCL or JSON, read into one JSON form.
+//!
+//! Nothing in a file is dropped silently. A block that is repeated is merged, a list that is repeated is appended, and
+//! an unknown key in a section that controls access is an error: an agent must never start more open than its files say.
+
+use std::fs::File;
+use std::io::{self, Read};
+use std::path::{Path, PathBuf};
+
+use serde_json::{Map, Value};
+
+use crate::hcl;
+
+/// The size limit of one file. Thousands of service definitions take less; a log or a device named by mistake is refused.
+const FILE_BYTES_MAX: u64 = 16 << 20;
+
+/// Keys whose value is a list of blocks. Each repeated block is one element.
+const BLOCK_LISTS: [&str; 7] = ["services", "checks", "watches", "segments", "upstreams", "paths", "bootstrap"];
+/// Keys that define one element of a list, with the key of that list.
+const SINGULARS: [(&str, &str); 2] = [("service", "services"), ("check", "checks")];
+
+/// The beginnings of the keys that control access: ACLs, TLS and listeners.
+const ACCESS_PREFIXES: [&str; 7] = ["acl", "tls", "verify_", "http_config", "unix_sockets", "addresses", "ports"];
+/// Consul's keys with those beginnings, apart from the sections of `tls`. A final `*` stands for any rest.
+const ACCESS_KEYS: &str = "acl.enabled acl.default_policy acl.down_policy acl.policy_ttl acl.role_ttl acl.token_ttl \
+    acl.disabled_ttl acl.enable_key_list_policy acl.enable_token_replication acl.enable_token_persistence \
+    acl.msp_disable_bootstrap acl.tokens.initial_management acl.tokens.master acl.tokens.default acl.tokens.agent \
+    acl.tokens.agent_recovery acl.tokens.agent_master acl.tokens.replication acl.tokens.dns \
+    acl.tokens.config_file_service_registration acl.tokens.managed_service_provider.* acl_agent_master_token \
+    acl_agent_token acl_datacenter acl_default_policy acl_down_policy acl_enable_key_list_policy acl_enforce_version_8 \
+    acl_master_token acl_replication_token acl_token acl_ttl tls_cipher_suites tls_min_version \
+    tls_prefer_server_cipher_suites verify_incoming verify_incoming_https verify_incoming_rpc verify_outgoing \
+    verify_server_hostname http_config.block_endpoints http_config.allow_write_http_from http_config.use_cache \
+    http_config.max_header_bytes http_config.read_timeout http_config.read_header_timeout http_config.write_timeout \
+    http_config.idle_timeout http_config.response_headers.* unix_sockets.user unix_sockets.group unix_sockets.mode \
+    addresses.dns addresses.http addresses.https addresses.grpc addresses.grpc_tls addresses.rpc ports.dns ports.http \
+    ports.https ports.grpc ports.grpc_tls ports.rpc ports.serf_lan ports.serf_wan ports.server ports.proxy_min_port \
+    ports.proxy_max_port ports.sidecar_min_port ports.sidecar_max_port ports.expose_min_port ports.expose_max_port";
+const TLS_SECTIONS: [&str; 4] = ["tls.defaults.", "tls.https.", "tls.grpc.", "tls.internal_rpc."];
+const TLS_KEYS: &str = "ca_file ca_path cert_file key_file tls_min_version tls_cipher_suites verify_incoming \
+    verify_outgoing verify_server_hostname use_auto_cert";
+/// Keys that restrict access, and have no effect outside their own section.
+const RESTRICTING_KEYS: [&str; 3] = ["default_policy", "block_endpoints", "allow_write_http_from"];
+
+/// The settings of one file.
+pub type Settings = Map<String, Value>;
+
+/// The syntax of a configuration file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Format {
+    /// HCL, version 1. JSON is valid HCL.
+    Hcl,
+    /// JSON only.
+    Json,
+}
+
+impl Format {
+    /// Returns the format that a file extension or `-config-format` names.
+    pub fn named(name: &str) -> Option<Self> {
+        match name {
+            "hcl" => Some(Self::Hcl),
+            "json" => Some(Self::Json),
+            _ => None,
+        }
+    }
+
+    fn of(path: &Path) -> Option<Self> {
+        Self::named(path.extension()?.to_str()?)
+    }
+}
+
+/// A configuration file cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum Error {
+    /// The file or directory cannot be read.
+    #[error("cannot read {}: {error}", path.display())]
+    Read {
+        /// The file or directory.
+        path: PathBuf,
+        /// The system's error.
+        error: io::Error,
+    },
+    /// The text is not valid in its format.
+    #[error("failed to parse {origin}: {message}")]
+    Syntax {
+        /// The file's name.
+        origin: String,
+        /// The mistake and its position.
+        message: String,
+    },
+}
+
+/// The entries of a configuration directory, each list in lexical order.
+#[derive(Debug, Default)]
+pub struct Listing {
+    /// The files to read.
+    pub files: Vec<PathBuf>,
+    /// Subdirectories, and files with other extensions.
+    pub skipped: Vec<PathBuf>,
+}
+
+/// Returns the files that `path` stands for: itself, or those in the directory that end with `.hcl` or `.json`. With
+/// `format`, all files in the directory count.
+///
+/// # Errors
+/// The directory cannot be listed completely.
+pub fn list(path: &Path, format: Option<Format>) -> Result<Listing, Error> {
+    if !path.is_dir() {
+        return Ok(Listing { files: vec![path.to_owned()], skipped: Vec::new() });
+    }
+    let entries = path.read_dir().and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
+    let mut entries: Vec<PathBuf> = entries.map_err(|error| Error::Read { path: path.to_owned(), error })?;
+    entries.sort();
+    let is_read = |entry: &PathBuf| !entry.is_dir() && format.or(Format::of(entry)).is_some();
+    let (files, skipped) = entries.into_iter().partition(is_read);
+    Ok(Listing { files, skipped })
+}
+
+/// Reads a file in `format`, or else in the format of its extension, or else as HCL.
+///
+/// # Errors
+/// The file cannot be read, is too large, or is not valid.
+pub fn read(path: &Path, format: Option<Format>) -> Result<Settings, Error> {
+    let failed = |error| Error::Read { path: path.to_owned(), error };
+    let mut bytes = Vec::new();
+    File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)).map_err(failed)?;
+    if bytes.len() as u64 > FILE_BYTES_MAX {
+        return Err(failed(io::Error::other(format!("the file is larger than {} MiB", FILE_BYTES_MAX >> 20))));
+    }
+    let text = String::from_utf8(bytes).map_err(|_| failed(io::Error::other("the file is not in UTF-8")))?;
+    parse(&text, format.or(Format::of(path)).unwrap_or(Format::Hcl), &path.display().to_string())
+}
+
+/// Parses the text of a configuration file; `origin` names the file in errors.
+///
+/// # Errors
+/// The text is not valid.
+pub fn parse(text: &str, format: Format, origin: &str) -> Result<Settings, Error> {
+    // Windows editors write a byte order mark
+    let text = text.trim_start_matches('\u{feff}');
+    let items = match format {
+        _ if text.trim().is_empty() => Ok(Vec::new()),
+        Format::Hcl => hcl::parse(text),
+        Format::Json => hcl::parse_json(text),
+    };
+    let settings = items.map_err(|error| error.to_string()).and_then(|items| object(items, false));
+    settings.map_err(|message| Error::Syntax { origin: origin.to_owned(), message })
+}
+
+/// Converts the items of a block. `is_definition` holds inside a service, a check or a watch.
+fn object(items: Vec<(String, hcl::Value)>, is_definition: bool) -> Result<Settings, String> {
+    let mut fields = Map::new();
+    for (key, value) in items {
+        let is_list = BLOCK_LISTS.iter().any(|list| key.eq_ignore_ascii_case(list));
+        let plural = SINGULARS.iter().find(|(one, _)| key.eq_ignore_ascii_case(one)).map(|(_, plural)| *plural);
+        let is_inside = is_definition || is_list || plural.is_some();
+        let (key, value) = match (convert(value, is_inside)?, plural) {
+            (block @ Value::Object(_), _) if is_list => (key, Value::Array(vec![block])),
+            (block @ Value::Object(_), Some(plural)) if fields.contains_key(&key) => {
+                (plural.to_owned(), Value::Array(vec![block]))
+            }
+            (Value::Array(blocks), Some(plural)) if is_blocks(&blocks) => (plural.to_owned(), Value::Array(blocks)),
+            // converters from HCL to JSON write each block as a list of blocks
+            (Value::Array(blocks), None) if !is_inside && is_blocks(&blocks) => {
+                blocks.into_iter().try_for_each(|block| merge(&mut fields, key.clone(), block))?;
+                continue;
+            }
+            (value, _) => (key, value),
+        };
+        merge(&mut fields, key, value)?;
+    }
+    // repeated definitions stay in one list and in their order, as the IDs of checks are numbered
+    for (one, plural) in SINGULARS {
+        if fields.get(one).is_some_and(Value::is_object)
+            && fields.get(plural).is_some_and(Value::is_array)
+            && let (Some(first), Some(Value::Array(rest))) = (fields.remove(one), fields.get_mut(plural))
+        {
+            rest.insert(0, first);
+        }
+    }
+    Ok(fields)
+}
+
+fn is_blocks(items: &[Value]) -> bool {
+    !items.is_empty() && items.iter().all(Value::is_object)
+}
+
+/// Adds a key to a block: blocks merge, lists append, null changes nothing, and of two other values the later counts.
+fn merge(fields: &mut Settings, key: String, value: Value) -> Result<(), String> {
+    match (fields.get_mut(&key), value) {
+        (Some(_), Value::Null) => {}
+        (Some(Value::Object(known)), Value::Object(more)) => {
+            more.into_iter().try_for_each(|(key, value)| merge(known, key, value))?;
+        }
+        (Some(Value::Array(known)), Value::Array(more)) => known.extend(more),
+        (Some(Value::Object(_) | Value::Array(_)), _) => {
+            return Err(format!("{key:?} is set twice, to values of different types"));
+        }
+        (_, value) => drop(fields.insert(key, value)),
+    }
+    Ok(())
+}
+
+fn convert(value: hcl::Value, is_definition: bool) -> Result<Value, String> {
+    Ok(match value {
+        hcl::Value::Text(text) => Value::String(text),
+        hcl::Value::Word(word) => literal(&word).ok_or_else(|| "a value without quotes is not a number".to_owned())?,
+        hcl::Value::List(items) => {
+            Value::Array(items.into_iter().map(|item| convert(item, is_definition)).collect::<Result<_, _>>()?)
+        }
+        hcl::Value::Object(items) => Value::Object(object(items, is_definition)?),
+    })
+}
+
+/// Returns the value of a boolean, a number or JSON's null. HCL also has hexadecimal and octal integers.
+fn literal(word: &str) -> Option<Value> {
+    serde_json::from_str(word).ok().or_else(|| {
+        let (sign, digits) = word.strip_prefix('-').map_or((1, word), |digits| (-1, digits));
+        let integer = match digits.strip_prefix("0x").or_else(|| digits.strip_prefix("0X")) {
+            Some(digits) => u32::from_str_radix(digits, 16),
+            None if digits.contains('.') => return serde_json::Number::from_f64(word.parse().ok()?).map(Value::Number),
+            None => u32::from_str_radix(digits, 8),
+        };
+        Some((sign * i64::from(integer.ok()?)).into())
+    })
+}
+
+/// Returns the keys that seem to control access but are not Consul's, such as `acl.enable` or `acls.enabled`.
+pub fn unknown_access_keys(settings: &Settings) -> Vec<String> {
+    fn collect(prefix: &str, fields: &Settings, unknown: &mut Vec<String>) {
+        for (key, value) in fields {
+            let path = format!("{prefix}{}", key.to_ascii_lowercase());
+            match value {
+                Value::Null => {}
+                // these hold the user's own keys
+                _ if matches!(path.as_str(), "service" | "check" | "node_meta" | "config_entries") => {}
+                Value::Object(inner) => collect(&format!("{path}."), inner, unknown),
+                _ if is_about_access(&path) && !is_access_key(&path) => unknown.push(path),
+                _ => {}
+            }
+        }
+    }
+    let mut unknown = Vec::new();
+    collect("", settings, &mut unknown);
+    unknown
+}
+
+fn is_about_access(path: &str) -> bool {
+    let last = path.rsplit('.').next().unwrap_or_default();
+    ACCESS_PREFIXES.iter().any(|prefix| path.starts_with(prefix)) || RESTRICTING_KEYS.contains(&last)
+}
+
+fn is_access_key(path: &str) -> bool {
+    let matches = |key: &str| key.strip_suffix('*').map_or(key == path, |prefix| path.starts_with(prefix));
+    match TLS_SECTIONS.iter().find_map(|section| path.strip_prefix(section)) {
+        Some(key) => TLS_KEYS.split_whitespace().any(|known| known == key),
+        None => ACCESS_KEYS.split_whitespace().any(matches),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rand_xoshiro::Xoshiro256PlusPlus;
+    use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+    use serde_json::json;
+
+    use super::*;
+
+    fn settings(text: &str) -> Result<Value, String> {
+        parse(text, Format::Hcl, "test").map(Value::Object).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn hcl_and_json_give_the_same_settings() {
+        let expected = json!({
+            "server": true, "ports": { "http": -1, "dns": 53, "https": 8 }, "recursors": ["a", "b"],
+            "acl": { "enabled": true, "tokens": { "default": "d" } },
+            "services": [{ "name": "web", "checks": [{ "ttl": "1s" }, { "ttl": "2s" }] }, { "name": "db" }],
+            "watches": [{ "type": "key" }],
+        });
+        let hcl = "\u{feff}server = true # a comment\r\nports { http = -1, dns = 0x35, https = 010 }
+            recursors = [\"a\",] recursors = [\"b\"]
+            acl { enabled = true } acl \"tokens\" { default = \"d\" }
+            service { name = \"web\" check { ttl = \"1s\" } check { ttl = \"2s\" } } service = { name = \"db\" }
+            watches { type = \"key\" }";
+        assert_eq!(settings(hcl), Ok(expected.clone()));
+        assert_eq!(settings(&expected.to_string()), Ok(expected));
+    }
+
+    #[test]
+    fn a_repeated_block_keeps_the_earlier_keys() {
+        for text in [
+            r#"{"acl":{"enabled":true},"acl":{"default_policy":"deny"}}"#,
+            r#"{"acl":[{"enabled":true},{"default_policy":"deny","enabled":null}]}"#,
+            r#"acl = [{ enabled = true }] acl { default_policy = "deny" }"#,
+        ] {
+            assert_eq!(settings(text), Ok(json!({ "acl": { "enabled": true, "default_policy": "deny" } })), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_truncated_or_contradictory_file_is_refused() {
+        for text in ["acl = ", "acl = [{ enabled = true },", "acl { enabled = true", "acl {} acl = 1", "a = 1x", "[]"] {
+            assert!(settings(text).is_err(), "{text}");
+        }
+        assert!(settings(&format!("{}{{}}", "a ".repeat(100_000))).unwrap_err().contains("nested too deeply"));
+        assert!(parse("acl {}", Format::Json, "test").is_err());
+    }
+
+    #[test]
+    fn no_text_makes_the_reader_panic() {
+        let pieces: Vec<&str> = "a |service |check |checks |= |{|}|[|]|,|\"x\"|\"|0x|-|1|.5|true|<<E\n|E\n|#|/*|\n|é|:"
+            .split('|')
+            .collect();
+        let mut random = Xoshiro256PlusPlus::seed_from_u64(45);
+        let mut valid = 0;
+        for _ in 0..50_000 {
+            let len = random.next_u64() % 10;
+            let text: String = (0..len).map(|_| pieces[random.next_u64() as usize % pieces.len()]).collect();
+            if let Ok(first) = settings(&text) {
+                assert_eq!(settings(&first.to_string()), Ok(first), "{text}");
+                valid += 1;
+            }
+        }
+        assert!(valid > 1000, "{valid}");
+    }
+}
