@@ -56,6 +56,7 @@ pub use rights::lend;
 
 use crate::node::error::HandleError;
 use crate::sys::journal::{self, Priority};
+use crate::types::escape;
 use hasup_chaos::operator;
 
 /// A command did not do what was asked.
@@ -118,7 +119,7 @@ pub fn report(error: &CliError, json: bool) -> ExitCode {
         serde_json::json!({"error": {"code": code, "message": text}}).to_string()
     } else {
         // In the journal, this is the line that `journalctl -p err` must find.
-        let line = format!("hasup: {text}");
+        let line = format!("hasup: {}", escape::page(&text));
         if journal::reads_stderr() { journal::stamped(Priority::Error, &line) } else { line }
     };
     // Nobody is left to tell when the terminal is gone.

@@ -6,7 +6,8 @@ use std::io::{self, IsTerminal};
 use tracing::field::{Field, Visit};
 use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber};
-use tracing_subscriber::fmt::format::{FmtSpan, Format, Writer};
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FmtSpan, Format, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
@@ -15,6 +16,7 @@ use tracing_subscriber::{EnvFilter, Layer, layer};
 use crate::config::{LogConfig, LogFormat};
 use crate::sys::journal::{self, Priority};
 use crate::sys::log_tap::{self, Line};
+use crate::types::escape;
 
 /// Logs cannot be set up.
 #[derive(Debug, thiserror::Error)]
@@ -63,12 +65,23 @@ pub fn init(log: &LogConfig) -> Result<(), TelemetryError> {
         (LogFormat::Json, false) => lines.json().boxed(),
         (LogFormat::Text, true) => {
             let line = JournalLine(Format::default().without_time().with_level(false).with_ansi(false));
-            lines.event_format(line).boxed()
+            lines.fmt_fields(EscapedFields).event_format(line).boxed()
         }
-        (LogFormat::Text, false) => lines.boxed(),
+        (LogFormat::Text, false) => lines.fmt_fields(EscapedFields).boxed(),
     };
     let logs = tracing_subscriber::registry().with(lines.with_filter(filter)).with(Tap.with_filter(Heard));
     tracing::subscriber::set_global_default(logs).map_err(TelemetryError::Twice)
+}
+
+/// Writes the message and the fields of an event on one line and without control characters: they may hold users' text.
+struct EscapedFields;
+
+impl<'writer> FormatFields<'writer> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut out: Writer<'writer>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        out.write_str(&escape::page(&text).replace('\n', "\\n"))
+    }
 }
 
 /// Hands on what is logged to those who listen from outside, see [`log_tap`].
@@ -176,6 +189,18 @@ mod tests {
         fn flush(&mut self) -> io::Result<()> {
             Ok(())
         }
+    }
+
+    #[test]
+    fn an_event_is_one_line_without_control_characters() {
+        let lines = Lines::default();
+        let kept = lines.clone();
+        let log = tracing_subscriber::fmt().with_ansi(false).with_writer(move || kept.clone());
+        tracing::subscriber::with_default(log.fmt_fields(EscapedFields).finish(), || {
+            tracing::warn!(path = %"a\u{1b}[2J\rb", "first\nforged");
+        });
+        let logged = String::from_utf8(lines.0.lock().unwrap().clone()).unwrap();
+        assert!(logged.ends_with("first\\nforged path=a\\u{1b}[2J\\rb\n"), "{logged}");
     }
 
     #[test]

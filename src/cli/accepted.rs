@@ -1,7 +1,5 @@
 //! Whether PostgreSQL accepts the settings that it is to start with on this machine: asked before anything is started or stopped.
 
-use std::io::Write;
-
 use super::local::{Local, owner};
 use super::{CliError, rights};
 use crate::app;
@@ -26,7 +24,7 @@ pub(super) fn require(local: &Local, adoption: Option<&Adoption>) -> Result<(), 
         }
         Err(error) => {
             // nobody is left to tell when the terminal is gone
-            let _ = writeln!(std::io::stderr(), "could not check PostgreSQL's settings: {error:#}");
+            let _ = super::show::note(&format!("could not check PostgreSQL's settings: {error:#}"));
             Ok(())
         }
     }

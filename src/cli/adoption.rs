@@ -56,7 +56,7 @@ pub(super) fn adoptable(
     if let Some(running) = found.running.as_ref().filter(|it| !allowed.stop_running || it.ended_by.is_some()) {
         return Err(CliError::Refused(to_be_stopped(&found, running, &notes)));
     }
-    notes.iter().try_for_each(|note| writeln!(std::io::stderr(), "{note}")).context("write to standard error")?;
+    notes.iter().try_for_each(|note| super::show::note(note))?;
     if let Some(unlogged) = found.unlogged.as_ref().filter(|_| !allowed.empty_unlogged)
         && !is_accepted()?
     {

@@ -11,6 +11,7 @@ use super::show::Out;
 use crate::ha::record::MemberKind;
 use crate::ha::state::NodeState;
 use crate::node::status::{CONSENSUS, DISK_SPACE, Status};
+use crate::types::escape;
 
 /// Below this many days a certificate is worth a warning: it renews itself long before.
 const CERTIFICATE_DAYS: i64 = 14;
@@ -44,7 +45,7 @@ pub(super) async fn run(cli: &Cli, out: Out) -> Result<ExitCode, CliError> {
         }
         Err(error) => (Verdict::Unknown, vec![error.to_string()]),
     };
-    let text = format!("HASUP {}: {}", verdict.word(), reasons.join("; "));
+    let text = format!("HASUP {}: {}", verdict.word(), escape::line(&reasons.join("; ")));
     out.answer(&json!({"verdict": verdict.word(), "reasons": reasons}), &text)?;
     Ok(ExitCode::from(verdict as u8))
 }

@@ -64,7 +64,7 @@ pub(super) async fn run(cli: &Cli, out: Out) -> Result<ExitCode, CliError> {
                     access_text(info)
                 }
                 (Command::Salvage { command: Some(salvage::SalvageCommand::Export(_)) }, Answer::SalvageRows(rows)) => {
-                    rows.script.clone()
+                    return out.export(&answer, &rows.script).map(|()| ExitCode::SUCCESS);
                 }
                 _ => text(&answer),
             };

@@ -21,7 +21,7 @@ use super::args::{Cli, NodeFlags, PullFlags, Reach};
 use super::difference::{difference, plain};
 use super::local::{self, Local};
 use super::prompt::is_agreed;
-use super::show::Out;
+use super::show::{Out, note};
 use super::up::LOOK_EVERY;
 use super::{CliError, files, systemd};
 use crate::config::{Config, Secret};
@@ -136,10 +136,6 @@ fn read_if_there(path: &Path) -> anyhow::Result<Option<Vec<u8>>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error).with_context(|| format!("read {}", path.display())),
     }
-}
-
-fn note(text: &str) -> anyhow::Result<()> {
-    writeln!(io::stderr(), "{text}").context("write to standard error")
 }
 
 /// `hasup config pull`.

@@ -180,7 +180,7 @@ fn status_text(info: &FilesInfo) -> String {
     let mut text = table(&["DIRECTORY", "NODE", "ROLE", "FILES", "SIZE", "STATE"], &rows);
     for one in &info.files {
         if let Some(trouble) = &one.trouble {
-            text += &format!("\n{} on {}: {trouble}\n", one.name, one.node);
+            text += &format!("\n{} on {}: {}\n", one.name, one.node, plain(trouble));
         }
         if one.held > 0 {
             text += &format!(

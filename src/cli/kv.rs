@@ -9,7 +9,7 @@ use anyhow::Context;
 use serde::Serialize;
 
 use super::args::{Cli, KvCommand};
-use super::show::Out;
+use super::show::{Out, lines};
 use super::{CliError, cluster, local};
 use crate::http::client::Client;
 use crate::node::error::{ErrorCode, HandleError};
@@ -89,10 +89,10 @@ impl<'a> Step<'a> {
     fn text(&self) -> String {
         let changed = self.found.entries.iter().filter(|entry| self.changed.contains(&entry.key.as_str()));
         let changed = changed.map(|entry| {
-            format!("{}  {}  {}\n", entry.key, entry.modify_index, String::from_utf8_lossy(&entry.value).trim_end())
+            format!("{}  {}  {}", entry.key, entry.modify_index, String::from_utf8_lossy(&entry.value).trim_end())
         });
         // no value has such an index
-        changed.chain(self.deleted.iter().map(|key| format!("{key}  -  (deleted)\n"))).collect()
+        lines("", changed.chain(self.deleted.iter().map(|key| format!("{key}  -  (deleted)"))))
     }
 }
 

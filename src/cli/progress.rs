@@ -6,6 +6,7 @@ use anyhow::Context;
 
 use super::CliError;
 use crate::node::progress::{LongWork, ProgressStatus};
+use crate::types::escape;
 
 /// Tells on standard error how far long work is: in one line on a terminal, elsewhere in a line for each tenth.
 #[derive(Debug, Default)]
@@ -42,7 +43,7 @@ impl ProgressLine {
         }
         self.shown.clone_from(text);
         // to the line's beginning, and what is left of the former line is erased
-        Some(format!("\r  {text}\x1b[K"))
+        Some(format!("\r  {}\x1b[K", escape::line(text)))
     }
 
     /// Returns a line, where a tenth has passed since the last one.
@@ -53,7 +54,7 @@ impl ProgressLine {
             return None;
         }
         self.tenth = tenth;
-        Some(format!("  {}\n", progress.text))
+        Some(format!("  {}\n", escape::line(&progress.text)))
     }
 }
 

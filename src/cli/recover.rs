@@ -100,7 +100,7 @@ fn asked(info: &RecoveryInfo, command: &str) -> Result<Vec<String>, CliError> {
             off.join(",")
         )));
     }
-    writeln!(std::io::stderr(), "{}", meaning(info)).context("write to standard error")?;
+    writeln!(std::io::stderr(), "{}", crate::types::escape::page(&meaning(info))).context("write to standard error")?;
     let typed = line(&format!("Type the names of the nodes that are off ({}): ", off.join(" ")))?;
     Ok(typed.split([' ', ',']).filter(|word| !word.is_empty()).map(str::to_owned).collect())
 }

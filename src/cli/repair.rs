@@ -1,7 +1,6 @@
 //! `hasup repair`: a node whose Raft log is lost or damaged gets the log of the others, and keeps its database.
 //! With `--from`, a running node replaces its diverged state by that of another member.
 
-use std::io::Write;
 use std::time::Duration;
 
 use anyhow::Context;
@@ -11,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use super::args::{Cli, NodeFlags};
 use super::here;
 use super::local::{self, Local};
-use super::show::Out;
+use super::show::{Out, note};
 use super::up::LOOK_EVERY;
 use super::{CliError, systemd};
 use crate::app::lock::LockError;
@@ -90,8 +89,7 @@ pub(super) async fn run(cli: &Cli, out: Out) -> Result<(), CliError> {
         }
         if told != error.message {
             told.clone_from(&error.message);
-            writeln!(std::io::stderr(), "waiting for a majority of the nodes without {name}: {told}")
-                .context("write to standard error")?;
+            note(&format!("waiting for a majority of the nodes without {name}: {told}"))?;
         }
         sleep(ASK_EVERY).await;
     }

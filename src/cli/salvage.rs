@@ -13,6 +13,7 @@ use super::{CliError, prompt};
 use crate::node::handle::Request;
 use crate::node::salvage::{FILES, Salvage, SalvageInfo, SalvageRow, SalvageRows};
 use crate::postgres::lost::OnConflict;
+use crate::types::escape::line;
 
 /// `hasup salvage`.
 #[derive(Debug, Subcommand)]
@@ -145,16 +146,11 @@ pub(super) async fn files(cli: &Cli, command: &SalvageCommand, out: Out) -> Resu
         }
         SalvageCommand::List | SalvageCommand::Show(_) | SalvageCommand::Shell(_) | SalvageCommand::Dump(_) => {
             let more = found.count - found.paths.len() as u64;
-            let paths = found.paths.iter().map(|path| format!("{folder}/{path}"));
+            let paths = found.paths.iter().map(|path| line(&format!("{folder}/{path}")).into_owned());
             paths.chain((more > 0).then(|| format!("and {more} more"))).collect::<Vec<_>>().join("\n")
         }
     };
     out.answer(&found, &text)
-}
-
-/// Returns a line of text, whatever a name or a value has in it.
-fn line(text: &str) -> String {
-    text.chars().flat_map(|c| if c.is_control() { c.escape_default().collect::<Vec<_>>() } else { vec![c] }).collect()
 }
 
 fn is_only_wal(info: &SalvageInfo) -> bool {
@@ -163,7 +159,7 @@ fn is_only_wal(info: &SalvageInfo) -> bool {
 
 /// Returns what an operator can do with the kept database of `info`, if there is one.
 fn database_advice(info: &SalvageInfo) -> Option<String> {
-    let (id, path) = (&info.id, line(&info.database.as_ref()?.to_string_lossy()));
+    let (id, path) = (&info.id, line(&info.database.as_ref()?.to_string_lossy()).into_owned());
     let state = match info.is_waiting {
         true => format!("the node waits for disk space to keep its database; `hasup salvage drop {id}` gives it up"),
         false => format!("the whole database is kept in {path}"),
@@ -178,17 +174,16 @@ pub(super) fn list(salvage: &Salvage) -> String {
         let head = [info.id.clone(), info.node.clone(), info.last.clone().unwrap_or_else(|| "-".to_owned())];
         for it in &info.tables {
             let counts = [it.added, it.changed, it.deleted].map(|count| count.to_string());
-            let name = [line(&it.database), line(&it.table)];
+            let name = [it.database.clone(), it.table.clone()];
             rows.push([head.to_vec(), name.to_vec(), counts.to_vec()].concat());
         }
         if info.tables.is_empty() && !is_only_wal(info) {
             rows.push([head.to_vec(), vec!["-".to_owned(); 5]].concat());
         }
     }
-    let files = salvage
-        .files
-        .iter()
-        .map(|one| vec![one.id.clone(), one.node.clone(), line(&one.path.to_string_lossy()), one.count.to_string()]);
+    let files = salvage.files.iter().map(|one| {
+        vec![one.id.clone(), one.node.clone(), one.path.to_string_lossy().into_owned(), one.count.to_string()]
+    });
     let tables = [
         (&["ID", "NODE", "LAST COMMIT", "DATABASE", "TABLE", "ADDED", "CHANGED", "DELETED"][..], rows),
         (&["ID", "NODE", "DIRECTORY", "FILES"], files.collect()),

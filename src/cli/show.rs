@@ -12,7 +12,7 @@ use crate::ha::state::NodeState;
 use crate::node::handle::EventInfo;
 pub(super) use crate::node::status::moment;
 use crate::node::status::{CheckStatus, NodeStatus, Status};
-use crate::types::Size;
+use crate::types::{Size, escape};
 
 /// Standard output, in the form that was asked for.
 #[derive(Debug, Clone, Copy)]
@@ -29,8 +29,13 @@ impl Out {
         self.json
     }
 
-    /// Prints `value` as one JSON document, or `text`.
+    /// Prints `value` as one JSON document, or `text` with its control characters escaped.
     pub(super) fn answer(self, value: &impl Serialize, text: &str) -> Result<(), CliError> {
+        self.export(value, &escape::page(text))
+    }
+
+    /// Prints `value` as one JSON document, or `text` unescaped: for output that a program reads back.
+    pub(super) fn export(self, value: &impl Serialize, text: &str) -> Result<(), CliError> {
         let text = if self.json {
             serde_json::to_string(value).context("write the answer as JSON")?
         } else {
@@ -51,8 +56,20 @@ impl Out {
     }
 }
 
-/// Aligns rows in columns two spaces apart, without trailing spaces.
+/// Prints a message and a line feed to standard error, with its control characters escaped.
+pub(super) fn note(text: &str) -> anyhow::Result<()> {
+    writeln!(std::io::stderr(), "{}", escape::page(text)).context("write to standard error")
+}
+
+/// Returns each item on a line of its own behind `prefix`, whatever characters the item holds.
+pub(super) fn lines(prefix: &str, items: impl IntoIterator<Item = impl AsRef<str>>) -> String {
+    items.into_iter().map(|item| format!("{prefix}{}\n", escape::line(item.as_ref()))).collect()
+}
+
+/// Aligns rows in columns two spaces apart, without trailing spaces. Each cell is escaped, so that it stays on its line.
 pub(super) fn table(header: &[&str], rows: &[Vec<String>]) -> String {
+    let escaped = |row: &Vec<String>| row.iter().map(|cell| escape::line(cell).into_owned()).collect();
+    let rows: &[Vec<String>] = &rows.iter().map(escaped).collect::<Vec<_>>();
     let mut widths: Vec<usize> = header.iter().map(|cell| cell.chars().count()).collect();
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(row) {
@@ -260,9 +277,8 @@ pub(super) fn status(status: &Status, notice: Option<&str>) -> String {
         text += &format!("Planned: {planned}; `hasup switchover --cancel` cancels it\n");
     }
     text += &format!("\n{}", node_table(status));
-    let list = |title: &str, lines: &[String]| {
-        let items: String = lines.iter().map(|line| format!("  {line}\n")).collect();
-        if lines.is_empty() { String::new() } else { format!("\n{title}\n{items}") }
+    let list = |title: &str, items: &[String]| {
+        if items.is_empty() { String::new() } else { format!("\n{title}\n{}", lines("  ", items)) }
     };
     text += &list("warnings:", &cluster.warnings);
     text += &list("notes:", &cluster.notes);
@@ -321,15 +337,13 @@ pub(super) fn history(events: &[EventInfo]) -> String {
         let when = moment(event.at_ms / 1000);
         text += &format!("{} {when} generation {} {} {}", info.id, event.generation, info.node, event.kind);
         if !event.why.step.is_empty() {
-            text += &format!(": {}", event.why.step);
+            text += &format!(": {}", escape::line(&event.why.step));
         }
         if !event.why.rule.is_empty() && !is_numbered(&event.why.rule) {
-            text += &format!(" ({})", event.why.rule);
+            text += &format!(" ({})", escape::line(&event.why.rule));
         }
         text.push('\n');
-        for fact in &event.why.facts {
-            text += &format!("    {fact}\n");
-        }
+        text += &lines("    ", &event.why.facts);
     }
     text
 }

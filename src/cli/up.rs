@@ -1,7 +1,6 @@
 //! What `start` and `join` wait for and print: that the node is up, and how to go on.
 
 use std::collections::BTreeSet;
-use std::io::Write;
 use std::path::Path;
 use std::time::Duration;
 
@@ -10,7 +9,7 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::progress::ProgressLine;
-use super::show::Out;
+use super::show::{Out, note};
 use super::{CliError, cluster, declared};
 use crate::app::Begin;
 use crate::config::Config;
@@ -69,15 +68,14 @@ pub(super) async fn announce_up(
                 told.clone_from(&status.waiting_on);
                 progress.end()?;
                 for line in told.iter().filter(|line| said.insert((*line).clone())) {
-                    writeln!(std::io::stderr(), "{}, waiting for {line}", status.state)
-                        .context("write to standard error")?;
+                    note(&format!("{}, waiting for {line}", status.state))?;
                 }
             }
             let own = format!("{}: ", status.me);
             for warning in status.cluster.warnings.iter().filter(|warning| warning.starts_with(&own)) {
                 if warned.insert(warning.clone()) {
                     progress.end()?;
-                    writeln!(std::io::stderr(), "warning: {warning}").context("write to standard error")?;
+                    note(&format!("warning: {warning}"))?;
                 }
             }
             progress.tell(status.progress.as_ref())?;

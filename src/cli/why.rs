@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::moment::{self, parse_span};
-use super::show::moment as shown;
+use super::show::{lines, moment as shown};
 use crate::ha::why::{Fact, Why};
 use crate::node::handle::{Logs, NodeLine, Request};
 use crate::sys::clock::wall_now;
@@ -44,7 +44,7 @@ fn exactly(at_ms: u64) -> String {
 }
 
 fn rows(title: &str, facts: &[Fact]) -> String {
-    let rows: String = facts.iter().map(|it| format!("  {} {}: {}\n", exactly(it.at_ms), it.node, it.text)).collect();
+    let rows = lines("  ", facts.iter().map(|it| format!("{} {}: {}", exactly(it.at_ms), it.node, it.text)));
     if rows.is_empty() { rows } else { format!("\n{title}\n{rows}") }
 }
 
@@ -61,10 +61,10 @@ pub(super) fn why(why: &Why) -> String {
     };
     let parts = [("why", &why.cause), ("rule", &why.rule), ("done", &why.step), ("setting", &why.setting)];
     for (name, part) in parts.into_iter().filter(|(_, part)| !part.is_empty()) {
-        text += &format!("{name}: {part}\n");
+        text += &lines("", [format!("{name}: {part}")]);
     }
     if !why.waiting_on.is_empty() {
-        let waits: String = why.waiting_on.iter().map(|what| format!("  {what}\n")).collect();
+        let waits = lines("  ", &why.waiting_on);
         text += &format!("\nno node takes writes now:\n{waits}");
     }
     text += &rows("what was seen:", &why.facts);
@@ -72,7 +72,7 @@ pub(super) fn why(why: &Why) -> String {
     text += &rows("what each node last said of itself:", &why.states);
     text += &rows("work that was interrupted:", &why.jobs);
     if !why.missing.is_empty() {
-        let missing: String = why.missing.iter().map(|what| format!("  {what}\n")).collect();
+        let missing = lines("  ", &why.missing);
         text += &format!("\nnot known:\n{missing}");
     }
     text
@@ -82,10 +82,9 @@ pub(super) fn why(why: &Why) -> String {
 pub(super) fn logs(logs: &Logs) -> String {
     let row = |NodeLine { node, line }: &NodeLine| {
         let fields: String = line.fields.iter().map(|(name, value)| format!(" {name}={value}")).collect();
-        format!("{} {node} {:>5} {}{fields}\n", exactly(line.at_ms), line.level, line.text)
+        format!("{} {node} {:>5} {}{fields}", exactly(line.at_ms), line.level, line.text)
     };
-    let missing = logs.missing.iter().map(|what| format!("# {what}\n"));
-    logs.lines.iter().map(row).chain(missing).collect()
+    lines("", logs.lines.iter().map(row)) + &lines("# ", &logs.missing)
 }
 
 #[cfg(test)]
@@ -140,5 +139,18 @@ not known:
             logs(&Logs { lines, missing: vec!["n3 is away".to_owned()] }),
             "1970-01-01T00:00:00.001Z n2  WARN odd a=1\n# n3 is away\n"
         );
+    }
+
+    #[test]
+    fn text_of_users_forges_no_line_and_steers_no_terminal() {
+        let text = || "a\u{1b}[2J\nforged".to_owned();
+        let facts = vec![Fact { at_ms: 0, node: "n1".to_owned(), text: text() }];
+        let page =
+            why(&Why { cause: text(), waiting_on: vec![text()], facts, missing: vec![text()], ..Why::default() });
+        let line = LogLine { text: text(), fields: [("path".to_owned(), text())].into(), ..LogLine::default() };
+        let log = logs(&Logs { lines: vec![NodeLine { node: "n1".to_owned(), line }], missing: vec![text()] });
+        for (printed, count) in [(page, 4), (log, 3)] {
+            assert_eq!(printed.matches(r"a\u{1b}[2J\nforged").count(), count, "{printed}");
+        }
     }
 }

@@ -4,6 +4,7 @@
 //! generation, a PostgreSQL timeline is no generation either, and an instant on the boot-time clock is no wall-clock time.
 
 mod called;
+pub mod escape;
 mod ids;
 mod mode;
 mod size;

@@ -4,13 +4,14 @@ use std::net::IpAddr;
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use hasup_core::types::escape;
 use regex_lite::Regex;
 use ring::rand::{SecureRandom, SystemRandom};
 use serde_json::{Value, json};
 
 use crate::client::{Ask, Client, Failure};
 use crate::flags::{Flag, Given, number, text, truth};
-use crate::printed::{columns, items, json as indented, say, text as text_of, warn};
+use crate::printed::{columns, items, json as indented, say, say_exact, text as text_of, warn};
 use crate::{Done, Stop};
 
 pub(crate) const MEMBERS: &[Flag] = &[
@@ -214,9 +215,9 @@ pub(crate) async fn maint(given: &Given) -> Done {
         for check in checks.as_object().into_iter().flat_map(|checks| checks.values()) {
             let id = text_of(check, "CheckID");
             if id == "_node_maintenance" {
-                say(format!("Node:\n  Name:   {node}\n  Reason: {}\n", text_of(check, "Notes")));
+                say(format!("Node:\n  Name:   {node}\n  Reason: {}\n", escape::line(text_of(check, "Notes"))));
             } else if id.starts_with("_service_maintenance:") {
-                let (id, reason) = (text_of(check, "ServiceID"), text_of(check, "Notes"));
+                let (id, reason) = (escape::line(text_of(check, "ServiceID")), escape::line(text_of(check, "Notes")));
                 say(format!("Service:\n  ID:     {id}\n  Reason: {reason}\n"));
             }
         }
@@ -280,7 +281,11 @@ pub(crate) async fn monitor(given: &Given) -> Done {
         while let Ok(Some(part)) = begun.part().await {
             rest.extend_from_slice(&part);
             while let Some(end) = rest.iter().position(|byte| *byte == b'\n') {
-                say(&rest[..end]);
+                if given.has("log-json") {
+                    say_exact(&rest[..end])
+                } else {
+                    say(&rest[..end])
+                }
                 rest.drain(..=end);
             }
         }

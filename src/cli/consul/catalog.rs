@@ -132,13 +132,14 @@ pub(crate) async fn services(given: &Given) -> Done {
         warn("No services match the given query - try expanding your search.");
         return Ok(0);
     }
+    let names: Vec<_> = services.keys().map(|name| escape::line(name)).collect();
     if !given.has("tags") {
-        services.keys().for_each(say);
+        names.iter().for_each(|name| say(name.as_bytes()));
         return Ok(0);
     }
-    let rows = services.iter().map(|(name, tags)| {
+    let rows = names.iter().zip(services.values()).map(|(name, tags)| {
         let tags: BTreeSet<&str> = tags.iter().map(String::as_str).collect();
-        (name.as_str(), tags.into_iter().collect::<Vec<_>>().join(",").into_bytes())
+        (&**name, escape::line(&tags.into_iter().collect::<Vec<_>>().join(",")).into_owned().into_bytes())
     });
     say(pairs(&rows.collect::<Vec<_>>(), 6));
     Ok(0)

@@ -8,12 +8,13 @@ use std::path::Path;
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use hasup_consul::parse_base64;
+use hasup_core::types::escape;
 use serde::Serialize;
 use serde_json::{Map, Value};
 
 use crate::client::{Answer, Ask, Client, Failure};
 use crate::flags::{Flag, Given, number, text, truth};
-use crate::printed::{json, pairs, say, text as text_of};
+use crate::printed::{json, pairs, say, say_exact, text as text_of};
 use crate::settings::{reason, unopened};
 use crate::{Done, Stop};
 
@@ -121,7 +122,7 @@ pub(crate) async fn get(given: &Given) -> Done {
         let separator = given.said("separator").unwrap_or("/");
         let ask = Ask::get(&path).with("keys", "").with_some("separator", separator);
         for key in list(&client, ask).await.map_err(unasked)? {
-            say(key.as_str().unwrap_or_default());
+            say_exact(key.as_str().unwrap_or_default());
         }
         return Ok(0);
     }
@@ -130,15 +131,15 @@ pub(crate) async fn get(given: &Given) -> Done {
         let entries = list(&client, Ask::get(&path).with("recurse", "")).await.map_err(unasked)?;
         for (index, entry) in entries.iter().enumerate() {
             if in_detail {
-                say(detailed(entry, in_base64));
+                say_exact(detailed(entry, in_base64));
                 if index + 1 < entries.len() {
-                    say("");
+                    say_exact("");
                 }
             } else if by_keys {
-                say(text_of(entry, "Key"));
+                say_exact(text_of(entry, "Key"));
             } else {
                 let value = if in_base64 { text_of(entry, "Value").as_bytes().to_vec() } else { value_of(entry) };
-                say([text_of(entry, "Key").as_bytes(), b":", &value].concat());
+                say_exact([text_of(entry, "Key").as_bytes(), b":", &value].concat());
             }
         }
         return Ok(0);
@@ -148,9 +149,9 @@ pub(crate) async fn get(given: &Given) -> Done {
         return Err(wrong(format_args!("No key exists at: {}", String::from_utf8_lossy(key))));
     };
     match (in_detail, in_base64) {
-        (true, _) => say(detailed(entry, in_base64)),
-        (false, true) => say(text_of(entry, "Value")),
-        (false, false) => say(value_of(entry)),
+        (true, _) => say_exact(detailed(entry, in_base64)),
+        (false, true) => say_exact(text_of(entry, "Value")),
+        (false, false) => say_exact(value_of(entry)),
     }
     Ok(0)
 }
@@ -283,7 +284,7 @@ pub(crate) async fn export(given: &Given) -> Done {
         flags: &entry["Flags"],
         value: text_of(entry, "Value"),
     });
-    say(json(&shown.collect::<Vec<_>>(), "\t"));
+    say_exact(json(&shown.collect::<Vec<_>>(), "\t"));
     Ok(0)
 }
 
@@ -311,7 +312,7 @@ pub(crate) async fn import(given: &Given) -> Done {
         }
         let done = client.ask(ask).await;
         done.map_err(|error| wrong(format_args!("Failed writing data for key {key}: {error}")))?;
-        say(format!("Imported: {key}"));
+        say(format!("Imported: {}", escape::line(&key)));
     }
     Ok(0)
 }

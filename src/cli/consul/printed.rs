@@ -2,19 +2,26 @@
 
 use std::io::Write;
 
+use hasup_core::types::escape;
 use serde::Serialize;
 use serde_json::Value;
 use serde_json::ser::{PrettyFormatter, Serializer};
 
-/// Prints a line to standard output.
+/// Prints a message to standard output, with its control characters escaped.
 pub(crate) fn say(line: impl AsRef<[u8]>) {
+    say_exact(escape::page(&String::from_utf8_lossy(line.as_ref())).as_bytes());
+}
+
+/// Prints a line to standard output unescaped: for values and JSON, which programs read.
+pub(crate) fn say_exact(line: impl AsRef<[u8]>) {
     let mut out = std::io::stdout().lock();
     // nobody is left to tell when the reader is gone
     let _ = out.write_all(line.as_ref()).and_then(|()| out.write_all(b"\n")).and_then(|()| out.flush());
 }
 
-/// Prints a line to standard error.
+/// Prints a message to standard error, with its control characters escaped.
 pub(crate) fn warn(line: impl AsRef<[u8]>) {
+    let line = escape::page(&String::from_utf8_lossy(line.as_ref())).into_owned();
     let mut out = std::io::stderr().lock();
     // the same
     let _ = out.write_all(line.as_ref()).and_then(|()| out.write_all(b"\n"));
@@ -22,6 +29,8 @@ pub(crate) fn warn(line: impl AsRef<[u8]>) {
 
 /// Lays out rows in columns, each as wide as its longest cell and two spaces; the last one is not filled up.
 pub(crate) fn columns(rows: &[Vec<String>]) -> String {
+    let escaped = |row: &Vec<String>| row.iter().map(|cell| escape::line(cell.trim()).into_owned()).collect();
+    let rows: Vec<Vec<String>> = rows.iter().map(escaped).collect();
     let count = rows.iter().map(Vec::len).max().unwrap_or_default();
     let width = |column: usize| {
         rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.trim().chars().count()).max().unwrap_or_default()

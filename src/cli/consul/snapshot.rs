@@ -8,7 +8,7 @@ use std::path::Path;
 
 use crate::client::{Ask, Client};
 use crate::flags::{Flag, Given, number, text, truth};
-use crate::printed::say;
+use crate::printed::{say, say_exact};
 use crate::settings::{reason, unopened};
 use crate::{Done, Stop};
 
@@ -75,7 +75,7 @@ pub(crate) async fn inspect(given: &Given) -> Done {
     let found = found.map_err(|error| Stop::new(format!("Error reading snapshot: {error}")))?;
     match given.said("format").unwrap_or("pretty") {
         "pretty" => say(found.table(given.has("kvdetails"))),
-        "json" => say(found.json(given.has("kvdetails"))),
+        "json" => say_exact(found.json(given.has("kvdetails"))),
         other => return Err(Stop::new(format!("Error outputting enhanced snapshot data: Unknown format: {other}"))),
     }
     Ok(0)

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::client::{Ask, Client, Failure};
 use crate::flags::{Flag, Given, parse_truth, text, truth};
-use crate::printed::{items, json as indented, json_line, say, warn};
+use crate::printed::{items, json as indented, json_line, say_exact, warn};
 use crate::shapes::{Kind, Shaped};
 use crate::{Done, Stop, child};
 
@@ -147,7 +147,7 @@ pub(crate) async fn run(given: &Given) -> Done {
         let news = last.as_ref().filter(|_| watched.kind == Kind::Event).map(|last| events_since(last, &found));
         let shaped = Shaped(news.as_ref().unwrap_or(&found), watched.kind);
         if given.args.is_empty() {
-            say(indented(&shaped, "    "));
+            say_exact(indented(&shaped, "    "));
             return Ok(0);
         }
         let text = format!("{}\n", json_line(&shaped));

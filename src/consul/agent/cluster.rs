@@ -11,6 +11,7 @@ use hasup_core::ha::record::Member;
 use hasup_core::sys::log_tap::{self, Line};
 use hasup_core::tables::State;
 use hasup_core::tables::catalog::{Health, Name};
+use hasup_core::types::escape;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use serde_json::{Map, Value, json};
@@ -266,7 +267,8 @@ fn told(line: Line, is_json: bool) -> String {
         });
         let fields = fields.collect::<String>();
         let colon = if fields.is_empty() { "" } else { ":" };
-        return format!("{at} {:<7} {part}: {}{colon}{fields}\n", format!("[{level}]"), line.text);
+        let text = format!("{at} {:<7} {part}: {}{colon}{fields}", format!("[{level}]"), line.text);
+        return format!("{}\n", escape::line(&text));
     }
     let mut shown: Map<String, Value> =
         line.fields.into_iter().map(|(name, value)| (name.to_owned(), value.into())).collect();

@@ -2,11 +2,12 @@
 
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
+use hasup_core::types::escape;
 use serde_json::{Value, json};
 
 use super::places;
 use crate::flags::Given;
-use crate::printed::{items, json as indented, say, text};
+use crate::printed::{items, json as indented, say, say_exact, text};
 use crate::shapes::{Kind, Shaped};
 use crate::{Done, Stop};
 
@@ -51,29 +52,43 @@ pub(super) fn show(given: &Given, thing: Thing, found: &Value) -> Done {
         Thing::Role => Kind::Role,
         Thing::Token => Kind::Token,
     };
-    say(match format(given)? {
-        Format::Json => indented(&Shaped(found, kind), "    "),
-        Format::Pretty => lines(thing, found, given.has("meta"), false).join("\n") + end(thing),
-    });
+    print(
+        format(given)?,
+        match format(given)? {
+            Format::Json => indented(&Shaped(found, kind), "    "),
+            Format::Pretty => lines(thing, found, given.has("meta"), false).join("\n") + end(thing),
+        },
+    );
     Ok(0)
 }
 
 /// Prints all of them.
 pub(super) fn show_all(given: &Given, thing: Thing, found: &Value) -> Done {
     let has_meta = given.has("meta");
-    say(match (format(given)?, thing) {
-        (Format::Json, Thing::Policy) => indented(&Shaped(found, Kind::ListedPolicy), "    "),
-        (Format::Json, Thing::Role) => indented(&Shaped(found, Kind::Role), "    "),
-        (Format::Json, Thing::Token) => indented(&Shaped(found, Kind::ListedToken), "    "),
-        (Format::Pretty, Thing::Token) => {
-            let all = items(found).iter().map(|one| lines(thing, one, has_meta, true).join("\n") + "\n");
-            all.collect::<Vec<_>>().join("\n")
-        }
-        (Format::Pretty, _) => items(found).iter().map(|one| listed(thing, one, has_meta)).collect(),
-    });
+    print(
+        format(given)?,
+        match (format(given)?, thing) {
+            (Format::Json, Thing::Policy) => indented(&Shaped(found, Kind::ListedPolicy), "    "),
+            (Format::Json, Thing::Role) => indented(&Shaped(found, Kind::Role), "    "),
+            (Format::Json, Thing::Token) => indented(&Shaped(found, Kind::ListedToken), "    "),
+            (Format::Pretty, Thing::Token) => {
+                let all = items(found).iter().map(|one| lines(thing, one, has_meta, true).join("\n") + "\n");
+                all.collect::<Vec<_>>().join("\n")
+            }
+            (Format::Pretty, _) => items(found).iter().map(|one| listed(thing, one, has_meta)).collect(),
+        },
+    );
     Ok(0)
 }
 
+fn print(format: Format, text: String) {
+    match format {
+        Format::Pretty => say(text),
+        Format::Json => say_exact(text),
+    }
+}
+
+#[derive(Clone, Copy)]
 enum Format {
     Pretty,
     Json,
@@ -94,7 +109,7 @@ fn end(thing: Thing) -> &'static str {
 
 /// Returns a policy or a role in a list: its name, and the rest below it.
 fn listed(thing: Thing, found: &Value, has_meta: bool) -> String {
-    let mut text_ = format!("{}:\n", text(found, "Name"));
+    let mut text_ = format!("{}:\n", escape::line(text(found, "Name")));
     for line in lines(thing, found, has_meta, true).iter().filter(|line| !line.starts_with("Name:")) {
         text_.push_str(&format!("   {line}\n"));
     }
@@ -152,6 +167,7 @@ fn lines(thing: Thing, found: &Value, has_meta: bool, is_listed: bool) -> Vec<St
     section("Service Identities", items(&found["ServiceIdentities"]).iter().map(service).collect());
     let node = |one: &Value| format!("{} (Datacenter: {})", text(one, "NodeName"), text(one, "Datacenter"));
     section("Node Identities", items(&found["NodeIdentities"]).iter().map(node).collect());
+    let mut lines: Vec<String> = lines.iter().map(|line| escape::line(line).into_owned()).collect();
     if !is_listed && (thing == Thing::Policy || !text(found, "Rules").is_empty()) {
         lines.push("Rules:".to_owned());
         lines.push(text(found, "Rules").to_owned());

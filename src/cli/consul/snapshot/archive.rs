@@ -7,6 +7,7 @@ use std::io::{self, BufReader, Read};
 use flate2::read::GzDecoder;
 use hasup_core::codec::decode;
 use hasup_core::tables::Step;
+use hasup_core::types::escape;
 use ring::digest::{Context, SHA256};
 use serde::Serialize;
 use serde_json::Value;
@@ -321,7 +322,7 @@ fn size(bytes: usize) -> String {
 fn counts(head: &str, counted: &[Counted], total: usize) -> String {
     let line = || ["----".to_owned(), "----".to_owned(), "----".to_owned()];
     let mut rows = vec![[head.to_owned(), "Count".to_owned(), "Size".to_owned()], line()];
-    rows.extend(counted.iter().map(|one| [one.name.clone(), one.count.to_string(), size(one.sum)]));
+    rows.extend(counted.iter().map(|one| [escape::line(&one.name).into_owned(), one.count.to_string(), size(one.sum)]));
     rows.extend([line(), ["Total".to_owned(), String::new(), size(total)]]);
     let width = |column: usize| rows.iter().map(|row| row[column].chars().count()).max().unwrap_or_default() + 6;
     let widths = [width(0), width(1), width(2)];

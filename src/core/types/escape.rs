@@ -1,0 +1,49 @@
+//! Escaping of untrusted text for terminals and logs.
+//!
+//! Key names, file names, table names and the output of checks come from users. Printed raw, they could send escape
+//! sequences to an operator's terminal, or forge lines. The commands print through [`page`], and put each value
+//! that must stay on its line through [`line()`]. Backslashes stay as they are, so escaping twice changes nothing.
+
+use std::borrow::Cow;
+
+/// Escapes every control character and invisible character, line breaks included, as in `\n` and `\u{1b}`.
+pub fn line(text: &str) -> Cow<'_, str> {
+    escape(text, &[])
+}
+
+/// Escapes as [`line()`] does, but keeps line feeds and tabs: for text whose layout is hasup's own.
+pub fn page(text: &str) -> Cow<'_, str> {
+    escape(text, &['\n', '\t'])
+}
+
+fn escape<'a>(text: &'a str, kept: &[char]) -> Cow<'a, str> {
+    let is_kept = |c: char| is_printable(c) || kept.contains(&c);
+    if text.chars().all(is_kept) {
+        return Cow::Borrowed(text);
+    }
+    let mut escaped = String::with_capacity(text.len() + 16);
+    for c in text.chars() {
+        if is_kept(c) { escaped.push(c) } else { escaped.extend(c.escape_default()) }
+    }
+    Cow::Owned(escaped)
+}
+
+fn is_printable(c: char) -> bool {
+    // the standard library keeps a combining mark only if a letter precedes it
+    matches!(c, ' '..='~') || !c.is_ascii() && String::from_iter(['a', c]).escape_debug().count() == 2
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_what_a_terminal_would_act_on_or_hide_is_escaped() {
+        let readable = "a \"b\" \\n 'é' e\u{301} हिन्दी 日本 →";
+        assert_eq!(line(readable), readable);
+        let hostile = "a\u{1b}[2J\r\n\t\u{7f}\u{9b}\u{202e}\u{2028}\u{200b}";
+        assert_eq!(line(hostile), r"a\u{1b}[2J\r\n\t\u{7f}\u{9b}\u{202e}\u{2028}\u{200b}");
+        assert_eq!(page("a\tb\n\u{1b}\r"), "a\tb\n\\u{1b}\\r");
+        assert_eq!(line(&line(hostile)), line(hostile));
+    }
+}
