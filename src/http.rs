@@ -26,6 +26,7 @@ use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderName, HeaderValue, Response};
 use axum::middleware::map_response_with_state;
+use tokio::sync::Semaphore;
 
 use crate::ha::state::NodeState;
 use crate::node::handle::Handle;
@@ -41,12 +42,15 @@ pub struct Api {
     store: Store,
     role: Role,
     access: Arc<Access>,
+    /// Limits the requests of callers without the API token, over all listeners.
+    open_requests: Arc<Semaphore>,
 }
 
 impl Api {
     /// Returns an API that asks `handle` for the node, `store` for keys and `role` for who is active, and lets in whom `access` names.
     pub fn new(handle: Handle, store: Store, role: Role, access: Access) -> Self {
-        Self { handle, store, role, access: Arc::new(access) }
+        let open_requests = Arc::new(Semaphore::new(v1::OPEN_REQUESTS_MAX));
+        Self { handle, store, role, access: Arc::new(access), open_requests }
     }
 
     fn router(&self) -> Router {

@@ -6,6 +6,7 @@ mod anew;
 mod begin;
 mod blocked;
 mod both_sides;
+mod budgets;
 mod called_consul;
 mod causes;
 mod checked;

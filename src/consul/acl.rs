@@ -46,6 +46,7 @@ pub(crate) use self::tokens::{create_token, own_token, put_token, remove_token, 
 use self::records::{ANONYMOUS, Role, Token, policies as all_policies, tokens as all_tokens};
 use self::rules::Rule;
 use crate::Consul;
+use crate::budget::Class;
 use crate::records::of;
 use crate::reply::{Fault, Reply};
 use crate::request::Request;
@@ -88,6 +89,8 @@ struct Known {
     index: u64,
     access: Access,
     holders: HashMap<blake3::Hash, Holder>,
+    /// The key of the anonymous token in `holders`.
+    anonymous: Option<blake3::Hash>,
 }
 
 #[derive(Debug)]
@@ -102,7 +105,9 @@ impl Known {
         let holder = |(id, token, _): (&Name, Token, _)| {
             (blake3::hash(token.secret.expose().as_bytes()), Holder { id: id.clone(), token, rights: OnceLock::new() })
         };
-        Self { index: access.index(), access: access.clone(), holders: all_tokens(access).map(holder).collect() }
+        let holders: HashMap<_, _> = all_tokens(access).map(holder).collect();
+        let anonymous = holders.iter().find(|(_, holder)| *holder.id == *ANONYMOUS).map(|(hash, _)| *hash);
+        Self { index: access.index(), access: access.clone(), holders, anonymous }
     }
 
     fn holder(&self, secret: &str) -> Option<&Holder> {
@@ -175,7 +180,7 @@ impl Consul {
         let known = self.known(state);
         let secret = secret.map_or("", Secret::expose);
         let holder = match secret {
-            "" => known.holders.values().find(|holder| *holder.id == *ANONYMOUS),
+            "" => known.anonymous.and_then(|hash| known.holders.get(&hash)),
             secret => {
                 let is_recovery =
                     |own: &&Secret| blake3::hash(own.expose().as_bytes()) == blake3::hash(secret.as_bytes());
@@ -210,6 +215,27 @@ impl Consul {
             },
             rights => rights,
         }
+    }
+
+    /// Returns the budget of a connection that has sent no request yet.
+    pub(crate) fn class_of_new_connection(&self) -> Class {
+        if self.mode(&self.store().state()) == AclMode::Deny { Class::Restricted } else { Class::Trusted }
+    }
+
+    /// Returns the budget of a request, by its token alone.
+    pub(crate) async fn class_of(&self, request: &Request) -> Class {
+        if self.class_of_new_connection() == Class::Trusted {
+            return Class::Trusted;
+        }
+        // a write needs its body, so it waits for a token that another node has only just created
+        let is_read = request.method == hyper::Method::GET;
+        let rights = if is_read { self.rights_in(&self.store().state(), request) } else { self.rights(request).await };
+        let Ok(rights) = rights else { return Class::Restricted };
+        // the secret of the anonymous token is public
+        let anonymous = self.known(&self.store().state()).anonymous;
+        let has_token =
+            self.shown(request).is_some_and(|secret| Some(blake3::hash(secret.expose().as_bytes())) != anonymous);
+        if has_token || rights.may_write_anything() { Class::Trusted } else { Class::Restricted }
     }
 
     /// Returns what questions by DNS may learn: they show no token.

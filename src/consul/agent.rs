@@ -10,7 +10,7 @@ use std::time::Duration;
 use hasup_checks::Probe;
 use hasup_core::tables::catalog::{Health, Name};
 use hasup_core::tables::{Failure, State, Step};
-use serde_json::{Map, Value, json};
+use serde_json::{Map, Value};
 use tokio::time::timeout;
 
 pub(crate) use self::cluster::{
@@ -64,15 +64,20 @@ fn own_checks(consul: &Consul, state: &State) -> Vec<CheckView> {
 pub(crate) async fn checks(consul: &Consul, request: Request) -> Result<Reply, Fault> {
     let filter = Filter::of(&request, &shape::CHECK)?;
     let rights = consul.rights(&request).await?;
-    let seen = own_checks(consul, &consul.store().state()).into_iter().filter(|check| sees(&rights, check));
-    let shown = seen.map(|check| {
+    let sees_any = rights.may_read_any(Resource::Node) || rights.may_read_any(Resource::Service);
+    let all = if sees_any { own_checks(consul, &consul.store().state()) } else { Vec::new() };
+    let shown = all.into_iter().filter(|check| sees(&rights, check)).map(|check| {
         // an agent knows no indexes
         let mut shown = Check::from(&check);
         (shown.create_index, shown.modify_index) = (0, 0);
-        (shown.check_id.clone(), json!(shown))
+        shown
     });
-    let shown: Map<String, Value> = shown.filter(|(_, check)| filter.wants(check)).collect();
-    Ok(Reply::json(&shown))
+    Ok(Reply::json(&by_id(filter.keep(&shown.collect::<Vec<_>>())?, "CheckID")))
+}
+
+/// Returns records as an object, with the value of their field `id` as the key.
+fn by_id(records: Vec<Value>, id: &str) -> Map<String, Value> {
+    records.into_iter().map(|record| (record[id].as_str().unwrap_or_default().to_owned(), record)).collect()
 }
 
 /// Returns whether an agent shows a check: that takes the right to read its service, else its node.
@@ -95,7 +100,8 @@ async fn need_check(consul: &Consul, request: &Request) -> Result<(), Fault> {
         return Ok(());
     }
     let id = request.name();
-    let found = own_checks(consul, &consul.store().state()).into_iter().find(|check| *check.id == *id);
+    let found = view::check_named(&consul.store().state(), &consul.settings().node, &id);
+    let found = found.filter(|check| check.record.upkeep().is_some());
     let found = found.ok_or_else(|| Fault::internal(format!("Unknown check {}", quoted(&id))))?;
     need_write(consul, &rights, &found.service_name)
 }
@@ -131,6 +137,11 @@ pub(crate) async fn register_check(consul: &Consul, request: Request) -> Result<
     allowed(consul, &request, &record)?;
     let id = if id.is_empty() { record.name.clone() } else { id };
     let (node, id) = (Name::from(consul.settings().node.as_str()), Name::from(id.as_str()));
+    // a client without rights must not hold up the registrations of others
+    let rights = consul.rights(&request).await?;
+    if !rights.may_write_anything() {
+        need_write(consul, &rights, &own_service(&consul.store().state(), &node, &service_id))?;
+    }
     let registering = upkeep::registering(consul).await;
     let state = present(consul).await?;
     let rights = consul.rights(&request).await?;

@@ -2,7 +2,7 @@
 
 mod register;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use hasup_core::tables::State;
 use serde_json::{Map, Value, json};
@@ -10,6 +10,7 @@ use serde_json::{Map, Value, json};
 pub(crate) use self::register::{Operation, deregister, of_agents, register, show};
 
 use crate::Consul;
+use crate::acl::Resource;
 use crate::filter::{Filter, shape};
 use crate::reply::{Fault, Reply};
 use crate::request::Request;
@@ -61,10 +62,11 @@ pub(crate) async fn nodes(consul: &Consul, request: Request) -> Result<Reply, Fa
     let index = |state: &State| state.catalog.indexes.nodes;
     let read = consul.read_catalog(&request, index).await?;
     let wanted = |node: &NodeView| has_meta(&request, node) && read.rights.sees_node(&node.name);
-    let mut found: Vec<NodeView> = view::nodes(&read.state).filter(wanted).collect();
+    let mut found: Vec<NodeView> =
+        read.rights.if_readable(Resource::Node, || view::nodes(&read.state).filter(wanted).collect());
     nearest_first(consul, &request, &read.state, &mut found, |node| &node.name);
     let shown: Vec<_> = found.iter().map(|node| consul.show_node(node)).collect();
-    Ok(read.told(Reply::json(&filter.keep(&shown)), index(&read.state)))
+    Ok(read.told(Reply::json(&filter.keep(&shown)?), index(&read.state)))
 }
 
 pub(crate) async fn services(consul: &Consul, request: Request) -> Result<Reply, Fault> {
@@ -75,21 +77,23 @@ pub(crate) async fn services(consul: &Consul, request: Request) -> Result<Reply,
     let read = consul.read_catalog(&request, index).await?;
     let state = &read.state;
     let mut shown: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for name in view::service_names(state).into_iter().filter(|name| read.rights.sees_service(name)) {
-        let on_wanted = |service: &ServiceView| {
-            !has_wish
-                || view::node_named(state, &service.node).is_some_and(|node| {
-                    has_meta(&request, &node) && filter.wants(&json!(consul.show_instance(&node, service)))
-                })
+    let names = read.rights.if_readable(Resource::Service, || view::service_names(state));
+    for name in names.into_iter().filter(|name| read.rights.sees_service(name)) {
+        let is_wanted = |service: &ServiceView| {
+            let node = view::node_named(state, &service.node).filter(|node| has_meta(&request, node));
+            node.map_or(Ok(false), |node| filter.wants(&json!(consul.show_instance(&node, service))))
         };
-        let instances: Vec<ServiceView> = view::instances(state, &name).into_iter().filter(on_wanted).collect();
+        let mut instances = Vec::new();
+        for service in view::instances(state, &name) {
+            if !has_wish || is_wanted(&service)? {
+                instances.push(service);
+            }
+        }
         if !instances.is_empty() {
             let tags = shown.entry(name.to_string()).or_default();
-            for tag in instances.into_iter().flat_map(|service| service.record.tags.unwrap_or_default()) {
-                if !tags.contains(&tag) {
-                    tags.push(tag);
-                }
-            }
+            let mut seen = BTreeSet::new();
+            let all = instances.iter().flat_map(|service| service.record.tags.iter().flatten());
+            tags.extend(all.filter(|tag| seen.insert(*tag)).cloned());
         }
     }
     Ok(read.told(Reply::json(&shown), index(state)))
@@ -123,10 +127,11 @@ async fn instances(
         let fits = fits && read.rights.sees(&node.name, &service.name);
         fits.then_some((node, service))
     };
-    let mut found: Vec<_> = find(&read.state, &name).into_iter().filter_map(wanted).collect();
+    let all = read.rights.if_readable(Resource::Service, || find(&read.state, &name));
+    let mut found: Vec<_> = all.into_iter().filter_map(wanted).collect();
     nearest_first(consul, request, &read.state, &mut found, |(node, _)| &node.name);
     let shown: Vec<_> = found.iter().map(|(node, service)| consul.show_instance(node, service)).collect();
-    Ok(read.told(Reply::json(&filter.keep(&shown)), index(&read.state)))
+    Ok(read.told(Reply::json(&filter.keep(&shown)?), index(&read.state)))
 }
 
 /// Returns the log index of the last change of a node or of anything on it.
@@ -148,27 +153,28 @@ fn node_meant(state: &State, name: &str) -> Option<NodeView> {
 async fn of_node(
     consul: &Consul,
     request: &Request,
-    show: impl Fn(Option<(NodeView, Vec<Service>)>) -> Value,
+    show: impl Fn(Option<(NodeView, Vec<Service>)>) -> Result<Value, Fault>,
 ) -> Result<Reply, Fault> {
     let name = request.name();
     if name.is_empty() {
         return Err(Fault::bad_request("Missing node name"));
     }
     let read = consul.read_catalog(request, node_index).await?;
-    let found = node_meant(&read.state, &name).filter(|node| read.rights.sees_node(&node.name)).map(|node| {
+    let found = read.rights.if_readable(Resource::Node, || node_meant(&read.state, &name));
+    let found = found.filter(|node| read.rights.sees_node(&node.name)).map(|node| {
         let mut services = view::services_of(&read.state, &node.name);
         services.retain(|service| read.rights.sees_service(&service.name));
         (node, services.iter().map(|service| Service::from(service).with_tags()).collect())
     });
-    Ok(read.told(Reply::json(&show(found)), node_index(&read.state)))
+    Ok(read.told(Reply::json(&show(found)?), node_index(&read.state)))
 }
 
 pub(crate) async fn node(consul: &Consul, request: Request) -> Result<Reply, Fault> {
     let filter = Filter::of(&request, &shape::SERVICE)?;
     of_node(consul, &request, |found| {
-        let Some((node, services)) = found else { return Value::Null };
-        let by_id = filter.keep(&services).into_iter().map(|service| (text(&service, "ID"), service));
-        json!({ "Node": consul.show_node(&node), "Services": by_id.collect::<Map<_, _>>() })
+        let Some((node, services)) = found else { return Ok(Value::Null) };
+        let by_id = filter.keep(&services)?.into_iter().map(|service| (text(&service, "ID"), service));
+        Ok(json!({ "Node": consul.show_node(&node), "Services": by_id.collect::<Map<_, _>>() }))
     })
     .await
 }
@@ -176,9 +182,9 @@ pub(crate) async fn node(consul: &Consul, request: Request) -> Result<Reply, Fau
 pub(crate) async fn node_services(consul: &Consul, request: Request) -> Result<Reply, Fault> {
     let filter = Filter::of(&request, &shape::SERVICE)?;
     of_node(consul, &request, |found| {
-        let Some((node, services)) = found else { return json!({ "Node": null, "Services": null }) };
-        let services = (!services.is_empty()).then(|| filter.keep(&services));
-        json!({ "Node": consul.show_node(&node), "Services": services })
+        let Some((node, services)) = found else { return Ok(json!({ "Node": null, "Services": null })) };
+        let services = (!services.is_empty()).then(|| filter.keep(&services)).transpose()?;
+        Ok(json!({ "Node": consul.show_node(&node), "Services": services }))
     })
     .await
 }

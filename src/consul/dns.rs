@@ -141,6 +141,17 @@ enum Transport {
     Tcp,
 }
 
+/// The longest query. One has a name of up to 255 bytes and a few options.
+const QUERY_BYTES_MAX: usize = 4 << 10;
+
+/// Returns whether a message is small enough to be parsed: the parser allocates for the records that the header announces.
+fn is_small(message: &[u8]) -> bool {
+    const RECORDS_MAX: usize = 16;
+    let counts = message.get(4..12).unwrap_or_default().chunks_exact(2);
+    let records: usize = counts.map(|count| usize::from(u16::from_be_bytes([count[0], count[1]]))).sum();
+    message.len() <= QUERY_BYTES_MAX && records <= RECORDS_MAX
+}
+
 /// Returns the answer to what cannot be taken for a question; none where it may itself be an answer.
 fn refuse(question: &[u8], code: ResponseCode) -> Option<Vec<u8>> {
     const HEAD_BYTES: usize = 12;
@@ -174,6 +185,9 @@ impl Consul {
 
     /// Answers a message; none where it is no question.
     async fn resolve(&self, message: &[u8], transport: Transport) -> Option<Vec<u8>> {
+        if !is_small(message) {
+            return refuse(message, ResponseCode::FormErr);
+        }
         let Ok(request) = Message::from_vec(message) else { return refuse(message, ResponseCode::FormErr) };
         if request.metadata.message_type == MessageType::Response {
             return None;

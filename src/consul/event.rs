@@ -2,11 +2,11 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine};
 use hasup_core::tables::{State, Step, Watch};
-use regex_lite::Regex;
 use uuid::Uuid;
 
 use crate::Consul;
-use crate::acl::{Grant, Resource};
+use crate::acl::{Grant, Resource, Rights};
+use crate::pattern::Pattern;
 use crate::records::{EventRecord, body, of};
 use crate::reply::{Fault, Reply};
 use crate::request::Request;
@@ -14,6 +14,10 @@ use crate::view::{self, ServiceView};
 
 /// The most that an event may carry.
 const PAYLOAD_BYTES_MAX: usize = 512;
+/// The memory of one compiled filter: enough for about 1,000 states.
+const FILTER_BYTES_MAX: usize = 128 << 10;
+/// Longer names and tags match no filter, as the time of a match grows with their length.
+const MATCHED_BYTES_MAX: usize = 4 << 10;
 
 pub(crate) async fn fire(consul: &Consul, request: Request) -> Result<Reply, Fault> {
     let name = request.name();
@@ -23,16 +27,16 @@ pub(crate) async fn fire(consul: &Consul, request: Request) -> Result<Reply, Fau
     if request.get("service").is_empty() && !request.get("tag").is_empty() {
         return Err(Fault::internal("Cannot provide tag filter without service filter"));
     }
+    consul.check_datacenter(&request)?;
+    consul.rights(&request).await?.need(Grant::Write, Resource::Event, &name)?;
     for filter in ["node", "service", "tag"] {
-        Regex::new(request.get(filter))
+        Pattern::compile(request.get(filter), FILTER_BYTES_MAX)
             .map_err(|error| Fault::internal(format!("Invalid {filter} filter: {error}")))?;
     }
     if request.body.len() > PAYLOAD_BYTES_MAX {
         let told = format!("user event exceeds configured limit of {PAYLOAD_BYTES_MAX} bytes before encoding");
         return Err(Fault::internal(told));
     }
-    consul.check_datacenter(&request)?;
-    consul.rights(&request).await?.need(Grant::Write, Resource::Event, &name)?;
     let record = EventRecord {
         id: Uuid::new_v4().to_string(),
         name,
@@ -52,41 +56,58 @@ pub(crate) async fn fire(consul: &Consul, request: Request) -> Result<Reply, Fau
 
 /// Returns whether an event is meant for `node`, by what its sender chose nodes by.
 fn is_for(event: &EventRecord, state: &State, node: &str) -> bool {
-    let fits =
-        |filter: &str, text: &str| filter.is_empty() || Regex::new(filter).is_ok_and(|filter| filter.is_match(text));
-    let has_tag = |service: &ServiceView| {
-        event.tag_filter.is_empty() || service.record.tags.iter().flatten().any(|tag| fits(&event.tag_filter, tag))
+    let compile = |filter: &str| Pattern::compile(filter, FILTER_BYTES_MAX).ok();
+    let fits = |filter: &Option<Pattern>, text: &str| {
+        text.len() <= MATCHED_BYTES_MAX && filter.as_ref().is_some_and(|filter| filter.is_match(text))
     };
     let has_service = || {
-        let services = view::services_of(state, node);
-        services.iter().any(|service| fits(&event.service_filter, &service.name) && has_tag(service))
+        let (name, tag) = (compile(&event.service_filter), compile(&event.tag_filter));
+        let has_tag = |service: &ServiceView| {
+            event.tag_filter.is_empty() || service.record.tags.iter().flatten().any(|found| fits(&tag, found))
+        };
+        view::services_of(state, node).iter().any(|service| fits(&name, &service.name) && has_tag(service))
     };
-    fits(&event.node_filter, node) && (event.service_filter.is_empty() || has_service())
+    (event.node_filter.is_empty() || fits(&compile(&event.node_filter), node))
+        && (event.service_filter.is_empty() || has_service())
 }
 
-/// Returns the events for this node that a request asks for, oldest first. Each has the log index as its time.
-fn found(consul: &Consul, state: &State, request: &Request) -> Vec<EventRecord> {
-    let all = state.catalog.events.iter().map(|event| EventRecord { l_time: event.create_index, ..of(&event.body) });
+/// Returns the events that a request asks for, newest first. Each has the log index as its time. The filters of an
+/// event are only evaluated if the client may read it: it is left out of the response anyway.
+fn found<'a>(
+    consul: &'a Consul,
+    state: &'a State,
+    request: &'a Request,
+    rights: &'a Rights,
+) -> impl Iterator<Item = EventRecord> + 'a {
+    let all = state.catalog.events.iter().rev();
+    let all = all.map(|event| EventRecord { l_time: event.create_index, ..of(&event.body) });
     let name = request.get("name");
-    let wanted =
-        |event: &EventRecord| (name.is_empty() || name == event.name) && is_for(event, state, &consul.settings().node);
-    all.filter(wanted).collect()
+    let all = all.filter(move |event| name.is_empty() || name == event.name);
+    all.filter(move |event| !may_read(rights, event) || is_for(event, state, &consul.settings().node))
+}
+
+fn may_read(rights: &Rights, event: &EventRecord) -> bool {
+    rights.may(Grant::Read, Resource::Event, &event.name)
 }
 
 /// Events have an index that follows from the newest one's id: it tells a change, and nothing about the order.
-fn index(events: &[EventRecord]) -> u64 {
-    let Some(id) = events.last().and_then(|event| Uuid::parse_str(&event.id).ok()) else { return 1 };
+fn index(newest: Option<&EventRecord>) -> u64 {
+    let Some(id) = newest.and_then(|event| Uuid::parse_str(&event.id).ok()) else { return 1 };
     let (upper, lower) = id.as_u64_pair();
     upper ^ lower
 }
 
 pub(crate) async fn list(consul: &Consul, request: Request) -> Result<Reply, Fault> {
     let watch = Watch::Catalog;
-    let has_changed = |state: &State, since: u64| index(&found(consul, state, &request)) != since;
+    let rights = consul.rights(&request).await?;
+    let has_changed =
+        |state: &State, since: u64| index(found(consul, state, &request, &rights).next().as_ref()) != since;
     let read = consul.read(&request, &watch, has_changed).await?;
-    let mut events = found(consul, &read.state, &request);
+    let count = if read.rights.may_read_any(Resource::Event) { usize::MAX } else { 1 };
+    let mut events: Vec<EventRecord> = found(consul, &read.state, &request, &read.rights).take(count).collect();
     // of what may not be seen, the index tells no more than that it happened
-    let index = index(&events);
-    events.retain(|event| read.rights.may(Grant::Read, Resource::Event, &event.name));
+    let index = index(events.first());
+    events.retain(|event| may_read(&read.rights, event));
+    events.reverse();
     Ok(Reply::json(&events).with_index(index))
 }

@@ -2,11 +2,14 @@
 
 pub(crate) mod shape;
 
-use regex_lite::Regex;
+use std::borrow::Cow;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
 use serde::Serialize;
 use serde_json::Value;
 
 use crate::go::quoted;
+use crate::pattern::{Pattern, PatternError};
 use crate::reply::Fault;
 use crate::request::Request;
 
@@ -14,15 +17,29 @@ use self::shape::Shape;
 
 /// How deep an expression may be nested.
 const DEPTH_MAX: usize = 64;
+/// The memory of one filter with its regular expressions, by the class of the request.
+const RESTRICTED_BYTES: usize = 256 << 10;
+const TRUSTED_BYTES: usize = 4 << 20;
+/// The most memory that a parsed expression takes for each byte of its text.
+const BYTES_PER_LETTER: usize = 32;
+/// The steps of one filter on all results. A step takes a few nanoseconds, and most regular expressions take far fewer
+/// than they are charged.
+const RESTRICTED_STEPS: usize = 8 << 20;
+const TRUSTED_STEPS: usize = 128 << 20;
+const STEPS_PER_VALUE: usize = 4;
+const TOO_COMPLEX: &str = "the filter is too complex. Use fewer or simpler terms and regular expressions";
 
 /// Keeps what an expression is true of; everything without one.
 #[derive(Debug)]
-pub(crate) struct Filter(Option<Expression>);
+pub(crate) struct Filter {
+    expression: Option<Expression>,
+    steps_left: AtomicUsize,
+}
 
 #[derive(Debug)]
 enum Expression {
-    Or(Box<Self>, Box<Self>),
-    And(Box<Self>, Box<Self>),
+    Or(Vec<Self>),
+    And(Vec<Self>),
     Not(Box<Self>),
     Test { path: Vec<String>, is_negated: bool, test: Test },
 }
@@ -31,7 +48,7 @@ enum Expression {
 enum Test {
     Equals(String),
     Contains(String),
-    Matches(Regex),
+    Matches(Pattern),
     IsEmpty,
 }
 
@@ -47,52 +64,88 @@ impl Filter {
     /// Reads the filter of a request for results of one `shape`.
     pub(crate) fn of(request: &Request, shape: &'static Shape) -> Result<Self, Fault> {
         let text = request.get("filter");
+        let steps_left = AtomicUsize::new(request.class.pick(RESTRICTED_STEPS, TRUSTED_STEPS));
         if text.trim().is_empty() {
-            return Ok(Self(None));
+            return Ok(Self { expression: None, steps_left });
         }
-        let parsed = tokens(text).and_then(|(tokens, places)| {
-            let places = places.into_iter().map(|offset| place(text, offset)).collect();
-            let mut parser = Parser { shape, tokens, places, at: 0 };
+        let bytes_max = request.class.pick(RESTRICTED_BYTES, TRUSTED_BYTES);
+        let parse = || {
+            let bytes_left = bytes_max.checked_sub(text.len() * BYTES_PER_LETTER).ok_or(TOO_COMPLEX)?;
+            let (tokens, offsets) = tokens(text)?;
+            let mut parser = Parser { shape, text, tokens, offsets, at: 0, bytes_left };
             let expression = parser.or(0)?;
-            if parser.at < parser.tokens.len() { Err(parser.unexpected()) } else { Ok(expression) }
-        });
-        match parsed {
-            Ok(expression) => Ok(Self(Some(expression))),
-            Err(why) => Err(Fault::internal(format!("Failed to create boolean expression evaluator: {why}"))),
+            if parser.at < parser.tokens.len() { Err(parser.unexpected()) } else { Ok((expression, parser.bytes_left)) }
+        };
+        let (expression, bytes_left) = parse()
+            .map_err(|why: String| Fault::internal(format!("Failed to create boolean expression evaluator: {why}")))?;
+        if let Some(connection) = &request.connection {
+            connection.charge(bytes_max - bytes_left);
         }
+        Ok(Self { expression: Some(expression), steps_left })
     }
 
     /// Returns the items that are wanted.
-    pub(crate) fn keep<T: Serialize>(&self, items: &[T]) -> Vec<Value> {
+    pub(crate) fn keep<T: Serialize>(&self, items: &[T]) -> Result<Vec<Value>, Fault> {
         let values = items.iter().map(|item| serde_json::to_value(item).expect("answers are made of what JSON holds"));
-        values.filter(|value| self.wants(value)).collect()
+        values.filter_map(|value| self.wants(&value).map(|is_wanted| is_wanted.then_some(value)).transpose()).collect()
     }
 
     /// Returns whether an item is wanted.
-    pub(crate) fn wants(&self, item: &Value) -> bool {
-        self.0.as_ref().is_none_or(|expression| expression.is_true(item))
+    ///
+    /// # Errors
+    /// The filter has used up its steps on this item and earlier ones.
+    pub(crate) fn wants(&self, item: &Value) -> Result<bool, Fault> {
+        let Some(expression) = &self.expression else { return Ok(true) };
+        let mut steps = Steps(self.steps_left.load(Ordering::Relaxed));
+        let is_wanted = expression.is_true(item, &mut steps);
+        self.steps_left.store(steps.0, Ordering::Relaxed);
+        if steps.0 == 0 {
+            return Err(Fault::bad_request("the filter takes too long on these results. Use a simpler one"));
+        }
+        Ok(is_wanted)
+    }
+}
+
+/// The steps that an evaluation may still take. At zero, its result is void.
+struct Steps(usize);
+
+impl Steps {
+    /// Returns whether `count` more steps may be taken.
+    fn take(&mut self, count: usize) -> bool {
+        self.0 = self.0.saturating_sub(count);
+        self.0 > 0
     }
 }
 
 impl Expression {
-    fn is_true(&self, item: &Value) -> bool {
+    /// Joins terms with `operator`, unless there is only one.
+    fn joined(terms: Vec<Self>, operator: fn(Vec<Self>) -> Self) -> Self {
+        <[Self; 1]>::try_from(terms).map_or_else(operator, |[only]| only)
+    }
+
+    fn is_true(&self, item: &Value, steps: &mut Steps) -> bool {
         match self {
-            Self::Or(one, other) => one.is_true(item) || other.is_true(item),
-            Self::And(one, other) => one.is_true(item) && other.is_true(item),
-            Self::Not(one) => !one.is_true(item),
-            Self::Test { path, is_negated, test } => test.is_true_at(path, *is_negated, item),
+            Self::Or(terms) => terms.iter().any(|term| term.is_true(item, steps)),
+            Self::And(terms) => terms.iter().all(|term| term.is_true(item, steps)),
+            Self::Not(one) => !one.is_true(item, steps),
+            Self::Test { path, is_negated, test } => test.is_true_at(path, *is_negated, item, steps),
         }
     }
 }
 
 impl Test {
     /// Follows `path` into an item. Of a list, one element that fits will do, also where something is denied.
-    fn is_true_at(&self, path: &[String], is_negated: bool, item: &Value) -> bool {
-        let Some((name, rest)) = path.split_first() else { return self.is_true_of(item) != is_negated };
+    fn is_true_at(&self, path: &[String], is_negated: bool, item: &Value, steps: &mut Steps) -> bool {
+        if !steps.take(STEPS_PER_VALUE) {
+            return false;
+        }
+        let Some((name, rest)) = path.split_first() else {
+            return steps.take(self.steps_on(item)) && self.is_true_of(item) != is_negated;
+        };
         match item {
-            Value::Array(items) => items.iter().any(|item| self.is_true_at(path, is_negated, item)),
+            Value::Array(items) => items.iter().any(|item| self.is_true_at(path, is_negated, item, steps)),
             item => match item.get(name) {
-                Some(found) => self.is_true_at(rest, is_negated, found),
+                Some(found) => self.is_true_at(rest, is_negated, found, steps),
                 // what is not there is empty and equals nothing, and Consul takes it where a pattern is looked for
                 None => match self {
                     Self::Equals(_) | Self::Contains(_) => is_negated,
@@ -100,6 +153,16 @@ impl Test {
                     Self::Matches(_) => true,
                 },
             },
+        }
+    }
+
+    /// Returns the most steps that this test takes on a value.
+    fn steps_on(&self, found: &Value) -> usize {
+        match (self, found) {
+            (Self::Matches(pattern), Value::String(text)) => pattern.steps_per_byte().saturating_mul(text.len() + 1),
+            (Self::Contains(_), Value::String(text)) => text.len(),
+            (Self::Contains(_), Value::Array(items)) => items.len(),
+            (Self::Matches(_) | Self::Contains(_) | Self::Equals(_) | Self::IsEmpty, _) => 0,
         }
     }
 
@@ -124,11 +187,11 @@ impl Test {
     }
 }
 
-fn text(value: &Value) -> Option<String> {
+fn text(value: &Value) -> Option<Cow<'_, str>> {
     match value {
-        Value::String(text) => Some(text.clone()),
-        Value::Number(number) => Some(number.to_string()),
-        Value::Bool(truth) => Some(truth.to_string()),
+        Value::String(text) => Some(text.into()),
+        Value::Number(number) => Some(number.to_string().into()),
+        Value::Bool(truth) => Some(truth.to_string().into()),
         Value::Null | Value::Array(_) | Value::Object(_) => None,
     }
 }
@@ -220,18 +283,21 @@ fn fault_of(pattern: &str) -> String {
     if open > 0 { format!("missing closing ): `{pattern}`") } else { format!("invalid pattern: `{pattern}`") }
 }
 
-struct Parser {
+struct Parser<'a> {
+    text: &'a str,
     shape: &'static Shape,
     tokens: Vec<Token>,
     /// Where each token begins in the text, and where that ends.
-    places: Vec<(usize, usize, usize)>,
+    offsets: Vec<usize>,
+    /// The memory that regular expressions may still take.
+    bytes_left: usize,
     at: usize,
 }
 
-impl Parser {
+impl Parser<'_> {
     /// Tells that something else should stand at the present place.
     fn missing(&self, expected: &str) -> String {
-        let (line, column, offset) = self.places.get(self.at).or(self.places.last()).copied().unwrap_or((1, 1, 0));
+        let (line, column, offset) = place(self.text, self.offsets.get(self.at).copied().unwrap_or(self.text.len()));
         format!("{line}:{column} ({offset}): no match found, expected: {expected}")
     }
 
@@ -270,19 +336,19 @@ impl Parser {
         if depth > DEPTH_MAX {
             return Err("it is nested too deeply".to_owned());
         }
-        let mut one = self.and(depth)?;
+        let mut terms = vec![self.and(depth)?];
         while self.take_word("or") {
-            one = Expression::Or(Box::new(one), Box::new(self.and(depth)?));
+            terms.push(self.and(depth)?);
         }
-        Ok(one)
+        Ok(Expression::joined(terms, Expression::Or))
     }
 
     fn and(&mut self, depth: usize) -> Result<Expression, String> {
-        let mut one = self.not(depth)?;
+        let mut terms = vec![self.not(depth)?];
         while self.take_word("and") {
-            one = Expression::And(Box::new(one), Box::new(self.not(depth)?));
+            terms.push(self.not(depth)?);
         }
-        Ok(one)
+        Ok(Expression::joined(terms, Expression::And))
     }
 
     fn not(&mut self, depth: usize) -> Result<Expression, String> {
@@ -369,14 +435,15 @@ impl Parser {
         }
         if self.take_word("matches") {
             let pattern = self.value()?;
-            let wrong = |_| {
-                format!(
+            let pattern = Pattern::compile(&pattern, self.bytes_left).map_err(|error| match error {
+                PatternError::TooComplex => TOO_COMPLEX.to_owned(),
+                PatternError::Syntax(_) => format!(
                     "Failed to compile regular expression {}: error parsing regexp: {}",
                     quoted(&pattern),
                     fault_of(&pattern)
-                )
-            };
-            let pattern = Regex::new(&pattern).map_err(wrong)?;
+                ),
+            })?;
+            self.bytes_left -= pattern.bytes();
             return self.tested(is_negated, path, Test::Matches(pattern));
         }
         Err(self.unexpected())
@@ -431,7 +498,7 @@ mod tests {
             ("Checks.Status != passing", true),
             ("not Checks.Status == passing", false),
         ] {
-            assert_eq!(filter(text).unwrap().wants(&item), is_true, "{text}");
+            assert_eq!(filter(text).unwrap().wants(&item), Ok(is_true), "{text}");
         }
         for text in [
             "Node.Node ==",
@@ -446,7 +513,7 @@ mod tests {
             assert_eq!(filter(text).unwrap_err().status, 500, "{text}");
         }
         assert!(filter(&"(".repeat(100_000)).is_err());
-        assert!(filter("").unwrap().wants(&item));
+        assert_eq!(filter("").unwrap().wants(&item), Ok(true));
     }
 
     #[test]
@@ -509,8 +576,23 @@ mod tests {
             let len = chance.next_u64() % 12;
             let text: String = (0..len).map(|_| PIECES[(chance.next_u64() % 22) as usize]).collect();
             if let Ok(filter) = filter(&text) {
-                filter.wants(&json!({ "Node": { "Meta": ["b"] } }));
+                filter.wants(&json!({ "Node": { "Meta": ["b"] } })).unwrap();
             }
         }
+    }
+
+    #[test]
+    fn a_filter_has_a_budget_of_memory_and_steps() {
+        let many = |count: usize, pattern: &str| vec![format!("Node.Node matches `{pattern}`"); count].join(" or ");
+        for text in [many(50, "(a{500}){500}"), many(1, &"(a)".repeat(2000)), many(500, "a{1000}")] {
+            assert!(filter(&text).unwrap_err().text.contains("too complex"), "{text}");
+        }
+        let node = |name: &str| json!({ "Node": { "Node": name } });
+        let names: Vec<String> = (0..200).map(|number| format!("web-{number}")).collect();
+        for text in [many(50, "^web-[0-9]+$"), many(1, &format!("^({})$", names.join("|")))] {
+            assert_eq!(filter(&text).unwrap().wants(&node("web-77")), Ok(true));
+        }
+        let slow = filter(&format!("not {}", many(1, "[a-z]{1000}b"))).unwrap();
+        assert_eq!(slow.wants(&node(&"a".repeat(400_000))).unwrap_err().status, 400);
     }
 }

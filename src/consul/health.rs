@@ -5,6 +5,7 @@ use hasup_core::tables::catalog::Health;
 use serde::Serialize;
 
 use crate::Consul;
+use crate::acl::Resource;
 use crate::catalog::{has_meta, has_tags, is_of_peer, nearest_first};
 use crate::filter::{Filter, shape};
 use crate::reply::{Fault, Reply};
@@ -71,7 +72,7 @@ async fn instances(
         },
     };
     let mut found: Vec<(NodeView, ServiceView, Vec<CheckView>)> = Vec::new();
-    for service in find(state, &name) {
+    for service in read.rights.if_readable(Resource::Service, || find(state, &name)) {
         let Some(node) = view::node_named(state, &service.node) else { continue };
         let checks = counting(state, &service);
         let fits = read.rights.sees(&node.name, &service.name)
@@ -86,7 +87,7 @@ async fn instances(
     nearest_first(consul, request, state, &mut found, |(node, ..)| &node.name);
     let shown = found.iter().map(|(node, service, checks)| Instance::new(consul, node, service, checks));
     let shown: Vec<Instance> = shown.collect();
-    Ok(read.told(Reply::json(&filter.keep(&shown)), index(state)))
+    Ok(read.told(Reply::json(&filter.keep(&shown)?), index(state)))
 }
 
 async fn some(
@@ -103,10 +104,11 @@ async fn some(
         let fits = || view::node_named(state, &check.node).is_some_and(|node| has_meta(request, &node));
         read.rights.sees(&check.node, &check.service_name) && (!has_wish || fits())
     };
-    let mut found: Vec<CheckView> = find(state).into_iter().filter(on_wanted).collect();
+    let mut found: Vec<CheckView> =
+        read.rights.if_readable(Resource::Node, || find(state)).into_iter().filter(on_wanted).collect();
     nearest_first(consul, request, state, &mut found, |check| &check.node);
     let shown: Vec<Check> = found.iter().map(Check::from).collect();
-    Ok(read.told(Reply::json(&filter.keep(&shown)), index(state)))
+    Ok(read.told(Reply::json(&filter.keep(&shown)?), index(state)))
 }
 
 fn checks_index(state: &State) -> u64 {

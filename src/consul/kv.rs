@@ -91,7 +91,9 @@ async fn get(consul: &Consul, request: &Request) -> Result<Reply, Fault> {
         let (state, prefix) = (&read.state, &key[..]);
         let index = list_index(&state.table, prefix);
         let rights = Arc::clone(&read.rights);
-        let mut keys = state.table.list(prefix).filter(|(key, _)| sees(&rights, key)).peekable();
+        let sees_any = rights.may_read_any(Resource::Key);
+        let mut keys =
+            state.table.list(prefix).take_while(|_| sees_any).filter(|(key, _)| sees(&rights, key)).peekable();
         if keys.peek().is_none() {
             // the whole store is there even when it is empty
             let is_root = request.has("keys") && prefix.is_empty();

@@ -28,6 +28,7 @@ mod agent;
 #[cfg(test)]
 mod answers;
 mod autopilot;
+mod budget;
 mod catalog;
 mod certificates;
 mod clerk;
@@ -44,6 +45,7 @@ mod kv;
 mod machine;
 mod managed;
 mod operator;
+mod pattern;
 mod port;
 mod quiet;
 mod read;
@@ -86,9 +88,11 @@ pub use self::room::Room;
 pub use self::server::serve;
 
 use self::acl::Guard;
+use self::budget::Budget;
 use self::clerk::Clerk;
 use self::reply::Fault;
 use self::request::Request;
+use self::room::InFlight;
 use self::upkeep::Upkeeping;
 
 /// Reads a duration as Consul writes it, like `10s`.
@@ -191,6 +195,8 @@ struct Inner {
     /// The programs that the agent's files have checks run, with their arguments. The tables cannot say that: anybody may write there.
     programs: Mutex<BTreeSet<Vec<String>>>,
     turns: Turns,
+    budget: Budget,
+    in_flight: InFlight,
     guard: Guard,
     /// What the catalog is to show of hasup itself here; none until it is known.
     managed: watch::Sender<Option<Managed>>,
@@ -198,8 +204,6 @@ struct Inner {
 
 /// What few clients may do at a time.
 struct Turns {
-    /// Send long bodies, by KiB.
-    bodies: Semaphore,
     /// Restore a snapshot.
     restore: Semaphore,
     /// Fetch one.
@@ -208,7 +212,7 @@ struct Turns {
 
 impl Default for Turns {
     fn default() -> Self {
-        Self { bodies: Semaphore::new(64 << 10), restore: Semaphore::new(1), save: Arc::new(Semaphore::new(2)) }
+        Self { restore: Semaphore::new(1), save: Arc::new(Semaphore::new(2)) }
     }
 }
 
@@ -235,6 +239,8 @@ impl Consul {
                 files,
                 programs,
                 turns,
+                budget: Budget::default(),
+                in_flight: InFlight::default(),
                 guard,
                 managed,
             }),
@@ -334,7 +340,7 @@ impl Consul {
     /// Takes all of `steps` or none, and returns the log index, or the steps that failed.
     async fn change(&self, steps: Vec<Step>) -> Result<Result<u64, Vec<(u32, Failure)>>, Fault> {
         view::check_managed(&self.store().state(), &steps)?;
-        self.check_room(&steps)?;
+        let _room = self.reserve_room(&steps)?;
         self.note(steps).await
     }
 
@@ -347,7 +353,7 @@ impl Consul {
     }
 
     async fn transact(&self, steps: Vec<Step>, reads: bool) -> Result<Transacted, Fault> {
-        self.check_room(&steps)?;
+        let _room = self.reserve_room(&steps)?;
         self.write(steps, reads).await
     }
 

@@ -160,6 +160,11 @@ impl Reply {
             .with_header(ALLOW, allowed)
     }
 
+    /// Returns the length of the body; `None` if the body is produced in pieces.
+    pub(crate) fn body_bytes(&self) -> Option<usize> {
+        self.0.body().size_hint().exact().and_then(|len| usize::try_from(len).ok())
+    }
+
     pub(crate) fn into_response(self) -> Response<Body> {
         self.0
     }

@@ -1,6 +1,7 @@
 //! A request as handlers read it: the path decoded once, flags by name, and how fresh the answer has to be.
 
 use std::fs::File;
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,6 +10,8 @@ use hyper::header::AUTHORIZATION;
 use hyper::{HeaderMap, Method};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, utf8_percent_encode};
 
+use crate::budget::Class;
+use crate::budget::connections::Connection;
 use crate::go::json::{self, Fields};
 use crate::go::{duration, parse_u64, quoted};
 use crate::reply::Fault;
@@ -49,6 +52,10 @@ pub(crate) struct Request {
     pub(crate) accepts_text: bool,
     /// A body that is too long to be kept in memory.
     pub(crate) file: Option<File>,
+    /// The budget that the request is charged to.
+    pub(crate) class: Class,
+    /// The client's connection; `None` for the agent's own requests.
+    pub(crate) connection: Option<Arc<Connection>>,
 }
 
 impl Request {
@@ -66,6 +73,8 @@ impl Request {
             is_of_files: false,
             accepts_text: false,
             file: None,
+            class: Class::Trusted,
+            connection: None,
         }
     }
 

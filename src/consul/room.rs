@@ -5,6 +5,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use hasup_core::tables::{State, Step};
+use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
@@ -32,6 +33,8 @@ const KEPT_FREE: usize = 8;
 const SMALL_BYTES: usize = 4 << 10;
 /// What a record takes beside its texts.
 const BESIDE_BYTES: usize = 200;
+/// The size of a session's reference to a check beside the check's ID, as [`Step::bytes`] counts it.
+const LINK_BYTES: usize = 20;
 /// How long a client may take nothing of an answer.
 const TAKEN_WITHIN: Duration = Duration::from_secs(60);
 
@@ -69,18 +72,26 @@ fn added(step: &Step) -> (usize, usize) {
     }
 }
 
-/// Returns how much the catalog takes.
+/// Returns how much the catalog takes, names and IDs included: the [`weight`] of the steps that would restore it.
 fn catalog_bytes(state: &State) -> usize {
     let catalog = &state.catalog;
-    let records = catalog.nodes.values().chain(catalog.events.iter()).map(|record| record.body.len());
-    let services = catalog.services.values().map(|service| service.record.body.len());
-    let checks = catalog.checks.values().map(|check| check.record.body.len());
-    let sessions = catalog.sessions.values().map(|session| session.body.len());
+    let nodes = catalog.nodes.iter().map(|(name, node)| name.len() + node.body.len());
+    let events = catalog.events.iter().map(|event| event.body.len());
+    let services = catalog.services.iter();
+    let services =
+        services.map(|((node, id), service)| node.len() + id.len() + service.name.len() + service.record.body.len());
+    let checks = catalog.checks.iter().map(|((node, id), check)| {
+        node.len() + id.len() + check.service.as_deref().map_or(0, str::len) + check.record.body.len()
+    });
+    let sessions = catalog.sessions.values().map(|session| {
+        let checks: usize = session.checks.iter().map(|check| check.len() + LINK_BYTES).sum();
+        session.node.len() + checks + session.body.len()
+    });
     let access = [TOKEN, POLICY, ROLE]
         .into_iter()
-        .flat_map(|kind| catalog.access.all(kind))
-        .map(|(_, record)| record.body.len());
-    records.chain(services).chain(checks).chain(sessions).chain(access).map(|bytes| bytes + BESIDE_BYTES).sum()
+        .flat_map(|kind| catalog.access.all(kind).map(move |(id, record)| kind.len() + id.len() + record.body.len()));
+    let all = nodes.chain(events).chain(services).chain(checks).chain(sessions).chain(access);
+    all.map(|bytes| bytes + BESIDE_BYTES).sum()
 }
 
 /// Returns how much steps add to the keys and to the catalog at most.
@@ -88,10 +99,47 @@ pub(crate) fn weight(steps: &[Step]) -> (usize, usize) {
     steps.iter().map(added).fold((0, 0), |(keys, catalog), (key, record)| (keys + key, catalog + record))
 }
 
+/// The [`weight`] of this node's writes that were admitted and are not applied yet.
+#[derive(Debug, Default)]
+pub(crate) struct InFlight(Mutex<(usize, usize)>);
+
+/// Room for one write, until it is dropped.
+#[derive(Debug)]
+pub(crate) struct Reserved<'a>(&'a InFlight, (usize, usize));
+
+impl Drop for Reserved<'_> {
+    fn drop(&mut self) {
+        let (mut in_flight, (keys, catalog)) = (self.0.0.lock(), self.1);
+        *in_flight = (in_flight.0 - keys, in_flight.1 - catalog);
+    }
+}
+
 impl Consul {
+    /// Returns how much a snapshot may hold. That is more than clients may write, as the tables can exceed their limits:
+    /// nodes admit writes independently of each other, and releases before 0.11.0 did not count names and IDs.
+    pub(crate) fn restorable_room(&self) -> Room {
+        let (room, state) = (self.settings().room, self.store().state());
+        Room {
+            keys_bytes: room.keys_bytes.max(state.table.bytes()) + room.keys_bytes / 4,
+            catalog_bytes: room.catalog_bytes.max(catalog_bytes(&state)) + 3 * room.catalog_bytes,
+        }
+    }
+
     /// Refuses steps for which the tables have no room.
     pub(crate) fn check_room(&self, steps: &[Step]) -> Result<(), Fault> {
+        self.reserve_room(steps).map(drop)
+    }
+
+    /// Reserves room for steps while they are written, so that concurrent writes cannot all take the same room.
+    pub(crate) fn reserve_room(&self, steps: &[Step]) -> Result<Reserved<'_>, Fault> {
         let (keys, catalog) = weight(steps);
+        let (other_keys, other_records) = {
+            let mut in_flight = self.inner.in_flight.0.lock();
+            let others = *in_flight;
+            *in_flight = (others.0 + keys, others.1 + catalog);
+            others
+        };
+        let reserved = Reserved(&self.inner.in_flight, (keys, catalog));
         let (room, state) = (self.settings().room, self.store().state());
         let fits = |most: usize, taken: usize, more: usize| {
             taken + more <= if more > SMALL_BYTES { most - most / KEPT_FREE } else { most }
@@ -101,13 +149,13 @@ impl Consul {
                 "nothing was changed: {what} of this cluster take as much memory as they may, {most} bytes. Remove some first"
             )))
         };
-        if keys > 0 && !fits(room.keys_bytes, state.table.bytes(), keys) {
+        if keys > 0 && !fits(room.keys_bytes, state.table.bytes() + other_keys, keys) {
             return told("the keys and values", room.keys_bytes);
         }
-        if catalog > 0 && !fits(room.catalog_bytes, catalog_bytes(&state), catalog) {
+        if catalog > 0 && !fits(room.catalog_bytes, catalog_bytes(&state) + other_records, catalog) {
             return told("the nodes, services, checks and sessions", room.catalog_bytes);
         }
-        Ok(())
+        Ok(reserved)
     }
 }
 

@@ -6,7 +6,7 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use hasup_core::tables::command::VALUE_BYTES_MAX;
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
@@ -16,13 +16,16 @@ use hyper::service::service_fn;
 use hyper::{Method, Request as HttpRequest, Response, StatusCode};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use crate::Consul;
+use crate::acl::denied;
+use crate::budget::Class;
+use crate::budget::bodies::{BodyError, Reservation, SHORT_BYTES};
+use crate::budget::connections::{Connection, HEAD_BYTES, Metered};
 use crate::kv::too_large;
 use crate::port::{Arrived, Port, Stream};
 use crate::reply::{Body, Fault, Reply};
@@ -31,20 +34,17 @@ use crate::room::Impatient;
 use crate::routes::{Found, find};
 use crate::snapshot::check_rights;
 
-/// The most connections at a time. Each takes some kilobytes.
-const CONNECTIONS: usize = 20_000;
 /// How long a connection may be idle, and how long the head of a request may take. Clients keep theirs for minutes.
 const IDLE_LIMIT: Duration = Duration::from_secs(600);
 /// How long a body may take.
 const BODY_LIMIT: Duration = Duration::from_secs(60);
 const TLS_LIMIT: Duration = Duration::from_secs(10);
-const HEAD_BYTES: usize = 32 << 10;
 /// The longest body of other requests than those for keys and snapshots.
 const BODY_BYTES: usize = 512 << 10;
-/// Shorter bodies need not wait for others.
-const SHORT_BYTES: usize = 16 << 10;
-/// How much of a body that is too long is still read, so that its sender hears why it is refused.
-const IGNORED_BYTES: usize = 16 << 20;
+/// The most parameters of a query. Each takes a hundred bytes for as long as the request blocks, however short it is.
+const PARAMETERS_MAX: usize = 128;
+/// The memory of a response that is sent in pieces: one piece of a list of keys, with the longest value.
+const STREAM_BYTES: usize = 1 << 20;
 /// How long open requests may go on once the server is told to stop.
 const STOP_LIMIT: Duration = Duration::from_secs(1);
 /// How long to wait after a failed accept: descriptors have run out, and asking again at once would only burn time.
@@ -52,7 +52,6 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 
 /// Serves Consul's API at `port` until `stop`.
 pub async fn serve(port: Port, consul: Consul, stop: CancellationToken) {
-    let places = Arc::new(Semaphore::new(CONNECTIONS));
     let mut open = JoinSet::new();
     let certificates = port.certificates.clone();
     let mut renewal = std::pin::pin!(async move {
@@ -77,19 +76,24 @@ pub async fn serve(port: Port, consul: Consul, stop: CancellationToken) {
                 continue;
             }
         };
-        let Ok(place) = Arc::clone(&places).try_acquire_owned() else {
-            tracing::warn!(%from, "Consul's clients hold {CONNECTIONS} connections; one more was closed");
-            continue;
-        };
         let (consul, stop) = (consul.clone(), stop.clone());
+        let client = consul.inner.budget.connections.open(consul.class_of_new_connection());
+        let stream = Metered { stream, connection: Arc::clone(&client) };
         open.spawn(async move {
-            let _place = place;
-            match tls {
-                None => connection(stream, consul, stop).await,
-                // apart, as it takes more memory than a connection that waits
-                Some(acceptor) => Box::pin(secret(acceptor, stream, from, consul, stop)).await,
+            let serving = async {
+                match tls {
+                    None => connection(stream, Arc::clone(&client), consul, stop).await,
+                    // apart, as it takes more memory than a connection that waits
+                    Some(acceptor) => Box::pin(secret(acceptor, stream, from, consul, stop)).await,
+                }
+            };
+            tokio::select! {
+                () = serving => {}
+                () = client.evicted() => {}
             }
         });
+        // evicted connections close, and new ones show their tokens, before the next one is accepted
+        tokio::task::yield_now().await;
     }
     // who waits for an answer still gets it, and nobody new is taken
     drop(port);
@@ -97,9 +101,16 @@ pub async fn serve(port: Port, consul: Consul, stop: CancellationToken) {
 }
 
 /// Serves a connection over TLS.
-async fn secret(acceptor: TlsAcceptor, stream: Box<dyn Stream>, from: String, consul: Consul, stop: CancellationToken) {
+async fn secret(
+    acceptor: TlsAcceptor,
+    stream: Metered<Box<dyn Stream>>,
+    from: String,
+    consul: Consul,
+    stop: CancellationToken,
+) {
+    let client = Arc::clone(&stream.connection);
     match timeout(TLS_LIMIT, acceptor.accept(stream)).await {
-        Ok(Ok(stream)) => connection(stream, consul, stop).await,
+        Ok(Ok(stream)) => connection(stream, client, consul, stop).await,
         // its client hears no more than that the certificate is unknown
         Ok(Err(error)) if error.to_string().contains("certificate") => {
             tracing::info!(%from, "a client was not let in: {}", crate::unusable(&error));
@@ -108,15 +119,16 @@ async fn secret(acceptor: TlsAcceptor, stream: Box<dyn Stream>, from: String, co
     }
 }
 
-async fn connection<S>(stream: S, consul: Consul, stop: CancellationToken)
+async fn connection<S>(stream: S, client: Arc<Connection>, consul: Consul, stop: CancellationToken)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let service = service_fn(move |request| {
-        let consul = consul.clone();
+        let (consul, client) = (consul.clone(), Arc::clone(&client));
         // on the heap only while there is a request
-        let answer: std::pin::Pin<Box<dyn Future<Output = _> + Send>> =
-            Box::pin(async move { Ok::<Response<Body>, Infallible>(answer(&consul, request).await.into_response()) });
+        let answer: std::pin::Pin<Box<dyn Future<Output = _> + Send>> = Box::pin(async move {
+            Ok::<Response<Body>, Infallible>(answer(&consul, &client, request).await.into_response())
+        });
         answer
     });
     let mut builder = http1::Builder::new();
@@ -134,7 +146,7 @@ where
     }
 }
 
-async fn answer(consul: &Consul, request: HttpRequest<Incoming>) -> Reply {
+async fn answer(consul: &Consul, client: &Arc<Connection>, request: HttpRequest<Incoming>) -> Reply {
     let (head, body) = request.into_parts();
     if !is_escaped_well(head.uri.path()) {
         return Fault::bad_request("400 Bad Request").into();
@@ -153,33 +165,30 @@ async fn answer(consul: &Consul, request: HttpRequest<Incoming>) -> Reply {
         Found::None => return Reply::absent(),
     };
     let query = head.uri.query().unwrap_or_default();
+    if query.split('&').count() > PARAMETERS_MAX {
+        return Fault::bad_request(format!("the request has more than {PARAMETERS_MAX} parameters")).into();
+    }
     let request = Request::new(head.method.clone(), path[words..].to_vec(), query, Bytes::new());
     let mut request = request.with_headers(&head.headers);
-    let turns = &consul.inner.turns;
+    let class = consul.class_of(&request).await;
+    client.start_request(class);
+    (request.class, request.connection) = (class, Some(Arc::clone(client)));
+    let budget = &consul.inner.budget;
     // held until the request is answered
-    let (mut _restores, mut _room) = (None, None);
+    let (mut _restores, mut _body_memory) = (None, None);
     let taken = if path == b"snapshot" && head.method == Method::PUT {
         // before it fills a disk
         if let Err(fault) = check_rights(consul, &request).await {
             return fault.into();
         }
-        _restores = turns.restore.try_acquire().ok();
+        _restores = consul.inner.turns.restore.try_acquire().ok();
         if _restores.is_none() {
             return Fault::internal("nothing was changed: another snapshot is being restored here. Try again").into();
         }
         timeout(BODY_LIMIT, keep_body(body, consul)).await.map(|kept| kept.map(|file| request.file = Some(file)))
     } else {
-        let limit = if matches!(path, [b'k', b'v', b'/', ..] | b"txn") { VALUE_BYTES_MAX } else { BODY_BYTES };
-        let setting = if path == b"txn" { "txn_max_req_len" } else { "kv_max_value_size" };
-        let expected = body.size_hint().exact().map_or(limit, |len| limit.min(usize::try_from(len).unwrap_or(limit)));
-        let taken = async {
-            if expected > SHORT_BYTES {
-                // beside those of others
-                _room = turns.bodies.acquire_many(u32::try_from(expected >> 10).unwrap_or(1)).await.ok();
-            }
-            read_body(body, limit, setting).await
-        };
-        timeout(BODY_LIMIT, taken).await.map(|taken| taken.map(|body| request.body = body))
+        let read = timeout(BODY_LIMIT, Box::pin(read_body(consul, &request, path, body))).await;
+        read.map(|read| read.map(|(body, memory)| (request.body, _body_memory) = (body, Some(memory))))
     };
     match taken {
         Ok(Ok(())) => {}
@@ -188,13 +197,29 @@ async fn answer(consul: &Consul, request: HttpRequest<Incoming>) -> Reply {
     }
     if head.method == Method::GET {
         // it may wait for minutes, and says nothing in its body
-        (_room, request.body) = (None, Bytes::new());
+        (_body_memory, request.body) = (None, Bytes::new());
     }
+    let is_raw = path.starts_with(b"kv/") || path.starts_with(b"event/");
+    let _json_memory = match budget.reserve_json(class, if is_raw { &[] } else { &request.body[..] }).await {
+        Ok(memory) => memory,
+        Err(fault) => return fault.into(),
+    };
     let accepted = head.headers.get(ACCEPT).and_then(|accepted| accepted.to_str().ok());
     let accepts_text = accepted.is_some_and(|accepted| accepted.starts_with("text/plain"));
     request.accepts_text = accepts_text;
     let began = Instant::now();
-    let reply = handler(consul, request).await.unwrap_or_else(Reply::from);
+    let handling = async { handler(consul, request).await.unwrap_or_else(Reply::from) };
+    let reply = match class {
+        Class::Trusted => handling.await,
+        Class::Restricted => {
+            let reply = Box::pin(budget.cpu.run(handling)).await;
+            match reply.body_bytes() {
+                Some(bytes) => client.charge_response(bytes),
+                None => client.charge(STREAM_BYTES),
+            }
+            reply
+        }
+    };
     tracing::debug!(method = %head.method, url = loggable(head.uri.path()), latency = ?began.elapsed(), "Request finished");
     reply
 }
@@ -210,7 +235,7 @@ fn loggable(path: &str) -> &str {
 async fn keep_body(mut body: Incoming, consul: &Consul) -> Result<File, Fault> {
     let failed =
         |error: std::io::Error| Fault::internal(format!("nothing was changed: the snapshot cannot be kept: {error}"));
-    let room = consul.settings().room;
+    let room = consul.restorable_room();
     let mut left = room.keys_bytes + room.catalog_bytes;
     let mut file = tokio::fs::File::from_std(tempfile::tempfile_in(&consul.settings().scratch).map_err(failed)?);
     while let Some(frame) = body.frame().await {
@@ -225,32 +250,27 @@ async fn keep_body(mut body: Incoming, consul: &Consul) -> Result<File, Fault> {
     Ok(file.into_std().await)
 }
 
-/// Reads a body of up to `limit` bytes.
-async fn read_body(mut body: Incoming, limit: usize, setting: &str) -> Result<Bytes, Fault> {
+/// Reads the body of a request for `path`, as far as its sender may have it kept in memory.
+async fn read_body<'a>(
+    consul: &'a Consul,
+    request: &Request,
+    path: &[u8],
+    body: Incoming,
+) -> Result<(Bytes, Reservation<'a>), Fault> {
+    let limit = if matches!(path, [b'k', b'v', b'/', ..] | b"txn") { VALUE_BYTES_MAX } else { BODY_BYTES };
+    let setting = if path == b"txn" { "txn_max_req_len" } else { "kv_max_value_size" };
     let announced = body.size_hint().exact();
-    let is_too_long = |len: u64| len > limit as u64;
-    let mut read = BytesMut::new();
-    let mut taken = 0;
-    while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|_| Fault::bad_request("the body of the request ended early"))?;
-        let Ok(data) = frame.into_data() else { continue };
-        taken += data.len();
-        if announced.is_some_and(is_too_long) || taken > limit {
-            // what is read now is forgotten at once
-            read = BytesMut::new();
-            if taken > limit.max(IGNORED_BYTES) {
-                break;
-            }
-        } else if read.is_empty() && announced == Some(data.len() as u64) {
-            return Ok(data);
-        } else {
-            read.extend_from_slice(&data);
+    let is_denied = request.class == Class::Restricted && announced.is_none_or(|len| len <= limit as u64);
+    let read = consul.inner.budget.bodies.read(body, request.class.pick(SHORT_BYTES, limit)).await;
+    read.map_err(|error| match error {
+        // only writes need a long body, and this client may write nothing
+        BodyError::TooLarge if is_denied => {
+            consul.rights_in(&consul.store().state(), request).err().unwrap_or_else(denied)
         }
-    }
-    if announced.is_some_and(is_too_long) || taken > limit {
-        return Err(too_large(announced, setting));
-    }
-    Ok(read.freeze())
+        BodyError::TooLarge => too_large(announced, setting),
+        BodyError::Incomplete => Fault::bad_request(error.to_string()),
+        BodyError::Stalled => Fault::new(StatusCode::REQUEST_TIMEOUT, error.to_string()),
+    })
 }
 
 #[cfg(test)]

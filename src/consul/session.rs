@@ -194,8 +194,9 @@ pub(crate) async fn destroy(consul: &Consul, request: Request) -> Result<Reply, 
     }
     consul.check_datacenter(&request)?;
     // a session that does not exist has ended already
-    if let Some(id) = id(&request).map_err(|why| Fault::internal(format!("apply failed: {why}")))? {
-        need_write(consul, &request, id).await?;
+    if let Some(id) = id(&request).map_err(|why| Fault::internal(format!("apply failed: {why}")))?
+        && may_exist(consul, &request, id).await?
+    {
         let _ended = consul.change(vec![Step::EndSession { id }]).await?;
     }
     Ok(Reply::json(&true))
@@ -208,8 +209,7 @@ pub(crate) async fn renew(consul: &Consul, request: Request) -> Result<Reply, Fa
     consul.check_datacenter(&request)?;
     let gone = || Fault::not_found(format!("Session id '{}' not found", request.name()));
     let id = id(&request).map_err(Fault::internal)?.ok_or_else(gone)?;
-    need_write(consul, &request, id).await?;
-    if !clerk::renew(consul, id).await? {
+    if !may_exist(consul, &request, id).await? || !clerk::renew(consul, id).await? {
         return Err(gone());
     }
     let mut state = consul.store().state();
@@ -221,16 +221,17 @@ pub(crate) async fn renew(consul: &Consul, request: Request) -> Result<Reply, Fa
     Ok(Reply::json(&[shown(id, session)]))
 }
 
-/// Refuses who may not change the sessions of the node that this one belongs to.
-async fn need_write(consul: &Consul, request: &Request, id: SessionId) -> Result<(), Fault> {
+/// Refuses a client that may not change this session. Returns `false` if the check has shown that there is no such
+/// session: a client without rights must not cause an entry in the Raft log.
+async fn may_exist(consul: &Consul, request: &Request, id: SessionId) -> Result<bool, Fault> {
     let rights = consul.rights(request).await?;
     if rights.may_all() {
-        return Ok(());
+        return Ok(true);
     }
     // another node may have made it a moment ago
     let state = consul.store().read().await.map_err(|_| Fault::no_leader())?;
     let session = state.catalog.sessions.get(&id);
-    session.map_or(Ok(()), |session| rights.need(Grant::Write, Resource::Session, &*session.node))
+    session.map_or(Ok(false), |session| rights.need(Grant::Write, Resource::Session, &*session.node).map(|()| true))
 }
 
 fn index(state: &State) -> u64 {
@@ -265,7 +266,8 @@ async fn some(
     let read = consul.read_catalog(request, index).await?;
     let sees = |session: &Session| read.rights.may(Grant::Read, Resource::Session, &*session.node);
     let sessions = read.state.catalog.sessions.iter().filter(|(id, session)| wanted(**id, session) && sees(session));
-    let shown: Vec<Shown> = sessions.map(|(id, session)| shown(*id, session)).collect();
+    let shown: Vec<Shown> =
+        read.rights.if_readable(Resource::Session, || sessions.map(|(id, session)| shown(*id, session)).collect());
     Ok(read.told(Reply::json(&shown), index(&read.state)))
 }
 

@@ -4,6 +4,7 @@
 //! length of 0 and the BLAKE3 hash of all before it. To restore it, the parts are written to the log one by one, and a last entry puts
 //! all of them in place at once, or none.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read, Seek, SeekFrom, Write};
@@ -226,7 +227,7 @@ pub(crate) async fn restore(consul: &Consul, mut request: Request) -> Result<Rep
         return Err(consul.not_yet());
     }
     let file = Arc::new(request.file.take().ok_or_else(|| Fault::bad_request("there is no snapshot in the request"))?);
-    let (checked, room) = (Arc::clone(&file), consul.settings().room);
+    let (checked, room) = (Arc::clone(&file), consul.restorable_room());
     let checked = spawn_blocking(move || check(&checked, room)).await.unwrap_or(Err(DAMAGED));
     checked.map_err(|why| match why {
         // in Consul's words
@@ -256,11 +257,29 @@ async fn put_in_place(consul: &Consul, id: u128, file: Arc<File>) -> Result<Writ
     let (given, mut found) = mpsc::channel(1);
     let reading = spawn_blocking(move || read(&file, |part| given.blocking_send(part).map_err(|_| DAMAGED)));
     let (mut count, has_access) = (0, has_access(consul));
+    // the checks that are left out, and the sessions that end with them, each with whether it deletes its keys
+    let (mut left_out, mut ended) = (BTreeSet::new(), BTreeMap::new());
     while let Some(mut part) = found.recv().await {
         // what hasup runs is said by each node of this cluster, and by nobody else
-        part.retain(|step| match step {
+        part.retain_mut(|step| match step {
             Step::PutService { body, .. } => of::<ServiceRecord>(body).managed.is_empty(),
-            Step::PutCheck { body, .. } => !of::<CheckRecord>(body).is_managed,
+            Step::PutCheck { node, id, body, .. } if of::<CheckRecord>(body).is_managed => {
+                left_out.insert((node.clone(), id.clone()));
+                false
+            }
+            Step::PutSession { id, session }
+                if session.checks.iter().any(|check| left_out.contains(&(session.node.clone(), check.clone()))) =>
+            {
+                ended.insert(*id, session.deletes);
+                false
+            }
+            Step::Restore { holder, .. } => match holder.and_then(|session| ended.get(&session)) {
+                Some(deletes) => {
+                    *holder = None;
+                    !deletes
+                }
+                None => true,
+            },
             step => has_access || !is_of_access(step),
         });
         write(Command::Stage { id, part }).await?;

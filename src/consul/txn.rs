@@ -90,7 +90,11 @@ impl Asked {
     fn senseless(&self, rights: &Rights, state: &State) -> Option<String> {
         match self {
             Self::Key(key) => key.senseless(rights),
-            Self::Catalog(operation) => operation.senseless(rights, state),
+            Self::Catalog(operation) => {
+                // an operation that changes nothing needs no rule, and would still be written to the Raft log
+                let is_denied = operation.writes() && !rights.may_write_anything();
+                operation.senseless(rights, state).or_else(|| is_denied.then(|| denied().text))
+            }
         }
     }
 
@@ -243,6 +247,8 @@ impl Plan {
                 continue;
             }
             match one.steps(&plan.after) {
+                // all of its results would be left out
+                Ok(steps) if matches!(steps[..], [Step::List { .. }]) && !rights.may_read_any(Resource::Key) => {}
                 Ok(steps) => {
                     if matches!(one, Asked::Catalog(_)) && one.writes() {
                         plan.after = plan.after.after(&steps);
@@ -329,10 +335,12 @@ pub(crate) async fn answer(consul: &Consul, request: Request) -> Result<Reply, F
 /// Refuses steps that list the same keys again and again: they would make more of them than there are.
 fn check_lists(state: &State, steps: &[Step]) -> Result<(), Fault> {
     const READ_BYTES_MAX: usize = 64 << 20;
+    /// What a result takes beside its key and value; as much as the table counts for an entry.
+    const RESULT_BYTES: usize = 200;
     let prefixes = steps.iter().filter_map(|step| if let Step::List { prefix } = step { Some(prefix) } else { None });
     let mut left = READ_BYTES_MAX.max(state.table.bytes());
     for (key, entry) in prefixes.flat_map(|prefix| state.table.list(prefix)) {
-        left = left.checked_sub(key.len() + entry.value.len()).ok_or_else(|| {
+        left = left.checked_sub(key.len() + entry.value.len() + RESULT_BYTES).ok_or_else(|| {
             Fault::new(
                 StatusCode::PAYLOAD_TOO_LARGE,
                 "Transaction reads too much: list fewer keys, or each of them once",

@@ -7,6 +7,7 @@ use hasup_core::tables::catalog::Health;
 use serde_json::{Value, json};
 
 use crate::Consul;
+use crate::acl::Resource;
 use crate::agent::coordinate;
 use crate::filter::{Filter, shape};
 use crate::health::{Instance, counting};
@@ -25,7 +26,7 @@ pub(crate) async fn services(consul: &Consul, request: Request) -> Result<Reply,
     let read = consul.read_catalog(&request, index).await?;
     let state = &read.state;
     let mut shown: Vec<Value> = Vec::new();
-    for name in view::service_names(state) {
+    for name in read.rights.if_readable(Resource::Service, || view::service_names(state)) {
         let mut instances = Vec::new();
         for service in view::instances(state, &name) {
             if !read.rights.sees(&service.node, &name) {
@@ -34,7 +35,7 @@ pub(crate) async fn services(consul: &Consul, request: Request) -> Result<Reply,
             let (Some(node), checks) = (view::node_named(state, &service.node), counting(state, &service)) else {
                 continue;
             };
-            if filter.wants(&json!(Instance::new(consul, &node, &service, &checks))) {
+            if filter.wants(&json!(Instance::new(consul, &node, &service, &checks)))? {
                 instances.push((service, checks));
             }
         }
@@ -77,9 +78,9 @@ pub(crate) async fn nodes(consul: &Consul, request: Request) -> Result<Reply, Fa
     let filter = Filter::of(&request, &shape::NODE_WHOLE)?;
     let read = consul.read_catalog(&request, index).await?;
     let seen = view::nodes(&read.state).filter(|node| read.rights.sees_node(&node.name));
-    let shown = seen.map(|node| show(consul, &read, &node));
-    let shown: Vec<Value> = shown.filter(|node| filter.wants(node)).collect();
-    Ok(read.told(Reply::json(&shown), index(&read.state)))
+    let shown: Vec<Value> =
+        read.rights.if_readable(Resource::Node, || seen.map(|node| show(consul, &read, &node)).collect());
+    Ok(read.told(Reply::json(&filter.keep(&shown)?), index(&read.state)))
 }
 
 pub(crate) async fn node(consul: &Consul, request: Request) -> Result<Reply, Fault> {

@@ -135,6 +135,8 @@ impl Drop for Kept {
     }
 }
 
+const OUTPUT_NOT_KEPT: &str = "(output not stored: the catalog is full)";
+
 /// The check takes no reports: it has no TTL, or there is none.
 #[derive(Debug)]
 pub(crate) struct NotTold;
@@ -204,7 +206,7 @@ async fn settle(consul: &Consul, id: &Name) -> bool {
     loop {
         let state = consul.store().state();
         let Some(check) = state.catalog.checks.get(&(node.clone(), id.clone())) else { return true };
-        let latest = {
+        let (mut latest, has_grown) = {
             let checks = consul.inner.upkeep.checks.lock();
             let Some(kept) = checks.get(id) else { return true };
             let Some(latest) = kept.latest.clone() else { return true };
@@ -213,8 +215,14 @@ async fn settle(consul: &Consul, id: &Name) -> bool {
             if latest.health == check.health && (latest.output == output || !is_old) {
                 return true;
             }
-            latest
+            let has_grown = latest.output.len() > output.len();
+            (latest, has_grown)
         };
+        // the state of a check is written however full the catalog is, but a longer output is not
+        let room = has_grown.then(|| consul.reserve_room(&update(&node, id, check, latest.clone())));
+        if matches!(room, Some(Err(_))) {
+            latest.output = OUTPUT_NOT_KEPT.to_owned();
+        }
         match consul.note(update(&node, id, check, latest)).await {
             Ok(Err(failures)) if matches!(failures[..], [(0, Failure::Stale { .. }), ..]) => {
                 // this node may not have the newer registration yet

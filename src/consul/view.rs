@@ -294,6 +294,13 @@ pub(crate) fn check(state: &State, node: &Name, id: &Name, check: &Check) -> Che
     }
 }
 
+/// Returns the check that has this ID on a node.
+pub(crate) fn check_named(state: &State, node: &str, id: &str) -> Option<CheckView> {
+    let key = (Name::from(node), Name::from(id));
+    let registered = state.catalog.checks.get(&key).map(|found| check(state, &key.0, &key.1, found));
+    registered.or_else(|| postgres_check(state).filter(|check| check.node == key.0 && check.id == key.1))
+}
+
 /// Returns all checks by node and id.
 pub(crate) fn checks(state: &State) -> Vec<CheckView> {
     let registered = state.catalog.checks.iter().map(|((node, id), found)| check(state, node, id, found));

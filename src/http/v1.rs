@@ -29,6 +29,10 @@ use crate::sys::clock::boot_now;
 
 /// How large the body of a request may be: a value of the store with room for its wrapping.
 const BODY_BYTES: usize = 1024 * 1024;
+/// The same limit for a caller without the API token, who sends no more than a path or an epoch notice.
+const OPEN_BODY_BYTES: usize = 16 * 1024;
+/// How many requests of callers without the API token the node works on at a time: half of all that it takes.
+pub(super) const OPEN_REQUESTS_MAX: usize = 512;
 /// How long the body of a request may take to arrive.
 const BODY_LIMIT: Duration = Duration::from_secs(10);
 
@@ -95,11 +99,12 @@ pub(super) async fn admit(api: &Api, caller: Caller, request: Request<Body>) -> 
         _ => api.access.may_ask(caller, &head.headers),
     };
     may.map_err(|error| failure(&error))?;
-    match timeout(BODY_LIMIT, to_bytes(body, BODY_BYTES)).await {
+    let bytes_max = if api.access.may_ask(caller, &head.headers).is_ok() { BODY_BYTES } else { OPEN_BODY_BYTES };
+    match timeout(BODY_LIMIT, to_bytes(body, bytes_max)).await {
         Ok(Ok(body)) => Ok((head, body)),
         Ok(Err(_)) => {
             let text =
-                format!("The request's body is broken or larger than {BODY_BYTES} bytes. Nothing was done. Send less");
+                format!("The request's body is broken or larger than {bytes_max} bytes. Nothing was done. Send less");
             Err(failure(&HandleError::new(ErrorCode::TooLarge, text)))
         }
         Err(_) => {
@@ -115,10 +120,18 @@ async fn ask(
     Extension(place): Extension<Place>,
     request: Request<Body>,
 ) -> Response {
+    let is_authorized = api.access.may_ask(caller, request.headers()).is_ok();
+    // connections without a token must not displace an operator's request
+    let protected = (is_authorized && caller != Caller::Admin).then(|| place.wait());
     let (head, body) = match admit(&api, caller, request).await {
         Ok(admitted) => admitted,
         Err(refusal) => return refusal,
     };
+    let turn = (!is_authorized && head.uri.path() != LIFE).then(|| api.open_requests.try_acquire());
+    if matches!(turn, Some(Err(_))) {
+        let text = "The node is busy with other requests that have no token. Nothing was done. Try again";
+        return failure_with_wait(&api, &HandleError::new(ErrorCode::Unavailable, text));
+    }
     match routes::read(&head.method, head.uri.path(), head.uri.query().unwrap_or_default(), &body) {
         Ok(Some(Asked::Node(NodeRequest::CaExport | NodeRequest::CaImport { .. }))) if caller != Caller::Admin => {
             // whoever kept an API token, a removed node for one, must not get the key to the whole cluster by it
@@ -156,7 +169,8 @@ async fn ask(
             let answer = match asked {
                 Asked::Node(request) => api.handle.request(request).await,
                 Asked::Keys(request) => {
-                    let _waits = matches!(request, KeyRequest::Watch { .. }).then(|| place.wait());
+                    let is_watch = matches!(request, KeyRequest::Watch { .. });
+                    let _waits = (is_watch && protected.is_none()).then(|| place.wait());
                     request.answer(&api.store).await
                 }
             };

@@ -362,6 +362,8 @@ async fn join(mut stream: TlsStream<TcpStream>, remote: SocketAddr, shared: &Sha
     };
     match &answer {
         Ok(grant) => tracing::info!(%remote, node = %grant.node_id, "join granted"),
+        // anybody can cause these at any rate
+        Err(JoinRefusal::TooManyAttempts { .. }) => tracing::debug!(%remote, "join refused: too many attempts"),
         Err(refusal) => tracing::info!(%remote, refusal = refusal.code(), "join refused"),
     }
     let payload = zeroize::Zeroizing::new(codec::encode_for_stranger(&answer));

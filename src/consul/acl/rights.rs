@@ -83,6 +83,19 @@ impl Rights {
         granted.map_or_else(|| self.otherwise(resource), |granted| allows(granted, wanted))
     }
 
+    /// Returns whether some name of `resource` may be read. If not, a handler need not look at any record.
+    pub(crate) fn may_read_any(&self, resource: Resource) -> bool {
+        let allows_reading =
+            |((of, _), grant): (&(Resource, _), &Grant)| *of == resource && allows(*grant, Grant::Read);
+        self.otherwise(resource) || self.exact.iter().chain(&self.prefixes).any(allows_reading)
+    }
+
+    /// Returns whether anything may be changed.
+    pub(crate) fn may_write_anything(&self) -> bool {
+        let mut grants = self.exact.values().chain(self.prefixes.values());
+        self.otherwise != Otherwise::Deny || grants.any(|grant| *grant == Grant::Write)
+    }
+
     /// Returns whether a rule allows `wanted`, whatever may be done without one.
     pub(crate) fn grants(&self, wanted: Grant, resource: Resource, name: &str) -> bool {
         self.granted(resource, name.as_bytes()).is_some_and(|granted| allows(granted, wanted))
@@ -118,6 +131,11 @@ impl Rights {
     /// Returns whether an instance of a service, or a check of one, may be seen. What is about the node alone names no service.
     pub(crate) fn sees(&self, node: &str, service: &str) -> bool {
         self.sees_node(node) && (service.is_empty() || self.sees_service(service))
+    }
+
+    /// Returns the records that `find` builds, or none if no record of `resource` may be read.
+    pub(crate) fn if_readable<T: Default>(&self, resource: Resource, find: impl FnOnce() -> T) -> T {
+        if self.may_read_any(resource) { find() } else { T::default() }
     }
 
     pub(crate) fn sees_node(&self, node: &str) -> bool {

@@ -385,3 +385,26 @@ fn however_many_tokens_end_at_once_each_entry_of_the_log_is_short() {
     }
     assert_eq!(gone, [1000, 1000, 500, 0]);
 }
+
+#[tokio::test]
+async fn no_request_without_rights_is_written_to_the_raft_log() {
+    let (consul, _folder) = guarded(AclMode::Deny).await;
+    let node = json!({ "Node": "x", "Address": "10.0.0.1" });
+    assert_eq!(by(&consul, ROOT, "PUT catalog/register", &node).await.0, "200");
+    assert!(becomes(&consul, crate::WRITE_LIMIT, |state| !state.catalog.checks.is_empty()).await);
+    let bodies = [json!(null), node.clone(), json!([{ "Node": { "Verb": "set", "Node": node } }])];
+    let applied = || consul.store().states().borrow().index;
+    for route in crate::routes::ROUTES {
+        let path = format!("{}{}", route.path, if route.path.ends_with('/') { SEER } else { "" });
+        for (method, body) in route.methods.iter().flat_map(|method| bodies.iter().map(move |body| (method, body))) {
+            // the agent itself may write at the same moment, but not every time
+            let mut writes = 0;
+            for _ in 0..3 {
+                let before = applied();
+                by(&consul, "", &format!("{method} {path}"), body).await;
+                writes += usize::from(applied() > before);
+            }
+            assert!(writes < 2, "{method} {path} {body}");
+        }
+    }
+}

@@ -6,7 +6,7 @@ use hyper::header::HeaderName;
 use serde_json::{Value, json};
 
 use super::own_checks;
-use super::services::{Shown, own};
+use super::services::{Shown, own, own_by_id};
 use crate::Consul;
 use crate::acl::{Grant, Resource, denied};
 use crate::reply::{Fault, Reply};
@@ -90,10 +90,11 @@ pub(crate) async fn health_by_id(consul: &Consul, request: Request) -> Result<Re
         return Err(Fault::internal("Missing serviceID"));
     }
     let rights = consul.rights(&request).await?;
-    if own(consul, &consul.store().state()).iter().any(|known| *known.id == *id && !rights.sees_service(&known.name)) {
-        return Err(denied());
-    }
-    let (found, worst) = found(consul, |service| *service.id == *id);
+    let (found, worst) = match own_by_id(consul, &consul.store().state(), &id) {
+        Some(known) if !rights.sees_service(&known.name) => return Err(denied()),
+        Some(known) => found(consul, |service| service.id == known.id && service.name == known.name),
+        None => (Vec::new(), None),
+    };
     let none = json!({ "AggregatedStatus": "critical", "Service": null, "Checks": null });
     Ok(told(&request, worst, format!("ServiceId {id} not found"), &found.into_iter().next().unwrap_or(none)))
 }

@@ -4,12 +4,15 @@ use std::collections::BTreeMap;
 
 use hasup_core::tables::catalog::{Check, Name};
 use hasup_core::tables::{State, Step, Watch};
+use hyper::StatusCode;
 use hyper::header::HeaderName;
 use serde::Serialize;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 use tokio::time::Instant;
 
-use super::{allowed, change_here, enabled, maintain, maintenance_check, need_write, own_service, present, restored};
+use super::{
+    allowed, by_id, change_here, enabled, maintain, maintenance_check, need_write, own_service, present, restored,
+};
 use crate::Consul;
 use crate::acl::{Grant, Resource};
 use crate::filter::{Filter, shape};
@@ -126,25 +129,31 @@ pub(super) fn own(consul: &Consul, state: &State) -> Vec<ServiceView> {
     services
 }
 
+/// Returns the service that was registered at this node with this ID.
+pub(super) fn own_by_id(consul: &Consul, state: &State, id: &str) -> Option<ServiceView> {
+    let key = (Name::from(consul.settings().node.as_str()), Name::from(id));
+    let found = view::service_now(state, &key.0, &key.1, state.catalog.services.get(&key)?);
+    found.filter(|service| service.record.is_agents)
+}
+
 pub(crate) async fn services(consul: &Consul, request: Request) -> Result<Reply, Fault> {
     let filter = Filter::of(&request, &shape::SERVICE)?;
     let rights = consul.rights(&request).await?;
-    let seen = own(consul, &consul.store().state()).into_iter().filter(|found| rights.sees_service(&found.name));
-    let shown = seen.map(|service| {
-        let shown = Shown::new(consul, &service);
-        (shown.id.clone(), json!(shown))
-    });
-    let shown: Map<String, Value> = shown.filter(|(_, service)| filter.wants(service)).collect();
-    Ok(Reply::json(&shown))
+    let all = rights.if_readable(Resource::Service, || own(consul, &consul.store().state()));
+    let seen = all.iter().filter(|found| rights.sees_service(&found.name));
+    let shown: Vec<Shown> = seen.map(|service| Shown::new(consul, service)).collect();
+    Ok(Reply::json(&by_id(filter.keep(&shown)?, "ID")))
 }
 
 pub(crate) async fn service(consul: &Consul, request: Request) -> Result<Reply, Fault> {
     let id = request.name();
     let known = request.get("hash");
-    consul.rights(&request).await?;
+    let rights = consul.rights(&request).await?;
+    if let Some(found) = own_by_id(consul, &consul.store().state(), &id) {
+        rights.need(Grant::Read, Resource::Service, &*found.name)?;
+    }
     let find = |state: &State| {
-        let found = own(consul, state).into_iter().find(|service| *service.id == *id);
-        found.map(|service| {
+        own_by_id(consul, state, &id).map(|service| {
             let shown = Shown::new(consul, &service);
             let hash = shown.hash();
             Shown { content_hash: Some(hash), ..shown }
@@ -247,6 +256,9 @@ impl Registration {
     }
 }
 
+/// More than this does not fit into one entry of the Raft log.
+const CHECK_NAMES_BYTES_MAX: usize = 2 << 20;
+
 /// How the id and the name end of a proxy that is registered beside a service.
 const BESIDE: &str = "-sidecar-proxy";
 
@@ -269,6 +281,8 @@ fn checks_along(fields: Fields<'_>) -> Result<Result<Vec<Registered>, Fault>, Wr
 pub(crate) async fn register_service(consul: &Consul, request: Request) -> Result<Reply, Fault> {
     let asked = request.decode(Registration::read)??;
     asked.checks.iter().try_for_each(|check| allowed(consul, &request, &check.record))?;
+    // a client without rights must not hold up the registrations of others
+    need_write(consul, &*consul.rights(&request).await?, &asked.name)?;
     let registering = upkeep::registering(consul).await;
     let state = present(consul).await?;
     let node = Name::from(consul.settings().node.as_str());
@@ -300,6 +314,11 @@ pub(crate) async fn register_service(consul: &Consul, request: Request) -> Resul
         let service = Name::from(id.as_str());
         let (count, of_it) = (checks.len(), Name::from(name.as_str()));
         steps.push(Step::PutService { node: node.clone(), id: service.clone(), name: of_it, body: body(&record) });
+        // each check repeats the service's ID, and by default its name
+        if count * (id.len() + name.len()) > CHECK_NAMES_BYTES_MAX {
+            let text = "Request too large: the service has too many checks for so long a name and ID";
+            return Err(Fault::new(StatusCode::PAYLOAD_TOO_LARGE, text));
+        }
         for (at, check) in checks.into_iter().enumerate() {
             let Registered { id: own_id, health, mut record, .. } = check;
             let own_id = if own_id.is_empty() { service_check_id(&id, at, count) } else { own_id };
@@ -335,7 +354,7 @@ async fn need_service(consul: &Consul, request: &Request) -> Result<(), Fault> {
         return Ok(());
     }
     let id = request.name();
-    let found = own(consul, &consul.store().state()).into_iter().find(|service| *service.id == *id);
+    let found = own_by_id(consul, &consul.store().state(), &id);
     let found = found.ok_or_else(|| Fault::internal(format!("Unknown service {}", quoted(&id))))?;
     need_write(consul, &rights, &found.name)
 }
@@ -369,7 +388,7 @@ pub(crate) async fn service_maintenance(consul: &Consul, request: Request) -> Re
     }
     let is_enabled = enabled(&request)?;
     need_service(consul, &request).await?;
-    if !own(consul, &consul.store().state()).iter().any(|service| *service.id == *id) {
+    if own_by_id(consul, &consul.store().state(), &id).is_none() {
         return Err(Fault::not_found(format!("No service registered with ID {}", quoted(&id))));
     }
     let record = || maintenance_check("Service Maintenance Mode", "service", request.get("reason"));

@@ -94,3 +94,60 @@ async fn a_session_can_be_made_right_after_a_snapshot() {
     assert_eq!(snapshot(&consul, Some(&file)).await.0, 200);
     assert_eq!(ask(&consul, "PUT session/create", "{}").await.0, "200");
 }
+
+#[tokio::test]
+async fn names_and_ids_count_and_a_full_catalog_can_be_restored() {
+    let room = Room { catalog_bytes: 1 << 20, ..Room::default() };
+    let (consul, _folder) = consul_with(Settings { room, ..Settings::default() }).await;
+    let register = async |number: usize| {
+        let service = json!({ "Service": "web", "ID": format!("{number}{}", "i".repeat(100_000)) });
+        ask(&consul, "PUT catalog/register", &json!({ "Node": "x", "Address": "a", "Service": service }).to_string())
+            .await
+    };
+    let mut responses = futures_util::future::join_all((0..30).map(&register)).await;
+    for number in 30..60 {
+        responses.push(register(number).await);
+    }
+    assert_eq!(responses.iter().filter(|(status, _)| status == "200").count(), 9);
+    let (_, file) = snapshot(&consul, None).await;
+    assert_eq!(snapshot(&consul, Some(&file)).await, (200, Vec::new()));
+    // as with a catalog that an earlier release has let grow beyond the limit
+    let room = Room { catalog_bytes: 300_000, ..room };
+    let (smaller, _folder) = consul_with(Settings { room, ..Settings::default() }).await;
+    assert_eq!(snapshot(&smaller, Some(&file)).await, (200, Vec::new()));
+}
+
+#[tokio::test]
+async fn the_output_of_checks_does_not_overfill_the_catalog() {
+    let room = Room { catalog_bytes: 20_000, ..Room::default() };
+    let (consul, _folder) = consul_with(Settings { room, ..Settings::default() }).await;
+    let service = json!({ "Name": "web", "Checks": vec![json!({ "TTL": "600s" }); 20] });
+    assert_eq!(ask(&consul, "PUT agent/service/register", &service.to_string()).await.0, "200");
+    let report = json!({ "Status": "passing", "Output": "o".repeat(4000) }).to_string();
+    for number in 1..=20 {
+        assert_eq!(ask(&consul, &format!("PUT agent/check/update/service:web:{number}"), &report).await.0, "200");
+    }
+    let (_, checks) = ask(&consul, "GET health/checks/web", "").await;
+    assert!(
+        checks.len() < 30_000 && checks.contains("the catalog is full") && !checks.contains("critical"),
+        "{checks}"
+    );
+    let service = json!({ "Name": "web", "ID": "i".repeat(100_000), "Checks": vec![json!({ "TTL": "1s" }); 100] });
+    assert_eq!(ask(&consul, "PUT agent/service/register", &service.to_string()).await.0, "413");
+}
+
+#[tokio::test]
+async fn a_session_on_a_check_of_hasup_leaves_the_snapshot_restorable() {
+    let (consul, _folder) = consul().await;
+    let checks = [("disk_space".to_owned(), hasup_core::tables::catalog::Health::Passing)].into();
+    consul.manage(crate::Managed { services: Default::default(), checks });
+    let key = ("n1".into(), "service:hasup:disk_space".into());
+    assert!(super::becomes(&consul, crate::WRITE_LIMIT, |state| state.catalog.checks.contains_key(&key)).await);
+    let (_, session) = ask(&consul, "PUT session/create", r#"{"Checks":["service:hasup:disk_space"]}"#).await;
+    let session: Value = serde_json::from_str(&session).unwrap();
+    assert_eq!(ask(&consul, &format!("PUT kv/lock?acquire={}", session["ID"].as_str().unwrap()), "1").await.1, "true");
+    let (_, file) = snapshot(&consul, None).await;
+    assert_eq!(snapshot(&consul, Some(&file)).await, (200, Vec::new()));
+    let (status, lock) = ask(&consul, "GET kv/lock", "").await;
+    assert!(status == "200i" && !lock.contains("Session"), "{lock}");
+}

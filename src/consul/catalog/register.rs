@@ -374,7 +374,12 @@ pub(crate) async fn register(consul: &Consul, request: Request) -> Result<Reply,
         return Err(Fault::internal(why));
     }
     let state = consul.store().read().await.map_err(|_| Fault::no_leader())?;
-    asked.check_rights(&*consul.rights(&request).await?, &state)?;
+    let rights = consul.rights(&request).await?;
+    asked.check_rights(&rights, &state)?;
+    if !rights.may_write_anything() {
+        // only a registration that changes nothing gets here, and it is not worth an entry in the Raft log
+        return Ok(Reply::json(&true));
+    }
     let node = asked.node.clone();
     let failures = match consul.change(asked.steps(&state)?).await? {
         Ok(_) => return Ok(Reply::json(&true)),
@@ -395,7 +400,7 @@ fn check_removal(rights: &Rights, state: &State, node: &str, service: &str, chec
         let known = state.catalog.services.get(&(node, service.into())).ok_or_else(|| missing("service", service))?;
         known.name.to_string()
     } else if !check.is_empty() {
-        let known = view::checks_of(state, &node).into_iter().find(|known| *known.id == *check);
+        let known = view::check_named(state, &node, check);
         known.ok_or_else(|| missing("check", check))?.service_name
     } else {
         String::new()

@@ -14,7 +14,7 @@ use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 
 use super::asked::{self, Asked};
 use super::{DnsSettings, Domain};
-use crate::acl::Rights;
+use crate::acl::{Resource, Rights};
 use crate::health::counting;
 use crate::records::NodeRecord;
 use crate::view::{self, NodeView, SERVERS, ServiceView};
@@ -233,6 +233,9 @@ impl<'a> Search<'a> {
         let (state, domain) = (self.view.state, &self.view.settings.domain.0);
         let has_it = |address: &str| address.parse() == Ok(net.addr());
         let rights = self.view.rights;
+        if !rights.may_read_any(Resource::Node) {
+            return None;
+        }
         let node = view::nodes(state).find(|node| has_it(&node.record.address) && rights.sees_node(&node.name));
         let service = || {
             let all = view::service_names(state).into_iter().flat_map(|name| view::instances(state, &name));
@@ -260,6 +263,11 @@ impl<'a> Search<'a> {
         let labels = name.iter().take(before).map(|label| String::from_utf8_lossy(label).to_lowercase());
         let labels: Vec<String> = labels.collect();
         let found = match asked::read(&labels, kind, self.view.datacenter) {
+            Some(Asked::Service { .. } | Asked::Connected { .. })
+                if !self.view.rights.may_read_any(Resource::Service) =>
+            {
+                None
+            }
             Some(Asked::Service { name, tag }) => {
                 self.follows_role |= view::follows_role(self.view.state, &name);
                 let mut found = view::instances(self.view.state, &name);

@@ -1,25 +1,23 @@
 //! The port for questions by DNS: datagrams, and connections with any number of questions.
 
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
-use tokio::sync::Semaphore;
-use tokio::task::JoinSet;
+use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::Transport;
+use super::{QUERY_BYTES_MAX, Transport};
 use crate::Consul;
 
 /// The most questions by UDP that wait for others at a time, and the most connections. Clients ask again.
 const WAITING_MAX: usize = 1000;
 /// How long a connection may be silent, and how long it may take to send a question or take an answer.
 const IDLE_LIMIT: Duration = Duration::from_secs(8);
-/// The longest question by UDP.
-const QUESTION_BYTES: usize = 65_535;
 /// How long to wait after a failure: asking again at once would only burn time.
 const PAUSE: Duration = Duration::from_millis(50);
 
@@ -51,8 +49,15 @@ pub(super) fn frame(message: &[u8]) -> Vec<u8> {
 
 /// Reads a message from a connection.
 pub(super) async fn read_frame(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
-    let len = stream.read_u16().await?;
-    let mut message = vec![0; usize::from(len)];
+    read_frame_up_to(stream, usize::MAX).await
+}
+
+async fn read_frame_up_to(stream: &mut TcpStream, bytes_max: usize) -> io::Result<Vec<u8>> {
+    let len = usize::from(stream.read_u16().await?);
+    if len > bytes_max {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    let mut message = vec![0; len];
     stream.read_exact(&mut message).await?;
     Ok(message)
 }
@@ -69,7 +74,8 @@ pub async fn serve_dns(port: DnsPort, consul: Consul, stop: CancellationToken) {
 
 async fn datagrams(socket: Arc<UdpSocket>, consul: &Consul) {
     let mut waiting = JoinSet::new();
-    let mut question = vec![0; QUESTION_BYTES];
+    // a longer datagram is cut to this length, and refused
+    let mut question = vec![0; QUERY_BYTES_MAX + 1];
     loop {
         while waiting.try_join_next().is_some() {}
         let (len, from) = match socket.recv_from(&mut question).await {
@@ -96,28 +102,34 @@ async fn datagrams(socket: Arc<UdpSocket>, consul: &Consul) {
 }
 
 async fn connections(listener: TcpListener, consul: &Consul) {
-    let places = Arc::new(Semaphore::new(WAITING_MAX));
-    let mut open = JoinSet::new();
+    let mut tasks = JoinSet::new();
+    let mut open: VecDeque<AbortHandle> = VecDeque::new();
     loop {
-        while open.try_join_next().is_some() {}
-        let accepted = listener.accept().await;
-        let (Ok((stream, _)), Ok(place)) = (accepted, Arc::clone(&places).try_acquire_owned()) else {
+        while tasks.try_join_next().is_some() {}
+        let Ok((stream, _)) = listener.accept().await else {
             tokio::time::sleep(PAUSE).await;
             continue;
         };
+        open.retain(|connection| !connection.is_finished());
+        // the oldest connection makes room, so that idle ones cannot lock clients out
+        if open.len() >= WAITING_MAX
+            && let Some(oldest) = open.pop_front()
+        {
+            oldest.abort();
+        }
         let consul = consul.clone();
-        open.spawn(async move {
-            let _place = place;
+        open.push_back(tasks.spawn(async move {
             // whoever hangs up has what it wanted
             let _ended = connection(stream, &consul).await;
-        });
+        }));
+        tokio::task::yield_now().await;
     }
 }
 
 async fn connection(mut stream: TcpStream, consul: &Consul) -> io::Result<()> {
     stream.set_nodelay(true)?;
     loop {
-        let question = timeout(IDLE_LIMIT, read_frame(&mut stream)).await??;
+        let question = timeout(IDLE_LIMIT, read_frame_up_to(&mut stream, QUERY_BYTES_MAX)).await??;
         let Some(answer) = consul.resolve(&question, Transport::Tcp).await else { return Ok(()) };
         timeout(IDLE_LIMIT, stream.write_all(&frame(&answer))).await??;
     }

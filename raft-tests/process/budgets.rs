@@ -1,0 +1,192 @@
+//! What a client without a token can make a node spend, on each of its ports.
+//!
+//! Aim: no such client takes much memory, or delays a client that has a token.
+//! Method: a node whose default policy is `deny` runs under a memory limit. Each port is flooded in turn, and a proper
+//! client is served while the flood's connections are open. The kernel reports the peak of memory.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::{TcpStream, UdpSocket};
+use std::process::Command;
+use std::time::Duration;
+
+use raft_tests::program::{beside_one, hasup, lacks_postgres, over_ipv6, skip};
+use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
+use serde_json::{Value, json};
+
+use crate::node::Node;
+
+/// The time for a proper request. Idle connections would delay it by their timeout of a minute.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
+/// By how much the peak of resident memory may grow in all floods together.
+const GROWTH_KIB: u64 = 128 << 10;
+/// Beyond this growth of its address space, the daemon's allocations fail and it aborts.
+const CAP_KIB: u64 = 384 << 10;
+const FLOOD: usize = 2500;
+const HOSTILE: &str = "a\u{1b}[2J\nforged";
+
+fn kib(pid: i32, field: &str) -> u64 {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    let line = status.lines().find(|line| line.starts_with(field)).expect("the process has died");
+    line.split_whitespace().nth(1).unwrap().parse().unwrap()
+}
+
+/// Returns the process of a node that runs this subcommand.
+fn process_of(node: &Node, subcommand: &str) -> i32 {
+    let runs = |pid: &i32| {
+        let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        line.split('\0').any(|word| word == subcommand)
+    };
+    node.processes().into_iter().find(runs).unwrap_or_else(|| panic!("no process runs {subcommand}"))
+}
+
+/// Opens connections that send `bytes` and then stay silent.
+fn flood(node: &Node, port: u16, count: usize, bytes: &[u8]) -> Vec<TcpStream> {
+    let open = |_| {
+        let mut stream = TcpStream::connect((&*node.host, port)).unwrap();
+        stream.set_nonblocking(true).unwrap();
+        // the node may close the connection, or stop reading
+        let _ = stream.write_all(bytes);
+        stream
+    };
+    (0..count).map(open).collect()
+}
+
+fn request(line: &str, token: &str, announced: usize, body: &[u8]) -> Vec<u8> {
+    let head = format!("{line} HTTP/1.1\r\nHost: h\r\nConnection: close\r\nX-Consul-Token: {token}\r\n");
+    [format!("{head}Content-Length: {announced}\r\n\r\n").as_bytes(), body].concat()
+}
+
+/// Returns the response to a whole HTTP request.
+fn ask(node: &Node, port: u16, line: &str, token: &str, body: &[u8]) -> String {
+    let mut stream = TcpStream::connect((&*node.host, port)).unwrap();
+    stream.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
+    stream.set_write_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
+    stream.write_all(&request(line, token, body.len(), body)).unwrap();
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap_or_else(|error| panic!("{line:.60}: {error}"));
+    response
+}
+
+fn encoded(text: &str) -> String {
+    text.bytes().map(|byte| format!("%{byte:02x}")).collect()
+}
+
+fn flood_consul(node: &Node, token: &str, check_memory: &dyn Fn(&str)) {
+    let filter = encoded(&vec!["Node matches `(a{500}){500}`"; 50].join(" or "));
+    let event = format!("PUT /v1/event/fire/x?node={}", encoded("(a{500}){500}"));
+    let checks = format!(r#"{{"Node":"x","Address":"a","Checks":[{}{{}}]}}"#, "{},".repeat(170_000));
+    let value = vec![b'v'; 500 << 10];
+    let announcing = request("PUT /v1/kv/a", "", value.len(), b"");
+    for (what, count, bytes) in [
+        ("announced bodies", 300, announcing),
+        ("filters", 20, request(&format!("GET /v1/catalog/nodes?index=999999&filter={filter}"), "", 0, b"")),
+        ("event filters", 20, request(&event, "", 0, b"")),
+        ("unfinished bodies", 300, request("PUT /v1/kv/a", "anonymous", value.len(), &value[1..])),
+        ("JSON with many objects", 20, request("PUT /v1/catalog/register", "", checks.len(), checks.as_bytes())),
+        ("parameters", 300, request(&format!("GET /v1/kv/?keys&index=999999{}", "&a".repeat(15_000)), "", 0, b"")),
+        (
+            "long blocking queries",
+            FLOOD,
+            request(&format!("GET /v1/kv/{}?keys&index=999999", "k".repeat(30_000)), "", 0, b""),
+        ),
+        ("idle connections", FLOOD, Vec::new()),
+    ] {
+        let _open = flood(node, 8500, count, &bytes);
+        assert!(ask(node, 8500, "PUT /v1/kv/a", token, &value).ends_with("true"), "{what}");
+        assert!(ask(node, 8500, "PUT /v1/kv/a", "", b"v").ends_with("Permission denied"), "{what}");
+        check_memory(what);
+    }
+    assert!(ask(node, 8500, "PUT /v1/kv/a", "", &value).ends_with("Permission denied"));
+    // a token does not buy the right to hold up others either
+    let _open = flood(node, 8500, 300, &request("PUT /v1/kv/a", token, value.len(), b"v"));
+    assert!(ask(node, 8500, "PUT /v1/kv/a", token, &value).ends_with("true"));
+}
+
+fn flood_other_ports(node: &Node, check_memory: &dyn Fn(&str)) {
+    let [peer, api, _] = node.ports;
+    // a TLS record of 16 KiB, with the beginning of a ClientHello of 64 KiB
+    let hello = [&[0x16, 3, 1, 0x40, 0, 1, 0, 0xff, 0xff][..], &[0; 16_380]].concat();
+    for port in [8501, api, peer] {
+        let _open = flood(node, port, FLOOD, &hello);
+        check_memory("unfinished TLS handshakes");
+    }
+    let _open = flood(node, api, 500, &request("POST /v1/life", "", 1 << 20, &vec![b' '; (1 << 20) - 1]));
+    assert!(ask(node, api, "GET /v1/ca", "", b"").contains("BEGIN CERTIFICATE"));
+    check_memory("bodies on the API port");
+
+    let _open = flood(node, 8600, 1100, &[0, 40]);
+    let query = b"\0\x18\0\x07\x01\0\0\x01\0\0\0\0\0\0\x06consul\0\0\x06\0\x01";
+    let mut dns = TcpStream::connect((&*node.host, 8600)).unwrap();
+    dns.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
+    dns.write_all(query).unwrap();
+    let mut head = [0; 4];
+    dns.read_exact(&mut head).expect("idle connections keep DNS clients out");
+    assert_eq!(head[2..], [0, 7]);
+
+    let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+    // as a query, this announces the most records
+    let datagram = [&[1, 0, 0, 0][..], &[0xff; 1200]].concat();
+    for port in [8600, peer].repeat(10_000) {
+        socket.send_to(&datagram, (&*node.host, port)).unwrap();
+    }
+    check_memory("DNS and heartbeats");
+
+    let relay = process_of(node, "relay");
+    let before = kib(relay, "VmHWM");
+    let _open = [6432, 6433].map(|port| flood(node, port, 40, &vec![0xff; 1 << 20]));
+    assert!(node.serves());
+    assert!(kib(relay, "VmHWM").saturating_sub(before) < 32 << 10);
+}
+
+/// Users' text reaches an operator's terminal escaped, and programs exactly.
+fn check_escaping(node: &Node, token: &str) {
+    let escaped = r"a\u{1b}[2J\nforged";
+    node.json(&["kv", "put", "text", HOSTILE]);
+    assert!(node.hasup(&["kv", "list", "text"]).out.contains(escaped));
+    assert_eq!(node.hasup(&["kv", "get", "text"]).out, format!("{HOSTILE}\n"));
+    assert!(node.hasup(&["kv", "get", "\u{1b}[2J"]).err.contains(r"\u{1b}[2J"));
+    let service = json!({ "Name": HOSTILE }).to_string();
+    assert!(ask(node, 8500, "PUT /v1/agent/service/register", token, service.as_bytes()).contains("200 OK"));
+    let consul = |words: &[&str]| {
+        let mut command = Command::new(hasup());
+        command.arg("consul").args(words).env("CONSUL_HTTP_ADDR", format!("{}:8500", node.host));
+        String::from_utf8(command.env("CONSUL_HTTP_TOKEN", token).output().unwrap().stdout).unwrap()
+    };
+    assert!(consul(&["catalog", "services"]).contains(escaped));
+    assert_eq!(consul(&["kv", "get", "text"]), format!("{HOSTILE}\n"));
+    let services: Value = serde_json::from_str(&consul(&["watch", "-type=services"])).unwrap();
+    assert!(services.get(HOSTILE).is_some(), "{services}");
+}
+
+#[test]
+fn clients_without_a_token_get_a_small_budget_on_every_port() {
+    let name = "clients_without_a_token_get_a_small_budget_on_every_port";
+    let files = getrlimit(Resource::Nofile);
+    let few_files =
+        files.maximum.is_some_and(|files| files < 8192).then(|| "too few open files are allowed".to_owned());
+    let shares_ports = over_ipv6().then(|| "over IPv6, all nodes share Consul's ports".to_owned());
+    if let Some(why) = lacks_postgres().or(few_files).or(shares_ports) {
+        return skip(name, &why);
+    }
+    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
+    let _place = beside_one();
+    let mut node = Node::new(157);
+    node.start(&["--options", "check_ttl_multiplier=3"]);
+    let enabled = node.hasup(&["acl", "enable"]);
+    let token = enabled.out.lines().last().unwrap_or_else(|| panic!("{enabled:?}"));
+
+    let daemon = process_of(&node, "start");
+    let cap = Some((kib(daemon, "VmData") + CAP_KIB) << 10);
+    prlimit(Pid::from_raw(daemon), Resource::Data, Rlimit { current: cap, maximum: cap }).unwrap();
+    let before = kib(daemon, "VmHWM");
+    let check_memory = |what: &str| {
+        node.json(&["status"]);
+        let growth = kib(daemon, "VmHWM").saturating_sub(before);
+        println!("{what}: the peak has grown by {growth} KiB");
+        assert!(growth < GROWTH_KIB, "{what} took {growth} KiB");
+    };
+    flood_consul(&node, token, &check_memory);
+    flood_other_ports(&node, &check_memory);
+    check_escaping(&node, token);
+}
