@@ -106,6 +106,12 @@ async fn a_node_of_release_0_9_0_is_read_with_all_that_it_held() {
     holds_plan_and_limits(&read_node("0.9.0").await);
 }
 
+/// As that one, of 0.10.0.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_of_release_0_10_0_is_read_with_all_that_it_held() {
+    holds_plan_and_limits(&read_node("0.10.0").await);
+}
+
 fn holds_plan_and_limits(state: &State) {
     let planned = state.goals.planned.unwrap();
     assert_eq!((planned.from, planned.to), (NodeId(1), Some(NodeId(3))));

@@ -78,7 +78,7 @@ fn the_daemon_of_today_runs_a_node_of_each_release_and_says_what_that_lacks() {
         return skip(name, &format!("those nodes had PostgreSQL {MAJOR}, which is not installed"));
     }
     let _place = beside_one();
-    for release in ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0"] {
+    for release in ["0.1.0", "0.2.0", "0.3.0", "0.4.0", "0.5.0", "0.6.0", "0.7.0", "0.8.0", "0.9.0", "0.10.0"] {
         run_node_of(release);
     }
 }
