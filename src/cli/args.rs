@@ -242,7 +242,7 @@ pub enum Command {
         /// 2026-03-01T02:30:00+01:00
         #[arg(long, value_name = "TIME", value_parser = moment::parse)]
         at: Option<u64>,
-        /// Also if the new active node lacks something that the declared services need
+        /// Also if the new active node lacks something that the declared services need, or deleted files would come back
         #[arg(long, conflicts_with = "at")]
         force: bool,
         /// Cancel the planned switchover

@@ -24,6 +24,7 @@ use crate::ha::state::NodeState;
 use crate::http::client::{Client, Target};
 use crate::node::handle::{Answer, FilesInfo, Request};
 use crate::node::progress::{LongWork, ProgressStatus};
+use crate::sys::clock::wall_now;
 use crate::sys::tasks::Tasks;
 use crate::types::Size;
 
@@ -176,8 +177,8 @@ fn status_text(info: &FilesInfo) -> String {
     if info.files.is_empty() {
         return "No directories are mirrored. `hasup manual files` shows how to declare them\n".to_owned();
     }
-    let rows: Vec<_> = info.files.iter().map(row).collect();
-    let mut text = table(&["DIRECTORY", "NODE", "ROLE", "FILES", "SIZE", "STATE"], &rows);
+    let rows: Vec<_> = info.files.iter().map(|one| row(one, wall_now())).collect();
+    let mut text = table(&["DIRECTORY", "NODE", "ROLE", "FILES", "SIZE", "COMPARED", "STATE"], &rows);
     for one in &info.files {
         if let Some(trouble) = &one.trouble {
             text += &format!("\n{} on {}: {}\n", one.name, one.node, plain(trouble));
@@ -186,6 +187,13 @@ fn status_text(info: &FilesInfo) -> String {
             text += &format!(
                 "\nIf the files were deleted on purpose, run `sudo hasup files accept {}` on {}\n",
                 one.name, one.node
+            );
+        }
+        if one.restored > 0 {
+            text += &format!(
+                "\n{} files of {} that were deleted on {} are back: another node became active before `hasup files \
+                 accept` was run. If they should go, delete them on the active node\n",
+                one.restored, one.name, one.node
             );
         }
         if one.aside > 0 {
@@ -225,7 +233,14 @@ fn left_out_text(one: &LeftOut) -> Option<String> {
         .then(|| format!("Not mirrored of {name} on {node}: {at_least}{counted}. `hasup files --json` lists them"))
 }
 
-fn row(one: &DirectoryStatus) -> Vec<String> {
+fn age(elapsed: Duration) -> String {
+    match elapsed.as_secs() {
+        seconds @ ..120 => format!("{seconds} s ago"),
+        seconds => format!("{} min ago", seconds / 60),
+    }
+}
+
+fn row(one: &DirectoryStatus, now: Duration) -> Vec<String> {
     let role = match one.role {
         DirectoryRole::Waiting => "-",
         DirectoryRole::Settling | DirectoryRole::Source => "source",
@@ -238,13 +253,17 @@ fn row(one: &DirectoryStatus) -> Vec<String> {
         DirectoryRole::Source if one.held > 0 => format!("{} files are gone; the copies keep them", one.held),
         DirectoryRole::Source => String::new(),
         DirectoryRole::Copy if one.equal => "equal".to_owned(),
+        DirectoryRole::Copy if one.unknown => "unknown: no contact with the source".to_owned(),
         DirectoryRole::Copy if one.missing_files > 0 => {
             let behind = one.lag_ms / 1000;
             format!("{} files ({}) to go, {behind} s behind", one.missing_files, Size(one.missing_bytes))
         }
         DirectoryRole::Copy => format!("{} s behind", one.lag_ms / 1000),
     };
-    vec![one.name.clone(), one.node.clone(), role.to_owned(), one.files.to_string(), Size(one.bytes).to_string(), state]
+    let compared =
+        one.compared_at_ms.map_or_else(|| "-".to_owned(), |at| age(now.saturating_sub(Duration::from_millis(at))));
+    let (files, size) = (one.files.to_string(), Size(one.bytes).to_string());
+    vec![one.name.clone(), one.node.clone(), role.to_owned(), files, size, compared, state]
 }
 
 #[cfg(test)]
@@ -284,7 +303,7 @@ mod tests {
         let left_out = vec![left_out("uploads", 12, 1), left_out("plugins", 0, 0)];
         let text = status_text(&FilesInfo { files, left_out, is_alone: false });
         for part in [
-            "uploads    n2    copy    3      0 B   equal",
+            "uploads    n2    copy    3      0 B   -         equal",
             "2 files (48 kB) to go, 3 s behind",
             "aside/uploads there",
             "\nNot mirrored of uploads on n1: 12 files that `exclude` names, 1 file that belongs to root. `hasup files",
@@ -292,6 +311,9 @@ mod tests {
             assert!(text.contains(part), "{part}: {text}");
         }
         assert!(!text.contains("plugins") && !text.contains("no copies"), "{text}");
+        let cut =
+            DirectoryStatus { unknown: true, compared_at_ms: Some(2000), ..one("n2", DirectoryRole::Copy, false) };
+        assert_eq!(row(&cut, Duration::from_secs(9))[5..], ["7 s ago", "unknown: no contact with the source"]);
         let files = vec![one("n1", DirectoryRole::Source, true)];
         let text = status_text(&FilesInfo { files, left_out: Vec::new(), is_alone: true });
         assert!(

@@ -57,6 +57,8 @@ pub(crate) enum What {
         after: Vec<u8>,
         numbers: Vec<(Who, u32)>,
     },
+    /// Compare the whole directory with the disk, then respond as to `Status`. Since 0.11.0.
+    Scan,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

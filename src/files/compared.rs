@@ -9,6 +9,9 @@ use tokio::time::Instant;
 
 use super::item::Sum;
 
+/// A source responds at least every 8 s. After this long without a response, its last sum proves nothing.
+const SILENCE_MAX: Duration = Duration::from_secs(12);
+
 /// What a copy has heard of its source last.
 #[derive(Debug, Default)]
 pub(crate) struct Compared {
@@ -16,11 +19,14 @@ pub(crate) struct Compared {
     /// All that the source had until then is here, or was at the first word of it.
     same_until: Option<Instant>,
     is_equal: bool,
+    /// Whether the source has stopped responding.
+    is_lost: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Source {
     total: Sum,
+    heard_at: Instant,
     /// It had taken in all that had happened there until then.
     until: Instant,
     is_all: bool,
@@ -32,7 +38,8 @@ impl Compared {
     /// Notes the sum of the source, which had noticed something so long ago and not looked at it yet.
     pub(crate) fn hear(&mut self, total: Sum, unseen: Option<Duration>, is_whole: bool, now: Instant) {
         let until = now.checked_sub(unseen.unwrap_or_default()).unwrap_or(now);
-        self.source = Some(Source { total, until, is_all: unseen.is_none(), is_whole });
+        self.source = Some(Source { total, heard_at: now, until, is_all: unseen.is_none(), is_whole });
+        self.is_lost = false;
         if self.is_equal || self.same_until.is_none() {
             // nothing was to be heard since the last word, as nothing had changed
             self.same_until = Some(until);
@@ -45,12 +52,24 @@ impl Compared {
         let Some(source) = self.source else { return (false, Duration::ZERO) };
         if own == Some(source.total) && source.is_whole {
             self.same_until = self.same_until.max(Some(source.until));
-            self.is_equal = source.is_all;
-            if source.is_all {
+            // a copy that differs may be silent itself, as it is busy fetching
+            self.is_lost |= now.saturating_duration_since(source.heard_at) > SILENCE_MAX;
+            self.is_equal = source.is_all && !self.is_lost;
+            if self.is_equal {
                 return (true, Duration::ZERO);
             }
         }
         (false, self.same_until.map_or(Duration::ZERO, |until| now.saturating_duration_since(until)))
+    }
+
+    /// Records that a request to the source has failed.
+    pub(crate) fn lose_source(&mut self) {
+        self.is_lost = true;
+    }
+
+    /// Returns whether the copy cannot know how it compares with the source, as of the last [`Self::judge`].
+    pub(crate) fn is_unknown(&self) -> bool {
+        self.is_lost || self.source.is_none()
     }
 
     /// Returns whether the source had something left to look at.
@@ -63,6 +82,26 @@ impl Compared {
 mod tests {
     use super::super::item::tests::file;
     use super::*;
+
+    #[test]
+    fn a_copy_that_hears_nothing_is_not_equal() {
+        let (second, sum) = (Duration::from_secs(1), file("a", b"1", 1).mark());
+        let (mut compared, began) = (Compared::default(), Instant::now());
+        compared.hear(sum, None, true, began);
+        assert_eq!(
+            (compared.judge(Some(sum), began + second * 9), compared.is_unknown()),
+            ((true, Duration::ZERO), false)
+        );
+        assert_eq!(
+            (compared.judge(Some(sum), began + second * 40), compared.is_unknown()),
+            ((false, second * 40), true)
+        );
+        compared.hear(sum, None, true, began + second * 41);
+        assert_eq!(
+            (compared.judge(Some(sum), began + second * 41), compared.is_unknown()),
+            ((true, Duration::ZERO), false)
+        );
+    }
 
     #[test]
     fn a_copy_is_equal_once_nothing_is_left_to_look_at_and_else_says_since_when_not() {

@@ -447,6 +447,7 @@ impl Copy {
         match found {
             Ok(found) => self.take(found).await,
             Err(why) => {
+                mirror.state().compared.lose_source();
                 self.note(|status| status.trouble = Some(format!("cannot follow the source, and tries again: {why}")));
                 self.known = Version::default();
                 self.rest().await;
@@ -483,7 +484,10 @@ impl Copy {
                 state.line.follow(&first.line);
                 mirror.leave_out_anew(&mut state);
             }
-            if !is_old {
+            if is_old {
+                state.compared.lose_source();
+            } else {
+                state.line.unsettled = 0;
                 state.line.know_holders(first.line.holders.iter().cloned().chain([self.taker.from.to_string()]));
             }
             is_old

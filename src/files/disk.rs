@@ -152,6 +152,11 @@ impl Disk {
         Some((stat.st_dev, stat.st_ino))
     }
 
+    /// Returns the path of the directory without symbolic links, as the mount table has it.
+    pub(crate) fn real_path(&self) -> PathBuf {
+        self.root().map_or_else(|_| self.path.clone(), |root| way::shown(&root))
+    }
+
     /// Closes the folders that were used lately: others may be in their places by now, and the disk could not be unmounted.
     pub(crate) fn let_go(&self) {
         let mut lately = self.lately.lock();

@@ -23,6 +23,14 @@ pub(crate) enum Flaw {
     DropSetgid,
     /// A node that was removed is told of changes.
     TellStrangers,
+    /// A former source gives up its own changes before another source has answered.
+    YieldEarly,
+    /// A switchover relies on inotify events alone.
+    TrustEvents,
+    /// Memory-mapped files are not hashed again.
+    IgnoreMappings,
+    /// Changes of the mount table are ignored.
+    IgnoreMounts,
 }
 
 /// Returns whether this process makes a mistake.

@@ -5,7 +5,6 @@ use std::fs;
 use std::io;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -16,14 +15,16 @@ use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::{Notify, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::ask::{self, Answer, Ask};
 use super::compared::Compared;
 use super::copy::{Taker, follow};
 use super::flaw::{Flaw, has};
+use super::handover::{self, LastScan, STILL_SCANNING};
 use super::level::raise;
 use super::mirror::Mirror;
+use super::open_files;
 use super::peers::{GIVE_KEY, Pace, Peers};
 use super::settle::{needed, settle};
 use super::source::{self, Unsafe, statuses};
@@ -31,12 +32,16 @@ use super::told::{
     Directory, DirectoryRole, DirectoryStatus, Granted, LeftOut, NOT_DECLARED, Report, Safe, Told, Wish, Work,
 };
 use super::trunk::{Answers, Trunk, trunk};
-use super::watch::Watch;
+use super::watch::{Depth, Watch};
 
 /// Reports are no more frequent than this, except for news that a role waits for.
 const REPORT_EVERY: Duration = Duration::from_millis(250);
 /// How long a node that leaves its role waits until a majority has its files.
 const LEAVE_MAX: Duration = Duration::from_secs(4);
+/// How long a request waits for a full scan, which then continues. The daemons carry a request for 25 s.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(15);
+/// Between two checks for a report while all is equal: only the silence of other nodes has to be noticed then.
+const IDLE_REPORT_INTERVAL: Duration = Duration::from_secs(4);
 /// How often a directory that cannot be opened is tried again.
 const TRY_AGAIN: Duration = Duration::from_secs(2);
 const KEY_EVERY: Duration = Duration::from_secs(10);
@@ -72,7 +77,16 @@ type Opened = Result<(Arc<Mirror>, Arc<Watch>), Option<String>>;
 struct Kept {
     declared: Directory,
     mirror: Arc<Mutex<Opened>>,
+    last_scan: Arc<LastScan>,
     tasks: Tasks,
+}
+
+/// A planned end of the node's role.
+#[derive(Clone, Copy)]
+struct Departure {
+    began_at: Instant,
+    /// Whether all changes made until `began_at` are recorded.
+    is_scanned: bool,
 }
 
 pub(crate) struct Keeper {
@@ -81,10 +95,8 @@ pub(crate) struct Keeper {
     told: watch::Sender<Told>,
     kept: Mutex<BTreeMap<String, Kept>>,
     news: Arc<Notify>,
-    /// When the node was told that its role is about to end.
-    leaves_at: Mutex<Instant>,
-    /// Whether what had happened by then is taken in.
-    has_caught_up: AtomicBool,
+    /// Set from the start of a switchover until the node is active again.
+    departure: Mutex<Option<Departure>>,
     tasks: Tasks,
 }
 
@@ -138,8 +150,7 @@ impl Keeper {
             told: watch::Sender::new(Told::default()),
             kept: Mutex::default(),
             news: Arc::default(),
-            leaves_at: Mutex::new(Instant::now()),
-            has_caught_up: AtomicBool::new(false),
+            departure: Mutex::default(),
             tasks: Tasks::new(),
             options,
         };
@@ -184,17 +195,21 @@ impl Keeper {
         }
         drop(kept);
         let leaves = told.standing == Standing::Leaving && self.told.borrow().standing != Standing::Leaving;
+        let began_at = Instant::now();
         if leaves {
-            *self.leaves_at.lock() = Instant::now();
-            self.has_caught_up.store(false, Ordering::Release);
+            *self.departure.lock() = Some(Departure { began_at, is_scanned: false });
+        } else if told.standing == Standing::Active {
+            *self.departure.lock() = None;
         }
         self.told.send_if_modified(|before| std::mem::replace(before, told.clone()) != told);
         self.news.notify_one();
         if leaves {
             let keeper = Arc::clone(self);
             self.tasks.spawn("last changes", async move {
-                keeper.catch_up().await;
-                keeper.has_caught_up.store(true, Ordering::Release);
+                keeper.scan(Depth::Handover).await;
+                if let Some(departure) = keeper.departure.lock().as_mut().filter(|now| now.began_at == began_at) {
+                    departure.is_scanned = true;
+                }
                 keeper.news.notify_one();
             });
         }
@@ -207,16 +222,28 @@ impl Keeper {
         futures_util::future::join_all(watches.iter().map(|watch| watch.caught_up())).await;
     }
 
+    /// Returns once all directories were compared with the disk.
+    async fn scan(&self, depth: Depth) {
+        let opened: Vec<_> = self.kept.lock().values().filter_map(|kept| kept.mirror.lock().clone().ok()).collect();
+        join_all(opened.iter().map(|(mirror, watch)| handover::scan(mirror, watch, depth))).await;
+    }
+
     fn begin(self: &Arc<Self>, declared: Directory) -> Kept {
         let mirror = Arc::new(Mutex::new(Err(None)));
         let tasks = self.tasks.part();
-        let kept = Kept { declared: declared.clone(), mirror: Arc::clone(&mirror), tasks: tasks.clone() };
+        let kept = Kept {
+            declared: declared.clone(),
+            mirror: Arc::clone(&mirror),
+            last_scan: Arc::default(),
+            tasks: tasks.clone(),
+        };
         let keeper = Arc::clone(self);
         tasks.spawn("directory", async move {
             let (opened, watch) = loop {
                 let (declared, state_dir) = (declared.clone(), keeper.options.state_dir.clone());
                 let opening = tokio::task::spawn_blocking(move || {
                     let mirror = Arc::new(Mirror::open(declared, &state_dir)?);
+                    open_files::hash_after_restart(&mirror);
                     let watch =
                         Watch::begin(Arc::clone(&mirror)).map_err(|error| format!("it cannot be watched: {error}"))?;
                     Ok((mirror, Arc::new(watch)))
@@ -238,6 +265,7 @@ impl Keeper {
             };
             tokio::select! {
                 () = tell => {}
+                () = open_files::monitor(&opened) => {}
                 () = keeper.keep(&opened, &watch) => {}
                 // nothing would be noticed any more, and the copies be called equal for ever: the process is started anew
                 () = watch.ended() => panic!("the thread that watches {} has ended", opened.declared.path.display()),
@@ -274,7 +302,7 @@ impl Keeper {
                 }
                 if !matches!(part, Work::Source { .. }) {
                     state.status.role = DirectoryRole::Waiting;
-                    state.status.equal = false;
+                    (state.status.equal, state.status.trouble) = (false, None);
                 }
                 state.copies.clear();
                 state.compared = Compared::default();
@@ -282,27 +310,27 @@ impl Keeper {
             let work = async {
                 match &part {
                     Work::Source { taken, in_order } => {
-                        if mirror.state().status.role != DirectoryRole::Source {
+                        // the end of the previous role may have been overtaken by this one
+                        let is_settled = {
+                            let state = mirror.state();
+                            state.is_source() && state.line.generation == taken.0
+                        };
+                        if !is_settled {
                             settle(mirror, watch, &self.peers, &now.others, taken.0, *in_order).await;
                         }
                         raise(mirror, &self.peers, &self.told).await;
                         std::future::pending::<()>().await;
                     }
                     Work::Copy { of: Some(source), taken } => {
-                        let was_own = {
-                            let mut state = mirror.state();
-                            let was_own = std::mem::take(&mut state.line.is_own);
-                            if was_own {
-                                state.line.position = state.tree.newest();
-                            }
-                            was_own
-                        };
-                        if was_own {
-                            watch.yielded().await;
+                        let taker = Taker::new(mirror, &self.peers, &pace, source);
+                        if !has(Flaw::YieldEarly) {
+                            // while the role is nobody's, the last node that had it is named: that may be this one
+                            let _ = self.told.subscribe().wait_for(|told| told.others.contains(source)).await;
                         }
                         mirror.state().status.role = DirectoryRole::Copy;
                         mirror.tick();
-                        follow(Taker::new(mirror, &self.peers, &pace, source), taken.0).await;
+                        handover::yield_to(&taker, watch, taken.0).await;
+                        follow(taker, taken.0).await;
                     }
                     Work::Copy { of: None, .. } | Work::None => std::future::pending().await,
                 }
@@ -350,13 +378,20 @@ impl Keeper {
         let mut are_now = true;
         loop {
             // that `LEAVE_MAX` is over has to be seen without news, too
-            let again = if are_now { LEAVE_MAX / 4 } else { REPORT_EVERY };
+            let is_idle = leaves_since.is_none() && last.directories.iter().all(|directory| directory.equal);
+            let again = match (are_now, is_idle) {
+                (true, true) => IDLE_REPORT_INTERVAL,
+                (true, false) => LEAVE_MAX / 4,
+                (false, _) => REPORT_EVERY,
+            };
             let _ = timeout(again, self.news.notified()).await;
             let mut directories;
             (directories, are_now) = self.look();
             let key = self.peers.seal().err();
             for directory in &mut directories {
                 directory.trouble = directory.trouble.take().or_else(|| key.clone());
+                // it would cause a report after every walk; `Wish::Status` has it
+                directory.compared_at_ms = None;
             }
             let told = self.told.borrow().clone();
             let silent = self.silent(&told, &silent_since);
@@ -388,12 +423,22 @@ impl Keeper {
             let began = *leaves_since.get_or_insert_with(Instant::now);
             leaves_since = leaves_since.filter(|_| leaves);
             let is_unsent = leaves && began.elapsed() < LEAVE_MAX && self.is_unsent(&told);
-            let report = Report { directories, settled, is_unsent };
+            if last.is_unsent && leaves && !is_unsent && began.elapsed() >= LEAVE_MAX {
+                tracing::info!(
+                    "no majority has all mirrored files after {} s. The role moves, and the next active node fetches \
+                     the rest from here before its services start",
+                    LEAVE_MAX.as_secs()
+                );
+            }
+            let report = Report { directories, settled, is_unsent, may_leave: leaves && !is_unsent };
             if report == last {
                 continue;
             }
             let left = said_at.map_or(Duration::ZERO, |at| REPORT_EVERY.saturating_sub(at.elapsed()));
-            if (report.settled, report.is_unsent) == (last.settled, last.is_unsent) && !left.is_zero() {
+            let of_role = |report: &Report| (report.settled, report.is_unsent, report.may_leave);
+            if of_role(&report) == of_role(&last) && !left.is_zero() {
+                // services are stopped while the node waits to leave
+                let left = if is_unsent { left.min(REPORT_EVERY / 25) } else { left };
                 // what comes meanwhile is said with it; news of the role are not held up
                 let mut told = self.told.subscribe();
                 let _ = timeout(left, told.changed()).await;
@@ -423,10 +468,8 @@ impl Keeper {
 
     /// Returns whether too few others have all that this node has.
     fn is_unsent(&self, told: &Told) -> bool {
-        if !self.has_caught_up.load(Ordering::Acquire) && !has(Flaw::LeaveEarly) {
-            return true;
-        }
-        let then = *self.leaves_at.lock();
+        let departure = self.departure.lock().filter(|departure| departure.is_scanned || has(Flaw::LeaveEarly));
+        let Some(Departure { began_at: then, .. }) = departure else { return true };
         let kept = self.kept.lock();
         let is_sent = |kept: &Kept| match &*kept.mirror.lock() {
             Ok((mirror, _)) => source::is_sent(mirror, needed(told.others.len()), then),
@@ -464,12 +507,43 @@ impl Keeper {
             Ok((mirror, watch)) => {
                 if what == ask::What::Status {
                     let _ = timeout(CATCH_UP_LIMIT, watch.caught_up()).await;
+                } else if what == ask::What::Scan {
+                    let _ = timeout(SCAN_TIMEOUT, handover::scan(&mirror, &watch, Depth::Full)).await;
                 }
-                source::answer(&mirror, node, &self.told, what).await
+                match matches!(what, ask::What::Newer { .. }) && self.is_scanning(&mirror, &watch).await {
+                    true => Answer::NotNow(STILL_SCANNING.to_owned()),
+                    false => source::answer(&mirror, node, &self.told, what).await,
+                }
             }
             Err(why) => Answer::NotNow(why),
         };
         Ok(seal.close(ask::write(&answer), Some(&name)).0)
+    }
+
+    /// Returns whether this node was the source of a directory and is still looking for its last changes.
+    async fn is_scanning(&self, mirror: &Arc<Mirror>, watch: &Arc<Watch>) -> bool {
+        let last_scan = self.kept.lock().get(&mirror.declared.name).map(|kept| Arc::clone(&kept.last_scan));
+        let Some(last_scan) = last_scan else { return false };
+        let is_switchover = self.departure.lock().is_some() || self.told.borrow().in_order;
+        last_scan.is_pending(mirror, watch, is_switchover).await
+    }
+
+    /// Has the source compare all directories with its disk.
+    async fn scan_source(&self) {
+        let told = self.told.borrow().clone();
+        let Some(source) = told.copies_from() else {
+            // the walk continues after the timeout
+            let _ = timeout(SCAN_TIMEOUT, self.scan(Depth::Full)).await;
+            return;
+        };
+        let scans = told.directories.iter().map(async |directory| {
+            let within = SCAN_TIMEOUT + STATUS_LIMIT;
+            if let Err(why) = self.peers.ask(source, &directory.name, ask::What::Scan, within, &Pace::default()).await {
+                // a source of this release also scans when it leaves its role
+                tracing::debug!(why, "{source} did not scan {} ahead of the switchover", directory.name);
+            }
+        });
+        join_all(scans).await;
     }
 
     /// Returns how all directories are on all nodes, as far as that is known here or on the source.
@@ -502,7 +576,9 @@ impl Keeper {
                 }
                 None => Some(statuses(&mirror, &told.others)),
             };
-            all.extend(asked.unwrap_or_else(|| vec![own]));
+            // the copy itself notices a silent source only after some seconds
+            let unknown = own.role == DirectoryRole::Copy;
+            all.extend(asked.unwrap_or_else(|| vec![DirectoryStatus { equal: false, unknown, ..own }]));
         }
         all
     }
@@ -544,13 +620,26 @@ impl Keeper {
             ));
         }
         let below = below.as_os_str().as_bytes().to_vec();
-        if mirror.disk.is_folder(&below) {
-            // what was deleted in it counts, too
-            watch.caught_up().await;
+        let deadline = began + within.min(WAIT_MAX);
+        let is_folder = mirror.disk.is_folder(&below);
+        let prepare = async {
+            if is_folder {
+                // what was deleted in it counts, too
+                watch.scan(Depth::Unwatched).await;
+            }
+            if is_folder || mirror.disk.seen(&below).is_some_and(|seen| seen.size > open_files::FEW_BYTES) {
+                open_files::cover_recent(&mirror).await?;
+            }
+            Ok::<_, io::Error>(())
+        };
+        match timeout_at(deadline.max(began + CATCH_UP_LIMIT), prepare).await {
+            Ok(Ok(())) => {}
+            Ok(Err(error)) => return Err(Unsafe::NotYet(format!("/proc cannot be searched for open files ({error})"))),
+            Err(_) => return Err(Unsafe::NotYet("this node is still scanning for changes".to_owned())),
         }
-        let nodes = source::wait(&mirror, below, needed(told.others.len()), within.min(WAIT_MAX)).await?;
+        let nodes = source::wait(&mirror, below, needed(told.others.len()), deadline).await?;
         let waited_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        Ok(Safe { path, nodes, waited_ms })
+        Ok(Safe { path: path.to_string_lossy().into_owned().into(), nodes, waited_ms })
     }
 }
 
@@ -575,7 +664,12 @@ impl Answers for Served {
                 Granted::Carried
             }
             Wish::Status => Granted::Status(self.keeper.all_statuses().await),
+            Wish::Scan => {
+                self.keeper.scan_source().await;
+                Granted::Status(self.keeper.all_statuses().await)
+            }
             Wish::Wait { path, within_ms } => {
+                let path = PathBuf::from(path);
                 let shown = super::mirror::shown(path.as_os_str().as_encoded_bytes());
                 match self.keeper.wait(path, Duration::from_millis(within_ms)).await {
                     Ok(safe) => Granted::Safe(safe),

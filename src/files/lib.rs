@@ -1,10 +1,12 @@
 //! Directories that are the same on all nodes. The active node is the source, and the others are strict copies.
 //!
 //! ```text
-//!  hasup root ──► keeper ──► mirror ◄── watch ◄── inotify, walks        told: what root says
+//!  hasup root ──► keeper ──► mirror ◄── watch ◄── inotify, mounts, walks    told: what root says
 //!                   │          │
 //!                   │          ├── source: what differs, parts of files, has a majority this?
 //!                   │          ├── copy, large ──► plan ──► write ──► disk
+//!                   │          ├── open_files: hashes what is open or mapped for writing
+//!                   │          ├── handover: a former source finds its last changes
 //!                   │          └── settle: a new source first takes what is newer elsewhere
 //!                   ▼
 //!                 trunk ──► daemon ──► daemon of another node ──► trunk
@@ -31,6 +33,7 @@ mod deletion;
 mod disk;
 mod events;
 mod flaw;
+mod handover;
 mod item;
 mod keeper;
 mod large;
@@ -40,6 +43,7 @@ mod mirror;
 mod mounts;
 mod names;
 mod notes;
+mod open_files;
 mod pattern;
 mod peers;
 mod places;
@@ -59,8 +63,8 @@ mod write;
 
 pub use keeper::{KeeperOptions, run, socket_in};
 pub use told::{
-    Aside, Directory, DirectoryRole, DirectoryStatus, Granted, LeftOut, LeftOutPath, NOT_DECLARED, Report, Safe, Told,
-    WhyLeftOut, Wish,
+    Aside, Directory, DirectoryRole, DirectoryStatus, Granted, JsonPath, LeftOut, LeftOutPath, NOT_DECLARED, Report,
+    Safe, Told, WhyLeftOut, Wish,
 };
 pub use trunk::{Answers, Trunk, trunk};
 

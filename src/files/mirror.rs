@@ -19,6 +19,7 @@ use super::flaw::{Flaw, has};
 use super::item::{Item, Kind, SLASH, Version, is_part, split};
 use super::left_out::Noted;
 use super::notes::{Line, Note, Notes};
+use super::open_files::OpenFiles;
 use super::pattern::{Patterns, patterns};
 use super::places::Places;
 use super::told::{Directory, DirectoryRole, DirectoryStatus};
@@ -43,6 +44,7 @@ pub(crate) struct Mirror {
     /// Whether what is left out has changed since the last walk.
     pub(crate) has_new_patterns: AtomicBool,
     pub(crate) left_out: Noted,
+    pub(crate) open_files: OpenFiles,
     state: Mutex<State>,
     /// Counts what changes in the tree or in what copies have.
     pub(crate) ticks: watch::Sender<u64>,
@@ -173,6 +175,7 @@ impl Mirror {
             patterns: RwLock::default(),
             has_new_patterns: AtomicBool::new(false),
             left_out: Noted::default(),
+            open_files: OpenFiles::default(),
             state: Mutex::new(state),
             ticks: watch::Sender::new(0),
             half_written: Mutex::default(),
@@ -245,6 +248,8 @@ impl Mirror {
             state.tree.forget_versions();
         }
         state.line = Line::new(cluster);
+        // the numbers of the other history may be higher, and would hide new changes from `on_change`
+        state.status.changes = 0;
         self.disk.set_level(0);
         state.notes.forget();
         drop(state);
@@ -298,6 +303,15 @@ impl Mirror {
 
     /// The same for what was moved here from another path: its content is known.
     pub(crate) fn take_in_from(&self, path: &[u8], may_differ: bool, from: Option<&[u8]>) -> Taken {
+        self.look(path, may_differ, from, self.open_files.contains(path))
+    }
+
+    /// Looks at a path and reads its content, whatever its metadata and its other names suggest.
+    pub(crate) fn rehash(&self, path: &[u8]) -> Taken {
+        self.look(path, true, None, true)
+    }
+
+    fn look(&self, path: &[u8], may_differ: bool, from: Option<&[u8]>, must_hash: bool) -> Taken {
         let (known, seen) = {
             let state = self.state();
             if state.is_below_roots(path) {
@@ -307,8 +321,8 @@ impl Mirror {
             (state.tree.get(path), state.tree.seen(path))
         };
         let level = self.disk.level();
-        let may_differ = may_differ || seen.is_some_and(|seen| seen.changed == 0);
-        let same = |now, modified| self.state().tree.hash_of_same(path, from, now, modified);
+        let may_differ = may_differ || must_hash || seen.is_some_and(|seen| seen.changed == 0);
+        let same = |now, modified| self.state().tree.hash_of_same(path, from, now, modified).filter(|_| !must_hash);
         match self.disk.look(path, known.as_ref().zip(seen), may_differ, same) {
             Err(error) => {
                 self.state().blame(path, format!("cannot be read ({error})"));
@@ -464,6 +478,9 @@ impl Mirror {
                 }
                 state.put(&item, seen);
                 drop(state);
+                if !is_folder {
+                    self.open_files.changed.notify_one();
+                }
                 self.tick();
             }
         }
@@ -648,10 +665,12 @@ impl State {
     /// Notes how a copy compares with its source now.
     pub(crate) fn compare(&mut self) {
         if self.status.role != DirectoryRole::Copy {
+            self.status.unknown = false;
             return;
         }
         let is_whole = self.is_walked && self.kept.is_empty();
         let (is_same, lag) = self.compared.judge(is_whole.then(|| self.tree.total()), Instant::now());
+        self.status.unknown = self.compared.is_unknown();
         // folders get their times at the end
         self.status.equal = is_same && self.unseen_since.is_none() && self.undated.is_empty();
         self.status.lag_ms = u64::try_from(lag.as_millis()).unwrap_or(u64::MAX);

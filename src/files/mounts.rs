@@ -1,11 +1,71 @@
-//! Which file systems are mounted within a mirrored directory: what is written there is made durable on each. Pure but for [`read`].
+//! Which file systems are mounted within a mirrored directory: what is written there is made durable on each. Pure but for [`read`]
+//! and [`MountWatch`].
 
 use std::collections::BTreeSet;
-use std::io;
+use std::fs::File;
+use std::io::{self, Read, Seek};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use rustix::event::{PollFd, PollFlags, poll};
+use rustix::time::Timespec;
+
 use super::item::SLASH;
+
+const TABLE: &str = "/proc/thread-self/mountinfo";
+
+/// Notices when something is mounted or unmounted within a directory. inotify keeps watching the covered folder.
+#[derive(Debug)]
+pub(crate) struct MountWatch {
+    table: File,
+    /// The IDs, devices and places of the mounts within the directory.
+    mounts: Vec<Vec<u8>>,
+    /// Whether the table has changed since it was read. The kernel reports a change to one poll only.
+    is_stale: bool,
+}
+
+impl MountWatch {
+    /// # Errors
+    /// The mount table cannot be opened.
+    pub(crate) fn new() -> io::Result<Self> {
+        Ok(Self { table: File::open(TABLE)?, mounts: Vec::new(), is_stale: true })
+    }
+
+    /// Returns a descriptor that is ready when the table changes. The caller then has to call [`Self::invalidate`].
+    pub(crate) fn ready(&self) -> PollFd<'_> {
+        PollFd::new(&self.table, PollFlags::PRI)
+    }
+
+    pub(crate) fn invalidate(&mut self) {
+        self.is_stale = true;
+    }
+
+    /// Checks for a change of the table without waiting.
+    pub(crate) fn check(&mut self) {
+        self.is_stale |= poll(&mut [self.ready()], Some(&Timespec::default())) != Ok(0);
+    }
+
+    pub(crate) fn is_stale(&self) -> bool {
+        self.is_stale
+    }
+
+    pub(crate) fn has_mounts(&self) -> bool {
+        !self.mounts.is_empty()
+    }
+
+    /// Reads the table. Returns whether the mounts within `directory`, a path without links, may have changed.
+    pub(crate) fn reread(&mut self, directory: &Path) -> bool {
+        self.is_stale = false;
+        let mut table = Vec::new();
+        if self.table.rewind().and_then(|()| self.table.read_to_end(&mut table)).is_err() {
+            return true;
+        }
+        let lines = table.split(|byte| *byte == b'\n').filter(|line| !Mounts::within(line, directory).0.is_empty());
+        let mounts = lines.map(|line| line.split(|byte| *byte == b' ').take(5).collect::<Vec<_>>().join(&b' '));
+        let before = std::mem::replace(&mut self.mounts, mounts.collect());
+        before != self.mounts
+    }
+}
 
 /// The places within a directory where something is mounted, by their paths below it.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -16,7 +76,7 @@ pub(crate) struct Mounts(BTreeSet<Vec<u8>>);
 /// # Errors
 /// The kernel does not tell.
 pub(crate) fn read(directory: &Path) -> io::Result<Mounts> {
-    Ok(Mounts::within(&std::fs::read("/proc/thread-self/mountinfo")?, directory))
+    Ok(Mounts::within(&std::fs::read(TABLE)?, directory))
 }
 
 impl Mounts {
@@ -56,7 +116,7 @@ fn is_within(path: &[u8], folder: &[u8]) -> bool {
 }
 
 /// Returns a path of the kernel's table as it is: spaces and the like are written there as a backslash and three octal digits.
-fn plain(written: &[u8]) -> Vec<u8> {
+pub(crate) fn plain(written: &[u8]) -> Vec<u8> {
     let (mut plain, mut rest) = (Vec::with_capacity(written.len()), written);
     while let [first, after @ ..] = rest {
         let code = (*first == b'\\').then(|| after.get(..3)).flatten();

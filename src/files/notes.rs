@@ -61,6 +61,10 @@ pub(crate) struct Line {
     /// The patterns of what the source leaves out. Its copies do so, too, and keep what they have of it as files of their own.
     #[serde(default)]
     pub(crate) exclude: Vec<String>,
+    /// The generation under which this node became active and has not yet become the source; 0 if there is none, or
+    /// the node has followed a source since.
+    #[serde(default)]
+    pub(crate) unsettled: u64,
 }
 
 /// What a source had when it took its role.
@@ -95,12 +99,20 @@ impl Line {
         if self.bases.len() > BASES_MAX {
             self.bases.remove(0);
         }
-        (self.generation, self.is_own) = (generation, true);
+        (self.generation, self.is_own, self.unsettled) = (generation, true, 0);
     }
 
     /// Follows another source from now on. What this node had as the source, and no later one knew, counts as not seen.
     pub(crate) fn follow(&mut self, theirs: &Self) {
-        (self.generation, self.is_own) = (theirs.generation, false);
+        // A source that the new one never knew began a branch. This node saw the common history only up to there.
+        let oldest = theirs.bases.first().map_or(u64::MAX, |base| base.generation);
+        let is_common = |own: &Base| {
+            theirs.bases.iter().any(|base| (base.generation, base.position) == (own.generation, own.position))
+        };
+        if let Some(branch) = self.bases.iter().find(|own| own.generation >= oldest && !is_common(own)) {
+            self.position = self.position.min(branch.position);
+        }
+        (self.generation, self.is_own, self.unsettled) = (theirs.generation, false, 0);
         self.cluster.clone_from(&theirs.cluster);
         self.bases.clone_from(&theirs.bases);
         self.exclude.clone_from(&theirs.exclude);
@@ -391,6 +403,20 @@ mod tests {
             let (_, again, _) = Notes::open(&path).unwrap();
             assert_eq!(again.total(), tree.total(), "cut at {cut}");
         }
+    }
+
+    #[test]
+    fn a_copy_of_an_abandoned_branch_claims_only_the_common_history() {
+        let at = |generation, count: u64| Version(Version::begin(generation).0 + count);
+        let mut winner = Line::default();
+        winner.lead(1, Vec::new());
+        let mut loser = Line { position: at(1, 50), ..winner.clone() };
+        loser.lead(2, Vec::new());
+        loser.position = at(2, 5);
+        winner.position = at(1, 100);
+        winner.lead(3, Vec::new());
+        loser.follow(&winner);
+        assert_eq!(loser.position, at(1, 50));
     }
 
     #[test]

@@ -22,6 +22,7 @@ pub(crate) struct Places {
     aside: PathBuf,
     held: PathBuf,
     parted: PathBuf,
+    open_files: PathBuf,
 }
 
 impl Places {
@@ -31,6 +32,7 @@ impl Places {
             aside: state_dir.join("aside").join(name),
             held: state_dir.join("known").join(format!("{name}.held")),
             parted: state_dir.join("known").join(format!("{name}.parted")),
+            open_files: state_dir.join("known").join(format!("{name}.open")),
         }
     }
 
@@ -54,6 +56,19 @@ impl Places {
             (false, true) => remove_durably(&self.held).map(drop),
             _ => Ok(()),
         }
+    }
+
+    /// Returns the stored record of the files that were open for writing.
+    pub(crate) fn open_files(&self) -> Option<Vec<u8>> {
+        fs::read(&self.open_files).ok()
+    }
+
+    /// Stores the record of the files that are open for writing.
+    ///
+    /// # Errors
+    /// The record cannot be written.
+    pub(crate) fn store_open_files(&self, record: &[u8]) -> io::Result<()> {
+        write_durably(&self.open_files, record, 0o600)
     }
 
     /// Returns whether the node has left a history behind, which `parted` names, and the notes are still those of that.

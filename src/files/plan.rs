@@ -1,5 +1,7 @@
 //! What a node does with a page of entries from another one. Pure: known entries and the page in, steps out.
 
+use std::collections::BTreeSet;
+
 use super::item::{Item, Kind, Version};
 use super::notes::Line;
 use super::tree::{Page, Tree};
@@ -63,6 +65,8 @@ pub(crate) fn plan(tree: &Tree, line: &Line, page: Page, rule: Rule, accepts: im
     plan.remove.retain(goes);
     plan.remove.sort_unstable();
     plan.remove.reverse();
+    // of several equal files that have become names of one, only the first can stay in place
+    let mut new_links = BTreeSet::new();
     for item in page.items {
         let own = tree.get(&item.path);
         let is_wanted = match (rule, &own) {
@@ -83,7 +87,9 @@ pub(crate) fn plan(tree: &Tree, line: &Line, page: Page, rule: Rule, accepts: im
             (Kind::File { hash, link, .. }, Some(Kind::File { hash: known, link: known_link, .. })) => {
                 // a file may get a second name, or lose it; one that shares its content here by another link is made anew
                 let others = |link: u64| tree.linked(link).iter().filter(|path| **path != item.path).count();
-                *hash == known && (*link == known_link || others(*link) + others(known_link) == 0)
+                let mut is_first_name =
+                    || others(*link) + others(known_link) == 0 && (*link == 0 || new_links.insert(*link));
+                *hash == known && (*link == known_link || is_first_name())
             }
             (Kind::File { .. }, _) => false,
             _ => true,
@@ -126,6 +132,18 @@ mod tests {
         let own = [("same", 1), ("old", 2), ("gone", 3), ("local", 0)];
         let source = [("same", 1), ("old", 5), ("new", 4)];
         assert_eq!(steps(&own, 3, &source, Rule::Follow), ("new old".to_owned(), "local gone".to_owned()));
+    }
+
+    #[test]
+    fn equal_files_that_were_linked_on_the_source_are_linked_here() {
+        let (mut own, mut source) = (Tree::new(), Tree::new());
+        for name in ["a", "b"] {
+            own.put(&file(name, b"same", 1), Seen::default());
+            let kind = Kind::File { size: 4, hash: *blake3::hash(b"same").as_bytes(), link: 7 };
+            source.put(&Item { kind, ..file(name, b"same", 2) }, Seen::default());
+        }
+        let plan = plan(&own, &Line::default(), source.answer(&own.question(0)), Rule::Follow, |_| true);
+        assert_eq!((plan.quick.len(), plan.fetch.len()), (1, 1));
     }
 
     /// Method: a source dies with changes that nobody knew, and is back when the one after it dies.

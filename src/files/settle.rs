@@ -2,7 +2,7 @@
 
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hasup_core::types::NodeName;
@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::ask::What;
 use super::copy::Taker;
+use super::handover::STILL_SCANNING;
 use super::item::Version;
 use super::mirror::Mirror;
 use super::notes::Line;
@@ -25,6 +26,9 @@ use super::write::{Outcome, Writer};
 /// more time; else it is most likely dead.
 const GRACE_IN_ORDER: Duration = Duration::from_secs(1);
 const GRACE: Duration = Duration::from_millis(300);
+/// After a switchover, the former source may be the only node with the last changes. Until it has sent them, a node
+/// that is slow, but has not failed a request, is waited for this long.
+const GRACE_FOR_FORMER_SOURCE: Duration = Duration::from_secs(10);
 /// Where too few can be asked, and nobody sends anything for so long, the role is taken all the same: what only the others have is put aside there,
 /// and not lost.
 const LIMIT: Duration = Duration::from_secs(60);
@@ -48,6 +52,8 @@ enum Unmerged {
     NotThere,
     /// It sends not all that it lists, or this node's disk does not take all.
     NotAll,
+    /// It was the source, and is still looking for its last changes. It limits that time itself.
+    Scanning,
     /// It may answer later.
     Later(String),
 }
@@ -58,6 +64,8 @@ struct Merging {
     steps: u64,
     heard_at: Instant,
     is_done: bool,
+    /// Whether the last request to the node failed.
+    has_failed: Arc<AtomicBool>,
 }
 
 impl Merging {
@@ -92,6 +100,9 @@ pub(crate) async fn settle(
         if state.line.is_own {
             state.line.position = state.tree.newest();
         }
+        if state.line.unsettled == 0 {
+            state.line.unsettled = generation;
+        }
         state.status.role = DirectoryRole::Settling;
     }
     let epoch = mirror.state().epoch;
@@ -102,12 +113,28 @@ pub(crate) async fn settle(
     for (place, node) in others.iter().enumerate() {
         let pace = Arc::new(Pace::default());
         let taker = Taker::new(mirror, peers, &pace, node);
-        merging.push(Merging { pace, steps: 0, heard_at: Instant::now(), is_done: false });
+        let has_failed = Arc::<AtomicBool>::default();
+        merging.push(Merging {
+            pace,
+            steps: 0,
+            heard_at: Instant::now(),
+            is_done: false,
+            has_failed: Arc::clone(&has_failed),
+        });
         let (turn, node) = (Arc::clone(&one_at_a_time), node.clone());
         merges.spawn(async move {
             let mut failures = 0;
-            while let Err(why) = merge(&taker, &turn, &node).await {
+            loop {
+                let why = match merge(&taker, &turn, &node, generation).await {
+                    Ok(was_source) => return (place, was_source),
+                    Err(why) => why,
+                };
+                has_failed.store(matches!(why, Unmerged::Later(_)), Ordering::Relaxed);
                 match why {
+                    Unmerged::Scanning => {
+                        taker.pace.steps.fetch_add(1, Ordering::Relaxed);
+                        continue;
+                    }
                     Unmerged::NotThere => break,
                     Unmerged::NotAll => failures += 1,
                     Unmerged::Later(why) => tracing::debug!(%node, why, "nothing newer could be fetched yet"),
@@ -122,15 +149,20 @@ pub(crate) async fn settle(
                 }
                 sleep(TRY_AGAIN).await;
             }
-            place
+            (place, false)
         });
     }
     let grace = if in_order { GRACE_IN_ORDER } else { GRACE };
+    let mut awaits_former_source = in_order && !mirror.state().line.is_own;
     loop {
         let done = merging.iter().filter(|one| one.is_done).count();
         let is_enough = done >= to_ask(others.len());
         let limit = if is_enough { grace } else { LIMIT };
-        if merging.iter_mut().all(|one| one.is_done || one.silence() > limit) {
+        let is_over = |one: &mut Merging| {
+            let is_awaited = awaits_former_source && !one.has_failed.load(Ordering::Relaxed);
+            one.is_done || one.silence() > if is_awaited { limit.max(GRACE_FOR_FORMER_SOURCE) } else { limit }
+        };
+        if merging.iter_mut().all(is_over) {
             if !is_enough {
                 tracing::warn!(
                     "this node becomes the source of {} although too few others could be asked for newer files. Files \
@@ -140,7 +172,8 @@ pub(crate) async fn settle(
             }
             break;
         }
-        if let Ok(Some(Ok(place))) = timeout(TRY_AGAIN, merges.join_next()).await {
+        if let Ok(Some(Ok((place, was_source)))) = timeout(TRY_AGAIN, merges.join_next()).await {
+            awaits_former_source &= !was_source;
             merging[place].is_done = true;
         }
     }
@@ -151,23 +184,30 @@ pub(crate) async fn settle(
     mirror.tick();
 }
 
-/// Takes over what is newer on another node.
-async fn merge(taker: &Taker, turn: &Mutex<()>, node: &NodeName) -> Result<(), Unmerged> {
+/// Takes over what is newer on another node. Returns whether that node was the last source.
+async fn merge(taker: &Taker, turn: &Mutex<()>, node: &NodeName, generation: u64) -> Result<bool, Unmerged> {
     let mirror = &taker.writer.mirror;
     let why = |refusal: Refusal| match has_no_directory(&refusal, &mirror.state().line, node) {
         true => Unmerged::NotThere,
+        false if refusal.is_sealed && refusal.why == STILL_SCANNING => Unmerged::Scanning,
         false => Unmerged::Later(refusal.why),
     };
-    let (mut next, mut level) = (Some(0), 0);
+    let (mut next, mut level, mut was_source) = (Some(0), 0, false);
     while let Some(from) = next {
         let question = mirror.state().tree.question(from);
         let found = taker.differs(What::Newer { question }).await.map_err(why)?;
         let rule = {
             let mut state = mirror.state();
+            if found.line.generation > generation {
+                // it was excluded by a recovery, and has not yet been told to forget its versions
+                return Err(Unmerged::Later("its files belong to another history".to_owned()));
+            }
             if found.line.generation > state.line.generation {
                 // this node has missed a source between
                 state.line.follow(&found.line);
+                state.line.unsettled = generation;
             }
+            was_source |= found.line.is_own && found.line.generation == state.line.generation;
             Rule::merge(&state.line, &found.line)
         };
         level = level.max(found.line.level);
@@ -183,7 +223,7 @@ async fn merge(taker: &Taker, turn: &Mutex<()>, node: &NodeName) -> Result<(), U
         next = after;
     }
     super::level::learn(mirror, level).await;
-    Ok(())
+    Ok(was_source)
 }
 
 /// Returns whether a node says for certain that it has no such directory.
@@ -232,8 +272,13 @@ pub(crate) fn lead(mirror: &Arc<Mirror>, generation: u64, epoch: u64) {
     let mut local = mirror.state().tree.local();
     // a folder may be local for its mode alone, and hold what others have confirmed
     local.retain(|path| !mirror.state().tree.is_folder(path));
-    let is_first = mirror.state().line.position == Version::default();
-    if !is_first && !local.is_empty() {
+    let keeps_local = {
+        let line = &mirror.state().line;
+        // the node was active before and has followed nobody since: those changes belong to its rows
+        let was_active = line.unsettled != 0 && line.unsettled != generation;
+        line.position == Version::default() || was_active
+    };
+    if !keeps_local && !local.is_empty() {
         let mut outcome = Outcome::default();
         writer.remove(local, &mut outcome);
         writer.finish(&mut outcome);
@@ -255,9 +300,11 @@ pub(crate) fn lead(mirror: &Arc<Mirror>, generation: u64, epoch: u64) {
         state.put(&item, seen);
     }
     state.status.role = DirectoryRole::Source;
-    (state.status.equal, state.status.lag_ms) = (true, 0);
+    (state.status.equal, state.status.lag_ms, state.status.restored) = (true, 0, 0);
     (state.status.missing_files, state.status.missing_bytes, state.status.trouble) = (0, 0, None);
     drop(state);
+    // else a restart would suspect every file that this node has received as a copy
+    mirror.open_files.changed.notify_one();
     if let Err(error) = mirror.note_durably() {
         tracing::warn!(
             %error,
@@ -276,7 +323,13 @@ mod tests {
     async fn who_waits_for_its_turn_is_not_silent() {
         let (turn, pace) = (Mutex::new(()), Arc::new(Pace::default()));
         let held = turn.lock().await;
-        let mut merging = Merging { pace: Arc::clone(&pace), steps: 0, heard_at: Instant::now(), is_done: false };
+        let mut merging = Merging {
+            pace: Arc::clone(&pace),
+            steps: 0,
+            heard_at: Instant::now(),
+            is_done: false,
+            has_failed: Arc::default(),
+        };
         let mut waiting = pin!(wait_for(&turn, &pace));
         assert!(timeout(TRY_AGAIN * 4, &mut waiting).await.is_err());
         assert!(merging.silence() < TRY_AGAIN * 2);

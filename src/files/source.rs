@@ -16,6 +16,7 @@ use super::flaw::{Flaw, has};
 use super::item::{Item, Kind, Sum, Version, join, split};
 use super::level;
 use super::mirror::{Mirror, State, TICK, Taken, shown};
+use super::open_files::FEW_BYTES;
 use super::told::{DirectoryStatus, LeftOut, Told};
 use super::tree::Question;
 
@@ -127,7 +128,7 @@ pub(crate) async fn answer(mirror: &Arc<Mirror>, node: &str, told: &watch::Sende
             mirror.tick();
             Answer::Noted
         }
-        What::Status => Answer::Status(statuses(mirror, &others())),
+        What::Status | What::Scan => Answer::Status(statuses(mirror, &others())),
         What::LeftOut => match left_out(mirror).await {
             Some(found) => Answer::LeftOut(found),
             None => Answer::NotNow("it is not the source".to_owned()),
@@ -262,7 +263,7 @@ pub(crate) fn statuses(mirror: &Mirror, others: &[NodeName]) -> Vec<DirectorySta
         }
         let lag_ms = millis(silent);
         let trouble = Some("it has not been heard of for a while. `hasup status` shows if it runs".to_owned());
-        DirectoryStatus { equal: false, lag_ms, trouble, ..copied.status.clone() }
+        DirectoryStatus { equal: false, unknown: true, lag_ms, trouble, ..copied.status.clone() }
     });
     let unheard = others.iter().filter(|node| !state.copies.contains_key(node.as_str())).map(|node| DirectoryStatus {
         name: own.name.clone(),
@@ -319,9 +320,8 @@ pub(crate) async fn wait(
     mirror: &Arc<Mirror>,
     path: Vec<u8>,
     others_needed: usize,
-    within: Duration,
+    deadline: Instant,
 ) -> Result<Vec<String>, Unsafe> {
-    let deadline = Instant::now() + within;
     // what was written a moment ago is seen for certain
     tokio::time::sleep(TICK).await;
     let here = Arc::clone(mirror);
@@ -385,7 +385,9 @@ fn forget_common(wanted: &mut BTreeMap<Vec<u8>, Version>, copies: &BTreeMap<Stri
 pub(crate) fn take_in_whole(mirror: &Mirror, path: &[u8]) -> Result<BTreeMap<Vec<u8>, Version>, Unsafe> {
     let mut open = vec![path.to_vec()];
     // what was changed and dated back a moment ago has told nobody yet
-    let take_in = |at: &[u8]| mirror.take_in(at, !mirror.is_as_known(at));
+    // and a write through a mapping may show in the content alone
+    let is_small = mirror.disk.seen(path).is_some_and(|seen| (1..=FEW_BYTES).contains(&seen.size));
+    let take_in = |at: &[u8]| if is_small { mirror.rehash(at) } else { mirror.take_in(at, !mirror.is_as_known(at)) };
     while let Some(at) = open.pop() {
         let mut taken = take_in(&at);
         for tries in 0..REPLACED_TRIES {

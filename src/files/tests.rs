@@ -12,6 +12,7 @@ mod names;
 mod renew;
 mod settle;
 mod takeover;
+mod unreported;
 mod work;
 
 use std::fs;
@@ -20,9 +21,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
+use hasup_core::role::Standing;
 use tokio::time::{Instant, sleep};
 
-use super::told::{Granted, Wish};
+use super::told::{DirectoryRole, Granted, Wish};
 use cluster::Cluster;
 
 fn set_mode(path: &Path, mode: u32) {
@@ -171,6 +173,28 @@ async fn a_confirmed_file_outlives_the_active_node_and_unconfirmed_ones_are_put_
     fs::write(cluster.dir("n2").join("new"), "new").unwrap();
     fs::remove_file(cluster.dir("n2").join("confirmed")).unwrap();
     cluster.same("n2", "n1").await;
+}
+
+/// Method: the new active node loses the last other node before it could ask it, writes alone, and is recovered.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_node_that_lost_its_majority_before_it_became_the_source_keeps_its_files() {
+    let mut cluster = Cluster::new(3).await;
+    fs::write(cluster.dir("n1").join("changed"), "v1").unwrap();
+    cluster.lead("n1", 1);
+    cluster.same("n1", "n2").await;
+    for name in ["n1", "n3"] {
+        cluster.kill(name).await;
+    }
+    cluster.lead("n2", 2);
+    cluster.until("it waits", || cluster.status("n2").role == DirectoryRole::Settling).await;
+    cluster.tell_standing("n2", "n2", 2, Standing::Alone);
+    ["changed", "upload"].iter().for_each(|name| fs::write(cluster.dir("n2").join(name), "v2").unwrap());
+    cluster.names = vec!["n2".to_owned()];
+    cluster.lead("n2", 3);
+    cluster.source_is("n2").await;
+    for name in ["changed", "upload"] {
+        assert_eq!(fs::read_to_string(cluster.dir("n2").join(name)).unwrap(), "v2");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,10 +1,13 @@
 //! What `hasup root` and the process that mirrors say to each other: a line of JSON each.
 
+use std::ffi::OsString;
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 
 use hasup_core::role::{Standing, Taken};
 use hasup_core::types::NodeName;
-use serde::{Deserialize, Serialize};
+use serde::ser::SerializeStruct;
+use serde::{Deserialize, Serialize, Serializer};
 
 /// Said where a node has no directory of a name: then it has no file of it that others lack.
 pub const NOT_DECLARED: &str = "no such directory is declared there";
@@ -98,13 +101,17 @@ struct Line {
     /// Whether the active node is about to hand its role over, and waits until a majority has its files.
     #[serde(default)]
     leaves: bool,
+    /// Whether the source of this copy got its role by a switchover. Since 0.11.0.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    after_switchover: bool,
 }
 
 impl From<Told> for Line {
     fn from(told: Told) -> Self {
         let (standing, leaves) = (told.work(), told.standing == Standing::Leaving);
+        let after_switchover = told.in_order && told.standing == Standing::Standby;
         let Told { cluster, parted, directories, others, .. } = told;
-        Self { cluster, parted, directories, standing, others, leaves }
+        Self { cluster, parted, directories, standing, others, leaves, after_switchover }
     }
 }
 
@@ -115,7 +122,7 @@ impl From<Line> for Told {
             Work::Source { taken, in_order } => {
                 (if line.leaves { Standing::Leaving } else { Standing::Active }, taken, in_order, None)
             }
-            Work::Copy { of, taken } => (Standing::Standby, taken, false, of),
+            Work::Copy { of, taken } => (Standing::Standby, taken, line.after_switchover, of),
         };
         let Line { cluster, parted, directories, others, .. } = line;
         Self { cluster, parted, directories, standing, taken, in_order, source, others }
@@ -132,6 +139,9 @@ pub struct Report {
     /// Whether the node leaves its role, and still waits until a majority has its files.
     #[serde(default)]
     pub is_unsent: bool,
+    /// Whether the node leaves its role, and no longer waits for its files. Since 0.11.0.
+    #[serde(default)]
+    pub may_leave: bool,
 }
 
 /// What a node does with a directory.
@@ -150,7 +160,7 @@ pub enum DirectoryRole {
 }
 
 /// A directory on one node.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Deserialize)]
 pub struct DirectoryStatus {
     /// Its name.
     pub name: String,
@@ -183,8 +193,65 @@ pub struct DirectoryStatus {
     #[serde(default)]
     pub changes: u64,
     /// What is wrong.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[serde(default)]
     pub trouble: Option<String>,
+    /// Whether the copy has no contact with the source. `lag_ms` then counts from when it was last known to be equal.
+    #[serde(default)]
+    pub unknown: bool,
+    /// How many held deletions were undone here because another node became the source.
+    #[serde(default)]
+    pub restored: u64,
+    /// When the last comparison of all entries with this node's disk ended, in milliseconds since 1970.
+    #[serde(default)]
+    pub compared_at_ms: Option<u64>,
+}
+
+/// JSON omits fields that are `None`. The binary format between nodes is positional, so it cannot.
+impl Serialize for DirectoryStatus {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let is_positional = !serializer.is_human_readable();
+        macro_rules! fields {
+            ($($field:ident $(if $is_present:expr)?),*) => {{
+                // fails to compile if a field is missing from the list
+                let Self { $($field),* } = self;
+                let mut fields = serializer.serialize_struct("DirectoryStatus", [$(stringify!($field)),*].len())?;
+                $(if true $(&& ($is_present || is_positional))? {
+                    fields.serialize_field(stringify!($field), $field)?;
+                })*
+                fields.end()
+            }};
+        }
+        fields!(
+            name, path, node, role, files, bytes, equal, lag_ms, missing_files, missing_bytes, received_bytes, aside,
+            held, changes, trouble if self.trouble.is_some(), unknown, restored,
+            compared_at_ms if self.compared_at_ms.is_some()
+        )
+    }
+}
+
+/// A path in JSON: a string, or an array of its bytes if it is not UTF-8.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(untagged, expecting = "expected a path: a string, or an array of bytes")]
+pub enum JsonPath {
+    /// A path that is valid UTF-8.
+    Text(String),
+    /// Any other path.
+    Bytes(Vec<u8>),
+}
+
+impl From<PathBuf> for JsonPath {
+    fn from(path: PathBuf) -> Self {
+        path.into_os_string().into_string().map_or_else(|path| Self::Bytes(path.as_bytes().to_vec()), Self::Text)
+    }
+}
+
+impl From<JsonPath> for PathBuf {
+    fn from(path: JsonPath) -> Self {
+        match path {
+            JsonPath::Text(text) => text.into(),
+            JsonPath::Bytes(bytes) => OsString::from_vec(bytes).into(),
+        }
+    }
 }
 
 /// What a person or a program on the machine asks the process, by way of the daemon. What says so has to come from root itself.
@@ -198,7 +265,7 @@ pub enum Wish {
     /// Answer once a majority has this on disk.
     Wait {
         /// The full path of a file or a folder.
-        path: PathBuf,
+        path: JsonPath,
         /// How long to wait.
         within_ms: u64,
     },
@@ -216,6 +283,8 @@ pub enum Wish {
         /// Whether they are to be deleted.
         drops: bool,
     },
+    /// Have the source compare all directories with its disk, then respond as to `Status`. Since 0.11.0.
+    Scan,
 }
 
 /// What it answers.
@@ -224,7 +293,7 @@ pub enum Wish {
 pub enum Granted {
     /// To `Carry`.
     Carried,
-    /// To `Status`.
+    /// To `Status` and `Scan`.
     Status(Vec<DirectoryStatus>),
     /// To `Wait`.
     Safe(Safe),
@@ -297,7 +366,7 @@ pub enum WhyLeftOut {
 /// Something is on disk on a majority of the nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Safe {
-    /// What it is.
+    /// The path, with bytes that are not UTF-8 replaced.
     pub path: PathBuf,
     /// The other nodes that have it.
     pub nodes: Vec<String>,
@@ -308,6 +377,17 @@ pub struct Safe {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_status_survives_both_formats_with_and_without_a_trouble() {
+        for trouble in [None, Some("full".to_owned())] {
+            let status = DirectoryStatus { trouble, unknown: true, compared_at_ms: Some(7), ..Default::default() };
+            assert_eq!(crate::ask::read(&crate::ask::write(&status)), Some(status.clone()));
+            let json = serde_json::to_value(&status).unwrap();
+            assert_eq!(json.get("trouble").is_some(), status.trouble.is_some());
+            assert_eq!(serde_json::from_value::<DirectoryStatus>(json).unwrap(), status);
+        }
+    }
 
     #[test]
     fn processes_of_the_releases_before_read_the_same_lines() {

@@ -405,6 +405,18 @@ impl Tree {
         self.entries.values().filter(has).map(|entry| self.path(entry)).collect()
     }
 
+    /// Returns the files that have one of `inodes`, each with its inode. Looks at all entries.
+    pub(crate) fn files_with_inodes(&self, inodes: &BTreeSet<u64>) -> Vec<(Vec<u8>, u64)> {
+        let is_wanted = |entry: &&Entry| entry.shape == Shape::File && inodes.contains(&entry.seen.inode);
+        self.entries.values().filter(is_wanted).map(|entry| (self.path(entry), entry.seen.inode)).collect()
+    }
+
+    /// Returns the files whose inode changed after `time`, in nanoseconds since 1970, each with its size.
+    pub(crate) fn files_changed_after(&self, time: i64) -> impl Iterator<Item = (Vec<u8>, u64)> {
+        let is_wanted = move |entry: &&Entry| entry.shape == Shape::File && entry.seen.changed > time;
+        self.entries.values().filter(is_wanted).map(|entry| (self.path(entry), entry.size))
+    }
+
     /// Returns the versions that are later than this one.
     pub(crate) fn versions_after(&self, version: Version) -> impl Iterator<Item = Version> {
         self.entries.values().map(|entry| entry.version).filter(move |own| *own > version)

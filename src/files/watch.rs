@@ -23,15 +23,25 @@ use super::events::{Event, Events, Happened, Watched};
 use super::flaw::{Flaw, has};
 use super::item::{is_part, join, split};
 use super::mirror::{Mirror, TICK, Taken};
+use super::mounts::MountWatch;
 use super::tree::Seen;
 
 /// A file that is being written is looked at so often, and more rarely the larger it is.
 const WRITTEN_AGAIN: Duration = Duration::from_secs(2);
 const SLOW_BYTES_PER_SECOND: u64 = 50_000_000;
-/// Between two walks through all folders: at least this, and so many times as long as a walk takes.
-const WALK_EVERY: Duration = Duration::from_secs(600);
+/// The interval between two walks through all folders, for each entry. An entry takes about 2 µs, so this costs 0.02 %
+/// of a core.
+const WALK_INTERVAL_PER_ENTRY: Duration = Duration::from_millis(10);
+const WALK_INTERVAL_MIN: Duration = Duration::from_secs(10);
+const WALK_INTERVAL_MAX: Duration = Duration::from_secs(600);
+/// After a walk that took longer than `WALK_QUICK`, the interval is at least this many times as long as the walk.
 const WALK_SHARE: u32 = 300;
-/// The same where not all folders can be watched.
+const WALK_QUICK: Duration = Duration::from_millis(200);
+/// A directory with up to this many entries is walked at every step of a switchover, as that hardly delays it.
+const SMALL_TREE: usize = if cfg!(test) { 1000 } else { 20_000 };
+/// A requested walk counts as the full scan of a switchover for this long after its end.
+const SCAN_VALID: Duration = Duration::from_secs(60);
+/// The minimum interval and the share if not all folders can be watched.
 const WALK_EVERY_UNWATCHED: Duration = Duration::from_secs(10);
 const WALK_SHARE_UNWATCHED: u32 = 20;
 /// How often it is looked whether something was mounted over the directory.
@@ -43,6 +53,41 @@ const SLICE: Duration = Duration::from_millis(30);
 /// What was noticed is mostly taken in within this time. Copies are told where it takes longer.
 const UNSURE_AFTER: Duration = Duration::from_millis(100);
 
+/// How much of the directory a scan compares with the disk.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Depth {
+    /// All folders.
+    Full,
+    /// All folders, unless the directory is large, fully watched and was just scanned.
+    Handover,
+    /// All folders if events may have been missed, else none.
+    Unwatched,
+}
+
+/// A scan that a caller waits for.
+struct Scan {
+    stage: Stage,
+    done: oneshot::Sender<()>,
+}
+
+/// What a scan waits for.
+#[derive(Clone, Copy)]
+enum Stage {
+    /// The end of a walk that began at this time or later.
+    Walk(Instant),
+    /// A look at every path that was noticed until this time.
+    Look(Instant),
+    /// The judgement of the deletions that were noticed until this time.
+    Judgement(Instant),
+}
+
+/// Returns the time until the next walk through a fully watched directory.
+fn walk_interval(entries: usize, took: Duration) -> Duration {
+    let by_size = WALK_INTERVAL_PER_ENTRY.saturating_mul(u32::try_from(entries).unwrap_or(u32::MAX));
+    let by_cost = if took > WALK_QUICK { took * WALK_SHARE } else { Duration::ZERO };
+    by_size.clamp(WALK_INTERVAL_MIN, WALK_INTERVAL_MAX).max(by_cost)
+}
+
 /// What the thread is asked.
 enum Order {
     /// Take in all that has happened until now, and say so.
@@ -51,6 +96,8 @@ enum Order {
     Yield(oneshot::Sender<()>),
     /// Delete on the copies, too, what was held back. Says how many files that is.
     Accept(oneshot::Sender<u64>),
+    /// Compare the directory with the disk, and respond when all differences are recorded.
+    Scan(Depth, oneshot::Sender<()>),
 }
 
 /// Asks the thread. It ends when this is dropped.
@@ -89,6 +136,11 @@ impl Watch {
         let mut watcher = Watcher {
             mirror,
             events: Events::new()?,
+            mounts: MountWatch::new()?,
+            scans: Vec::new(),
+            last_walk: None,
+            requested_walk: None,
+            recheck_at: Instant::now(),
             bell: Arc::clone(&bell),
             asked,
             due: BTreeMap::new(),
@@ -131,6 +183,14 @@ impl Watch {
     pub(crate) async fn caught_up(&self) {
         let (answer, answered) = oneshot::channel();
         self.tell(Order::CatchUp(answer));
+        // without the thread there is nothing to wait for
+        let _ = answered.await;
+    }
+
+    /// Returns once the directory was compared with the disk, and deletions were judged.
+    pub(crate) async fn scan(&self, depth: Depth) {
+        let (answer, answered) = oneshot::channel();
+        self.tell(Order::Scan(depth, answer));
         // without the thread there is nothing to wait for
         let _ = answered.await;
     }
@@ -205,6 +265,14 @@ impl Look {
 struct Watcher {
     mirror: Arc<Mirror>,
     events: Events,
+    mounts: MountWatch,
+    scans: Vec<Scan>,
+    /// When the last complete walk began and ended.
+    last_walk: Option<(Instant, Instant)>,
+    /// When a scan last restarted the walk.
+    requested_walk: Option<Instant>,
+    /// When a walk next discards the cached account names and the reported problems, to find them again.
+    recheck_at: Instant,
     bell: Arc<OwnedFd>,
     asked: Receiver<Order>,
     due: BTreeMap<Vec<u8>, Due>,
@@ -243,6 +311,7 @@ impl Watcher {
             self.work(until);
             self.walk(until);
             self.judge();
+            self.advance_scans();
             if self.deletions.held() != self.mirror.state().status.held {
                 // files are back
                 self.say_held();
@@ -259,7 +328,7 @@ impl Watcher {
         }
     }
 
-    fn wait(&self) {
+    fn wait(&mut self) {
         let now = Instant::now();
         let next = self.due.values().map(|due| due.at).min();
         let tell_at = {
@@ -272,14 +341,29 @@ impl Watcher {
         let left = at.saturating_duration_since(now);
         let limit =
             Timespec { tv_sec: i64::try_from(left.as_secs()).unwrap_or(1), tv_nsec: i64::from(left.subsec_nanos()) };
-        let mut places = [self.events.ready(), PollFd::new(&self.bell, PollFlags::IN)];
+        let mut places = [self.mounts.ready(), self.events.ready(), PollFd::new(&self.bell, PollFlags::IN)];
         // a wait that is interrupted is as good as one that ends with news
         let _ = poll(&mut places, Some(&limit));
+        if !places[0].revents().is_empty() {
+            self.mounts.invalidate();
+        }
         let _ = rustix::io::read(&self.bell, &mut [0; 8]);
     }
 
+    /// Returns whether something was mounted or unmounted within the directory.
+    fn read_mounts(&mut self) -> bool {
+        if !self.mounts.is_stale() || has(Flaw::IgnoreMounts) {
+            return false;
+        }
+        // the directory itself may be covered now
+        self.identify_at = Instant::now();
+        self.mirror.disk.let_go();
+        self.mounts.reread(&self.mirror.disk.real_path())
+    }
+
     fn read_events(&mut self) {
-        let (found, is_lost) = self.events.read();
+        let (found, mut is_lost) = self.events.read();
+        is_lost |= self.read_mounts();
         if is_lost {
             self.walk_at = Instant::now();
             self.lost_since.get_or_insert(self.walk_at);
@@ -352,7 +436,9 @@ impl Watcher {
                 waiting.drain(..).for_each(|answer| _ = answer.send(()));
             }
             match order {
+                Ok(Order::Scan(depth, done)) => self.begin_scan(depth, done),
                 Ok(Order::Yield(answer)) => {
+                    self.report_restored();
                     let gone = self.deletions.accept();
                     self.forget(gone.into_keys().collect());
                     self.say_held();
@@ -373,10 +459,94 @@ impl Watcher {
         }
     }
 
+    /// Reports held deletions that are undone because this node is a copy now.
+    fn report_restored(&self) {
+        let held = self.deletions.held();
+        if held > 0 {
+            self.mirror.state().status.restored = held;
+            tracing::warn!(
+                "{held} files of {} were deleted while this node was active, but `hasup files accept` was not run. \
+                 The new active node still has them, so they are restored here. If they should go, delete them there",
+                self.mirror.disk.path().display()
+            );
+        }
+    }
+
+    fn begin_scan(&mut self, depth: Depth, done: oneshot::Sender<()>) {
+        self.mounts.check();
+        self.read_events();
+        self.identify_at = Instant::now();
+        self.identify();
+        let now = Instant::now();
+        let is_watched = self.lost_since.is_none();
+        // a mounted file or network file system changes without events in the watched folders
+        let is_rescan_needed = !is_watched || self.mounts.has_mounts() || self.mirror.state().tree.len() <= SMALL_TREE;
+        let recent = self.requested_walk.filter(|requested| match self.last_walk {
+            Some((began, ended)) if began >= *requested => now.duration_since(*requested) < ended - began + SCAN_VALID,
+            _ => true,
+        });
+        let stage = match (depth, recent) {
+            _ if has(Flaw::TrustEvents) => self.look_stage(),
+            (Depth::Unwatched, _) if is_watched => self.look_stage(),
+            // repeated requests must not keep a long walk from ending
+            (Depth::Unwatched, _) => Stage::Walk(now),
+            (Depth::Handover, Some(requested)) if !is_rescan_needed => Stage::Walk(requested),
+            (Depth::Full | Depth::Handover, _) => {
+                // a walk in progress may have passed a change already
+                self.round.clear();
+                (self.walk_began, self.walk_at, self.requested_walk) = (None, now, Some(now));
+                Stage::Walk(now)
+            }
+        };
+        self.scans.push(Scan { stage, done });
+    }
+
+    fn look_stage(&mut self) -> Stage {
+        let now = Instant::now();
+        self.catch_up();
+        Stage::Look(now)
+    }
+
+    /// Moves each scan on as far as possible, and responds to those that are complete.
+    fn advance_scans(&mut self) {
+        for Scan { mut stage, done } in std::mem::take(&mut self.scans) {
+            if done.is_closed() {
+                continue;
+            }
+            if let Stage::Walk(since) = stage {
+                if self.last_walk.is_some_and(|(began, _)| began >= since) {
+                    stage = self.look_stage();
+                } else if self.walk_began.is_none() {
+                    self.walk_at = Instant::now();
+                }
+            }
+            let was_judging = matches!(stage, Stage::Judgement(_));
+            if let Stage::Look(until) = stage
+                && self.news.is_empty()
+                && self.due.values().all(|due| due.since > until)
+            {
+                stage = Stage::Judgement(Instant::now());
+            }
+            match stage {
+                Stage::Judgement(until) if self.deletions.missed_since().is_none_or(|since| since > until) => {
+                    if was_judging || self.due.values().any(|due| due.at <= Instant::now()) {
+                        // a deletion makes its folder due, which may be a file by now
+                        self.catch_up();
+                    }
+                    self.tell_unseen();
+                    // the caller may have gone
+                    let _ = done.send(());
+                }
+                Stage::Walk(_) | Stage::Look(_) | Stage::Judgement(_) => self.scans.push(Scan { stage, done }),
+            }
+        }
+    }
+
     /// Takes in all that has happened until now, but for files that are written all the time.
     fn catch_up(&mut self) {
         let until = Instant::now() + CATCH_UP_MAX;
         std::thread::sleep(TICK);
+        self.mounts.check();
         self.read_events();
         self.due.values_mut().for_each(|due| due.at = Instant::now());
         loop {
@@ -413,6 +583,7 @@ impl Watcher {
         if identity != self.identity || has_new_patterns {
             self.mirror.disk.let_go();
             self.identity = identity;
+            self.mounts.reread(&self.mirror.disk.real_path());
             self.walk_at = now;
             self.lost_since.get_or_insert(now);
         }
@@ -535,10 +706,16 @@ impl Watcher {
         let now = Instant::now();
         if now >= self.walk_at && self.round.is_empty() {
             self.walk_began = Some(now);
-            self.walk_at = now + WALK_EVERY;
+            self.walk_at = now + WALK_INTERVAL_MAX;
             self.is_all_watched = true;
-            self.mirror.disk.forget_names();
-            self.mirror.state().pardon_all();
+            if self.lost_since.is_some() || now >= self.recheck_at {
+                self.recheck_at = now + WALK_INTERVAL_MAX;
+                self.mirror.disk.forget_names();
+                let aside = self.mirror.places.count_aside();
+                let mut state = self.mirror.state();
+                state.pardon_all();
+                state.status.aside = aside;
+            }
             self.round.push(Vec::new());
         }
         while let Some(folder) = self.round.pop() {
@@ -555,18 +732,23 @@ impl Watcher {
     }
 
     fn end_walk(&mut self, began: Instant) {
+        self.deletions.keep(|path| self.mirror.is_gone(path));
         let now = Instant::now();
         let took = now.duration_since(began);
-        let aside = self.mirror.places.count_aside();
-        self.mirror.state().status.aside = aside;
-        let (every, share) =
-            if self.is_all_watched { (WALK_EVERY, WALK_SHARE) } else { (WALK_EVERY_UNWATCHED, WALK_SHARE_UNWATCHED) };
+        let interval = match self.is_all_watched {
+            true => walk_interval(self.mirror.state().tree.len(), took),
+            false => WALK_EVERY_UNWATCHED.max(took * WALK_SHARE_UNWATCHED),
+        };
         // what was lost during the walk may lie behind it
         let is_over = self.lost_since.is_none_or(|lost| lost <= began);
-        self.walk_at = if is_over { now + every.max(took * share) } else { now };
+        self.walk_at = if is_over { now + interval } else { now };
         self.lost_since = if self.is_all_watched { self.lost_since.filter(|_| !is_over) } else { Some(began) };
-        self.deletions.keep(|path| self.mirror.is_gone(path));
-        self.mirror.state().is_walked = true;
+        self.last_walk = Some((began, now));
+        {
+            let mut state = self.mirror.state();
+            state.is_walked = true;
+            state.status.compared_at_ms = u64::try_from(hasup_core::sys::clock::wall_now().as_millis()).ok();
+        }
         self.say_held();
     }
 
@@ -607,7 +789,8 @@ impl Watcher {
         for name in known.into_keys().filter(|name| !there.contains(name)) {
             self.miss(join(folder, &name));
         }
-        if folder.is_empty() {
+        // a pending look would make the directory count as not equal for a moment
+        if folder.is_empty() && (self.lost_since.is_some() || !self.mirror.is_as_known(b"")) {
             self.look_at(Vec::new(), Duration::ZERO, Look::default());
         }
         inside
@@ -696,5 +879,16 @@ impl Watcher {
             tracing::warn!(%error, "a restart of hasup-root may delete on the copies what they keep");
         }
         self.mirror.tick();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_interval_between_walks_grows_with_the_tree() {
+        let seconds = |(entries, took_ms)| walk_interval(entries, Duration::from_millis(took_ms)).as_secs();
+        assert_eq!([(3, 1), (20_000, 50), (200_000, 500), (1_000_000, 4000)].map(seconds), [10, 200, 600, 1200]);
     }
 }

@@ -123,7 +123,7 @@ fn render(status: &Status, now: BootTime) -> Result<String, std::fmt::Error> {
     let behind = behind.map(|one| (of_copy(one), signed(if one.equal { 0 } else { one.lag_ms.div_ceil(1000) })));
     page.family("files_lag_seconds", "For how long a copy has lacked something", behind);
     // one that lacks no file may have older contents
-    let waiting = copies().filter(|one| one.equal || one.missing_files > 0);
+    let waiting = copies().filter(|one| !one.unknown && (one.equal || one.missing_files > 0));
     let waiting = waiting.map(|one| (of_copy(one), signed(one.missing_files)));
     page.family("files_waiting", "How many files a copy still has to fetch", waiting);
     let progress = |bytes: fn(&ProgressStatus) -> u64| {

@@ -266,6 +266,13 @@ impl Shared {
                 },
             }
         };
+        if holder.is_some() && matches!(demand, Demand::All) {
+            // services still run, so the length of the scan costs nothing
+            let files = self.files.scan(self.own.name.as_str()).await.unwrap_or_else(|| self.mirrored.files());
+            if let Some(why) = super::files::held_deletion(&files) {
+                return Err(refused(why));
+            }
+        }
         let why = WhyRecord {
             facts: vec![format!(
                 "an operator ordered a switchover{}",

@@ -26,6 +26,8 @@ const TRY_AGAIN: Duration = Duration::from_millis(200);
 /// A question waits at the source for a change, so this is longer than that.
 const CARRY_LIMIT: Duration = Duration::from_secs(25);
 const ANSWER_LIMIT: Duration = Duration::from_secs(6);
+/// Timeout for the full scan before a switchover. The mirror process responds after 15 s, and continues the scan.
+const SCAN_TIMEOUT: Duration = Duration::from_secs(17);
 /// So long after a first directory is declared, its process answers.
 const OPEN_LIMIT: Duration = Duration::from_secs(3);
 
@@ -68,6 +70,18 @@ impl FilesLink {
         while self.trunk().is_err() && began.elapsed() < OPEN_LIMIT {
             sleep(TRY_AGAIN / 4).await;
         }
+    }
+
+    /// Has the source compare all directories with its disk. Returns their statuses; `None` if they are not known.
+    pub(super) async fn scan(&self, own: &str) -> Option<Vec<DirectoryStatus>> {
+        let granted = match self.wish(&Wish::Scan, SCAN_TIMEOUT).await {
+            Ok(granted) => granted,
+            // a process of 0.10.0 does not know the request
+            Err(_) => self.wish(&Wish::Status, ANSWER_LIMIT).await.ok()?,
+        };
+        let Granted::Status(mut files) = granted else { return None };
+        files.iter_mut().filter(|one| one.node.is_empty()).for_each(|one| one.node = own.to_owned());
+        Some(files)
     }
 
     async fn wish(&self, wish: &Wish, within: Duration) -> Result<Granted, String> {
@@ -166,7 +180,7 @@ impl Shared {
     /// Answers once a majority has what is at `path` on disk.
     pub(super) async fn wait_for_file(&self, path: PathBuf, within: Duration) -> Result<Answer, HandleError> {
         self.files_opened().await;
-        let wish = Wish::Wait { path, within_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX) };
+        let wish = Wish::Wait { path: path.into(), within_ms: u64::try_from(within.as_millis()).unwrap_or(u64::MAX) };
         match self.files.wish(&wish, within + ANSWER_LIMIT).await {
             Ok(Granted::Safe(safe)) => Ok(Answer::Safe(safe)),
             Ok(Granted::NotThere(why)) => Err(HandleError::new(ErrorCode::NotFound, why)),
@@ -178,6 +192,16 @@ impl Shared {
             Err(why) => Err(unavailable(&why)),
         }
     }
+}
+
+/// Returns why a switchover has to wait for an operator, if it would undo a held deletion.
+pub(super) fn held_deletion(files: &[DirectoryStatus]) -> Option<String> {
+    let DirectoryStatus { name, node, held, .. } = files.iter().find(|one| one.held > 0)?;
+    Some(format!(
+        "{held} files of the mirrored directory {name} are gone on {node}, and the other nodes still have them. A \
+         switchover would bring them back. Nothing was done. If they were deleted on purpose, run `sudo hasup files \
+         accept {name}` on {node} first. To get them back, run `hasup switchover --force`"
+    ))
 }
 
 fn unavailable(why: &str) -> HandleError {

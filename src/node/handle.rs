@@ -258,7 +258,7 @@ impl Request {
     pub fn time_limit(&self) -> Duration {
         match self {
             // more than its parts take, so that the node's own word comes first
-            Self::Switchover { .. } | Self::Promote { .. } => Duration::from_secs(75),
+            Self::Switchover { .. } | Self::Promote { .. } => Duration::from_secs(90),
             Self::ModeSet { .. } => Duration::from_secs(90),
             Self::Shutdown { .. } => Duration::from_secs(60),
             Self::NodesRemove { .. } | Self::NodesRebuild { .. } | Self::LogLost { .. } | Self::Leave => {

@@ -95,6 +95,7 @@ fn why(one: &DirectoryStatus) -> Option<String> {
         // what is wrong with single files there is told elsewhere
         _ if one.role == DirectoryRole::Source => return None,
         Some(trouble) => format!("{node}: {}", trouble.trim_end_matches('.')),
+        None if is_copy && one.unknown => format!("{node} has no contact with the source"),
         None if is_copy && one.missing_files > 0 => {
             format!("{node} has {} files ({}) to fetch", one.missing_files, Size(one.missing_bytes))
         }

@@ -167,7 +167,9 @@ impl Board {
 
     /// Returns whether the role is to be kept for a moment, as services still run, or have written files that the others lack.
     pub(crate) fn is_busy(&self) -> bool {
-        self.is_service_left() || self.has_files && self.role.standing == Standing::Leaving && self.files.is_unsent
+        // also while active: the daemon may read this before its order to leave has arrived
+        let is_source = self.has_files && self.role.standing.has_role() && self.news.taken.is_known();
+        self.is_service_left() || is_source && !(self.role.standing == Standing::Leaving && self.files.may_leave)
     }
 
     /// Returns whether any service may be left that runs on the active node alone.

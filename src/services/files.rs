@@ -148,18 +148,25 @@ impl Mirror {
         });
         // the role that was settled stays so: services go on
         self.board.send_modify(|board| {
-            (board.files.directories, board.files.is_unsent) = (directories.collect(), false);
+            board.files.directories = directories.collect();
+            (board.files.is_unsent, board.files.may_leave) = (false, true);
         });
     }
 }
 
 fn told(board: &Board, files: &[Files]) -> Told {
     let news = &board.news;
+    let standing = match board.role.standing {
+        _ if !news.taken.is_known() => Standing::Unknown,
+        // the scan for the last changes has to follow the last write of a service
+        Standing::Leaving if board.is_service_left() => Standing::Active,
+        standing => standing,
+    };
     Told {
         cluster: news.cluster.clone(),
         parted: news.parted.clone(),
         directories: files.iter().map(|files| files.directory.clone()).collect(),
-        standing: if news.taken.is_known() { board.role.standing } else { Standing::Unknown },
+        standing,
         taken: news.taken,
         in_order: news.reason == Reason::Switchover,
         // After its own role has ended, this node is a standby whose last news still name it as the active node.

@@ -360,7 +360,7 @@ pub struct RootStatus {
     /// Whether anything may be left of what is on the active node alone.
     #[serde(default)]
     pub is_active_left: bool,
-    /// Whether any service of the active node may be left.
+    /// Whether any service of the active node may be left, or its mirrored files are not handed over yet.
     #[serde(default)]
     pub is_service_left: bool,
     /// The role for which all has been started, or has failed, and the hooks have run.

@@ -1,8 +1,10 @@
 //! Aim: after any ordinary work, and any change of the role, all copies become as their source, and say "equal" only then. Method: seeded work with few
-//! names, through changes of the role by order and by a death; what the nodes say is compared with an outside look at their directories. What fails is
+//! names, through switchovers, deaths, pauses, minority writes, `recover` and `rejoin`;
+//! what the nodes say is compared with an outside look at their directories. What fails is
 //! made small.
 //!
-//! `HASUP_FILES_SECONDS` says how long to play, `HASUP_FILES_SEED` where to begin.
+//! `HASUP_FILES_SECONDS` says how long to play, `HASUP_FILES_SEED` where to begin. `HASUP_FILES_PATIENCE` multiplies
+//! the timeouts.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
+use hasup_core::role::Standing;
 use parking_lot::Mutex;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
@@ -21,8 +24,8 @@ use tokio::time::{Instant, sleep};
 use super::super::flaw::{Flaw, VARIABLE};
 use super::super::item::is_part;
 use super::super::told::{DirectoryRole, DirectoryStatus, Granted, Wish};
-use super::cluster::Cluster;
-use super::work::Work;
+use super::cluster::{Cluster, patient};
+use super::work::{Work, write_unreported};
 
 /// What happens in a play.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,11 +35,37 @@ enum Step {
     /// Nobody works for a moment: "equal" has to come, and to be true.
     Look,
     /// The role changes by order: nothing may be missing then.
-    HandOver,
+    HandOver {
+        /// The file with this number is changed at the last moment, without an event.
+        unreported: Option<usize>,
+    },
     /// The source dies. What it had confirmed may not be missing.
     Die {
         confirmed: bool,
     },
+    /// The source loses the role, as in `hasup pause`, does `work` and gets the role back. All its changes must stay.
+    Maintenance {
+        /// Whether another node is named as active meanwhile, and never becomes the source.
+        names_other: bool,
+        work: Vec<Work>,
+    },
+    /// The source is partitioned and does `work`. The files must end as those of the node whose rows win.
+    Minority {
+        work: Vec<Work>,
+        end: MinorityEnd,
+    },
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum MinorityEnd {
+    /// The majority returns without having chosen another node.
+    Resumes,
+    /// The majority has chosen another node, and the source follows it.
+    Loses,
+    /// `hasup recover`; the others return by themselves.
+    Recovers,
+    /// `hasup recover`, although the others went on for this many generations; they return by `hasup rejoin`.
+    RecoversAndRejoins(u64),
 }
 
 /// Nothing happens for so long before "equal" is believed.
@@ -50,9 +79,21 @@ fn steps(seed: u64) -> Vec<Step> {
     let mut chance = Xoshiro256PlusPlus::seed_from_u64(seed);
     let mut steps: Vec<Step> = Vec::new();
     for _ in 0..STEPS {
-        steps.push(match chance.next_u64() % 40 {
+        let some_work =
+            |chance: &mut Xoshiro256PlusPlus| (0..chance.next_u64() % 6).map(|_| Work::any(chance)).collect();
+        steps.push(match chance.next_u64() % 42 {
             0..=3 => Step::Look,
-            4 => Step::HandOver,
+            4 => Step::HandOver { unreported: Some(chance.next_u32() as usize).filter(|number| number % 3 != 0) },
+            40 => Step::Maintenance { names_other: chance.next_u64() % 3 == 0, work: some_work(&mut chance) },
+            41 => {
+                let end = match chance.next_u64() % 5 {
+                    0 => MinorityEnd::Resumes,
+                    1 => MinorityEnd::Loses,
+                    2 => MinorityEnd::Recovers,
+                    other => MinorityEnd::RecoversAndRejoins(other - 2),
+                };
+                Step::Minority { work: some_work(&mut chance), end }
+            }
             5 => Step::Die { confirmed: chance.next_u64() % 2 == 0 },
             6..=11 => Step::Pause(chance.next_u64() % 60),
             _ => Step::Do(Work::any(&mut chance)),
@@ -172,7 +213,7 @@ impl Begun {
 
     /// Returns whether it takes too long, for no fault of the disk.
     fn is_late(&self) -> bool {
-        self.at.elapsed() > EQUAL_WITHIN + held_up().saturating_sub(self.held_up)
+        self.at.elapsed() > patient(EQUAL_WITHIN) + held_up().saturating_sub(self.held_up)
     }
 }
 
@@ -270,6 +311,97 @@ impl Play {
         Ok(())
     }
 
+    /// Gives the source another standing, and has it do `work` then. Returns the name of a file that only it has.
+    async fn work_without_role(&self, standing: Standing, named: &str, work: &[Work]) -> String {
+        let (cluster, node) = (&self.cluster, &self.source);
+        cluster.tell_standing(node, named, self.generation + u64::from(named != node), standing);
+        cluster.until("the role ends", || cluster.status(node).role != DirectoryRole::Source).await;
+        let (_, watch) = cluster.keepers[node].0.mirror("tree").unwrap();
+        let own = format!("after-{}", self.generation);
+        fs::write(cluster.dir(node).join(&own), node).unwrap();
+        for work in work {
+            if work.play(&cluster.dir(node), &cluster.folder.path().join(node).join("out")).is_ok() && work.adds_names()
+            {
+                watch.caught_up().await;
+            }
+        }
+        watch.caught_up().await;
+        own
+    }
+
+    /// Checks that the source's directory is still as `before`.
+    fn is_unchanged(&self, before: &BTreeMap<PathBuf, Facts>, when: &str) -> Result<(), String> {
+        let found = differences(before, &look(&self.cluster.dir(&self.source)));
+        if found.is_empty() { Ok(()) } else { Err(format!("{when}, the files of {} changed:\n{found}", self.source)) }
+    }
+
+    /// Gives the role back to the source.
+    async fn resume(&mut self) -> Result<(), String> {
+        let before = look(&self.cluster.dir(&self.source));
+        self.take_role(self.source.clone()).await?;
+        self.is_unchanged(&before, "when it got its role back")
+    }
+
+    /// Lets the nodes follow the source again. It must not change, and `loser` must put its file `own` aside.
+    async fn reunite(&mut self, loser: Option<(&str, &str)>) -> Result<(), String> {
+        let before = look(&self.cluster.dir(&self.source));
+        self.cluster.lead(&self.source, self.generation);
+        self.compare().await?;
+        self.is_unchanged(&before, "when the others returned")?;
+        let Some((loser, own)) = loser else { return Ok(()) };
+        let aside = self.cluster.keepers[loser].0.mirror("tree")?.0.places.list_aside(usize::MAX).paths;
+        match aside.iter().any(|path| path.ends_with(own)) && !before.contains_key(Path::new(own)) {
+            true => Ok(()),
+            false => Err(format!("{loser} has not put {own} aside, but {aside:?}")),
+        }
+    }
+
+    async fn minority(&mut self, work: &[Work], end: MinorityEnd) -> Result<(), String> {
+        let (old, generation) = (self.source.clone(), self.generation);
+        self.cluster.cut(&old);
+        let own = self.work_without_role(Standing::Alone, &old, work).await;
+        let mut loser = None;
+        match end {
+            MinorityEnd::Loses => {
+                self.take_role(self.next()).await?;
+                self.cluster.heal(&old);
+                return self.reunite(Some((&old, &own))).await;
+            }
+            MinorityEnd::RecoversAndRejoins(generations) => {
+                self.generation += generations - 1;
+                self.take_role(self.next()).await?;
+                let own = format!("majority-{generation}");
+                fs::write(self.cluster.dir(&self.source).join(&own), "x").unwrap();
+                self.cluster.wait(&self.source, &own).await;
+                // the recovered node has not heard of those generations, and uses their numbers again
+                loser = Some((std::mem::replace(&mut self.source, old.clone()), own));
+                self.generation = generation;
+            }
+            MinorityEnd::Resumes | MinorityEnd::Recovers => {}
+        }
+        // between two roles, `hasup root` makes the node a standby and still names it as the active one
+        self.work_without_role(Standing::Standby, &old, &[]).await;
+        if end == MinorityEnd::Resumes {
+            self.cluster.heal(&old);
+            return self.resume().await;
+        }
+        let names = std::mem::replace(&mut self.cluster.names, vec![old.clone()]);
+        let others: Vec<String> = names.iter().filter(|name| **name != old).cloned().collect();
+        for name in &others {
+            self.cluster.kill(name).await;
+        }
+        self.cluster.heal(&old);
+        self.resume().await?;
+        self.cluster.names = names;
+        for name in others {
+            self.cluster.start(&name).await;
+            if loser.is_some() {
+                self.cluster.parted.insert(name, format!("history {generation}"));
+            }
+        }
+        self.reunite(loser.as_ref().map(|(node, own)| (node.as_str(), own.as_str()))).await
+    }
+
     async fn step(&mut self, step: &Step) -> Result<(), String> {
         let (top, out) = (self.cluster.dir(&self.source), self.cluster.folder.path().join(&self.source).join("out"));
         match step {
@@ -283,12 +415,19 @@ impl Play {
             }
             Step::Pause(ms) => sleep(Duration::from_millis(*ms)).await,
             Step::Look => self.compare().await?,
-            Step::HandOver => {
+            Step::Maintenance { names_other, work } => {
+                let named = if *names_other { self.next() } else { self.source.clone() };
+                self.work_without_role(Standing::Standby, &named, work).await;
+                self.generation += u64::from(*names_other);
+                self.resume().await?;
+            }
+            Step::Minority { work, end } => self.minority(work, *end).await?,
+            Step::HandOver { unreported } => {
                 if std::mem::take(&mut self.has_returned) {
                     // a role is handed over to a node that is in step: one that has just come back is looked through first
                     self.compare().await?;
                 }
-                let before = look(&top);
+                let mut before = look(&top);
                 self.cluster.tell_also(&self.source, &self.source, self.generation, true);
                 let began = Begun::now();
                 loop {
@@ -303,6 +442,11 @@ impl Play {
                         return Err("nobody has all files before the role is handed over".to_owned());
                     }
                     sleep(Duration::from_millis(5)).await;
+                }
+                if let Some(name) = unreported.and_then(|number| before.keys().nth(number % before.len()))
+                    && write_unreported(&top.join(name), self.cluster.folder.path()).is_ok()
+                {
+                    before = look(&top);
                 }
                 self.cluster.in_order = true;
                 let taken = self.take_role(self.next()).await;
@@ -396,7 +540,7 @@ async fn a_file_that_is_still_being_written_is_not_said_to_be_equal() {
 }
 
 /// Each mistake, and who notices it.
-const NOTICED: [(Flaw, &str); 10] = [
+const NOTICED: [(Flaw, &str); 14] = [
     (Flaw::TrustFolders, PLAYS),
     (Flaw::WatchNoCopies, PLAYS),
     (Flaw::ForgetNames, PLAYS),
@@ -407,6 +551,10 @@ const NOTICED: [(Flaw, &str); 10] = [
     (Flaw::DropRoots, "what_root_takes_over_stays_on_the_copies_as_it_last_was"),
     (Flaw::DropSetgid, "level::a_group_bit_is_as_on_the_source_whoever_changes_it_and_restarts"),
     (Flaw::TellStrangers, "settle::a_node_that_was_removed_is_told_of_nothing_more"),
+    (Flaw::YieldEarly, PLAYS),
+    (Flaw::TrustEvents, PLAYS),
+    (Flaw::IgnoreMappings, "unreported::writes_through_a_mapping_reach_the_copies"),
+    (Flaw::IgnoreMounts, "unreported::equal_is_true_after_a_mount_within_the_directory"),
 ];
 const PLAYS: &str = "chance::equal_is_true_after_any_ordinary_work";
 

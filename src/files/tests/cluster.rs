@@ -24,6 +24,11 @@ use super::super::tree::Seen;
 use super::super::trunk::{Answers, Trunk, trunk};
 use super::level::carry_older;
 
+/// Multiplies timeouts by `HASUP_FILES_PATIENCE`, for a long run at low priority.
+pub(super) fn patient(timeout: Duration) -> Duration {
+    timeout * std::env::var("HASUP_FILES_PATIENCE").ok().and_then(|text| text.parse().ok()).unwrap_or(1)
+}
+
 pub(super) const LIMIT: Duration = Duration::from_secs(20);
 
 /// Stands for the daemons: carries a question to the node that is meant.
@@ -75,6 +80,8 @@ pub(super) struct Cluster {
     pub(super) in_order: bool,
     /// Which one the nodes are told that they are in.
     pub(super) cluster: String,
+    /// For each node that has run `rejoin`, the name of the history that it left.
+    pub(super) parted: BTreeMap<String, String>,
 }
 
 impl Cluster {
@@ -91,6 +98,7 @@ impl Cluster {
             owned_by_root: true,
             in_order: false,
             cluster: "one".to_owned(),
+            parted: BTreeMap::new(),
         };
         for name in &names {
             fs::create_dir_all(cluster.dir(name)).unwrap();
@@ -182,6 +190,10 @@ impl Cluster {
             (true, false) => Standing::Active,
             (false, _) => Standing::Standby,
         };
+        self.tell_standing(name, source, generation, standing);
+    }
+
+    pub(super) fn tell_standing(&self, name: &str, source: &str, generation: u64, standing: Standing) {
         let directory = Directory {
             name: "tree".to_owned(),
             path: self.dir(name),
@@ -192,7 +204,7 @@ impl Cluster {
         let others: Vec<NodeName> =
             self.names.iter().filter(|other| *other != name).map(|other| other.parse().unwrap()).collect();
         let told = Told {
-            parted: String::new(),
+            parted: self.parted.get(name).cloned().unwrap_or_default(),
             cluster: self.cluster.clone(),
             directories: vec![directory],
             standing,
@@ -229,7 +241,7 @@ impl Cluster {
     }
 
     pub(super) async fn until(&self, what: &str, is_so: impl Fn() -> bool) {
-        let deadline = Instant::now() + LIMIT;
+        let deadline = Instant::now() + patient(LIMIT);
         while !is_so() {
             if Instant::now() > deadline {
                 let statuses: Vec<_> = self.keepers.keys().map(|name| (name, self.status(name))).collect();
@@ -251,12 +263,12 @@ impl Cluster {
     }
 
     pub(super) async fn wish(&self, name: &str, wish: &Wish) -> Granted {
-        let answer = self.trunks[name].ask("", serde_json::to_vec(wish).unwrap(), LIMIT).await.unwrap();
+        let answer = self.trunks[name].ask("", serde_json::to_vec(wish).unwrap(), patient(LIMIT)).await.unwrap();
         serde_json::from_slice(&answer).unwrap()
     }
 
     pub(super) async fn wait(&self, name: &str, path: &str) -> Granted {
-        self.wish(name, &Wish::Wait { path: self.dir(name).join(path), within_ms: 3000 }).await
+        self.wish(name, &Wish::Wait { path: self.dir(name).join(path).into(), within_ms: 3000 }).await
     }
 }
 

@@ -58,6 +58,17 @@ fn path(chance: &mut impl RngCore) -> String {
     (0..depth).map(|_| pick(chance, &NAMES)).collect::<Vec<_>>().join("/")
 }
 
+/// Appends to a file through a hard link in the folder `outside`, so that no watched folder gets an event.
+pub(super) fn write_unreported(file: &Path, outside: &Path) -> io::Result<()> {
+    if !file.symlink_metadata()?.is_file() {
+        return Err(io::ErrorKind::InvalidInput.into());
+    }
+    let link = outside.join("unreported");
+    fs::hard_link(file, &link)?;
+    OpenOptions::new().append(true).open(&link)?.write_all(b"unreported")?;
+    fs::remove_file(link)
+}
+
 impl Work {
     pub(super) fn any(chance: &mut Xoshiro256PlusPlus) -> Self {
         let (one, other, number) = (path(chance), path(chance), chance.next_u64());

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use hasup_consul::AclMode;
+use hasup_files::JsonPath;
 use http::Method;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -168,7 +169,7 @@ struct PasswordBody {
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct FilesWaitBody {
-    path: PathBuf,
+    path: JsonPath,
     #[serde(default = "wait_usual")]
     within_seconds: f64,
 }
@@ -280,7 +281,7 @@ fn write_request(request: &Request) -> Call {
         }
         Request::Files => call(Method::GET, "/v1/files", None),
         Request::FilesWait { path, within } => {
-            let body = json!({"path": path, "within_seconds": within.as_secs_f64()});
+            let body = json!({"path": JsonPath::from(path.clone()), "within_seconds": within.as_secs_f64()});
             call(Method::POST, "/v1/files/wait", Some(body))
         }
         Request::PasswordSet { password } => {
@@ -434,6 +435,7 @@ pub(in crate::http) fn read(
         ("GET", "files", None) => Request::Files,
         ("POST", "files", Some("wait")) => {
             let FilesWaitBody { path, within_seconds } = from_json(body)?;
+            let path = PathBuf::from(path);
             let within = Duration::try_from_secs_f64(within_seconds).ok().filter(|within| *within <= WAIT_LIMIT);
             let within = within.ok_or_else(|| bad("`within_seconds` is no time up to 600"))?;
             if !path.is_absolute() {

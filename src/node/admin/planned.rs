@@ -10,6 +10,7 @@ use crate::ha::state::NodeState;
 use crate::node::Shared;
 use crate::node::error::{ErrorCode, HandleError};
 use crate::node::faults::Demand;
+use crate::node::files::held_deletion;
 use crate::node::handle::Done;
 use crate::node::names::name_of;
 use crate::node::status::{PlannedStatus, moment};
@@ -113,7 +114,7 @@ impl Shared {
                 else {
                     return;
                 };
-                if holder != Some(planned.from) {
+                if holder != Some(planned.from) || held_deletion(&self.mirrored.files()).is_some() {
                     return;
                 }
                 let why = WhyRecord {
@@ -135,7 +136,8 @@ impl Shared {
                 let because = match self.look_before_switchover(to.as_deref(), Demand::All) {
                     Ok(Readiness::NotYet(why)) => why,
                     Err(refused) => refused.to_string(),
-                    Ok(_) => "there was no majority, or no standby that could take over".to_owned(),
+                    Ok(_) => held_deletion(&self.mirrored.files())
+                        .unwrap_or_else(|| "there was no majority, or no standby that could take over".to_owned()),
                 };
                 let fact = format!(
                     "it could not begin within {} minutes of the planned time: {because}",

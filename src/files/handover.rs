@@ -1,0 +1,113 @@
+//! The end of a node's time as the source: it finds its last changes, and keeps them until it follows a successor.
+//!
+//! A planned switchover scans three times. The full scan comes first, while services still run. The second follows
+//! when they have stopped, and the last when the successor asks for newer files. In a large directory that is fully
+//! watched, those two only hash open files and read events.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::{BoxFuture, FutureExt, Shared};
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::ask::What;
+use super::copy::Taker;
+use super::flaw::{Flaw, has};
+use super::item::Version;
+use super::mirror::Mirror;
+use super::open_files;
+use super::watch::{Depth, Watch};
+
+/// The response of a former source that still looks for its last changes. Nodes compare this text: keep it.
+pub(crate) const STILL_SCANNING: &str = "it is still scanning for its last changes";
+/// The longest delay of a response. A new source stops waiting for a node that is silent for 300 ms.
+const RESPONSE_DELAY: Duration = Duration::from_millis(100);
+/// How long the last scan may delay the successor's services after a switchover; a disk may hang.
+const SWITCHOVER_SCAN_TIMEOUT: Duration = Duration::from_secs(300);
+/// The same after a failover, which promises only confirmed files.
+const FAILOVER_SCAN_TIMEOUT: Duration = Duration::from_millis(80);
+/// Delays between requests to a successor that is not the source yet.
+const RETRY_FIRST: Duration = Duration::from_millis(20);
+const RETRY_LAST: Duration = Duration::from_millis(500);
+
+/// Returns once every change made so far is recorded, whether or not inotify reported it.
+pub(crate) async fn scan(mirror: &Arc<Mirror>, watch: &Watch, depth: Depth) {
+    tokio::join!(open_files::hash_all(mirror), watch.scan(depth));
+}
+
+/// The last scan of a former source, shared by all requests of its successor.
+#[derive(Default)]
+pub(crate) struct LastScan(Mutex<Option<RunningScan>>);
+
+#[derive(Clone)]
+struct RunningScan {
+    epoch: u64,
+    deadline: Instant,
+    finished: Shared<BoxFuture<'static, ()>>,
+}
+
+impl LastScan {
+    /// Starts the scan if necessary and waits briefly. Returns whether the successor has to ask again.
+    pub(crate) async fn is_pending(&self, mirror: &Arc<Mirror>, watch: &Arc<Watch>, is_switchover: bool) -> bool {
+        let epoch = {
+            let state = mirror.state();
+            if !state.line.is_own {
+                return false;
+            }
+            state.epoch
+        };
+        let running = {
+            let mut running = self.0.lock();
+            running.take_if(|running| running.epoch != epoch);
+            let start = || {
+                let (mirror, watch) = (Arc::clone(mirror), Arc::clone(watch));
+                let limit = if is_switchover { SWITCHOVER_SCAN_TIMEOUT } else { FAILOVER_SCAN_TIMEOUT };
+                let finished = async move { scan(&mirror, &watch, Depth::Handover).await }.boxed().shared();
+                RunningScan { epoch, deadline: Instant::now() + limit, finished }
+            };
+            running.get_or_insert_with(start).clone()
+        };
+        let delay = RESPONSE_DELAY.min(running.deadline.saturating_duration_since(Instant::now()));
+        let is_finished = timeout(delay, running.finished).await.is_ok();
+        if is_finished || Instant::now() < running.deadline {
+            return !is_finished;
+        }
+        if is_switchover {
+            tracing::warn!(
+                "the last scan of {} takes too long, so the new active node starts without its result. Changes that \
+                 it finds are put aside here; `hasup salvage` lists them",
+                mirror.disk.path().display()
+            );
+        }
+        false
+    }
+}
+
+/// Makes this node a copy, once `taker`'s node answers as the source of `generation`.
+///
+/// Until then, a former source keeps numbering its own changes: if no other node becomes the source, it gets the role
+/// back with its rows, and its files have to match them.
+pub(crate) async fn yield_to(taker: &Taker, watch: &Watch, generation: u64) {
+    let mirror = &taker.writer.mirror;
+    let mut retry = RETRY_FIRST;
+    while mirror.state().line.is_own && !has(Flaw::YieldEarly) {
+        let question = mirror.state().tree.question(0);
+        let what = What::Compare { question, generation, known: Version::default(), wait_ms: 0, is_unsure: None };
+        let why = match taker.differs(what).await {
+            Ok(found) if found.line.generation >= mirror.state().line.generation => break,
+            Ok(_) => "it is no longer the active node".to_owned(),
+            Err(refusal) => refusal.why,
+        };
+        mirror.state().status.trouble = Some(format!("cannot follow the source, and tries again: {why}"));
+        sleep(retry).await;
+        retry = (retry * 2).min(RETRY_LAST);
+    }
+    {
+        let mut state = mirror.state();
+        if std::mem::take(&mut state.line.is_own) {
+            state.line.position = state.tree.newest();
+        }
+    }
+    watch.yielded().await;
+}

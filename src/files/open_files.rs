@@ -1,0 +1,382 @@
+//! Files that a process has open or mapped for writing.
+//!
+//! A write through a shared mapping raises no inotify event, and changes the file's times only if the page was clean.
+//! So only the content shows such a change. The files are found in `/proc` and hashed again at intervals.
+//!
+//! Nothing is opened through `/proc`: inode numbers found there only select entries of the directory's own tree.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+
+use hasup_core::sys::clock::wall_now;
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::flaw::{Flaw, has};
+use super::item::split;
+use super::mirror::{Mirror, TICK, Taken};
+use super::mounts::plain;
+
+/// An interval that grows with the cost of the work it paces.
+struct Interval {
+    min: Duration,
+    /// The work takes at most one part in this many of the time.
+    share: u32,
+}
+
+impl Interval {
+    fn after(&self, cost: Duration) -> Duration {
+        self.min.max(cost * self.share)
+    }
+}
+
+/// Between two hashes of a mapped file.
+const MAPPED: Interval = Interval { min: Duration::from_secs(2), share: 300 };
+/// Between two hashes of a file that is only open. Events and times show its writes, unless it was mapped briefly.
+const OPEN: Interval = Interval { min: Duration::from_secs(10), share: 10_000 };
+/// Between two searches of `/proc` while files change. The first write to a mapping is such a change.
+const SEARCH_BUSY: Interval = Interval { min: Duration::from_secs(2), share: 200 };
+/// Between two searches while nothing changes: on tmpfs, even the first write may leave the times as they are.
+const SEARCH_IDLE: Interval = Interval { min: Duration::from_secs(10), share: 10_000 };
+const SEARCH_IDLE_MAX: Duration = Duration::from_secs(600);
+/// A search misses a file that is not in the tree yet. The watcher adds it well within this time.
+const SEARCH_MARGIN: Duration = Duration::from_secs(5);
+/// Hashing up to this many files and bytes is about as quick as a search, and waits for no other process.
+const FEW_FILES: usize = 200;
+pub(crate) const FEW_BYTES: u64 = 8 << 20;
+/// How often a file is hashed in a row while it keeps changing.
+const HASH_TRIES: u32 = 3;
+
+/// The files of one directory that are open for writing.
+#[derive(Debug, Default)]
+pub(crate) struct OpenFiles {
+    files: Mutex<BTreeMap<Vec<u8>, OpenFile>>,
+    /// As [`Record::complete_until`], for `files`.
+    complete_until: AtomicI64,
+    /// Held during a search or a round of hashes.
+    turn: Mutex<()>,
+    /// Notified when a file was changed on this node.
+    pub(crate) changed: Notify,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct OpenFile {
+    is_mapped: bool,
+    /// Whether the file is hashed once more after it was closed. An ordinary short write does not need that.
+    needs_last_hash: bool,
+    hash_at: Instant,
+}
+
+impl OpenFiles {
+    /// Returns whether the content of the file at `path` may change without any other trace.
+    pub(crate) fn contains(&self, path: &[u8]) -> bool {
+        self.files.lock().contains_key(path)
+    }
+
+    fn next_hash(&self) -> Option<Instant> {
+        self.files.lock().values().map(|file| file.hash_at).min()
+    }
+}
+
+/// The result of a search, stored for the next process: a mapping may end with the machine.
+#[derive(Serialize, Deserialize)]
+struct Record {
+    /// Files changed after this wall-clock time, in nanoseconds, may have been mapped after the search.
+    complete_until: i64,
+    paths: Vec<Vec<u8>>,
+}
+
+/// A file that some process can write to.
+#[derive(Debug, PartialEq, Eq)]
+struct Handle {
+    inode: u64,
+    name: Vec<u8>,
+    /// The device of a mapped file; `None` for a file descriptor.
+    mapped_device: Option<u64>,
+}
+
+/// Parses a line of `/proc/PID/maps`. Returns `None` unless it is a shared, writable mapping of a file.
+fn parse_mapping(line: &[u8]) -> Option<Handle> {
+    // addresses, permissions, offset, device, inode, path
+    let mut fields = line.splitn(6, |byte| *byte == b' ');
+    let [_, b'w', _, b's'] = fields.nth(1)? else { return None };
+    let (major, minor) = std::str::from_utf8(fields.nth(1)?).ok()?.split_once(':')?;
+    let device = rustix::fs::makedev(u32::from_str_radix(major, 16).ok()?, u32::from_str_radix(minor, 16).ok()?);
+    let inode = std::str::from_utf8(fields.next()?).ok()?.parse().ok()?;
+    Some(Handle { inode, name: plain(split(fields.next()?).1), mapped_device: Some(device) })
+}
+
+/// Parses `/proc/PID/fdinfo/FD`. Returns the inode if the file is open for writing.
+fn parse_descriptor(info: &str) -> Option<u64> {
+    const ACCESS_MODE: u32 = 0o3;
+    let field = |name: &str| info.lines().find_map(|line| line.strip_prefix(name)).map(str::trim);
+    let is_writable = u32::from_str_radix(field("flags:")?, 8).ok()? & ACCESS_MODE != 0;
+    field("ino:")?.parse().ok().filter(|_| is_writable)
+}
+
+/// Adds the handles of one process. A process that has exited meanwhile has none.
+fn add_handles(process: &Path, handles: &mut Vec<Handle>) {
+    let maps = fs::read(process.join("maps")).unwrap_or_default();
+    handles.extend(maps.split(|byte| *byte == b'\n').filter_map(parse_mapping));
+    for descriptor in fs::read_dir(process.join("fd")).into_iter().flatten().flatten() {
+        // stat would follow the link, and hang on a dead network file system
+        let Ok(target) = fs::read_link(descriptor.path()) else { continue };
+        let Some(name) = target.file_name().filter(|_| target.is_absolute()) else { continue };
+        let info = fs::read_to_string(process.join("fdinfo").join(descriptor.file_name())).unwrap_or_default();
+        if let Some(inode) = parse_descriptor(&info) {
+            handles.push(Handle { inode, name: name.as_bytes().to_vec(), mapped_device: None });
+        }
+    }
+}
+
+/// Returns the paths of the files that are open for writing, and whether each is mapped.
+fn search(mirror: &Mirror) -> io::Result<BTreeMap<Vec<u8>, bool>> {
+    let mut handles = Vec::new();
+    for entry in fs::read_dir("/proc")?.flatten() {
+        if entry.file_name().as_bytes().iter().all(u8::is_ascii_digit) {
+            add_handles(&entry.path(), &mut handles);
+        }
+    }
+    handles.sort_unstable_by_key(|handle| handle.inode);
+    let inodes: BTreeSet<u64> = handles.iter().map(|handle| handle.inode).collect();
+    let candidates = mirror.state().tree.files_with_inodes(&inodes);
+    let mut found = BTreeMap::new();
+    for (path, inode) in candidates {
+        let device = mirror.disk.stat(&path).map(|stat| stat.st_dev);
+        // Paths differ between mount namespaces, names between hard links, and devices on Btrfs and overlays.
+        let is_same_file = |handle: &&Handle| {
+            handle.name == split(&path).1 || handle.mapped_device.is_some_and(|mapped| Some(mapped) == device)
+        };
+        let same_inode = handles[handles.partition_point(|handle| handle.inode < inode)..].iter();
+        let same_file = same_inode.take_while(|handle| handle.inode == inode).filter(is_same_file);
+        if let Some(is_mapped) = same_file.map(|handle| handle.mapped_device.is_some()).max() {
+            found.insert(path, is_mapped);
+        }
+    }
+    Ok(found)
+}
+
+/// Hashes a file, and records a change.
+fn hash(mirror: &Mirror, path: &[u8]) {
+    for _ in 0..HASH_TRIES {
+        // the watcher deals with a file that is gone
+        if mirror.rehash(path) != Taken::Again {
+            return;
+        }
+        std::thread::sleep(TICK);
+    }
+}
+
+/// Hashes the open files whose time has come, or `all` of them.
+fn hash_due(mirror: &Mirror, all: bool) {
+    let open = &mirror.open_files;
+    let (files, now) = (open.files.lock().clone(), Instant::now());
+    for (path, file) in files.into_iter().filter(|(_, file)| all || file.hash_at <= now) {
+        let began = Instant::now();
+        hash(mirror, &path);
+        let interval = if file.is_mapped { MAPPED } else { OPEN }.after(began.elapsed());
+        open.files.lock().insert(path, OpenFile { needs_last_hash: true, hash_at: Instant::now() + interval, ..file });
+    }
+}
+
+/// Brings the list of open files up to date. Returns how long the search took.
+fn update(mirror: &Mirror, must_store: bool) -> io::Result<Duration> {
+    let open = &mirror.open_files;
+    let (began, complete_until) = (Instant::now(), wall_now().saturating_sub(SEARCH_MARGIN));
+    let found = if has(Flaw::IgnoreMappings) { BTreeMap::new() } else { search(mirror)? };
+    let cost = began.elapsed();
+    let before = open.files.lock().clone();
+    for (path, _) in before.iter().filter(|(path, file)| file.needs_last_hash && !found.contains_key(*path)) {
+        hash(mirror, path);
+    }
+    let is_same = before.keys().eq(found.keys());
+    let paths = found.keys().cloned().collect();
+    let files = found.into_iter().map(|(path, is_mapped)| {
+        let file = match before.get(&path) {
+            Some(known) if known.is_mapped == is_mapped => *known,
+            None if !is_mapped => OpenFile { is_mapped, needs_last_hash: false, hash_at: began + OPEN.min },
+            _ => OpenFile { is_mapped, needs_last_hash: true, hash_at: began },
+        };
+        (path, file)
+    });
+    *open.files.lock() = files.collect();
+    let complete_until = i64::try_from(complete_until.as_nanos()).unwrap_or(0);
+    open.complete_until.store(complete_until, Ordering::Release);
+    if !is_same {
+        mirror.tick();
+    }
+    if must_store || !is_same {
+        let record = Record { complete_until, paths };
+        if let Err(error) = mirror.places.store_open_files(&super::ask::write(&record)) {
+            // the record before it stays valid, and makes the next process hash more
+            tracing::debug!(%error, "the list of open files could not be stored");
+        }
+    }
+    Ok(cost)
+}
+
+/// Hashes the files that may have been mapped when the previous process ended.
+pub(crate) fn hash_after_restart(mirror: &Mirror) {
+    let record = mirror.places.open_files().and_then(|bytes| super::ask::read::<Record>(&bytes));
+    let Some(Record { complete_until, mut paths }) = record else { return };
+    {
+        let state = mirror.state();
+        if state.line.is_own {
+            paths.extend(state.tree.files_changed_after(complete_until).map(|(path, _)| path));
+        }
+    }
+    paths.iter().for_each(|path| hash(mirror, path));
+}
+
+/// Hashes the files that changed after `time` if they are few. Returns whether they were.
+async fn hash_if_few(mirror: &Arc<Mirror>, time: i64) -> bool {
+    let mirror = Arc::clone(mirror);
+    let hashing = tokio::task::spawn_blocking(move || {
+        let files: Vec<_> = mirror.state().tree.files_changed_after(time).take(FEW_FILES + 1).collect();
+        let is_few = files.len() <= FEW_FILES && files.iter().map(|(_, size)| size).sum::<u64>() <= FEW_BYTES;
+        if is_few {
+            files.iter().for_each(|(path, _)| hash(&mirror, path));
+        }
+        is_few
+    });
+    hashing.await.unwrap_or(false)
+}
+
+/// Runs `work` on a blocking thread, while no other search or round of hashes runs.
+async fn in_turn<T: Send + 'static>(
+    mirror: &Arc<Mirror>,
+    work: impl FnOnce(&Mirror) -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    let mirror = Arc::clone(mirror);
+    let working = tokio::task::spawn_blocking(move || {
+        let _turn = mirror.open_files.turn.lock();
+        let result = work(&mirror);
+        mirror.note();
+        // an open folder would keep its disk from being unmounted
+        mirror.disk.let_go();
+        result
+    });
+    working.await.map_err(io::Error::other)?
+}
+
+/// Makes sure that each file that was mapped since the last search is either hashed now, or listed as open.
+pub(crate) async fn cover_recent(mirror: &Arc<Mirror>) -> io::Result<()> {
+    if hash_if_few(mirror, mirror.open_files.complete_until.load(Ordering::Acquire)).await {
+        return Ok(());
+    }
+    in_turn(mirror, |mirror| update(mirror, false).map(drop)).await
+}
+
+/// Hashes every file that is open for writing now.
+pub(crate) async fn hash_all(mirror: &Arc<Mirror>) {
+    if hash_if_few(mirror, i64::MIN).await {
+        return;
+    }
+    let hashed = in_turn(mirror, |mirror| {
+        let searched = update(mirror, false);
+        hash_due(mirror, true);
+        searched
+    });
+    if let Err(error) = hashed.await {
+        warn_of_search(mirror, &error);
+    }
+}
+
+fn warn_of_search(mirror: &Mirror, error: &io::Error) {
+    tracing::warn!(
+        "/proc cannot be read ({error}), so changes to memory-mapped files in {} may reach the copies only when the \
+         files are closed. Check that hasup-root has access to /proc",
+        mirror.disk.path().display()
+    );
+}
+
+/// Searches for open files and hashes them, until the future is dropped.
+pub(crate) async fn monitor(mirror: &Arc<Mirror>) {
+    let open = &mirror.open_files;
+    let searching = async {
+        let (mut has_changes, mut had_changes, mut has_failed) = (true, false, false);
+        loop {
+            let mut cost = Duration::ZERO;
+            // nobody is meant to write on a copy
+            if has_changes || mirror.state().line.is_own || open.next_hash().is_some() {
+                // a second record follows the changes, as the first does not cover those within its margin
+                let must_store = std::mem::replace(&mut had_changes, has_changes) || has_changes;
+                let searched = in_turn(mirror, move |mirror| update(mirror, must_store)).await;
+                match &searched {
+                    Ok(took) => cost = *took,
+                    Err(error) if !has_failed => warn_of_search(mirror, error),
+                    Err(_) => {}
+                }
+                has_failed = searched.is_err();
+            }
+            sleep(SEARCH_BUSY.after(cost)).await;
+            let idle = SEARCH_IDLE.after(cost).min(SEARCH_IDLE_MAX);
+            has_changes = timeout(idle, open.changed.notified()).await.is_ok();
+        }
+    };
+    let hashing = async {
+        let mut ticks = mirror.ticks.subscribe();
+        loop {
+            let Some(next) = open.next_hash() else {
+                // the list grows only by a search, which ends with a tick if it has found anything
+                if ticks.changed().await.is_err() {
+                    return;
+                }
+                continue;
+            };
+            // a search may add a file that is due earlier
+            sleep(next.saturating_duration_since(Instant::now()).min(MAPPED.min)).await;
+            if open.next_hash().is_some_and(|next| next <= Instant::now()) {
+                let hashed = in_turn(mirror, |mirror| {
+                    hash_due(mirror, false);
+                    Ok(())
+                });
+                if hashed.await.is_err() {
+                    // the runtime is shutting down
+                    sleep(MAPPED.min).await;
+                }
+            }
+        }
+    };
+    tokio::join!(searching, hashing);
+}
+
+#[cfg(test)]
+mod tests {
+    use rand_xoshiro::Xoshiro256PlusPlus;
+    use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+
+    use super::*;
+
+    const LINE: &[u8] = b"7f2a00-7f2b00 rw-s 00000000 fe:01 4711                       /srv/www/a b\\012.db-shm";
+
+    #[test]
+    fn only_shared_writable_mappings_and_writable_descriptors_count() {
+        let mapped_device = Some(rustix::fs::makedev(0xfe, 1));
+        assert_eq!(parse_mapping(LINE), Some(Handle { inode: 4711, name: b"a b\n.db-shm".to_vec(), mapped_device }));
+        for permissions in ["rw-p", "r--s"] {
+            assert_eq!(parse_mapping(format!("1-2 {permissions} 0 fe:01 4711 /a").as_bytes()), None);
+        }
+        let info = |flags: &str| parse_descriptor(&format!("pos:\t0\nflags:\t{flags}\nmnt_id:\t25\nino:\t7\n"));
+        assert_eq!(["0100000", "02102001", "0100002"].map(info), [None, Some(7), Some(7)]);
+    }
+
+    #[test]
+    fn a_mapping_is_parsed_whatever_its_file_is_called() {
+        let mut chance = Xoshiro256PlusPlus::seed_from_u64(1);
+        for _ in 0..2000 {
+            let mut name = vec![0; 12];
+            chance.fill_bytes(&mut name);
+            assert_eq!(parse_mapping(&[LINE, &name].concat()).map(|handle| handle.inode), Some(4711), "{name:?}");
+            assert_eq!(parse_mapping(&name), None);
+        }
+    }
+}
