@@ -236,6 +236,11 @@ fn salvaged_stores(data_dir: &Path) -> io::Result<Vec<(String, PathBuf)>> {
     Ok(found)
 }
 
+/// Returns whether the node of `data_dir` was repaired and still keeps its old store. In doubt, it does.
+pub(super) fn has_salvage(data_dir: &Path) -> bool {
+    !salvaged_stores(data_dir).is_ok_and(|stores| stores.is_empty())
+}
+
 /// Returns when the store `name` was salvaged, in seconds since 1970; `None` if `name` is not that of a salvaged store.
 pub(super) fn salvaged_at(name: &str) -> Option<u64> {
     name.strip_prefix(SALVAGE_PREFIX)?.parse().ok()
@@ -562,9 +567,11 @@ mod tests {
     #[test]
     fn automatic_repairs_stop_after_three_within_an_hour() {
         let dir = tempfile::tempdir().unwrap();
+        assert!(!has_salvage(dir.path()));
         for (age, is_too_often) in [(4000, false), (3000, false), (20, false), (10, true)] {
             std::fs::create_dir(dir.path().join(format!("{SALVAGE_PREFIX}{}", wall_now().as_secs() - age))).unwrap();
             assert_eq!(has_repaired_too_often(dir.path()), is_too_often, "{age}");
+            assert!(has_salvage(dir.path()));
         }
     }
 }

@@ -30,6 +30,8 @@ pub(super) enum Exposure {
     WeakDurability,
     /// Its PostgreSQL was promoted outside hasup.
     PromotedByHand,
+    /// Its replicated state was repaired, so it may hold commits of a history that the cluster has abandoned.
+    AbandonedHistory,
 }
 
 /// The stored part of a node's exposure.

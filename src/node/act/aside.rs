@@ -56,7 +56,8 @@ pub(super) fn exposure(shared: &Shared, wal: OwnWal, timeline: Timeline) -> Opti
     let is_by_hand = matches!(wal, OwnWal::Diverged(fork)
         if fork.own.timeline == timeline || !shared.postgres.is_of_cluster(fork.own.timeline, timeline));
     let exposure = stored.exposure(shared.alone.last_generation(), shared.store.state().options.durability);
-    exposure.or(is_by_hand.then_some(Exposure::PromotedByHand))
+    let was_repaired = crate::node::store_repair::has_salvage(&shared.own.data_dir);
+    exposure.or(was_repaired.then_some(Exposure::AbandonedHistory)).or(is_by_hand.then_some(Exposure::PromotedByHand))
 }
 
 /// Records that the rebuild has finished: nothing in the data directory is this node's own any more.
