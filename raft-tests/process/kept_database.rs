@@ -278,7 +278,8 @@ fn the_export_or_the_kept_database_reproduces_all_that_the_lone_node_acknowledge
 fn play(cluster: &Cluster, seed: u64) -> (usize, Value) {
     let mut random = Random::new(seed);
     let first = &cluster.nodes[cluster.settle()];
-    for (database, encoding) in DATABASES.into_iter().zip(["UTF8", if seed % 2 == 0 { "LATIN1" } else { "SQL_ASCII" }])
+    for (database, encoding) in
+        DATABASES.into_iter().zip(["UTF8", if seed.is_multiple_of(2) { "LATIN1" } else { "SQL_ASCII" }])
     {
         first.sql(&format!("create database {database} template template0 encoding '{encoding}' locale 'C'"));
         first.sql_in(database, SCHEMA);
@@ -327,7 +328,7 @@ fn play(cluster: &Cluster, seed: u64) -> (usize, Value) {
         active.sql(&format!("alter database {database}_at_fork rename to {database}"));
     }
     if entry["database"].is_string() {
-        assert!(seed % 3 != 0, "ordinary work needs no base backup: {entry}");
+        assert!(!seed.is_multiple_of(3), "ordinary work needs no base backup: {entry}");
         assert!(entry["incomplete"][0].is_string(), "no reason is listed: {entry}");
         for (database, expected) in DATABASES.into_iter().zip(&expected) {
             let kept = lone.command(&["salvage", "dump", id, database]).output().unwrap();

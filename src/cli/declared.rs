@@ -384,6 +384,7 @@ pub(super) fn hide_token(token: &str) -> Result<(), CliError> {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;

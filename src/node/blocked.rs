@@ -98,6 +98,7 @@ pub(super) enum Exclusion {
     Recovery,
     EpochConflict,
     Cloned,
+    Overruled,
 }
 
 /// The inputs of the diagnosis that the [`Status`] lacks.
@@ -206,6 +207,7 @@ fn excluded(me: &str, exclusion: Exclusion, notice: &str) -> WritesBlocked {
         Exclusion::Removed => (Reason::Removed, "it is reported as removed from the cluster"),
         Exclusion::Recovery => (Reason::ExcludedByRecovery, "it was excluded by a recovery"),
         Exclusion::EpochConflict => (Reason::EpochConflict, "there is an epoch conflict"),
+        Exclusion::Overruled => (Reason::Removed, "the running cluster has overruled its recovery"),
         Exclusion::Cloned => (Reason::Cloned, "it is a clone of a running member"),
     };
     WritesBlocked { reason, summary: format!("Writes are blocked on {me}: {cause}."), next: notice.to_owned() }

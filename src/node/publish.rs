@@ -264,6 +264,7 @@ fn blocked_facts<'a>(
     let reports = heard.map(|(node, peer)| (*node, &peer.report)).chain([(view.me, &plan.stance.report)]);
     let exclusion = match view.newer_cluster {
         _ if view.place == Place::Taken => Exclusion::Cloned,
+        Some(_) if shared.role.pulses.epochs(|epochs| epochs.is_overruled()) => Exclusion::Overruled,
         Some(newer) if newer.life() > shared.own.cluster_generation.life() => Exclusion::Recovery,
         Some(_) => Exclusion::EpochConflict,
         None => Exclusion::Removed,
