@@ -93,7 +93,8 @@ mod tests {
                 fs::rename(&raft, data_dir.join("raft.repaired")).unwrap();
             }
             assert!(carry_out(data_dir, Some(&identity)).await.unwrap().unwrap().is_log_replaced);
-            for (store, expected) in [(&raft, LogMark { committed: 0, ..before }), (&data_dir.join("old/raft"), before)]
+            for (store, expected) in
+                [(&raft, LogMark { committed: 0, term: before.term + 1 }), (&data_dir.join("old/raft"), before)]
             {
                 let log = crate::raft::log_store::LogStore::open(&store.join("log"), NodeId(3)).unwrap();
                 assert_eq!(crate::raft::LogHandle::mark(&log), expected, "run {run}");

@@ -155,6 +155,17 @@ struct Probe {
     voters: Voters,
 }
 
+/// How a round ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Round {
+    /// Every member was compared.
+    Complete,
+    /// Some member could not be compared.
+    Incomplete,
+    /// This node has not reached the index that a member with a matching mark had applied before the round.
+    Behind,
+}
+
 /// Whether Raft talks to a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Contact {
@@ -297,6 +308,10 @@ impl Auditor {
     fn note_contact(&self, peer: NodeId, differs: bool) {
         let mut memory = self.memory.lock();
         let contact = memory.contacts.entry(peer).or_insert(Contact::Isolated);
+        if *contact != Contact::Admitted && !differs {
+            // matching marks do not prove equal states
+            self.schedule(ELECTION_DELAY);
+        }
         if *contact != Contact::Admitted {
             *contact = if differs { Contact::Isolated } else { Contact::Admitted };
         }
@@ -388,7 +403,14 @@ impl Auditor {
                 self.note_contact(from, differs);
                 AuditResponse::Noted
             }
-            AuditRequest::Digest { version: DIGEST_VERSION, index } => self.digest_at(index).await,
+            AuditRequest::Digest { version: DIGEST_VERSION, index } => {
+                let response = self.digest_at(index).await;
+                if self.applied().index < index {
+                    // if this node is the leader, its round finds out why the sender is ahead
+                    self.schedule(ELECTION_DELAY);
+                }
+                response
+            }
             AuditRequest::Digest { .. } => AuditResponse::Unsupported,
             AuditRequest::Recheck => {
                 if !self.findings.borrow().different.contains(&from) {
@@ -457,12 +479,19 @@ impl Auditor {
     // ---- rounds ----
 
     /// Runs rounds until it is dropped. `voters` returns the voters as this node knows them.
-    pub(super) async fn run(&self, voters: impl Fn() -> Voters) {
+    /// `write` appends an entry without effect if this node is the leader, and returns whether it did.
+    pub(super) async fn run<W: Future<Output = bool>>(&self, voters: impl Fn() -> Voters, write: impl Fn() -> W) {
         let mut due = self.due.subscribe();
         let mut retry = RETRY_DELAY;
         loop {
             self.due.send_replace(None);
-            let is_complete = self.takes_full_part() && self.round(&voters()).await;
+            let outcome = if self.takes_full_part() { self.round(&voters()).await } else { Round::Incomplete };
+            // No member can have applied more than the leader, unless a majority was rolled back. Its history then looks
+            // like a continuation of the leader's, until the leader's has an entry of its own.
+            if outcome == Round::Behind && write().await {
+                self.schedule(Duration::ZERO);
+            }
+            let is_complete = outcome == Round::Complete;
             let is_disputed = {
                 let findings = self.findings.borrow();
                 findings.verdict != Verdict::Consistent || !findings.isolated.is_empty()
@@ -485,8 +514,8 @@ impl Auditor {
         }
     }
 
-    /// Compares this node with all members and publishes the findings. Returns whether every member was compared.
-    async fn round(&self, voters: &Voters) -> bool {
+    /// Compares this node with all members and publishes the findings.
+    async fn round(&self, voters: &Voters) -> Round {
         let state = Arc::clone(&self.applied().state);
         let peers: Vec<NodeId> = state.members.keys().copied().filter(|node| *node != self.me).collect();
         let probed = join_all(peers.iter().map(async |peer| match self.is_compared(*peer) {
@@ -521,7 +550,14 @@ impl Auditor {
         let by_digest = |peer: &NodeId| Some(own? != digests.get(peer)?);
         let compared: BTreeMap<NodeId, bool> =
             probes.iter().filter_map(|(peer, probe)| Some((*peer, probe.differs || by_digest(peer)?))).collect();
-        let is_complete = compared.len() == peers.len();
+        let applied = self.applied().index;
+        let outcome = if compared.len() == peers.len() {
+            Round::Complete
+        } else if is_supported && probes.values().any(|probe| !probe.differs && probe.index > applied) {
+            Round::Behind
+        } else {
+            Round::Incomplete
+        };
 
         let voters_of = |node: NodeId| probes.get(&node).map(|probe| &probe.voters);
         let outvoted = outvoting(voters, &compared, &digests, voters_of);
@@ -542,7 +578,7 @@ impl Auditor {
         let isolated = memory.contacts.iter().filter(|(_, it)| **it == Contact::Isolated).map(|(peer, _)| *peer);
         let findings = Findings { verdict, different, unreachable, isolated: isolated.collect() };
         self.findings.send_if_modified(|known| std::mem::replace(known, findings.clone()) != findings);
-        is_complete
+        outcome
     }
 }
 

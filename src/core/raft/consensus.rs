@@ -30,7 +30,7 @@ use super::types::{Raft, TypeConfig};
 use crate::codec::encode;
 use crate::ha::rules::Rules;
 use crate::tables::snapshot::SnapshotError;
-use crate::tables::{Proposal, Reply};
+use crate::tables::{Command, Proposal, Reply};
 use crate::types::NodeId;
 
 /// What its Raft says on a node that was left behind.
@@ -424,7 +424,14 @@ impl Consensus {
 
     /// Compares this node's state with that of the other members, at once and then periodically, until it is dropped.
     pub async fn audit(self) {
-        self.inner.server.auditor.run(|| self.inner.server.voters()).await;
+        self.inner.server.auditor.run(|| self.inner.server.voters(), || self.write_marker()).await;
+    }
+
+    /// Appends an entry that changes nothing but the history's mark, if this node leads. Returns whether it did.
+    async fn write_marker(&self) -> bool {
+        let at_ms = self.inner.applied.borrow().state.clock_ms;
+        let marker = Proposal::new(uuid::Uuid::new_v4().as_u128(), at_ms, Command::AppendEvents);
+        self.propose(marker, self.inner.timing.election_max).await.is_ok()
     }
 
     /// Returns the results of [`audit`](Self::audit). Wakes when they change.

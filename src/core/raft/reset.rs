@@ -9,10 +9,13 @@ use super::log_store::LogStore;
 use super::types::Vote;
 use crate::types::NodeId;
 
-/// Returns the vote that a node keeps when its log is replaced: the same term and candidate, without the claim that
-/// the candidate was elected. In the history that the node is about to follow, another node may lead that term.
+/// Returns the vote with which a node continues when its log is replaced: one in the next term, so that it can never vote
+/// again in a term in which it has voted.
+///
+/// The same term would not do. In the other history, another node may lead that term, and openraft stops replicating to a
+/// member that has named a second leader of its term. The higher term causes one election.
 pub fn kept_vote(vote: Vote) -> Vote {
-    Vote::new(vote.leader_id.term, vote.leader_id.voted_for)
+    Vote::new(vote.leader_id.term + 1, vote.leader_id.voted_for)
 }
 
 /// Creates an empty log under `into` with the vote of node `me` from the log under `from`, which is not changed.
@@ -56,7 +59,7 @@ mod tests {
 
         empty_log_with_vote(&from, &into, NodeId(3)).await.unwrap();
         let mut log = LogStore::open(&into.join("log"), NodeId(3)).unwrap();
-        assert_eq!((log.read_vote().await.unwrap(), log.end()), (Some(Vote::new(7, 2)), None));
+        assert_eq!((log.read_vote().await.unwrap(), log.end()), (Some(Vote::new(8, 2)), None));
         assert_eq!(LogStore::open(&from.join("log"), NodeId(3)).unwrap().end(), Some((7, 0)));
     }
 }
