@@ -119,9 +119,9 @@ impl Disk {
         Self { platter: Arc::new(Mutex::new(Platter { durable, ..Platter::default() })) }
     }
 
-    /// Returns another disk with an empty log and the vote of this one, as a repair makes it.
-    pub fn emptied(&self) -> Self {
-        let vote = self.platter.lock().unwrap().durable.vote.map(hasup_core::raft::kept_vote);
+    /// Returns another disk with an empty log and the vote of node `me`, as a repair makes it.
+    pub fn emptied(&self, me: NodeId) -> Self {
+        let vote = self.platter.lock().unwrap().durable.vote.map(|vote| hasup_core::raft::kept_vote(vote, me));
         let durable = Image { vote, ..Image::default() };
         Self { platter: Arc::new(Mutex::new(Platter { durable, ..Platter::default() })) }
     }

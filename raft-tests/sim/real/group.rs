@@ -174,7 +174,7 @@ impl Group {
         self.crash(node);
         let mut machines = self.machines.lock().unwrap();
         let machine = machines.get_mut(&node).unwrap();
-        (machine.disk, machine.snapshots) = (machine.disk.emptied(), None);
+        (machine.disk, machine.snapshots) = (machine.disk.emptied(node), None);
     }
 
     /// Sets how long syncs of `node` take, in microseconds.

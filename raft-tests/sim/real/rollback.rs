@@ -173,6 +173,8 @@ async fn schedule(cluster: &mut Cluster, seed: u64, version: &str) -> Result<(),
     snapshots.truncate(1 + (seed % 3) as usize);
     let rolled_back: Vec<NodeId> = snapshots.iter().map(|(node, _)| *node).collect();
     snapshots.into_iter().for_each(|(node, snapshot)| group.roll_back(node, snapshot));
+    // no connection survives a restore, so nothing that was in flight reaches a restored machine
+    sleep(STEP).await;
     if cluster.rng.chance(250) {
         // the oldest snapshot boots last instead of first
         order.rotate_left(1);

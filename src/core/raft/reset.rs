@@ -9,13 +9,14 @@ use super::log_store::LogStore;
 use super::types::Vote;
 use crate::types::NodeId;
 
-/// Returns the vote with which a node continues when its log is replaced: one in the next term, so that it can never vote
-/// again in a term in which it has voted.
+/// Returns the vote with which node `me` continues when its log is replaced: one for itself in the next term, so that it
+/// can never vote again in a term in which it has voted.
 ///
 /// The same term would not do. In the other history, another node may lead that term, and openraft stops replicating to a
-/// member that has named a second leader of its term. The higher term causes one election.
-pub fn kept_vote(vote: Vote) -> Vote {
-    Vote::new(vote.leader_id.term + 1, vote.leader_id.voted_for)
+/// member that has named a second leader of its term. The higher term causes one election. Nor may the vote name another
+/// node: a leader that is shown a higher vote for itself neither steps down nor commits.
+pub fn kept_vote(vote: Vote, me: NodeId) -> Vote {
+    Vote::new(vote.leader_id.term + 1, me.0)
 }
 
 /// Creates an empty log under `into` with the vote of node `me` from the log under `from`, which is not changed.
@@ -31,7 +32,7 @@ pub async fn empty_log_with_vote(from: &Path, into: &Path, me: NodeId) -> Result
     old.close().await;
     let mut new = LogStore::open(&into.join("log"), me)?;
     let saved = match vote {
-        Ok(Some(vote)) => new.save_vote(&kept_vote(vote)).await,
+        Ok(Some(vote)) => new.save_vote(&kept_vote(vote, me)).await,
         other => other.map(drop),
     };
     new.close().await;
@@ -59,7 +60,7 @@ mod tests {
 
         empty_log_with_vote(&from, &into, NodeId(3)).await.unwrap();
         let mut log = LogStore::open(&into.join("log"), NodeId(3)).unwrap();
-        assert_eq!((log.read_vote().await.unwrap(), log.end()), (Some(Vote::new(8, 2)), None));
+        assert_eq!((log.read_vote().await.unwrap(), log.end()), (Some(Vote::new(8, 3)), None));
         assert_eq!(LogStore::open(&from.join("log"), NodeId(3)).unwrap().end(), Some((7, 0)));
     }
 }
