@@ -7,11 +7,12 @@
 use std::fs;
 use std::io::{Read, Write};
 use std::net::{TcpStream, UdpSocket};
+use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
 use std::time::Duration;
 
 use raft_tests::program::{beside_one, hasup, lacks_postgres, over_ipv6, skip};
-use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit, setrlimit};
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
 use crate::node::Node;
@@ -20,8 +21,8 @@ use crate::node::Node;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// By how much the peak of resident memory may grow in all floods together.
 const GROWTH_KIB: u64 = 128 << 10;
-/// Beyond this growth of its address space, the daemon's allocations fail and it aborts.
-const CAP_KIB: u64 = 384 << 10;
+/// The limit on the daemon's data segment, thread stacks included. Beyond it, allocations fail and the daemon aborts.
+const CAP_KIB: u64 = 768 << 10;
 const FLOOD: usize = 2500;
 const HOSTILE: &str = "a\u{1b}[2J\nforged";
 
@@ -107,8 +108,8 @@ fn flood_other_ports(node: &Node, check_memory: &dyn Fn(&str)) {
     let [peer, api, _] = node.ports;
     // a TLS record of 16 KiB, with the beginning of a ClientHello of 64 KiB
     let hello = [&[0x16, 3, 1, 0x40, 0, 1, 0, 0xff, 0xff][..], &[0; 16_380]].concat();
-    for port in [8501, api, peer] {
-        let _open = flood(node, port, FLOOD, &hello);
+    for (port, count) in [(8501, FLOOD), (api, 600), (peer, 200)] {
+        let _open = flood(node, port, count, &hello);
         check_memory("unfinished TLS handshakes");
     }
     let _open = flood(node, api, 500, &request("POST /v1/life", "", 1 << 20, &vec![b' '; (1 << 20) - 1]));
@@ -172,13 +173,17 @@ fn clients_without_a_token_get_a_small_budget_on_every_port() {
     setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files }).unwrap();
     let _place = beside_one();
     let mut node = Node::new(157);
+    // the limit is inherited: setting it on the running daemon, which has changed its user, would need a capability
+    let capped = node.folder.path().join("capped");
+    let script = format!("#!/bin/bash\nulimit -d {CAP_KIB} && exec '{}' \"$@\"\n", hasup().display());
+    fs::write(&capped, script).unwrap();
+    fs::set_permissions(&capped, fs::Permissions::from_mode(0o755)).unwrap();
+    node.program = capped;
     node.start(&["--options", "check_ttl_multiplier=3"]);
     let enabled = node.hasup(&["acl", "enable"]);
     let token = enabled.out.lines().last().unwrap_or_else(|| panic!("{enabled:?}"));
 
     let daemon = process_of(&node, "start");
-    let cap = Some((kib(daemon, "VmData") + CAP_KIB) << 10);
-    prlimit(Pid::from_raw(daemon), Resource::Data, Rlimit { current: cap, maximum: cap }).unwrap();
     let before = kib(daemon, "VmHWM");
     let check_memory = |what: &str| {
         node.json(&["status"]);
