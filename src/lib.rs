@@ -179,7 +179,7 @@
 //!   from minority writes.
 //! - **L30** Members compare a digest of their replicated state at one log index, at their start and periodically, and their histories before
 //!   Raft or heartbeats pass between them. A node stops serving only if a majority of the voters agrees on another digest. It then keeps its
-//!   vote and its promises, replaces its log, votes again only when it has caught up, revokes every generation that it has known, and
+//!   vote and its promises, replaces its log, votes again only when it has caught up, revokes its generations where they are ahead, and
 //!   counts the timelines that only its old state had reserved as not the cluster's ([`node::store_repair`]).
 //!
 //! **What is promised**, and checked after each step of the simulator

@@ -109,6 +109,9 @@ fn without_a_majority_the_advised_command_keeps_the_chosen_state() {
     if let Some(why) = lacks_postgres() {
         return skip(name, &why);
     }
+    if std::env::var_os("HASUP_TEST_FULL").is_none() {
+        return skip(name, "it runs only with HASUP_TEST_FULL=1");
+    }
     let _place = beside_one();
     let mut nodes = diverged(178);
     // the standby is lost, so that the chosen node has every acknowledged row
@@ -120,6 +123,8 @@ fn without_a_majority_the_advised_command_keeps_the_chosen_state() {
     nodes[2].hasup(&["repair", "--from", "nobody"]).fails(3, &["not a member"]);
     nodes[2].json(&["repair", "--from", &nodes[kept].name]);
     assert_eq!(stale(&nodes[2], "a"), "new");
+    // this takes a copy of the database
+    nodes[2].until("the repaired node streams", |status| status["postgres"]["is_streaming"] == true);
     let two = [&nodes[kept], &nodes[2]];
     two[active(&two)].sql("insert into t values (0)");
     nodes[1 - kept].run();

@@ -5,7 +5,7 @@
 //!    its place ([`crate::app`]). The file with the lease promises and revocations stays.
 //! 3. The node receives the log without voting, until it has applied an entry that it proposed after step 2. It then
 //!    holds every committed entry that it can have acknowledged.
-//! 4. It revokes the generations of the abandoned history and marks that history's timelines as foreign, so that the
+//! 4. It revokes the abandoned history's generations if they reach the cluster's, and marks that history's timelines as foreign, so that the
 //!    control loop salvages their rows and copies the database. Then it deletes the order and takes part again.
 //!
 //! Every step can be repeated after a crash.
@@ -485,18 +485,18 @@ async fn finish(shared: &Arc<Shared>, order: &RepairOrder) -> Result<(), RepairE
     if let Some(timeline) = order.first_abandoned_timeline(&applied.state) {
         shared.postgres.abandon_timelines(timeline)?;
     }
-    // a revocation tells the leader that this node's lease promise has ended (L8)
-    sleep(shared.role.pulses.promise_end().since(boot_now())).await;
-    let finishing = Arc::clone(shared);
-    blocking(move || {
-        // the leader then moves on to a generation that neither history has used (L14)
-        finishing
-            .role
-            .durable
-            .change(|facts| facts.barred = facts.barred.max(facts.acknowledged).max(facts.resigned))?;
-        remove_durably(&RepairOrder::path(&finishing.own.data_dir))
-    })
-    .await?;
+    // A node ignores generations below one that it has acknowledged, and up to one that it has resigned. If the cluster's
+    // is among them, a revocation makes the leader move on to a generation that neither history has used (L14).
+    let current = shared.store.state().assignment.as_ref().map(|it| it.generation).unwrap_or_default();
+    let known = shared.role.durable.get();
+    if known.acknowledged > current || known.resigned >= current {
+        // a revocation also tells the leader that this node's lease promise has ended (L8)
+        sleep(shared.role.pulses.promise_end().since(boot_now())).await;
+        let (revoking, highest) = (Arc::clone(shared), known.acknowledged.max(known.resigned));
+        blocking(move || revoking.role.durable.change(|facts| facts.barred = facts.barred.max(highest))).await?;
+    }
+    let path = RepairOrder::path(&shared.own.data_dir);
+    blocking(move || remove_durably(&path)).await?;
     *shared.store_repair.order.lock() = None;
     shared.consensus.set_participation(Participation::Full);
     tracing::info!("this node has the replicated state of the cluster, and takes part again");
