@@ -249,6 +249,12 @@ impl Shared {
             return Ok(false);
         }
         let Some(there) = self.start_at(member, &left).await else { return Ok(false) };
+        // After a recovery on a clone, its original belongs to another epoch, and the epoch notices decide which of them stops.
+        if let Ok(PeerResponse::Verdict(verdict)) = self.call_at(member, &left, PeerRequest::Verdict).await
+            && verdict.epoch != self.own.cluster_generation
+        {
+            return Ok(false);
+        }
         let here =
             if member.id == self.own.me { Some(self.own.start) } else { self.start_at(member, &addresses.peer).await };
         let unanswered = || format!("{} does not answer at {}", member.name, addresses.peer.join(", "));
