@@ -75,7 +75,8 @@ impl State {
         let needs_catalog = self.catalog.indexes.any > 0 && !member.runs(TRANSACTS);
         let needs_pause = self.goals.pause.is_some() && !member.runs(PAUSES);
         let needs_access = !self.catalog.access.is_unused() && !member.runs(GUARDS_ACCESS);
-        let needs_exclusion = !(self.overruled.is_empty() && self.shut_out.is_empty()) && !member.runs(EXCLUDES);
+        let has_exclusions = !self.overruled.is_empty() || !self.shut_out.is_empty();
+        let needs_exclusion = has_exclusions && !member.runs(EXCLUDES);
         if needs_format_2 || needs_postgres || needs_catalog || needs_pause || needs_access || needs_exclusion {
             return Err(Refusal::TooOld { name: member.name.clone(), version: member.version.clone() });
         }
