@@ -1,9 +1,11 @@
 //! Mirrored directories as a user has them: an upload is confirmed, seen on all nodes, and there before services start on the next active node;
 //! and what monitoring is told of copies is what is in them.
 
+use std::ffi::OsStr;
 use std::fs::{self, Permissions};
 use std::io::{Read, Write};
 use std::net::TcpStream;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::PathBuf;
 use std::process::Command;
@@ -78,6 +80,30 @@ fn what_is_written_on_a_copy_is_salvaged(copy: &Node, other: &Node) {
     assert!(!kept.exists() && until_listed(None).starts_with("No rows and no files"));
 }
 
+fn a_name_in_latin_1_is_confirmed(active: &Node) {
+    let path = active.folder.path().join("uploads").join(OsStr::from_bytes(b"M\xfcller.pdf"));
+    write(active, "renamed");
+    fs::rename(active.folder.path().join("uploads/renamed"), &path).unwrap();
+    let ended = active.command(&["files", "wait"]).arg(&path).output().unwrap();
+    assert!(
+        ended.status.success() && String::from_utf8_lossy(&ended.stdout).contains("on disk here and on"),
+        "{ended:?}"
+    );
+    fs::remove_file(path).unwrap();
+    // else this deletion is judged together with later ones
+    active.json(&["files", "wait", &active.folder.path().join("uploads").display().to_string()]);
+}
+
+/// Orders the switchover on a standby, before the active node has judged the deletion.
+fn a_held_deletion_bars_a_switchover(active: &Node, standby: &Node) {
+    let (uploads, away) = (active.folder.path().join("uploads"), active.folder.path().join("away"));
+    fs::rename(&uploads, &away).unwrap();
+    standby.hasup(&["switchover"]).fails(3, &["would bring them back", "hasup files accept uploads"]);
+    fs::rename(&away, &uploads).unwrap();
+    active.until("the files are back", |status| status["files"][0]["held"] == 0);
+    active.json(&["files", "wait", &uploads.display().to_string()]);
+}
+
 #[test]
 fn an_upload_is_confirmed_and_there_when_another_node_takes_over() {
     let name = "an_upload_is_confirmed_and_there_when_another_node_takes_over";
@@ -124,6 +150,23 @@ fn an_upload_is_confirmed_and_there_when_another_node_takes_over() {
     // `on_change` follows a second after the last change
     nodes.iter().for_each(|node| drop(written(node, "changes")));
     what_is_written_on_a_copy_is_salvaged(&nodes[2], &nodes[0]);
+    a_name_in_latin_1_is_confirmed(&nodes[0]);
+    a_held_deletion_bars_a_switchover(&nodes[0], &nodes[1]);
+
+    // inotify reports no write through a hard link outside the directory
+    for (from, to) in [(0, 1), (1, 0)] {
+        let link = nodes[from].folder.path().join("link");
+        fs::hard_link(path(&nodes[from], "first"), &link).unwrap();
+        fs::write(&link, &nodes[from].name).unwrap();
+        fs::remove_file(link).unwrap();
+        nodes[from].json(&["switchover", "--force", &nodes[to].name]);
+        nodes[to].until("its services", |status| status["services_ready"] == true);
+        assert_eq!(fs::read_to_string(path(&nodes[to], "first")).unwrap(), nodes[from].name);
+        nodes[to].until("a healthy cluster", is_whole);
+        nodes.iter().for_each(|node| drop(node.until("equal directories", is_equal)));
+    }
+    // the service of the next active node writes it again
+    nodes[1..].iter().for_each(|node| drop(fs::remove_file(node.folder.path().join("seen/found"))));
 
     roots[0].kill();
     nodes[0].kill();

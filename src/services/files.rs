@@ -251,3 +251,30 @@ impl Changes {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use hasup_core::role::Taken;
+
+    use super::super::board::Seen;
+    use super::super::declared::parse;
+    use super::super::protocol::ServiceState;
+    use super::*;
+
+    #[test]
+    fn the_role_is_kept_until_the_files_were_handed_over_after_the_last_service() {
+        let text = "[[service]]\nname = \"app\"\nruns = \"active\"\nuser = \"nobody\"\ncommand = [\"/bin/true\"]\n";
+        let service = Seen { state: ServiceState::Stopping, ..Seen::new(&parse("", text).unwrap().services[0]) };
+        let mut board = Board { has_files: true, ..Board::default() };
+        (board.news.taken, board.role.standing) = (Taken(3), Standing::Active);
+        assert!(board.is_busy(), "the order to leave has not arrived yet");
+        board.role.standing = Standing::Leaving;
+        board.services.insert("app".to_owned(), service);
+        assert_eq!(told(&board, &[]).standing, Standing::Active);
+        board.services.clear();
+        assert_eq!(told(&board, &[]).standing, Standing::Leaving);
+        assert!(board.is_busy(), "the mirror process has not reported yet");
+        board.files.may_leave = true;
+        assert!(!board.is_busy());
+    }
+}
