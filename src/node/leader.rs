@@ -12,6 +12,7 @@ use super::names::{name_of, named};
 use super::views::{LeaderFacts, LeaderMemory};
 use crate::ha::assign::{AssignWait, Assigned, Order, assign};
 use crate::ha::record::{Assignment, AssignmentReason, Event, EventKind, Goals, ResignReason, WhyRecord};
+use crate::ha::state::NodeState;
 use crate::raft::Leadership;
 use crate::sys::clock::{boot_now, wall_now};
 use crate::tables::{Command, Proposal, Reply};
@@ -69,6 +70,11 @@ pub(super) async fn lead(shared: Arc<Shared>) {
         let pulse = shared.role.pulses.view();
         let own_report = shared.role.plan.borrow().stance.report.clone();
         let quorum = *shared.role.quorum.lock();
+        // A node whose store is being repaired does not campaign, and a leader that has handed over to it takes no writes.
+        let may_be_in_repair = |node: &NodeId| {
+            let report = pulse.peers.get(node).map(|peer| &peer.report);
+            report.is_some_and(|report| report.state == NodeState::Rejoining && report.grants == Generation(0))
+        };
         let view = memory.view(LeaderFacts {
             quorum,
             now: boot_now(),
@@ -83,7 +89,7 @@ pub(super) async fn lead(shared: Arc<Shared>) {
                 .members
                 .keys()
                 .copied()
-                .filter(|node| shared.consensus.is_caught_up(*node))
+                .filter(|node| shared.consensus.is_caught_up(*node) && !may_be_in_repair(node))
                 .collect(),
         });
         // the history keeps the names that members have now
