@@ -418,6 +418,8 @@ fn play(first_node: u8, is_slow: bool) {
         let asked = (state.cause)(&mut nodes);
         let node = &nodes[asked];
         until_blocked(node, state.reason);
+        // the advice may improve once the other nodes have reported why their PostgreSQL fails
+        node.until(state.command, |status| status["writes_blocked"]["next"].to_string().contains(state.command));
         let [status, check, why] = ["status", "check", "why"].map(|command| node.hasup(&[command]));
         assert_eq!(check.code, Some(2), "{check:?}");
         let [status, check, why] = [status, check, why].map(|it| it.out.lines().take(2).collect::<Vec<_>>().join("\n"));

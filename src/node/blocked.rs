@@ -442,3 +442,6 @@ impl Diagnosis<'_> {
         Some(blocked(Reason::CommitsUnavailable, &cause, &next.join(" ")))
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -255,6 +255,7 @@ impl Changes {
 #[cfg(test)]
 mod tests {
     use hasup_core::role::Taken;
+    use hasup_core::types::{Generation, NodeName};
 
     use super::super::board::Seen;
     use super::super::declared::parse;
@@ -276,5 +277,18 @@ mod tests {
         assert!(board.is_busy(), "the mirror process has not reported yet");
         board.files.may_leave = true;
         assert!(!board.is_busy());
+    }
+
+    #[test]
+    fn a_former_primary_is_never_its_own_source() {
+        let name = |name: &str| name.parse::<NodeName>().unwrap();
+        let mut board = Board::default();
+        board.role.standing = Standing::Standby;
+        board.news.taken = Generation(4).into();
+        board.news.others = vec![name("n2"), name("n3")];
+        board.news.active = Some(name("n1"));
+        assert_eq!(told(&board, &[]).source, None);
+        board.news.active = Some(name("n2"));
+        assert_eq!(told(&board, &[]).source, Some(name("n2")));
     }
 }

@@ -653,6 +653,7 @@ mod tests {
             Asked::Node(Request::Recover { off: Vec::new(), force: true }),
             Asked::Node(Request::RecoverAcknowledge),
             Asked::Node(Request::Rejoin { drops_data: true }),
+            Asked::Node(Request::NodesMoved { addresses: [("n2".to_owned(), "[fd00::2]:7400".to_owned())].into() }),
             Asked::Node(Request::Life { word: None }),
             Asked::Node(Request::Life {
                 word: Some(LifeWord {

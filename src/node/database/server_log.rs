@@ -199,6 +199,15 @@ x [9] LOG:  database system is shut down
     }
 
     #[test]
+    fn only_a_shutdown_request_to_the_last_server_is_reported() {
+        let ready = "x [1] LOG:  database system is ready to accept connections\n";
+        let [smart, immediate] =
+            ["smart", "immediate"].map(|mode| format!("x [1] LOG:  received {mode} shutdown request\n"));
+        assert_eq!(shutdown_request(&format!("{ready}{smart}{immediate}")), Some("received smart shutdown request"));
+        assert_eq!(shutdown_request(&format!("{smart}{ready}{immediate}")), None);
+    }
+
+    #[test]
     fn the_process_whose_death_ended_postgresql_is_told() {
         let said = "server process (PID 19867) was terminated by signal 9: Killed";
         let log = format!(

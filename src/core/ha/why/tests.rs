@@ -50,6 +50,7 @@ fn the_cause_of_a_change_is_named_with_its_setting() {
             "terminated by signal 9",
             "role_changes_per_hour",
         ),
+        (with(ResignReason::PostgresShutDown, Sign::Trouble, full), "shut down outside hasup", "`hasup pause`"),
         (silent(&[note("n1", 2, Sign::NoContact, cut)]), cut, "check_ttl_multiplier"),
         (
             silent(&[note("n1", 2, Sign::NoContact, cut), note("n2", 2, Sign::NoContact, &one_way)]),

@@ -1,0 +1,231 @@
+//! The diagnosis of each state, from made-up reports. `raft-tests/process/blocked.rs` follows the advice on real nodes.
+
+use super::*;
+use crate::ha::pulse::{ActiveReport, DataReport, StatedPosition};
+use crate::ha::record::{AssignmentReason, CommitSet, DataMember};
+use crate::ha::trouble::Trouble;
+use crate::node::publish::tests::standby_status;
+use crate::node::status::{CheckStatus, PauseStatus};
+use crate::types::{DataIncarnation, Generation, Lsn, Timeline, WalPosition};
+
+const GENERATION: Generation = Generation(2);
+const POSITION: WalPosition = WalPosition { timeline: Timeline(2), lsn: Lsn(100) };
+
+/// What n2 knows of three nodes, of which n1 was made active.
+struct Cluster {
+    status: Status,
+    assignment: Option<Assignment>,
+    reports: BTreeMap<NodeId, Report>,
+    exclusion: Exclusion,
+    divergence: Option<String>,
+    needs_operator: bool,
+    is_stalled: bool,
+}
+
+impl Cluster {
+    fn healthy() -> Self {
+        let standbys = [2, 3].map(|node| DataMember { node: NodeId(node), incarnation: DataIncarnation(1) });
+        let assignment = Assignment {
+            generation: GENERATION,
+            node: NodeId(1),
+            incarnation: DataIncarnation(1),
+            promoted: GENERATION,
+            timeline: POSITION.timeline,
+            start: POSITION,
+            why: AssignmentReason::Bootstrap,
+            voter_sets: vec![[1, 2, 3].map(NodeId).into()],
+            commit_sets: vec![CommitSet { members: standbys.into(), k: 1 }],
+            opened: true,
+            since_opened: Vec::new(),
+        };
+        let mut status = Status::starting("n2");
+        status.nodes = (1..=3).map(standby_status).collect();
+        status.nodes[0].state = Some(NodeState::Active);
+        (status.active, status.cluster.majority) = (Some("n1".to_owned()), true);
+        let data = DataReport {
+            incarnation: DataIncarnation(1),
+            is_intact: true,
+            position: None,
+            stated: None,
+            replayed: None,
+        };
+        let report = Report { data: Some(data), grants: GENERATION, ..Report::default() };
+        let reports = (1..=3).map(|node| (NodeId(node), report.clone())).collect();
+        let mut cluster = Self {
+            status,
+            assignment: Some(assignment),
+            reports,
+            exclusion: Exclusion::Removed,
+            divergence: None,
+            needs_operator: false,
+            is_stalled: false,
+        };
+        cluster.report(1).active = Some(ActiveReport {
+            generation: GENERATION,
+            record: 7,
+            leased: GENERATION,
+            is_primary: true,
+            may_open: true,
+            settled: None,
+            streaming: standbys.into(),
+        });
+        cluster
+    }
+
+    fn report(&mut self, node: u64) -> &mut Report {
+        self.reports.get_mut(&NodeId(node)).unwrap()
+    }
+
+    fn node(&mut self, node: u64) -> &mut NodeStatus {
+        self.status.nodes.iter_mut().find(|known| known.id == NodeId(node)).unwrap()
+    }
+
+    fn lose(&mut self, nodes: &[u64]) -> &mut Self {
+        for node in nodes {
+            self.reports.remove(&NodeId(*node));
+            (self.node(*node).is_reachable, self.node(*node).state) = (false, None);
+        }
+        self.status.cluster.majority = self.reports.len() > 1;
+        self
+    }
+
+    /// Loses the active node; the standbys revoke its generation and report their final WAL positions.
+    fn lose_active(&mut self) -> &mut Self {
+        for report in self.lose(&[1]).reports.values_mut() {
+            report.barred = GENERATION;
+            report.data.as_mut().unwrap().stated = Some(StatedPosition { under: GENERATION, position: POSITION });
+        }
+        self
+    }
+
+    fn stop_streaming(&mut self) -> &mut Self {
+        self.report(1).active.as_mut().unwrap().streaming.clear();
+        self
+    }
+
+    fn break_postgres(&mut self, node: u64) -> &mut Self {
+        self.node(node).postgres_failure = Some("PostgreSQL does not start".to_owned());
+        self.report(node).data.as_mut().unwrap().stated = None;
+        self
+    }
+
+    fn exclude(&mut self, exclusion: Exclusion) -> &mut Self {
+        (self.exclusion, self.status.not_a_member) = (exclusion, Some("the notice".to_owned()));
+        self
+    }
+
+    fn change(&mut self, change: impl FnOnce(&mut Self)) -> &mut Self {
+        change(self);
+        self
+    }
+
+    /// Returns the diagnosis when the state begins, and once it has lasted.
+    fn diagnoses(&self) -> [Option<WritesBlocked>; 2] {
+        let mut detector = Detector::default();
+        [BootTime(1), BootTime(1) + GRACE].map(|now| {
+            let facts = Facts {
+                now,
+                assignment: self.assignment.as_ref(),
+                reports: self.reports.iter().map(|(node, report)| (*node, report)).collect(),
+                exclusion: self.exclusion,
+                divergence: self.divergence.clone(),
+                is_behind: false,
+                needs_operator: self.needs_operator,
+                is_stalled: self.is_stalled,
+            };
+            detector.detect(&self.status, &facts)
+        })
+    }
+}
+
+type Cause = fn(&mut Cluster) -> &mut Cluster;
+
+fn diagnoses(cause: Cause) -> [Option<WritesBlocked>; 2] {
+    cause(&mut Cluster::healthy()).diagnoses()
+}
+
+#[test]
+fn each_blocked_state_has_its_reason_and_its_next_step() {
+    fn no_leader(cluster: &mut Cluster) {
+        let detail = String::new();
+        let check = CheckStatus { is_passing: false, detail, interval_ms: 0, ttl_ms: 0, moves_role: false };
+        cluster.node(2).checks.insert(CONSENSUS.to_owned(), check);
+    }
+    fn pause(cluster: &mut Cluster) {
+        cluster.status.cluster.paused = Some(PauseStatus { since: 0, by: "n1".to_owned(), until: None });
+    }
+    let states: [(Cause, Reason, &str); 23] = [
+        (|it| it.exclude(Exclusion::Removed), Reason::Removed, "the notice"),
+        (|it| it.exclude(Exclusion::Recovery), Reason::ExcludedByRecovery, "the notice"),
+        (|it| it.exclude(Exclusion::EpochConflict), Reason::EpochConflict, "the notice"),
+        (|it| it.exclude(Exclusion::Cloned), Reason::Cloned, "the notice"),
+        (|it| it.change(|it| it.assignment = None), Reason::Starting, "`hasup logs`"),
+        (|it| it.lose(&[1, 3]), Reason::NoQuorum, "`hasup recover` on n2"),
+        (|it| it.lose(&[1, 3]), Reason::NoQuorum, "`hasup nodes moved n1=ADDRESS n3=ADDRESS`"),
+        (|it| it.lose(&[1, 3]).change(|it| it.report(2).data = None), Reason::NoQuorum, "restore a backup"),
+        (|it| it.lose(&[1, 3]).change(|it| it.status.is_elsewhere = true), Reason::AddressChanged, "nodes moved"),
+        (|it| it.lose(&[1, 3]).change(|it| it.divergence = Some("repair".to_owned())), Reason::StoreDiverged, "repair"),
+        (|it| it.lose_active().change(pause), Reason::Paused, "`hasup resume`"),
+        (|it| it.lose_active().change(|it| it.needs_operator = true), Reason::FailoverLimit, "`hasup promote n3`"),
+        (|it| it.lose_active().change(no_leader), Reason::NoRaftLeader, "peer port"),
+        (|it| it.lose_active().break_postgres(2).break_postgres(3), Reason::PostgresDown, "n3: PostgreSQL does not"),
+        (|it| it.lose_active().break_postgres(3), Reason::CommitsUnavailable, "on n3 and run `hasup recover` on n2"),
+        (
+            |it| it.lose_active().change(|it| it.status.nodes.iter_mut().for_each(|node| node.nofailover = true)),
+            Reason::NoCandidate,
+            "`hasup nodes set n3 nofailover=false`",
+        ),
+        (|it| it.lose_active(), Reason::Failover, "`hasup why`"),
+        // a long lease has not expired yet
+        (|it| it.lose(&[1]), Reason::Failover, "`hasup why`"),
+        (|it| it.stop_streaming().lose(&[3]), Reason::NoSynchronousStandby, "Start n3"),
+        (|it| it.stop_streaming().break_postgres(3), Reason::NoSynchronousStandby, "n3: PostgreSQL does not start"),
+        (
+            |it| it.stop_streaming().change(|it| it.node(3).state = Some(NodeState::Paused)),
+            Reason::NoSynchronousStandby,
+            "`hasup resume`",
+        ),
+        (|it| it.change(|it| it.report(1).troubles = [Trouble::DiskFull].into()), Reason::PrimaryStalled, "free some"),
+        (
+            |it| it.change(|it| (it.is_stalled, it.status.me) = (true, "n1".to_owned())),
+            Reason::PrimaryStalled,
+            "`hasup logs`",
+        ),
+    ];
+    for (cause, reason, next) in states {
+        let [_, lasting] = diagnoses(cause);
+        let found = lasting.unwrap_or_else(|| panic!("{reason:?} is not reported"));
+        assert!(found.reason == reason && found.next.contains(next), "{reason:?}, {next}: {found:?}");
+        assert!(found.summary.starts_with("Writes are blocked"), "{found:?}");
+    }
+}
+
+#[test]
+fn nothing_is_reported_while_a_node_accepts_writes() {
+    let states: [(&str, Cause); 5] = [
+        ("healthy", |it| it),
+        ("one standby is lost", |it| it.lose(&[3])),
+        ("only n3 reaches n1", |it| it.lose(&[1]).change(|it| it.report(3).hears = [NodeId(1)].into())),
+        ("hasup restarts on n1", |it| it.change(|it| it.node(1).state = Some(NodeState::Promoting))),
+        ("minority writes", |it| it.lose(&[1, 3]).change(|it| it.node(2).state = Some(NodeState::ActiveMinority))),
+    ];
+    for (what, cause) in states {
+        assert_eq!(diagnoses(cause), [None, None], "{what}");
+    }
+}
+
+#[test]
+fn drastic_advice_waits_until_the_state_has_lasted() {
+    let reasons = |cause| diagnoses(cause).map(|found| found.map(|found| found.reason));
+    assert_eq!(reasons(|it| it.stop_streaming()), [None, Some(Reason::NoSynchronousStandby)]);
+    let uncovered = reasons(|it| it.lose_active().break_postgres(3));
+    assert_eq!(uncovered, [Some(Reason::Failover), Some(Reason::CommitsUnavailable)]);
+    let [_, replaying] =
+        diagnoses(|it| it.lose_active().change(|it| it.report(3).data.as_mut().unwrap().stated = None));
+    assert!(!replaying.unwrap().next.contains("recover"), "a standby that still replays WAL will answer");
+}
+
+#[test]
+fn a_reason_of_a_later_release_is_readable() {
+    assert_eq!(serde_json::from_str::<Reason>("\"something_new\"").unwrap(), Reason::Unknown);
+}
