@@ -362,7 +362,10 @@ impl Diagnosis<'_> {
         }
         let data = status.nodes.iter().filter(|node| node.kind == MemberKind::Data);
         let reachable: Vec<_> = data.filter_map(|node| Some((node, self.report(node)?))).collect();
-        let defects: Vec<_> = reachable.iter().filter_map(|(node, report)| defect(node, report)).collect();
+        // a running standby that failed to follow the lost primary can still be promoted
+        let is_down = |report: &Report| !report.has_room() || report.data.is_none_or(|data| data.replayed.is_none());
+        let down = reachable.iter().filter(|(_, report)| is_down(report));
+        let defects: Vec<_> = down.filter_map(|(node, report)| defect(node, report)).collect();
         if !defects.is_empty() && defects.len() == reachable.len() {
             let next = format!("{}. Correct that, then run `hasup check`.", defects.join(". "));
             return blocked(Reason::PostgresDown, "PostgreSQL cannot run on any reachable node", &next);

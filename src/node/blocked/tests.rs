@@ -226,6 +226,18 @@ fn drastic_advice_waits_until_the_state_has_lasted() {
 }
 
 #[test]
+fn standbys_that_only_failed_to_follow_the_lost_primary_are_not_down() {
+    let mut cluster = Cluster::healthy();
+    cluster.lose_active();
+    for node in [2, 3] {
+        cluster.node(node).postgres_failure = Some("PostgreSQL gets no WAL from the active node".to_owned());
+        cluster.report(node).data.as_mut().unwrap().replayed = Some(POSITION.lsn);
+    }
+    let [_, lasting] = cluster.diagnoses();
+    assert_eq!(lasting.unwrap().reason, Reason::Failover);
+}
+
+#[test]
 fn a_reason_of_a_later_release_is_readable() {
     assert_eq!(serde_json::from_str::<Reason>("\"something_new\"").unwrap(), Reason::Unknown);
 }
