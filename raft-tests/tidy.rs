@@ -313,7 +313,10 @@ fn no_leftovers() {
     let mut offences = Vec::new();
     for source in sources("src").iter().chain(&sources("raft-tests")) {
         for (index, line) in source.text.lines().enumerate() {
-            for word in banned.iter().filter(|word| line.contains(**word)) {
+            // only at the start of a word: PostgreSQL has names that contain these letters
+            let starts_word =
+                |(at, _): (usize, &str)| !line[..at].ends_with(|letter: char| letter.is_ascii_uppercase());
+            for word in banned.iter().filter(|word| line.match_indices(**word).any(starts_word)) {
                 offences.push(format!("{}:{}: holds `{word}`", source.path, index + 1));
             }
         }
