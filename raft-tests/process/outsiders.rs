@@ -209,6 +209,12 @@ fn a_machine_that_a_recovery_excluded_is_listed_and_can_be_shut_out() {
     };
     assert_eq!(excluded(&last.json(&["status"])), [("n11".to_owned(), false), ("n12".to_owned(), false)]);
 
+    // A caller without the cluster secret gets no notice that it could carry to another machine.
+    let url = format!("http://{}/v1/life", last.api());
+    let response = std::process::Command::new("curl").args(["-gsS", "--noproxy", "*", &url]).output().unwrap();
+    let notice: Value = serde_json::from_slice(&response.stdout).unwrap();
+    assert!(notice["generation"].as_u64() > Some(1) && notice["seal"] == "" && notice["details"].is_null(), "{notice}");
+
     one.run();
     last.until("n11 to be back", |status| excluded(status) == [("n11".to_owned(), true), ("n12".to_owned(), false)]);
     let list = last.hasup(&["nodes", "list"]).out;

@@ -240,10 +240,7 @@ impl Shared {
             Request::Rejoin { drops_data } => {
                 self.rejoin(if drops_data { Former::Dropped } else { Former::Aside }, |_| true).await
             }
-            Request::Life { word } => {
-                let rebuttal = word.and_then(|word| self.hear_life(&word));
-                Ok(Answer::Life(rebuttal.unwrap_or_else(|| self.life())))
-            }
+            Request::Life { word } => Ok(Answer::Life(self.respond_to_notice(word.as_ref()))),
             Request::Shutdown { handover } => {
                 self.role.shutdown.send_replace(Some(handover));
                 Ok(Done::answer("The node is stopping"))

@@ -126,6 +126,17 @@ impl Shared {
         Some(self.seal_notice(rebuttal))
     }
 
+    /// Returns the response to an API request that may carry a notice.
+    ///
+    /// Only a caller that has sent an authentic notice gets one back. Anybody else could take the notice of a recovered clone to its
+    /// cluster without the details, and so stop the cluster.
+    pub(super) fn respond_to_notice(&self, word: Option<&LifeWord>) -> LifeWord {
+        match word.filter(|word| self.open_notice(word).is_some()) {
+            Some(word) => self.hear_life(word).unwrap_or_else(|| self.life()),
+            None => LifeWord { seal: String::new(), details: None, ..self.life() },
+        }
+    }
+
     /// Returns the message for operators if this node has stopped because of another epoch.
     pub(super) fn told_of_life(&self) -> Option<String> {
         let (name, own) = (&self.own.name, self.own.cluster_generation.life());
