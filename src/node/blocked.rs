@@ -383,7 +383,7 @@ impl Diagnosis<'_> {
         if self.active.state == Some(NodeState::Promoting) {
             return failover(status);
         }
-        if let Some(found) = self.unavailable_commits(candidate, &defects) {
+        if let Some(found) = self.unavailable_commits(&defects) {
             return found;
         }
         match candidate.filter(|node| node.nofailover) {
@@ -397,7 +397,7 @@ impl Diagnosis<'_> {
     }
 
     /// Applies the Raft leader's rule for a safe promotion (L11) to the reports that this node has.
-    fn unavailable_commits(&self, candidate: Option<&NodeStatus>, defects: &[String]) -> Option<WritesBlocked> {
+    fn unavailable_commits(&self, defects: &[String]) -> Option<WritesBlocked> {
         // nodes report their final WAL position only after the lease has expired, which may take a minute
         let has_ended = |report: &&Report| report.barred.max(report.resigned) >= self.assignment.generation;
         if !self.facts.reports.values().any(has_ended) {
@@ -433,7 +433,9 @@ impl Diagnosis<'_> {
         if !lost.is_empty() {
             next.push(format!("Start {} (`systemctl start hasup`) or repair the network.", names(lost)));
         }
-        if let Some(survivor) = candidate.filter(|node| running.is_empty() && answers.contains_key(&node.id)) {
+        let furthest = answers.iter().max_by_key(|(_, answer)| (answer.position.timeline, answer.position.lsn));
+        let survivor = furthest.and_then(|(id, _)| self.status.nodes.iter().find(|node| node.id == *id));
+        if let Some(survivor) = survivor.filter(|_| running.is_empty()) {
             // `hasup recover` refuses while a majority answers
             let others = self.status.nodes.iter().filter(|node| node.is_reachable && node.id != survivor.id);
             next.push(format!(

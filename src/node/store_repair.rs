@@ -534,7 +534,8 @@ mod tests {
             timeline: Timeline(5),
             promotions: own.events.iter().rev().map(|stored| EventMark::of(stored)).collect(),
         };
-        let cases: [(&[(u64, u64)], Option<u32>); 5] = [
+        type Promotions = &'static [(u64, u64)];
+        let cases: [(Promotions, Option<u32>); 5] = [
             (&[(5, 50), (10, 100), (20, 200), (30, 300), (40, 400)], None),
             (&[(5, 50), (10, 100), (20, 200), (30, 301)], Some(5)),
             (&[(5, 50), (10, 100)], Some(4)),

@@ -236,7 +236,7 @@ mod tests {
     use crate::ha::record::{Goals, JoinToken, Minority, Options};
     use crate::tables::state::ASSIGNMENT_KEY;
     use crate::tables::state::tests::{Log, add, event, record};
-    use crate::tables::{Command, KvCommand, Proposal, Step, snapshot};
+    use crate::tables::{Command, KvCommand, NewMember, Proposal, Step, snapshot};
 
     fn put(key: &str, value: &str) -> Command {
         Command::Kv(KvCommand::Put { key: key.into(), value: value.into(), flags: 0, expected: None })
@@ -270,6 +270,13 @@ mod tests {
     #[test]
     fn different_entries_at_one_index_give_different_digests() {
         let token = |id: &str| JoinToken { id: id.into(), secret_hash: [3; 32], expires_at: u64::MAX };
+        // the store has access rules, so it refuses a member of an old release
+        let join = |address: &str| match add("n3", address) {
+            Command::AddMember { member, token } => {
+                Command::AddMember { member: NewMember { version: "0.11.0".to_owned(), ..member }, token }
+            }
+            other => other,
+        };
         let commands = [
             Command::AppendEvents,
             put("a", "2"),
@@ -279,8 +286,8 @@ mod tests {
             Command::Kv(KvCommand::Delete { key: "a".into(), expected: None }),
             Command::SetAssignment { expected: 3, assignment: record(2, 1) },
             Command::SetAssignment { expected: 3, assignment: record(2, 2) },
-            add("n3", "c:1"),
-            add("n3", "d:1"),
+            join("c:1"),
+            join("d:1"),
             Command::PutToken { token: token("t") },
             Command::PutToken { token: token("u") },
             Command::set_goals(None, Goals::default()),
