@@ -29,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use self::kept::{Counted, Summary};
 use self::literal::Value;
 use self::log::Place;
+pub(super) use self::log::created_tablespaces;
 pub use self::script::OnConflict;
 use crate::types::{Lsn, Timeline, WalPosition};
 

@@ -3,14 +3,17 @@
 //! [`Event::of`] is an allow-list: a record that it does not know makes the extraction incomplete.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::OsStr;
 use std::io;
 use std::ops::ControlFlow;
-use std::path::PathBuf;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
 
 use tokio::time::Instant;
 
 use super::record::{Bytes, Record, Relation};
 use crate::postgres::log_end::{Log, PAGE_BYTES};
+use crate::postgres::{ControlData, PgError, file_error};
 use crate::types::{Lsn, Timeline};
 
 /// The most row changes that are held in memory, at 40 bytes each. Beyond it, the largest table is given up.
@@ -226,6 +229,34 @@ impl Event {
         }
         Some(Self::End { xid, subtransactions, time, is_commit, was_prepared })
     }
+}
+
+/// Returns the locations of the tablespaces that replaying the WAL in `wal_dir` would create. Fails if the WAL cannot be
+/// read as far as the control file says that it reaches.
+pub(in crate::postgres) fn created_tablespaces(
+    wal_dir: &Path,
+    control: &ControlData,
+    major: u32,
+) -> Result<Vec<PathBuf>, PgError> {
+    /// `XLOG_TBLSPC_CREATE`. Its data is the tablespace's OID, then the location and a zero byte.
+    const CREATE: u8 = 0x00;
+    let failed = |error: io::Error| file_error("read the WAL in", wal_dir)(error);
+    let broken = |at: u64| failed(io::Error::other(format!("no valid WAL record at {}", Lsn(at))));
+    let mut log = Log::of(wal_dir, control.wal_segment_bytes)?;
+    let (mut next, mut previous, mut locations) = (control.redo.0, None, Vec::new());
+    while let Some(raw) = log.following(next, previous).map_err(failed)? {
+        let record = Record::parse(&raw.bytes, major).ok_or_else(|| broken(raw.at))?;
+        if record.manager == manager::TABLESPACE && record.info == CREATE {
+            let location: Vec<u8> = record.main.iter().skip(4).copied().take_while(|byte| *byte != 0).collect();
+            locations.push(PathBuf::from(OsStr::from_bytes(&location)));
+        }
+        (next, previous) = (raw.next, Some(raw.at));
+    }
+    if control.wal_block_bytes != PAGE_BYTES || Lsn(next) <= control.checkpoint || Lsn(next) < control.min_recovery_end
+    {
+        return Err(broken(next));
+    }
+    Ok(locations)
 }
 
 /// Why the WAL could not be read.

@@ -24,12 +24,12 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{DataLock, find, has_postmaster, in_use};
 use crate::guard::procs::{children_of, send};
 use crate::postgres::layout::{Layout, remove_file};
+use crate::postgres::lost::created_tablespaces;
 use crate::postgres::programs::ProgramsError;
 use crate::postgres::settings::{SUPERUSER, start_args};
 use crate::postgres::{ControlData, PgError, Programs, Session, data_major, history};
-use crate::sys::exec::{ExecError, Tool};
+use crate::sys::exec::Tool;
 use crate::sys::program;
-use crate::types::Lsn;
 
 /// Only a part of the socket's name: the server opens no TCP port.
 const PORT: u16 = 5432;
@@ -315,30 +315,10 @@ async fn refuse_shared_files(
     let (live, mut used) = (directories(node), directories(kept));
     if live.len() > 1 {
         // Replaying CREATE TABLESPACE links the tablespace to its original location again.
-        let newest = history::newest(&history::read_all(&kept.wal_dir())?);
-        let mut start = control.redo;
-        for (timeline, end) in newest.ancestors.iter().copied().chain([(newest.timeline, Lsn(u64::MAX))]) {
-            if end <= start {
-                continue;
-            }
-            let args = [
-                format!("--path={}", kept.wal_dir().display()),
-                format!("--timeline={timeline}"),
-                format!("--start={start}"),
-                "--rmgr=Tablespace".to_owned(),
-            ];
-            let tool = Tool::new(programs.path("pg_waldump"), args, REPLAY_TIMEOUT);
-            let read = tool.read(|line| {
-                let location = line.split_once('"').and_then(|(_, rest)| rest.rsplit_once('"'));
-                used.extend(location.and_then(|(location, _)| Path::new(location).canonicalize().ok()));
-            });
-            match read.await {
-                // It reports the end of the WAL as an error.
-                Ok(_) | Err(ExecError::Failed { .. }) => {}
-                Err(error) => return Err(PgError::from(error).into()),
-            }
-            start = end;
-        }
+        let (wal_dir, control, major) = (kept.wal_dir(), control.clone(), programs.major);
+        let read = tokio::task::spawn_blocking(move || created_tablespaces(&wal_dir, &control, major));
+        let locations = read.await.map_err(io::Error::from)??;
+        used.extend(locations.iter().filter_map(|location| location.canonicalize().ok()));
     }
     used.into_iter().find(|path| live.contains(path)).map_or(Ok(()), |path| Err(ServerError::SharesFiles(path)))
 }
