@@ -118,7 +118,8 @@ create function hasup_salvage.role_for(rel oid, writes boolean, salvaged name[])
         select r.oid from used u, lateral (
             select proowner from pg_proc where u.class = 'pg_proc'::regclass and oid = u.id
             union all select typowner from pg_type t where u.class = 'pg_type'::regclass and oid = u.id
-                and (typdefaultbin is not null or exists (select from pg_constraint where contypid = t.oid))
+                -- The owner of a domain can add a constraint at any time, without a lock on the table.
+                and (typtype = 'd' or typdefaultbin is not null)
             union all select relowner from pg_class
                 where u.class = 'pg_class'::regclass and oid = u.id and relkind in ('r', 'p')
         ) code (owner) join pg_roles r on r.oid = code.owner and not r.rolsuper
