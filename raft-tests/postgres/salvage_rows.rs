@@ -424,10 +424,14 @@ async fn no_code_of_an_ordinary_role_runs_as_the_superuser(bin: Option<&Path>) {
         insert into a.t values (1, 'red', 'index'), (2, 'red', 'index'); insert into a.keyless select id, c from a.t;
         grant references on a.t to other; set role other; create table b.t (id int references a.t); set role none;
         create table lent (id a.code); create table withheld (id a.code); revoke all on withheld from app;
+        create table a.guarded (id int);
+        set role app; create domain a.bare as int; set role none;
+        create table unchecked (id a.bare); revoke all on unchecked from app;
         set role app; alter database shop set search_path = a, pg_catalog;";
     let split = Split::after(bin, before).await;
     // A line of pg_waldump's output that claims the deletion of the secret row.
     let work = "set application_name = 'work'; set search_path = public; insert into withheld values (1);
+        insert into a.guarded values (1); insert into unchecked values (1);
         set role app; insert into a.t values (3, 'green', 'index'); delete from a.t where id = 1;
         update a.keyless set c = 'green'; insert into a.folded values (1); insert into lent values (1);
         select pg_logical_emit_message(true, format(e'\\nrmgr: Heap len (rec/tot): 54/ 54, tx: %s, lsn: %s, prev 0/0, \
@@ -442,9 +446,23 @@ async fn no_code_of_an_ordinary_role_runs_as_the_superuser(bin: Option<&Path>) {
     let (summary, lost) = split.extract().await;
     assert_eq!(summary.incomplete.len(), 1, "{:?}", summary.incomplete);
     assert_has(&summary.incomplete[0], &["a.folded in the database shop were not extracted", "a.pure"]);
+    // The owner of a schema replaces the superuser's table in it during the load.
+    let substitute = "set role app; create function a.swap() returns bool language plpgsql as $$ begin
+            if not pg_has_role((select relowner from pg_class where oid = to_regclass('a.guarded')), 'usage') then
+                drop table a.guarded; create table a.guarded (id int check (a.probe('substitute')));
+            end if;
+            return true; end $$;
+        alter domain a.code add constraint swap check (a.swap()) not valid;";
+    psql(&split.majority, "shop", substitute);
+    assert_has(&split.load(&lost, OnConflict::Skip).unwrap_err(), &["a.guarded was renamed or dropped"]);
+    psql(&split.majority, "shop", "alter domain a.code drop constraint swap;");
     assert_has(
         &split.load(&lost, OnConflict::Skip).unwrap(),
-        &["public.withheld (id) = ('1'): a superuser owns", ", 1 skipped"],
+        &[
+            "public.withheld (id) = ('1'): a superuser owns",
+            "public.unchecked (id) = ('1'): a superuser owns",
+            ", 2 skipped",
+        ],
     );
     let log = |node: &Node| std::fs::read_to_string(node.postgres.layout().log_file()).unwrap();
     let logs = log(&split.lone) + &log(&split.majority);

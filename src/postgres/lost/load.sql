@@ -20,6 +20,8 @@ create unlogged table hasup_salvage.finding (
 create unlogged table hasup_salvage.message (role name, kind text, subject oid, n bigint, key text);
 -- Statements that restore what prepare_table() has switched off.
 create unlogged table hasup_salvage.restore (statement text);
+-- The objects that jobs may name, with the qualified names that they had when they were locked.
+create unlogged table hasup_salvage.pinned (class oid, id oid, name text, primary key (class, id));
 create view hasup_salvage.own_change with (security_barrier) as
     select * from hasup_salvage.change where role = current_user;
 create view hasup_salvage.own_job with (security_barrier) as
@@ -65,6 +67,21 @@ returns void language sql as $$
     from nextval('hasup_salvage.job_id_seq') id
 $$;
 
+-- Jobs name objects in text, and the owner of a schema can rename it, or drop and replace anything in it. pin() blocks
+-- that in other sessions. No lock blocks a function that an earlier job has called in this session.
+create function hasup_salvage.check_names() returns void language plpgsql as $$
+declare changed text;
+begin
+    select p.name into changed from hasup_salvage.pinned p
+    where p.name is distinct from (pg_identify_object(class, id, 0)).identity order by p.name limit 1;
+    if found then
+        raise object_not_in_prerequisite_state using
+            message = format('%s was renamed or dropped during the load', changed),
+            detail = format('No rows were written to the database %I.', current_database()),
+            hint = 'Load the file again. If this recurs, inspect the functions that the salvaged tables use.';
+    end if;
+end $$;
+
 -- REFRESH MATERIALIZED VIEW runs its query as the view's owner. Unlike with SET ROLE, code in that query cannot change
 -- the role back, nor leave settings, temporary objects, cursors or deferred triggers behind for the superuser.
 create function hasup_salvage.run_jobs() returns void language plpgsql as $$
@@ -74,6 +91,7 @@ begin
     for runner in select distinct role from hasup_salvage.job loop
         create materialized view hasup_salvage.runner as select hasup_salvage.run_own_jobs() with no data;
         execute format('alter materialized view hasup_salvage.runner owner to %I', runner);
+        perform hasup_salvage.check_names();
         refresh materialized view hasup_salvage.runner;
         drop materialized view hasup_salvage.runner cascade;
     end loop;
@@ -87,9 +105,9 @@ begin
     analyze hasup_salvage.finding (kind, subject, source, n, rel, place);
 end $$;
 
--- Returns the role that reads or writes a table: its owner, unless that would run an ordinary role's code as a
--- superuser. In that case it is the owner of the code, or null if that role lacks the privileges.
-create function hasup_salvage.role_for(rel oid, writes boolean, salvaged name[]) returns name language sql as $$
+-- Returns a relation and the objects that reading or writing it can use.
+create function hasup_salvage.used_objects(rel oid, writes boolean, salvaged name[])
+returns table (class oid, id oid) language sql as $$
     with recursive used (class, id) as (
         select 'pg_class'::regclass::oid, id
         from (select rel union select relid::oid from pg_partition_tree(rel)) t (id)
@@ -114,8 +132,15 @@ create function hasup_salvage.role_for(rel oid, writes boolean, salvaged name[])
             union all select 'pg_class'::regclass, typrelid from pg_type
                 where u.class = 'pg_type'::regclass and oid = u.id and typrelid <> 0
         ) next
-    ), author as (
-        select r.oid from used u, lateral (
+    )
+    table used
+$$;
+
+-- Returns the role that reads or writes a table: its owner, unless that would run an ordinary role's code as a
+-- superuser. In that case it is the owner of the code, or null if that role lacks the privileges.
+create function hasup_salvage.role_for(rel oid, writes boolean, salvaged name[]) returns name language sql as $$
+    with author as (
+        select r.oid from hasup_salvage.used_objects(rel, writes, salvaged) u, lateral (
             select proowner from pg_proc where u.class = 'pg_proc'::regclass and oid = u.id
             union all select typowner from pg_type t where u.class = 'pg_type'::regclass and oid = u.id
                 -- The owner of a domain can add a constraint at any time, without a lock on the table.
@@ -134,13 +159,38 @@ create function hasup_salvage.role_for(rel oid, writes boolean, salvaged name[])
     from pg_class c join pg_roles o on o.oid = c.relowner where c.oid = rel
 $$;
 
+-- Keeps other sessions from renaming what a locked relation uses, and records the names for check_names(). Renaming a
+-- schema, type or function takes no lock on the relation, but waits for a lock on the catalog row.
+create function hasup_salvage.pin(rel oid) returns void language sql as $$
+    with used as (select * from hasup_salvage.used_objects(rel, true, '{}')),
+        types as (select typnamespace from pg_type
+            where oid = any (array(select id from used where class = 'pg_type'::regclass)) for share),
+        functions as (select pronamespace from pg_proc
+            where oid = any (array(select id from used where class = 'pg_proc'::regclass)) for share),
+        operators as (select oprnamespace from pg_operator
+            where oid = any (array(select id from used where class = 'pg_operator'::regclass)) for share),
+        relations as (select relnamespace from pg_class
+            where oid = any (array(select id from used where class = 'pg_class'::regclass))),
+        schemas as (select from pg_namespace
+            where oid = any (array(table types union table functions union table operators union table relations))
+            for share)
+    select count(*) from schemas;
+    insert into hasup_salvage.pinned
+    select class, id, coalesce((pg_identify_object(class, id, 0)).identity, 'object ' || id)
+    from hasup_salvage.used_objects(rel, true, '{}')
+    where class = any ('{pg_class, pg_proc, pg_operator, pg_type}'::regclass[]) on conflict do nothing;
+$$;
+
 -- Blocks other writers until the commit, and switches off what would hide rows from the owner or change them.
 -- Triggers and rules have had their effect already, and that effect is among the salvaged rows.
 create function hasup_salvage.prepare_table(rel regclass, writes boolean) returns void language plpgsql as $$
 declare switch record;
 begin
+    -- LOCK TABLE takes a name, too.
+    perform from pg_namespace where oid = (select relnamespace from pg_class where oid = rel) for share;
     execute format('lock table %s %s in share row exclusive mode',
         (select case relkind when 'r' then 'only' end from pg_class where oid = rel), rel);
+    perform hasup_salvage.pin(rel);
     for switch in
         with state (code, words) as (values ('O', 'enable'), ('A', 'enable always'), ('R', 'enable replica'))
         select 'no force row level security' as during, 'force row level security' as after
@@ -547,7 +597,7 @@ begin
 end $$;
 
 create function hasup_salvage.write() returns void language plpgsql as $$
-declare undo text;
+declare undo text; saved record;
 begin
     -- One statement for each table. All deletes come first, as rows may have exchanged their keys.
     perform hasup_salvage.add_job(s.role, 'write', null, s.id, null, format(
@@ -563,14 +613,22 @@ begin
         s.incoming))
     from hasup_salvage.source s where incoming is not null;
     perform hasup_salvage.run_jobs();
+    perform hasup_salvage.check_names();
     for undo in table hasup_salvage.restore loop
         execute undo;
     end loop;
     -- Sequences come last, as a rollback would not undo setval(). They never move backwards.
-    perform hasup_salvage.add_job(pg_get_userbyid(relowner), 'sequence', null, null, null, format(
-        'select setval(%s::regclass, %s) from %s where %2$s %4$s last_value and %2$s between %5$s and %6$s',
-        c.oid, value, c.oid::regclass, case when seqincrement > 0 then '>=' else '<=' end, seqmin, seqmax))
-    from hasup_salvage.sequence s join pg_class c on c.oid = to_regclass(s.name) join pg_sequence on seqrelid = c.oid;
+    for saved in
+        select seqrelid as rel, value from hasup_salvage.sequence join pg_sequence on seqrelid = to_regclass(name)
+    loop
+        -- LOCK TABLE refuses a sequence. This function locks it until the commit.
+        perform pg_sequence_last_value(saved.rel);
+        perform hasup_salvage.pin(saved.rel);
+        perform hasup_salvage.add_job(pg_get_userbyid(relowner), 'sequence', null, null, null, format(
+            'select setval(%s::regclass, %s) from %s where %2$s %4$s last_value and %2$s between %5$s and %6$s',
+            c.oid, saved.value, c.oid::regclass, case when seqincrement > 0 then '>=' else '<=' end, seqmin, seqmax))
+        from pg_class c join pg_sequence on seqrelid = c.oid where c.oid = saved.rel;
+    end loop;
     perform hasup_salvage.run_jobs();
 end $$;
 
