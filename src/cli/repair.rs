@@ -117,10 +117,17 @@ async fn hold(config: &Config) -> Result<LostLog, CliError> {
             Ok(lost) => return Ok(lost),
             Err(LockError::Taken { .. }) if Instant::now() < deadline => sleep(Duration::from_millis(5)).await,
             Err(error @ LockError::Taken { .. }) => {
-                let silence = here::silence(config, &config.admin_socket(), None).await;
+                let own = Client::new(vec![Target::Admin(config.admin_socket())], None, None)
+                    .context("prepare to ask the node")?;
+                let advice = match own.status().await {
+                    Ok(_) => {
+                        "Nothing was done. If `hasup check` reports a diverged state, run `hasup repair --from NODE`"
+                            .to_owned()
+                    }
+                    Err(_) => here::silence(config, &config.admin_socket(), None).await.told,
+                };
                 return Err(CliError::Refused(format!(
-                    "{error}. This command is for a node that does not start, as its Raft log is lost or damaged. {}",
-                    silence.told
+                    "{error}. This command is for a node that does not start, as its Raft log is lost or damaged. {advice}"
                 )));
             }
             Err(error) => return Err(CliError::Failed(error.into())),

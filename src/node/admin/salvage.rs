@@ -97,7 +97,8 @@ impl Shared {
         let all = self.own_salvage().await.map_err(|error| unread(&error))?;
         all.into_iter().find(|info| info.id == id).ok_or_else(|| {
             refused(format!(
-                "{} has put nothing aside under `{id}`. `hasup salvage` lists what there is, and on which node",
+                "{} has put nothing aside under `{id}`. `hasup salvage` lists what there is, and on which node. If hasup is \
+                 stopped on that node, start it; only `hasup salvage shell` and `dump` work without it",
                 self.own.name
             ))
         })

@@ -673,8 +673,12 @@ begin
         raise integrity_constraint_violation using
             message = format('%s salvaged rows conflict with the cluster, or depend on rows that do', conflicts),
             detail = format('Nothing was written to the database %I.', current_database()),
-            hint = 'Export again with --on-conflict skip to leave out the rows listed above, '
-                'or with --on-conflict overwrite to replace the cluster''s rows.';
+            hint = case when is_repeated
+                then 'This file was loaded before. --on-conflict overwrite would load the rows listed above again, '
+                    'and so undo what was changed in them since.'
+                else 'If a table or column is missing, create it and load the file again. Otherwise export again with '
+                    '--on-conflict skip to leave out the rows listed above, or with --on-conflict overwrite to '
+                    'replace the cluster''s rows.' end;
     end if;
     perform hasup_salvage.write();
     select count(*) into written from hasup_salvage.change where n > 0 and not is_skipped;
