@@ -97,6 +97,8 @@ struct Shared {
     on_lease: OnLease,
     /// When a packet of each former member last arrived.
     former_heard: Mutex<BTreeMap<NodeId, BootTime>>,
+    /// The source address of each peer's last notice of another epoch, if it is not an address of its member record.
+    notice_sources: Mutex<BTreeMap<NodeId, SocketAddr>>,
     /// The value of [`Epochs::changes`] that `on_news` was last called for.
     epoch_changes: AtomicU64,
     is_stopped: AtomicBool,
@@ -149,6 +151,7 @@ impl Pulses {
             on_news: Box::new(on_news),
             on_lease: Box::new(on_lease),
             former_heard: Mutex::default(),
+            notice_sources: Mutex::default(),
             epoch_changes: AtomicU64::new(0),
             is_stopped: AtomicBool::new(false),
         });
@@ -214,7 +217,7 @@ impl Pulses {
 
     /// Takes a pulse that came another way than as a datagram; returns what there is to say to it, sealed, for the way back.
     pub fn take(&self, packet: &[u8]) -> Vec<Vec<u8>> {
-        let Some((from, received)) = self.shared.receive(packet) else { return Vec::new() };
+        let Some((from, received)) = self.shared.receive(packet, None) else { return Vec::new() };
         let answers = received.replies.iter().filter(|(to, _)| *to == from).map(|(_, answer)| answer);
         answers.chain(&received.rebuttal).filter_map(|answer| self.shared.seal(from, answer)).collect()
     }
@@ -287,6 +290,11 @@ impl Pulses {
         self.shared.report_epoch_changes();
     }
 
+    /// Returns the address from which `node` has announced another epoch, if it was recovered away from its recorded addresses.
+    pub fn notice_source(&self, node: NodeId) -> Option<SocketAddr> {
+        self.shared.notice_sources.lock().get(&node).copied()
+    }
+
     /// Records that `node`, which a recovery excluded, has just responded on another path.
     pub fn mark_former_reachable(&self, node: NodeId) {
         self.shared.former_heard.lock().insert(node, boot_now());
@@ -318,7 +326,9 @@ impl Shared {
                 return;
             }
             match socket.recv_from(&mut buffer) {
-                Ok((length, source)) => self.take(&buffer[..length], |packet| drop(socket.send_to(packet, source))),
+                Ok((length, source)) => {
+                    self.take(&buffer[..length], source, |packet| drop(socket.send_to(packet, source)))
+                }
                 // the time limit, or an ICMP error of an earlier sending: the next round tells
                 Err(error) if error.kind() != io::ErrorKind::InvalidInput => {}
                 Err(error) => {
@@ -350,8 +360,8 @@ impl Shared {
     }
 
     /// Takes what came as a datagram, and answers it. `send_back` sends a packet to the datagram's source address.
-    fn take(&self, packet: &[u8], send_back: impl FnOnce(&[u8])) {
-        let Some((from, mut received)) = self.receive(packet) else { return };
+    fn take(&self, packet: &[u8], source: SocketAddr, send_back: impl FnOnce(&[u8])) {
+        let Some((from, mut received)) = self.receive(packet, Some(source)) else { return };
         if let Some(rebuttal) = received.rebuttal.as_ref().and_then(|rebuttal| self.seal(from, rebuttal)) {
             send_back(&rebuttal);
         }
@@ -371,9 +381,15 @@ impl Shared {
     }
 
     /// Takes what another node has sealed; returns which one, and what came of it. The answers are still to be sent.
-    fn receive(&self, packet: &[u8]) -> Option<(NodeId, Received)> {
+    fn receive(&self, packet: &[u8], source: Option<SocketAddr>) -> Option<(NodeId, Received)> {
         let (from, plain) = self.sealer.lock().open(packet)?;
         let (datagram, _) = codec::decode_head::<Datagram>(&plain).ok()?;
+        let is_notice = datagram.cluster_generation != self.core.lock().epochs().own();
+        if let Some(source) = source.filter(|_| is_notice)
+            && !self.addresses.lock().get(&from).is_some_and(|known| known.contains(&source))
+        {
+            self.notice_sources.lock().insert(from, source);
+        }
         let received = self.core.lock().receive(boot_now(), from, datagram);
         if let Some((generation, end)) = received.lease {
             (self.on_lease)(generation, end);
@@ -582,7 +598,9 @@ mod tests {
     fn hostile_packets_are_dropped() {
         let (pulses, _) = pulses(1, &PulseSecret::generate());
         for length in [0, 1, 32, 33, 48, 1500] {
-            pulses.shared.take(&vec![0xA5; length], |_| panic!("a stranger gets no response"));
+            pulses
+                .shared
+                .take(&vec![0xA5; length], (Ipv4Addr::LOCALHOST, 1).into(), |_| panic!("a stranger gets no response"));
         }
         assert!(pulses.view().peers.is_empty());
         pulses.stop();

@@ -121,11 +121,17 @@ fn a_recovered_clone_is_overruled_and_either_side_can_continue() {
     for node in [&one, &two, &original] {
         until_stopped(node, "was recovered without");
     }
+    // The clone is not at the address that the members know for n3, and they can rejoin it all the same.
+    two.json(&["rejoin"]);
+    two.until("the clone's database", |status| status["me"] == "n2" && status["state"] == "standby");
+    assert_eq!(two.sql("select sum(n) from t"), "-3");
+
     follow_advice_to_continue(&one);
     assert_eq!(one.sql("select sum(n) from t"), "3");
     until_stopped(&clone, "was recovered without");
 
     // The manual's steps give the clone's database a cluster of its own.
+    drop(two);
     assert_eq!(clone.stop(), Some(0), "{}", clone.log());
     let mut separate = Node::new(4);
     network.place(&mut separate, 4);

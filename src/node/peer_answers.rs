@@ -197,7 +197,10 @@ impl PeerAnswers {
                 Ok(PeerResponse::UserSlots(codec::encode(&slots)))
             }
             PeerRequest::Return => {
-                super::left_behind::check_may_rejoin(&shared.store.state(), from).map_err(unable)?;
+                // A superseded node refuses below: its list of members is out of date.
+                if shared.role.pulses.newer_cluster().is_none() {
+                    super::left_behind::check_may_rejoin(&shared.store.state(), from).map_err(unable)?;
+                }
                 shared.let_return().await.map_err(unable)
             }
             PeerRequest::HasAll(held) => shared.has_all(from, &held).await.map_err(unable),

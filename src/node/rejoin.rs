@@ -107,9 +107,15 @@ impl Shared {
         Ok(PeerResponse::MayReturn { token: token.join_token.expose().to_owned(), bytes })
     }
 
+    /// Returns the addresses at which to ask `member`: first the one that its epoch notices come from, as a snapshot may be recovered elsewhere.
+    fn rejoin_addresses(&self, member: &Member) -> Vec<String> {
+        let source = self.role.pulses.notice_source(member.id).map(|source| source.to_string());
+        source.into_iter().chain(self.network.hints.addresses_of(member)).collect()
+    }
+
     async fn ask_to_return(&self, member: &Member) -> Result<PeerResponse, String> {
         let (client, links) = PeerClient::new(Arc::clone(&self.network.tls));
-        let addresses = self.network.resolver.with_known(&self.network.hints.addresses_of(member));
+        let addresses = self.network.resolver.with_known(&self.rejoin_addresses(member));
         client.set_peers([PeerAddress { id: member.id, name: member.name.clone(), addresses }]);
         let asked = client.call(member.id, MemberProtocol::Bulk, PeerRequest::Return, ASK_LIMIT);
         tokio::select! {
@@ -195,7 +201,7 @@ impl Shared {
                 )));
             }
             let order = RejoinOrder {
-                targets: self.network.hints.addresses_of(member),
+                targets: self.rejoin_addresses(member),
                 token: Secret::new(token),
                 aside: aside.clone(),
                 keeps_data: former == Former::Kept,
@@ -206,8 +212,9 @@ impl Shared {
             return Ok(Answer::Rejoining(Rejoining { node: name.to_owned(), member: member.name.to_string(), aside }));
         }
         Err(refused(format!(
-            "No node of the cluster that went on can be asked ({}). Nothing was done. If {name} reaches none of its former addresses, run \
-             `hasup destroy --yes` and `hasup join` here",
+            "No node of the cluster that went on can be asked ({}). Nothing was done. Open the peer port (UDP and TCP) to the \
+             recovered node and try again. Or copy the database of {name} elsewhere, as it may hold rows that the cluster lacks, and \
+             then run `hasup destroy --yes` and `hasup join` here",
             why.join("; ")
         )))
     }
