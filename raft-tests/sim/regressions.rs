@@ -371,7 +371,7 @@ fn two_that_went_on_apart_both_stop_when_they_meet() {
     holds(&schedule, 40);
     let trace = play_schedule(0, &schedule, Rules::default(), true).trace;
     let first = |what: &str| trace.iter().position(|line| line.contains(what)).unwrap_or_else(|| panic!("no `{what}`"));
-    let (met, repaired) = (first("hears of life"), first("everything is repaired"));
+    let (met, repaired) = (first("is superseded by Some"), first("everything is repaired"));
     assert!(trace[..met].iter().filter(|line| line.contains("promoted under")).count() >= 3, "both went on");
     let since = trace[met..repaired].iter().filter(|line| line.contains("promoted under"));
     assert_eq!(since.collect::<Vec<_>>(), Vec::<&String>::new(), "both stay stopped");

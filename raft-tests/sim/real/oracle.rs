@@ -77,6 +77,8 @@ pub struct Oracle(Arc<Mutex<Known>>);
 impl Oracle {
     /// Returns one that knows nothing yet.
     pub fn new() -> Self {
+        // The format is global to the process. Another test would switch it in the middle of this run, and change the hash of an entry.
+        hasup_core::codec::write_format_2();
         Self(Arc::new(Mutex::new(Known {
             began: Instant::now(),
             leaders: BTreeMap::new(),
