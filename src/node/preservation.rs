@@ -4,7 +4,7 @@
 //! complete, the whole data directory is kept as well, and the node takes a base backup. If the disk cannot hold both,
 //! a node with minority writes waits; any other node gives the data directory up and reports the loss.
 //!
-//! A journal makes each step repeatable after a crash, and keeps a retry of the rebuild from deciding anew.
+//! A journal makes each step repeatable after a crash, so a retried rebuild reuses the recorded decision.
 
 use std::panic::AssertUnwindSafe;
 use std::path::PathBuf;

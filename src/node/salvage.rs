@@ -90,7 +90,7 @@ pub struct SalvageRow {
     pub table: String,
     /// `added`, `changed` or `deleted`.
     pub what: String,
-    /// What names it, as a condition of SQL; absent where the cluster has changed it since.
+    /// The SQL condition that identifies the row; absent where the cluster has changed it since.
     pub key: Option<String>,
     /// Columns and values, as SQL has them; absent for a deleted one.
     pub values: Option<String>,

@@ -104,7 +104,7 @@ pub struct Written {
     pub transaction: u32,
     /// Its values, as SQL has them.
     pub values: String,
-    /// What names it, as a condition of SQL.
+    /// The SQL condition that identifies the row.
     pub key: String,
     place: Place,
 }
@@ -114,7 +114,7 @@ pub struct Written {
 pub struct Removed {
     /// The transaction.
     pub transaction: u32,
-    /// What names it, as a condition of SQL; `None` if the old values are unknown.
+    /// The SQL condition that identifies the row; `None` if the old values are unknown.
     pub key: Option<String>,
     /// Whether another version took its place.
     pub is_replaced: bool,
