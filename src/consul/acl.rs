@@ -155,7 +155,7 @@ fn acl_not_found() -> HttpError {
 
 /// Returns the ACL mode: from the configuration on a standalone agent, otherwise from the replicated tables.
 pub(crate) fn acl_mode(settings: &ConsulSettings, state: &ReplicatedState) -> AclMode {
-    if settings.is_standalone { settings.acl.mode } else { records::stored_acl_mode(&state.catalog.access) }
+    if settings.deployment.is_agent() { settings.acl.mode } else { records::stored_acl_mode(&state.catalog.access) }
 }
 
 fn token_cache(consul: &Consul, state: &ReplicatedState) -> Arc<TokenCache> {

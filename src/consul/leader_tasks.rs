@@ -16,13 +16,13 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
-use crate::Consul;
 use crate::acl::expired_token_deletion_steps;
 use crate::agent::{CONSUL_VERSION, member_host_port};
 use crate::records::{CheckRecord, NodeRecord, ServiceRecord, encode_record};
 use crate::reply::HttpError;
 use crate::session::NODE_CHECK;
 use crate::view::CONSUL_SERVICE;
+use crate::{Consul, Deployment};
 
 /// A session expires after this multiple of its TTL, as in Consul. Some clients rely on that and request half the TTL
 /// that they want.
@@ -192,7 +192,9 @@ async fn run_as_leader(consul: &Consul) {
 /// Returns the steps that synchronize the catalog with the cluster's members and their reachability.
 fn member_sync_steps(consul: &Consul, state: &ReplicatedState, may_be_lost: bool) -> Vec<TransactionStep> {
     let silences = (consul.inner.silences)();
-    let told = || consul.settings().meta.clone().into_iter().filter(|_| consul.settings().is_standalone);
+    let told = || {
+        consul.settings().meta.clone().into_iter().filter(|_| consul.settings().deployment == Deployment::Standalone)
+    };
     let mut steps = Vec::new();
     for member in state.members.values() {
         let name = CatalogName::from(member.name.as_str());
@@ -233,7 +235,7 @@ fn member_sync_steps(consul: &Consul, state: &ReplicatedState, may_be_lost: bool
     let servers = CatalogName::from(CONSUL_SERVICE);
     let gone = state.catalog.instances(CONSUL_SERVICE).filter(|(node, id, _)| **id == servers && !is_member(node));
     // A standalone agent may have been renamed, as containers are on each start.
-    let renamed = state.members.values().next().filter(|_| consul.settings().is_standalone);
+    let renamed = state.members.values().next().filter(|_| consul.settings().deployment == Deployment::Standalone);
     for (node, ..) in gone {
         if let Some(member) = renamed {
             steps.extend(move_registrations_steps(state, node, &CatalogName::from(member.name.as_str())));

@@ -123,6 +123,26 @@ pub enum ScriptCheckPolicy {
     All,
 }
 
+/// The kind of process that serves the Consul API.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Deployment {
+    /// A node of a cluster that `hasup start` created. Only root changes its members and its ACL mode.
+    Node,
+    /// `hasup agent` as a single server that never has peers.
+    Standalone,
+    /// `hasup agent` as one of several servers.
+    Server,
+    /// `hasup agent` as a client agent, which forwards requests to the servers.
+    Client,
+}
+
+impl Deployment {
+    /// Returns whether the process is `hasup agent`, which takes its settings from Consul's configuration files.
+    pub fn is_agent(self) -> bool {
+        self != Self::Node
+    }
+}
+
 /// The settings of the Consul API on one node or standalone agent.
 #[derive(Debug, Clone)]
 pub struct ConsulSettings {
@@ -132,8 +152,8 @@ pub struct ConsulSettings {
     pub scripts: ScriptCheckPolicy,
     /// The minimum TTL of a session.
     pub session_ttl_min: Duration,
-    /// Whether this is a standalone agent and not a node of a hasup cluster. A `leave` request then stops it.
-    pub is_standalone: bool,
+    /// The kind of process that serves the API.
+    pub deployment: Deployment,
     /// The node's UUID, if one is configured.
     pub id: Option<String>,
     /// The node's metadata in the catalog.
@@ -155,7 +175,7 @@ impl Default for ConsulSettings {
             datacenter: "dc1".to_owned(),
             scripts: ScriptCheckPolicy::Off,
             session_ttl_min: Duration::from_secs(10),
-            is_standalone: false,
+            deployment: Deployment::Node,
             id: None,
             meta: BTreeMap::new(),
             dns: DnsSettings::default(),

@@ -389,7 +389,8 @@ async fn event_and_other_endpoints_match_consul() {
 #[tokio::test]
 async fn renamed_agent_keeps_its_services() {
     let (consul, _folder) =
-        start_consul_with(ConsulSettings { is_standalone: true, ..ConsulSettings::default() }).await;
+        start_consul_with(ConsulSettings { deployment: crate::Deployment::Standalone, ..ConsulSettings::default() })
+            .await;
     let web = "{\"Name\":\"web\",\"Check\":{\"TTL\":\"60s\",\"Status\":\"passing\"}}";
     assert_eq!(send_request(&consul, "PUT agent/service/register", web).await.0, "200");
     let expected = consul.store().state().members_index;

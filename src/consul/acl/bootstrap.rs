@@ -115,7 +115,7 @@ fn reset_index(settings: &ConsulSettings) -> Option<u64> {
 /// Handles `/v1/acl/bootstrap`: creates the first management token of a standalone agent. A cluster node refuses.
 pub(crate) async fn bootstrap(consul: &Consul, _: Request) -> Result<HttpReply, HttpError> {
     acl::require_acls_enabled(consul)?;
-    if !consul.settings().is_standalone {
+    if !consul.settings().deployment.is_agent() {
         return Err(HttpError::forbidden(
             "Permission denied: nothing was changed. Any user of the machine reaches this port, so root gets the first token: run \
              `hasup acl bootstrap`",

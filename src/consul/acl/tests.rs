@@ -19,8 +19,12 @@ const LIMITED_SECRET: &str = "aaaaaaaa-0000-0000-0000-00000000000a";
 /// Starts a standalone agent with ACLs enabled and a management token.
 async fn agent_with_acls(mode: AclMode) -> (Consul, tempfile::TempDir) {
     let acl = AclSettings { mode, management: Some(Secret::new(MANAGEMENT_SECRET)), ..AclSettings::default() };
-    let (consul, folder) =
-        start_consul_with(ConsulSettings { is_standalone: true, acl, ..ConsulSettings::default() }).await;
+    let (consul, folder) = start_consul_with(ConsulSettings {
+        deployment: crate::Deployment::Standalone,
+        acl,
+        ..ConsulSettings::default()
+    })
+    .await;
     consul.init_acls().await.unwrap();
     (consul, folder)
 }
@@ -256,8 +260,12 @@ async fn acl_endpoints_fail_while_acls_are_disabled() {
 #[tokio::test]
 async fn standalone_agent_bootstraps_only_once() {
     let acl = AclSettings { mode: AclMode::Allow, ..AclSettings::default() };
-    let (consul, folder) =
-        start_consul_with(ConsulSettings { is_standalone: true, acl, ..ConsulSettings::default() }).await;
+    let (consul, folder) = start_consul_with(ConsulSettings {
+        deployment: crate::Deployment::Standalone,
+        acl,
+        ..ConsulSettings::default()
+    })
+    .await;
     consul.init_acls().await.unwrap();
     assert_eq!(send_request(&consul, "GET acl/tokens", "").await, ("403i".to_owned(), "Permission denied".to_owned()));
     let (status, first) = send_with_token(&consul, "", "PUT acl/bootstrap", &json!(null)).await;
@@ -387,8 +395,12 @@ async fn permissions_are_rechecked_after_a_blocking_query() {
         enforces_key_list_policy: true,
         ..AclSettings::default()
     };
-    let (consul, _folder) =
-        start_consul_with(ConsulSettings { is_standalone: true, acl, ..ConsulSettings::default() }).await;
+    let (consul, _folder) = start_consul_with(ConsulSettings {
+        deployment: crate::Deployment::Standalone,
+        acl,
+        ..ConsulSettings::default()
+    })
+    .await;
     consul.init_acls().await.unwrap();
     send_with_token(&consul, MANAGEMENT_SECRET, "PUT agent/service/register", &json!({ "Name": "web" })).await;
     send_with_token(&consul, MANAGEMENT_SECRET, "PUT kv/a/b", &json!(1)).await;

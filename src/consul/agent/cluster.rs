@@ -187,7 +187,7 @@ pub(crate) async fn join(consul: &Consul, request: Request) -> Result<HttpReply,
 /// Handles `/v1/agent/leave`: stops a standalone agent. A cluster node refuses.
 pub(crate) async fn leave(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     require_agent_access(consul, &request, AccessLevel::Write).await?;
-    if !consul.settings().is_standalone {
+    if !consul.settings().deployment.is_agent() {
         return refuse_membership_change("To take this node out of the cluster, run `hasup leave`");
     }
     consul.inner.has_left.send_replace(true);

@@ -177,8 +177,12 @@ async fn each_operation_needs_access_to_new_and_replaced_records() {
     const OWN: &str = "aaaaaaaa-0000-0000-0000-00000000000a";
     const NEW: &str = "aaaaaaaa-0000-0000-0000-00000000000b";
     let acl = AclSettings { mode: AclMode::Deny, management: Some(Secret::new(ROOT)), ..AclSettings::default() };
-    let (consul, _folder) =
-        start_consul_with(ConsulSettings { is_standalone: true, acl, ..ConsulSettings::default() }).await;
+    let (consul, _folder) = start_consul_with(ConsulSettings {
+        deployment: crate::Deployment::Standalone,
+        acl,
+        ..ConsulSettings::default()
+    })
+    .await;
     consul.init_acls().await.unwrap();
     let by = async |token: &str, request: &str, body: Value| {
         let (status, told) = send_request(&consul, &format!("{request}?token={token}"), &body.to_string()).await;

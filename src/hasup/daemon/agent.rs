@@ -14,8 +14,8 @@ use hasup_base::sys::fs::{remove_durably, write_durably};
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::types::{NodeId, NodeName};
 use hasup_consul::{
-    AclSettings, CertificateFiles, Consul, ConsulListener, ConsulSettings, DefinitionLoader, DnsListener, DnsSettings,
-    ReloadingCertificates, ScriptCheckPolicy, TableSizeLimits, UnixSocketPermissions,
+    AclSettings, CertificateFiles, Consul, ConsulListener, ConsulSettings, DefinitionLoader, Deployment, DnsListener,
+    DnsSettings, ReloadingCertificates, ScriptCheckPolicy, TableSizeLimits, UnixSocketPermissions,
 };
 use hasup_ha::record::MemberKind;
 use hasup_store::raft::state_machine::StateMachine;
@@ -108,7 +108,7 @@ pub async fn run(options: AgentOptions, files: DefinitionLoader) -> anyhow::Resu
         datacenter: options.datacenter.clone(),
         scripts: options.scripts,
         session_ttl_min: options.session_ttl_min,
-        is_standalone: true,
+        deployment: Deployment::Standalone,
         id: options.id.clone(),
         meta: options.meta.clone(),
         dns: options.dns_settings.clone(),
