@@ -69,7 +69,7 @@ pub fn with_default_port(target: &str) -> String {
 
 /// Sets the socket options of a peer connection: `TCP_NODELAY`, and a user timeout and keepalive that detect a dead
 /// peer early.
-fn prepare_socket(stream: &TcpStream) -> io::Result<()> {
+pub(crate) fn prepare_socket(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let socket = socket2::SockRef::from(stream);
     socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;

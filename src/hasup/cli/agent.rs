@@ -17,7 +17,7 @@ use hasup_consul::{AgentDefinitions, ScriptCheckPolicy};
 use serde_json::{Map, Value};
 
 use super::CliError;
-use crate::daemon::agent::{AgentOptions, UNIX_SOCKET_PREFIX};
+use crate::daemon::agent::{AgentOptions, AgentRole, UNIX_SOCKET_PREFIX};
 
 /// Output of `hasup agent -help`.
 const HELP: &str =
@@ -405,7 +405,7 @@ fn build_agent_config(said: BTreeMap<String, Value>, host_name: &str) -> Result<
     }
     let node =
         taken.take_string("node_name")?.unwrap_or_else(|| host_name.split('.').next().unwrap_or_default().to_owned());
-    let node = node
+    let node: hasup_base::types::NodeName = node
         .to_ascii_lowercase()
         .parse()
         .map_err(|_| usage_error(format!("node_name = {node:?} is not valid: use a-z, 0-9, - and dots, like `db1`")))?;
@@ -456,6 +456,8 @@ fn build_agent_config(said: BTreeMap<String, Value>, host_name: &str) -> Result<
         return Err(usage_error(format!("node_id = {id:?} is not valid: use a UUID, as `uuidgen` prints it")));
     }
     let options = AgentOptions {
+        role: AgentRole::Standalone,
+        catalog_name: node.to_string(),
         acl: acl::take_acl_settings(&mut taken, &datacenter)?,
         id,
         meta: taken.take_string_map("node_meta")?,

@@ -1,0 +1,95 @@
+//! The validated settings of `hasup agent`.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use hasup_base::types::NodeName;
+use hasup_consul::{AclSettings, CertificateFiles, DnsSettings, ScriptCheckPolicy, UnixSocketPermissions};
+use hasup_net::lan::LanSecurity;
+
+/// The prefix that marks a listen address as the path of a Unix socket.
+pub const UNIX_SOCKET_PREFIX: &str = "unix://";
+
+/// The settings of `hasup agent`.
+#[derive(Debug, Clone)]
+pub struct AgentOptions {
+    pub role: AgentRole,
+    /// The name of a server among hasup's members. It is derived from `catalog_name`.
+    pub node: NodeName,
+    /// The node's name in Consul's catalog, exactly as Consul would spell it.
+    pub catalog_name: String,
+    pub datacenter: String,
+    /// The address that the agent advertises as its own.
+    pub bind: String,
+    /// The port for traffic between servers. A standalone agent only advertises it.
+    pub server_port: u16,
+    /// The HTTP listen addresses, each as `host:port` or as a [Unix socket](UNIX_SOCKET_PREFIX).
+    pub http: Vec<String>,
+    /// The HTTPS listen addresses, each as `host:port` or as a Unix socket.
+    pub https: Vec<String>,
+    /// The paths of the agent's HTTPS certificate, key and client CA, with its TLS settings.
+    pub certificates: Option<CertificateFiles>,
+    /// The owner, group and mode of the agent's Unix sockets.
+    pub socket_owner: UnixSocketPermissions,
+    /// The DNS listen addresses, each as `host:port`.
+    pub dns: Vec<String>,
+    pub dns_settings: DnsSettings,
+    /// The settings of Consul's access control lists.
+    pub acl: AclSettings,
+    /// The data directory, or `None` to keep all data in memory.
+    pub data_dir: Option<PathBuf>,
+    /// Which health checks may run scripts.
+    pub scripts: ScriptCheckPolicy,
+    /// The minimum TTL of a Consul session.
+    pub session_ttl_min: Duration,
+    /// The node's UUID, if one was configured.
+    pub id: Option<String>,
+    /// The key-value metadata of the node in the Consul catalog.
+    pub meta: BTreeMap<String, String>,
+    /// The file to write the process ID to.
+    pub pid_file: Option<PathBuf>,
+}
+
+/// The part that an agent plays in its datacenter.
+#[derive(Debug, Clone)]
+pub enum AgentRole {
+    /// A single server without peers or client agents.
+    Standalone,
+    /// One of the servers of a cluster.
+    Server(ClusterSettings),
+    /// A client agent.
+    Client(ClusterSettings),
+}
+
+/// The settings with which a server or client agent finds the servers and takes part in their cluster.
+#[derive(Debug, Clone)]
+pub struct ClusterSettings {
+    /// The address that the server and LAN ports listen on (`bind_addr`). It may be unspecified.
+    pub listen: IpAddr,
+    /// The Serf LAN port.
+    pub lan_port: u16,
+    /// The LAN ports of servers as `host:port`, from `retry_join` and `start_join`. Hosts may be names.
+    pub retry_join: Vec<String>,
+    /// The number of servers that form a new cluster, which is 1 with `bootstrap`. `None` if this agent only joins.
+    pub bootstrap_expect: Option<u16>,
+    pub security: LanSecurity,
+    /// Whether SIGTERM makes the agent leave the cluster (`leave_on_terminate`).
+    pub leaves_on_terminate: bool,
+    /// Whether SIGINT makes the agent leave the cluster (the opposite of `skip_leave_on_interrupt`).
+    pub leaves_on_interrupt: bool,
+    /// The `autopilot` settings under their names in Consul's API, such as `CleanupDeadServers`. As in Consul, they
+    /// apply only to a new cluster.
+    pub autopilot: serde_json::Map<String, serde_json::Value>,
+}
+
+impl AgentRole {
+    /// Returns the cluster settings of a server or client agent.
+    pub fn cluster(&self) -> Option<&ClusterSettings> {
+        match self {
+            Self::Standalone => None,
+            Self::Server(cluster) | Self::Client(cluster) => Some(cluster),
+        }
+    }
+}
