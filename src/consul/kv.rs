@@ -125,7 +125,7 @@ async fn get(consul: &Consul, request: &Request) -> Result<HttpReply, HttpError>
     let watch = WatchTarget::Key(key.clone());
     // A missing key has the index of the whole table.
     let has_changed = |state: &ReplicatedState, since: u64| match state.table.get(&key) {
-        Some(entry) => entry.modify_index > since,
+        Some(_) => state.table.key_index(&key) > since,
         None => state.table.index() > since,
     };
     let read = read::read_tables(consul, request, &watch, has_changed).await?;
@@ -142,7 +142,7 @@ async fn get(consul: &Consul, request: &Request) -> Result<HttpReply, HttpError>
     } else {
         HttpReply::json(&[KvEntryResponse::new(&key, entry, state.table.holder(&key))])
     };
-    Ok(read.with_query_headers(reply, entry.modify_index))
+    Ok(read.with_query_headers(reply, entry.modify_index.max(state.table.restored_at())))
 }
 
 fn may_read_key(rights: &Authorizer, key: &Bytes) -> bool {

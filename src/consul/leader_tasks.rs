@@ -86,6 +86,8 @@ struct LeaderTimers {
     lock_delays: BTreeMap<(Bytes, u64), Instant>,
     /// The ID and part count of the snapshot being restored, and when they last changed.
     staged: Option<((u128, usize), Instant)>,
+    /// The table index of the last snapshot restore that the timers have been restarted for.
+    restored_at: u64,
 }
 
 impl LeaderTimers {
@@ -103,6 +105,10 @@ impl LeaderTimers {
     /// and the next deadline.
     fn expiry_steps(&mut self, state: &ReplicatedState, now: Instant) -> (Vec<TransactionStep>, Option<Instant>) {
         let catalog = &state.catalog;
+        if std::mem::replace(&mut self.restored_at, state.table.restored_at()) != self.restored_at {
+            self.renewed.clear();
+            self.ending.clear();
+        }
         self.renewed.retain(|id, _| catalog.sessions.contains_key(id));
         self.ending.retain(|id| catalog.sessions.contains_key(id));
         self.lock_delays

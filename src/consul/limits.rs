@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use hasup_store::tables::{ReplicatedState, TransactionStep};
+use hasup_store::tables::{ReplicatedState, RestoredRecord, TransactionStep};
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
@@ -71,8 +71,15 @@ fn step_added_bytes(step: &TransactionStep) -> (usize, usize) {
         | TransactionStep::ExpectItem { .. }
         | TransactionStep::RemoveAccess { .. } => (0, 0),
         // Charge this step too, so that a snapshot cannot contain an unlimited number of them.
-        TransactionStep::Clear => (RECORD_OVERHEAD_BYTES, 0),
+        TransactionStep::Clear | TransactionStep::BeginRestore { .. } => (RECORD_OVERHEAD_BYTES, 0),
+        TransactionStep::Install { record } => restored_bytes(record),
     }
+}
+
+/// Returns the bytes that a record of a snapshot takes in the key-value table and in the catalog.
+pub(crate) fn restored_bytes(record: &RestoredRecord) -> (usize, usize) {
+    let bytes = record.bytes() + RECORD_OVERHEAD_BYTES;
+    if matches!(record, RestoredRecord::Key { .. }) { (bytes, 0) } else { (0, bytes) }
 }
 
 /// Returns the size of the catalog, including names and IDs: the [`max_added_kv_and_catalog_bytes`] of the steps

@@ -9,6 +9,7 @@ use crate::raft::consensus::RaftLogMark;
 use crate::raft::network::{RaftRequest, RaftResponse};
 use crate::raft::types::{Entry, LogId, SnapshotMeta, Vote};
 use crate::tables::command::{CommandReply, Proposal};
+use crate::tables::restore::RestoreIndexes;
 use crate::tables::snapshot::SnapshotSection;
 use crate::tables::snapshot::catalog::{AclSectionItem, CatalogSectionItem};
 use crate::tables::state::Versioned;
@@ -33,6 +34,7 @@ fn formats_are_unchanged() {
         .binary::<Vec<AclSectionItem>>("section access")
         .binary::<PlannedSwitchover>("section planned_switchover")
         .binary::<ClusterTimeouts>("section limits")
+        .binary::<RestoreIndexes>("section restore_indexes")
         .binary::<RaftRequest>("raft request")
         .binary::<RaftResponse>("raft response")
         .assert_unchanged();
@@ -52,6 +54,7 @@ fn texts_that_other_releases_depend_on_are_unchanged() {
         "postgres",
         "catalog",
         "access",
+        "restore_indexes",
         "vote",
         "committed",
         "purged",

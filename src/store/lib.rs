@@ -89,7 +89,7 @@ fn describe_conflict(current: u64) -> String {
 pub enum TransactionResult {
     /// All steps were applied.
     Done {
-        /// The Raft log index of the transaction.
+        /// The Raft log index of the transaction. The changed records have its [table index](ReplicatedState::table_index).
         index: u64,
         /// The keys and catalog items that the transaction read and, if requested, the keys that it wrote. `None` if
         /// the first response was lost and the results were too large to cache for the retry.
@@ -228,7 +228,7 @@ impl Store {
         self.inner.leader.read_index(leader, left).await
     }
 
-    /// Waits until the data selected by `watch` has changed after Raft log index `since`, or `limit` has passed.
+    /// Waits until the data selected by `watch` has changed after its index `since`, or `limit` has passed.
     /// Returns this node's tables.
     ///
     /// Waiting is cheap: a change wakes only the waiters that it affects, however many others there are.
@@ -406,13 +406,16 @@ async fn retry_on_conflict<T, E: From<WriteError>, W: Future<Output = Result<Com
     loop {
         let state = Arc::clone(&states.borrow().state);
         let (command, event, given) = change(&state)?;
+        let is_about_key = matches!(command, Command::Kv(_));
         let error = match write(command, event, deadline - Instant::now()).await {
             Ok(_) => return Ok(given),
             Err(error) => error,
         };
         let WriteError::Conflict { current } = error else { return Err(error.into()) };
         // Retrying is pointless until this node has applied the conflicting change.
-        let is_known = states.wait_for(|applied| applied.index >= current);
+        let is_known = states.wait_for(|applied| {
+            current <= if is_about_key { applied.state.table_index(applied.index) } else { applied.index }
+        });
         if timeout_at(deadline, is_known).await.is_err() || Instant::now() >= deadline {
             return Err(error.into());
         }

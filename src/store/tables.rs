@@ -16,6 +16,8 @@
 //!   duplicate is applied again, so a client that retries for that long needs compare-and-set.
 //! - All writes of Consul's clients use one command, a [`transaction`] of [steps](TransactionStep). Each step has Consul's
 //!   semantics; Consul's wording stays outside this module.
+//! - The indexes of keys and of the catalog equal the Raft log index until a Consul snapshot is restored, and may be
+//!   higher afterwards: see [`restore`].
 //! - Deletions leave tombstones, of which the newest [`kv::TOMBSTONES_KEPT`] are kept. A listing's index is at least
 //!   that of the oldest kept tombstone, which may wake a watcher spuriously but never misses a change.
 
@@ -30,6 +32,7 @@ pub mod exclusion;
 pub mod kv;
 pub mod recovery;
 pub mod releases;
+pub mod restore;
 pub mod sessions;
 pub mod snapshot;
 pub mod state;
@@ -43,6 +46,7 @@ pub use epoch::EndedEpoch;
 pub use exclusion::OverruledEpoch;
 pub use kv::{KvTable, KvTableEntry};
 pub use recovery::RecoverySurvivor;
+pub use restore::RestoredRecord;
 pub use sessions::{Session, SessionId};
 pub use state::{EVENTS_KEPT, EventId, REQUESTS_REMEMBERED, ReplicatedState, StoredEvent, Versioned};
 pub use transaction::{CatalogItem, CatalogItemRef, Found, TransactionFailure, TransactionStep};

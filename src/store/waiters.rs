@@ -74,22 +74,23 @@ impl WaiterRegistry {
 
     /// Wakes the affected waiters for each newly applied state, until the channel closes.
     pub(crate) async fn wake(&self, mut states: watch::Receiver<Arc<AppliedState>>) {
-        let mut seen = 0;
+        let (mut seen, mut seen_in_tables) = (0, 0);
         while states.changed().await.is_ok() {
             let applied = Arc::clone(&states.borrow_and_update());
-            self.0.lock().wake(&applied.state, seen);
-            seen = applied.index;
+            self.0.lock().wake(&applied.state, seen, seen_in_tables);
+            (seen, seen_in_tables) = (applied.index, applied.state.table_index(applied.index));
         }
     }
 }
 
 impl WaiterLists {
-    /// Wakes the waiters whose record or key changed after Raft log index `seen`.
-    fn wake(&self, state: &ReplicatedState, seen: u64) {
-        for (_, notify) in self.records.iter().filter(|(record, _)| state.changed_since(record, seen)) {
+    /// Wakes the waiters whose record or key changed after Raft log index `seen`, or table index `seen_in_tables`.
+    fn wake(&self, state: &ReplicatedState, seen: u64, seen_in_tables: u64) {
+        let since = |record: &WatchTarget| if record.has_table_indexes() { seen_in_tables } else { seen };
+        for (_, notify) in self.records.iter().filter(|(record, _)| state.changed_since(record, since(record))) {
             notify.notify_waiters();
         }
-        let Some(changes) = state.changed_keys(seen) else {
+        let Some(changes) = state.changed_keys(seen_in_tables) else {
             // The change list does not reach back that far, so each waiter has to check for itself.
             self.keys.values().chain(self.prefixes.values()).for_each(|notify| notify.notify_waiters());
             return;
@@ -121,8 +122,8 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::tables::state::tests::{TestLog, add_member_command};
-    use crate::tables::{Command, KvCommand};
+    use crate::tables::state::tests::TestLog;
+    use crate::tables::{Command, KvCommand, TransactionStep};
 
     fn put(key: &str) -> Command {
         Command::Kv(KvCommand::Put { key: key.into(), value: "v".into(), flags: 0, expected: None })
@@ -138,7 +139,7 @@ mod tests {
                 Command::Kv(KvCommand::DeletePrefix { prefix: "a".into() }),
                 vec![key("a/1"), key("a/2"), prefix(""), prefix("a/"), prefix("a/1")],
             ),
-            (add_member_command("n2", "b:1"), vec![WatchTarget::Members]),
+            (Command::set_goals(None, Default::default()), vec![WatchTarget::Goals]),
         ];
         let all = [
             key("a/1"),
@@ -150,16 +151,20 @@ mod tests {
             prefix("b"),
             WatchTarget::Members,
             WatchTarget::Goals,
+            WatchTarget::Catalog,
         ];
         let waiters = WaiterRegistry::default();
         let mut log = TestLog::new();
+        // The table indexes are then far ahead of the Raft log.
+        let steps = vec![TransactionStep::BeginRestore { last_index: 1 << 40 }];
+        log.propose(Command::Transact { steps, reads: false });
         log.propose(put("a/2"));
         for (command, expected) in cases {
             let entered: Vec<_> = all.iter().map(|watch| waiters.register(watch)).collect();
             let waiting: Vec<_> = entered.iter().map(|waiter| waiter.notified()).collect();
             let seen = log.index;
             log.propose(command);
-            waiters.0.lock().wake(&log.state, seen);
+            waiters.0.lock().wake(&log.state, seen, log.state.table_index(seen));
             for (watch, woken) in all.iter().zip(waiting) {
                 let is_woken = tokio::time::timeout(Duration::ZERO, woken).await.is_ok();
                 assert_eq!(is_woken, expected.contains(watch), "{watch:?} after entry {}", log.index);

@@ -18,6 +18,8 @@ pub struct AclTable {
     records: OrdMap<(CatalogName, CatalogName), Arc<CatalogRecord>>,
     /// The Raft log index of the last change of each kind, including removals.
     indexes: OrdMap<CatalogName, u64>,
+    /// The table index of the last snapshot restore, which counts as a change of every kind.
+    pub(super) restored_at: u64,
 }
 
 impl AclTable {
@@ -45,12 +47,12 @@ impl AclTable {
 
     /// Returns the Raft log index of the last change to records of `kind`, or 0 if there was none.
     pub fn index_of(&self, kind: &str) -> u64 {
-        self.indexes.get(kind).copied().unwrap_or(0)
+        self.indexes.get(kind).copied().unwrap_or(0).max(self.restored_at)
     }
 
     /// Returns the Raft log index of the last change to any ACL record, or 0 if there was none.
     pub fn index(&self) -> u64 {
-        self.indexes.values().copied().max().unwrap_or(0)
+        self.indexes.values().copied().fold(self.restored_at, u64::max)
     }
 
     /// Writes an ACL record and returns whether it changed.

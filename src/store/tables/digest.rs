@@ -130,6 +130,10 @@ pub fn compute_state_digest(state: &ReplicatedState) -> StateDigest {
         out.bytes(key).bytes(&session.0.to_le_bytes());
     });
     out.catalog(&state.catalog);
+    // Releases that lack these fields cannot be members once they are set, so the version stays the same.
+    if state.table.restored_at() > 0 {
+        out.numbers(&[state.index_offset, state.table.restored_at()]);
+    }
     out.finish()
 }
 

@@ -60,6 +60,8 @@ pub struct KvTable {
     index: u64,
     /// The session that holds each locked key.
     holders: OrdMap<Bytes, SessionId>,
+    /// The table index of the last snapshot restore, or 0 if there was none. Since 0.13.0.
+    restored_at: u64,
     /// The locked keys, indexed by session.
     held: OrdSet<(SessionId, Bytes)>,
     /// The approximate memory usage of the entries, in bytes.
@@ -132,11 +134,16 @@ impl KvTable {
         self.index
     }
 
-    /// Returns the Raft log index of the last change to `key`, including its deletion. For a key without an entry or
-    /// tombstone, returns the index up to which tombstones have been discarded.
+    /// Returns the table index of the last snapshot restore, or 0 if there was none.
+    pub fn restored_at(&self) -> u64 {
+        self.restored_at
+    }
+
+    /// Returns the index of the last change to `key`, including its deletion and a snapshot restore. For a key without
+    /// an entry or tombstone, returns the index up to which tombstones have been discarded.
     pub fn key_index(&self, key: &[u8]) -> u64 {
         match self.entries.get(key) {
-            Some(entry) => entry.modify_index,
+            Some(entry) => entry.modify_index.max(self.restored_at),
             None => self.deleted_at(key).max(self.floor),
         }
     }
@@ -288,11 +295,31 @@ impl KvTable {
         }
     }
 
+    /// Returns whether `expected` is the modify index of `key`, or 0 for a missing key. For a restored key, the index of
+    /// the restore matches too, because some clients use the index of the response for compare-and-set.
+    pub(super) fn is_unchanged_since(&self, key: &[u8], expected: u64) -> bool {
+        match self.get(key) {
+            Some(entry) => expected == entry.modify_index || expected == entry.modify_index.max(self.restored_at),
+            None => expected == 0,
+        }
+    }
+
+    /// Returns a table with only hasup's own keys, in which every key counts as changed at `index`.
+    pub(super) fn cleared_for_restore(&self, index: u64) -> Self {
+        let mut table = Self { floor: index, index, restored_at: index, ..Self::default() };
+        self.list(RESERVED_PREFIX).for_each(|(key, entry)| table.insert_entry(key.clone(), entry.clone()));
+        table
+    }
+
+    pub(super) fn set_restored_at(&mut self, index: u64) {
+        self.restored_at = index;
+    }
+
     /// Returns a conflict reply if the modify index of `key` differs from `expected`, or `None` if the condition holds.
     pub(super) fn conflict(&self, key: &[u8], expected: Option<u64>) -> Option<CommandReply> {
         let current = self.get(key).map_or(0, |entry| entry.modify_index);
         let is_heeded = !Mutations::of_this_process().is_active(Mutation::IgnoreExpected);
-        (expected? != current && is_heeded).then_some(CommandReply::Conflict { current })
+        (!self.is_unchanged_since(key, expected?) && is_heeded).then_some(CommandReply::Conflict { current })
     }
 
     pub(super) fn indexes(&self) -> KvTableIndexes {

@@ -27,6 +27,9 @@ const PAUSE_RELEASE: [u32; 3] = [0, 9, 0];
 /// The first release that supports [`ReplicatedState::overruled`] and [`ReplicatedState::shut_out`].
 const EXCLUSION_RELEASE: [u32; 3] = [0, 11, 0];
 
+/// The first release that restores a Consul snapshot with its original indexes.
+const INDEXED_RESTORE_RELEASE: [u32; 3] = [0, 13, 0];
+
 /// Returns whether every member runs hasup `release` or later. An older release drops unknown fields from the
 /// records that it stores, so a field must keep its default until all members support it.
 pub fn all_members_run_at_least(state: &ReplicatedState, release: [u32; 3]) -> bool {
@@ -64,6 +67,11 @@ pub fn supports_epoch_overruling_and_rejoin_bans(state: &ReplicatedState) -> boo
     all_members_run_at_least(state, EXCLUSION_RELEASE)
 }
 
+/// Returns whether all members can restore a Consul snapshot with its original indexes.
+pub fn supports_indexed_restore(state: &ReplicatedState) -> bool {
+    all_members_run_at_least(state, INDEXED_RESTORE_RELEASE)
+}
+
 /// Returns the members whose release does not support pausing. While there are any, no pause may be written,
 /// because they would ignore it.
 pub fn members_without_pause_support(state: &ReplicatedState) -> Vec<&Member> {
@@ -79,7 +87,10 @@ pub(super) fn check_member_can_read_state(state: &ReplicatedState, member: &Memb
     let needs_access = !state.catalog.access.is_unused() && !member.runs_at_least(ACL_RELEASE);
     let has_exclusions = !state.overruled.is_empty() || !state.shut_out.is_empty();
     let needs_exclusion = has_exclusions && !member.runs_at_least(EXCLUSION_RELEASE);
-    if needs_format_2 || needs_postgres || needs_catalog || needs_pause || needs_access || needs_exclusion {
+    let needs_restore = state.table.restored_at() > 0 && !member.runs_at_least(INDEXED_RESTORE_RELEASE);
+    let needs =
+        [needs_format_2, needs_postgres, needs_catalog, needs_pause, needs_access, needs_exclusion, needs_restore];
+    if needs.contains(&true) {
         return Err(CommandRejection::TooOld { name: member.name.clone(), version: member.version.clone() });
     }
     Ok(())

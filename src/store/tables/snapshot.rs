@@ -26,6 +26,7 @@ use super::command::CommandReply;
 use super::epoch::EndedEpoch;
 use super::exclusion::OverruledEpoch;
 use super::kv::{KvTableEntry, KvTableIndexes, Tombstone};
+use super::restore::RestoreIndexes;
 use super::state::{ReplicatedState, StoredEvent, Versioned};
 use super::watch::RecentKeyChanges;
 use super::{Bytes, releases};
@@ -124,6 +125,8 @@ const PLANNED_SWITCHOVER_SECTION: &str = "planned_switchover";
 const LIMITS_SECTION: &str = "limits";
 /// The snapshot section with the cluster-wide PostgreSQL settings. Absent if they were never changed.
 const POSTGRES_SECTION: &str = "postgres";
+/// The snapshot section with the offset of the table indexes. Absent if no Consul snapshot was ever restored.
+const RESTORE_SECTION: &str = "restore_indexes";
 
 impl NamedSection {
     fn former_members(codec: EncodingFormat, names: &[(NodeId, NodeName)]) -> Self {
@@ -163,6 +166,12 @@ impl NamedSection {
         Self { name: POSTGRES_SECTION.to_owned(), format: 1, since: "0.4.0".to_owned(), is_needed: true, body }
     }
 
+    fn restore_indexes(codec: EncodingFormat, state: &ReplicatedState) -> Self {
+        let body =
+            encode_as(codec, &RestoreIndexes { offset: state.index_offset, restored_at: state.table.restored_at() });
+        Self { name: RESTORE_SECTION.to_owned(), format: 1, since: "0.13.0".to_owned(), is_needed: true, body }
+    }
+
     /// Restores this section into `state`. Skips an unknown section if it is optional, and fails if it is required.
     fn restore(self, state: &mut ReplicatedState) -> Result<(), SnapshotError> {
         match (self.name.as_str(), self.format) {
@@ -183,6 +192,11 @@ impl NamedSection {
             }
             (LIMITS_SECTION, 1) => Arc::make_mut(&mut state.options.value).limits = decode(&self.body)?,
             (POSTGRES_SECTION, 1) => state.postgres = decode(&self.body)?,
+            (RESTORE_SECTION, 1) => {
+                let RestoreIndexes { offset, restored_at } = decode(&self.body)?;
+                (state.index_offset, state.catalog.access.restored_at) = (offset, restored_at);
+                state.table.set_restored_at(restored_at);
+            }
             (catalog::CATALOG_SECTION, 1) => catalog::restore(state, &self.body)?,
             (catalog::ACL_SECTION, 1) => catalog::restore_acls(state, &self.body)?,
             _ if !self.is_needed => {}
@@ -244,6 +258,9 @@ pub fn write(state: &ReplicatedState, label: &[u8], out: impl Write) -> io::Resu
     }
     if state.postgres.index > 0 {
         out.write_frame(&SnapshotSection::Named(NamedSection::postgres(codec, &state.postgres)))?;
+    }
+    if state.table.restored_at() > 0 {
+        out.write_frame(&SnapshotSection::Named(NamedSection::restore_indexes(codec, state)))?;
     }
     out.write_frames(state.members.values().cloned(), SnapshotSection::Members)?;
     let former = state.former_members.iter().map(|(id, name)| (*id, name.clone()));

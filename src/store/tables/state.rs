@@ -135,6 +135,8 @@ pub struct ReplicatedState {
     /// The timestamp of the newest command, in milliseconds since the Unix epoch. Not monotonic: an earlier proposer's
     /// clock may have been ahead, even by years.
     pub clock_ms: u64,
+    /// The difference between table indexes and Raft log indexes. Since 0.13.0.
+    pub(super) index_offset: u64,
     pub(super) replies: OrdMap<u128, CommandReply>,
     pub(super) requests: Vector<u128>,
     pub(super) changes: RecentKeyChanges,
@@ -167,6 +169,12 @@ impl ReplicatedState {
         }
         self.cache_reply(proposal.request_id, reply.to_cached_reply());
         reply
+    }
+
+    /// Returns the index that keys and the catalog get from the Raft log entry `log_index`, given the restores so far.
+    /// See [`restore`](super::restore).
+    pub fn table_index(&self, log_index: u64) -> u64 {
+        log_index.saturating_add(self.index_offset)
     }
 
     /// Returns the member called `name`.
@@ -204,7 +212,7 @@ impl ReplicatedState {
     fn apply_command(&mut self, index: u64, command: &Command) -> Result<CommandReply, NotApplied> {
         match command {
             Command::Kv(command) => {
-                let before = self.table.index();
+                let (before, index) = (self.table.index(), self.table_index(index));
                 let reply = self.table.apply(index, command);
                 if self.table.index() != before {
                     self.changes.record_command(index, command);
@@ -312,7 +320,7 @@ impl ReplicatedState {
         }
         let was = self.assignment.as_ref().map(|old| (old.node, old.opened));
         if was != Some((assignment.node, assignment.opened)) && releases::supports_transactions(self) {
-            self.catalog.record_role_change(index);
+            self.catalog.record_role_change(self.table_index(index));
         }
         self.replace_assignment(index, assignment.clone());
         Ok(())
@@ -325,6 +333,7 @@ impl ReplicatedState {
 
     /// Copies the assignment into hasup's reserved keys, for key-value clients.
     fn mirror_assignment(&mut self, index: u64) {
+        let index = self.table_index(index);
         let Some(assignment) = &self.assignment else { return };
         let Some(member) = self.members.get(&assignment.node) else { return };
         let json = serde_json::to_vec(assignment.value.as_ref())
@@ -454,8 +463,8 @@ impl ReplicatedState {
         self.ended_epochs.iter().find(|ended| ended.generation == generation).copied()
     }
 
-    /// Returns the Raft log index of the last change to the data selected by `watch`, including deletions. The result
-    /// never decreases.
+    /// Returns the index of the last change to the data selected by `watch`, including deletions: a table index for keys
+    /// and the catalog, otherwise a Raft log index. The result never decreases.
     ///
     /// For a prefix, this reads every key under it. Use [`changed_since`](Self::changed_since) to decide whether to
     /// wake a waiter.
@@ -472,7 +481,7 @@ impl ReplicatedState {
         }
     }
 
-    /// Returns whether the data selected by `watch` changed after Raft log index `since`. The cost depends on the
+    /// Returns whether the data selected by `watch` changed after its index `since`. The cost depends on the
     /// number of changes since then, not on the number of keys.
     pub fn changed_since(&self, watch: &WatchTarget, since: u64) -> bool {
         match watch {
@@ -485,7 +494,7 @@ impl ReplicatedState {
         }
     }
 
-    /// Returns the keys that changed after Raft log index `since`, each with a flag that is set if it is a deleted
+    /// Returns the keys that changed after table index `since`, each with a flag that is set if it is a deleted
     /// prefix. Returns `None` if the list of recent changes does not reach back that far.
     pub fn changed_keys(&self, since: u64) -> Option<impl Iterator<Item = (&Bytes, bool)>> {
         self.changes.keys_changed_since(since)

@@ -8,9 +8,10 @@ use serde::{Deserialize, Serialize};
 
 pub use self::items::{CatalogItem, CatalogItemRef};
 use super::Bytes;
-use super::catalog::{Catalog, CatalogName, CheckUpdate, Health};
+use super::catalog::{Catalog, CatalogName, CatalogRecord, CheckUpdate, Health, StoredCheck, StoredService};
 use super::command::{CommandRejection, CommandReply};
 use super::kv::{KvTable, KvTableEntry, RESERVED_PREFIX, check_key, check_value, reserved_key_rejection};
+use super::restore::{RestoredRecord, SNAPSHOT_INDEX_MAX};
 use super::sessions::{LockDelay, Session, SessionId};
 use super::state::ReplicatedState;
 
@@ -166,6 +167,14 @@ pub enum TransactionStep {
         /// The expected modify index, or 0 if the item must not exist.
         index: u64,
     },
+    /// Like [`Self::Clear`], and raises the table index of this transaction and of all later entries above
+    /// `last_index`. Since 0.13.0.
+    BeginRestore {
+        /// The highest index in the Consul snapshot.
+        last_index: u64,
+    },
+    /// Restores a record of a Consul snapshot with its original indexes, after [`Self::BeginRestore`]. Since 0.13.0.
+    Install { record: RestoredRecord },
 }
 
 impl TransactionStep {
@@ -202,7 +211,8 @@ impl TransactionStep {
             Self::PutAccess { kind, id, body } => kind.len() + id.len() + body.len(),
             Self::RemoveAccess { kind, id } => kind.len() + id.len(),
             Self::GetItem { item } | Self::ExpectItem { item, .. } => item.bytes(),
-            Self::EndSession { .. } | Self::Clear | Self::ExpectAccess { .. } => 0,
+            Self::Install { record } => record.bytes(),
+            Self::EndSession { .. } | Self::Clear | Self::ExpectAccess { .. } | Self::BeginRestore { .. } => 0,
         }
     }
 }
@@ -297,19 +307,21 @@ fn try_steps(
 
 /// Applies `steps` atomically at Raft log index `index`.
 pub(super) fn apply(state: &mut ReplicatedState, index: u64, steps: &[TransactionStep], reads: bool) -> CommandReply {
-    let draft = match build_draft(state, index, steps, reads) {
+    let draft = match build_draft(state, state.table_index(index), steps, reads) {
         Ok(draft) => draft,
         Err(failures) => return CommandReply::Failed { failures },
     };
     (state.table, state.catalog) = (draft.table, draft.catalog);
+    state.index_offset = draft.index - index;
     for (key, whole_prefix) in draft.changed {
-        state.changes.record_change(index, key, whole_prefix);
+        state.changes.record_change(draft.index, key, whole_prefix);
     }
     CommandReply::Done { index, found: Some(draft.found) }
 }
 
 /// A working copy of the tables during a transaction. It replaces the state if every step succeeds.
 struct TransactionDraft {
+    /// The table index of the transaction.
     index: u64,
     table: KvTable,
     catalog: Catalog,
@@ -356,7 +368,7 @@ impl TransactionDraft {
                 check_key(key).map_err(TransactionFailure::Refused)?;
                 let Some(entry) = self.table.get(key) else { return Ok(()) };
                 let current = entry.modify_index;
-                if expected.is_some_and(|expected| expected != current) {
+                if expected.is_some_and(|expected| !self.table.is_unchanged_since(key, expected)) {
                     return Err(TransactionFailure::Stale { current });
                 }
                 self.table.delete(self.index, key);
@@ -374,7 +386,7 @@ impl TransactionDraft {
             }
             TransactionStep::ExpectIndex { key, index } => {
                 let current = self.table.get(key).ok_or(TransactionFailure::Absent)?.modify_index;
-                if current != *index {
+                if !self.table.is_unchanged_since(key, *index) {
                     return Err(TransactionFailure::Stale { current });
                 }
                 self.add_result(key);
@@ -437,6 +449,94 @@ impl TransactionDraft {
             TransactionStep::Restore { key, value, flags, lock_index, holder } => {
                 self.validate_key_value(key, value)?;
                 self.write(key, value, *flags, *lock_index, *holder);
+            }
+            TransactionStep::BeginRestore { last_index } => self.begin_restore(*last_index)?,
+            TransactionStep::Install { record } => self.install(record)?,
+        }
+        Ok(())
+    }
+
+    fn begin_restore(&mut self, last_index: u64) -> Result<(), TransactionFailure> {
+        if last_index > SNAPSHOT_INDEX_MAX {
+            return Err(TransactionFailure::Stale { current: self.index });
+        }
+        self.index = self.index.max(last_index + 1);
+        self.table = self.table.cleared_for_restore(self.index);
+        self.catalog = self.catalog.cleared(self.index);
+        self.catalog.record_role_change(self.index);
+        self.catalog.access.restored_at = self.index;
+        self.changed.push((Bytes::default(), true));
+        Ok(())
+    }
+
+    /// Returns the index that a restored record gets. It must not lie in the future, or a later write would lower it.
+    fn restored_index(&self, original: u64) -> Result<u64, TransactionFailure> {
+        match original {
+            0 => Ok(self.index),
+            index if index < self.index => Ok(index),
+            _ => Err(TransactionFailure::Stale { current: self.index }),
+        }
+    }
+
+    fn restored_record(&self, record: &CatalogRecord) -> Result<CatalogRecord, TransactionFailure> {
+        Ok(CatalogRecord {
+            body: record.body.clone(),
+            create_index: self.restored_index(record.create_index)?,
+            modify_index: self.restored_index(record.modify_index)?,
+        })
+    }
+
+    fn install(&mut self, record: &RestoredRecord) -> Result<(), TransactionFailure> {
+        match record {
+            RestoredRecord::Node { name, record } => {
+                self.catalog.nodes.insert(name.clone(), Arc::new(self.restored_record(record)?));
+            }
+            RestoredRecord::Service { node, id, service } => {
+                self.require_node(node)?;
+                let service =
+                    StoredService { name: service.name.clone(), record: self.restored_record(&service.record)? };
+                self.catalog.names.insert(service.name.clone(), self.index);
+                self.catalog.restore_service(node.clone(), id.clone(), service);
+            }
+            RestoredRecord::Check { node, id, check } => {
+                self.require_node(node)?;
+                if check
+                    .service
+                    .as_ref()
+                    .is_some_and(|id| !self.catalog.services.contains_key(&(node.clone(), id.clone())))
+                {
+                    return Err(TransactionFailure::NoService);
+                }
+                let check = StoredCheck { record: self.restored_record(&check.record)?, ..check.clone() };
+                self.catalog.checks.insert((node.clone(), id.clone()), Arc::new(check));
+            }
+            RestoredRecord::Session { id, session } => {
+                self.require_node(&session.node)?;
+                let is_missing =
+                    |id: &&CatalogName| !self.catalog.checks.contains_key(&(session.node.clone(), (*id).clone()));
+                if let Some(id) = session.checks.iter().find(is_missing) {
+                    return Err(TransactionFailure::NoCheck { id: id.clone() });
+                }
+                let create_index = self.restored_index(session.create_index)?;
+                self.catalog.sessions.insert(*id, Arc::new(Session { create_index, ..session.clone() }));
+            }
+            RestoredRecord::Key { key, entry, holder } => {
+                self.validate_key_value(key, &entry.value)?;
+                if holder.is_some_and(|holder| !self.catalog.sessions.contains_key(&holder)) {
+                    return Err(TransactionFailure::NoSession);
+                }
+                let create_index = self.restored_index(entry.create_index)?;
+                let modify_index = self.restored_index(entry.modify_index)?;
+                self.table.restore_entry(key.clone(), KvTableEntry { create_index, modify_index, ..entry.clone() });
+                self.table.set_lock_holder(key, *holder);
+            }
+            RestoredRecord::Access { kind, id, record } => {
+                let record = self.restored_record(record)?;
+                self.catalog.access.restore_record(kind.clone(), id.clone(), record);
+                self.catalog.access.restore_index(kind.clone(), self.index);
+            }
+            RestoredRecord::LockDelay { key, for_ms } => {
+                self.catalog.lock_delays.insert(key.clone(), LockDelay { for_ms: *for_ms, since: self.index });
             }
         }
         Ok(())

@@ -30,6 +30,16 @@ pub enum WatchTarget {
     Catalog,
 }
 
+impl WatchTarget {
+    /// Returns whether changes of the target have table indexes rather than Raft log indexes.
+    pub fn has_table_indexes(&self) -> bool {
+        match self {
+            Self::Key(_) | Self::Prefix(_) | Self::Catalog => true,
+            Self::Assignment | Self::Members | Self::Options | Self::Goals | Self::Events => false,
+        }
+    }
+}
+
 /// A bounded list of the most recent key changes. It is not part of the replicated state: it starts empty after loading
 /// a snapshot.
 #[derive(Debug, Clone, Default)]

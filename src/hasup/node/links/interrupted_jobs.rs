@@ -213,7 +213,7 @@ async fn mark_job_record(
             return;
         }
         // The write succeeded, lost a race or has an unknown outcome. The record itself shows which.
-        store.wait(&WatchTarget::Key(key.clone()), entry.modify_index, APPLY_TIMEOUT).await;
+        store.wait(&WatchTarget::Key(key.clone()), state.table.key_index(&key), APPLY_TIMEOUT).await;
     }
 }
 
