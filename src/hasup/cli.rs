@@ -168,6 +168,7 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
         Command::Agent(_) => Ok(ExitCode::SUCCESS),
         // This is reached only if hasup's own flags precede `consul`. `main` handles the other cases.
         Command::Consul(passed) => Ok(ExitCode::from(hasup_consul_cli::run(&passed.words).await)),
+        Command::Migrate { command } => commands::migrate::run(command, out).await,
         Command::Manual { page } => commands::manual::run(page.as_deref(), out),
         Command::Completions { shell } => {
             out.write_bytes(&commands::completions::completions(*shell))?;

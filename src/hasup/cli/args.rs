@@ -9,6 +9,7 @@ use clap_complete::Shell;
 
 use super::commands::acl::AclFlags;
 use super::commands::manual;
+use super::commands::migrate::MigrateCommand;
 use super::commands::salvage::SalvageCommand;
 use super::commands::token::TokenCommand;
 use super::commands::why::{LogsFlags, WhyFlags};
@@ -340,6 +341,12 @@ pub enum Command {
         /// diverged rows are kept for `hasup salvage`
         #[arg(long, value_name = "NODE")]
         from: Option<String>,
+    },
+    /// Move an existing Consul datacenter to hasup
+    Migrate {
+        /// The system to move from.
+        #[command(subcommand)]
+        command: MigrateCommand,
     },
     /// Stop this node and delete its data and database
     ///

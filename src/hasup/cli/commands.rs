@@ -13,6 +13,7 @@ pub(crate) mod kept_database;
 pub(crate) mod kv;
 pub(crate) mod leave;
 pub(crate) mod manual;
+pub(crate) mod migrate;
 pub(crate) mod moved;
 pub(crate) mod readiness;
 pub(crate) mod rebuild;

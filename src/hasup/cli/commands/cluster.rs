@@ -167,6 +167,7 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
         | Command::Chaos(_)
         | Command::Kv { .. }
         | Command::Manual { .. }
+        | Command::Migrate { .. }
         | Command::Completions { .. }
         | Command::ManPages { .. }
         | Command::Agent(_)
