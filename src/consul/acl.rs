@@ -11,6 +11,7 @@
 //! Deliberately absent: auth methods and replication from another datacenter. Reads of them return what a Consul
 //! without any would.
 
+mod agent_tokens;
 mod authorizer;
 mod bootstrap;
 mod links;
@@ -25,6 +26,7 @@ mod tokens;
 use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use hasup_base::config::Secret;
 use hasup_store::tables::acl::AclTable;
@@ -34,6 +36,8 @@ use hyper::StatusCode;
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
+use self::agent_tokens::AgentTokens;
+pub(crate) use self::agent_tokens::{AgentTokenKind, agent_token, replace_configured_tokens, set_agent_token};
 pub(crate) use self::authorizer::{Authorizer, DefaultAccess, permission_denied};
 pub(crate) use self::bootstrap::{bootstrap, create_builtin_acl_records, store_acl_mode_and_bootstrap};
 pub(crate) use self::policies::{
@@ -67,7 +71,7 @@ const EXPIRED_TOKEN_BATCH_SIZE: usize = 1000;
 const MAX_CAS_ATTEMPTS: usize = 8;
 
 /// ACL settings from a standalone agent's configuration. In a cluster, root sets the mode with `hasup acl`.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone)]
 pub struct AclSettings {
     /// Whether ACLs are enabled, and the default policy.
     pub mode: AclMode,
@@ -83,14 +87,64 @@ pub struct AclSettings {
     pub recovery: Option<Secret>,
     /// The file in which the owner of the data directory can write the reset index to allow another bootstrap.
     pub reset_file: Option<PathBuf>,
+    /// The token with which a client agent registers its node.
+    pub agent_token: Option<Secret>,
+    /// The token with which a client agent registers the services and checks in its configuration files.
+    pub config_file_registration_token: Option<Secret>,
+    /// The file that keeps the tokens set through `/v1/agent/token/` across restarts, in the format of Consul's
+    /// `acl-tokens.json`. If `None`, they are kept only in memory.
+    pub token_file: Option<PathBuf>,
+    /// What a client agent does with a token while no server can resolve it.
+    pub down_policy: AclDownPolicy,
+    /// How long a client agent caches the permissions of a token.
+    pub token_ttl: Duration,
 }
 
-/// A node's in-memory ACL state: the token cache and the default token set at run time.
-#[derive(Debug, Default)]
+impl Default for AclSettings {
+    fn default() -> Self {
+        Self {
+            mode: AclMode::Off,
+            enforces_key_list_policy: false,
+            management: None,
+            default_token: None,
+            dns_token: None,
+            recovery: None,
+            reset_file: None,
+            agent_token: None,
+            config_file_registration_token: None,
+            token_file: None,
+            down_policy: AclDownPolicy::default(),
+            token_ttl: Duration::from_secs(30),
+        }
+    }
+}
+
+/// Consul's `acl.down_policy`: how a client agent treats a token while no server can resolve it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum AclDownPolicy {
+    /// Everything is allowed, except access to ACL records.
+    Allow,
+    /// Everything is denied.
+    Deny,
+    /// Cached permissions stay valid beyond their TTL, and other tokens are denied.
+    #[default]
+    ExtendCache,
+    /// As [`Self::ExtendCache`], and requests do not wait while expired permissions are refreshed.
+    AsyncCache,
+}
+
+/// A node's in-memory ACL state: the token cache and the agent's own tokens.
+#[derive(Debug)]
 pub(crate) struct AclState {
     token_cache: Mutex<Arc<TokenCache>>,
-    /// The default token that a client has set through the agent API since startup.
-    default_token: Mutex<Option<Secret>>,
+    agent_tokens: AgentTokens,
+}
+
+impl AclState {
+    /// Creates the state, with the agent tokens from `settings` and from its token file.
+    pub(crate) fn new(settings: &AclSettings) -> Self {
+        Self { token_cache: Mutex::default(), agent_tokens: AgentTokens::load(settings) }
+    }
 }
 
 /// The ACL tokens at one Raft log index. They are looked up by the hash of their secret, so that timing reveals nothing
@@ -169,9 +223,7 @@ fn token_cache(consul: &Consul, state: &ReplicatedState) -> Arc<TokenCache> {
 
 /// Returns the token that applies to `request`: its own, or else the default token.
 fn effective_token(consul: &Consul, request: &Request) -> Option<Secret> {
-    let own = request.token.clone();
-    own.or_else(|| consul.inner.guard.default_token.lock().clone())
-        .or_else(|| consul.settings().acl.default_token.clone())
+    request.token.clone().or_else(|| agent_token(consul, AgentTokenKind::Default))
 }
 
 /// Resolves the permissions of the request's token against the tables in `state`.
@@ -205,7 +257,7 @@ fn authorizer_for_secret(
         "" => known.anonymous.and_then(|hash| known.holders.get(&hash)),
         secret => {
             let is_recovery = |own: &&Secret| blake3::hash(own.expose().as_bytes()) == blake3::hash(secret.as_bytes());
-            if consul.settings().acl.recovery.as_ref().filter(is_recovery).is_some() {
+            if agent_token(consul, AgentTokenKind::Recovery).as_ref().filter(is_recovery).is_some() {
                 return Ok(Arc::new(recovery_authorizer(consul.settings())));
             }
             Some(known.find_token(secret).ok_or_else(acl_not_found)?)
@@ -270,9 +322,7 @@ pub(crate) async fn budget_class(consul: &Consul, request: &Request) -> BudgetCl
 
 /// Returns the permissions of DNS queries, which carry no token.
 pub(crate) fn dns_authorizer(consul: &Consul, state: &ReplicatedState) -> Arc<Authorizer> {
-    let default =
-        consul.inner.guard.default_token.lock().clone().or_else(|| consul.settings().acl.default_token.clone());
-    let default = consul.settings().acl.dns_token.clone().or(default);
+    let default = agent_token(consul, AgentTokenKind::Dns).or_else(|| agent_token(consul, AgentTokenKind::Default));
     // An expired default token is treated as absent.
     let rights =
         authorizer_for_secret(consul, state, default.as_ref()).or_else(|_| authorizer_for_secret(consul, state, None));
@@ -405,30 +455,6 @@ pub(crate) async fn reject_unsupported_acl_endpoint(consul: &Consul, request: Re
             "nothing was changed: hasup supports tokens, policies and roles, but no auth methods",
         )),
     }
-}
-
-/// Handles `/v1/agent/token/`: sets this node's default token until it restarts.
-pub(crate) async fn set_agent_token(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
-    require_acls_enabled(consul)?;
-    authorizer(consul, &request).await?.require(AccessLevel::Write, AclResource::Agent, &consul.settings().node)?;
-    let token = request.decode(|fields| fields.string("Token"))?;
-    match request.name().as_str() {
-        "default" | "acl_token" => {
-            *consul.inner.guard.default_token.lock() =
-                Some(Secret::new(token)).filter(|token| !token.expose().is_empty());
-        }
-        // hasup's own operations need none of these tokens.
-        "agent"
-        | "config_file_service_registration"
-        | "acl_agent_token"
-        | "agent_master"
-        | "agent_recovery"
-        | "acl_agent_master_token"
-        | "replication"
-        | "acl_replication_token" => {}
-        other => return Err(HttpError::not_found(format!("Token {} is unknown", crate::go::quoted(other)))),
-    }
-    Ok(HttpReply::empty())
 }
 
 /// Converts a list of strings to a JSON array, or to `null` if it is empty.

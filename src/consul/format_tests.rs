@@ -2,7 +2,7 @@
 
 use format_pins::{FormatPins, assert_literals_unchanged};
 
-use crate::acl::records::{AclMode, AclPolicy, AclRole, AclToken};
+use crate::acl::records::{AclAuthMethod, AclBindingRule, AclMode, AclPolicy, AclRole, AclToken};
 use crate::autopilot::AutopilotConfig;
 use crate::leader_tasks::{LeaderTaskRequest, LeaderTaskResponse};
 use crate::records::{CheckRecord, EventRecord, NodeRecord, ServiceRecord, SessionRecord};
@@ -21,6 +21,8 @@ fn formats_are_unchanged() {
         .json::<AclToken>("ACL token")
         .json::<AclRole>("ACL role")
         .json::<AclPolicy>("ACL policy")
+        .json::<AclAuthMethod>("ACL auth method")
+        .json::<AclBindingRule>("ACL binding rule")
         .json::<AutopilotConfig>("autopilot")
         .assert_unchanged();
 }

@@ -83,7 +83,7 @@ use serde_json::Value;
 use tokio::sync::{Semaphore, watch};
 
 use self::acl::AclState;
-pub use self::acl::{AclMode, AclSettings};
+pub use self::acl::{AclDownPolicy, AclMode, AclSettings};
 use self::budget::HttpBudget;
 pub use self::certificates::{
     CertificateFiles, ReloadingCertificates, TlsVersionAndCiphers, explain_certificate_error,
@@ -252,7 +252,8 @@ impl Consul {
         let (clerk, upkeep, has_left) =
             (LeaderTaskState::default(), CheckRunnerState::default(), watch::Sender::new(false));
         let (files, programs) = (OnceLock::new(), Mutex::default());
-        let (turns, guard, managed) = (SnapshotPermits::default(), AclState::default(), watch::Sender::new(None));
+        let (turns, guard, managed) =
+            (SnapshotPermits::default(), AclState::new(&settings.acl), watch::Sender::new(None));
         Self {
             inner: Arc::new(ConsulInner {
                 settings,
@@ -348,6 +349,11 @@ impl Consul {
     /// A message that explains why they could not be written.
     pub async fn init_acls(&self) -> Result<(), String> {
         acl::create_builtin_acl_records(self).await
+    }
+
+    /// Replaces the agent tokens from the configuration with those in `reloaded`, and rereads the token file.
+    pub async fn replace_configured_acl_tokens(&self, reloaded: &AclSettings) {
+        acl::replace_configured_tokens(self, reloaded).await;
     }
 
     /// Sets the cluster's ACL mode. Returns a new management token if ACLs are enabled for the first time, or if

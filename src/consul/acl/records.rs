@@ -1,5 +1,5 @@
-//! ACL tokens, policies and roles as stored in the replicated tables. The records are JSON, so that a later release can
-//! add fields that an older one ignores.
+//! ACL tokens, policies, roles, auth methods and binding rules as stored in the replicated tables. The records are
+//! JSON, so that a later release can add fields that an older one ignores.
 
 use std::time::Duration;
 
@@ -18,6 +18,10 @@ use crate::records::decode_record;
 pub(crate) const TOKEN: &str = "token";
 pub(crate) const POLICY: &str = "policy";
 pub(crate) const ROLE: &str = "role";
+/// The record kind of auth methods. The record ID is the method's name in lower case, as lookups ignore case.
+pub(crate) const AUTH_METHOD: &str = "auth-method";
+/// The record kind of binding rules. The record ID is the rule's UUID.
+pub(crate) const BINDING_RULE: &str = "binding-rule";
 pub(crate) const SETTING: &str = "setting";
 
 /// ID of the setting that stores the ACL mode.
@@ -27,6 +31,8 @@ pub(crate) const BOOTSTRAP_SETTING: &str = "bootstrap";
 
 /// ID of the built-in `global-management` policy.
 pub(crate) const MANAGEMENT_POLICY_ID: &str = "00000000-0000-0000-0000-000000000001";
+/// ID of the built-in `builtin/global-read-only` policy.
+pub(crate) const READ_ONLY_POLICY_ID: &str = "00000000-0000-0000-0000-000000000002";
 /// ID of the anonymous token, which applies to requests without a token.
 pub(crate) const ANONYMOUS_TOKEN_ID: &str = "00000000-0000-0000-0000-000000000002";
 /// ID prefix that is reserved for built-in policies and tokens.
@@ -71,6 +77,26 @@ impl AclIdentity {
     }
 }
 
+/// A reference to one of Consul's built-in policy templates, which expands to ACL rules.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct AclTemplatedPolicy {
+    /// Consul's fixed UUID of the template. Rules depend only on `template_name`.
+    pub(crate) template_id: String,
+    /// The template's name, such as `builtin/service`.
+    pub(crate) template_name: String,
+    pub(crate) variables: Option<AclTemplateVariables>,
+    /// The datacenters in which the rules apply; all if empty.
+    pub(crate) datacenters: Vec<String>,
+}
+
+/// The variables of a templated policy.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct AclTemplateVariables {
+    pub(crate) name: String,
+}
+
 /// A stored ACL token. Its record ID is the accessor ID, which is not secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -92,6 +118,11 @@ pub(crate) struct AclToken {
     pub(crate) created_ns: u64,
     /// Expiration time in nanoseconds since the Unix epoch, or `None` if the token never expires.
     pub(crate) expires_ns: Option<u64>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) templated_policies: Vec<AclTemplatedPolicy>,
+    /// The name of the auth method whose login created the token, or empty.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) auth_method: String,
 }
 
 impl Default for AclToken {
@@ -106,6 +137,8 @@ impl Default for AclToken {
             is_local: false,
             created_ns: 0,
             expires_ns: None,
+            templated_policies: Vec::new(),
+            auth_method: String::new(),
         }
     }
 }
@@ -125,6 +158,43 @@ pub(crate) struct AclRole {
     /// IDs of the role's policies.
     pub(crate) policies: Vec<String>,
     pub(crate) identities: Vec<AclIdentity>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) templated_policies: Vec<AclTemplatedPolicy>,
+}
+
+/// A stored auth method: a trusted issuer whose credentials can be exchanged for ACL tokens.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct AclAuthMethod {
+    /// The name as the client wrote it.
+    pub(crate) name: String,
+    /// Consul's `Type`. Only `jwt` can log in; others come from Consul's snapshots.
+    pub(crate) kind: String,
+    pub(crate) display_name: String,
+    pub(crate) description: String,
+    /// The lifetime of the method's tokens in nanoseconds, or 0 if they never expire.
+    pub(crate) max_token_ttl_ns: u64,
+    /// `local`, `global`, or empty for `local`.
+    pub(crate) token_locality: String,
+    /// Consul's `Config` as the client wrote it.
+    pub(crate) config: serde_json::Map<String, serde_json::Value>,
+}
+
+/// A stored binding rule: what a login through an auth method is granted if its claims match a selector.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct AclBindingRule {
+    pub(crate) description: String,
+    /// The name of the auth method.
+    pub(crate) auth_method: String,
+    /// A filter expression on the mapped claims. An empty one matches every login.
+    pub(crate) selector: String,
+    /// `service`, `node`, `role`, `policy` or `templated-policy`.
+    pub(crate) bind_type: String,
+    /// The name to bind, which may contain `${value.NAME}`.
+    pub(crate) bind_name: String,
+    /// The variables of a templated policy, which may contain `${value.NAME}`.
+    pub(crate) bind_vars: Option<AclTemplateVariables>,
 }
 
 /// A stored ACL policy: a named set of rules.

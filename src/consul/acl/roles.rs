@@ -92,7 +92,7 @@ fn parse_role_body(request: &Request) -> Result<(String, AclRole, AclLinks), Htt
     let value = request.json(TOLD)?;
     let read = JsonFields::from_value(&value).and_then(|fields| {
         let (name, description) = (fields.string("Name")?, fields.string("Description")?);
-        let role = AclRole { name, description, policies: Vec::new(), identities: parse_acl_identities(fields)? };
+        let role = AclRole { name, description, identities: parse_acl_identities(fields)?, ..AclRole::default() };
         Ok((fields.string("ID")?.to_ascii_lowercase(), role, AclLinks::read(fields, "Policies")?))
     });
     read.map_err(|error| HttpError::bad_request(format!("{TOLD}{error}")))

@@ -146,6 +146,7 @@ impl TokenRequest {
                 is_local: fields.boolean("Local")?,
                 created_ns: 0,
                 expires_ns: end,
+                ..AclToken::default()
             },
         })
     }

@@ -37,7 +37,7 @@ pub(super) fn take_acl_settings(taken: &mut RemainingSettings, datacenter: &str)
         default_token: secret(&["acl.tokens.default", "acl_token"])?,
         dns_token: secret(&["acl.tokens.dns"])?,
         recovery: secret(&["acl.tokens.agent_recovery", "acl.tokens.agent_master", "acl_agent_master_token"])?,
-        reset_file: None,
+        ..AclSettings::default()
     };
     // The agent's own operations need no token in hasup.
     take_first_present_setting(
