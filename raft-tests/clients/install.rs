@@ -69,6 +69,19 @@ pub(crate) fn unpack_debian_package(package: &str) -> Result<PathBuf, String> {
     })
 }
 
+/// Installs the conda-forge package `spec`, such as `vault=2.0.1`, into the directory `name`, and returns its `bin`
+/// directory.
+pub(crate) fn conda_package(name: &str, spec: &str) -> Result<PathBuf, String> {
+    if run_with_timeout(Command::new("micromamba").arg("--version")).is_err() {
+        return Err(format!("{spec} comes from conda-forge; install micromamba and put it in PATH"));
+    }
+    let folder = install_cached(name, spec, |folder| {
+        let words = ["create", "--yes", "--quiet", "--override-channels", "--channel", "conda-forge", spec, "--prefix"];
+        run_with_timeout(Command::new("micromamba").args(words).arg(folder.join("env")))
+    })?;
+    Ok(folder.join("env/bin"))
+}
+
 /// Installs Debian packages on this machine.
 fn install_debian_packages(packages: &[&str]) -> Result<(), String> {
     let apt = || {

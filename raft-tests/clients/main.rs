@@ -14,6 +14,9 @@
 
 mod agent;
 mod ansible;
+#[allow(dead_code, reason = "the tests that use it follow")]
+mod cluster;
+#[allow(dead_code, reason = "the tests that use it follow")]
 mod install;
 mod metrics;
 #[allow(dead_code, reason = "shared with the process tests, which use more of it")]
