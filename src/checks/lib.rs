@@ -1,4 +1,4 @@
-//! Runs Consul's kinds of health checks: HTTP, TCP, gRPC, a script, or a systemd unit.
+//! Runs Consul's kinds of health checks: HTTP, TCP, TLS, UDP, gRPC, a script, or a systemd unit.
 //!
 //! ```text
 //! caller (Consul's API, services of a role) ──► HealthProbe::run ──► ProbeResult {health, output}
@@ -15,6 +15,8 @@ mod connect;
 mod http;
 mod http2;
 mod tls;
+mod tls_probe;
+mod udp;
 
 use std::io::ErrorKind;
 use std::time::Duration;
@@ -23,6 +25,7 @@ use hasup_base::types::Health;
 pub use http::HttpProbe;
 pub use http2::Http2Probe;
 use serde::{Deserialize, Serialize};
+pub use tls_probe::TlsProbe;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -51,6 +54,13 @@ pub enum HealthProbe {
     },
     /// A systemd unit, which passes while it is active.
     Unit { name: String },
+    /// A TCP connection attempt, which passes if a TLS handshake succeeds.
+    Tls(TlsProbe),
+    /// An empty datagram, which passes unless the host refuses it.
+    Udp {
+        /// The address as `host:port`.
+        address: String,
+    },
 }
 
 /// The result of running a health check once.
@@ -118,6 +128,8 @@ impl HealthProbe {
             Self::Http2(probe) => probe.run(limit).await,
             Self::Command { words } => command::run(words, limit, most).await,
             Self::Unit { name } => command::check_unit(name, limit).await,
+            Self::Tls(probe) => probe.run(limit).await,
+            Self::Udp { address } => udp::run(address, limit).await,
         }
     }
 }
@@ -167,6 +179,28 @@ mod tests {
         assert_eq!((health, output), (Health::Critical, format!("dial tcp {address}: connect: connection refused")));
         let _listener = socket.listen(1).unwrap();
         assert_eq!(run_probe(HealthProbe::Tcp { address }).await.0, Health::Passing);
+    }
+
+    #[tokio::test]
+    async fn udp_check_passes_unless_the_datagram_is_refused() {
+        let socket = tokio::net::UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let probe = HealthProbe::Udp { address: socket.local_addr().unwrap().to_string() };
+        let echo = async { socket.send_to(b"hello", socket.recv_from(&mut [0]).await.unwrap().1).await.unwrap() };
+        assert_eq!(tokio::join!(run_probe(probe.clone()), echo).0.0, Health::Passing);
+        assert_eq!(probe.run(SHORT_TIMEOUT).await.health, Health::Passing, "many UDP services never respond");
+        // A connected socket keeps its port, and refuses datagrams from other senders.
+        socket.connect(socket.local_addr().unwrap()).await.unwrap();
+        let (health, output) = run_probe(probe).await;
+        assert!(health == Health::Critical && output.contains("refused"), "{output}");
+    }
+
+    #[tokio::test]
+    async fn tls_check_fails_on_a_port_without_tls() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let probe = HealthProbe::Tls(TlsProbe { address, skip_verify: true, ..TlsProbe::default() });
+        let greet = async { listener.accept().await.unwrap().0.write_all(b"220 ready\r\n").await.unwrap() };
+        assert_eq!(tokio::join!(run_probe(probe), greet).0.0, Health::Critical);
     }
 
     #[tokio::test]

@@ -98,6 +98,8 @@ impl TrackedCheck {
         *other = 0;
         if *count >= needed {
             self.latest = Some(finding);
+        } else if finding.health == Health::Critical && (1..=*count).contains(&record.failures_before_warning) {
+            self.latest = Some(ProbeResult { health: Health::Warning, ..finding });
         }
     }
 
@@ -522,6 +524,18 @@ mod tests {
             kept.record_result(ProbeResult { health, output: String::new() }, &record);
             kept.latest.as_ref().map(|latest| latest.health)
         })
+    }
+
+    #[test]
+    fn failing_check_is_a_warning_between_the_two_thresholds() {
+        use Health::{Critical, Passing, Warning};
+        let record = CheckRecord { failures_before_warning: 2, failures: 4, ..CheckRecord::default() };
+        let mut check = TrackedCheck::new(CheckMethod::None, 1, None);
+        let statuses = [Passing, Critical, Critical, Critical, Critical, Passing].map(|health| {
+            check.record_result(ProbeResult { health, output: String::new() }, &record);
+            check.latest.as_ref().unwrap().health
+        });
+        assert_eq!(statuses, [Passing, Passing, Warning, Warning, Critical, Passing]);
     }
 
     #[test]

@@ -5,6 +5,7 @@ use format_pins::{FormatPins, assert_literals_unchanged};
 use crate::acl::records::{AclAuthMethod, AclBindingRule, AclMode, AclPolicy, AclRole, AclToken};
 use crate::autopilot::AutopilotConfig;
 use crate::leader_tasks::{LeaderTaskRequest, LeaderTaskResponse};
+use crate::query::record::PreparedQuery;
 use crate::records::{CheckRecord, EventRecord, NodeRecord, ServiceRecord, SessionRecord};
 
 #[test]
@@ -24,6 +25,7 @@ fn formats_are_unchanged() {
         .json::<AclAuthMethod>("ACL auth method")
         .json::<AclBindingRule>("ACL binding rule")
         .json::<AutopilotConfig>("autopilot")
+        .json::<PreparedQuery>("prepared query")
         .assert_unchanged();
 }
 

@@ -206,6 +206,7 @@ fn member_sync_steps(consul: &Consul, state: &ReplicatedState, may_be_lost: bool
         let name = CatalogName::from(member.name.as_str());
         let (address, port) = member_host_port(member);
         let node = NodeRecord {
+            locality: None,
             id: consul.node_uuid(state, &name),
             tagged_addresses: default_tagged_addresses(&address),
             address,

@@ -47,6 +47,7 @@ mod listener;
 mod managed;
 mod operator;
 mod pattern;
+mod query;
 mod read;
 mod records;
 mod registration;

@@ -19,6 +19,28 @@ pub(crate) struct NodeRecord {
     pub(crate) address: String,
     pub(crate) tagged_addresses: BTreeMap<String, String>,
     pub(crate) meta: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) locality: Option<Locality>,
+}
+
+/// The region and zone of a node or service instance. Only Consul's service mesh routes by it.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct Locality {
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) region: String,
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) zone: String,
+}
+
+/// One of the named ports of a service instance that listens on several.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(crate) struct ServicePort {
+    pub(crate) name: String,
+    pub(crate) port: i64,
+    /// Whether this is the port for clients that name none.
+    pub(crate) default: bool,
 }
 
 /// One of a service's tagged addresses.
@@ -86,6 +108,11 @@ pub(crate) struct ServiceRecord {
     /// For a service that hasup manages, its placement: `active`, `standby` or `everywhere`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) managed: String,
+    /// The named ports. If there are any, `port` is the default one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) ports: Vec<ServicePort>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) locality: Option<Locality>,
 }
 
 /// The method by which an agent keeps a check's status up to date.
@@ -102,6 +129,11 @@ pub(crate) enum CheckMethod {
 }
 
 impl CheckMethod {
+    /// Returns whether releases before 0.13.0 can deserialize this check method.
+    fn is_readable_before_0_13(&self) -> bool {
+        !matches!(self, Self::Look { probe: HealthProbe::Udp { .. } | HealthProbe::Tls(_), .. })
+    }
+
     /// Returns whether releases before 0.8.0 can deserialize this check method.
     fn is_readable_before_0_8(&self) -> bool {
         match self {
@@ -143,24 +175,33 @@ pub(crate) struct CheckRecord {
     /// Whether hasup itself manages the check.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_managed: bool,
+    /// The number of consecutive failed probes after which the check becomes a warning, or 0 if it never does.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub(crate) failures_before_warning: u64,
+    /// The check method if releases before 0.13.0 could not deserialize it even as `newer_upkeep`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) upkeep_since_0_13: Option<CheckMethod>,
 }
 
-fn is_zero(number: &usize) -> bool {
-    *number == 0
+fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
+    *number == T::default()
 }
 
 impl CheckRecord {
     /// Returns how the check's agent keeps it up to date, or `None` if no agent owns it.
     pub(crate) fn upkeep(&self) -> Option<&CheckMethod> {
-        self.newer_upkeep.as_ref().or(self.upkeep.as_ref())
+        self.upkeep_since_0_13.as_ref().or(self.newer_upkeep.as_ref()).or(self.upkeep.as_ref())
     }
 
     /// Sets how the agent updates the check, in a form that older releases can still read.
     pub(crate) fn with_check_method(self, upkeep: CheckMethod) -> Self {
-        if upkeep.is_readable_before_0_8() {
-            Self { upkeep: Some(upkeep), newer_upkeep: None, ..self }
+        let idle = Self { upkeep: Some(CheckMethod::None), newer_upkeep: None, upkeep_since_0_13: None, ..self };
+        if !upkeep.is_readable_before_0_13() {
+            Self { upkeep_since_0_13: Some(upkeep), ..idle }
+        } else if !upkeep.is_readable_before_0_8() {
+            Self { newer_upkeep: Some(upkeep), ..idle }
         } else {
-            Self { upkeep: Some(CheckMethod::None), newer_upkeep: Some(upkeep), ..self }
+            Self { upkeep: Some(upkeep), ..idle }
         }
     }
 

@@ -4,13 +4,13 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use hasup_checks::{HealthProbe, Http2Probe, HttpProbe};
+use hasup_checks::{HealthProbe, Http2Probe, HttpProbe, TlsProbe};
 use hasup_store::tables::catalog::Health;
 use serde_json::{Map, Value};
 
 use crate::go::json::{JsonFieldError, JsonFields};
 use crate::go::{duration, quoted};
-use crate::records::{CheckMethod, CheckRecord, ServiceAddress, ServiceRecord, Weights};
+use crate::records::{CheckMethod, CheckRecord, Locality, ServiceAddress, ServicePort, ServiceRecord, Weights};
 use crate::reply::HttpError;
 use crate::{response_types, view};
 
@@ -98,13 +98,35 @@ pub(crate) fn parse_service_record(fields: JsonFields<'_>) -> Result<ServiceReco
         is_native: connect.map(|connect| connect.boolean("Native")).transpose()?.unwrap_or(false),
         beside: String::new(),
         managed: String::new(),
+        ports: parse_ports(fields)?,
+        locality: parse_locality(fields)?,
     })
+}
+
+fn parse_ports(service: JsonFields<'_>) -> Result<Vec<ServicePort>, JsonFieldError> {
+    let parse = |port: JsonFields<'_>| {
+        let port = port.deny_unknown_fields_ignoring_underscores("Name Port Default")?;
+        Ok(ServicePort { name: port.string("Name")?, port: port.number("Port")?, default: port.boolean("Default")? })
+    };
+    match service.get("Ports") {
+        Some(Value::Array(ports)) => ports.iter().map(|port| parse(JsonFields::from_value(port)?)).collect(),
+        // HCL writes a single block as an object.
+        Some(port) => Ok(vec![parse(JsonFields::from_value(port)?)?]),
+        None => Ok(Vec::new()),
+    }
+}
+
+/// Parses the `Locality` of a node or service.
+pub(crate) fn parse_locality(fields: JsonFields<'_>) -> Result<Option<Locality>, JsonFieldError> {
+    let Some(locality) = fields.object("Locality", "structs.Locality")? else { return Ok(None) };
+    Ok(Some(Locality { region: locality.string("Region")?, zone: locality.string("Zone")? }))
 }
 
 /// Normalizes a service's `Proxy` object to Consul's field names. Returns `None` if it is empty.
 fn normalize_proxy(given: &Value) -> Result<Option<Value>, JsonFieldError> {
     const FIELDS: &str = "DestinationServiceName DestinationServiceID LocalServiceAddress LocalServicePort \
-        LocalServiceSocketPath Mode TransparentProxy Config Upstreams MeshGateway Expose";
+        LocalServiceSocketPath Mode TransparentProxy Config Upstreams MeshGateway Expose \
+        EnvoyExtensions MutualTLSMode AccessLogs";
     let fields = JsonFields::from_value(given)?.deny_unknown_fields_ignoring_underscores(FIELDS)?;
     let is_empty = |value: &Value| match value {
         Value::String(text) => text.is_empty(),
@@ -125,7 +147,7 @@ pub(crate) fn proxy_destination_service_name(record: &ServiceRecord) -> &str {
 
 /// The accepted fields of a service in requests and configuration files.
 const SERVICE_FIELDS: &str = "Kind ID Name Tags Address TaggedAddresses Meta Port SocketPath Check Checks Weights Token \
-    EnableTagOverride Proxy Connect Namespace Partition Locality";
+    EnableTagOverride Proxy Connect Namespace Partition Locality Ports";
 
 /// Parses an agent's service registration into its ID, name and record.
 pub(crate) fn parse_service_registration(
@@ -216,7 +238,7 @@ fn validate_meta(meta: &BTreeMap<String, String>) -> Result<(), String> {
 const CHECK_FIELDS: &str = "ID CheckID Name Status Notes ServiceID Token ScriptArgs Args HTTP Header Method Body TCP H2PING \
     H2PingUseTLS GRPC GRPCUseTLS TLSServerName TLSSkipVerify OSService AliasNode AliasService DockerContainerID Shell \
     Interval Timeout TTL SuccessBeforePassing FailuresBeforeCritical DeregisterCriticalServiceAfter OutputMaxSize \
-    DisableRedirects ProxyHTTP ProxyGRPC Namespace Partition";
+    DisableRedirects ProxyHTTP ProxyGRPC Namespace Partition FailuresBeforeWarning TCPUseTLS UDP";
 
 /// Parses a check registration. The outer error is a decoding error, the inner one a validation error.
 pub(crate) fn read_check(
@@ -231,6 +253,7 @@ pub(crate) fn read_check(
     let times = |name: &str| fields.number(name).map(|times| times.max(0).unsigned_abs());
     let output_bytes_max = fields.number("OutputMaxSize")?;
     let probe = read_probe(fields)?;
+    let (failures_before_warning, failures) = (times("FailuresBeforeWarning")?, times("FailuresBeforeCritical")?);
     let (alias_node, alias_service) = (fields.string("AliasNode")?, fields.string("AliasService")?);
     let is_alias = !alias_node.is_empty() || !alias_service.is_empty();
     let health = match fields.string("Status")?.as_str() {
@@ -246,11 +269,12 @@ pub(crate) fn read_check(
             "hasup runs no checks in containers, which DockerContainerID asks for"
         }
         _ if !interval.is_zero() && !ttl.is_zero() => "Interval and TTL cannot both be specified",
-        Some(_) if interval.is_zero() => "Interval must be > 0 for Script, HTTP, H2PING, or TCP checks",
+        Some(_) if interval.is_zero() => "Interval must be > 0 for Script, HTTP, H2PING, TCP, UDP or OSService checks",
         Some(_) if is_alias => "Interval cannot be set for Alias checks",
         None if is_alias && !ttl.is_zero() => "TTL must be not be set for Alias checks",
         None if !is_alias && ttl.is_zero() => "TTL must be > 0 for TTL checks",
         _ if output_bytes_max < 0 => "MaxOutputMaxSize must be positive",
+        _ if failures_before_warning > failures => "FailuresBeforeWarning can't be higher than FailuresBeforeCritical",
         _ => "",
     };
     if !why.is_empty() {
@@ -287,7 +311,8 @@ pub(crate) fn read_check(
         timeout: written(timeout),
         deregister_after_ms: if deregister.is_zero() { 0 } else { millis(deregister.max(DEREGISTER_AFTER_MIN)) },
         successes: times("SuccessBeforePassing")?,
-        failures: times("FailuresBeforeCritical")?,
+        failures,
+        failures_before_warning,
         output_bytes_max: usize::try_from(output_bytes_max).unwrap_or(0),
         ..CheckRecord::default()
     };
@@ -300,7 +325,8 @@ pub(crate) fn read_check(
 fn probe_check_type(probe: &HealthProbe) -> &'static str {
     match probe {
         HealthProbe::Http(_) => "http",
-        HealthProbe::Tcp { .. } => "tcp",
+        HealthProbe::Tcp { .. } | HealthProbe::Tls(_) => "tcp",
+        HealthProbe::Udp { .. } => "udp",
         HealthProbe::Http2(probe) if probe.is_grpc => "grpc",
         HealthProbe::Http2(_) => "h2ping",
         HealthProbe::Command { .. } => "script",
@@ -313,8 +339,14 @@ pub(crate) fn infer_check_type_from_definition(definition: JsonFields<'_>) -> Re
     let is_of =
         |names: &[&str]| names.iter().any(|name| definition.get(name).is_some_and(|value| value.as_str() != Some("")));
     let runs = definition.duration("Interval")?.is_some_and(|interval| !interval.is_zero());
-    let of_runs =
-        [("GRPC", "grpc"), ("HTTP", "http"), ("TCP", "tcp"), ("H2PING", "h2ping"), ("OSService", "os_service")];
+    let of_runs = [
+        ("GRPC", "grpc"),
+        ("HTTP", "http"),
+        ("TCP", "tcp"),
+        ("UDP", "udp"),
+        ("H2PING", "h2ping"),
+        ("OSService", "os_service"),
+    ];
     Ok(match of_runs.iter().find(|(name, _)| runs && is_of(&[name])) {
         Some((_, kind)) => kind,
         None if definition.duration("TTL")?.is_some_and(|ttl| !ttl.is_zero()) => "ttl",
@@ -361,8 +393,15 @@ fn read_probe(fields: JsonFields<'_>) -> Result<Option<HealthProbe>, JsonFieldEr
             disable_redirects: fields.boolean("DisableRedirects")?,
         })));
     }
+    if !tcp.is_empty() && fields.boolean("TCPUseTLS")? {
+        return Ok(Some(HealthProbe::Tls(TlsProbe { address: tcp, skip_verify, server_name })));
+    }
     if !tcp.is_empty() {
         return Ok(Some(HealthProbe::Tcp { address: tcp }));
+    }
+    let udp = fields.string("UDP")?;
+    if !udp.is_empty() {
+        return Ok(Some(HealthProbe::Udp { address: udp }));
     }
     if !unit.is_empty() {
         return Ok(Some(HealthProbe::Unit { name: unit }));

@@ -72,6 +72,7 @@ impl CatalogRegistration {
             datacenter: fields.string("Datacenter")?,
             node: fields.string("Node")?,
             record: NodeRecord {
+                locality: crate::registration::parse_locality(fields)?,
                 id: fields.string("ID")?.to_ascii_lowercase(),
                 address: fields.string("Address")?,
                 tagged_addresses: fields.map("TaggedAddresses")?,

@@ -1,0 +1,33 @@
+//! The UDP health check. UDP has no handshake, so only a refusal shows that nothing listens.
+
+use std::io::{self, ErrorKind};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::time::Duration;
+
+use hasup_base::types::Health;
+use tokio::io::Interest;
+use tokio::net::{UdpSocket, lookup_host};
+use tokio::time::{Instant, timeout_at};
+
+use crate::ProbeResult;
+
+/// Sends an empty datagram to `address`. As in Consul, both a response and silence until the timeout pass.
+pub(super) async fn run(address: &str, limit: Duration) -> ProbeResult {
+    match exchange(address, Instant::now() + limit).await {
+        Ok(()) => ProbeResult::new(Health::Passing, format!("UDP connect {address}: Success")),
+        Err(error) => ProbeResult::new(Health::Critical, format!("dial udp {address}: {error}")),
+    }
+}
+
+async fn exchange(address: &str, deadline: Instant) -> io::Result<()> {
+    let target = timeout_at(deadline, lookup_host(address)).await??.next().ok_or(ErrorKind::AddrNotAvailable)?;
+    let any: IpAddr = if target.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = UdpSocket::bind((any, 0)).await?;
+    socket.connect(target).await?;
+    socket.send(&[]).await?;
+    // A refusal arrives as an ICMP message, which the kernel reports as the socket's error.
+    if let Ok(ready) = timeout_at(deadline, socket.ready(Interest::READABLE | Interest::ERROR)).await {
+        ready?;
+    }
+    socket.take_error()?.map_or(Ok(()), Err)
+}
