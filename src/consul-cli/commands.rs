@@ -89,7 +89,7 @@ const COMMANDS: &[Command] = commands! {
     "services deregister" "[FILE...]" "Remove services from the agent" catalog::DEREGISTER, Servers catalog::deregister;
     "services register" "[FILE...]" "Register services at the agent" catalog::REGISTER, Servers catalog::register;
     "snapshot inspect" "FILE" "Print what a snapshot holds" snapshot::INSPECT, None snapshot::inspect;
-    "snapshot restore" "FILE" "Replace all data by those of a snapshot" &[], Servers snapshot::restore;
+    "snapshot restore" "FILE" "Replace all data by those of a snapshot" snapshot::RESTORE, Servers snapshot::restore;
     "snapshot save" "FILE" "Write all data to a file" &[], Servers snapshot::save;
     "validate" "FILE_OR_FOLDER..." "Check configuration files for errors" validate::VALIDATE, None validate::run;
     "version" "" "Print the version" agent::VERSION, None agent::version;

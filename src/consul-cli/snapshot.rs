@@ -1,6 +1,8 @@
 //! `consul snapshot`: saves, restores and inspects snapshots of the Consul data.
 
-mod archive;
+mod summary;
+
+use hasup_consul::snapshot::ACCEPT_LOSS_PARAMETER;
 
 use std::fs::File;
 use std::io::Write;
@@ -18,6 +20,9 @@ pub(crate) const INSPECT: &[Flag] = &[
     bool_flag("kvdetails", "Print the space used by keys"),
     string_flag("kvfilter", "Count only keys that begin with this, with -kvdetails"),
 ];
+
+pub(crate) const RESTORE: &[Flag] =
+    &[bool_flag(ACCEPT_LOSS_PARAMETER, "Restore even if that drops data that hasup cannot hold, such as intentions")];
 
 fn file_argument(given: &ParsedArgs) -> Result<String, CommandError> {
     match given.args.len() {
@@ -50,7 +55,7 @@ pub(crate) async fn save(given: &ParsedArgs) -> CommandResult {
     }
     file.as_file().sync_all().map_err(unwritten)?;
     let again = file.reopen().map_err(unwritten)?;
-    archive::verify(again).map_err(|error| CommandError::new(format!("Error verifying snapshot file: {error}")))?;
+    summary::verify(again).map_err(|error| CommandError::new(format!("Error verifying snapshot file: {error}")))?;
     file.persist(path).map_err(|error| unwritten(error.error))?;
     print_escaped(format!("Saved and verified snapshot to index {index}"));
     Ok(0)
@@ -61,7 +66,9 @@ pub(crate) async fn restore(given: &ParsedArgs) -> CommandResult {
     let data = std::fs::read(&name).map_err(|error| {
         CommandError::new(format!("Error opening snapshot file: {}", go_open_error(Path::new(&name), &error)))
     })?;
-    let done = AgentClient::new(given)?.send(AgentRequest::put("snapshot").body(data)).await;
+    let consent = if given.is_set(ACCEPT_LOSS_PARAMETER) { "true" } else { "" };
+    let request = AgentRequest::put("snapshot").with_param_if_set(ACCEPT_LOSS_PARAMETER, consent).body(data);
+    let done = AgentClient::new(given)?.send(request).await;
     done.map_err(|error| CommandError::new(format!("Error restoring snapshot: {error}")))?;
     print_escaped("Restored snapshot");
     Ok(0)
@@ -73,7 +80,7 @@ pub(crate) async fn inspect(given: &ParsedArgs) -> CommandResult {
         CommandError::new(format!("Error opening snapshot file: {}", go_open_error(Path::new(&name), &error)))
     })?;
     let depth = usize::try_from(given.number("kvdepth", 2)).unwrap_or_default();
-    let found = archive::read(file, depth, given.value_or_empty("kvfilter"));
+    let found = summary::read(file, depth, given.value_or_empty("kvfilter"));
     let found = found.map_err(|error| CommandError::new(format!("Error reading snapshot: {error}")))?;
     match given.value("format").unwrap_or("pretty") {
         "pretty" => print_escaped(found.table(given.is_set("kvdetails"))),

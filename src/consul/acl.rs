@@ -52,7 +52,7 @@ pub(crate) use self::roles::{
     handle_list_acl_roles, handle_update_acl_role,
 };
 use self::rules::AclRule;
-pub(crate) use self::rules::{AccessLevel, AclResource};
+pub(crate) use self::rules::{AccessLevel, AclResource, parse as parse_rules};
 pub(crate) use self::tokens::{
     handle_create_acl_token, handle_delete_acl_token, handle_get_acl_token, handle_get_own_acl_token,
     handle_list_acl_tokens, put_token,

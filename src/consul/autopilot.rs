@@ -7,7 +7,7 @@ use hasup_store::tables::TransactionStep;
 use hasup_store::tables::acl::AclTable;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::Consul;
 use crate::acl;
@@ -21,7 +21,7 @@ use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
 
 /// Kind and ID of the Autopilot record, which is stored with the ACL records.
-const AUTOPILOT_RECORD: &str = "autopilot";
+pub(crate) const AUTOPILOT_RECORD: &str = "autopilot";
 
 /// Consul's Autopilot configuration as stored in the replicated tables.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -57,8 +57,18 @@ impl AutopilotConfig {
         access.get(AUTOPILOT_RECORD, AUTOPILOT_RECORD).map(|record| decode_record(&record.body)).unwrap_or_default()
     }
 
+    /// Returns the configuration with Consul's field names. `show` converts the durations.
+    pub(crate) fn to_json(&self, show: fn(Duration) -> Value) -> Value {
+        json!({
+            "CleanupDeadServers": self.cleans_up, "LastContactThreshold": show(self.last_contact),
+            "MaxTrailingLogs": self.max_trailing_logs, "MinQuorum": self.min_quorum,
+            "ServerStabilizationTime": show(self.stabilization), "RedundancyZoneTag": self.zone_tag,
+            "DisableUpgradeMigration": self.disables_migration, "UpgradeVersionTag": self.version_tag,
+        })
+    }
+
     /// Parses the configuration from a request. As in Consul, omitted fields are zero.
-    fn read(fields: JsonFields<'_>) -> Result<Self, JsonFieldError> {
+    pub(crate) fn read(fields: JsonFields<'_>) -> Result<Self, JsonFieldError> {
         Ok(Self {
             cleans_up: fields.boolean("CleanupDeadServers")?,
             last_contact: fields.duration("LastContactThreshold")?.unwrap_or_default(),
@@ -86,14 +96,9 @@ pub(crate) async fn configuration(consul: &Consul, request: Request) -> Result<H
     require_operator_access(consul, &request, AccessLevel::Read).await?;
     let read = read::read_catalog(consul, &request, |state| modify_index(&state.catalog.access)).await?;
     let access = &read.state.catalog.access;
-    let kept = AutopilotConfig::load(access);
-    Ok(HttpReply::json(&json!({
-        "CleanupDeadServers": kept.cleans_up, "LastContactThreshold": duration::format_duration(kept.last_contact),
-        "MaxTrailingLogs": kept.max_trailing_logs, "MinQuorum": kept.min_quorum,
-        "ServerStabilizationTime": duration::format_duration(kept.stabilization), "RedundancyZoneTag": kept.zone_tag,
-        "DisableUpgradeMigration": kept.disables_migration, "UpgradeVersionTag": kept.version_tag,
-        "CreateIndex": 1, "ModifyIndex": modify_index(access),
-    })))
+    let mut shown = AutopilotConfig::load(access).to_json(|span| duration::format_duration(span).into());
+    (shown["CreateIndex"], shown["ModifyIndex"]) = (1.into(), modify_index(access).into());
+    Ok(HttpReply::json(&shown))
 }
 
 async fn update_configuration(consul: &Consul, request: &Request) -> Result<HttpReply, HttpError> {

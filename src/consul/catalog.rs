@@ -8,7 +8,8 @@ use hasup_store::tables::ReplicatedState;
 use serde_json::{Map, Value, json};
 
 pub(crate) use self::register::{
-    CatalogOperation, catalog_txn_result_json, deregister, register, steps_to_restore_agent_registrations,
+    CatalogOperation, catalog_txn_result_json, deregister, normalize_definition, register,
+    steps_to_restore_agent_registrations,
 };
 use crate::Consul;
 use crate::acl::AclResource;

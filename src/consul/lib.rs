@@ -57,7 +57,7 @@ mod response_types;
 mod routes;
 mod server;
 mod session;
-mod snapshot;
+pub mod snapshot;
 mod stubs;
 #[cfg(test)]
 mod tests;
@@ -342,6 +342,21 @@ impl Consul {
             done.map_err(|fault| wrong("check", check, &fault))?;
         }
         Ok(())
+    }
+
+    /// Replaces the keys, the catalog and the ACL records with those of the snapshot file at `path`, without checking any
+    /// token, and applies `extra` in the same transaction. An `ExpectAccess` step among them is checked before the
+    /// restore, and the others follow it. On success, this node has applied the import.
+    ///
+    /// # Errors
+    /// The file is invalid, has data that hasup cannot hold while `accepts_loss` is not set, or was not written.
+    pub async fn import_snapshot(
+        &self,
+        path: &std::path::Path,
+        accepts_loss: bool,
+        extra: Vec<TransactionStep>,
+    ) -> Result<snapshot::SnapshotReport, snapshot::SnapshotError> {
+        snapshot::import_file(self, path, accepts_loss, extra).await
     }
 
     /// Creates the built-in policy and tokens of a standalone agent whose configuration enables ACLs.

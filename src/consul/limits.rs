@@ -69,9 +69,10 @@ fn step_added_bytes(step: &TransactionStep) -> (usize, usize) {
         | TransactionStep::ExpectAccess { .. }
         | TransactionStep::GetItem { .. }
         | TransactionStep::ExpectItem { .. }
+        | TransactionStep::Clear
+        | TransactionStep::BeginRestore { .. }
         | TransactionStep::RemoveAccess { .. } => (0, 0),
-        // Charge this step too, so that a snapshot cannot contain an unlimited number of them.
-        TransactionStep::Clear | TransactionStep::BeginRestore { .. } => (RECORD_OVERHEAD_BYTES, 0),
+
         TransactionStep::Install { record } => restored_bytes(record),
     }
 }
@@ -128,10 +129,15 @@ impl Drop for TableSpaceReservation<'_> {
 /// Returns the size limits for restoring a snapshot. They exceed those for client writes, because the tables can
 /// outgrow their limits: nodes admit writes independently, and releases before 0.11.0 did not count names and IDs.
 pub(crate) fn size_limits_for_snapshot_restore(consul: &Consul) -> TableSizeLimits {
-    let (room, state) = (consul.settings().limits, consul.store().state());
+    let state = consul.store().state();
+    with_restore_allowance(consul.settings().limits, (state.table.bytes(), catalog_bytes(&state)))
+}
+
+/// Returns the size limits for restoring a snapshot, given those for client writes and the sizes of the tables.
+pub(crate) fn with_restore_allowance(room: TableSizeLimits, (keys, catalog): (usize, usize)) -> TableSizeLimits {
     TableSizeLimits {
-        keys_bytes: room.keys_bytes.max(state.table.bytes()) + room.keys_bytes / 4,
-        catalog_bytes: room.catalog_bytes.max(catalog_bytes(&state)) + 3 * room.catalog_bytes,
+        keys_bytes: room.keys_bytes.max(keys) + room.keys_bytes / 4,
+        catalog_bytes: room.catalog_bytes.max(catalog) + 3 * room.catalog_bytes,
     }
 }
 

@@ -208,7 +208,7 @@ pub(crate) fn validate_service(name: &str, record: &ServiceRecord) -> Result<(),
 }
 
 /// Validates a service's metadata against Consul's limits.
-fn validate_meta(meta: &BTreeMap<String, String>) -> Result<(), String> {
+pub(crate) fn validate_meta(meta: &BTreeMap<String, String>) -> Result<(), String> {
     const PAIRS_MAX: usize = 64;
     const KEY_MAX: usize = 128;
     const VALUE_MAX: usize = 512;

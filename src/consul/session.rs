@@ -21,7 +21,7 @@ use crate::{Consul, leader_tasks};
 const TTL_MAX: Duration = Duration::from_secs(86_400);
 const LOCK_DELAY_DEFAULT: Duration = Duration::from_secs(15);
 /// Maximum effective lock delay, whatever the client requests.
-const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
+pub(crate) const LOCK_DELAY_MAX: Duration = Duration::from_secs(60);
 /// As in Consul, a lock delay below this number is in seconds, not nanoseconds.
 const LOCK_DELAY_SECONDS_THRESHOLD: u128 = 1000;
 

@@ -348,7 +348,7 @@ impl CheckRegistration {
 }
 
 /// Normalizes a check's `Definition` as Consul returns it: durations as text, and empty fields omitted.
-fn normalize_definition(fields: JsonFields<'_>) -> Result<Value, JsonFieldError> {
+pub(crate) fn normalize_definition(fields: JsonFields<'_>) -> Result<Value, JsonFieldError> {
     const KEPT: &str = "HTTP TLSServerName TLSSkipVerify Header Method Body DisableRedirects TCP H2PING OutputMaxSize ScriptArgs DockerContainerID Shell GRPC GRPCUseTLS AliasNode AliasService";
     let is_empty = |value: &Value| match value {
         Value::Null | Value::Bool(false) => true,
