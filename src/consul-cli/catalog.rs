@@ -160,7 +160,7 @@ fn to_api_field_names(body: &Value, is_check: bool) -> Value {
         let value = match name.to_ascii_lowercase().as_str() {
             "check" => to_api_field_names(value, true),
             "checks" => array_items(value).iter().map(|check| to_api_field_names(check, true)).collect(),
-            "weights" | "connect" | "proxy" => to_api_field_names(value, false),
+            "weights" | "connect" | "proxy" | "sidecarservice" => to_api_field_names(value, false),
             _ => value.clone(),
         };
         let name = if is_check && name.eq_ignore_ascii_case("id") { "CheckID".to_owned() } else { name };
@@ -169,15 +169,16 @@ fn to_api_field_names(body: &Value, is_check: bool) -> Value {
     Value::Object(fields.iter().map(field).collect())
 }
 
-/// Reads the service definitions from the files that the arguments name.
+/// Reads the service definitions from the files and directories that the arguments name.
 fn services_from_files(given: &ParsedArgs) -> Result<Vec<Value>, String> {
     let mut found = Vec::new();
-    for index in 0..given.args.len() {
-        let name = given.arg(index);
-        let file = config_file::read(Path::new(&name), None).map_err(|error| match error {
-            config_file::Error::Read { path, error } => go_open_error(&path, &error),
-            syntax @ config_file::Error::Syntax { .. } => syntax.to_string(),
-        })?;
+    let describe = |error| match error {
+        config_file::Error::Read { path, error } => go_open_error(&path, &error),
+        syntax @ config_file::Error::Syntax { .. } => syntax.to_string(),
+    };
+    let listings = given.args.iter().map(|path| config_file::list(Path::new(path), None));
+    for path in listings.collect::<Result<Vec<_>, _>>().map_err(describe)?.iter().flat_map(|listing| &listing.files) {
+        let file = config_file::read(path, None).map_err(describe)?;
         for (key, value) in &file {
             match (key.as_str(), value) {
                 ("service", service) => found.push(to_api_field_names(service, false)),

@@ -197,9 +197,17 @@ impl AgentClient {
     pub(crate) fn new(given: &ParsedArgs) -> Result<Self, CommandError> {
         let unusable = |error: String| CommandError::new(format!("Error connecting to Consul agent: {error}"));
         let settings = AgentConnectionSettings::read(given, |name| std::env::var(name).ok()).map_err(unusable)?;
+        Self::with_settings(settings, given.is_set("stale")).map_err(unusable)
+    }
+
+    /// Creates a client from its connection settings. With `is_stale`, any server may answer its reads.
+    ///
+    /// # Errors
+    /// A certificate or key file is unusable.
+    pub(crate) fn with_settings(settings: AgentConnectionSettings, is_stale: bool) -> Result<Self, String> {
         let is_tls = matches!(settings.place, AgentAddress::Tcp { is_tls: true, .. });
-        let tls = if is_tls { Some(tls::config(&settings).map_err(unusable)?) } else { None };
-        Ok(Self { settings, is_stale: given.is_set("stale"), tls })
+        let tls = is_tls.then(|| tls::config(&settings)).transpose()?;
+        Ok(Self { settings, is_stale, tls })
     }
 
     /// Sends a request and returns the complete response, whatever its status.
@@ -274,7 +282,7 @@ impl AgentClient {
         })
     }
 
-    async fn connect(&self) -> Result<Box<dyn Stream>, String> {
+    pub(crate) async fn connect(&self) -> Result<Box<dyn Stream>, String> {
         match &self.settings.place {
             AgentAddress::Unix(path) => {
                 let stream = UnixStream::connect(path).await;

@@ -9,7 +9,10 @@ use futures_util::future::LocalBoxFuture;
 use crate::flags::{Flag, FlagParseError, FlagType, ParsedArgs, has_help_flag};
 use crate::output::{print_error, print_escaped};
 use crate::settings::{CLIENT_FLAGS, SERVER_FLAGS};
-use crate::{CommandResult, acl, agent, catalog, child, kv, lock, operator, snapshot, validate, watch};
+use crate::{
+    AgentConfigValidator, CommandResult, acl, agent, catalog, certificates, child, kv, lock, operator, snapshot,
+    validate, watch,
+};
 
 /// The recipient of a subcommand's requests, which determines the shared flags that it accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,6 +94,8 @@ const COMMANDS: &[Command] = commands! {
     "snapshot inspect" "FILE" "Print what a snapshot holds" snapshot::INSPECT, None snapshot::inspect;
     "snapshot restore" "FILE" "Replace all data by those of a snapshot" snapshot::RESTORE, Servers snapshot::restore;
     "snapshot save" "FILE" "Write all data to a file" &[], Servers snapshot::save;
+    "tls ca create" "" "Create a CA for the agents' certificates" certificates::CREATE_CA, None certificates::create_ca;
+    "tls cert create" "" "Create a certificate for a server, a client agent or this command" certificates::CREATE_CERTIFICATE, None certificates::create_certificate;
     "validate" "FILE_OR_FOLDER..." "Check configuration files for errors" validate::VALIDATE, None validate::run;
     "version" "" "Print the version" agent::VERSION, None agent::version;
     "watch" "[PROGRAM...]" "Print a result once, or run a program each time it changes" watch::WATCH, Servers watch::run;
@@ -113,7 +118,6 @@ const UNSUPPORTED_COMMANDS: &[(&str, &str)] = &[
     ("login", "hasup supports only access tokens, not logins through other services"),
     ("logout", "hasup supports only access tokens, not logins through other services"),
     ("rtt", "hasup does not measure the distance between nodes"),
-    ("tls", "hasup makes the certificates of its nodes by itself: see `hasup ca`"),
 ];
 
 /// Subcommands whose trailing arguments belong to a child program, so flags among them are not interpreted.
@@ -126,7 +130,7 @@ fn match_command_name(words: &[OsString], name: &str) -> Option<usize> {
     (words.len() >= count && parts.zip(words).all(|(part, word)| word == part)).then_some(count)
 }
 
-pub(crate) async fn run(words: &[OsString]) -> u8 {
+pub(crate) async fn run(words: &[OsString], agent_validator: AgentConfigValidator) -> u8 {
     let before_program = words.iter().take_while(|word| *word != "--");
     let asks_version = |word: &OsString| word == "-v" || word == "-version" || word == "--version";
     if let Some((_, words)) = words.split_first().filter(|(first, _)| *first == child::BOUND_EXEC_COMMAND) {
@@ -159,7 +163,10 @@ pub(crate) async fn run(words: &[OsString]) -> u8 {
         RequestTarget::Servers => &[command.flags, CLIENT_FLAGS, SERVER_FLAGS],
     };
     match ParsedArgs::parse(rest, known) {
-        Ok(given) => report_result((command.run)(&given).await, || command.help()),
+        Ok(mut given) => {
+            given.agent_validator = Some(agent_validator);
+            report_result((command.run)(&given).await, || command.help())
+        }
         Err(FlagParseError::Help) => {
             print_escaped(command.help());
             0

@@ -6,6 +6,8 @@ use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
+use crate::AgentConfigValidator;
+
 /// The value type of a command-line flag.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FlagType {
@@ -47,6 +49,8 @@ pub(crate) struct ParsedArgs {
     flags: BTreeMap<&'static str, Vec<String>>,
     /// The positional arguments.
     pub(crate) args: Vec<OsString>,
+    /// The check of an agent's configuration, which the program that embeds this crate provides.
+    pub(crate) agent_validator: Option<AgentConfigValidator>,
 }
 
 /// The reason why flag parsing stopped: invalid arguments, or a request for help.

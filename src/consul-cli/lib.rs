@@ -17,6 +17,7 @@
 mod acl;
 mod agent;
 mod catalog;
+mod certificates;
 mod child;
 mod client;
 mod commands;
@@ -34,6 +35,9 @@ mod watch;
 
 use std::ffi::OsString;
 use std::path::Path;
+
+pub use self::validate::AgentConfigValidator;
+pub use self::watch::definition::{AgentWatch, WatchEndpoint};
 
 /// The result of a `consul` subcommand: its exit status, or an error.
 type CommandResult = Result<u8, CommandError>;
@@ -68,8 +72,8 @@ pub fn consul_args(line: &[OsString]) -> Option<&[OsString]> {
 }
 
 /// Runs the `consul` subcommand that the arguments `words` name, and returns its exit status.
-pub async fn run(words: &[OsString]) -> u8 {
-    commands::run(words).await
+pub async fn run(words: &[OsString], agent_validator: AgentConfigValidator) -> u8 {
+    commands::run(words, agent_validator).await
 }
 
 #[cfg(test)]

@@ -67,6 +67,21 @@ pub(crate) struct AgentConnectionSettings {
 }
 
 impl AgentConnectionSettings {
+    /// Returns the settings for `address`, a URL or `host:port`, without credentials and with the system's CAs.
+    pub(crate) fn for_address(address: &str) -> Self {
+        Self {
+            place: AgentAddress::parse(address, false),
+            token: None,
+            basic_auth: None,
+            ca_file: None,
+            ca_path: None,
+            certificate: None,
+            server_name: None,
+            verifies: true,
+            query: Vec::new(),
+        }
+    }
+
     /// Reads the connection settings from the flags, falling back to environment variables. `variable` looks up one
     /// variable.
     ///

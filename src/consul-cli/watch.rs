@@ -1,13 +1,15 @@
 //! `consul watch`: prints a query result once, or passes it to a handler program each time it changes.
 
-use std::ffi::OsString;
+pub(crate) mod definition;
+
 use std::pin::pin;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt;
+use tokio::process::{Child, Command};
 use tokio::time::sleep;
 
 use crate::client::{AgentClient, AgentRequest, AgentRequestError};
@@ -17,6 +19,7 @@ use crate::output::{array_items, json as indented, json_line, print_error, print
 use crate::{CommandError, CommandResult, child};
 
 pub(crate) const WATCH: &[Flag] = &[
+    string_flag("filter", "Expression that results must match, for the types services, nodes, service and checks"),
     string_flag("key", "The key, for the type key"),
     string_flag("name", "Name of the events, for the type event"),
     string_flag("passingonly", "true leaves out instances with a check that does not pass, for the type service"),
@@ -35,9 +38,19 @@ const BASE_RETRY_DELAY: Duration = Duration::from_secs(5);
 const MAX_RETRY_DELAY: Duration = Duration::from_secs(180);
 
 /// The request that `consul watch` repeats, and the type of its result.
+#[derive(Debug, Clone)]
 struct WatchQuery {
     ask: AgentRequest,
     kind: ResponseKind,
+}
+
+/// The progress of a watch from one result to the next.
+struct WatchCursor {
+    query: WatchQuery,
+    /// Whether the result is one key instead of a list.
+    is_single_key: bool,
+    index: u64,
+    last: Option<Value>,
 }
 
 fn build_watch_query(given: &ParsedArgs) -> Result<WatchQuery, String> {
@@ -93,7 +106,14 @@ fn build_watch_query(given: &ParsedArgs) -> Result<WatchQuery, String> {
     let all = ["key", "name", "passingonly", "prefix", "service", "state", "tag"];
     let other: Vec<&str> =
         all.into_iter().filter(|flag| !given.value_or_empty(flag).is_empty() && !taken.contains(flag)).collect();
-    if other.is_empty() { Ok(watched) } else { Err(format!("Invalid parameters: [{}]", other.join(" "))) }
+    if !other.is_empty() {
+        return Err(format!("Invalid parameters: [{}]", other.join(" ")));
+    }
+    match (given.value_or_empty("filter"), watched.kind) {
+        ("", _) => Ok(watched),
+        (_, ResponseKind::Key | ResponseKind::Event) => Err("Invalid parameters: [filter]".to_owned()),
+        (filter, kind) => Ok(WatchQuery { ask: watched.ask.with_param("filter", filter), kind }),
+    }
 }
 
 impl WatchQuery {
@@ -109,6 +129,45 @@ impl WatchQuery {
     }
 }
 
+impl WatchCursor {
+    fn new(query: WatchQuery, watch_type: &str) -> Self {
+        Self { query, is_single_key: watch_type == "key", index: 0, last: None }
+    }
+
+    /// Waits for a result that differs from the previous one, and returns it with its index. A failed query is passed
+    /// to `report` with the delay before its retry.
+    async fn next_change(
+        &mut self,
+        client: &AgentClient,
+        report: impl Fn(AgentRequestError, Duration),
+    ) -> (u64, Value) {
+        let (kind, mut failures) = (self.query.kind, 0_u32);
+        loop {
+            let (newer, found) = match self.query.read(client, self.index).await {
+                Ok(read) => read,
+                Err(error) => {
+                    failures += 1;
+                    let pause = (BASE_RETRY_DELAY * failures.saturating_mul(failures)).min(MAX_RETRY_DELAY);
+                    report(error, pause);
+                    sleep(pause).await;
+                    self.index = 0;
+                    continue;
+                }
+            };
+            failures = 0;
+            let found =
+                if self.is_single_key { array_items(&found).first().cloned().unwrap_or_default() } else { found };
+            // A lower index comes from another server, so start over. The index of events is a hash and has no order.
+            self.index = if newer < self.index && kind != ResponseKind::Event { 0 } else { newer };
+            match self.last.replace(found.clone()) {
+                Some(last) if last == found => {}
+                Some(last) if kind == ResponseKind::Event => return (newer, events_since(&last, &found)),
+                _ => return (newer, found),
+            }
+        }
+    }
+}
+
 pub(crate) async fn run(given: &ParsedArgs) -> CommandResult {
     if given.value_or_empty("type").is_empty() {
         return Err(CommandError::usage("Watch type must be specified"));
@@ -118,56 +177,36 @@ pub(crate) async fn run(given: &ParsedArgs) -> CommandResult {
         let why = format!("strconv.ParseBool: parsing {passing:?}: invalid syntax");
         return Err(CommandError::new(format!("Failed to parse passingonly flag: {why}")));
     }
-    let watched = build_watch_query(given).map_err(CommandError::new)?;
-    let is_one = given.value_or_empty("type") == "key";
+    let watch_type = given.value_or_empty("type");
+    let mut cursor = WatchCursor::new(build_watch_query(given).map_err(CommandError::new)?, watch_type);
     let client = AgentClient::new(given)?;
     client.node_name().await?;
     let ended =
         child::shutdown_signal().map_err(|error| CommandError::new(format!("Error watching for signals: {error}")))?;
     let mut ended = pin!(ended.fuse());
-    let (mut index, mut failures, mut last) = (0, 0, None);
+    let report = |error, pause: Duration| {
+        print_error(format!("Watch (type: {watch_type}) errored: {error}, retry in {}s", pause.as_secs()));
+    };
     loop {
-        let read = tokio::select! {
-            read = watched.read(&client, index) => read,
+        let (index, found) = tokio::select! {
+            change = cursor.next_change(&client, report) => change,
             () = &mut ended => return Ok(0),
         };
-        let (newer, found) = match read {
-            Ok(read) => read,
-            Err(error) => {
-                failures += 1;
-                let pause = (BASE_RETRY_DELAY * failures * failures).min(MAX_RETRY_DELAY);
-                print_error(format!(
-                    "Watch (type: {}) errored: {error}, retry in {}s",
-                    given.value_or_empty("type"),
-                    pause.as_secs()
-                ));
-                tokio::select! {
-                    () = sleep(pause) => {}
-                    () = &mut ended => return Ok(0),
-                }
-                index = 0;
-                continue;
-            }
-        };
-        failures = 0;
-        let found = if is_one { array_items(&found).first().cloned().unwrap_or_default() } else { found };
-        // A lower index comes from another server, so start over. The index of events is a hash and has no order.
-        index = if newer < index && watched.kind != ResponseKind::Event { 0 } else { newer };
-        if last.as_ref() == Some(&found) {
-            continue;
-        }
-        let news = last.as_ref().filter(|_| watched.kind == ResponseKind::Event).map(|last| events_since(last, &found));
-        let shaped = OrderedJson(news.as_ref().unwrap_or(&found), watched.kind);
+        let shaped = OrderedJson(&found, cursor.query.kind);
         if given.args.is_empty() {
             print_raw(indented(&shaped, "    "));
             return Ok(0);
         }
-        let text = format!("{}\n", json_line(&shaped));
+        let running = start_handler(child::command(&given.args, given.value("shell") != Some("false")), index);
+        let running = running.map_err(|error| CommandError::new(format!("Error starting handler: {error}")))?;
         tokio::select! {
-            is_done = run_handler(given, &given.args, newer, text) => if !is_done { return Ok(1) },
+            status = feed_handler(running, format!("{}\n", json_line(&shaped))) => {
+                if child::report_handler_failure(&status, "executing") {
+                    return Ok(1);
+                }
+            }
             () = &mut ended => return Ok(0),
         }
-        last = Some(found);
     }
 }
 
@@ -178,17 +217,13 @@ fn events_since(seen: &Value, all: &Value) -> Value {
     array_items(all)[last.map_or(0, |at| at + 1)..].into()
 }
 
-/// Runs the watch handler with `text` on its standard input. Returns whether it succeeded.
-async fn run_handler(given: &ParsedArgs, words: &[OsString], index: u64, text: String) -> bool {
-    let mut command = child::command(words, given.value("shell") != Some("false"));
-    command.env("CONSUL_INDEX", index.to_string()).stdin(Stdio::piped());
-    let mut running = match command.spawn() {
-        Ok(running) => running,
-        Err(error) => {
-            print_error(format!("Error starting handler: {error}"));
-            return false;
-        }
-    };
+/// Starts a handler program for the result at `index`.
+fn start_handler(mut command: Command, index: u64) -> std::io::Result<Child> {
+    command.env("CONSUL_INDEX", index.to_string()).stdin(Stdio::piped()).spawn()
+}
+
+/// Writes `text` to a handler's standard input, and waits for the handler to exit.
+async fn feed_handler(mut running: Child, text: String) -> std::io::Result<ExitStatus> {
     let input = running.stdin.take();
     let feed = async move {
         if let Some(mut input) = input {
@@ -196,12 +231,13 @@ async fn run_handler(given: &ParsedArgs, words: &[OsString], index: u64, text: S
             let _ = input.write_all(text.as_bytes()).await;
         }
     };
-    let (ended, ()) = tokio::join!(running.wait(), feed);
-    !child::report_handler_failure(&ended, "executing")
+    tokio::join!(running.wait(), feed).0
 }
 
 #[cfg(test)]
 mod tests {
+    use std::ffi::OsString;
+
     use super::*;
 
     fn watch_error(words: &[&str]) -> String {

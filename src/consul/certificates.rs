@@ -61,7 +61,8 @@ struct CertificateContents {
 
 /// The current TLS server configuration of the Consul API. It follows changes of the files as long as they are valid.
 pub struct ReloadingCertificates {
-    files: CertificateFiles,
+    /// The paths. The lock is held while the files are read, so that an older reload cannot overwrite a newer one.
+    files: Mutex<CertificateFiles>,
     current: Mutex<(Arc<ServerConfig>, CertificateContents)>,
 }
 
@@ -80,9 +81,24 @@ impl ReloadingCertificates {
         // A stalled disk must not block the runtime.
         let read = spawn_blocking(move || {
             let read = CertificateContents::load(&files)?;
-            Ok(Self { current: Mutex::new((Arc::new(read.config(&files)?), read)), files })
+            Ok(Self { current: Mutex::new((Arc::new(read.config(&files)?), read)), files: Mutex::new(files) })
         });
         read.await.unwrap_or_else(|_| Err("the certificates were not read".to_owned()))
+    }
+
+    /// Switches to `files` at once. If they are unusable, the previous certificate stays in use.
+    ///
+    /// # Errors
+    /// A message that names the unusable file and the reason.
+    pub async fn replace_files(self: Arc<Self>, files: CertificateFiles) -> Result<(), String> {
+        let replace = spawn_blocking(move || {
+            let mut known = self.files.lock();
+            let read = CertificateContents::load(&files)?;
+            let config = Arc::new(read.config(&files)?);
+            (*self.current.lock(), *known) = ((config, read), files);
+            Ok(())
+        });
+        replace.await.unwrap_or_else(|_| Err("the certificates were not read".to_owned()))
     }
 
     /// Returns the TLS configuration for a new connection.
@@ -118,11 +134,12 @@ impl ReloadingCertificates {
 
     /// Reloads the certificate files, and returns whether they had changed.
     fn reload_if_changed(&self) -> Result<bool, String> {
-        let read = CertificateContents::load(&self.files)?;
+        let files = self.files.lock();
+        let read = CertificateContents::load(&files)?;
         if read == self.current.lock().1 {
             return Ok(false);
         }
-        let config = Arc::new(read.config(&self.files)?);
+        let config = Arc::new(read.config(&files)?);
         *self.current.lock() = (config, read);
         Ok(true)
     }

@@ -45,6 +45,35 @@ const TLS_KEYS: &str = "ca_file ca_path cert_file key_file tls_min_version tls_c
 /// reported as unknown.
 const RESTRICTING_KEYS: [&str; 3] = ["default_policy", "block_endpoints", "allow_write_http_from"];
 
+/// Consul's keys that do not control access, from release 1.0 on. `name.*` accepts anything below `name`.
+const OTHER_KEYS: &str = "advertise_addr advertise_addr_ipv4 advertise_addr_ipv6 advertise_addr_wan \
+    advertise_addr_wan_ipv4 advertise_addr_wan_ipv6 advertise_reconnect_timeout alt_domain audit.* auto_config.* \
+    auto_encrypt.allow_tls auto_encrypt.dns_san auto_encrypt.ip_san auto_encrypt.tls auto_reload_config \
+    autopilot.cleanup_dead_servers autopilot.disable_upgrade_migration autopilot.last_contact_threshold \
+    autopilot.max_trailing_logs autopilot.min_quorum autopilot.redundancy_zone_tag \
+    autopilot.server_stabilization_time autopilot.upgrade_version_tag bind_addr bootstrap bootstrap_expect ca_file \
+    ca_path cache.* cert_file check.* check_output_max_size check_update_interval checks client_addr cloud.* \
+    config_entries.* connect.* data_dir datacenter default_intention_policy default_query_time \
+    disable_anonymous_signature disable_coordinates disable_host_node_id disable_http_unprintable_char_filter \
+    disable_keyring_file disable_kv_key_validation disable_remote_exec disable_update_check discard_check_output \
+    discovery_max_stale dns_config.a_record_limit dns_config.allow_stale dns_config.cache_max_age \
+    dns_config.disable_compression dns_config.enable_additional_node_meta_txt dns_config.enable_truncate \
+    dns_config.max_stale dns_config.node_ttl dns_config.only_passing dns_config.prefer_namespace \
+    dns_config.recursor_strategy dns_config.recursor_timeout dns_config.service_ttl.* dns_config.soa.expire \
+    dns_config.soa.min_ttl dns_config.soa.refresh dns_config.soa.retry dns_config.udp_answer_limit \
+    dns_config.use_cache domain enable_acl_replication enable_agent_tls_for_checks enable_central_service_config \
+    enable_debug enable_local_script_checks enable_script_checks enable_syslog encrypt encrypt_verify_incoming \
+    encrypt_verify_outgoing experiments gossip_lan.* gossip_wan.* key_file leave_on_terminate license_path limits.* \
+    locality.* log_file log_json log_level log_rotate_bytes log_rotate_duration log_rotate_max_files max_query_time \
+    node_id node_meta.* node_name non_voting_server partition peering.* performance.* pid_file primary_datacenter \
+    primary_gateways primary_gateways_interval protocol raft_boltdb.* raft_logstore.* raft_prevote_disabled \
+    raft_protocol raft_snapshot_interval raft_snapshot_threshold raft_trailing_logs read_replica reconnect_timeout \
+    reconnect_timeout_wan recursors rejoin_after_leave reporting.* retry_interval retry_interval_wan retry_join \
+    retry_join_wan retry_max retry_max_wan rpc.* segment segments.* serf_lan serf_lan_allowed_cidrs serf_wan \
+    serf_wan_allowed_cidrs server server_name server_rejoin_age_max service.* services session_ttl_min \
+    skip_leave_on_interrupt snapshot_agent.* start_join start_join_wan syslog_facility tagged_addresses.* telemetry.* \
+    translate_wan_addrs ui ui_config.* ui_content_path ui_dir use_streaming_backend watches xds.*";
+
 /// The parsed settings of one Consul configuration file.
 pub type ConfigFileSettings = Map<String, Value>;
 
@@ -234,24 +263,40 @@ fn parse_literal(word: &str) -> Option<Value> {
     })
 }
 
+/// Returns the keys that Consul does not know. The fields of definitions and of sections without effect in hasup are not
+/// examined.
+pub fn find_unknown_keys(settings: &ConfigFileSettings) -> Vec<String> {
+    let is_other_key = |path: &str| {
+        OTHER_KEYS.split_whitespace().any(|key| match key.strip_suffix(".*") {
+            Some(section) => path.strip_prefix(section).is_some_and(|rest| rest.is_empty() || rest.starts_with('.')),
+            None => key == path,
+        })
+    };
+    let mut keys = dotted_keys("", settings);
+    keys.retain(|path| !is_other_key(path) && !is_access_key(path));
+    keys
+}
+
 /// Returns the keys that seem to control access but are not Consul's, such as `acl.enable` or `acls.enabled`.
 pub fn find_unknown_access_control_keys(settings: &ConfigFileSettings) -> Vec<String> {
-    fn collect(prefix: &str, fields: &ConfigFileSettings, unknown: &mut Vec<String>) {
-        for (key, value) in fields {
-            let path = format!("{prefix}{}", key.to_ascii_lowercase());
-            match value {
-                Value::Null => {}
-                // These sections contain user-defined keys.
-                _ if matches!(path.as_str(), "service" | "check" | "node_meta" | "config_entries") => {}
-                Value::Object(inner) => collect(&format!("{path}."), inner, unknown),
-                _ if is_about_access(&path) && !is_access_key(&path) => unknown.push(path),
-                _ => {}
-            }
+    let mut keys = dotted_keys("", settings);
+    keys.retain(|path| is_about_access(path) && !is_access_key(path));
+    keys
+}
+
+/// Returns the path of each value that is not a block, such as `ports.http`.
+fn dotted_keys(prefix: &str, fields: &ConfigFileSettings) -> Vec<String> {
+    let keys = |(key, value): (&String, &Value)| {
+        let path = format!("{prefix}{}", key.to_ascii_lowercase());
+        match value {
+            Value::Null => Vec::new(),
+            // These sections contain user-defined keys.
+            _ if matches!(path.as_str(), "service" | "check" | "node_meta" | "config_entries") => Vec::new(),
+            Value::Object(inner) => dotted_keys(&format!("{path}."), inner),
+            _ => vec![path],
         }
-    }
-    let mut unknown = Vec::new();
-    collect("", settings, &mut unknown);
-    unknown
+    };
+    fields.iter().flat_map(keys).collect()
 }
 
 fn is_about_access(path: &str) -> bool {

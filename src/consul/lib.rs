@@ -33,6 +33,7 @@ mod catalog;
 mod certificates;
 mod check_runner;
 pub mod config_file;
+mod definitions;
 mod dns;
 mod event;
 mod filter;
@@ -40,6 +41,7 @@ mod go;
 pub mod hcl;
 mod health;
 mod host_info;
+mod http_rules;
 mod kv;
 mod leader_tasks;
 mod limits;
@@ -70,17 +72,14 @@ mod format_tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use hasup_base::config::Secret;
 use hasup_base::types::NodeId;
 use hasup_store::tables::{ReplicatedState, TransactionFailure, TransactionStep, WatchTarget, releases};
 use hasup_store::{Store, TransactionResult, WriteError};
-use hyper::Method;
 use parking_lot::Mutex;
-use serde_json::Value;
 use tokio::sync::{Semaphore, watch};
 
 use self::acl::AclState;
@@ -90,15 +89,17 @@ pub use self::certificates::{
     CertificateFiles, ReloadingCertificates, TlsVersionAndCiphers, explain_certificate_error,
 };
 use self::check_runner::CheckRunnerState;
+use self::definitions::DefinitionState;
+pub use self::definitions::{AgentDefinitions, ConfigReloader};
 pub use self::dns::{DnsDomain, DnsListener, DnsSettings, SoaTimers, serve_dns};
 pub use self::go::parse_base64;
+pub use self::http_rules::{HttpRules, InvalidIpNetwork, IpNetwork};
 use self::leader_tasks::LeaderTaskState;
 pub use self::limits::TableSizeLimits;
 use self::limits::UnappliedWriteBytes;
 pub use self::listener::{ConsulListener, UnixSocketPermissions};
 pub use self::managed::{ManagedCatalogEntries, ManagedServicePlacement};
 use self::reply::HttpError;
-use self::request::Request;
 pub use self::server::serve;
 
 /// Parses a duration in Consul's syntax, such as `10s`.
@@ -167,6 +168,10 @@ pub struct ConsulSettings {
     pub limits: TableSizeLimits,
     /// Directory for temporary files, such as snapshots in transfer.
     pub temp_dir: PathBuf,
+    /// The `data_dir` of `hasup agent`. `None` on a node, and with `-dev`.
+    pub agent_data_dir: Option<PathBuf>,
+    /// The rules of an agent's `http_config`.
+    pub http_rules: HttpRules,
 }
 
 impl Default for ConsulSettings {
@@ -183,24 +188,14 @@ impl Default for ConsulSettings {
             acl: AclSettings::default(),
             limits: TableSizeLimits::default(),
             temp_dir: std::env::temp_dir(),
+            agent_data_dir: None,
+            http_rules: HttpRules::default(),
         }
     }
 }
 
 /// A callback that returns how long each other member has been unreachable from this node.
 pub type UnreachableDurationsCallback = Arc<dyn Fn() -> BTreeMap<NodeId, Duration> + Send + Sync>;
-
-/// The service and check definitions from an agent's configuration files.
-#[derive(Debug, Clone, Default)]
-pub struct AgentDefinitions {
-    /// The services, each with its embedded checks.
-    pub services: Vec<Value>,
-    /// The standalone checks.
-    pub checks: Vec<Value>,
-}
-
-/// A callback that reads the definitions from an agent's configuration files, or returns an error message.
-pub type DefinitionLoader = Box<dyn Fn() -> Result<AgentDefinitions, String> + Send + Sync>;
 
 /// The Consul API of one node. Cheap to clone.
 #[derive(Clone)]
@@ -215,7 +210,7 @@ struct ConsulInner {
     clerk: LeaderTaskState,
     upkeep: CheckRunnerState,
     has_left: watch::Sender<bool>,
-    files: OnceLock<DefinitionLoader>,
+    definitions: DefinitionState,
     /// The command lines of the script checks in the agent's files. They are kept here because any client can write the
     /// tables.
     programs: Mutex<BTreeSet<Vec<String>>>,
@@ -252,7 +247,7 @@ impl Consul {
     pub fn new(settings: ConsulSettings, store: Store, silences: UnreachableDurationsCallback) -> Self {
         let (clerk, upkeep, has_left) =
             (LeaderTaskState::default(), CheckRunnerState::default(), watch::Sender::new(false));
-        let (files, programs) = (OnceLock::new(), Mutex::default());
+        let (definitions, programs) = (DefinitionState::default(), Mutex::default());
         let (turns, guard, managed) =
             (SnapshotPermits::default(), AclState::new(&settings.acl), watch::Sender::new(None));
         Self {
@@ -263,7 +258,7 @@ impl Consul {
                 clerk,
                 upkeep,
                 has_left,
-                files,
+                definitions,
                 programs,
                 turns,
                 budget: HttpBudget::default(),
@@ -305,43 +300,26 @@ impl Consul {
         }
     }
 
-    /// Registers the services and checks that `files` define, now and on each [`Self::reload`].
+    /// Registers the services and checks of an agent's files, and deregisters those that have disappeared from them.
     ///
     /// # Errors
-    /// As for [`Self::reload`].
-    pub async fn register_definitions(&self, files: DefinitionLoader) -> Result<(), String> {
-        // Only the first call sets the loader.
-        let _ = self.inner.files.set(files);
-        self.reload().await
+    /// A message that describes the invalid definition or the failed write. The call can be repeated.
+    pub async fn register_definitions(&self, definitions: &AgentDefinitions) -> Result<(), String> {
+        definitions::apply(self, definitions).await
     }
 
-    /// Rereads the configuration files and registers their services and checks. Definitions that were removed from the
-    /// files stay registered.
+    /// Sets the callback that [`Self::reload`] uses. Only the first call has an effect.
+    pub fn set_config_reloader(&self, reloader: ConfigReloader) {
+        let _ = self.inner.definitions.reloader.set(reloader);
+    }
+
+    /// Rereads an agent's configuration and applies it. On a node, it does nothing.
     ///
     /// # Errors
-    /// A message that describes the first invalid definition. Earlier definitions are already registered.
+    /// The configuration is invalid and nothing was changed, or [`Self::register_definitions`] failed.
     pub async fn reload(&self) -> Result<(), String> {
-        let Some(files) = self.inner.files.get() else { return Ok(()) };
-        let AgentDefinitions { services, checks } = files()?;
-        let request = |body: &Value| {
-            let body = Bytes::from(body.to_string());
-            let mut request = Request::new(Method::PUT, Vec::new(), "replace-existing-checks", body);
-            request.is_from_config_file = true;
-            request
-        };
-        let wrong = |kind: &str, body: &Value, fault: &HttpError| {
-            format!("the {kind} {body} in the agent's files is not valid: {}", fault.text)
-        };
-        for service in &services {
-            let service = registration::config_service_to_registration_json(service);
-            let done = agent::register_service(self, request(&service)).await;
-            done.map_err(|fault| wrong("service", &service, &fault))?;
-        }
-        for check in &checks {
-            let done = agent::register_check(self, request(check)).await;
-            done.map_err(|fault| wrong("check", check, &fault))?;
-        }
-        Ok(())
+        let Some(reloader) = self.inner.definitions.reloader.get() else { return Ok(()) };
+        self.register_definitions(&reloader(self.clone()).await?).await
     }
 
     /// Replaces the keys, the catalog and the ACL records with those of the snapshot file at `path`, without checking any

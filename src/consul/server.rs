@@ -82,10 +82,11 @@ pub async fn serve(port: ConsulListener, consul: Consul, stop: CancellationToken
         let (consul, stop) = (consul.clone(), stop.clone());
         let client = consul.inner.budget.connections.open(acl::budget_class_of_new_connection(&consul));
         let stream = MemoryAccountedStream { stream, connection: Arc::clone(&client) };
+        let may_write = consul.settings().http_rules.allows_writes_from(&from);
         open.spawn(async move {
             let serving = async {
                 match tls {
-                    None => serve_connection(stream, Arc::clone(&client), consul, stop).await,
+                    None => serve_connection(stream, Arc::clone(&client), may_write, consul, stop).await,
                     // Box the TLS handshake, as it takes more memory than an idle connection.
                     Some(acceptor) => Box::pin(serve_tls_connection(acceptor, stream, from, consul, stop)).await,
                 }
@@ -112,8 +113,9 @@ async fn serve_tls_connection(
     stop: CancellationToken,
 ) {
     let client = Arc::clone(&stream.connection);
+    let may_write = consul.settings().http_rules.allows_writes_from(&from);
     match timeout(TLS_HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-        Ok(Ok(stream)) => serve_connection(stream, client, consul, stop).await,
+        Ok(Ok(stream)) => serve_connection(stream, client, may_write, consul, stop).await,
         // Log the reason, as the client only learns that its certificate is unknown.
         Ok(Err(error)) if error.to_string().contains("certificate") => {
             tracing::info!(%from, "a client's certificate was rejected: {}", crate::explain_certificate_error(&error));
@@ -122,15 +124,26 @@ async fn serve_tls_connection(
     }
 }
 
-async fn serve_connection<S>(stream: S, client: Arc<TrackedConnection>, consul: Consul, stop: CancellationToken)
-where
+async fn serve_connection<S>(
+    stream: S,
+    client: Arc<TrackedConnection>,
+    may_write: bool,
+    consul: Consul,
+    stop: CancellationToken,
+) where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let service = service_fn(move |request| {
+    let service = service_fn(move |request: HttpRequest<Incoming>| {
         let (consul, client) = (consul.clone(), Arc::clone(&client));
         // The future is on the heap only while a request is in progress.
         let answer: std::pin::Pin<Box<dyn Future<Output = _> + Send>> = Box::pin(async move {
-            Ok::<Response<Body>, Infallible>(handle_request(&consul, &client, request).await.into_response())
+            let rules = &consul.settings().http_rules;
+            let mut response = match rules.check(request.method(), request.uri().path(), may_write) {
+                Ok(()) => handle_request(&consul, &client, request).await.into_response(),
+                Err(refusal) => HttpReply::from(refusal).into_response(),
+            };
+            rules.add_response_headers(response.headers_mut());
+            Ok::<Response<Body>, Infallible>(response)
         });
         answer
     });

@@ -17,7 +17,6 @@ use hasup_store::tables::{Command, NewMember, WatchTarget};
 use hasup_store::{SingleNodeTransport, Store};
 use http_body_util::BodyExt;
 use hyper::Method;
-use parking_lot::Mutex;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -25,7 +24,7 @@ pub(crate) use self::agents::wait_for_catalog;
 use crate::reply::HttpReply;
 use crate::request::{Request, percent_decode_path};
 use crate::routes::{RouteMatch, find_route};
-use crate::{AgentDefinitions, Consul, ConsulSettings, WRITE_TIMEOUT};
+use crate::{Consul, ConsulSettings, WRITE_TIMEOUT};
 
 /// A test case: request, body, expected status (with `i` if an index header is expected) and expected response. A JSON
 /// object in the response may have more fields than expected.
@@ -408,30 +407,4 @@ async fn renamed_agent_keeps_its_services() {
         "Node": { "Node": "n2" }, "Checks": [{ "CheckID": "serfHealth" }, { "CheckID": "service:web", "Status": "passing" }],
     }]);
     assert!(json_matches(&expected, &serde_json::from_str(&found).unwrap()), "{found}");
-}
-
-#[tokio::test]
-async fn definitions_from_files_are_registered_and_reloaded() {
-    let (consul, _folder) = start_consul().await;
-    let web = serde_json::json!({
-        "name": "web", "port": 80, "enable_tag_override": true, "checks": [{ "id": "alive", "ttl": "60s", "status": "passing" }],
-    });
-    let disk = serde_json::json!({ "id": "disk", "name": "Disk", "service_id": "web", "ttl": "60s" });
-    let files = Arc::new(Mutex::new(AgentDefinitions { services: vec![web], checks: vec![disk] }));
-    let read = Arc::clone(&files);
-    consul.register_definitions(Box::new(move || Ok(read.lock().clone()))).await.unwrap();
-    let (_, found) = send_request(&consul, "GET health/checks/web", "").await;
-    let expected =
-        serde_json::json!([{ "CheckID": "alive", "Status": "passing" }, { "CheckID": "disk", "ServiceID": "web" }]);
-    assert!(json_matches(&expected, &serde_json::from_str(&found).unwrap()), "{found}");
-    files.lock().services = vec![serde_json::json!({ "name": "api" })];
-    assert_eq!(send_request(&consul, "PUT agent/reload", "").await.0, "200");
-    let (_, found) = send_request(&consul, "GET agent/services", "").await;
-    assert!(
-        json_matches(&serde_json::json!({ "api": {}, "web": {} }), &serde_json::from_str(&found).unwrap()),
-        "{found}"
-    );
-    files.lock().services = vec![serde_json::json!({ "port": 80 })];
-    let (status, error) = send_request(&consul, "PUT agent/reload", "").await;
-    assert!(status == "500" && error.contains("Missing service name"), "{error}");
 }

@@ -14,6 +14,7 @@ mod time_args;
 use std::io::Write;
 use std::process::ExitCode;
 
+pub use agent::validate_agent_config;
 use anyhow::Context;
 pub use args::{Cli, Command, RootFlags};
 use clap::FromArgMatches;
@@ -167,7 +168,9 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
         // Only help was requested, and it has been printed.
         Command::Agent(_) => Ok(ExitCode::SUCCESS),
         // This is reached only if hasup's own flags precede `consul`. `main` handles the other cases.
-        Command::Consul(passed) => Ok(ExitCode::from(hasup_consul_cli::run(&passed.words).await)),
+        Command::Consul(passed) => {
+            Ok(ExitCode::from(hasup_consul_cli::run(&passed.words, validate_agent_config).await))
+        }
         Command::Migrate { command } => commands::migrate::run(command, out).await,
         Command::Manual { page } => commands::manual::run(page.as_deref(), out),
         Command::Completions { shell } => {

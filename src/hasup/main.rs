@@ -48,7 +48,7 @@ fn run_if_consul_command(line: Vec<OsString>) -> Result<Vec<OsString>, ExitCode>
         return Ok(iter::once("hasup".into()).chain(words.iter().cloned()).collect());
     }
     let runtime = single_threaded_runtime().map_err(|error| cli::report_error(&error, false))?;
-    Err(ExitCode::from(runtime.block_on(hasup_consul_cli::run(words))))
+    Err(ExitCode::from(runtime.block_on(hasup_consul_cli::run(words, cli::validate_agent_config))))
 }
 
 /// Enables the mutation named in `BROKEN_RULE`, to verify that `hasup chaos` detects it. Only the build for that test
@@ -112,7 +112,7 @@ fn run(cli: &Cli) -> Result<ExitCode, CliError> {
             Ok(ExitCode::SUCCESS)
         }
         Some(Daemon::Agent(agent)) => {
-            telemetry::init(&agent.log).context("set up logs")?;
+            telemetry::init(&agent.options.log).context("set up logs")?;
             let runtime = Builder::new_multi_thread().worker_threads(WORKER_THREADS).enable_all().build();
             let runtime = runtime.context("start the runtime")?;
             let ended = runtime.block_on(cli::run_daemon(Daemon::Agent(agent)));

@@ -4,6 +4,7 @@ mod renamed_targets;
 
 use std::fmt;
 use std::io::{self, IsTerminal};
+use std::sync::OnceLock;
 
 use hasup_base::config::{LogConfig, LogFormat};
 use hasup_base::sys::journal::{self, JournalPriority};
@@ -17,7 +18,10 @@ use tracing_subscriber::fmt::format::{DefaultFields, FmtSpan, Format, Writer};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
-use tracing_subscriber::{EnvFilter, Layer, layer};
+use tracing_subscriber::{EnvFilter, Layer, Registry, layer, reload};
+
+/// The handle through which [`set_level`] replaces the filter of the log.
+static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
 
 /// An error in setting up logging.
 #[derive(Debug, thiserror::Error)]
@@ -45,10 +49,8 @@ pub enum TelemetryError {
 /// # Errors
 /// Fails if the filter is invalid or logging was already initialized.
 pub fn init(log: &LogConfig) -> Result<(), TelemetryError> {
-    let filter = EnvFilter::try_new(with_quiet_libraries(&renamed_targets::translate(&log.level)))
-        .map_err(|source| TelemetryError::Filter { level: log.level.clone(), source })?
-        // sled's informational messages are of no use to an operator.
-        .add_directive("sled=warn".parse().expect("a constant directive is well formed"));
+    let (filter, handle) = reload::Layer::new(parse_filter(&log.level)?);
+    FILTER.set(handle).ok();
     let in_journal = journal::stderr_is_journal();
     let colour = io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let lines = tracing_subscriber::fmt::layer()
@@ -72,6 +74,26 @@ pub fn init(log: &LogConfig) -> Result<(), TelemetryError> {
     let logs =
         tracing_subscriber::registry().with(lines.with_filter(filter)).with(LogTapLayer.with_filter(LogTapFilter));
     tracing::subscriber::set_global_default(logs).map_err(TelemetryError::AlreadyInitialized)
+}
+
+/// Changes the level of the log at run time.
+///
+/// # Errors
+/// Fails if the filter is invalid.
+pub fn set_level(level: &str) -> Result<(), TelemetryError> {
+    let filter = parse_filter(level)?;
+    if let Some(handle) = FILTER.get() {
+        // This fails only if the subscriber is gone, and the global one never is.
+        let _ = handle.reload(filter);
+    }
+    Ok(())
+}
+
+fn parse_filter(level: &str) -> Result<EnvFilter, TelemetryError> {
+    let filter = EnvFilter::try_new(with_quiet_libraries(&renamed_targets::translate(level)))
+        .map_err(|source| TelemetryError::Filter { level: level.to_owned(), source })?;
+    // sled's informational messages are of no use to an operator.
+    Ok(filter.add_directive("sled=warn".parse().expect("a constant directive is well formed")))
 }
 
 /// Formats an event's message and fields on one line with control characters escaped, because they may contain user

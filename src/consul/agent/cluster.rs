@@ -148,7 +148,7 @@ pub(crate) async fn host(consul: &Consul, request: Request) -> Result<HttpReply,
     Ok(HttpReply::json(&host_info::collect_host_info_json()))
 }
 
-/// Handles `/v1/agent/reload`: registers the services and checks in a standalone agent's files again.
+/// Handles `/v1/agent/reload`: rereads an agent's configuration.
 pub(crate) async fn reload(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     require_agent_access(consul, &request, AccessLevel::Write).await?;
     // This does nothing on a cluster node, which has no agent configuration files.

@@ -119,8 +119,8 @@ async fn script_checks_run_only_if_the_policy_allows() {
         let limit = if scripts == ScriptCheckPolicy::All { WRITE_TIMEOUT } else { Duration::from_millis(1500) };
         assert_eq!(wait_for_catalog(&consul, limit, passes).await, scripts == ScriptCheckPolicy::All, "{scripts:?}");
         let checks = vec![serde_json::from_str(SCRIPT).unwrap()];
-        let files = Box::new(move || Ok(AgentDefinitions { services: Vec::new(), checks: checks.clone() }));
-        assert_eq!(consul.register_definitions(files).await.is_ok(), scripts != ScriptCheckPolicy::Off);
+        let files = AgentDefinitions { services: Vec::new(), checks };
+        assert_eq!(consul.register_definitions(&files).await.is_ok(), scripts != ScriptCheckPolicy::Off);
         assert_eq!(
             wait_for_catalog(&consul, limit.max(WRITE_TIMEOUT * u32::from(scripts != ScriptCheckPolicy::Off)), passes)
                 .await,

@@ -1,39 +1,60 @@
 //! Command line of `hasup agent`. It accepts the flags and configuration files of Consul's agent, so it is a drop-in
 //! replacement.
+//!
+//! Reading the configuration changes nothing on disk, so a start, a reload and `consul validate` all use it.
 
 mod acl;
+mod addresses;
+mod cluster;
 mod dns;
+mod interfaces;
 mod ports;
+mod settings;
+mod sources;
+mod template;
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
-use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use hasup_base::config::{Host, LogConfig, LogFormat};
-use hasup_consul::config_file::{self, ConfigFileFormat};
+use hasup_base::config::{LogConfig, LogFormat};
+use hasup_base::types::NodeName;
 use hasup_consul::{AgentDefinitions, ScriptCheckPolicy};
-use serde_json::{Map, Value};
+use hasup_consul_cli::AgentWatch;
+use hasup_net::lan::LanEndpoint;
+use hasup_store::tables::command::VALUE_BYTES_MAX;
 
+use self::addresses::Machine;
+use self::cluster::{ClusterContext, RoleKind};
+use self::settings::RemainingSettings;
+use self::sources::MergedSettings;
 use super::CliError;
-use crate::daemon::agent::{AgentOptions, AgentRole, UNIX_SOCKET_PREFIX};
+use super::host::local::host_name;
+use crate::daemon::agent::{AgentOptions, AgentRole};
 
 /// Output of `hasup agent -help`.
-const HELP: &str =
-    "Serve Consul's API on this machine alone, without a cluster and without PostgreSQL, for development and tests
+const HELP: &str = "Run a Consul agent without PostgreSQL: a server, a client agent, or a single server for development
 
 Usage: hasup agent -dev [OPTIONS]
        hasup agent -server -data-dir DIR [OPTIONS]
+       hasup agent -config-dir /etc/consul.d
 
 Options, as those of Consul's agent:
-  -dev                    Keep everything in memory
-  -server -data-dir DIR   Keep the data there instead
-  -node NAME              Name of the node; default: first label of the host name
-  -node-id UUID           UUID of the node; default: one that follows from the name
+  -dev                    Run a single server that keeps everything in memory
+  -server                 Run a server; without this, run a client agent
+  -data-dir DIR           Keep the data there
+  -retry-join ADDR        Address of a server of the cluster; may be repeated
+  -bootstrap-expect N     Form a new cluster once this many servers have found each other
+  -encrypt KEY            Gossip key of the cluster; prefer `encrypt` in a file, which other users cannot see
+  -node NAME              Name of the node; default: the host name, or its first label for a single server
+  -node-id UUID           UUID of the node; default: the one in the data directory
   -node-meta KEY:VALUE    Metadata of the node; may be repeated
   -datacenter NAME        Name of the datacenter; default: dc1
-  -bind ADDR              Address that the node advertises; default: 127.0.0.1
+  -bind ADDR              Address to listen on for other agents; default: 0.0.0.0
+  -advertise ADDR         Address of the node; default: that of -bind, or else the only private address, or
+                          127.0.0.1 for a single server
+  -server-port PORT       Port for traffic between servers; default: 8300
+  -serf-lan-port PORT     Port on which agents reach the servers; default: 8301
   -client ADDR            Addresses to listen on for clients, separated by spaces; default: 127.0.0.1
   -http-port PORT         Port for clients; default: 8500
   -https-port PORT        Port for clients that speak HTTPS; default: none
@@ -53,433 +74,172 @@ Options, as those of Consul's agent:
   -log-json               Log in JSON
   -pid-file FILE          Write the process id there while the agent runs
 
-A cluster serves the same API on port 8500 of each node: see `hasup manual consul`
+Addresses may be templates such as '{{ GetInterfaceIP \"eth0\" }}'. Consul's other flags are accepted too: see
+`hasup manual consul-config`
 ";
 
 /// The parsed configuration of `hasup agent`.
 #[derive(Debug, Clone)]
 pub struct AgentCommandConfig {
     pub options: AgentOptions,
-    pub log: LogConfig,
     /// Consul options that were given but have no effect in hasup.
     pub ignored: Vec<String>,
+    /// Descriptions of the settings with which the agent starts, but does not behave as Consul would.
+    pub warnings: Vec<String>,
     /// The command-line arguments of `hasup agent`, kept to find its configuration files again on a reload.
     pub args: Vec<OsString>,
 }
-
-/// Flags of the agent as (flag, key in a configuration file, whether the flag is boolean).
-const FLAGS: [(&str, &str, bool); 30] = [
-    ("bind", "bind_addr", false),
-    ("advertise", "advertise_addr", false),
-    ("alt-domain", "alt_domain", false),
-    ("bootstrap", "bootstrap", true),
-    ("bootstrap-expect", "bootstrap_expect", false),
-    ("client", "client_addr", false),
-    ("data-dir", "data_dir", false),
-    ("datacenter", "datacenter", false),
-    ("dev", "dev", true),
-    ("disable-host-node-id", "disable_host_node_id", true),
-    ("dns-port", "ports.dns", false),
-    ("domain", "domain", false),
-    ("enable-script-checks", "enable_script_checks", true),
-    ("enable-local-script-checks", "enable_local_script_checks", true),
-    ("encrypt", "encrypt", false),
-    ("grpc-port", "ports.grpc", false),
-    ("http-port", "ports.http", false),
-    ("https-port", "ports.https", false),
-    ("server-port", "ports.server", false),
-    ("log-level", "log_level", false),
-    ("node", "node_name", false),
-    ("node-id", "node_id", false),
-    ("log-json", "log_json", true),
-    ("pid-file", "pid_file", false),
-    ("raft-protocol", "raft_protocol", false),
-    ("rejoin", "rejoin_after_leave", true),
-    ("serf-lan-port", "ports.serf_lan", false),
-    ("serf-wan-port", "ports.serf_wan", false),
-    ("server", "server", true),
-    ("ui", "ui", true),
-];
-
-/// Consul options that join a cluster, which the standalone agent refuses.
-const CLUSTER_OPTIONS: [&str; 5] = ["retry_join", "start_join", "join", "retry_join_wan", "start_join_wan"];
 
 /// Parses the arguments of `hasup agent`. Prints the help and returns `None` if help was requested.
 ///
 /// # Errors
 /// A flag or file is invalid, or requests an unsupported feature.
-pub(super) fn parse_args(words: &[OsString], host_name: &str) -> Result<Option<AgentCommandConfig>, CliError> {
-    let Some(MergedSettings { settings, skipped }) = merge_settings(words)? else {
+pub(super) fn parse_args(words: &[OsString]) -> Result<Option<AgentCommandConfig>, CliError> {
+    let Some(merged) = MergedSettings::from_args(words)? else {
         print!("{HELP}");
         return Ok(None);
     };
-    let mut agent = build_agent_config(settings, host_name)?;
-    agent.ignored.extend(skipped.iter().map(|path| format!("{} (not a .hcl or .json file)", path.display())));
-    Ok(Some(AgentCommandConfig { args: words.to_vec(), ..agent }))
+    let machine = Machine { host_name: host_name(), addresses: interfaces::list_interface_addresses() };
+    Ok(Some(AgentCommandConfig { args: words.to_vec(), ..build_agent_config(merged, &machine)? }))
 }
 
-/// Reads the service and check definitions from the configuration files that the arguments `words` name.
+/// Determines whether `hasup agent` would start with the arguments `words`, such as `-config-dir DIR`, and changes
+/// nothing.
 ///
 /// # Errors
-/// A message that explains why a file cannot be read.
-pub(super) fn read_service_and_check_definitions(words: &[OsString]) -> Result<AgentDefinitions, String> {
-    let said = merge_settings(words).map_err(|error| error.to_string())?;
-    let mut taken = RemainingSettings(said.map(|input| input.settings).unwrap_or_default());
-    Ok(AgentDefinitions { services: taken.take_list("services"), checks: taken.take_list("checks") })
+/// The reasons why the agent would refuse to start: all unsupported features, or else the first invalid setting.
+pub(crate) fn inspect_config(words: &[OsString]) -> Result<AgentCommandConfig, Vec<String>> {
+    let reasons = |text: String| text.lines().map(|line| line.replace(". Nothing was started", "")).collect::<Vec<_>>();
+    let agent = parse_args(words).map_err(|error| reasons(error.to_string()))?.ok_or_else(Vec::new)?;
+    if let Some(cluster) = agent.options.role.cluster() {
+        LanEndpoint::new(cluster.security.clone(), None).map_err(|error| reasons(error.to_string()))?;
+    }
+    Ok(agent)
+}
+
+/// Implements `consul validate`: returns the warnings about the configuration that the arguments `words` give.
+///
+/// # Errors
+/// The reasons why the agent would refuse to start.
+pub fn validate_agent_config(words: &[OsString]) -> Result<Vec<String>, Vec<String>> {
+    inspect_config(words).map(|agent| agent.warnings)
 }
 
 fn usage_error(text: impl Into<String>) -> CliError {
     CliError::Usage(text.into())
 }
 
-/// A configuration file or directory, or `-hcl` text, given on the command line of `hasup agent`.
-enum SettingsSource {
-    Path(PathBuf),
-    Text(String),
-}
-
-/// The settings of `hasup agent`, merged from its flags and configuration files.
-struct MergedSettings {
-    /// All options, keyed by their name in a configuration file.
-    settings: BTreeMap<String, Value>,
-    /// The paths in configuration directories that were skipped because they are not `.hcl` or `.json` files.
-    skipped: Vec<PathBuf>,
-}
-
-/// Merges the configuration files in order, then the flags. Returns `None` if help was requested.
-fn merge_settings(words: &[OsString]) -> Result<Option<MergedSettings>, CliError> {
-    let (mut sources, mut format) = (Vec::new(), None);
-    let mut flags = BTreeMap::new();
-    let mut words = words.iter().map(|word| word.to_string_lossy().into_owned());
-    while let Some(word) = words.next() {
-        let Some(flag) = word.strip_prefix('-').map(|flag| flag.strip_prefix('-').unwrap_or(flag)) else {
-            return Err(usage_error(format!("`{word}` is not an option of `hasup agent`: options begin with a dash")));
-        };
-        let (name, value) = match flag.split_once('=') {
-            Some((name, value)) => (name.to_owned(), Some(value.to_owned())),
-            None => (flag.to_owned(), None),
-        };
-        let mut value_of = || {
-            let value = value.clone().or_else(|| words.next());
-            value.ok_or_else(|| usage_error(format!("-{name} needs a value")))
-        };
-        match name.as_str() {
-            "h" | "help" => return Ok(None),
-            "config-file" | "config-dir" => sources.push(SettingsSource::Path(value_of()?.into())),
-            "hcl" => sources.push(SettingsSource::Text(value_of()?)),
-            "config-format" => {
-                format = Some(
-                    ConfigFileFormat::from_name(&value_of()?)
-                        .ok_or_else(|| usage_error("-config-format must be hcl or json"))?,
-                );
-            }
-            "node-meta" => {
-                let pair = value_of()?;
-                let (key, value) = pair.split_once(':').unwrap_or((&pair, ""));
-                let all = flags.entry("node_meta".to_owned()).or_insert_with(|| Value::Object(Map::new()));
-                if let Value::Object(all) = all {
-                    all.insert(key.to_owned(), value.into());
-                }
-            }
-            "recursor" => {
-                let address = value_of()?.into();
-                let all = flags.entry("recursors".to_owned()).or_insert_with(|| Value::Array(vec![]));
-                if let Value::Array(all) = all {
-                    all.push(address);
-                }
-            }
-            name if CLUSTER_OPTIONS.contains(&name.replace('-', "_").as_str()) => return Err(no_cluster_error(name)),
-            _ => {
-                let known = FLAGS.iter().find(|(flag, ..)| *flag == name);
-                let Some((_, key, is_switch)) = known else {
-                    return Err(usage_error(format!(
-                        "-{name} is not an option of `hasup agent`: see `hasup agent -help`"
-                    )));
-                };
-                let value = if *is_switch {
-                    Value::Bool(match value.as_deref() {
-                        None | Some("true" | "1" | "t" | "T" | "TRUE" | "True") => true,
-                        Some("false" | "0" | "f" | "F" | "FALSE" | "False") => false,
-                        Some(other) => {
-                            return Err(usage_error(format!("-{name}={other} is not valid: use true or false")));
-                        }
-                    })
-                } else {
-                    Value::String(value_of()?)
-                };
-                flags.insert((*key).to_owned(), value);
-            }
-        }
-    }
-    sources.sort_by_key(|source| matches!(source, SettingsSource::Text(_)));
-    let mut settings = BTreeMap::new();
-    let skipped = read_sources(&sources, format, &mut settings)?;
-    settings.extend(flags);
-    Ok(Some(MergedSettings { settings, skipped }))
-}
-
-/// Returns the first enabled option that restricts HTTP access in a way that hasup does not support.
-fn unsupported_restriction(said: &BTreeMap<String, Value>) -> Option<&str> {
-    let is_on = |value: &Value| match value {
-        Value::Bool(truth) => *truth,
-        Value::String(text) => !text.is_empty(),
-        Value::Array(items) => !items.is_empty(),
-        _ => false,
-    };
-    let closes = |(name, value): &(&String, &Value)| match name.rsplit('.').next().unwrap_or_default() {
-        "block_endpoints" | "allow_write_http_from" => is_on(value),
-        _ => false,
-    };
-    said.iter().find(closes).map(|(name, _)| name.as_str())
-}
-
-fn no_cluster_error(name: &str) -> CliError {
-    usage_error(format!(
-        "`{name}` requires a cluster, but `hasup agent` is standalone. Nothing was started. Use `hasup start` to \
-         create a cluster with PostgreSQL, which serves the same API on each node"
-    ))
-}
-
-/// Reads the configuration files and `-hcl` texts in their order. Returns the directory entries that were skipped.
-fn read_sources(
-    sources: &[SettingsSource],
-    format: Option<ConfigFileFormat>,
-    said: &mut BTreeMap<String, Value>,
-) -> Result<Vec<PathBuf>, CliError> {
-    let refused = |error: config_file::Error| usage_error(format!("{error}. Nothing was started"));
-    let mut enter = |origin: &str, settings: Map<String, Value>| {
-        if let Some(key) = config_file::find_unknown_access_control_keys(&settings).first() {
-            return Err(usage_error(format!(
-                "invalid config key {key} in {origin}: without it, the agent might let in more clients than intended. \
-                 Nothing was started. Correct the key, or remove it"
-            )));
-        }
-        flatten("", settings, said);
-        Ok(())
-    };
-    let mut skipped = Vec::new();
-    for source in sources {
-        match source {
-            SettingsSource::Text(text) => {
-                enter("-hcl", config_file::parse(text, ConfigFileFormat::Hcl, "-hcl").map_err(refused)?)?
-            }
-            SettingsSource::Path(path) => {
-                let listing = config_file::list(path, format).map_err(refused)?;
-                for file in listing.files {
-                    enter(&file.display().to_string(), config_file::read(&file, format).map_err(refused)?)?;
-                }
-                skipped.extend(listing.skipped);
-            }
-        }
-    }
-    Ok(skipped)
-}
-
-/// Merges `fields` into `said`, with dotted keys such as `ports.http` for nested objects. As in Consul, lists and
-/// `node_meta` extend those of earlier files, and null changes nothing. Services and checks of all files are
-/// accumulated.
-fn flatten(prefix: &str, fields: Map<String, Value>, said: &mut BTreeMap<String, Value>) {
-    for (name, value) in fields.into_iter().filter(|(_, value)| !value.is_null()) {
-        let name = format!("{prefix}{}", name.to_ascii_lowercase());
-        let (name, value) = match name.as_str() {
-            "service" | "services" | "check" | "checks" => {
-                let list = if value.is_array() { value } else { Value::Array(vec![value]) };
-                (format!("{}s", name.trim_end_matches('s')), list)
-            }
-            _ => (name, value),
-        };
-        match (said.get_mut(&name), value) {
-            (_, Value::Object(inner)) if name != "node_meta" => flatten(&format!("{name}."), inner, said),
-            (Some(Value::Object(known)), Value::Object(more)) => known.extend(more),
-            (Some(Value::Array(known)), Value::Array(more)) => known.extend(more),
-            (_, value) => drop(said.insert(name, value)),
-        }
-    }
-}
-
-/// The agent's merged settings that have not been consumed yet. Reading a setting removes it.
-struct RemainingSettings(BTreeMap<String, Value>);
-
-impl RemainingSettings {
-    fn take_string(&mut self, name: &str) -> Result<Option<String>, CliError> {
-        match self.0.remove(name) {
-            None | Some(Value::Null) => Ok(None),
-            Some(Value::String(text)) if text.is_empty() => Ok(None),
-            Some(Value::String(text)) => Ok(Some(text)),
-            Some(other) => Err(usage_error(format!("{name} = {other} is not valid: use a string"))),
-        }
-    }
-
-    fn take_bool(&mut self, name: &str) -> Result<bool, CliError> {
-        match self.0.remove(name) {
-            None | Some(Value::Null) => Ok(false),
-            Some(Value::Bool(truth)) => Ok(truth),
-            Some(other) => Err(usage_error(format!("{name} = {other} is not valid: use true or false"))),
-        }
-    }
-
-    fn take_string_map(&mut self, name: &str) -> Result<BTreeMap<String, String>, CliError> {
-        let Some(found) = self.0.remove(name) else { return Ok(BTreeMap::new()) };
-        serde_json::from_value(found).map_err(|_| usage_error(format!("{name} is not valid: use a map of strings")))
-    }
-
-    fn take_list(&mut self, name: &str) -> Vec<Value> {
-        if let Some(Value::Array(items)) = self.0.remove(name) { items } else { Vec::new() }
-    }
-
-    /// Removes the setting `name` and returns it as an integer. For a port, a negative value means disabled.
-    fn take_integer(&mut self, name: &str) -> Result<Option<i64>, CliError> {
-        let found = match self.0.remove(name) {
-            None | Some(Value::Null) => return Ok(None),
-            Some(found) => found,
-        };
-        let number = found.as_i64().or_else(|| found.as_str().and_then(|text| text.trim().parse().ok()));
-        number.map(Some).ok_or_else(|| usage_error(format!("{name} = {found} is not valid: use a whole number")))
-    }
-
-    fn take_port(&mut self, name: &str, default: u16) -> Result<Option<u16>, CliError> {
-        match self.take_integer(name)? {
-            None => Ok(Some(default)),
-            Some(..0) => Ok(None),
-            Some(number) => {
-                let port = u16::try_from(number).ok().filter(|port| *port > 0);
-                port.map(Some)
-                    .ok_or_else(|| usage_error(format!("{name} = {number} is not valid: use a port from 1 to 65535")))
-            }
-        }
-    }
-}
-
-/// Converts the address list `text` to `host:port` pairs, leaving Unix sockets unchanged. Returns an empty list if
-/// `port` is `None`.
-fn listen_addresses(name: &str, text: &str, port: Option<u16>) -> Result<Vec<String>, CliError> {
-    let hosts = text.split([' ', ',']).filter(|host| !host.is_empty());
-    if hosts.clone().any(|host| !host.starts_with(UNIX_SOCKET_PREFIX) && host.parse::<Host>().is_err()) {
-        return Err(usage_error(format!(
-            "{name} = {text:?} is not valid: use addresses like 127.0.0.1, with spaces between"
-        )));
-    }
-    let place = |host: &str| {
-        let host = host.trim_matches(['[', ']']);
-        let port = port?;
-        Some(if host.starts_with(UNIX_SOCKET_PREFIX) {
-            host.to_owned()
-        } else if host.contains(':') {
-            format!("[{host}]:{port}")
-        } else {
-            format!("{host}:{port}")
-        })
-    };
-    Ok(hosts.filter_map(place).collect())
-}
-
-fn build_agent_config(said: BTreeMap<String, Value>, host_name: &str) -> Result<AgentCommandConfig, CliError> {
-    let mut taken = RemainingSettings(said);
-    if let Some(name) =
-        CLUSTER_OPTIONS.iter().find(|name| taken.0.get(**name).is_some_and(|value| *value != Value::Array(vec![])))
-    {
-        return Err(no_cluster_error(name));
-    }
-    if taken.take_integer("bootstrap_expect")?.is_some_and(|expected| expected > 1) {
-        return Err(no_cluster_error("bootstrap_expect"));
-    }
-    if let Some(name) = unsupported_restriction(&taken.0) {
-        return Err(usage_error(format!(
-            "`{name}` restricts client access, which `hasup agent` does not support. Nothing was started. Keep \
-             Consul for this, or remove the setting and require tokens with `acl.enabled`"
-        )));
-    }
+fn build_agent_config(merged: MergedSettings, machine: &Machine) -> Result<AgentCommandConfig, CliError> {
+    let mut taken = RemainingSettings(merged.settings);
     let is_dev = taken.take_bool("dev")?;
-    let (is_server, begins) = (taken.take_bool("server")?, taken.take_bool("bootstrap")?);
     let data_dir = taken.take_string("data_dir")?.map(PathBuf::from);
     if !is_dev && data_dir.is_none() {
         return Err(usage_error(
-            "no storage was chosen: use -dev to keep data in memory, or -data-dir DIR to keep it on disk. Nothing \
+            "data_dir cannot be empty: use -dev to keep data in memory, or -data-dir DIR to keep it on disk. Nothing \
              was started",
         ));
     }
-    if !is_dev && !is_server && !begins {
-        return Err(usage_error(
-            "`hasup agent` cannot run as a client agent. Nothing was started. Add -server, or -dev for a test",
-        ));
+    let mut ignored: Vec<String> =
+        merged.skipped.iter().map(|path| format!("{} (not a .hcl or .json file)", path.display())).collect();
+    if is_dev && data_dir.is_some() {
+        ignored.push("data_dir, as -dev keeps everything in memory".to_owned());
     }
-    let node =
-        taken.take_string("node_name")?.unwrap_or_else(|| host_name.split('.').next().unwrap_or_default().to_owned());
-    let node: hasup_base::types::NodeName = node
-        .to_ascii_lowercase()
-        .parse()
-        .map_err(|_| usage_error(format!("node_name = {node:?} is not valid: use a-z, 0-9, - and dots, like `db1`")))?;
-    let local = || "127.0.0.1".to_owned();
-    let bind = taken
-        .take_string("advertise_addr")?
-        .or(taken.take_string("bind_addr")?)
-        .filter(|bind| bind != "0.0.0.0" && bind != "::");
-    if let Some(bind) = bind.as_ref().filter(|bind| bind.parse::<IpAddr>().is_err()) {
-        return Err(usage_error(format!("bind_addr = {bind:?} is not valid: use an address like 10.0.0.1")));
-    }
-    let client = taken.take_string("client_addr")?.unwrap_or_else(local);
-    let http_port = taken.take_port("ports.http", 8500)?;
-    let http = listen_addresses(
-        "client_addr",
-        &taken.take_string("addresses.http")?.unwrap_or_else(|| client.clone()),
-        http_port,
-    )?;
-    // HTTPS is off by default, and a negative port also disables it.
-    let https_port = if taken.0.get("ports.https").is_some_and(|port| !port.is_null()) {
-        taken.take_port("ports.https", 8501)?
-    } else {
-        None
-    };
-    let https = listen_addresses(
-        "addresses.https",
-        &taken.take_string("addresses.https")?.unwrap_or_else(|| client.clone()),
-        https_port,
-    )?;
-    let dns_port = taken.take_port("ports.dns", 8600)?;
-    let dns = listen_addresses("addresses.dns", &taken.take_string("addresses.dns")?.unwrap_or(client), dns_port)?;
-    let session_ttl_min = match taken.take_string("session_ttl_min")? {
-        None => Duration::from_secs(10),
-        Some(text) => hasup_consul::parse_duration(&text)
-            .map_err(|_| usage_error(format!("session_ttl_min = {text:?} is not valid: use a time like \"10s\"")))?,
-    };
+    let data_dir = data_dir.filter(|_| !is_dev);
     let datacenter = taken.take_string("datacenter")?.unwrap_or_else(|| "dc1".to_owned()).to_ascii_lowercase();
     if !datacenter.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_')) {
         return Err(usage_error(format!("datacenter = {datacenter:?} is not valid: use only a-z, 0-9, - and _")));
     }
-    let scripts = match (taken.take_bool("enable_script_checks")?, taken.take_bool("enable_local_script_checks")?) {
-        (true, _) => ScriptCheckPolicy::All,
-        (false, true) => ScriptCheckPolicy::LocalOnly,
-        (false, false) => ScriptCheckPolicy::Off,
+    let kind = cluster::take_role(&mut taken, is_dev, data_dir.as_deref())?;
+    let is_standalone = kind == RoleKind::Standalone;
+    let unknown = merged.unknown.iter().map(|key| format!("invalid config key {key}"));
+    let (mut refusals, mut warnings) = (cluster::find_unsupported(&taken, kind, &datacenter), Vec::new());
+    // Earlier releases started the standalone agent despite unknown keys.
+    if is_standalone { &mut warnings } else { &mut refusals }.extend(unknown);
+    if !refusals.is_empty() {
+        return Err(usage_error(format!("{}. Nothing was started", refusals.join("\n"))));
+    }
+    let (listen, advertise) = machine.take_bind_and_advertise(&mut taken, is_standalone)?;
+    let role = match data_dir.as_deref().filter(|_| !is_standalone) {
+        None => AgentRole::Standalone,
+        Some(data_dir) => {
+            let context = ClusterContext { role: kind, listen, datacenter: &datacenter, data_dir };
+            let cluster = cluster::take_cluster_settings(&mut taken, machine, context)?;
+            if kind == RoleKind::Client { AgentRole::Client(cluster) } else { AgentRole::Server(cluster) }
+        }
     };
+    let (node, catalog_name) = take_node_names(&mut taken, machine, is_standalone)?;
+    let [http, https, dns] = ports::take_client_addresses(&mut taken, machine)?;
+    let options = AgentOptions {
+        role,
+        acl: acl::take_acl_settings(&mut taken, &datacenter, data_dir.as_deref())?,
+        id: take_node_id(&mut taken)?,
+        meta: taken.take_string_map("node_meta")?,
+        node,
+        catalog_name,
+        datacenter,
+        bind: advertise.to_string(),
+        server_port: taken.take_port("ports.server", 8300)?.unwrap_or(8300),
+        http,
+        https,
+        http_rules: ports::take_http_rules(&mut taken)?,
+        certificates: ports::take_https_certificate_settings(&mut taken)?,
+        socket_owner: ports::take_unix_socket_owner_and_mode(&mut taken)?,
+        dns_settings: dns::take_dns_settings(&mut taken, machine, &dns)?,
+        dns,
+        data_dir,
+        scripts: match (taken.take_bool("enable_script_checks")?, taken.take_bool("enable_local_script_checks")?) {
+            (true, _) => ScriptCheckPolicy::All,
+            (false, true) => ScriptCheckPolicy::LocalOnly,
+            (false, false) => ScriptCheckPolicy::Off,
+        },
+        session_ttl_min: taken.take_duration("session_ttl_min")?.unwrap_or(Duration::from_secs(10)),
+        pid_file: taken.take_string("pid_file")?.map(PathBuf::from),
+        log: take_log_settings(&mut taken)?,
+        definitions: AgentDefinitions { services: taken.take_list("services"), checks: taken.take_list("checks") },
+        watches: take_watches(&mut taken)?,
+    };
+    options.definitions.validate(options.scripts).map_err(|why| usage_error(format!("{why}. Nothing was started")))?;
+    if !options.watches.is_empty() && options.http.is_empty() && options.https.is_empty() {
+        return Err(usage_error("`watches` need an HTTP or HTTPS port, but both are disabled. Nothing was started"));
+    }
+    warnings.extend(find_differences(&taken, &options));
+    ignored.splice(..0, taken.0.into_keys());
+    Ok(AgentCommandConfig { options, ignored, warnings, args: Vec::new() })
+}
+
+/// Returns the node's name as a member and in the catalog.
+fn take_node_names(
+    taken: &mut RemainingSettings,
+    machine: &Machine,
+    is_standalone: bool,
+) -> Result<(NodeName, String), CliError> {
+    let configured = taken.take_string("node_name")?;
+    if is_standalone {
+        let name = configured.unwrap_or_else(|| machine.host_name.split('.').next().unwrap_or_default().to_owned());
+        let node: NodeName = name.to_ascii_lowercase().parse().map_err(|_| {
+            usage_error(format!("node_name = {name:?} is not valid: use a-z, 0-9, - and dots, like `db1`"))
+        })?;
+        return Ok((node.clone(), node.to_string()));
+    }
+    let name = configured.as_deref().unwrap_or(&machine.host_name).trim();
+    if name.is_empty() || name.contains(char::is_control) {
+        return Err(usage_error(format!("node_name = {name:?} is not valid: use a name like `db1`")));
+    }
+    Ok((cluster::member_name(name), name.to_owned()))
+}
+
+fn take_node_id(taken: &mut RemainingSettings) -> Result<Option<String>, CliError> {
     let id = taken.take_string("node_id")?.map(|id| id.to_ascii_lowercase());
     if let Some(id) = id.as_ref().filter(|id| id.len() != 36 || uuid::Uuid::try_parse(id).is_err()) {
         return Err(usage_error(format!("node_id = {id:?} is not valid: use a UUID, as `uuidgen` prints it")));
     }
-    let options = AgentOptions {
-        role: AgentRole::Standalone,
-        catalog_name: node.to_string(),
-        acl: acl::take_acl_settings(&mut taken, &datacenter)?,
-        id,
-        meta: taken.take_string_map("node_meta")?,
-        node,
-        datacenter,
-        bind: bind.unwrap_or_else(local),
-        server_port: taken.take_port("ports.server", 8300)?.unwrap_or(8300),
-        http,
-        https,
-        certificates: ports::take_https_certificate_settings(&mut taken)?,
-        socket_owner: ports::take_unix_socket_owner_and_mode(&mut taken)?,
-        dns_settings: dns::take_dns_settings(&mut taken, &dns)?,
-        dns,
-        // As in Consul, -dev overrides -data-dir.
-        data_dir: data_dir.clone().filter(|_| !is_dev),
-        scripts,
-        session_ttl_min,
-        pid_file: taken.take_string("pid_file")?.map(PathBuf::from),
-    };
+    Ok(id)
+}
+
+fn take_log_settings(taken: &mut RemainingSettings) -> Result<LogConfig, CliError> {
     let format = if taken.take_bool("log_json")? { LogFormat::Json } else { LogFormat::Text };
-    let level = match taken.take_string("log_level")?.unwrap_or_else(|| "info".to_owned()).to_ascii_lowercase().as_str()
-    {
+    let level = match taken.take_string("log_level")?.unwrap_or_default().to_ascii_lowercase().as_str() {
+        "" => "info".to_owned(),
         "err" => "error".to_owned(),
         level @ ("trace" | "debug" | "info" | "warn" | "error") => level.to_owned(),
         level => {
@@ -488,12 +248,39 @@ fn build_agent_config(said: BTreeMap<String, Value>, host_name: &str) -> Result<
             )));
         }
     };
-    let mut ignored: Vec<String> =
-        taken.0.into_keys().filter(|name| !matches!(name.as_str(), "services" | "checks")).collect();
-    if is_dev && data_dir.is_some() {
-        ignored.push("data_dir, as -dev keeps everything in memory".to_owned());
-    }
-    Ok(AgentCommandConfig { options, log: LogConfig { level, format }, ignored, args: Vec::new() })
+    Ok(LogConfig { level, format })
+}
+
+fn take_watches(taken: &mut RemainingSettings) -> Result<Vec<AgentWatch>, CliError> {
+    let parse = |(at, watch)| {
+        AgentWatch::from_definition(watch)
+            .map_err(|why| usage_error(format!("watch number {} is not valid: {why}. Nothing was started", at + 1)))
+    };
+    taken.take_list("watches").iter().enumerate().map(parse).collect()
+}
+
+/// Describes the settings without effect whose absence an operator would notice.
+fn find_differences(unused: &RemainingSettings, options: &AgentOptions) -> Vec<String> {
+    let exceeds_value_limit = |name: &str| {
+        let limit = unused.0.get(name).and_then(serde_json::Value::as_u64);
+        limit.is_some_and(|limit| limit > VALUE_BYTES_MAX as u64)
+    };
+    let differences = [
+        (
+            unused.is_enabled("log_file") || unused.is_enabled("enable_syslog"),
+            "`log_file` and `enable_syslog` have no effect: hasup logs to standard error, which systemd sends to the \
+             journal",
+        ),
+        (
+            exceeds_value_limit("limits.kv_max_value_size") || exceeds_value_limit("limits.txn_max_req_len"),
+            "`limits` cannot raise the size of values and transactions: hasup refuses those above 512 KiB",
+        ),
+        (
+            !options.https.is_empty() && options.certificates.is_none(),
+            "the HTTPS port stays closed without `cert_file` and `key_file`: `auto_encrypt` issues no certificates",
+        ),
+    ];
+    differences.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned()).collect()
 }
 
 #[cfg(test)]
@@ -501,12 +288,16 @@ pub(super) mod tests {
     use std::fs;
 
     use hasup_consul::AclMode;
+    use serde_json::Value;
 
     use super::*;
 
     pub(super) fn agent(words: &[&str]) -> Result<AgentCommandConfig, String> {
         let words: Vec<OsString> = words.iter().map(OsString::from).collect();
-        parse_args(&words, "Host1.example.org").map(|agent| agent.expect("no help")).map_err(|error| error.to_string())
+        let machine =
+            Machine { host_name: "Host1.example.org".to_owned(), addresses: Ok(interfaces::tests::machine()) };
+        let merged = MergedSettings::from_args(&words).map_err(|error| error.to_string())?;
+        build_agent_config(merged.expect("no help"), &machine).map_err(|error| error.to_string())
     }
 
     #[test]
@@ -518,7 +309,7 @@ pub(super) mod tests {
         let agent = agent(&words).unwrap();
         assert_eq!(agent.options.http, ["127.0.0.2:18500", "[::1]:18500"]);
         assert_eq!(agent.options.dns, ["127.0.0.2:8600", "[::1]:8600"]);
-        assert_eq!((agent.options.node.as_str(), agent.log.level.as_str()), ("n1", "error"));
+        assert_eq!((agent.options.node.as_str(), agent.options.log.level.as_str()), ("n1", "error"));
     }
 
     #[test]
@@ -545,7 +336,7 @@ pub(super) mod tests {
             fs::write(folder.path().join(name), text).unwrap();
         }
         let agent = agent(&["-dev", "-config-dir", folder.path().to_str().unwrap()]).unwrap();
-        let found = read_service_and_check_definitions(&agent.args).unwrap();
+        let found = &agent.options.definitions;
         let names = |all: &[Value]| all.iter().map(|one| one["name"].as_str().unwrap().to_owned()).collect::<Vec<_>>();
         assert_eq!(
             (names(&found.services), names(&found.checks)),
@@ -563,21 +354,37 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn unsupported_access_restrictions_are_refused() {
-        for text in [
-            r#"{"http_config":{"block_endpoints":["/v1/kv"]}}"#,
-            r#"{"http_config":{"allow_write_http_from":["127.0.0.0/8"]}}"#,
-        ] {
-            let refused = with_file(text).unwrap_err();
-            assert!(refused.contains("Keep Consul"), "{text}: {refused}");
-        }
-        for text in [
-            // As in Consul, these settings restrict nothing without HTTPS.
-            r#"{"verify_incoming":true,"verify_outgoing":true}"#,
-            r#"{"http_config":{"block_endpoints":[],"response_headers":{"X":"y"}}}"#,
-        ] {
-            assert!(with_file(text).is_ok(), "{text}");
-        }
+    fn flags_extend_the_lists_and_replace_the_values_of_files() {
+        let text = r#"datacenter = "a" retry_join = ["one"] node_meta { x = "1" } bind_addr = "10.1.0.5""#;
+        let words =
+            ["-datacenter=b", "-retry-join=two", "-join", "three", "-node-meta=y:2", "-data-dir=/d", "-hcl", text];
+        let options = agent(&words).unwrap().options;
+        assert_eq!((options.datacenter.as_str(), options.meta.len()), ("b", 2));
+        assert_eq!(options.role.cluster().unwrap().retry_join, ["one:8301", "two:8301", "three:8301"]);
+    }
+
+    #[test]
+    fn only_the_standalone_agent_starts_with_an_unknown_key() {
+        let words = ["-data-dir=/d", "-bind=10.1.0.5", "-server", "-hcl", "retry_jion = [\"a\"]"];
+        assert_eq!(agent(&words).unwrap().warnings, ["invalid config key retry_jion in -hcl"]);
+        let refusal = agent(&[&words[..], &["-bootstrap-expect=3"]].concat()).unwrap_err();
+        assert!(refusal.starts_with("invalid config key retry_jion in -hcl"), "{refusal}");
+    }
+
+    #[test]
+    fn a_typical_server_names_its_settings_without_effect() {
+        let text = r#"server = true bootstrap_expect = 3 data_dir = "/d" bind_addr = "{{ GetPrivateIP }}"
+            client_addr = "0.0.0.0" connect { enabled = true } ui_config { enabled = true } log_file = "/var/log/"
+            auto_encrypt { allow_tls = true } ports { grpc_tls = 8503 } limits { kv_max_value_size = 1048576 }
+            autopilot { min_quorum = 3 server_stabilization_time = "1.5s" } retry_join_wan = []
+            acl { enabled = true down_policy = "deny" enable_token_persistence = true }"#;
+        let AgentCommandConfig { options, ignored, warnings, .. } = agent(&["-hcl", text]).unwrap();
+        let expected =
+            "connect.enabled limits.kv_max_value_size log_file ports.grpc_tls retry_join_wan ui_config.enabled";
+        assert_eq!((ignored.join(" ").as_str(), warnings.len()), (expected, 2));
+        let autopilot = Value::from(options.role.cluster().unwrap().autopilot.clone());
+        assert_eq!(autopilot, serde_json::json!({ "MinQuorum": 3, "ServerStabilizationTime": "1500ms" }));
+        assert_eq!((options.bind.as_str(), options.acl.token_file), ("192.168.1.5", Some("/d/acl-tokens.json".into())));
     }
 
     #[test]
@@ -610,14 +417,18 @@ pub(super) mod tests {
     #[test]
     fn invalid_and_unsupported_flags_are_explained() {
         for (words, told) in [
-            (vec!["-dev", "-retry-join", "10.0.0.1"], "hasup start"),
-            (vec!["-server", "-bootstrap-expect=3", "-data-dir=/d"], "hasup start"),
+            (vec!["-dev", "-retry-join", "10.0.0.1"], "for a cluster"),
+            (vec!["-dev", "-retry-join-wan", "10.0.0.1"], "WAN federation"),
+            (vec!["-bootstrap-expect=3", "-data-dir=/d"], "'server = true'"),
             (vec![], "-dev"),
-            (vec!["-data-dir", "/d"], "-server"),
+            (vec!["-data-dir=/d", "-bind=10.1.0.5", "-encrypt=short"], "consul keygen"),
             (vec!["-dev", "-nonsense"], "-help"),
             (vec!["-dev", "-http-port", "http"], "whole number"),
             (vec!["-dev", "-bind", "odd addr"], "10.0.0.1"),
-            (vec!["-dev", "-client", "{{ GetPrivateIP }}"], "127.0.0.1"),
+            (vec!["-dev", "-client", "a/b"], "127.0.0.1"),
+            (vec!["-dev", "-client", "{{ GetInterfaceIP `eth9` }}"], "selects no address"),
+            (vec!["-dev", "-hcl", "service { port = 80 }"], "Missing service name"),
+            (vec!["-dev", "-hcl", "watches { type = \"key\" handler = \"true\" }"], "watch number 1"),
             (vec!["-dev", "-datacenter", "DC 1"], "a-z"),
             (vec!["-dev", "-log-level", "loud"], "debug"),
             (vec!["-dev", "-node"], "needs a value"),
@@ -635,7 +446,8 @@ pub(super) mod tests {
             fs::write(folder.path().join(name), text).unwrap();
         }
         let agent = agent(&["-dev", "-config-dir", folder.path().to_str().unwrap()])?;
-        read_service_and_check_definitions(&agent.args).map(|defined| (agent, defined))
+        let defined = agent.options.definitions.clone();
+        Ok((agent, defined))
     }
 
     const DENY: &str = "acl {\n  enabled = true\n  default_policy = \"deny\"\n}\n";
@@ -675,7 +487,7 @@ pub(super) mod tests {
             ("addresses { htp = \"127.0.0.1\" }", "invalid config key addresses.htp"),
             ("tls_min_version = \"1.3\"", "TLSv1_3"),
             ("acl { enabled = true } primary_datacenter = \"other\"", "primary_datacenter"),
-            ("http_config { block_endpoints = [\"/v1/kv\"] }", "Keep Consul"),
+            ("http_config { allow_write_http_from = [\"10/8\"] }", "10.0.0.0/8"),
         ] {
             let later = ("b.json", r#"{"http_config":{"block_endpoints":[]}}"#);
             let refusal = with_directory(&[("a.hcl", text), later]).unwrap_err();

@@ -1,7 +1,9 @@
 //! `hasup agent`: Consul's agent, configured by Consul's files and flags.
 
 mod frontend;
+mod node_id;
 mod options;
+mod reload;
 mod standalone;
 
 use std::fs::Permissions;
@@ -14,24 +16,27 @@ use hasup_base::codec;
 use hasup_base::mutation::Mutations;
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::types::NodeId;
-use hasup_consul::DefinitionLoader;
+
 use hasup_store::SingleNodeTransport;
 use hasup_store::raft::state_machine::StateMachine;
 use hasup_store::raft::{CompactionPolicy, Consensus, MemoryLog, RaftParts, RaftTiming};
 
 use self::frontend::Frontend;
 pub use self::options::{AgentOptions, AgentRole, ClusterSettings, UNIX_SOCKET_PREFIX};
+pub use self::reload::OptionsReader;
 use super::lock::{DaemonLock, LockError};
 use super::raise_open_file_limit;
 
-/// Runs the agent until a signal or a client stops it. On SIGHUP it reloads the service and check definitions in
-/// `files`.
+/// Runs the agent until a signal or a client stops it. On SIGHUP it reloads its options through `files`.
 ///
 /// # Errors
 /// A port is in use, the data cannot be read, or a definition is invalid.
-pub async fn run(options: AgentOptions, files: DefinitionLoader) -> anyhow::Result<()> {
+pub async fn run(mut options: AgentOptions, files: OptionsReader) -> anyhow::Result<()> {
     raise_open_file_limit();
     codec::switch_to_format_2();
+    if let (Some(folder), Some(_), None) = (&options.data_dir, options.role.cluster(), &options.id) {
+        options.id = Some(node_id::read_or_create(folder)?);
+    }
     let mut frontend = Frontend::open(&options, files).await?;
     let reason = match &options.role {
         AgentRole::Standalone => standalone::run(&options, &mut frontend).await?,

@@ -1,12 +1,18 @@
 //! ACL settings of `hasup agent`, under the key names of all Consul releases.
 
+use std::path::Path;
+
 use hasup_base::config::Secret;
-use hasup_consul::{AclMode, AclSettings};
+use hasup_consul::{AclDownPolicy, AclMode, AclSettings};
 
 use super::{CliError, RemainingSettings, usage_error};
 
 /// Extracts the ACL settings from the agent's configuration.
-pub(super) fn take_acl_settings(taken: &mut RemainingSettings, datacenter: &str) -> Result<AclSettings, CliError> {
+pub(super) fn take_acl_settings(
+    taken: &mut RemainingSettings,
+    datacenter: &str,
+    data_dir: Option<&Path>,
+) -> Result<AclSettings, CliError> {
     let is_enabled = taken.take_bool("acl.enabled")?;
     // Before Consul 1.4, setting `acl_datacenter` enabled ACLs.
     let legacy = taken.take_string("acl_datacenter")?;
@@ -18,7 +24,7 @@ pub(super) fn take_acl_settings(taken: &mut RemainingSettings, datacenter: &str)
              bootstrap new ones here. Nothing was started. Set `primary_datacenter` to {datacenter:?}"
         )));
     }
-    let policy = take_first_present_setting(taken, &["acl.default_policy", "acl_default_policy"])?;
+    let policy = taken.take_first_string(&["acl.default_policy", "acl_default_policy"])?;
     let mode = match policy.as_deref().map(str::to_ascii_lowercase).as_deref() {
         _ if !is_enabled => AclMode::Off,
         None | Some("allow") => AclMode::Allow,
@@ -29,31 +35,39 @@ pub(super) fn take_acl_settings(taken: &mut RemainingSettings, datacenter: &str)
     };
     let asks_for_list =
         taken.take_bool("acl.enable_key_list_policy")? | taken.take_bool("acl_enable_key_list_policy")?;
-    let mut secret = |names: &[&str]| Ok::<_, CliError>(take_first_present_setting(taken, names)?.map(Secret::new));
-    let settings = AclSettings {
+    let down_policy = take_down_policy(taken)?;
+    let token_ttl = taken.take_duration("acl.token_ttl")?.or(taken.take_duration("acl_ttl")?);
+    let persists_tokens = taken.take_bool("acl.enable_token_persistence")?;
+    let mut secret = |names: &[&str]| Ok::<_, CliError>(taken.take_first_string(names)?.map(Secret::new));
+    // There is no other datacenter to replicate from.
+    secret(&["acl.tokens.replication", "acl_replication_token"])?;
+    let default = AclSettings::default();
+    Ok(AclSettings {
         mode,
         enforces_key_list_policy: asks_for_list,
         management: secret(&["acl.tokens.initial_management", "acl.tokens.master", "acl_master_token"])?,
         default_token: secret(&["acl.tokens.default", "acl_token"])?,
         dns_token: secret(&["acl.tokens.dns"])?,
         recovery: secret(&["acl.tokens.agent_recovery", "acl.tokens.agent_master", "acl_agent_master_token"])?,
-        ..AclSettings::default()
-    };
-    // The agent's own operations need no token in hasup.
-    take_first_present_setting(
-        taken,
-        &["acl.tokens.agent", "acl_agent_token", "acl.tokens.replication", "acl_replication_token"],
-    )?;
-    Ok(settings)
+        agent_token: secret(&["acl.tokens.agent", "acl_agent_token"])?,
+        config_file_registration_token: secret(&["acl.tokens.config_file_service_registration"])?,
+        token_file: data_dir.filter(|_| persists_tokens).map(|folder| folder.join("acl-tokens.json")),
+        down_policy,
+        token_ttl: token_ttl.unwrap_or(default.token_ttl),
+        ..default
+    })
 }
 
-/// Removes all settings in `names` and returns the value of the first that is set.
-pub(super) fn take_first_present_setting(
-    taken: &mut RemainingSettings,
-    names: &[&str],
-) -> Result<Option<String>, CliError> {
-    let found = names.iter().map(|name| taken.take_string(name)).collect::<Result<Vec<_>, _>>()?;
-    Ok(found.into_iter().flatten().next())
+fn take_down_policy(taken: &mut RemainingSettings) -> Result<AclDownPolicy, CliError> {
+    match taken.take_first_string(&["acl.down_policy", "acl_down_policy"])?.as_deref() {
+        None | Some("extend-cache") => Ok(AclDownPolicy::ExtendCache),
+        Some("async-cache") => Ok(AclDownPolicy::AsyncCache),
+        Some("allow") => Ok(AclDownPolicy::Allow),
+        Some("deny") => Ok(AclDownPolicy::Deny),
+        Some(other) => Err(usage_error(format!(
+            "acl.down_policy = {other:?} is not valid: use extend-cache, async-cache, allow or deny"
+        ))),
+    }
 }
 
 #[cfg(test)]

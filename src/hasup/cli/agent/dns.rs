@@ -7,13 +7,18 @@ use std::time::Duration;
 use hasup_consul::{DnsDomain, DnsSettings, SoaTimers};
 use serde_json::Value;
 
+use super::addresses::Machine;
 use super::{CliError, RemainingSettings, usage_error};
 
 /// Key prefix of the DNS options.
 const DNS_CONFIG_PREFIX: &str = "dns_config.";
 
 /// Extracts the DNS settings from the agent's configuration. `own` lists the agent's own DNS listen addresses.
-pub(super) fn take_dns_settings(taken: &mut RemainingSettings, own: &[String]) -> Result<DnsSettings, CliError> {
+pub(super) fn take_dns_settings(
+    taken: &mut RemainingSettings,
+    machine: &Machine,
+    own: &[String],
+) -> Result<DnsSettings, CliError> {
     let default = DnsSettings::default();
     let of = |name: &str| format!("{DNS_CONFIG_PREFIX}{name}");
     let soa = SoaTimers {
@@ -27,7 +32,7 @@ pub(super) fn take_dns_settings(taken: &mut RemainingSettings, own: &[String]) -
         domain: take_domain(taken, "domain")?.unwrap_or(default.domain),
         alt_domain: take_domain(taken, "alt_domain")?,
         only_passing: taken.take_bool(&of("only_passing"))?,
-        node_ttl: take_duration(taken, &of("node_ttl"), default.node_ttl)?,
+        node_ttl: taken.take_duration(&of("node_ttl"))?.unwrap_or(default.node_ttl),
         service_ttl,
         udp_answers_max: take_count(taken, &of("udp_answer_limit"), default.udp_answers_max)?,
         addresses_max: take_count(taken, &of("a_record_limit"), default.addresses_max)?,
@@ -38,8 +43,8 @@ pub(super) fn take_dns_settings(taken: &mut RemainingSettings, own: &[String]) -
         },
         compresses: !taken.take_bool(&of("disable_compression"))?,
         soa,
-        recursors: take_recursors(taken, own)?,
-        recursor_timeout: take_duration(taken, &of("recursor_timeout"), default.recursor_timeout)?,
+        recursors: take_recursors(taken, machine, own)?,
+        recursor_timeout: taken.take_duration(&of("recursor_timeout"))?.unwrap_or(default.recursor_timeout),
         shuffles_recursors: match taken.take_string(&of("recursor_strategy"))?.as_deref() {
             None | Some("sequential") => false,
             Some("random") => true,
@@ -57,15 +62,6 @@ fn take_count<T: TryFrom<i64>>(taken: &mut RemainingSettings, name: &str, defaul
     T::try_from(number).map_err(|_| usage_error(format!("{name} = {number} is not valid: use a number from 0")))
 }
 
-fn take_duration(taken: &mut RemainingSettings, name: &str, default: Duration) -> Result<Duration, CliError> {
-    taken.take_string(name)?.map_or(Ok(default), |text| parse_duration_setting(name, &text))
-}
-
-fn parse_duration_setting(name: &str, text: &str) -> Result<Duration, CliError> {
-    hasup_consul::parse_duration(text)
-        .map_err(|_| usage_error(format!("{name} = {text:?} is not valid: use a time like \"10s\"")))
-}
-
 fn take_domain(taken: &mut RemainingSettings, name: &str) -> Result<Option<DnsDomain>, CliError> {
     let said = taken.take_string(name)?;
     said.map(|text| text.parse().map_err(|why| usage_error(format!("{name} = {text:?} is not valid: {why}"))))
@@ -75,20 +71,24 @@ fn take_domain(taken: &mut RemainingSettings, name: &str) -> Result<Option<DnsDo
 /// Extracts the DNS TTL of each service. Flattening the files has made each service a separate key.
 fn take_service_ttls(taken: &mut RemainingSettings) -> Result<BTreeMap<String, Duration>, CliError> {
     let section = format!("{DNS_CONFIG_PREFIX}service_ttl.");
-    let names: Vec<String> = taken.0.keys().filter(|name| name.starts_with(&section)).cloned().collect();
+
     let mut found = BTreeMap::new();
-    for name in names {
-        if let Some(text) = taken.take_string(&name)? {
-            found.insert(name[section.len()..].to_owned(), parse_duration_setting(&name, &text)?);
+    for name in taken.names_with_prefix(&section) {
+        if let Some(ttl) = taken.take_duration(&name)? {
+            found.insert(name[section.len()..].to_owned(), ttl);
         }
     }
     Ok(found)
 }
 
-fn take_recursors(taken: &mut RemainingSettings, own: &[String]) -> Result<Vec<SocketAddr>, CliError> {
+fn take_recursors(
+    taken: &mut RemainingSettings,
+    machine: &Machine,
+    own: &[String],
+) -> Result<Vec<SocketAddr>, CliError> {
     // `recursor` is the legacy key for a single server.
-    let (several, one) = (taken.take_list("recursors"), taken.take_string("recursor")?);
-    let several = several.iter().map(|address| address.as_str().unwrap_or_default().to_owned());
+    let entries = taken.take_strings("recursors")?.into_iter().chain(taken.take_string("recursor")?);
+    let entries = entries.map(|entry| machine.expand("recursors", &entry)).collect::<Result<Vec<_>, _>>()?;
     let address = |text: String| {
         let ip = text.trim_matches(['[', ']']).parse::<IpAddr>().map(|ip| SocketAddr::new(ip, 53));
         let found = ip.or_else(|_| text.parse()).ok();
@@ -100,7 +100,7 @@ fn take_recursors(taken: &mut RemainingSettings, own: &[String]) -> Result<Vec<S
             ))
         })
     };
-    several.chain(one).map(address).collect()
+    entries.into_iter().flatten().map(address).collect()
 }
 
 #[cfg(test)]

@@ -1,12 +1,49 @@
-//! HTTPS and Unix socket settings of `hasup agent`, read from Consul's configuration keys.
+//! The settings of the ports on which `hasup agent` serves clients: addresses, HTTP rules, HTTPS and Unix sockets.
 
 use std::path::PathBuf;
 
-use hasup_consul::{CertificateFiles, TlsVersionAndCiphers, UnixSocketPermissions};
+use hasup_consul::{CertificateFiles, HttpRules, TlsVersionAndCiphers, UnixSocketPermissions};
 use nix::unistd::{Group, User};
 
-use super::acl::take_first_present_setting;
+use super::addresses::Machine;
 use super::{CliError, RemainingSettings, usage_error};
+
+/// Extracts the listen addresses for HTTP, HTTPS and DNS.
+pub(super) fn take_client_addresses(
+    taken: &mut RemainingSettings,
+    machine: &Machine,
+) -> Result<[Vec<String>; 3], CliError> {
+    let client = taken.take_string("client_addr")?.unwrap_or_else(|| "127.0.0.1".to_owned());
+    // HTTPS is off by default.
+    let has_https = taken.0.contains_key("ports.https");
+    let mut addresses = |protocol: &str, default_port: u16, is_on: bool| {
+        let port = taken.take_port(&format!("ports.{protocol}"), default_port)?.filter(|_| is_on);
+        let own = format!("addresses.{protocol}");
+        match taken.take_string(&own)? {
+            Some(text) => machine.listen_addresses(&own, &text, port),
+            None => machine.listen_addresses("client_addr", &client, port),
+        }
+    };
+    Ok([addresses("http", 8500, true)?, addresses("https", 8501, has_https)?, addresses("dns", 8600, true)?])
+}
+
+/// Extracts the restrictions and response headers of `http_config`.
+pub(super) fn take_http_rules(taken: &mut RemainingSettings) -> Result<HttpRules, CliError> {
+    const NETWORKS: &str = "http_config.allow_write_http_from";
+    const HEADERS: &str = "http_config.response_headers.";
+    let mut rules =
+        HttpRules { blocked_prefixes: taken.take_strings("http_config.block_endpoints")?, ..HttpRules::default() };
+    for text in taken.take_strings(NETWORKS)? {
+        let network = text.parse().map_err(|why| usage_error(format!("{NETWORKS} = {text:?} is not valid: {why}")))?;
+        rules.write_networks.push(network);
+    }
+    for name in taken.names_with_prefix(HEADERS) {
+        let value = taken.take_string(&name)?.unwrap_or_default();
+        let header = name[HEADERS.len()..].parse().ok().zip(value.parse().ok());
+        rules.response_headers.push(header.ok_or_else(|| usage_error(format!("{name} is not a valid HTTP header")))?);
+    }
+    Ok(rules)
+}
 
 /// Extracts the owner, group and mode of the agent's Unix sockets.
 pub(super) fn take_unix_socket_owner_and_mode(
@@ -50,7 +87,7 @@ pub(super) fn take_https_certificate_settings(
     let others = ["tls.defaults.verify_incoming", "verify_incoming", "verify_incoming_https"];
     let others = others.map(|name| taken.take_bool(name)).into_iter().collect::<Result<Vec<_>, _>>()?;
     let asks = own.transpose()?.unwrap_or_else(|| others.contains(&true));
-    // This applies to traffic between servers, which a standalone agent does not have.
+    // This applies only to traffic between agents.
     taken.take_bool("verify_incoming_rpc")?;
     let policy = take_tls_policy(taken)?;
     let Some((certificate, key)) = certificate.zip(key) else { return Ok(None) };
@@ -66,9 +103,8 @@ pub(super) fn take_https_certificate_settings(
 
 /// Extracts the minimum TLS version and the cipher suites for HTTPS from the agent's settings.
 fn take_tls_policy(taken: &mut RemainingSettings) -> Result<TlsVersionAndCiphers, CliError> {
-    let mut text = |name: &str| {
-        take_first_present_setting(taken, &[&format!("tls.https.{name}"), &format!("tls.defaults.{name}"), name])
-    };
+    let mut text =
+        |name: &str| taken.take_first_string(&[&format!("tls.https.{name}"), &format!("tls.defaults.{name}"), name]);
     let version = text("tls_min_version")?.unwrap_or_default();
     let requires_tls13 = match version.to_ascii_lowercase().as_str() {
         "tlsv1_3" | "tls13" => true,

@@ -26,8 +26,8 @@ use crate::cli::CliError;
 use crate::cli::agent::{self, AgentCommandConfig};
 use crate::cli::args::{Cli, Command, GlobalFlags, NodeFlags, RootFlags, StartupFlags};
 use crate::cli::host::local::{
-    LocalSettings, NODE_FILE, SAVED_FLAGS_FILE, create_node_dirs, host_name, is_orphaned_node_file,
-    look_up_daemon_ids_if_root, prepend_generated_file_marker, record_start_refusal, remove_orphaned_node_file,
+    LocalSettings, NODE_FILE, SAVED_FLAGS_FILE, create_node_dirs, is_orphaned_node_file, look_up_daemon_ids_if_root,
+    prepend_generated_file_marker, record_start_refusal, remove_orphaned_node_file,
 };
 use crate::cli::host::local_status::{self, LocalNodeDiagnosis};
 use crate::cli::host::prompt::join_token;
@@ -163,9 +163,7 @@ pub fn prepare_daemon(cli: &Cli) -> Result<Option<Daemon>, CliError> {
         Command::Root(flags) => Ok(Some(Daemon::Root(flags.clone()))),
         Command::RootFiles(flags) => Ok(Some(Daemon::RootFiles(flags.clone()))),
         Command::RootWatch => Ok(Some(Daemon::RootWatch)),
-        Command::Agent(passed) => {
-            Ok(agent::parse_args(&passed.words, &host_name())?.map(|agent| Daemon::Agent(Box::new(agent))))
-        }
+        Command::Agent(passed) => Ok(agent::parse_args(&passed.words)?.map(|agent| Daemon::Agent(Box::new(agent)))),
         Command::ExecApart(passed) => Ok(Some(Daemon::ExecApart { words: passed.words.clone() })),
         Command::ExecPostgres(passed) => Ok(Some(Daemon::ExecPostgres { words: passed.words.clone() })),
         _ => Ok(None),
@@ -507,11 +505,10 @@ pub async fn run_daemon(daemon: Daemon) -> Result<(), CliError> {
             if !agent.ignored.is_empty() {
                 tracing::info!(options = agent.ignored.join(", "), "options that have no effect here");
             }
-            if agent.ignored.iter().any(|name| name.starts_with("watches")) {
-                tracing::warn!("the handlers of `watches` do not run: start `consul watch` for each of them");
-            }
+            agent.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
             let AgentCommandConfig { options, args: words, .. } = *agent;
-            Ok(daemon::agent::run(options, Box::new(move || agent::read_service_and_check_definitions(&words))).await?)
+            let reread = move || agent::inspect_config(&words).map(|agent| agent.options).map_err(|why| why.join("; "));
+            Ok(daemon::agent::run(options, Box::new(reread)).await?)
         }
         Daemon::ExecApart { words } => Err(anyhow::Error::new(current_exe::exec_in_new_session(&words)).into()),
         Daemon::ExecPostgres { words } => Ok(daemon::exec_postgres(&words)?),

@@ -8,11 +8,12 @@ use anyhow::Context;
 use hasup_base::sys::fs::{remove_durably, write_durably};
 use hasup_base::sys::tasks::Tasks;
 use hasup_consul::{
-    AclSettings, Consul, ConsulListener, ConsulSettings, DefinitionLoader, Deployment, DnsListener,
-    ReloadingCertificates, TableSizeLimits, UnixSocketPermissions,
+    AclSettings, Consul, ConsulListener, ConsulSettings, Deployment, DnsListener, ReloadingCertificates,
+    TableSizeLimits, UnixSocketPermissions,
 };
 
 use super::options::{AgentOptions, AgentRole, UNIX_SOCKET_PREFIX};
+use super::reload::{LiveConfig, OptionsReader};
 use crate::daemon::notify_supervisor;
 use crate::daemon::signals::Signals;
 
@@ -30,7 +31,7 @@ pub(super) enum StopReason {
 /// An agent's interface to its clients and its supervisor.
 pub(super) struct Frontend {
     options: AgentOptions,
-    files: Arc<DefinitionLoader>,
+    config: Arc<LiveConfig>,
     signals: Signals,
     /// The HTTP ports that are open but not served yet.
     http: Vec<ConsulListener>,
@@ -39,9 +40,10 @@ pub(super) struct Frontend {
 
 impl Frontend {
     /// Opens the HTTP ports, so that an agent that cannot serve them fails before it changes anything.
-    pub(super) async fn open(options: &AgentOptions, files: DefinitionLoader) -> anyhow::Result<Self> {
+    pub(super) async fn open(options: &AgentOptions, files: OptionsReader) -> anyhow::Result<Self> {
         let (http, signals) = (open_http(options).await?, Signals::install()?);
-        Ok(Self { options: options.clone(), files: Arc::new(files), signals, http, has_announced: false })
+        let config = Arc::new(LiveConfig::new(options, files));
+        Ok(Self { options: options.clone(), config, signals, http, has_announced: false })
     }
 
     /// Returns the settings of the agent's Consul API, which puts temporary files into `temp_dir`.
@@ -62,9 +64,11 @@ impl Frontend {
             dns: options.dns_settings.clone(),
             acl: AclSettings {
                 reset_file: options.data_dir.as_ref().map(|folder| folder.join("acl-bootstrap-reset")),
-                ..options.acl.clone()
+                ..self.config.latest().acl.clone()
             },
             limits: TableSizeLimits::default(),
+            agent_data_dir: options.data_dir.clone(),
+            http_rules: options.http_rules.clone(),
             temp_dir,
         }
     }
@@ -72,22 +76,31 @@ impl Frontend {
     /// Returns a future that registers the agent's services and checks with `consul`, whose node must be in the
     /// catalog.
     pub(super) fn register_definitions(&self, consul: &Consul) -> impl Future<Output = Result<(), String>> + use<> {
-        let (files, consul) = (Arc::clone(&self.files), consul.clone());
-        async move { consul.register_definitions(Box::new(move || files())).await }
+        let (config, consul) = (Arc::clone(&self.config), consul.clone());
+        async move { consul.register_definitions(&config.latest().definitions).await }
     }
 
     /// Serves `consul` on the agent's ports until `tasks` are cancelled. After that, it can be called again. The first
     /// call announces that the agent is ready.
     pub(super) async fn serve(&mut self, consul: &Consul, tasks: &Tasks) -> anyhow::Result<()> {
         let options = &self.options;
+        let config = Arc::clone(&self.config);
+        consul.set_config_reloader(Box::new(move |consul| Box::pin(Arc::clone(&config).reload(consul))));
         let http = if self.http.is_empty() { open_http(options).await? } else { std::mem::take(&mut self.http) };
-        let (https_addresses, https): (Vec<_>, Vec<_>) = open_https(options).await.into_iter().unzip();
+        let (https_addresses, https): (Vec<_>, Vec<_>) = open_https(options, &self.config).await.into_iter().unzip();
         for port in http.into_iter().chain(https) {
             tasks.spawn("consul port", hasup_consul::serve(port, consul.clone(), tasks.stop_token()));
         }
         let (dns_addresses, dns): (Vec<_>, Vec<_>) = open_dns(&options.dns).await.into_iter().unzip();
         for port in dns {
             tasks.spawn("dns port", hasup_consul::serve_dns(port, consul.clone(), tasks.stop_token()));
+        }
+        // A watch must not send its token to another program that holds the HTTPS port.
+        if !options.http.is_empty() || https_addresses.first() == options.https.first() {
+            let (watches, stop) = (Arc::clone(&self.config).run_watches(), tasks.stop_token());
+            tasks.spawn("watches", async move { stop.run_until_cancelled(watches).await.unwrap_or(()) });
+        } else if !options.watches.is_empty() {
+            tracing::error!("the watches do not run, as the agent has no HTTP or HTTPS port. Open one, and restart it");
         }
         if std::mem::replace(&mut self.has_announced, true) {
             return Ok(());
@@ -110,8 +123,8 @@ impl Frontend {
         let reloads = async {
             while hangup.recv().await.is_some() {
                 match consul.reload().await {
-                    Ok(()) => tracing::info!("reloaded the service and check definitions"),
-                    Err(why) => tracing::warn!(why, "could not reload all service and check definitions"),
+                    Ok(()) => tracing::info!("reloaded the configuration"),
+                    Err(why) => tracing::warn!(why, "could not reload the configuration"),
                 }
             }
             std::future::pending().await
@@ -181,12 +194,12 @@ async fn open_client_port(
 
 /// Opens the agent's HTTPS ports. A Consul configuration may name such a port without a certificate; the agent then
 /// starts without it.
-async fn open_https(options: &AgentOptions) -> Vec<(String, ConsulListener)> {
+async fn open_https(options: &AgentOptions, config: &LiveConfig) -> Vec<(String, ConsulListener)> {
     let mut opened = Vec::new();
     if options.https.is_empty() {
         return opened;
     }
-    let certificates = match &options.certificates {
+    let certificates = match &config.latest().certificates {
         Some(files) => ReloadingCertificates::open(files.clone()).await.map(Arc::new),
         None => Err("set `cert_file` and `key_file`".to_owned()),
     };
@@ -197,6 +210,7 @@ async fn open_https(options: &AgentOptions) -> Vec<(String, ConsulListener)> {
             return opened;
         }
     };
+    *config.certificates.lock() = Some(Arc::clone(&certificates));
     for address in &options.https {
         match open_client_port(address, Some(Arc::clone(&certificates)), options.socket_owner).await {
             Ok(port) => opened.push((address.clone(), port)),

@@ -5,8 +5,12 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use hasup_base::config::LogConfig;
 use hasup_base::types::NodeName;
-use hasup_consul::{AclSettings, CertificateFiles, DnsSettings, ScriptCheckPolicy, UnixSocketPermissions};
+use hasup_consul::{
+    AclSettings, AgentDefinitions, CertificateFiles, DnsSettings, HttpRules, ScriptCheckPolicy, UnixSocketPermissions,
+};
+use hasup_consul_cli::AgentWatch;
 use hasup_net::lan::LanSecurity;
 
 /// The prefix that marks a listen address as the path of a Unix socket.
@@ -44,12 +48,18 @@ pub struct AgentOptions {
     pub scripts: ScriptCheckPolicy,
     /// The minimum TTL of a Consul session.
     pub session_ttl_min: Duration,
-    /// The node's UUID, if one was configured.
+    /// The node's UUID. A server or client agent without a configured one takes it from the data directory at startup.
     pub id: Option<String>,
     /// The key-value metadata of the node in the Consul catalog.
     pub meta: BTreeMap<String, String>,
     /// The file to write the process ID to.
     pub pid_file: Option<PathBuf>,
+    /// The restrictions and response headers of the HTTP and HTTPS ports.
+    pub http_rules: HttpRules,
+    pub log: LogConfig,
+    /// The services and checks in the configuration files.
+    pub definitions: AgentDefinitions,
+    pub watches: Vec<AgentWatch>,
 }
 
 /// The part that an agent plays in its datacenter.
