@@ -55,7 +55,7 @@ pub(crate) const KEYRING: &[Flag] = &[
 pub(crate) const VERSION: &[Flag] = &[string_flag("format", "pretty or json; default: pretty")];
 
 /// The Consul version whose output and API this command reproduces.
-const CONSUL_VERSION: &str = "1.10.11";
+const CONSUL_VERSION: &str = "1.17.3";
 /// Names of the member states, indexed by the numeric `Status` field.
 const MEMBER_STATES: [&str; 5] = ["none", "alive", "leaving", "left", "failed"];
 

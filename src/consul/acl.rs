@@ -241,7 +241,7 @@ pub(crate) fn resolve_authorizer_in_state(
     authorizer_for_secret(consul, state, effective_token(consul, request).as_ref())
 }
 
-fn authorizer_for_secret(
+pub(crate) fn authorizer_for_secret(
     consul: &Consul,
     state: &ReplicatedState,
     secret: Option<&Secret>,

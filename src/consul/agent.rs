@@ -104,17 +104,16 @@ fn require_service_or_node_write(consul: &Consul, rights: &Authorizer, service: 
     }
 }
 
-/// Requires write access to the local check that the request names. With ACLs enabled, an unknown check is an error
-/// too.
+/// Requires write access to the local check that the request names. Fails with 404 if there is none.
 async fn require_check_write(consul: &Consul, request: &Request) -> Result<(), HttpError> {
     let rights = acl::authorizer(consul, request).await?;
-    if rights.bypasses_acl_checks() {
-        return Ok(());
-    }
     let id = request.name();
     let found = view::find_check_by_id(&consul.store().state(), &consul.settings().node, &id);
     let found = found.filter(|check| check.record.upkeep().is_some());
-    let found = found.ok_or_else(|| HttpError::internal(format!("Unknown check {}", quoted(&id))))?;
+    let found = found.ok_or_else(|| {
+        let hint = "Ensure that the check ID is passed, not the check name.";
+        HttpError::not_found(format!("Unknown check ID {}. {hint}", quoted(&id)))
+    })?;
     require_service_or_node_write(consul, &rights, &found.service_name)
 }
 
@@ -176,7 +175,7 @@ pub(crate) async fn register_check(consul: &Consul, request: Request) -> Result<
             Ok(HttpReply::empty())
         }
         Err(failures) if failures.iter().any(|(_, failure)| *failure == TransactionFailure::NoService) => {
-            Err(HttpError::internal(format!("ServiceID {} does not exist", quoted(&service_id))))
+            Err(HttpError::not_found(format!("ServiceID {} does not exist", quoted(&service_id))))
         }
         Err(_) => Err(HttpError::internal("the node is not in the catalog yet")),
     }
@@ -214,14 +213,11 @@ pub(crate) async fn deregister_check(consul: &Consul, request: Request) -> Resul
     if id.is_empty() {
         return Err(HttpError::internal("CheckID missing"));
     }
+    // Checks that were registered elsewhere count as unknown, as sessions may depend on them.
     require_check_write(consul, &request).await?;
-    // Do not remove checks that were registered elsewhere, as sessions may depend on them.
-    if local_checks(consul, &consul.store().state()).iter().any(|check| check.id == id) {
-        let registering = check_runner::lock_check_registrations(consul).await;
-        let _removed =
-            apply_and_wait_locally(consul, vec![TransactionStep::RemoveCheck { node, id: id.clone() }]).await?;
-        registering.finish([&id]);
-    }
+    let registering = check_runner::lock_check_registrations(consul).await;
+    let _removed = apply_and_wait_locally(consul, vec![TransactionStep::RemoveCheck { node, id: id.clone() }]).await?;
+    registering.finish([&id]);
     Ok(HttpReply::empty())
 }
 

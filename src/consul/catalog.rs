@@ -21,8 +21,7 @@ use crate::response_types;
 use crate::response_types::ServiceResponse;
 use crate::view::{self, NodeView, ServiceView};
 
-/// Sorts results for the `near` parameter: that node first, then the other members, then external nodes. hasup measures
-/// no real distances.
+/// Sorts results by their distance from the node in the `near` parameter.
 pub(crate) fn sort_by_near_param<T>(
     consul: &Consul,
     request: &Request,
@@ -30,14 +29,25 @@ pub(crate) fn sort_by_near_param<T>(
     found: &mut [T],
     node: impl Fn(&T) -> &str,
 ) {
-    let near = match request.get("near") {
-        "_agent" | "_ip" => consul.settings().node.as_str(),
-        other => other,
-    };
+    let near = request.get("near");
     // The order stays unchanged if `near` names an external node.
-    if state.member_named(near).is_some() {
-        found.sort_by_key(|item| (node(item) != near, state.member_named(node(item)).is_none()));
+    if matches!(near, "_agent" | "_ip") || state.member_named(near).is_some() {
+        sort_by_distance(state, &consul.settings().node, near, found, node);
     }
+}
+
+/// Moves the results on the node `near` to the front. If that is a member, the other members follow, and then external
+/// nodes. `_agent` and `_ip` stand for the node `agent`. hasup measures no real distances.
+pub(crate) fn sort_by_distance<T>(
+    state: &ReplicatedState,
+    agent: &str,
+    near: &str,
+    found: &mut [T],
+    node: impl Fn(&T) -> &str,
+) {
+    let near = if matches!(near, "_agent" | "_ip") { agent } else { near };
+    let is_member = |name: &str| state.member_named(name).is_some();
+    found.sort_by_key(|item| (node(item) != near, is_member(near) && !is_member(node(item))));
 }
 
 /// Returns whether `node` matches all `node-meta` parameters of the request.
@@ -68,9 +78,10 @@ pub(crate) async fn nodes(consul: &Consul, request: Request) -> Result<HttpReply
     let filter = ResultFilter::from_request(&request, &schema::NODE)?;
     let index = |state: &ReplicatedState| state.catalog.indexes.nodes;
     let read = read::read_catalog(consul, &request, index).await?;
-    let wanted = |node: &NodeView| matches_node_meta(&request, node) && read.rights.may_read_node(&node.name);
+    let wanted =
+        |node: &NodeView| read.admits(read.rights.may_read_node(&node.name)) && matches_node_meta(&request, node);
     let mut found: Vec<NodeView> =
-        read.rights.compute_if_any_readable(AclResource::Node, || view::nodes(&read.state).filter(wanted).collect());
+        read.compute_if_any_readable(AclResource::Node, || view::nodes(&read.state).filter(wanted).collect());
     sort_by_near_param(consul, &request, &read.state, &mut found, |node| &node.name);
     let shown: Vec<_> = found.iter().map(|node| response_types::node_response(consul.settings(), node)).collect();
     Ok(read.with_query_headers(HttpReply::json(&filter.apply(&shown)?), index(&read.state)))
@@ -87,8 +98,8 @@ pub(crate) async fn services(consul: &Consul, request: Request) -> Result<HttpRe
     let read = read::read_catalog(consul, &request, index).await?;
     let state = &read.state;
     let mut shown: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    let names = read.rights.compute_if_any_readable(AclResource::Service, || view::service_names(state));
-    for name in names.into_iter().filter(|name| read.rights.may_read_service(name)) {
+    let names = read.compute_if_any_readable(AclResource::Service, || view::service_names(state));
+    for name in names.into_iter().filter(|name| read.admits(read.rights.may_read_service(name))) {
         let is_wanted = |service: &ServiceView| {
             let node =
                 view::find_catalog_node_by_name(state, &service.node).filter(|node| matches_node_meta(&request, node));
@@ -137,13 +148,14 @@ async fn instances(
     let read = read::read_catalog(consul, request, index).await?;
     let wanted = |service: ServiceView| {
         let node = view::find_catalog_node_by_name(&read.state, &service.node)?;
-        let fits = has_all_requested_tags(request, &service)
+        let fits = read.admits(read.rights.may_read_instance(&node.name, &service.name))
+            && has_all_requested_tags(request, &service)
             && matches_node_meta(request, &node)
             && !targets_peer_cluster(request);
-        let fits = fits && read.rights.may_read_instance(&node.name, &service.name);
+
         fits.then_some((node, service))
     };
-    let all = read.rights.compute_if_any_readable(AclResource::Service, || find(&read.state, &name));
+    let all = read.compute_if_any_readable(AclResource::Service, || find(&read.state, &name));
     let mut found: Vec<_> = all.into_iter().filter_map(wanted).collect();
     sort_by_near_param(consul, request, &read.state, &mut found, |(node, _)| &node.name);
     let shown: Vec<_> = found
@@ -179,10 +191,10 @@ async fn read_node_services(
         return Err(HttpError::bad_request("Missing node name"));
     }
     let read = read::read_catalog(consul, request, node_index).await?;
-    let found = read.rights.compute_if_any_readable(AclResource::Node, || find_node_by_name_or_id(&read.state, &name));
-    let found = found.filter(|node| read.rights.may_read_node(&node.name)).map(|node| {
+    let found = read.compute_if_any_readable(AclResource::Node, || find_node_by_name_or_id(&read.state, &name));
+    let found = found.filter(|node| read.admits(read.rights.may_read_node(&node.name))).map(|node| {
         let mut services = view::services_of(&read.state, &node.name);
-        services.retain(|service| read.rights.may_read_service(&service.name));
+        services.retain(|service| read.admits(read.rights.may_read_service(&service.name)));
         (node, services.iter().map(|service| ServiceResponse::from(service).with_empty_tags_if_absent()).collect())
     });
     Ok(read.with_query_headers(HttpReply::json(&show(found)?), node_index(&read.state)))

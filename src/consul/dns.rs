@@ -32,6 +32,8 @@ use self::answer::{DnsAnswer, DnsLookup, DnsLookupContext, RecursorRecordsByName
 pub use self::listen::{DnsListener, serve_dns};
 use crate::Consul;
 use crate::acl;
+use crate::query::lookup::captured_rights;
+use crate::query::record::PreparedQuery;
 
 /// Timeout for the quorum read of a query that depends on a node's role. An election takes less, and clients retry
 /// after a few seconds.
@@ -149,6 +151,25 @@ impl std::str::FromStr for DnsDomain {
     }
 }
 
+/// Where DNS is being served, in the form of `/v1/agent/self`.
+pub(crate) struct DnsListenerInfo {
+    /// The addresses, such as `udp://127.0.0.1:8600`.
+    pub(crate) addresses: Vec<String>,
+    /// The port, or -1 if DNS is off.
+    pub(crate) port: i32,
+    pub(crate) domain: String,
+}
+
+pub(crate) fn describe_listeners(consul: &Consul) -> DnsListenerInfo {
+    let bound = consul.inner.dns_addresses.lock();
+    let of_scheme = |scheme| bound.iter().map(move |address| format!("{scheme}://{address}"));
+    DnsListenerInfo {
+        addresses: of_scheme("tcp").chain(of_scheme("udp")).collect(),
+        port: bound.first().map_or(-1, |address| address.port().into()),
+        domain: consul.settings().dns.domain.0.to_ascii(),
+    }
+}
+
 /// The protocol over which a DNS query arrived.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Transport {
@@ -203,18 +224,26 @@ async fn resolve(consul: &Consul, message: &[u8], transport: Transport) -> Optio
     if request.metadata.message_type == MessageType::Response {
         return None;
     }
-    if request.metadata.op_code != OpCode::Query {
-        return error_response(message, ResponseCode::NotImp);
-    }
-    let [query] = &request.queries[..] else { return error_response(message, ResponseCode::FormErr) };
-    let mut reply = Message::response(request.metadata.id, OpCode::Query);
+    let mut reply = Message::response(request.metadata.id, request.metadata.op_code);
     reply.metadata = Metadata::response_from_request(&request.metadata);
+    // RFC 6891: every response to a query with EDNS has it too, or the client concludes that the server lacks it.
+    reply.edns = request.edns.as_ref().map(response_edns);
+    let fail = |mut reply: Message, code| {
+        reply.metadata.response_code = code;
+        reply.to_vec().ok()
+    };
+    if request.metadata.op_code != OpCode::Query {
+        return fail(reply, ResponseCode::NotImp);
+    }
+    let [query] = &request.queries[..] else { return fail(reply, ResponseCode::FormErr) };
     reply.queries.push(query.clone());
+    if request.edns.as_ref().is_some_and(|edns| edns.version() > 0) {
+        return fail(reply, ResponseCode::BADVERS);
+    }
     let answer = match find_dns_records(consul, query, request.edns.is_some()).await {
         Some(answer) => answer,
         None if consul.settings().dns.recursors.is_empty() && !answer::is_reverse_dns_name(&query.name) => {
-            reply.metadata.response_code = ResponseCode::Refused;
-            return reply.to_vec().ok();
+            return fail(reply, ResponseCode::Refused);
         }
         None => {
             if let Some(told) =
@@ -223,16 +252,13 @@ async fn resolve(consul: &Consul, message: &[u8], transport: Transport) -> Optio
                 return Some(told);
             }
             reply.metadata.recursion_available = true;
-            reply.metadata.response_code = ResponseCode::ServFail;
-            reply.edns = request.edns.as_ref().map(response_edns);
-            return reply.to_vec().ok();
+            return fail(reply, ResponseCode::ServFail);
         }
     };
     reply.metadata.authoritative = true;
     reply.metadata.recursion_available = !consul.settings().dns.recursors.is_empty();
     reply.metadata.response_code = answer.code;
     (reply.answers, reply.authorities, reply.additionals) = (answer.answers, answer.authorities, answer.additionals);
-    reply.edns = request.edns.as_ref().map(response_edns);
     size::trim_and_encode_dns_response(reply, transport, &consul.settings().dns)
 }
 
@@ -243,7 +269,10 @@ async fn find_dns_records(consul: &Consul, query: &Query, has_edns: bool) -> Opt
     let seed = Uuid::new_v4().as_u64_pair().0;
     loop {
         let rights = acl::dns_authorizer(consul, &state);
+        let captured_rights = |query: &PreparedQuery| captured_rights(consul, &state, query);
         let view = DnsLookupContext {
+            captured_rights: &captured_rights,
+            node: &consul.settings().node,
             state: &state,
             rights: &rights,
             settings: &consul.settings().dns,

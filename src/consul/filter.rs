@@ -41,7 +41,13 @@ enum Expression {
     Or(Vec<Self>),
     And(Vec<Self>),
     Not(Box<Self>),
-    Test { path: Vec<String>, is_negated: bool, test: MatchOperator },
+    Test {
+        path: Vec<String>,
+        is_negated: bool,
+        test: MatchOperator,
+        /// The result for an item that omits the field.
+        if_omitted: bool,
+    },
 }
 
 #[derive(Debug)]
@@ -131,7 +137,9 @@ impl Expression {
             Self::Or(terms) => terms.iter().any(|term| term.is_true(item, steps)),
             Self::And(terms) => terms.iter().all(|term| term.is_true(item, steps)),
             Self::Not(one) => !one.is_true(item, steps),
-            Self::Test { path, is_negated, test } => test.is_true_at(path, *is_negated, item, steps),
+            Self::Test { path, is_negated, test, if_omitted } => {
+                test.is_true_at(path, *is_negated, *if_omitted, item, steps)
+            }
         }
     }
 }
@@ -139,7 +147,14 @@ impl Expression {
 impl MatchOperator {
     /// Evaluates the test on the value at `path` in `item`. For a list, one matching element suffices, even for a
     /// negated test.
-    fn is_true_at(&self, path: &[String], is_negated: bool, item: &Value, steps: &mut StepBudget) -> bool {
+    fn is_true_at(
+        &self,
+        path: &[String],
+        is_negated: bool,
+        if_omitted: bool,
+        item: &Value,
+        steps: &mut StepBudget,
+    ) -> bool {
         if !steps.take(STEPS_PER_VALUE) {
             return false;
         }
@@ -147,15 +162,10 @@ impl MatchOperator {
             return steps.take(self.steps_on(item)) && self.is_true_of(item) != is_negated;
         };
         match item {
-            Value::Array(items) => items.iter().any(|item| self.is_true_at(path, is_negated, item, steps)),
+            Value::Array(items) => items.iter().any(|item| self.is_true_at(path, is_negated, if_omitted, item, steps)),
             item => match item.get(name) {
-                Some(found) => self.is_true_at(rest, is_negated, found, steps),
-                // A missing field is empty and equals nothing. As in Consul, it passes any pattern test.
-                None => match self {
-                    Self::Equals(_) | Self::Contains(_) => is_negated,
-                    Self::IsEmpty => !is_negated,
-                    Self::Matches(_) => true,
-                },
+                Some(found) => self.is_true_at(rest, is_negated, if_omitted, found, steps),
+                None => if_omitted,
             },
         }
     }
@@ -402,7 +412,14 @@ impl Parser<'_> {
 
     fn validated_match(&self, is_negated: bool, path: Vec<String>, test: MatchOperator) -> Result<Expression, String> {
         let test = self.shape.validate_match(&path, is_negated, test)?;
-        Ok(Expression::Test { path, is_negated, test })
+        let if_omitted = match (self.shape.omitted_value(&path), &test) {
+            (Some(value), test) => test.is_true_of(&value) != is_negated,
+            // A missing key is empty and equals nothing. As in Consul, it passes any pattern test.
+            (None, MatchOperator::Equals(_) | MatchOperator::Contains(_)) => is_negated,
+            (None, MatchOperator::IsEmpty) => !is_negated,
+            (None, MatchOperator::Matches(_)) => true,
+        };
+        Ok(Expression::Test { path, is_negated, test, if_omitted })
     }
 
     fn parse_match(&mut self) -> Result<Expression, String> {

@@ -78,10 +78,10 @@ async fn instances(
         },
     };
     let mut found: Vec<(NodeView, ServiceView, Vec<CheckView>)> = Vec::new();
-    for service in read.rights.compute_if_any_readable(AclResource::Service, || find(state, &name)) {
+    for service in read.compute_if_any_readable(AclResource::Service, || find(state, &name)) {
         let Some(node) = view::find_catalog_node_by_name(state, &service.node) else { continue };
         let checks = service_and_node_checks(state, &service);
-        let fits = read.rights.may_read_instance(&node.name, &service.name)
+        let fits = read.admits(read.rights.may_read_instance(&node.name, &service.name))
             && has_all_requested_tags(request, &service)
             && matches_node_meta(request, &node)
             && !targets_peer_cluster(request)
@@ -110,10 +110,10 @@ async fn list_checks(
         let fits = || {
             view::find_catalog_node_by_name(state, &check.node).is_some_and(|node| matches_node_meta(request, &node))
         };
-        read.rights.may_read_instance(&check.node, &check.service_name) && (!has_wish || fits())
+        read.admits(read.rights.may_read_instance(&check.node, &check.service_name)) && (!has_wish || fits())
     };
     let mut found: Vec<CheckView> =
-        read.rights.compute_if_any_readable(AclResource::Node, || find(state)).into_iter().filter(on_wanted).collect();
+        read.compute_if_any_readable(AclResource::Node, || find(state)).into_iter().filter(on_wanted).collect();
     sort_by_near_param(consul, request, state, &mut found, |check| &check.node);
     let shown: Vec<CheckResponse> = found.iter().map(CheckResponse::from).collect();
     Ok(read.with_query_headers(HttpReply::json(&filter.apply(&shown)?), index(state)))

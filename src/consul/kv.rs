@@ -102,6 +102,9 @@ async fn get(consul: &Consul, request: &Request) -> Result<HttpReply, HttpError>
         let index = list_index(&state.table, prefix);
         let rights = Arc::clone(&read.rights);
         let sees_any = rights.may_read_any(AclResource::Key);
+        if read.reports_hidden_results() {
+            read.admits(sees_any && state.table.list(prefix).all(|(key, _)| may_read_key(&rights, key)));
+        }
         let mut keys =
             state.table.list(prefix).take_while(|_| sees_any).filter(|(key, _)| may_read_key(&rights, key)).peekable();
         if keys.peek().is_none() {

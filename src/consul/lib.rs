@@ -48,6 +48,7 @@ mod limits;
 mod listener;
 mod managed;
 mod operator;
+mod operator_reports;
 mod pattern;
 mod query;
 mod read;
@@ -217,6 +218,8 @@ struct ConsulInner {
     turns: SnapshotPermits,
     budget: HttpBudget,
     in_flight: UnappliedWriteBytes,
+    /// The addresses on which DNS is being served.
+    dns_addresses: Mutex<Vec<std::net::SocketAddr>>,
     guard: AclState,
     /// The hasup services to register in the catalog for this node, or `None` until they are known.
     managed: watch::Sender<Option<ManagedCatalogEntries>>,
@@ -263,6 +266,7 @@ impl Consul {
                 turns,
                 budget: HttpBudget::default(),
                 in_flight: UnappliedWriteBytes::default(),
+                dns_addresses: Mutex::default(),
                 guard,
                 managed,
             }),

@@ -129,7 +129,7 @@ pub(crate) struct ServersHealth {
     pub(crate) is_healthy: bool,
     /// The number of additional voters that may fail without losing quorum.
     pub(crate) failure_tolerance: usize,
-    servers: Vec<Value>,
+    pub(crate) servers: Vec<Value>,
 }
 
 pub(crate) fn servers_health(consul: &Consul) -> ServersHealth {

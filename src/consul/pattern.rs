@@ -55,6 +55,13 @@ impl BoundedRegex {
         self.states
     }
 
+    /// Returns the first match in `text` and its groups, of which those that took no part are empty. Returns nothing if
+    /// there is no match.
+    pub(crate) fn groups<'a>(&self, text: &'a str) -> Vec<&'a str> {
+        let Some(found) = self.regex.captures(text) else { return Vec::new() };
+        found.iter().map(|group| group.map_or("", |group| group.as_str())).collect()
+    }
+
     pub(crate) fn is_match(&self, text: &str) -> bool {
         self.regex.is_match(text)
     }

@@ -1,14 +1,16 @@
 //! Reads of the tables for Consul requests: consistent or stale, immediate or as blocking queries.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hasup_store::tables::{ReplicatedState, WatchTarget};
+use hyper::header::HeaderName;
 use tokio::time::Instant;
 use uuid::Uuid;
 
 use crate::acl;
-use crate::acl::Authorizer;
+use crate::acl::{AclResource, Authorizer};
 use crate::reply::{HttpError, HttpReply, QueryMeta};
 use crate::request::{ConsistencyMode, Request};
 use crate::{Consul, ConsulSettings};
@@ -26,9 +28,30 @@ pub(crate) struct TablesReadContext {
     freshness: ConsistencyMode,
     knows_leader: bool,
     last_contact: Duration,
+    /// Whether ACLs have hidden a result. `None` without ACLs, and for a request without a token, which must not learn
+    /// that.
+    has_hidden_results: Option<AtomicBool>,
 }
 
 impl TablesReadContext {
+    /// Returns whether the response will tell the client that ACLs have hidden results.
+    pub(crate) fn reports_hidden_results(&self) -> bool {
+        self.has_hidden_results.is_some()
+    }
+
+    /// Returns `is_readable`, and notes for the response that a result was hidden if it is `false`.
+    pub(crate) fn admits(&self, is_readable: bool) -> bool {
+        if !is_readable && let Some(has_hidden) = &self.has_hidden_results {
+            has_hidden.store(true, Ordering::Relaxed);
+        }
+        is_readable
+    }
+
+    /// Calls `find` if the token may read at least one resource of this type. Otherwise all results count as hidden.
+    pub(crate) fn compute_if_any_readable<T: Default>(&self, resource: AclResource, find: impl FnOnce() -> T) -> T {
+        if self.admits(self.rights.may_read_any(resource)) { find() } else { T::default() }
+    }
+
     /// Adds the leader headers to `reply` without an index, for endpoints that do not support blocking queries.
     pub(crate) fn with_leader_headers(&self, reply: HttpReply) -> HttpReply {
         reply.with_leader_headers(self.knows_leader, self.last_contact)
@@ -36,6 +59,9 @@ impl TablesReadContext {
 
     /// Adds the index and leader headers to `reply`. `index` is that of the last change of the requested data.
     pub(crate) fn with_query_headers(&self, reply: HttpReply, index: u64) -> HttpReply {
+        let has_hidden = self.has_hidden_results.as_ref().is_some_and(|has_hidden| has_hidden.load(Ordering::Relaxed));
+        let header = HeaderName::from_static("x-consul-results-filtered-by-acls");
+        let reply = if has_hidden { reply.with_header(header, "true") } else { reply };
         reply.with_query_meta_headers(QueryMeta {
             index: index.max(1),
             knows_leader: self.knows_leader,
@@ -101,7 +127,8 @@ pub(crate) async fn read_tables(
     };
     // Resolve the permissions again, as they may have changed during the wait.
     let rights = acl::resolve_authorizer_in_state(consul, &state, request)?;
-    Ok(TablesReadContext { state, rights, freshness, knows_leader, last_contact })
+    let has_hidden_results = (request.token.is_some() && !rights.bypasses_acl_checks()).then(AtomicBool::default);
+    Ok(TablesReadContext { state, rights, freshness, knows_leader, last_contact, has_hidden_results })
 }
 
 /// Reads the catalog for `request`, blocking if requested. `index` returns the index of the last change of the

@@ -1,6 +1,6 @@
 //! Parsing and validation of service and check registrations for the agent API.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -83,10 +83,14 @@ pub(crate) fn parse_service_record(fields: JsonFields<'_>) -> Result<ServiceReco
         None => Weights::default(),
     };
     let connect = fields.object("Connect", "structs.ServiceConnect")?;
+    let ports = parse_ports(fields)?;
+    // Clients that know only one port get the default one.
+    let default_port = ports.iter().find(|port| port.default).map_or(0, |port| port.port);
+    let port = Some(fields.number("Port")?).filter(|port| *port != 0).unwrap_or(default_port);
     Ok(ServiceRecord {
         tags: fields.strings("Tags")?,
         address: fields.string("Address")?,
-        port: fields.number("Port")?,
+        port,
         tagged_addresses,
         meta: fields.map("Meta")?,
         weights,
@@ -98,7 +102,7 @@ pub(crate) fn parse_service_record(fields: JsonFields<'_>) -> Result<ServiceReco
         is_native: connect.map(|connect| connect.boolean("Native")).transpose()?.unwrap_or(false),
         beside: String::new(),
         managed: String::new(),
-        ports: parse_ports(fields)?,
+        ports,
         locality: parse_locality(fields)?,
     })
 }
@@ -113,6 +117,23 @@ fn parse_ports(service: JsonFields<'_>) -> Result<Vec<ServicePort>, JsonFieldErr
         // HCL writes a single block as an object.
         Some(port) => Ok(vec![parse(JsonFields::from_value(port)?)?]),
         None => Ok(Vec::new()),
+    }
+}
+
+/// Returns why a service's named ports are invalid, if they are.
+pub(crate) fn ports_error(record: &ServiceRecord) -> Option<&'static str> {
+    let ports = &record.ports;
+    let names: BTreeSet<String> = ports.iter().map(|port| port.name.to_lowercase()).collect();
+    let defaults: Vec<i64> = ports.iter().filter(|port| port.default).map(|port| port.port).collect();
+    match defaults[..] {
+        _ if ports.is_empty() => None,
+        _ if names.len() < ports.len() || names.contains("") => Some("Invalid Ports: each needs a name of its own"),
+        _ if ports.iter().any(|port| !(1..=65_535).contains(&port.port)) => {
+            Some("Invalid Ports: each must be between 1 and 65535")
+        }
+        [port] if port == record.port => None,
+        [_] => Some("Invalid Ports: Port differs from the default port. Set only one of Port and Ports"),
+        _ => Some("Invalid Ports: exactly one must be the default"),
     }
 }
 
@@ -172,6 +193,9 @@ pub(crate) fn validate_service(name: &str, record: &ServiceRecord) -> Result<(),
     }
     if let Some(why) = record.weights.validation_error() {
         return Err(HttpError::bad_request(format!("Invalid Weights: {why}")));
+    }
+    if let Some(why) = ports_error(record) {
+        return Err(HttpError::bad_request(why));
     }
     validate_meta(&record.meta).map_err(|why| HttpError::bad_request(format!("Invalid Service Meta: {why}")))?;
     let wrong = [

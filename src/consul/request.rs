@@ -139,6 +139,18 @@ impl Request {
         Err(HttpError::bad_request(format!("Conflicting flags: {}", all.join("&"))))
     }
 
+    /// Fails if the request names a namespace or partition other than the only one. Ignoring the name would mix the data
+    /// of clients that expect to be kept apart.
+    pub(crate) fn reject_enterprise_parameters(&self) -> Result<(), HttpError> {
+        let parameters = [("ns", "Namespaces"), ("partition", "Partitions")];
+        match parameters.into_iter().find(|(name, _)| !matches!(self.get(name), "" | "default" | "*")) {
+            Some((name, feature)) => Err(HttpError::bad_request(format!(
+                "Invalid query parameter: \"{name}\" - {feature} are a Consul Enterprise feature"
+            ))),
+            None => Ok(()),
+        }
+    }
+
     /// Validates the consistency and blocking parameters that all reads share.
     pub(crate) fn validate_read_parameters(&self) -> Result<(), HttpError> {
         self.consistency_mode()?;

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 
 use crate::ConsulSettings;
-use crate::records::{ServiceAddress, ServiceRecord, Weights};
+use crate::records::{Locality, ServiceAddress, ServicePort, ServiceRecord, Weights};
 use crate::view::{CheckView, NodeView, ServiceView};
 
 /// A node as the catalog and health endpoints return it.
@@ -21,6 +21,8 @@ pub(crate) struct NodeResponse {
     datacenter: String,
     tagged_addresses: Option<BTreeMap<String, String>>,
     meta: Option<BTreeMap<String, String>>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    locality: Option<Locality>,
     create_index: u64,
     modify_index: u64,
 }
@@ -40,6 +42,10 @@ pub(crate) struct ServiceResponse {
     tagged_addresses: BTreeMap<String, ServiceAddress>,
     meta: Option<BTreeMap<String, String>>,
     port: i64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    ports: Vec<ServicePort>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    locality: Option<Locality>,
     #[serde(skip_serializing_if = "String::is_empty")]
     socket_path: String,
     weights: Weights,
@@ -72,6 +78,10 @@ pub(crate) struct CatalogServiceResponse {
     service_weights: Weights,
     service_meta: BTreeMap<String, String>,
     service_port: i64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    service_ports: Vec<ServicePort>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    service_locality: Option<Locality>,
     service_socket_path: String,
     service_enable_tag_override: bool,
     service_proxy: Value,
@@ -154,6 +164,7 @@ pub(crate) fn node_response(settings: &ConsulSettings, node: &NodeView) -> NodeR
         datacenter: settings.datacenter.clone(),
         tagged_addresses: non_empty(record.tagged_addresses),
         meta: non_empty(record.meta),
+        locality: record.locality,
         create_index: node.create_index,
         modify_index: node.modify_index,
     }
@@ -183,6 +194,8 @@ pub(crate) fn catalog_service_response(
         service_weights: record.weights,
         service_meta: record.meta,
         service_port: record.port,
+        service_ports: record.ports,
+        service_locality: record.locality,
         service_socket_path: record.socket_path,
         service_enable_tag_override: record.enable_tag_override,
         create_index: service.create_index,
@@ -204,6 +217,8 @@ impl From<&ServiceView> for ServiceResponse {
             tagged_addresses: record.tagged_addresses,
             meta: non_empty(record.meta),
             port: record.port,
+            ports: record.ports,
+            locality: record.locality,
             socket_path: record.socket_path,
             weights: record.weights,
             enable_tag_override: record.enable_tag_override,

@@ -4,13 +4,15 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use hyper::header::LOCATION;
+use hyper::header::{HeaderName, LOCATION};
 use hyper::{Method, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
+use crate::acl::AclMode;
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
 use crate::{Consul, acl, agent, autopilot, catalog, event, health, kv, operator, session, snapshot, stubs, txn, ui};
+use crate::{operator_reports, query};
 
 type Handler = for<'a> fn(&'a Consul, Request) -> BoxFuture<'a, Result<HttpReply, HttpError>>;
 
@@ -111,6 +113,8 @@ pub(crate) const ROUTES: &[Route] = routes! {
     "operator/raft/transfer-leader" PUT_POST Plain operator::handle_transfer_raft_leadership,
     "operator/autopilot/configuration" READ_PUT Plain autopilot::configuration,
     "operator/autopilot/health" GET Plain operator::handle_get_autopilot_health,
+    "operator/autopilot/state" GET Plain operator_reports::autopilot_state,
+    "operator/usage" GET Read operator_reports::usage,
     "operator/keyring" ALL Plain stubs::keyring,
     "event/fire/" PUT Plain event::fire,
     "event/list" GET Read event::list,
@@ -149,11 +153,16 @@ pub(crate) const ROUTES: &[Route] = routes! {
     "acl/binding-rules" GET Indexed acl::reply_with_empty_acl_list,
     "acl/" ALL Plain acl::reject_unsupported_acl_endpoint,
     "connect/intentions" ALL Indexed stubs::empty_list,
-    "connect/" ALL Plain stubs::reject_mesh_or_prepared_query,
-    "config" PUT Plain stubs::reject_mesh_or_prepared_query,
+    "connect/" ALL Plain stubs::reject_mesh_request,
+    "config" PUT Plain stubs::reject_mesh_request,
     "config/" ALL Read stubs::config,
-    "query" ALL Read stubs::empty_list,
-    "query/" ALL Read stubs::reply_with_no_prepared_query,
+    "discovery-chain/" ALL Plain stubs::reject_mesh_request,
+    "exported-services" GET Read stubs::empty_list,
+    "peerings" GET Read stubs::empty_list,
+    "peering/" ALL Read stubs::peering,
+    "query" GET Read query::list,
+    "query" POST Plain query::create,
+    "query/" ANY Read query::handle_one,
 };
 
 async fn dispatch(
@@ -162,6 +171,7 @@ async fn dispatch(
     request: Request,
     handler: Handler,
 ) -> Result<HttpReply, HttpError> {
+    request.reject_enterprise_parameters()?;
     if kind != RouteKind::Plain {
         request.validate_read_parameters()?;
     }
@@ -173,8 +183,11 @@ async fn dispatch(
         Err(fault) if kind == RouteKind::Indexed && fault.status == StatusCode::INTERNAL_SERVER_ERROR => {
             HttpReply::from(fault).with_index_header(1)
         }
-        answer => answer?,
+        answer => answer.unwrap_or_else(HttpReply::from),
     };
+    let policy =
+        if acl::acl_mode(consul.settings(), &consul.store().state()) == AclMode::Deny { "deny" } else { "allow" };
+    let reply = reply.with_header(HeaderName::from_static("x-consul-default-acl-policy"), policy);
     Ok(if is_indented { reply.indented().await } else { reply })
 }
 

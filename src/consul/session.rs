@@ -274,9 +274,10 @@ async fn list_matching(
     wanted: impl Fn(SessionId, &Session) -> bool,
 ) -> Result<HttpReply, HttpError> {
     let read = read::read_catalog(consul, request, sessions_index).await?;
-    let sees = |session: &Session| read.rights.allows(AccessLevel::Read, AclResource::Session, &*session.node);
+    let sees =
+        |session: &Session| read.admits(read.rights.allows(AccessLevel::Read, AclResource::Session, &*session.node));
     let sessions = read.state.catalog.sessions.iter().filter(|(id, session)| wanted(**id, session) && sees(session));
-    let shown: Vec<SessionResponse> = read.rights.compute_if_any_readable(AclResource::Session, || {
+    let shown: Vec<SessionResponse> = read.compute_if_any_readable(AclResource::Session, || {
         sessions.map(|(id, session)| session_response(*id, session)).collect()
     });
     Ok(read.with_query_headers(HttpReply::json(&shown), sessions_index(&read.state)))

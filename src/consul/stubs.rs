@@ -1,4 +1,4 @@
-//! Stub handlers for Consul features that hasup lacks: the service mesh and prepared queries. Reads return what a
+//! Stub handlers for Consul features that hasup lacks: the service mesh and cluster peering. Reads return what a
 //! Consul that does not use them would.
 
 use hyper::{Method, StatusCode};
@@ -19,7 +19,7 @@ pub(crate) async fn keyring(_: &Consul, _: Request) -> Result<HttpReply, HttpErr
 /// Responds to a read with an empty list, and refuses writes.
 pub(crate) async fn empty_list(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     if request.method != Method::GET {
-        return reject_mesh_or_prepared_query(consul, request).await;
+        return reject_mesh_request(consul, request).await;
     }
     let read = read::read_catalog(consul, &request, |_| 1).await?;
     Ok(read.with_query_headers(HttpReply::empty_list(), 1))
@@ -43,7 +43,7 @@ pub(crate) async fn reply_with_no_gateway_services(consul: &Consul, request: Req
 
 /// Handles `/v1/config`: no service mesh configuration entries exist.
 pub(crate) async fn config(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
-    const KINDS: [&str; 9] = [
+    const KINDS: [&str; 18] = [
         "service-defaults",
         "proxy-defaults",
         "service-router",
@@ -53,9 +53,18 @@ pub(crate) async fn config(consul: &Consul, request: Request) -> Result<HttpRepl
         "terminating-gateway",
         "service-intentions",
         "mesh",
+        "exported-services",
+        "api-gateway",
+        "http-route",
+        "tcp-route",
+        "inline-certificate",
+        "file-system-certificate",
+        "jwt-provider",
+        "sameness-group",
+        "control-plane-request-limit",
     ];
     if request.method != Method::GET {
-        return reject_mesh_or_prepared_query(consul, request).await;
+        return reject_mesh_request(consul, request).await;
     }
     let path = request.name();
     let (kind, name) = path.split_once('/').unwrap_or((&path, ""));
@@ -68,17 +77,17 @@ pub(crate) async fn config(consul: &Consul, request: Request) -> Result<HttpRepl
     Err(HttpError::not_found(format!("Config entry not found for {} / {}", quoted(kind), quoted(name))))
 }
 
-/// Handles a request for a single prepared query, of which there are none.
-pub(crate) async fn reply_with_no_prepared_query(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
+/// Handles `/v1/peering/`: no peer exists, and none can be added.
+pub(crate) async fn peering(_: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     if request.method == Method::GET {
-        return Err(HttpError::not_found("Query not found"));
+        return Err(HttpError::not_found(format!("Peering not found for {}", quoted(&request.name()))));
     }
-    reject_mesh_or_prepared_query(consul, request).await
+    Err(HttpError::new(StatusCode::NOT_IMPLEMENTED, "nothing was changed: hasup cannot peer with other clusters"))
 }
 
-pub(crate) async fn reject_mesh_or_prepared_query(_: &Consul, _: Request) -> Result<HttpReply, HttpError> {
+pub(crate) async fn reject_mesh_request(_: &Consul, _: Request) -> Result<HttpReply, HttpError> {
     Err(HttpError::new(
         StatusCode::NOT_IMPLEMENTED,
-        "nothing was changed: hasup has no service mesh and no prepared queries",
+        "nothing was changed: hasup has no service mesh, and so no config entries, intentions or mesh certificates",
     ))
 }

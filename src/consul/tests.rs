@@ -1,6 +1,7 @@
 //! Table-driven tests of the HTTP API. Each test sends its rows in order to its own set of tables.
 
 mod agents;
+mod current_consul;
 mod limits;
 #[cfg(test)]
 mod lock_handover;
@@ -218,7 +219,12 @@ async fn session_endpoints_match_consul() {
             "{\"Errors\":[{\"OpIndex\":0}]}",
         ),
         // The agent does not remove a check that it did not register, so the lock stays.
-        ("PUT agent/check/deregister/serfHealth", "", "200", ""),
+        (
+            "PUT agent/check/deregister/serfHealth",
+            "",
+            "404",
+            "Unknown check ID \"serfHealth\". Ensure that the check ID is passed, not the check name.",
+        ),
         ("GET kv/l", "", "200i", "[{\"Session\":\"$\",\"LockIndex\":1}]"),
         ("PUT agent/check/fail/c", "", "200", ""),
         ("GET session/info/$", "", "200i", "[]"),
@@ -295,7 +301,7 @@ async fn agent_service_and_check_endpoints_match_consul() {
             "400",
             "Invalid check: Interval and TTL cannot both be specified",
         ),
-        ("PUT agent/check/register", "{\"Name\":\"c\",\"TTL\":\"9s\",\"ServiceID\":\"x\"}", "500", "ServiceID \"x\" does not exist"),
+        ("PUT agent/check/register", "{\"Name\":\"c\",\"TTL\":\"9s\",\"ServiceID\":\"x\"}", "404", "ServiceID \"x\" does not exist"),
         ("PUT agent/check/register", "{\"Name\":\"c\",\"ID\":\"d\",\"TTL\":\"60s\"}", "200", ""),
         ("GET agent/checks", "", "200", "{\"d\":{\"Type\":\"ttl\",\"Interval\":\"0s\",\"Timeout\":\"0s\"}}"),
         ("PUT agent/check/update/d", "{\"State\":\"passing\"}", "400", "Request decode failed: json: unknown field \"State\""),

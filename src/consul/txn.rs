@@ -22,7 +22,7 @@ use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
 
 /// Maximum number of operations in one transaction.
-const OPERATIONS_MAX: usize = 64;
+const OPERATIONS_MAX: usize = 128;
 
 #[derive(Serialize)]
 struct TxnResponse {

@@ -21,6 +21,7 @@ use tracing::Level;
 
 use crate::acl;
 use crate::acl::{AccessLevel, AclMode, AclResource};
+use crate::filter::{ResultFilter, schema};
 use crate::go::quoted;
 use crate::operator::{leader_address, servers_health};
 use crate::reply::{HttpError, HttpReply};
@@ -28,8 +29,8 @@ use crate::request::Request;
 use crate::session::NODE_CHECK;
 use crate::{Consul, ScriptCheckPolicy, host_info, view};
 
-/// The Consul version that the API reports, as some clients require one.
-pub(crate) const CONSUL_VERSION: &str = "1.10.11";
+/// The Consul version that the API reports. Clients choose features by it; the manual's page `consul` explains it.
+pub(crate) const CONSUL_VERSION: &str = "1.17.3";
 /// Consul's LAN gossip port, which is reported for each member.
 const GOSSIP_PORT: u16 = 8301;
 /// Consul's WAN gossip port, which is reported for each member.
@@ -90,7 +91,7 @@ pub(crate) async fn members(consul: &Consul, request: Request) -> Result<HttpRep
     let rights = acl::authorizer(consul, &request).await?;
     let members = state.members.values().filter(|member| rights.may_read_node(member.name.as_str()));
     let shown: Vec<Value> = members.map(|member| member_json(consul, &state, member, is_wan)).collect();
-    Ok(HttpReply::json(&shown))
+    Ok(HttpReply::json(&ResultFilter::from_request(&request, &schema::MEMBER)?.apply(&shown)?))
 }
 
 pub(crate) async fn handle_agent_self(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
@@ -103,6 +104,7 @@ pub(crate) async fn handle_agent_self(consul: &Consul, request: Request) -> Resu
     let known = consul.store().leadership().borrow().clone();
     let peers = known.voters.last().map_or(0, |voters| voters.iter().filter(|id| **id != consul.store().me()).count());
     let failed = state.members.values().filter(|member| !is_member_reachable(&state, member.name.as_str())).count();
+    let dns = crate::dns::describe_listeners(consul);
     let text = |number: u64| Value::String(number.to_string());
     Ok(HttpReply::json(&json!({
         "Config": {
@@ -112,7 +114,9 @@ pub(crate) async fn handle_agent_self(consul: &Consul, request: Request) -> Resu
         "DebugConfig": {
             "ACLsEnabled": acl::acl_mode(consul.settings(), &state) != AclMode::Off, "CheckOutputMaxSize": MAX_OUTPUT_BYTES, "ConnectEnabled": false, "Datacenter": settings.datacenter,
             "EnableLocalScriptChecks": settings.scripts != ScriptCheckPolicy::Off,
-            "EnableRemoteScriptChecks": settings.scripts == ScriptCheckPolicy::All, "GRPCPort": -1, "NodeID": id,
+            "EnableRemoteScriptChecks": settings.scripts == ScriptCheckPolicy::All, "GRPCPort": -1, "GRPCTLSPort": -1,
+            "DNSAddrs": dns.addresses, "DNSPort": dns.port, "DNSDomain": dns.domain,
+            "NodeID": id,
             "NodeMeta": settings.meta, "NodeName": settings.node, "PrimaryDatacenter": settings.datacenter, "ServerMode": true,
             "SessionTTLMin": ttl_min, "Version": CONSUL_VERSION,
         },

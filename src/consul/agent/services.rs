@@ -20,7 +20,7 @@ use crate::filter::{ResultFilter, schema};
 use crate::go::hash::StructuralHashInput;
 use crate::go::json::{JsonFieldError, JsonFields};
 use crate::go::quoted;
-use crate::records::{ServiceAddress, ServiceRecord, Weights, encode_record};
+use crate::records::{Locality, ServiceAddress, ServicePort, ServiceRecord, Weights, decode_record, encode_record};
 use crate::registration::{
     AgentCheckRegistration, CONNECT_PROXY_KIND, CheckRegistrationForm, default_service_check_id,
     parse_service_registration, proxy_destination_service_name, read_check, validate_service,
@@ -42,6 +42,8 @@ pub(super) struct AgentService {
     tags: Vec<String>,
     meta: BTreeMap<String, String>,
     port: i64,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    ports: Vec<ServicePort>,
     address: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     socket_path: String,
@@ -56,6 +58,8 @@ pub(super) struct AgentService {
     #[serde(skip_serializing_if = "Option::is_none")]
     content_hash: Option<String>,
     datacenter: String,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    locality: Option<Locality>,
 }
 
 impl AgentService {
@@ -78,6 +82,8 @@ impl AgentService {
             tags: record.tags.unwrap_or_default(),
             meta: record.meta,
             port: record.port,
+            ports: record.ports,
+            locality: record.locality,
             address: record.address,
             socket_path: record.socket_path,
             tagged_addresses: record.tagged_addresses,
@@ -99,28 +105,30 @@ impl AgentService {
         fn said(text: Option<&String>) -> StructuralHashInput<'_> {
             text.map_or(Number(0), |text| Text(text))
         }
-        let fields = Fields(
-            "AgentService",
-            vec![
-                ("Kind", Text(&self.kind)),
-                ("ID", Text(&self.id)),
-                ("Service", Text(&self.service)),
-                ("Tags", List(self.tags.iter().map(|tag| Text(tag)).collect())),
-                ("Meta", Map(self.meta.iter().map(|(key, value)| (Text(key), Text(value))).collect())),
-                ("Port", Number(self.port)),
-                ("Address", Text(&self.address)),
-                ("SocketPath", Text(&self.socket_path)),
-                ("TaggedAddresses", Map(places.collect())),
-                ("Weights", Fields("AgentWeights", weights)),
-                ("EnableTagOverride", Bool(self.enable_tag_override)),
-                ("CreateIndex", Number(0)),
-                ("ModifyIndex", Number(0)),
-                ("ContentHash", Text("")),
-                ("Proxy", said(proxy.as_ref())),
-                ("Connect", said(connect.as_ref())),
-            ],
-        );
-        format!("{:x}", fields.hash())
+        let mut fields = vec![
+            ("Kind", Text(&self.kind)),
+            ("ID", Text(&self.id)),
+            ("Service", Text(&self.service)),
+            ("Tags", List(self.tags.iter().map(|tag| Text(tag)).collect())),
+            ("Meta", Map(self.meta.iter().map(|(key, value)| (Text(key), Text(value))).collect())),
+            ("Port", Number(self.port)),
+            ("Address", Text(&self.address)),
+            ("SocketPath", Text(&self.socket_path)),
+            ("TaggedAddresses", Map(places.collect())),
+            ("Weights", Fields("AgentWeights", weights)),
+            ("EnableTagOverride", Bool(self.enable_tag_override)),
+            ("CreateIndex", Number(0)),
+            ("ModifyIndex", Number(0)),
+            ("ContentHash", Text("")),
+            ("Proxy", said(proxy.as_ref())),
+            ("Connect", said(connect.as_ref())),
+        ];
+        // A service without the newer fields keeps the hash that watchers know.
+        let newer = json!([self.ports, self.locality]).to_string();
+        if !self.ports.is_empty() || self.locality.is_some() {
+            fields.push(("Ports", Text(&newer)));
+        }
+        format!("{:x}", Fields("AgentService", fields).hash())
     }
 }
 
@@ -224,6 +232,9 @@ impl ServiceRegistration {
         }
         if record.address.is_empty() {
             record.address.clone_from(&self.record.address);
+        }
+        if record.locality.is_none() {
+            record.locality.clone_from(&self.record.locality);
         }
         if record.port == 0 {
             record.port = match pick_sidecar_port(state, node, &id) {
@@ -376,16 +387,17 @@ pub(crate) async fn register_service(consul: &Consul, request: Request) -> Resul
     Ok(HttpReply::empty())
 }
 
-/// Requires write access to the local service that the request names. With ACLs enabled, an unknown service is an error
-/// too.
+/// Requires write access to the local service that the request names. Fails with 404 if there is none. A registration
+/// that is hidden by a service of hasup counts, so that its owner can remove it.
 async fn require_service_write(consul: &Consul, request: &Request) -> Result<(), HttpError> {
     let rights = acl::authorizer(consul, request).await?;
-    if rights.bypasses_acl_checks() {
-        return Ok(());
-    }
-    let id = request.name();
-    let found = local_service_by_id(consul, &consul.store().state(), &id);
-    let found = found.ok_or_else(|| HttpError::internal(format!("Unknown service {}", quoted(&id))))?;
+    let (id, state) = (request.name(), consul.store().state());
+    let found = state.catalog.services.get(&(consul.settings().node.as_str().into(), id.as_str().into()));
+    let found =
+        found.filter(|found| decode_record::<ServiceRecord>(&found.record.body).is_agents).ok_or_else(|| {
+            let hint = "Ensure that the service ID is passed, not the service name.";
+            HttpError::not_found(format!("Unknown service ID {}. {hint}", quoted(&id)))
+        })?;
     require_service_or_node_write(consul, &rights, &found.name)
 }
 
@@ -395,19 +407,16 @@ pub(crate) async fn deregister_service(consul: &Consul, request: Request) -> Res
         return Err(HttpError::internal("ServiceID missing"));
     }
     require_service_write(consul, &request).await?;
+    let registering = check_runner::lock_check_registrations(consul).await;
     let state = consul.store().state();
-    let own = agent_registered_services(consul, &state);
-    if own.iter().any(|service| service.id == id) {
-        let registering = check_runner::lock_check_registrations(consul).await;
-        let goes = |service: &&ServiceView| service.id == id || service.record.beside == *id;
-        let gone: Vec<CatalogName> = own.iter().filter(goes).map(|service| service.id.clone()).collect();
-        let of_them = |check: &StoredCheck| check.service.as_ref().is_some_and(|service| gone.contains(service));
-        let checks = state.catalog.checks_of(&node).filter(|(_, check)| of_them(check));
-        let checks: Vec<CatalogName> = checks.map(|(id, _)| id.clone()).collect();
-        let steps = gone.into_iter().map(|id| TransactionStep::RemoveService { node: node.clone(), id });
-        let _removed = apply_and_wait_locally(consul, steps.collect()).await?;
-        registering.finish(&checks);
-    }
+    let sidecars = agent_registered_services(consul, &state).into_iter().filter(|service| service.record.beside == *id);
+    let gone: Vec<CatalogName> = sidecars.map(|service| service.id).chain([id.clone()]).collect();
+    let of_them = |check: &StoredCheck| check.service.as_ref().is_some_and(|service| gone.contains(service));
+    let checks = state.catalog.checks_of(&node).filter(|(_, check)| of_them(check));
+    let checks: Vec<CatalogName> = checks.map(|(id, _)| id.clone()).collect();
+    let steps = gone.into_iter().map(|id| TransactionStep::RemoveService { node: node.clone(), id });
+    let _removed = apply_and_wait_locally(consul, steps.collect()).await?;
+    registering.finish(&checks);
     Ok(HttpReply::empty())
 }
 
@@ -418,9 +427,7 @@ pub(crate) async fn handle_set_service_maintenance(consul: &Consul, request: Req
     }
     let is_enabled = parse_enable_param(&request)?;
     require_service_write(consul, &request).await?;
-    if local_service_by_id(consul, &consul.store().state(), &id).is_none() {
-        return Err(HttpError::not_found(format!("No service registered with ID {}", quoted(&id))));
-    }
+
     let record = || maintenance_check("Service Maintenance Mode", "service", request.get("reason"));
     set_maintenance(consul, format!("_service_maintenance:{id}"), Some(CatalogName::from(id)), is_enabled.then(record))
         .await
@@ -443,6 +450,8 @@ mod tests {
             meta: [("k".to_owned(), "v".to_owned())].into(),
             port: 80,
             address: "10.1.2.3".to_owned(),
+            ports: Vec::new(),
+            locality: None,
             socket_path: String::new(),
             tagged_addresses: ["lan_ipv4", "wan_ipv4"].map(|tag| (tag.to_owned(), place.clone())).into(),
             weights: Weights::default(),

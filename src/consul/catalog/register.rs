@@ -14,6 +14,7 @@ use crate::go::json::{JsonFieldError, JsonFields};
 use crate::go::{duration, quoted};
 use crate::records::{CheckRecord, NodeRecord, ServiceRecord, Weights, decode_record, encode_record};
 use crate::registration::{infer_check_type_from_definition, parse_service_record};
+use crate::registration::{parse_locality, ports_error};
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
 use crate::session::NODE_CHECK;
@@ -24,7 +25,7 @@ const REGISTER_FIELDS: &str = "Datacenter ID Node Address TaggedAddresses NodeMe
     SkipNodeUpdate Namespace Partition Token WriteRequest Locality PeerName";
 const SERVICE_FIELDS: &str = "Kind ID Service Tags Address TaggedAddresses Meta Port SocketPath Weights \
     EnableTagOverride Proxy Connect CreateIndex ModifyIndex ContentHash Datacenter Namespace Partition Locality \
-    PeerName";
+    PeerName Ports";
 const CHECK_FIELDS: &str = "Node CheckID Name Status Notes Output ServiceID ServiceName ServiceTags Type Interval \
     Timeout ExposedPort Definition CreateIndex ModifyIndex Namespace Partition PeerName";
 const DEREGISTER_FIELDS: &str =
@@ -72,7 +73,7 @@ impl CatalogRegistration {
             datacenter: fields.string("Datacenter")?,
             node: fields.string("Node")?,
             record: NodeRecord {
-                locality: crate::registration::parse_locality(fields)?,
+                locality: parse_locality(fields)?,
                 id: fields.string("ID")?.to_ascii_lowercase(),
                 address: fields.string("Address")?,
                 tagged_addresses: fields.map("TaggedAddresses")?,
@@ -105,6 +106,9 @@ impl CatalogRegistration {
             }
             if matches!(record.address.as_str(), "0.0.0.0" | "::" | "[::]") {
                 return Some("Invalid service address".to_owned());
+            }
+            if let Some(why) = ports_error(record) {
+                return Some(why.to_owned());
             }
         }
         let elsewhere =

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_store::tables::ReplicatedState;
@@ -15,8 +16,13 @@ use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use super::query_name::{self, DnsQueryTarget};
 use super::{DnsDomain, DnsSettings};
 use crate::acl::{AclResource, Authorizer};
+use crate::catalog::sort_by_distance;
+use crate::go::duration;
 use crate::health::service_and_node_checks;
+use crate::query::lookup::{self, QueryLookupError, SelectedInstance};
+use crate::query::record::{PreparedQuery, live_queries};
 use crate::records::NodeRecord;
+use crate::reply::HttpError;
 use crate::view::{self, CONSUL_SERVICE, NodeView, ServiceView};
 
 /// Records that the recursors returned for names in other domains.
@@ -29,11 +35,17 @@ const MAX_NAME_SERVERS: usize = 3;
 /// Maximum number of records from another domain for a client limited to 512 bytes.
 const MAX_EXTERNAL_RECORDS: usize = 5;
 
+/// Resolves the permissions of a prepared query's own token, if it has one.
+type CapturedRights<'a> = &'a (dyn Fn(&PreparedQuery) -> Result<Option<Arc<Authorizer>>, HttpError> + Sync);
+
 /// The inputs from which a DNS response is built.
 pub(super) struct DnsLookupContext<'a> {
     pub(super) state: &'a ReplicatedState,
     /// The ACL permissions that apply to DNS queries.
     pub(super) rights: &'a Authorizer,
+    pub(super) captured_rights: CapturedRights<'a>,
+    /// The name of the node that received the query.
+    pub(super) node: &'a str,
     pub(super) settings: &'a DnsSettings,
     pub(super) datacenter: &'a str,
     pub(super) outside: &'a RecursorRecordsByName,
@@ -66,6 +78,15 @@ struct WeightedInstance {
     weight: u16,
 }
 
+impl From<SelectedInstance> for WeightedInstance {
+    fn from(SelectedInstance { node, service, checks }: SelectedInstance) -> Self {
+        let weights = service.record.weights;
+        let has_warning = checks.iter().any(|check| check.health == Health::Warning);
+        let weight = if has_warning { weights.warning } else { weights.passing };
+        Self { node, service, weight: u16::try_from(weight).unwrap_or(1) }
+    }
+}
+
 /// The address at which a service instance is reached.
 enum InstanceAddress {
     /// The IP address of the instance's node.
@@ -79,6 +100,11 @@ enum InstanceAddress {
 /// Returns whether `name` is a reverse lookup under `arpa`.
 pub(super) fn is_reverse_dns_name(name: &Name) -> bool {
     name.iter().next_back().is_some_and(|label| label.eq_ignore_ascii_case(b"arpa"))
+}
+
+/// Returns whether the dotted `name` lies below the lower-case name `parent`.
+fn is_below(name: &str, parent: &str) -> bool {
+    name.contains('.') && name.to_lowercase().strip_suffix(parent).is_some_and(|rest| rest.ends_with('.'))
 }
 
 fn ttl_seconds(ttl: Duration) -> u32 {
@@ -164,7 +190,7 @@ impl<'a> DnsLookup<'a> {
             return is_reverse_dns_name(&query.name).then(|| self.reverse_lookup(query)).flatten();
         };
         let code = ResponseCode::NoError;
-        Some(match query.query_type {
+        let mut answer = match query.query_type {
             RecordType::SOA => {
                 let (authorities, additionals) = self.name_server_records(&query.name);
                 DnsAnswer { code, answers: vec![self.soa(domain)], authorities, additionals }
@@ -175,7 +201,12 @@ impl<'a> DnsLookup<'a> {
             }
             RecordType::AXFR => DnsAnswer { code: ResponseCode::NotImp, ..DnsAnswer::default() },
             _ => self.look_up(query, MAX_CNAME_DEPTH),
-        })
+        };
+        // RFC 2308: the SOA record tells resolvers for how long they may cache a negative answer.
+        if answer.answers.is_empty() && matches!(answer.code, ResponseCode::NoError | ResponseCode::NXDomain) {
+            answer.authorities.push(self.soa(domain));
+        }
+        Some(answer)
     }
 
     /// Returns the domain as it is spelled in the queried name.
@@ -248,34 +279,85 @@ impl<'a> DnsLookup<'a> {
         let labels = name.iter().take(before).map(|label| String::from_utf8_lossy(label).to_lowercase());
         let labels: Vec<String> = labels.collect();
         let found = match query_name::parse_dns_query_target(&labels, kind, self.view.datacenter) {
-            Some(DnsQueryTarget::Service { .. } | DnsQueryTarget::Connected { .. })
-                if !self.view.rights.may_read_any(AclResource::Service) =>
-            {
-                None
-            }
-            Some(DnsQueryTarget::Service { name, tag }) => {
-                self.follows_role |= view::follows_role(self.view.state, &name);
-                let mut found = view::instances(self.view.state, &name);
-                found.retain(|service| tag.as_ref().is_none_or(|tag| service.has_tag(tag)));
-                self.answer_service(query, &name, found, follow)
+            Some(DnsQueryTarget::Service { name, tag, port }) => {
+                self.look_up_service(query, &name, tag.as_deref(), port.as_deref(), follow)
             }
             Some(DnsQueryTarget::Connected { name }) => {
-                self.answer_service(query, &name, view::connect_instances(self.view.state, &name), follow)
+                let find = || view::connect_instances(self.view.state, &name);
+                let found =
+                    self.healthy_instances(self.view.rights.compute_if_any_readable(AclResource::Service, find));
+                self.answer_instances(query, self.view.settings.ttl_of(&name), &found, follow)
             }
-            Some(DnsQueryTarget::Node { name }) => {
-                let node = view::find_catalog_node_by_name(self.view.state, &name);
-                let node = node.filter(|node| self.view.rights.may_read_node(&node.name));
-                node.map(|node| self.answer_node(query, &node, follow))
-            }
+            Some(DnsQueryTarget::Query { name }) => self.run_prepared_query(query, &name, follow),
+            Some(DnsQueryTarget::Node { name }) => self.look_up_node(query, &name, follow),
             Some(DnsQueryTarget::Address(ip)) => Some(self.answer_encoded_address(query, &labels, ip)),
             Some(DnsQueryTarget::NoRecords) => Some(DnsAnswer::default()),
             None => None,
         };
-        found.unwrap_or_else(|| DnsAnswer {
-            code: ResponseCode::NXDomain,
-            authorities: vec![self.soa(domain)],
-            ..DnsAnswer::default()
-        })
+        found.unwrap_or_else(|| DnsAnswer { code: ResponseCode::NXDomain, ..DnsAnswer::default() })
+    }
+
+    fn look_up_node(&mut self, query: &Query, name: &str, follow: u8) -> Option<DnsAnswer> {
+        let (state, rights) = (self.view.state, self.view.rights);
+        if let Some(node) = view::find_catalog_node_by_name(state, name).filter(|node| rights.may_read_node(&node.name))
+        {
+            return Some(self.answer_node(query, &node, follow));
+        }
+        state
+            .catalog
+            .nodes
+            .keys()
+            .any(|node| is_below(node, name) && rights.may_read_node(node))
+            .then(DnsAnswer::default)
+    }
+
+    fn look_up_service(
+        &mut self,
+        query: &Query,
+        name: &str,
+        tag: Option<&str>,
+        port: Option<&str>,
+        follow: u8,
+    ) -> Option<DnsAnswer> {
+        // `_tcp.service` is the parent of `_web._tcp.service`.
+        let mut is_parent = tag.is_none() && name.starts_with('_');
+        let mut found = Vec::new();
+        if self.view.rights.may_read_any(AclResource::Service) {
+            self.follows_role |= view::follows_role(self.view.state, name);
+            found = self.healthy_instances(view::instances(self.view.state, name));
+        }
+        if let Some(tag) = tag {
+            let mut tags = found.iter().flat_map(|instance| instance.service.record.tags.iter().flatten());
+            is_parent = tags.any(|other| is_below(other, tag));
+            found.retain(|instance| instance.service.has_tag(tag));
+        }
+        if let Some(name) = port {
+            found.retain_mut(|WeightedInstance { service: ServiceView { record, .. }, .. }| {
+                let named = record.ports.iter().find(|port| port.name.eq_ignore_ascii_case(name)).map(|port| port.port);
+                named.map(|port| record.port = port).is_some()
+            });
+        }
+        let answer = self.answer_instances(query, self.view.settings.ttl_of(name), &found, follow);
+        answer.or_else(|| is_parent.then(DnsAnswer::default))
+    }
+
+    fn run_prepared_query(&mut self, query: &Query, name: &str, follow: u8) -> Option<DnsAnswer> {
+        let (state, failure) = (self.view.state, DnsAnswer { code: ResponseCode::ServFail, ..DnsAnswer::default() });
+        let as_parent =
+            || live_queries(state).any(|(_, other, _)| is_below(&other.name, name)).then(DnsAnswer::default);
+        let prepared = match lookup::resolve(state, name) {
+            Ok(found) => found.query,
+            Err(QueryLookupError::NotFound) => return as_parent(),
+            Err(QueryLookupError::TemplateById | QueryLookupError::Template(_)) => return Some(failure),
+        };
+        let Ok(captured) = (self.view.captured_rights)(&prepared) else { return Some(failure) };
+        let (service, rights) = (&prepared.service, captured.as_deref().unwrap_or(self.view.rights));
+        self.follows_role |= rights.may_read_any(AclResource::Service) && view::follows_role(state, &service.service);
+        let found = lookup::select_instances(state, service, rights).into_iter().map(WeightedInstance::from);
+        let mut found = self.shuffled(found.collect());
+        sort_by_distance(state, self.view.node, &service.near, &mut found, |instance| &instance.node.name);
+        let ttl = duration::parse(&prepared.dns.ttl).unwrap_or_else(|_| self.view.settings.ttl_of(&service.service));
+        self.answer_instances(query, ttl, &found, follow).or_else(as_parent)
     }
 
     /// Answers a query for `<hex>.addr` with the address that the name encodes. The record's name is in lower case.
@@ -346,13 +428,15 @@ impl<'a> DnsLookup<'a> {
             }
             let checks = service_and_node_checks(state, &service);
             let has = |health: Health| checks.iter().any(|check| check.health == health);
-            let weights = service.record.weights;
-            let weight = if has(Health::Warning) { weights.warning } else { weights.passing };
+
             let is_out = has(Health::Critical) || only_passing && has(Health::Warning);
             let node = view::find_catalog_node_by_name(state, &service.node).filter(|_| !is_out)?;
-            Some(WeightedInstance { node, service, weight: u16::try_from(weight).unwrap_or(1) })
+            Some(WeightedInstance::from(SelectedInstance { node, service, checks }))
         };
-        let mut found: Vec<WeightedInstance> = services.into_iter().filter_map(usable).collect();
+        self.shuffled(services.into_iter().filter_map(usable).collect())
+    }
+
+    fn shuffled(&mut self, mut found: Vec<WeightedInstance>) -> Vec<WeightedInstance> {
         for last in (1..found.len()).rev() {
             let other = self.rng.next_u64() % (last as u64 + 1);
             found.swap(last, usize::try_from(other).unwrap_or(last));
@@ -377,22 +461,23 @@ impl<'a> DnsLookup<'a> {
         }
     }
 
-    /// Builds the response for a service's instances. Returns `None` if none is healthy.
-    fn answer_service(&mut self, query: &Query, name: &str, found: Vec<ServiceView>, follow: u8) -> Option<DnsAnswer> {
-        let found = self.healthy_instances(found);
+    /// Builds the response for a service's instances. Returns `None` if there are none.
+    fn answer_instances(
+        &mut self,
+        query: &Query,
+        ttl: Duration,
+        found: &[WeightedInstance],
+        follow: u8,
+    ) -> Option<DnsAnswer> {
         if found.is_empty() {
             return None;
         }
         // A cached response would keep pointing to the former active node.
-        let ttl = if self.follows_role { Duration::ZERO } else { self.view.settings.ttl_of(name) };
-        let mut answer = match query.query_type {
-            RecordType::SRV => self.answer_srv(query, ttl, &found, follow),
-            _ => DnsAnswer { answers: self.address_records(query, ttl, &found, follow), ..DnsAnswer::default() },
-        };
-        if answer.answers.is_empty() {
-            answer.authorities.extend(self.view.settings.domain_of(&query.name).map(|domain| self.soa(domain)));
-        }
-        Some(answer)
+        let ttl = if self.follows_role { Duration::ZERO } else { ttl };
+        Some(match query.query_type {
+            RecordType::SRV => self.answer_srv(query, ttl, found, follow),
+            _ => DnsAnswer { answers: self.address_records(query, ttl, found, follow), ..DnsAnswer::default() },
+        })
     }
 
     fn host_records(&mut self, host: &Name, ttl: Duration, follow: u8) -> Vec<Record> {

@@ -66,11 +66,14 @@ async fn read_frame_up_to(stream: &mut TcpStream, bytes_max: usize) -> io::Resul
 /// Serves DNS queries on `port` until `stop` is cancelled.
 pub async fn serve_dns(port: DnsListener, consul: Consul, stop: CancellationToken) {
     let DnsListener { udp, tcp } = port;
+    let address = tcp.local_addr().ok();
+    consul.inner.dns_addresses.lock().extend(address);
     tokio::select! {
         () = serve_udp(Arc::new(udp), &consul) => {}
         () = serve_tcp(tcp, &consul) => {}
         () = stop.cancelled() => {}
     }
+    consul.inner.dns_addresses.lock().retain(|other| Some(*other) != address);
 }
 
 async fn serve_udp(socket: Arc<UdpSocket>, consul: &Consul) {

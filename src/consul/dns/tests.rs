@@ -90,9 +90,10 @@ async fn run_cases(consul: &Consul, rows: &[QueryCase]) {
             (*code, expected.iter().map(|text| (*text).to_owned()).collect()),
             "{text}"
         );
-        // An NXDOMAIN needs an SOA record, which limits how long it is cached.
+        // A negative answer needs an SOA record, which limits how long it is cached.
         let soa = answer.authorities.iter().filter(|record| record.record_type() == RecordType::SOA).count();
-        assert!(*code != ResponseCode::NXDomain || soa == 1, "{text}: {answer}");
+        let is_negative = expected.is_empty() && [NO_ERROR, NXDOMAIN].contains(code);
+        assert!(!is_negative || soa == 1, "{text}: {answer}");
     }
 }
 
@@ -140,7 +141,8 @@ async fn names_resolve_to_nodes_and_services() {
             ("itself.service.consul", NO_ERROR, &["A 127.0.0.1"]),
             ("consul NS", NO_ERROR, &["NS n1.node.dc1.consul."]),
             ("any.consul SOA", NO_ERROR, &["SOA ns.consul. 0"]),
-            ("consul", NXDOMAIN, &[]),
+            ("consul", NO_ERROR, &[]),
+            ("other.consul", NXDOMAIN, &[]),
             ("consul AXFR", ResponseCode::NotImp, &[]),
             ("1.0.0.127.in-addr.arpa PTR", NO_ERROR, &["PTR n1.node.dc1.consul."]),
             ("7.7.7.10.in-addr.arpa PTR", NO_ERROR, &["PTR ext.service.consul."]),
@@ -159,6 +161,84 @@ async fn names_resolve_to_nodes_and_services() {
     let mut of_chaos = question("web.service.consul TXT");
     of_chaos.queries[0].query_class = DNSClass::CH;
     assert_eq!(format_records(&send_query(&consul, &of_chaos, Transport::Udp).await.0.answers), ["A 127.0.0.1"]);
+}
+
+#[tokio::test]
+async fn every_parent_of_an_existing_name_exists() {
+    let (consul, _folder) = consul_with_fixtures(DnsSettings::default()).await;
+    for (request, body) in [
+        ("PUT catalog/register", r#"{"Node":"db.example.org","Address":"10.8.0.5"}"#),
+        ("PUT agent/service/register", r#"{"Name":"mp","Ports":[{"Name":"http","Port":80,"Default":true}]}"#),
+        ("POST query", r#"{"Name":"a.b","Service":{"Service":"web"}}"#),
+    ] {
+        assert_eq!(send_request(&consul, request, body).await.0, "200");
+    }
+    for name in [
+        "db.example.org.node.dc1.consul",
+        "v1.2.web.service.dc1.dc.consul",
+        "_web._blue.service.consul",
+        "_web._tcp.consul",
+        "mp.service.http.port.consul",
+        "a.b.query.consul",
+        "0a070707.addr.dc1.consul",
+    ] {
+        for parent in std::iter::successors(Some(name), |name| Some(name.split_once('.')?.1)) {
+            let (answer, _) = send_query(&consul, &question(parent), Transport::Udp).await;
+            assert_eq!(answer.metadata.response_code, NO_ERROR, "{parent}");
+            assert_eq!(
+                answer.answers.is_empty(),
+                format_records(&answer.authorities) == ["SOA ns.consul. 0"],
+                "{parent}"
+            );
+        }
+    }
+    run_cases(&consul, &[("ample.org.node.consul", NXDOMAIN, &[]), ("3.web.service.consul", NXDOMAIN, &[])]).await;
+}
+
+#[tokio::test]
+async fn errors_keep_edns_and_a_later_edns_version_is_refused() {
+    let (consul, _folder) = start_consul_with(ConsulSettings::default()).await;
+    for (name, version, code) in
+        [("example.org", 0, ResponseCode::Refused), ("n1.node.consul", 1, ResponseCode::BADVERS)]
+    {
+        let mut question = question(name);
+        question.edns.insert(Edns::new()).set_version(version);
+        let (answer, _) = send_query(&consul, &question, Transport::Udp).await;
+        // BADVERS shares its number with BADSIG.
+        assert_eq!(u16::from(answer.metadata.response_code), u16::from(code), "{answer}");
+        assert_eq!((answer.edns.as_ref().map(Edns::version), answer.answers.len()), (Some(0), 0), "{answer}");
+    }
+}
+
+#[tokio::test]
+async fn prepared_queries_and_named_ports_resolve() {
+    let (consul, _folder) = consul_with_fixtures(DnsSettings::default()).await;
+    let ports = r#"{"Name":"mp","Ports":[{"Name":"http","Port":80,"Default":true},{"Name":"admin","Port":81}]}"#;
+    for (request, body) in [
+        ("PUT agent/service/register", ports),
+        ("POST query", r#"{"Name":"plain","Service":{"Service":"web","Tags":["!blue"]},"DNS":{"TTL":"9s"}}"#),
+        (
+            "POST query",
+            r#"{"Name":"t-","Template":{"Type":"name_prefix_match"},"Service":{"Service":"${name.suffix}"}}"#,
+        ),
+    ] {
+        assert_eq!(send_request(&consul, request, body).await.0, "200");
+    }
+    run_cases(
+        &consul,
+        &[
+            ("plain.query.consul SRV", NO_ERROR, &["SRV 1 1 81 n1.node.dc1.consul."]),
+            ("_plain._tcp.query.dc1.consul SRV", NO_ERROR, &["SRV 1 1 81 n1.node.dc1.consul."]),
+            ("t-sick.query.consul", NO_ERROR, &["A 10.8.0.2"]),
+            ("t-none.query.consul", NXDOMAIN, &[]),
+            ("none.query.consul", NXDOMAIN, &[]),
+            ("mp.service.consul SRV", NO_ERROR, &["SRV 1 1 80 n1.node.dc1.consul."]),
+            ("mp.service.admin.port.consul SRV", NO_ERROR, &["SRV 1 1 81 n1.node.dc1.consul."]),
+            ("mp.service.none.port.consul SRV", NXDOMAIN, &[]),
+        ],
+    )
+    .await;
+    assert_eq!(send_query(&consul, &question("plain.query.consul"), Transport::Udp).await.0.answers[0].ttl, 9);
 }
 
 #[tokio::test]

@@ -1,5 +1,7 @@
 //! Schemas of the results that a filter can be applied to: their fields, and the operators that each field supports.
 
+use serde_json::Value;
+
 use super::MatchOperator;
 use crate::go::{parse_bool, quoted};
 
@@ -30,7 +32,13 @@ const PROXY: FilterSchema = Record(&[
     ("DestinationServiceID", &Text),
     ("LocalServiceAddress", &Text),
     ("LocalServicePort", &Number),
+    ("LocalServiceSocketPath", &Text),
+    ("Mode", &Text),
+    ("MutualTLSMode", &Text),
+    ("MeshGateway", &Record(&[("Mode", &Text)])),
 ]);
+const LOCALITY: FilterSchema = Record(&[("Region", &Text), ("Zone", &Text)]);
+const PORTS: FilterSchema = Records(&[("Name", &Text), ("Port", &Number), ("Default", &Truth)]);
 
 const NODE_FIELDS: Fields = &[
     ("ID", &Text),
@@ -39,6 +47,8 @@ const NODE_FIELDS: Fields = &[
     ("Datacenter", &Text),
     ("TaggedAddresses", &Named(&Text)),
     ("Meta", &Named(&Text)),
+    ("Locality", &LOCALITY),
+    ("PeerName", &Text),
 ];
 const SERVICE_FIELDS: Fields = &[
     ("Kind", &Text),
@@ -54,6 +64,9 @@ const SERVICE_FIELDS: Fields = &[
     ("EnableTagOverride", &Truth),
     ("Proxy", &PROXY),
     ("Connect", &CONNECT),
+    ("Ports", &PORTS),
+    ("Locality", &LOCALITY),
+    ("PeerName", &Text),
 ];
 const CHECK_FIELDS: Fields = &[
     ("Node", &Text),
@@ -69,6 +82,7 @@ const CHECK_FIELDS: Fields = &[
     ("Interval", &Text),
     ("Timeout", &Text),
     ("ExposedPort", &Number),
+    ("PeerName", &Text),
 ];
 
 /// Filter schema of a node.
@@ -98,6 +112,9 @@ pub(crate) static INSTANCE: FilterSchema = Record(&[
     ("ServiceEnableTagOverride", &Truth),
     ("ServiceProxy", &PROXY),
     ("ServiceConnect", &CONNECT),
+    ("ServicePorts", &PORTS),
+    ("ServiceLocality", &LOCALITY),
+    ("PeerName", &Text),
 ]);
 /// Filter schema of a health entry, with separate records for the node, service and checks.
 pub(crate) static HEALTH_ENTRY: FilterSchema =
@@ -109,9 +126,14 @@ pub(crate) static NODE_DUMP: FilterSchema = Record(&[
     ("Address", &Text),
     ("TaggedAddresses", &Named(&Text)),
     ("Meta", &Named(&Text)),
+    ("PeerName", &Text),
     ("Services", &Records(SERVICE_FIELDS)),
     ("Checks", &Records(CHECK_FIELDS)),
 ]);
+
+/// Filter schema of a cluster member.
+pub(crate) static MEMBER: FilterSchema =
+    Record(&[("Name", &Text), ("Addr", &Text), ("Port", &Number), ("Tags", &Named(&Text)), ("Status", &Number)]);
 
 impl FilterSchema {
     fn at(&self, path: &[String]) -> Option<&Self> {
@@ -120,6 +142,20 @@ impl FilterSchema {
             Record(fields) | Records(fields) => fields.iter().find(|(known, _)| known == name)?.1.at(rest),
             Named(value) => value.at(rest),
             Text | Number | Truth | Texts => None,
+        }
+    }
+
+    /// Returns the value that the field at `path` has if a result omits it. Returns `None` below a map, where an absent
+    /// key has no value.
+    pub(super) fn omitted_value(&self, path: &[String]) -> Option<Value> {
+        match (self, path.split_first()) {
+            (Record(fields) | Records(fields), Some((name, rest))) => {
+                fields.iter().find(|(known, _)| known == name)?.1.omitted_value(rest)
+            }
+            (Text, None) => Some("".into()),
+            (Number, None) => Some(0.into()),
+            (Truth, None) => Some(false.into()),
+            (Text | Number | Truth, Some(_)) | (Record(_) | Records(_), None) | (Texts | Named(_), _) => None,
         }
     }
 

@@ -28,6 +28,23 @@ pub(crate) struct PreparedQuery {
     pub(crate) dns: QueryDnsOptions,
 }
 
+impl PreparedQuery {
+    pub(super) fn is_template(&self) -> bool {
+        !self.template.kind.is_empty()
+    }
+
+    /// Returns the name that ACL rules for queries match, or `None` if the query is known only by its ID.
+    pub(super) fn acl_name(&self) -> Option<&str> {
+        (!self.name.is_empty() || self.is_template()).then_some(&self.name)
+    }
+
+    /// Returns whether the query's session exists, or the query has none.
+    pub(super) fn is_live(&self, state: &ReplicatedState) -> bool {
+        let exists = |id| state.catalog.sessions.contains_key(&id);
+        self.session.is_empty() || SessionId::parse(&self.session).is_some_and(exists)
+    }
+}
+
 impl std::fmt::Debug for PreparedQuery {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("PreparedQuery")
@@ -104,9 +121,11 @@ pub(crate) fn live_queries(
 ) -> impl Iterator<Item = (&CatalogName, PreparedQuery, &CatalogRecord)> {
     let all = state.catalog.access.all(PREPARED_QUERY);
     let all = all.map(|(id, record)| (id, decode_record::<PreparedQuery>(&record.body), record));
-    all.filter(|(_, query, _)| query.session.is_empty() || session_exists(state, &query.session))
+    all.filter(|(_, query, _)| query.is_live(state))
 }
 
-pub(super) fn session_exists(state: &ReplicatedState, uuid: &str) -> bool {
-    SessionId::parse(uuid).is_some_and(|id| state.catalog.sessions.contains_key(&id))
+/// Returns the query with this lower-case ID, unless its session has ended.
+pub(super) fn find_query<'a>(state: &'a ReplicatedState, id: &str) -> Option<(PreparedQuery, &'a CatalogRecord)> {
+    let record = state.catalog.access.get(PREPARED_QUERY, id)?;
+    Some((decode_record::<PreparedQuery>(&record.body), record)).filter(|(query, _)| query.is_live(state))
 }

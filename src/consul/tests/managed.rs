@@ -52,6 +52,7 @@ async fn managed_service_names_are_reserved() {
             || json_matches(&serde_json::from_str(expected).unwrap(), &serde_json::from_str(&found).unwrap());
         assert!(is_right, "{request}: {found}");
     }
+    assert!(!consul.store().state().catalog.services.contains_key(&("n1".into(), "mine".into())), "it was only hidden");
     // A service that hasup stops managing is removed, and its name becomes free.
     consul.set_managed_entries(ManagedCatalogEntries { services: Default::default(), ..managed });
     let key = (CatalogName::from("n1"), CatalogName::from("app"));
