@@ -2,6 +2,7 @@
 
 use std::fs::File;
 use std::net::{TcpListener, TcpStream};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
@@ -21,6 +22,12 @@ impl Drop for KillOnDrop {
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
+}
+
+/// Starts a client in the background, with its output in the file `log`.
+pub(crate) fn spawn_logged(client: &mut Command, log: &Path) -> KillOnDrop {
+    let log = File::create(log).unwrap();
+    KillOnDrop(client.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap())
 }
 
 /// A running `hasup agent -dev`, which serves only Consul's API, from memory.
@@ -57,8 +64,8 @@ impl DevAgent {
     }
 }
 
-/// Runs a client command and asserts that it exits successfully within the timeout.
-pub(crate) fn assert_succeeds(client: &Command) {
+/// Runs a client command and asserts that it exits successfully within the timeout. Returns its standard output.
+pub(crate) fn assert_succeeds(client: &Command) -> String {
     let mut command = Command::new("timeout");
     command
         .args(["--kill-after", "5", &DEFAULT_TIMEOUT.as_secs().to_string()])
@@ -68,6 +75,7 @@ pub(crate) fn assert_succeeds(client: &Command) {
     let ended = command.output().unwrap();
     let [out, err] = [ended.stdout, ended.stderr].map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
     assert!(ended.status.success(), "{client:?}: {}\n{out}{err}", ended.status);
+    out
 }
 
 /// Polls `look` until it returns a value. Panics after the default timeout.

@@ -7,6 +7,10 @@
 //! | Ansible | setting, reading, locking and deleting keys |
 //! | VictoriaMetrics | discovering a service, scraping it, and noticing its removal |
 //! | Patroni | a three-node cluster with switchover, failover and reinitialization of a member, also on a hasup cluster |
+//! | Vault | its storage, lock and registration while the Raft leader dies, a step-down, and its secrets engine |
+//! | Terraform | the `consul` backend: the lock while the Raft leader dies, and a state in chunks |
+//! | Traefik | routes from tags and from keys, before and after the Raft leader dies |
+//! | the `consul` command | common commands before and after the Raft leader dies, and `lock` throughout |
 //!
 //! Each client is installed into a directory under `target` that later runs reuse. Requires `HASUP_TEST_FULL=1`, which
 //! `scripts/test --full` sets.
@@ -14,9 +18,8 @@
 
 mod agent;
 mod ansible;
-#[allow(dead_code, reason = "the tests that use it follow")]
 mod cluster;
-#[allow(dead_code, reason = "the tests that use it follow")]
+mod consul_command;
 mod install;
 mod metrics;
 #[allow(dead_code, reason = "shared with the process tests, which use more of it")]
@@ -25,3 +28,6 @@ mod node;
 mod npm;
 mod patroni;
 mod py_consul;
+mod terraform;
+mod traefik;
+mod vault;
