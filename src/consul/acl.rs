@@ -51,7 +51,7 @@ pub(crate) use self::roles::{
     handle_create_acl_role, handle_delete_role, handle_get_acl_role, handle_get_acl_role_by_name,
     handle_list_acl_roles, handle_update_acl_role,
 };
-use self::rules::AclRule;
+pub(crate) use self::rules::AclRule;
 pub(crate) use self::rules::{AccessLevel, AclResource, parse as parse_rules};
 pub(crate) use self::tokens::{
     handle_create_acl_token, handle_delete_acl_token, handle_get_acl_token, handle_get_own_acl_token,
@@ -63,7 +63,7 @@ use crate::read;
 use crate::records::decode_record;
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
-use crate::{Consul, ConsulSettings};
+use crate::{Consul, ConsulSettings, Deployment, client};
 
 /// Maximum number of expired tokens removed in one Raft log entry.
 const EXPIRED_TOKEN_BATCH_SIZE: usize = 1000;
@@ -209,7 +209,14 @@ fn acl_not_found() -> HttpError {
 
 /// Returns the ACL mode: from the configuration on a standalone agent, otherwise from the replicated tables.
 pub(crate) fn acl_mode(settings: &ConsulSettings, state: &ReplicatedState) -> AclMode {
-    if settings.deployment.is_agent() { settings.acl.mode } else { records::stored_acl_mode(&state.catalog.access) }
+    let stored = || records::stored_acl_mode(&state.catalog.access);
+    match settings.deployment {
+        Deployment::Node => stored(),
+        Deployment::Standalone | Deployment::Server => settings.acl.mode,
+        // A client agent stores the mode of its servers, and enforces the stricter one.
+        Deployment::Client if settings.acl.mode == AclMode::Deny || stored() == AclMode::Off => settings.acl.mode,
+        Deployment::Client => stored(),
+    }
 }
 
 fn token_cache(consul: &Consul, state: &ReplicatedState) -> Arc<TokenCache> {
@@ -221,9 +228,11 @@ fn token_cache(consul: &Consul, state: &ReplicatedState) -> Arc<TokenCache> {
     Arc::clone(&known)
 }
 
-/// Returns the token that applies to `request`: its own, or else the default token.
-fn effective_token(consul: &Consul, request: &Request) -> Option<Secret> {
-    request.token.clone().or_else(|| agent_token(consul, AgentTokenKind::Default))
+/// Returns the token that applies to `request`: its own, or else the default token. A client agent has already
+/// substituted its default token, so a server's never applies to a forwarded request.
+pub(crate) fn effective_token(consul: &Consul, request: &Request) -> Option<Secret> {
+    let default = || agent_token(consul, AgentTokenKind::Default).filter(|_| request.client_agent.is_none());
+    request.token.clone().or_else(default)
 }
 
 /// Resolves the permissions of the request's token against the tables in `state`.
@@ -251,23 +260,28 @@ pub(crate) fn authorizer_for_secret(
         AclMode::Allow => DefaultAccess::Allow,
         AclMode::Deny => DefaultAccess::Deny,
     };
+    if secret.is_some_and(|secret| is_recovery_token(consul, secret)) {
+        return Ok(Arc::new(recovery_authorizer(consul.settings())));
+    }
+    if let Some(client) = consul.client() {
+        return client::tokens::cached_authorizer(consul, client, secret, otherwise);
+    }
     let known = token_cache(consul, state);
     let secret = secret.map_or("", Secret::expose);
     let holder = match secret {
         "" => known.anonymous.and_then(|hash| known.holders.get(&hash)),
-        secret => {
-            let is_recovery = |own: &&Secret| blake3::hash(own.expose().as_bytes()) == blake3::hash(secret.as_bytes());
-            if agent_token(consul, AgentTokenKind::Recovery).as_ref().filter(is_recovery).is_some() {
-                return Ok(Arc::new(recovery_authorizer(consul.settings())));
-            }
-            Some(known.find_token(secret).ok_or_else(acl_not_found)?)
-        }
+        secret => Some(known.find_token(secret).ok_or_else(acl_not_found)?),
     };
     // If no anonymous token exists, a request without a token has no rules.
     let Some(holder) = holder else { return Ok(Arc::new(Authorizer::new([], otherwise))) };
     let datacenter = &consul.settings().datacenter;
     let rights = || Arc::new(Authorizer::new(known.rules(&holder.token, datacenter), otherwise));
     Ok(Arc::clone(holder.rights.get_or_init(rights)))
+}
+
+fn is_recovery_token(consul: &Consul, secret: &Secret) -> bool {
+    let hash = |secret: &Secret| blake3::hash(secret.expose().as_bytes());
+    agent_token(consul, AgentTokenKind::Recovery).is_some_and(|own| hash(&own) == hash(secret))
 }
 
 fn recovery_authorizer(settings: &ConsulSettings) -> Authorizer {
@@ -282,6 +296,14 @@ fn recovery_authorizer(settings: &ConsulSettings) -> Authorizer {
 /// # Errors
 /// The token is unknown.
 pub(crate) async fn authorizer(consul: &Consul, request: &Request) -> Result<Arc<Authorizer>, HttpError> {
+    if let Some(client) = consul.client().filter(|_| !request.is_from_config_file) {
+        let secret = effective_token(consul, request);
+        if consul.current_acl_mode() != AclMode::Off
+            && !secret.as_ref().is_some_and(|secret| is_recovery_token(consul, secret))
+        {
+            client::tokens::refresh(consul, client, secret).await;
+        }
+    }
     match resolve_authorizer_in_state(consul, &consul.store().state(), request) {
         Err(fault) => match consul.store().read().await {
             Ok(present) => resolve_authorizer_in_state(consul, &present, request),
@@ -306,7 +328,7 @@ pub(crate) async fn budget_class(consul: &Consul, request: &Request) -> BudgetCl
         return BudgetClass::Trusted;
     }
     // A write needs its body, so it waits for a token that another node has just created.
-    let is_read = request.method == hyper::Method::GET;
+    let is_read = request.method == hyper::Method::GET && consul.client().is_none();
     let rights = if is_read {
         resolve_authorizer_in_state(consul, &consul.store().state(), request)
     } else {
@@ -320,12 +342,15 @@ pub(crate) async fn budget_class(consul: &Consul, request: &Request) -> BudgetCl
     if has_token || rights.has_any_write_permission() { BudgetClass::Trusted } else { BudgetClass::Restricted }
 }
 
-/// Returns the permissions of DNS queries, which carry no token.
-pub(crate) fn dns_authorizer(consul: &Consul, state: &ReplicatedState) -> Arc<Authorizer> {
-    let default = agent_token(consul, AgentTokenKind::Dns).or_else(|| agent_token(consul, AgentTokenKind::Default));
+/// Returns the token for the DNS queries that this agent receives, which carry none.
+pub(crate) fn dns_token(consul: &Consul) -> Option<Secret> {
+    agent_token(consul, AgentTokenKind::Dns).or_else(|| agent_token(consul, AgentTokenKind::Default))
+}
+
+/// Returns the permissions of a DNS query, given the [`dns_token`] of the agent that has received it.
+pub(crate) fn dns_authorizer(consul: &Consul, state: &ReplicatedState, token: Option<&Secret>) -> Arc<Authorizer> {
     // An expired default token is treated as absent.
-    let rights =
-        authorizer_for_secret(consul, state, default.as_ref()).or_else(|_| authorizer_for_secret(consul, state, None));
+    let rights = authorizer_for_secret(consul, state, token).or_else(|_| authorizer_for_secret(consul, state, None));
     rights.unwrap_or_else(|_| Arc::new(Authorizer::new([], DefaultAccess::Deny)))
 }
 

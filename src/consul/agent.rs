@@ -14,8 +14,9 @@ use serde_json::{Map, Value};
 use tokio::time::timeout;
 
 pub(crate) use self::cluster::{
-    CONSUL_VERSION, force_leave, handle_agent_self, host, is_member_reachable, join, leave, member_host_port, members,
-    metrics, monitor, placeholder_network_coordinate, refuse_membership_change, reload, version,
+    CONSUL_VERSION, all_members, force_leave, handle_agent_self, host, is_member_reachable, join, leave,
+    member_host_port, members, metrics, monitor, placeholder_network_coordinate, refuse_membership_change, reload,
+    version,
 };
 pub(crate) use self::health::{handle_local_service_health_by_id, handle_local_service_health_by_name};
 pub(crate) use self::services::{
@@ -169,6 +170,7 @@ pub(crate) async fn register_check(consul: &Consul, request: Request) -> Result<
     let (health, record) = carry_over_check_state(consul, &state, &id, health, record);
     let service = (!service_id.is_empty()).then(|| CatalogName::from(service_id.as_str()));
     let step = TransactionStep::PutCheck { node, id: id.clone(), service, health, body: encode_record(&record) };
+    crate::client::owners::record_registration(consul, &request, std::slice::from_ref(&step));
     match apply_and_wait_locally(consul, vec![step]).await? {
         Ok(()) => {
             registering.finish([&id]);

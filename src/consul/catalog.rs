@@ -32,7 +32,7 @@ pub(crate) fn sort_by_near_param<T>(
     let near = request.get("near");
     // The order stays unchanged if `near` names an external node.
     if matches!(near, "_agent" | "_ip") || state.member_named(near).is_some() {
-        sort_by_distance(state, &consul.settings().node, near, found, node);
+        sort_by_distance(state, request.agent_node(consul), near, found, node);
     }
 }
 

@@ -376,7 +376,10 @@ fn reconcile_checks(
             checks.insert(id.clone(), TrackedCheck::new(upkeep, made_at, looks));
         }
         let Some(kept) = checks.get_mut(id) else { continue };
-        if let Some(CheckMethod::Alias { node, service }) = record.upkeep() {
+        // A client agent has only its own node, and follows the others through the servers.
+        if let Some(CheckMethod::Alias { node, service }) = record.upkeep()
+            && (node.is_empty() || consul.client().is_none())
+        {
             let said = evaluate_alias(consul, &state, id, node, service);
             if (said.health, &said.output) != (check.health, &record.output) {
                 kept.latest = Some(said);
@@ -397,7 +400,7 @@ fn reconcile_checks(
 }
 
 /// Computes the result of an alias check from all checks of the target service and its node.
-fn evaluate_alias(
+pub(crate) fn evaluate_alias(
     consul: &Consul,
     state: &ReplicatedState,
     id: &CatalogName,

@@ -266,5 +266,6 @@ pub(crate) async fn apply(consul: &Consul, definitions: &AgentDefinitions) -> Re
     for id in earlier.checks.difference(&current.checks) {
         removed(id, agent::deregister_check(consul, own_request(id, "", &Value::Null)).await)?;
     }
+    crate::client::save_if_client(consul).await?;
     store_record(&mut kept, current, data_dir).await
 }

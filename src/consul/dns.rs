@@ -14,14 +14,16 @@ mod answer;
 mod listen;
 mod query_name;
 mod recursors;
+pub(crate) mod remote;
 mod size;
 #[cfg(test)]
 mod tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use hasup_base::config::Secret;
 use hasup_base::sys::clock::wall_now;
 use hickory_proto::op::{Edns, Message, MessageType, Metadata, OpCode, Query, ResponseCode};
 use hickory_proto::rr::Name;
@@ -264,38 +266,72 @@ async fn resolve(consul: &Consul, message: &[u8], transport: Transport) -> Optio
 
 /// Finds the records for a query, or returns `None` if it must be forwarded to the recursors.
 async fn find_dns_records(consul: &Consul, query: &Query, has_edns: bool) -> Option<DnsAnswer> {
-    let store = consul.store();
-    let (mut state, mut is_present, mut outside) = (store.state(), false, RecursorRecordsByName::new());
-    let seed = Uuid::new_v4().as_u64_pair().0;
+    let mut inputs = LookupInputs {
+        settings: &consul.settings().dns,
+        node: &consul.settings().node,
+        token: acl::dns_token(consul),
+        has_edns,
+        seed: Uuid::new_v4().as_u64_pair().0,
+        outside: RecursorRecordsByName::new(),
+    };
     loop {
-        let rights = acl::dns_authorizer(consul, &state);
+        let (answer, mut unknown) = match consul.client() {
+            Some(client) => remote::look_up_on_server(client, query, &inputs).await?,
+            None => look_up_in_tables(consul, query, &inputs).await?,
+        };
+        // Each external name is resolved only once.
+        unknown.retain(|name| !inputs.outside.contains_key(name));
+        if unknown.is_empty() {
+            return Some(answer);
+        }
+        inputs.outside.extend(recursors::resolve_names_via_recursors(inputs.settings, unknown).await);
+    }
+}
+
+/// The inputs of a lookup that come from the agent that has received the query.
+struct LookupInputs<'a> {
+    settings: &'a DnsSettings,
+    node: &'a str,
+    token: Option<Secret>,
+    has_edns: bool,
+    /// Determines the order of the records.
+    seed: u64,
+    outside: RecursorRecordsByName,
+}
+
+/// The records for a query, and the names in other domains whose records are still missing in them.
+type PartialAnswer = (DnsAnswer, BTreeSet<Name>);
+
+/// Looks up a query in this node's tables. Returns `None` if the catalog is not authoritative for it.
+async fn look_up_in_tables(consul: &Consul, query: &Query, inputs: &LookupInputs<'_>) -> Option<PartialAnswer> {
+    let store = consul.store();
+    let (mut state, mut is_present) = (store.state(), false);
+    loop {
+        let rights = acl::dns_authorizer(consul, &state, inputs.token.as_ref());
         let captured_rights = |query: &PreparedQuery| captured_rights(consul, &state, query);
         let view = DnsLookupContext {
             captured_rights: &captured_rights,
-            node: &consul.settings().node,
+            node: inputs.node,
             state: &state,
             rights: &rights,
-            settings: &consul.settings().dns,
+            settings: inputs.settings,
             datacenter: &consul.settings().datacenter,
-            outside: &outside,
-            has_edns,
+            outside: &inputs.outside,
+            has_edns: inputs.has_edns,
             serial: u32::try_from(wall_now().as_secs()).unwrap_or(u32::MAX),
         };
-        let mut search = DnsLookup::new(view, seed);
+        let mut search = DnsLookup::new(view, inputs.seed);
         let answer = search.answer(query)?;
         let (follows_role, unknown) = (search.follows_role, search.unresolved_names);
         if follows_role && !is_present {
             // Require a quorum read, as a partitioned node would keep returning the former active node.
             let Ok(present) = store.read_with_timeout(QUORUM_READ_TIMEOUT).await else {
                 tracing::debug!(name = %query.name, "not answered, as no majority confirms who is active");
-                return Some(DnsAnswer { code: ResponseCode::ServFail, ..DnsAnswer::default() });
+                return Some((DnsAnswer { code: ResponseCode::ServFail, ..DnsAnswer::default() }, BTreeSet::new()));
             };
             (state, is_present) = (present, true);
-        } else if unknown.is_empty() {
-            return Some(answer);
         } else {
-            // Each external name is resolved only once.
-            outside.extend(recursors::resolve_names_via_recursors(&consul.settings().dns, unknown).await);
+            return Some((answer, unknown));
         }
     }
 }

@@ -86,7 +86,7 @@ fn matching_events<'a>(
     let all = all.map(|event| EventRecord { l_time: event.create_index, ..decode_record(&event.body) });
     let name = request.get("name");
     let all = all.filter(move |event| name.is_empty() || name == event.name);
-    all.filter(move |event| !may_read(rights, event) || targets_node(event, state, &consul.settings().node))
+    all.filter(move |event| !may_read(rights, event) || targets_node(event, state, request.agent_node(consul)))
 }
 
 fn may_read(rights: &Authorizer, event: &EventRecord) -> bool {

@@ -18,6 +18,7 @@ use tokio::time::{Instant, timeout};
 
 use crate::acl::expired_token_deletion_steps;
 use crate::agent::{CONSUL_VERSION, member_host_port};
+use crate::agents::liveness;
 use crate::records::{CheckRecord, NodeRecord, ServiceRecord, encode_record};
 use crate::reply::HttpError;
 use crate::session::NODE_CHECK;
@@ -55,12 +56,14 @@ pub(crate) enum LeaderTaskRequest {
     Renew(SessionId),
     /// Transfer Raft leadership to this member. Since 0.9.0.
     Transfer(NodeId),
+    /// The client agent of this node has sent a heartbeat. Since 0.13.0.
+    AgentHeartbeat(String),
 }
 
 /// The Raft leader's response to a forwarded session renewal or leadership transfer.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LeaderTaskResponse {
-    /// The session was renewed.
+    /// The session was renewed, or the heartbeat was recorded.
     Renewed,
     /// The session does not exist or is being expired.
     Gone,
@@ -381,6 +384,9 @@ pub(crate) async fn handle_request_forwarded_to_leader(consul: &Consul, question
         }
         Ok(LeaderTaskRequest::Transfer(to)) if consul.store().leadership().borrow().is_leader => {
             transfer_as_leader(consul, to).await
+        }
+        Ok(LeaderTaskRequest::AgentHeartbeat(node)) if liveness::record_heartbeat(consul, &node).await => {
+            LeaderTaskResponse::Renewed
         }
         _ => LeaderTaskResponse::NotLeader,
     };

@@ -7,6 +7,7 @@
 //! clients ──► dns: nodes and services by name ◄───────────────────────────────────────┘
 //! on the Raft leader:  leader_tasks: expires sessions, and keeps the members in the catalog
 //! on every node:       check_runner: runs the checks that are registered on that node
+//! client agents:       client: the agent itself; agents: what the servers do for it
 //! ```
 //!
 //! Consul's terms and quirks stay in this crate. Anything that must be decided at one index of the Raft log is a
@@ -27,11 +28,13 @@
 
 mod acl;
 mod agent;
+mod agents;
 mod autopilot;
 mod budget;
 mod catalog;
 mod certificates;
 mod check_runner;
+mod client;
 pub mod config_file;
 mod definitions;
 mod dns;
@@ -73,7 +76,7 @@ mod format_tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use hasup_base::config::Secret;
@@ -85,11 +88,18 @@ use tokio::sync::{Semaphore, watch};
 
 use self::acl::AclState;
 pub use self::acl::{AclDownPolicy, AclMode, AclSettings};
+use self::agents::liveness::AgentDeadlines;
+pub use self::agents::{
+    ClientAgentInfo, client_agent_key, disable_client_agents, enable_client_agents, list_client_agents,
+    serve_client_agent,
+};
 use self::budget::HttpBudget;
 pub use self::certificates::{
     CertificateFiles, ReloadingCertificates, TlsVersionAndCiphers, explain_certificate_error,
 };
 use self::check_runner::CheckRunnerState;
+use self::client::ClientState;
+pub use self::client::{ClientAgent, ClientAgentError, ClientAgentSettings, ServerDialer, ServerStream};
 use self::definitions::DefinitionState;
 pub use self::definitions::{AgentDefinitions, ConfigReloader};
 pub use self::dns::{DnsDomain, DnsListener, DnsSettings, SoaTimers, serve_dns};
@@ -209,6 +219,9 @@ struct ConsulInner {
     store: Store,
     silences: UnreachableDurationsCallback,
     clerk: LeaderTaskState,
+    agent_deadlines: AgentDeadlines,
+    /// The state of a client agent. It is never set on a server.
+    client: OnceLock<Arc<ClientState>>,
     upkeep: CheckRunnerState,
     has_left: watch::Sender<bool>,
     definitions: DefinitionState,
@@ -259,6 +272,8 @@ impl Consul {
                 store,
                 silences,
                 clerk,
+                agent_deadlines: AgentDeadlines::default(),
+                client: OnceLock::new(),
                 upkeep,
                 has_left,
                 definitions,
@@ -276,7 +291,12 @@ impl Consul {
     /// Runs the background tasks while polled: health checks, hasup's own catalog entries and, on the Raft leader,
     /// session expiry.
     pub async fn run_background_tasks(self) {
-        tokio::join!(leader_tasks::run(&self), check_runner::run(&self), managed::run(&self));
+        tokio::join!(
+            leader_tasks::run(&self),
+            agents::liveness::run(&self),
+            check_runner::run(&self),
+            managed::run(&self)
+        );
     }
 
     /// Handles an encoded request that another member sends to this node as the Raft leader, and returns the encoded
@@ -399,6 +419,11 @@ impl Consul {
     fn node_uuid(&self, state: &ReplicatedState, name: &str) -> String {
         let given = self.settings().id.as_ref().filter(|_| name == self.settings().node);
         given.cloned().unwrap_or_else(|| leader_tasks::derive_node_uuid(state, name))
+    }
+
+    /// Returns the state of a client agent, or `None` on a server.
+    fn client(&self) -> Option<&ClientState> {
+        self.inner.client.get().map(Arc::as_ref)
     }
 
     fn store(&self) -> &Store {

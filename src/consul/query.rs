@@ -153,7 +153,7 @@ async fn execute(consul: &Consul, request: &Request, name: &str) -> Result<HttpR
     let mut found = lookup::select_instances(state, &query.service, captured.as_ref().unwrap_or(&read.rights));
     found.sort_by_cached_key(|_| Uuid::new_v4());
     let near = Some(request.get("near")).filter(|near| !near.is_empty()).unwrap_or(&query.service.near);
-    catalog::sort_by_distance(state, &consul.settings().node, near, &mut found, |instance| &instance.node.name);
+    catalog::sort_by_distance(state, request.agent_node(consul), near, &mut found, |instance| &instance.node.name);
     found.truncate(usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX));
     let nodes = found.iter().map(|found| HealthEntry::new(consul, &found.node, &found.service, &found.checks));
     let shown = json!({

@@ -11,6 +11,7 @@ use hyper::header::AUTHORIZATION;
 use hyper::{HeaderMap, Method};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, utf8_percent_encode};
 
+use crate::Consul;
 use crate::budget::BudgetClass;
 use crate::budget::connections::TrackedConnection;
 use crate::go::json::{self, JsonFields};
@@ -50,6 +51,8 @@ pub(crate) struct Request {
     pub(crate) token: Option<Secret>,
     /// Whether the request comes from the agent's configuration files, so that it needs no token.
     pub(crate) is_from_config_file: bool,
+    /// The node name of the client agent that has forwarded the request, if one has.
+    pub(crate) client_agent: Option<String>,
     /// Whether the client accepts plain text instead of JSON.
     pub(crate) accepts_text: bool,
     /// A body that is too large for memory, spooled to a file.
@@ -73,6 +76,7 @@ impl Request {
             raw_query: query_text,
             body,
             is_from_config_file: false,
+            client_agent: None,
             accepts_text: false,
             file: None,
             class: BudgetClass::Trusted,
@@ -101,6 +105,11 @@ impl Request {
         } else {
             once.into_owned()
         }
+    }
+
+    /// Returns the name of the node whose agent has received the request from its client.
+    pub(crate) fn agent_node<'a>(&'a self, consul: &'a Consul) -> &'a str {
+        self.client_agent.as_deref().unwrap_or(&consul.settings().node)
     }
 
     /// Returns whether a query parameter is present, whatever its value.

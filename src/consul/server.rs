@@ -9,9 +9,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use hasup_base::types::percent::has_valid_escapes;
 use hasup_store::tables::command::VALUE_BYTES_MAX;
-use http_body_util::BodyExt;
+use http_body_util::{BodyExt, Either};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::ACCEPT;
+use hyper::http::request::Parts;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper::{Method, Request as HttpRequest, Response, StatusCode};
@@ -28,6 +29,7 @@ use crate::acl::permission_denied;
 use crate::budget::BudgetClass;
 use crate::budget::bodies::{BodyError, BodyMemoryReservation, SMALL_BODY_BYTES};
 use crate::budget::connections::{HEAD_BYTES, MemoryAccountedStream, TrackedConnection};
+use crate::client::{ClientState, endpoints, forward};
 use crate::kv::too_large;
 use crate::limits;
 use crate::limits::WriteTimeoutStream;
@@ -138,12 +140,16 @@ async fn serve_connection<S>(
         // The future is on the heap only while a request is in progress.
         let answer: std::pin::Pin<Box<dyn Future<Output = _> + Send>> = Box::pin(async move {
             let rules = &consul.settings().http_rules;
-            let mut response = match rules.check(request.method(), request.uri().path(), may_write) {
-                Ok(()) => handle_request(&consul, &client, request).await.into_response(),
-                Err(refusal) => HttpReply::from(refusal).into_response(),
+            let outcome = match rules.check(request.method(), request.uri().path(), may_write) {
+                Ok(()) => handle_request(&consul, &client, request, None).await,
+                Err(refusal) => refusal.into(),
+            };
+            let mut response = match outcome {
+                Outcome::Reply(reply) => reply.into_response().map(Either::Left),
+                Outcome::Relayed(response) => response.map(Either::Right),
             };
             rules.add_response_headers(response.headers_mut());
-            Ok::<Response<Body>, Infallible>(response)
+            Ok::<Response<Either<Body, Incoming>>, Infallible>(response)
         });
         answer
     });
@@ -162,7 +168,40 @@ async fn serve_connection<S>(
     }
 }
 
-async fn handle_request(consul: &Consul, client: &Arc<TrackedConnection>, request: HttpRequest<Incoming>) -> HttpReply {
+/// The response to a request.
+enum Outcome {
+    Reply(HttpReply),
+    /// A server's response that a client agent passes on. If its body breaks off, so does the client's connection.
+    Relayed(Response<Incoming>),
+}
+
+impl<T: Into<HttpReply>> From<T> for Outcome {
+    fn from(reply: T) -> Self {
+        Self::Reply(reply.into())
+    }
+}
+
+/// Handles a request that the client agent of `node` has forwarded to this server.
+pub(crate) async fn handle_forwarded_request(
+    consul: &Consul,
+    stream: &Arc<TrackedConnection>,
+    request: HttpRequest<Incoming>,
+    node: String,
+) -> HttpReply {
+    let headers: usize = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+    stream.record_received(headers + request.uri().path_and_query().map_or(0, |target| target.as_str().len()));
+    match handle_request(consul, stream, request, Some(node)).await {
+        Outcome::Reply(reply) => reply,
+        Outcome::Relayed(_) => HttpError::internal("this agent is not a server").into(),
+    }
+}
+
+async fn handle_request(
+    consul: &Consul,
+    client: &Arc<TrackedConnection>,
+    request: HttpRequest<Incoming>,
+    client_agent: Option<String>,
+) -> Outcome {
     let (head, body) = request.into_parts();
     if !has_valid_escapes(head.uri.path()) {
         return HttpError::bad_request("400 Bad Request").into();
@@ -170,22 +209,33 @@ async fn handle_request(consul: &Consul, client: &Arc<TrackedConnection>, reques
     let path = percent_decode_path(head.uri.path());
     let Some(path) = path.strip_prefix(b"/v1/") else {
         // This is the response of a Consul without its web UI, which health checks request.
-        return if path == b"/" { HttpReply::text("Consul Agent") } else { HttpReply::not_found() };
+        return if path == b"/" { HttpReply::text("Consul Agent") } else { HttpReply::not_found() }.into();
     };
     let (handler, words) = match find_route(&head.method, path) {
         RouteMatch::Handler(handler, words) => (handler, words),
         RouteMatch::NotAllowed(allowed) if head.method == Method::OPTIONS => {
-            return HttpReply::empty().with_header(hyper::header::ALLOW, &allowed);
+            return HttpReply::empty().with_header(hyper::header::ALLOW, &allowed).into();
         }
-        RouteMatch::NotAllowed(allowed) => return HttpReply::method_not_allowed_reply(head.method.as_str(), &allowed),
-        RouteMatch::None => return HttpReply::not_found(),
+        RouteMatch::NotAllowed(allowed) => {
+            return HttpReply::method_not_allowed_reply(head.method.as_str(), &allowed).into();
+        }
+        RouteMatch::None => return HttpReply::not_found().into(),
     };
+    let is_for_servers = forward::is_for_servers(path);
+    if client_agent.is_some() && !is_for_servers {
+        return HttpError::forbidden(
+            "Permission denied: a server's own agent endpoints are served only on its HTTP port",
+        )
+        .into();
+    }
+    let forwarder = consul.client().filter(|_| is_for_servers);
     let query = head.uri.query().unwrap_or_default();
     if query.split('&').count() > PARAMETERS_MAX {
         return HttpError::bad_request(format!("the request has more than {PARAMETERS_MAX} parameters")).into();
     }
     let request = Request::new(head.method.clone(), path[words..].to_vec(), query, Bytes::new());
     let mut request = request.with_token_from_headers(&head.headers);
+    request.client_agent = client_agent;
     let class = acl::budget_class(consul, &request).await;
     client.start_request(class);
     (request.class, request.connection) = (class, Some(Arc::clone(client)));
@@ -193,6 +243,9 @@ async fn handle_request(consul: &Consul, client: &Arc<TrackedConnection>, reques
     // These are held until the response is ready.
     let (mut _restores, mut _body_memory) = (None, None);
     let taken = if path == b"snapshot" && head.method == Method::PUT {
+        if let Some(agent) = forwarder {
+            return relay(consul, agent, &head, &request, Some(body)).await;
+        }
         // Check permissions before the upload can fill a disk.
         if let Err(fault) = authorize_snapshot(consul, &request).await {
             return fault.into();
@@ -216,6 +269,9 @@ async fn handle_request(consul: &Consul, client: &Arc<TrackedConnection>, reques
         // A GET may block for minutes and does not use its body.
         (_body_memory, request.body) = (None, Bytes::new());
     }
+    if let Some(agent) = forwarder {
+        return relay(consul, agent, &head, &request, None).await;
+    }
     let is_raw = path.starts_with(b"kv/") || path.starts_with(b"event/");
     let _json_memory =
         match budget.reserve_memory_for_decoded_json(class, if is_raw { &[] } else { &request.body[..] }).await {
@@ -226,7 +282,11 @@ async fn handle_request(consul: &Consul, client: &Arc<TrackedConnection>, reques
     let accepts_text = accepted.is_some_and(|accepted| accepted.starts_with("text/plain"));
     request.accepts_text = accepts_text;
     let began = Instant::now();
-    let handling = async { handler(consul, request).await.unwrap_or_else(HttpReply::from) };
+    let handling = match consul.client() {
+        Some(agent) => Box::pin(endpoints::handle(consul, agent, path, request, |request| handler(consul, request))),
+        None => handler(consul, request),
+    };
+    let handling = async { handling.await.unwrap_or_else(HttpReply::from) };
     let reply = match class {
         BudgetClass::Trusted => handling.await,
         BudgetClass::Restricted => {
@@ -239,7 +299,19 @@ async fn handle_request(consul: &Consul, client: &Arc<TrackedConnection>, reques
         }
     };
     tracing::debug!(method = %head.method, url = redact_path(head.uri.path()), latency = ?began.elapsed(), "Request finished");
-    reply
+    reply.into()
+}
+
+/// Forwards a request of a client agent's client to a server.
+async fn relay(
+    consul: &Consul,
+    agent: &ClientState,
+    head: &Parts,
+    request: &Request,
+    upload: Option<Incoming>,
+) -> Outcome {
+    // The future is large, and would otherwise be part of every blocking query on a server.
+    Box::pin(forward::forward(consul, agent, head, request, upload)).await.map_or_else(Outcome::from, Outcome::Relayed)
 }
 
 /// Returns the part of a path that is safe to log, without a token's secret. The query string is never logged, as it

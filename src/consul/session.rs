@@ -142,7 +142,7 @@ pub(crate) async fn create(consul: &Consul, request: Request) -> Result<HttpRepl
     };
     read::check_datacenter(consul.settings(), &request)?;
     let SessionCreateRequest { record, node } = asked;
-    let node = node.unwrap_or_else(|| consul.settings().node.clone());
+    let node = node.unwrap_or_else(|| request.agent_node(consul).to_owned());
     if node.is_empty() {
         return Err(HttpError::internal("Must provide Node"));
     }

@@ -36,6 +36,22 @@ impl Authorizer {
         rights
     }
 
+    /// Returns the rules for `resource`, with one that denies all other names if that is the default.
+    pub(crate) fn rules_for(&self, resource: AclResource) -> Vec<AclRule> {
+        let mut prefixes = self.prefixes.clone();
+        if self.default_access == DefaultAccess::Deny {
+            prefixes.entry((resource, Vec::new())).or_insert(AccessLevel::Deny);
+        }
+        let all = self.exact.iter().map(|rule| (rule, false)).chain(prefixes.iter().map(|rule| (rule, true)));
+        let own = all.filter(|(((of, _), _), _)| *of == resource).map(|(((_, name), grant), is_prefix)| AclRule {
+            resource,
+            name: String::from_utf8_lossy(name).into_owned(),
+            is_prefix,
+            grant: *grant,
+        });
+        own.collect()
+    }
+
     /// Returns the access level of the rule that matches `name`: an exact rule, or else the longest prefix rule.
     fn matching_grant(&self, resource: AclResource, name: &[u8]) -> Option<AccessLevel> {
         let mut key = (resource, name.to_vec());

@@ -1,11 +1,13 @@
 //! Parses and validates the rules of an ACL policy as Consul does, and translates the legacy syntax from before Consul
 //! 1.4.
 
+use serde::{Deserialize, Serialize};
+
 use crate::go::quoted;
 use crate::hcl::{self, Value};
 
 /// The type of resource that an ACL rule applies to.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum AclResource {
     /// The ACL system itself: tokens, policies and roles. Snapshots require write access to it too.
     Acl,
@@ -21,7 +23,7 @@ pub(crate) enum AclResource {
 }
 
 /// The access level that an ACL rule grants. Of two rules for the same name, the higher level wins.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) enum AccessLevel {
     Read,
     /// For keys only: read access that includes recursive reads.
@@ -52,7 +54,7 @@ impl AccessLevel {
 }
 
 /// One ACL rule: an access level for a resource name or prefix.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AclRule {
     pub(crate) resource: AclResource,
     /// The name or prefix that the rule matches. Empty for resources without names.

@@ -21,6 +21,7 @@ use tracing::Level;
 
 use crate::acl;
 use crate::acl::{AccessLevel, AclMode, AclResource};
+use crate::agents::membership;
 use crate::filter::{ResultFilter, schema};
 use crate::go::quoted;
 use crate::operator::{leader_address, servers_health};
@@ -85,12 +86,22 @@ pub(crate) fn placeholder_network_coordinate() -> Value {
     json!({ "Vec": vec![0.0; 8], "Error": 1.5, "Adjustment": 0, "Height": 0.000_01 })
 }
 
+/// Describes all servers and, unless `is_wan` is set, all client agents.
+pub(crate) fn all_members(consul: &Consul, is_wan: bool) -> Vec<Value> {
+    let state = consul.store().state();
+    let agents = membership::all_agents(&state).filter(|_| !is_wan);
+    let agents = agents.map(|(name, record)| membership::member_json(consul, name, &record));
+    state.members.values().map(|member| member_json(consul, &state, member, is_wan)).chain(agents).collect()
+}
+
 /// Handles `/v1/agent/members`: lists the cluster members that the token may read.
 pub(crate) async fn members(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
-    let (state, is_wan) = (consul.store().state(), !request.get("wan").is_empty());
+    let is_wan = !request.get("wan").is_empty();
     let rights = acl::authorizer(consul, &request).await?;
-    let members = state.members.values().filter(|member| rights.may_read_node(member.name.as_str()));
-    let shown: Vec<Value> = members.map(|member| member_json(consul, &state, member, is_wan)).collect();
+    let suffix = if is_wan { format!(".{}", consul.settings().datacenter) } else { String::new() };
+    let node = |member: &Value| member["Name"].as_str().and_then(|name| name.strip_suffix(&suffix)).map(str::to_owned);
+    let mut shown = all_members(consul, is_wan);
+    shown.retain(|member| node(member).is_some_and(|node| rights.may_read_node(&node)));
     Ok(HttpReply::json(&ResultFilter::from_request(&request, &schema::MEMBER)?.apply(&shown)?))
 }
 
@@ -106,7 +117,7 @@ pub(crate) async fn handle_agent_self(consul: &Consul, request: Request) -> Resu
     let failed = state.members.values().filter(|member| !is_member_reachable(&state, member.name.as_str())).count();
     let dns = crate::dns::describe_listeners(consul);
     let text = |number: u64| Value::String(number.to_string());
-    Ok(HttpReply::json(&json!({
+    let mut description = json!({
         "Config": {
             "Datacenter": settings.datacenter, "PrimaryDatacenter": settings.datacenter, "NodeName": settings.node,
             "NodeID": id, "Revision": "", "Server": true, "Version": CONSUL_VERSION, "SessionTTLMin": ttl_min,
@@ -137,7 +148,11 @@ pub(crate) async fn handle_agent_self(consul: &Consul, request: Request) -> Resu
             "serf_lan": { "members": state.members.len().to_string(), "failed": failed.to_string(), "left": "0" },
         },
         "Meta": meta,
-    })))
+    });
+    if let Some(client) = consul.client() {
+        crate::client::endpoints::describe_as_client(consul, client, &mut description);
+    }
+    Ok(HttpReply::json(&description))
 }
 
 /// Handles `/v1/agent/version`: returns the Consul version that hasup emulates.
@@ -201,6 +216,9 @@ pub(crate) async fn leave(consul: &Consul, request: Request) -> Result<HttpReply
 pub(crate) async fn force_leave(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     acl::authorizer(consul, &request).await?.require(AccessLevel::Write, AclResource::Operator, "")?;
     let name = request.name();
+    if membership::force_leave(consul, &name, request.has("prune")).await? {
+        return Ok(HttpReply::empty());
+    }
     if consul.store().state().member_named(&name).is_some() {
         return refuse_membership_change("To remove a node, run `hasup nodes remove`");
     }
@@ -228,6 +246,11 @@ pub(crate) async fn metrics(consul: &Consul, request: Request) -> Result<HttpRep
         ("consul.runtime.num_goroutines", host_info::read_own_proc_status_field("Threads")),
         ("consul.runtime.sys_bytes", host_info::read_own_proc_status_field("VmSize")),
     ];
+    // The other gauges of a client agent would describe its local store, not the cluster.
+    let gauges: Vec<_> = gauges
+        .into_iter()
+        .filter(|(name, _)| consul.client().is_none() || name.starts_with("consul.runtime."))
+        .collect();
     if request.get("format") == "prometheus" {
         let lines = gauges.iter().map(|(name, value)| {
             let name = name.replace('.', "_");

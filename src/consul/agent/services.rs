@@ -16,6 +16,7 @@ use super::{
 };
 use crate::acl;
 use crate::acl::{AccessLevel, AclResource};
+use crate::client;
 use crate::filter::{ResultFilter, schema};
 use crate::go::hash::StructuralHashInput;
 use crate::go::json::{JsonFieldError, JsonFields};
@@ -380,6 +381,7 @@ pub(crate) async fn register_service(consul: &Consul, request: Request) -> Resul
             steps.extend(gone.map(|(id, _)| TransactionStep::RemoveCheck { node: node.clone(), id: id.clone() }));
         }
     }
+    client::owners::record_registration(consul, &request, &steps);
     apply_and_wait_locally(consul, steps)
         .await?
         .map_err(|_| HttpError::internal("the node is not in the catalog yet"))?;

@@ -191,7 +191,8 @@ impl TrackedConnection {
         self.update(None);
     }
 
-    fn record_received(&self, bytes: usize) {
+    /// Charges `bytes` that have arrived for the head of a request.
+    pub(crate) fn record_received(&self, bytes: usize) {
         let received = self.usage.received.load(Relaxed).saturating_add(bytes).min(HEAD_BYTES);
         self.usage.received.store(received, Relaxed);
         if self.usage.buffered.fetch_max(received, Relaxed) < received {

@@ -1,5 +1,6 @@
 //! `hasup agent`: Consul's agent, configured by Consul's files and flags.
 
+mod client;
 mod frontend;
 mod node_id;
 mod options;
@@ -41,7 +42,7 @@ pub async fn run(mut options: AgentOptions, files: OptionsReader) -> anyhow::Res
     let reason = match &options.role {
         AgentRole::Standalone => standalone::run(&options, &mut frontend).await?,
         AgentRole::Server(_) => anyhow::bail!("this build runs no cluster of servers"),
-        AgentRole::Client(_) => anyhow::bail!("this build runs no client agents"),
+        AgentRole::Client(cluster) => client::run(&options, cluster, &mut frontend).await?,
     };
     frontend.close(reason)
 }

@@ -1,0 +1,226 @@
+//! The files of a client agent. Its directory is private, because they hold its credential and its clients' tokens.
+//!
+//! | file | contents | written |
+//! |---|---|---|
+//! | `identity.json` | the credential, and a node ID in case none is configured | once |
+//! | `state.json` | services, checks with their status, tokens, and the servers | durably, before a change is confirmed |
+//! | `ttl.json` | when each TTL check expires | without `fsync`, after each report |
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hasup_base::config::Secret;
+use hasup_base::sys::fs::{ensure_dir, write_durably, write_volatile};
+use hasup_checks::HealthProbe;
+use hasup_store::tables::catalog::{CatalogName, Health};
+use hasup_store::tables::{TransactionStep, WatchTarget};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::sync::Mutex;
+use tokio::task::spawn_blocking;
+use uuid::Uuid;
+
+use super::link::RememberedServers;
+use super::owners::Owner;
+use super::tokens::acl_mode_step;
+use super::{ClientAgentError, ClientState, apply_locally};
+use crate::Consul;
+use crate::acl::AclMode;
+use crate::acl::records::stored_acl_mode;
+use crate::agents::membership::now_ms;
+use crate::agents::protocol::{CheckEntry, NodeEntries, SentSecret, ServiceEntry};
+use crate::records::{CheckMethod, CheckRecord, encode_record};
+
+const IDENTITY_FILE: &str = "identity.json";
+const STATE_FILE: &str = "state.json";
+const TTL_FILE: &str = "ttl.json";
+/// The directory for the snapshots of the local store, which starts empty.
+const SCRATCH_DIR: &str = "scratch";
+/// Delay before a failed save is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Timeout of one wait for a change.
+const IDLE_WAIT: Duration = Duration::from_secs(3600);
+
+/// The contents of `identity.json`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct SavedIdentity {
+    pub(super) node_id: String,
+    pub(super) credential: SentSecret,
+}
+
+/// The contents of `state.json`.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct SavedState {
+    pub(super) servers: RememberedServers,
+    /// The servers' ACL mode, so that the agent does not restart more open than they are.
+    acl_mode: AclMode,
+    binding: String,
+    services: Vec<(ServiceEntry, Option<Owner>)>,
+    checks: Vec<(CheckEntry, Option<Owner>)>,
+}
+
+/// The directory of a client agent.
+pub(super) struct StateFiles {
+    dir: PathBuf,
+    written: Arc<Mutex<WrittenFiles>>,
+}
+
+#[derive(Default)]
+struct WrittenFiles {
+    state: Option<blake3::Hash>,
+    ttl: Option<blake3::Hash>,
+    /// Whether the last save has failed, which was logged.
+    is_failing: bool,
+}
+
+fn file_error(path: &Path) -> impl FnOnce(io::Error) -> ClientAgentError {
+    move |source| ClientAgentError::File { path: path.to_owned(), source }
+}
+
+fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ClientAgentError> {
+    match std::fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        // The parser's own message could quote a token.
+        read => serde_json::from_slice(&read.map_err(file_error(path))?)
+            .map(Some)
+            .map_err(|_| ClientAgentError::Damaged { path: path.to_owned() }),
+    }
+}
+
+impl StateFiles {
+    /// Reads the files in `dir`, and creates the directory and the identity if they are missing.
+    pub(super) fn open(dir: &Path) -> Result<(Self, SavedIdentity, SavedState), ClientAgentError> {
+        ensure_dir(dir, 0o700).map_err(file_error(dir))?;
+        let files = Self { dir: dir.to_owned(), written: Arc::default() };
+        let (scratch, path) = (files.scratch_dir(), dir.join(IDENTITY_FILE));
+        if scratch.exists() {
+            std::fs::remove_dir_all(&scratch).map_err(file_error(&scratch))?;
+        }
+        let identity = match read_json(&path)? {
+            Some(identity) => identity,
+            None => {
+                let credential = Secret::new(format!("{}{}", Uuid::new_v4().simple(), Uuid::new_v4().simple()));
+                let new = SavedIdentity { node_id: Uuid::new_v4().to_string(), credential: SentSecret(credential) };
+                write_durably(&path, &encode_record(&new), 0o600).map_err(file_error(&path))?;
+                new
+            }
+        };
+        Ok((files, identity, read_json(&dir.join(STATE_FILE))?.unwrap_or_default()))
+    }
+
+    pub(super) fn scratch_dir(&self) -> PathBuf {
+        self.dir.join(SCRATCH_DIR)
+    }
+}
+
+/// Fills the empty local store with the node and its saved services and checks.
+pub(super) async fn restore(consul: &Consul, client: &ClientState, saved: SavedState) -> Result<(), ClientAgentError> {
+    let node = CatalogName::from(consul.settings().node.as_str());
+    // A power loss can damage this file. Each TTL then starts over.
+    let deadlines: BTreeMap<CatalogName, u64> =
+        read_json(&client.files.dir.join(TTL_FILE)).ok().flatten().unwrap_or_default();
+    let mut steps = vec![
+        TransactionStep::PutNode { name: node.clone(), body: encode_record(&client.node) },
+        acl_mode_step(saved.acl_mode),
+    ];
+    {
+        let mut owners = client.owners.lock();
+        for (ServiceEntry { id, name, record }, owner) in saved.services {
+            owners.services.extend(owner.map(|owner| (id.clone(), owner)));
+            steps.push(TransactionStep::PutService { node: node.clone(), id, name, body: record.into() });
+        }
+        for (CheckEntry { id, service, mut health, record }, owner) in saved.checks {
+            let mut record: CheckRecord = serde_json::from_str(&record).unwrap_or_default();
+            let is_from_file = owner.as_ref().is_some_and(Owner::is_from_config_file);
+            let mut may_run = true;
+            if let Some(CheckMethod::Look { probe: HealthProbe::Command { words }, .. }) = record.upkeep() {
+                consul.inner.programs.lock().extend(is_from_file.then(|| words.clone()));
+                may_run = consul.may_run_script(words);
+            }
+            if record.ttl().is_some() && deadlines.get(&id).is_some_and(|deadline| *deadline <= now_ms()) {
+                (health, record.output) = (Health::Critical, "TTL expired".to_owned());
+            } else if !may_run {
+                (health, record.output) = (Health::Critical, "Scripts are disabled on this agent".to_owned());
+            }
+            owners.checks.extend(owner.map(|owner| (id.clone(), owner)));
+            let body = encode_record(&record);
+            steps.push(TransactionStep::PutCheck { node: node.clone(), id, service, health, body });
+        }
+        (owners.ttl_deadlines, owners.binding) = (deadlines, saved.binding);
+    }
+    // Each step is a write of its own, as all together may exceed the size of a Raft log entry.
+    for step in steps {
+        if !apply_locally(consul, vec![step]).await {
+            return Err(ClientAgentError::Damaged { path: client.files.dir.join(STATE_FILE) });
+        }
+    }
+    Ok(())
+}
+
+/// Writes the files whose contents have changed.
+pub(super) async fn save(consul: &Consul, client: &ClientState) -> Result<(), ClientAgentError> {
+    let mut written = Arc::clone(&client.files.written).lock_owned().await;
+    let state = consul.store().state();
+    let NodeEntries { services, checks, .. } = NodeEntries::of(&state, &consul.settings().node);
+    let servers = client.link.status.borrow().servers.clone();
+    let (saved, deadlines) = {
+        let owners = client.owners.lock();
+        let services = services.into_iter().map(|entry| (owners.services.get(&entry.id).cloned(), entry));
+        let checks = checks.into_iter().map(|entry| (owners.checks.get(&entry.id).cloned(), entry));
+        let saved = SavedState {
+            servers,
+            acl_mode: stored_acl_mode(&state.catalog.access),
+            binding: owners.binding.clone(),
+            services: services.map(|(owner, entry)| (entry, owner)).collect(),
+            checks: checks.map(|(owner, entry)| (entry, owner)).collect(),
+        };
+        (encode_record(&saved), encode_record(&owners.ttl_deadlines))
+    };
+    let (state_hash, ttl_hash) = (Some(blake3::hash(&saved)), Some(blake3::hash(&deadlines)));
+    if (written.state, written.ttl) == (state_hash, ttl_hash) {
+        return Ok(());
+    }
+    let (state_file, ttl_file) = (client.files.dir.join(STATE_FILE), client.files.dir.join(TTL_FILE));
+    // The blocking task holds the lock, so that a closed connection cannot let an older state overtake a newer one.
+    let write = move || {
+        if written.ttl != ttl_hash {
+            written.ttl = None;
+            write_volatile(&ttl_file, &deadlines).map_err(file_error(&ttl_file))?;
+            written.ttl = ttl_hash;
+        }
+        if written.state != state_hash {
+            written.state = None;
+            write_durably(&state_file, &saved, 0o600).map_err(file_error(&state_file))?;
+            written.state = state_hash;
+        }
+        written.is_failing = false;
+        Ok(())
+    };
+    spawn_blocking(write).await.map_err(|error| file_error(&client.files.dir)(io::Error::other(error)))?
+}
+
+/// Saves the agent's state, and logs the first of consecutive failures. Returns whether the state was saved.
+pub(super) async fn save_or_log(consul: &Consul, client: &ClientState) -> bool {
+    let Err(error) = save(consul, client).await else { return true };
+    if !std::mem::replace(&mut client.files.written.lock().await.is_failing, true) {
+        tracing::error!("the agent's state is not saved, so a restart would lose recent changes: {error}");
+    }
+    false
+}
+
+/// Saves the agent's state whenever a check or the list of servers changes.
+pub(super) async fn run(consul: &Consul, client: &ClientState) {
+    let mut statuses = client.link.status.subscribe();
+    loop {
+        let seen = consul.store().state().watch_index(&WatchTarget::Catalog);
+        let pause = if save_or_log(consul, client).await { IDLE_WAIT } else { RETRY_DELAY };
+        tokio::select! {
+            _ = consul.store().wait(&WatchTarget::Catalog, seen, pause) => {}
+            _ = statuses.changed() => {}
+        }
+    }
+}
