@@ -1,10 +1,14 @@
-//! `consul acl`: commands for ACL tokens, policies and roles.
+//! `consul acl`: commands for ACL tokens, policies and roles, and the parts that all ACL commands share.
 
+pub(crate) mod auth_methods;
+pub(crate) mod login;
 mod output;
+pub(crate) mod templated_policies;
 
 use serde_json::{Map, Value, json};
 
 use self::output::{AclObjectKind, print_object, print_objects};
+use self::templated_policies::{APPEND, APPEND_FILE, REPLACE, REPLACE_FILE, TEMPLATE, TEMPLATE_FILE, VARIABLE};
 use crate::client::{AgentClient, AgentRequest, AgentRequestError};
 use crate::flags::{Flag, ParsedArgs, bool_flag, duration_flag, string_flag};
 use crate::output::{array_items, print_escaped, string_field as text_of, string_items};
@@ -31,9 +35,25 @@ pub(crate) const OUTPUT_FLAGS: &[Flag] = &[FORMAT, META];
 pub(crate) const LOOKUP_FLAGS: &[Flag] = &[FORMAT, ID, META, NAME];
 pub(crate) const CREATE_POLICY: &[Flag] = &[DESCRIPTION, FORMAT, META, NAME, RULES, DATACENTER];
 pub(crate) const UPDATE_POLICY: &[Flag] = &[DESCRIPTION, FORMAT, ID, META, NAME, NO_MERGE, RULES, DATACENTER];
-pub(crate) const CREATE_ROLE: &[Flag] = &[DESCRIPTION, FORMAT, META, NAME, NODE, POLICY_ID, POLICY_NAME, SERVICE];
-pub(crate) const UPDATE_ROLE: &[Flag] =
-    &[DESCRIPTION, FORMAT, ID, META, NAME, NO_MERGE, NODE, POLICY_ID, POLICY_NAME, SERVICE];
+pub(crate) const CREATE_ROLE: &[Flag] =
+    &[DESCRIPTION, FORMAT, META, NAME, NODE, POLICY_ID, POLICY_NAME, SERVICE, TEMPLATE, TEMPLATE_FILE, VARIABLE];
+pub(crate) const UPDATE_ROLE: &[Flag] = &[
+    APPEND,
+    APPEND_FILE,
+    DESCRIPTION,
+    FORMAT,
+    ID,
+    META,
+    NAME,
+    NO_MERGE,
+    NODE,
+    POLICY_ID,
+    POLICY_NAME,
+    REPLACE,
+    REPLACE_FILE,
+    SERVICE,
+    VARIABLE,
+];
 pub(crate) const CREATE_TOKEN: &[Flag] = &[
     string_flag("accessor", "ID of the token; default: a new one"),
     DESCRIPTION,
@@ -48,6 +68,9 @@ pub(crate) const CREATE_TOKEN: &[Flag] = &[
     ROLE_NAME,
     string_flag("secret", "The secret itself; default: a new one"),
     SERVICE,
+    TEMPLATE,
+    TEMPLATE_FILE,
+    VARIABLE,
 ];
 pub(crate) const READ_TOKEN: &[Flag] =
     &[FORMAT, ID, string_flag("accessor-id", ""), META, bool_flag("self", "Read the token that this command uses")];
@@ -55,6 +78,8 @@ pub(crate) const DELETE_TOKEN: &[Flag] = &[ID, string_flag("accessor-id", "")];
 pub(crate) const CLONE_TOKEN: &[Flag] = &[DESCRIPTION, FORMAT, ID, string_flag("accessor-id", ""), META];
 pub(crate) const UPDATE_TOKEN: &[Flag] = &[
     string_flag("accessor-id", ""),
+    APPEND,
+    APPEND_FILE,
     DESCRIPTION,
     FORMAT,
     ID,
@@ -68,20 +93,33 @@ pub(crate) const UPDATE_TOKEN: &[Flag] = &[
     POLICY_NAME,
     ROLE_ID,
     ROLE_NAME,
+    REPLACE,
+    REPLACE_FILE,
     SERVICE,
+    VARIABLE,
 ];
 
-/// Name and ID of the built-in `global-management` policy.
-const MANAGEMENT: (&str, &str) = ("global-management", "00000000-0000-0000-0000-000000000001");
-/// Name and ID of the anonymous token, which applies to requests without a token.
-const ANONYMOUS: (&str, &str) = ("anonymous", "00000000-0000-0000-0000-000000000002");
+/// The built-in policies and the anonymous token, with their names and IDs.
+const BUILTIN_OBJECTS: [(AclObjectKind, &str, &str); 3] = [
+    (AclObjectKind::Policy, "global-management", "00000000-0000-0000-0000-000000000001"),
+    (AclObjectKind::Policy, "builtin/global-read-only", "00000000-0000-0000-0000-000000000002"),
+    (AclObjectKind::Token, "anonymous", "00000000-0000-0000-0000-000000000002"),
+];
+
+/// Returns the value of a flag that must be given.
+fn required_flag<'a>(given: &'a ParsedArgs, name: &str) -> Result<&'a str, CommandError> {
+    let value = given.value(name).filter(|value| !value.is_empty());
+    value.ok_or_else(|| CommandError::usage(format!("Missing required '-{name}' flag")))
+}
+
+fn reject_arguments(given: &ParsedArgs) -> Result<(), CommandError> {
+    if given.args.is_empty() { Ok(()) } else { Err(CommandError::new("Should have no non-flag arguments.")) }
+}
 
 /// Resolves an ID prefix, or the name of a built-in policy or token, to the full ID.
 async fn resolve_id_prefix(client: &AgentClient, thing: AclObjectKind, start: &str) -> Result<String, String> {
-    for (name, id) in [MANAGEMENT, ANONYMOUS] {
-        if start == name && (thing == AclObjectKind::Policy) == (name == MANAGEMENT.0) {
-            return Ok(id.to_owned());
-        }
+    if let Some((.., id)) = BUILTIN_OBJECTS.into_iter().find(|(kind, name, _)| (*kind, *name) == (thing, start)) {
+        return Ok(id.to_owned());
     }
     if start.len() == 36 {
         return Ok(start.to_owned());
@@ -103,15 +141,20 @@ async fn fetch_by_name(client: &AgentClient, thing: AclObjectKind, name: &str) -
 
 /// Returns the full ID of the object that `-id` or `-name` selects.
 async fn selected_id(client: &AgentClient, thing: AclObjectKind, given: &ParsedArgs) -> Result<String, CommandError> {
+    if matches!(thing, AclObjectKind::AuthMethod | AclObjectKind::TemplatedPolicy) {
+        return required_flag(given, "name").map(str::to_owned);
+    }
     let word = thing.noun();
     let start =
         Some(given.value_or_empty("id")).filter(|id| !id.is_empty()).unwrap_or(given.value_or_empty("accessor-id"));
     let found = match (start, given.value_or_empty("name")) {
-        ("", "") if thing == AclObjectKind::Token => return Err(CommandError::new("Must specify the -id parameter")),
+        ("", "") if matches!(thing, AclObjectKind::Token | AclObjectKind::BindingRule) => {
+            return Err(CommandError::new("Must specify the -id parameter"));
+        }
         ("", "") => return Err(CommandError::new("Must specify either the -id or -name parameters")),
         ("", name) => match fetch_by_name(client, thing, name).await {
             Ok(found) => Ok(text_of(&found, "ID").to_owned()),
-            Err(AgentRequestError::Refused { status: 404, .. }) => {
+            Err(AgentRequestError::Refused { status: 404, .. }) if thing == AclObjectKind::Role => {
                 return Err(CommandError::new(format!("Role not found with name {name:?}")));
             }
             Err(error) => Err(format!("Failed to find {word} with name {name}: {error}")),
@@ -179,13 +222,21 @@ fn load_rules(given: &ParsedArgs) -> Result<String, CommandError> {
 }
 
 pub(crate) async fn bootstrap(given: &ParsedArgs) -> CommandResult {
-    let made = AgentClient::new(given)?.fetch_json(AgentRequest::put("acl/bootstrap")).await;
+    let mut request = AgentRequest::put("acl/bootstrap");
+    if let Some(file) = given.args.first() {
+        let source = if file == "-" { file.clone() } else { format!("@{}", file.to_string_lossy()).into() };
+        let secret = kv::read_data_arg(&source)
+            .map_err(|error| CommandError::new(format!("Error reading the secret: {error}")))?;
+        request = request.json(&json!({ "BootstrapSecret": String::from_utf8_lossy(&secret).trim() }));
+    }
+    let made = AgentClient::new(given)?.fetch_json(request).await;
     let made = made.map_err(|error| CommandError::new(format!("Failed ACL bootstrapping: {error}")))?;
     print_object(given, AclObjectKind::Token, &made)
 }
 
 async fn list(given: &ParsedArgs, thing: AclObjectKind) -> CommandResult {
-    let found = AgentClient::new(given)?.fetch_json(AgentRequest::get(thing.list_path())).await;
+    let request = AgentRequest::get(thing.list_path()).with_param_if_set("authmethod", given.value_or_empty("method"));
+    let found = AgentClient::new(given)?.fetch_json(request).await;
     let found =
         found.map_err(|error| CommandError::new(format!("Failed to retrieve the {} list: {error}", thing.noun())))?;
     print_objects(given, thing, &found)
@@ -194,7 +245,7 @@ async fn list(given: &ParsedArgs, thing: AclObjectKind) -> CommandResult {
 async fn delete(given: &ParsedArgs, thing: AclObjectKind) -> CommandResult {
     let client = AgentClient::new(given)?;
     let (id, word) = (selected_id(&client, thing, given).await?, thing.noun());
-    let done = client.send(AgentRequest::delete(format!("acl/{word}/{id}"))).await;
+    let done = client.send(AgentRequest::delete(format!("{}/{id}", thing.path()))).await;
     done.map_err(|error| CommandError::new(format!("Error deleting {word} {id:?}: {error}")))?;
     let mut shown = word.to_owned();
     shown[..1].make_ascii_uppercase();
@@ -205,14 +256,14 @@ async fn delete(given: &ParsedArgs, thing: AclObjectKind) -> CommandResult {
 async fn read(given: &ParsedArgs, thing: AclObjectKind) -> CommandResult {
     let client = AgentClient::new(given)?;
     let (id, word) = (selected_id(&client, thing, given).await?, thing.noun());
-    let found = client.fetch_json(AgentRequest::get(format!("acl/{word}/{id}"))).await;
+    let found = client.fetch_json(AgentRequest::get(format!("{}/{id}", thing.path()))).await;
     let found = found.map_err(|error| CommandError::new(format!("Error reading {word} {id:?}: {error}")))?;
     print_object(given, thing, &found)
 }
 
 async fn create(client: &AgentClient, given: &ParsedArgs, thing: AclObjectKind, body: &Value) -> CommandResult {
     let word = thing.noun();
-    let made = client.fetch_json(AgentRequest::put(format!("acl/{word}")).json(body)).await;
+    let made = client.fetch_json(AgentRequest::put(thing.path()).json(body)).await;
     let made = made.map_err(|error| CommandError::new(format!("Failed to create new {word}: {error}")))?;
     print_object(given, thing, &made)
 }
@@ -286,12 +337,13 @@ pub(crate) async fn role_create(given: &ParsedArgs) -> CommandResult {
     if given.value_or_empty("name").is_empty() {
         return Err(CommandError::usage("Missing required '-name' flag"));
     }
-    if ["policy-name", "policy-id", "service-identity", "node-identity"]
+    if ["policy-name", "policy-id", "service-identity", "node-identity", TEMPLATE.name, TEMPLATE_FILE.name]
         .iter()
         .all(|flag| given.values(flag).is_empty())
     {
         return Err(CommandError::usage(
-            "Cannot create a role without specifying -policy-name, -policy-id, -service-identity, or -node-identity at least once",
+            "Cannot create a role without specifying -policy-name, -policy-id, -service-identity, -node-identity, \
+             -templated-policy, or -templated-policy-file at least once",
         ));
     }
     let client = AgentClient::new(given)?;
@@ -299,6 +351,7 @@ pub(crate) async fn role_create(given: &ParsedArgs) -> CommandResult {
     set_or_merge_list(&mut body, "Policies", links_from_flags(&client, AclObjectKind::Policy, given).await?, false);
     set_or_merge_list(&mut body, "ServiceIdentities", service_identities(given)?, false);
     set_or_merge_list(&mut body, "NodeIdentities", node_identities(given)?, false);
+    set_or_merge_list(&mut body, "TemplatedPolicies", templated_policies::for_creation(given)?, false);
     create(&client, given, AclObjectKind::Role, &body).await
 }
 
@@ -318,6 +371,7 @@ pub(crate) async fn role_update(given: &ParsedArgs) -> CommandResult {
     set_or_merge_list(&mut body, "Policies", links_from_flags(&client, AclObjectKind::Policy, given).await?, is_merged);
     set_or_merge_list(&mut body, "ServiceIdentities", service_identities(given)?, is_merged);
     set_or_merge_list(&mut body, "NodeIdentities", node_identities(given)?, is_merged);
+    templated_policies::apply_update(given, &mut body)?;
     let done = client.fetch_json(AgentRequest::put(format!("acl/role/{id}")).json(&body)).await;
     let done = done.map_err(|error| CommandError::new(format!("Error updating role {id:?}: {error}")))?;
     print_object(given, AclObjectKind::Role, &done)
@@ -341,11 +395,20 @@ pub(crate) async fn token_read(given: &ParsedArgs) -> CommandResult {
 }
 
 pub(crate) async fn token_create(given: &ParsedArgs) -> CommandResult {
-    let rights = ["policy-name", "policy-id", "role-name", "role-id", "service-identity", "node-identity"];
+    let rights = [
+        "policy-name",
+        "policy-id",
+        "role-name",
+        "role-id",
+        "service-identity",
+        "node-identity",
+        TEMPLATE.name,
+        TEMPLATE_FILE.name,
+    ];
     if rights.iter().all(|flag| given.values(flag).is_empty()) {
         return Err(CommandError::new(
-            "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, -service-identity, or \
-             -node-identity at least once",
+            "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, -service-identity, -node-identity, \
+             -templated-policy, or -templated-policy-file at least once",
         ));
     }
     let client = AgentClient::new(given)?;
@@ -361,6 +424,7 @@ pub(crate) async fn token_create(given: &ParsedArgs) -> CommandResult {
     set_or_merge_list(&mut body, "Roles", links_from_flags(&client, AclObjectKind::Role, given).await?, false);
     set_or_merge_list(&mut body, "ServiceIdentities", service_identities(given)?, false);
     set_or_merge_list(&mut body, "NodeIdentities", node_identities(given)?, false);
+    set_or_merge_list(&mut body, "TemplatedPolicies", templated_policies::for_creation(given)?, false);
     create(&client, given, AclObjectKind::Token, &body).await
 }
 
@@ -394,6 +458,7 @@ pub(crate) async fn token_update(given: &ParsedArgs) -> CommandResult {
         given.is_set("merge-service-identities"),
     );
     set_or_merge_list(&mut body, "NodeIdentities", node_identities(given)?, given.is_set("merge-node-identities"));
+    templated_policies::apply_update(given, &mut body)?;
     let done = client.fetch_json(AgentRequest::put(format!("acl/token/{id}")).json(&body)).await;
     let done = done.map_err(|error| CommandError::new(format!("Failed to update token {id}: {error}")))?;
     print_object(given, AclObjectKind::Token, &done)
@@ -417,7 +482,7 @@ pub(crate) async fn set_agent_token(given: &ParsedArgs) -> CommandResult {
         more => return Err(wrong(&format!("Too many arguments: expected 2 got {}", more.len()))),
     };
     let path = match &*kind {
-        kind @ ("default" | "agent" | "replication") => kind,
+        kind @ ("default" | "agent" | "replication" | "dns" | "config_file_service_registration") => kind,
         "master" | "agent_master" => "agent_master",
         "recovery" => "agent_recovery",
         _ => return Err(CommandError::new("Unknown token type")),

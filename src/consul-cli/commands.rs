@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use futures_util::FutureExt;
 use futures_util::future::LocalBoxFuture;
 
+use crate::acl::{auth_methods, login, templated_policies};
 use crate::flags::{Flag, FlagParseError, FlagType, ParsedArgs, has_help_flag};
 use crate::output::{print_error, print_escaped};
 use crate::settings::{CLIENT_FLAGS, SERVER_FLAGS};
@@ -47,7 +48,17 @@ macro_rules! commands {
 
 /// All `consul` subcommands, in the order of the help.
 const COMMANDS: &[Command] = commands! {
-    "acl bootstrap" "" "Create the first access token" acl::OUTPUT_FLAGS, Servers acl::bootstrap;
+    "acl auth-method create" "" "Create an auth method" auth_methods::CREATE_METHOD, Servers auth_methods::create_method;
+    "acl auth-method delete" "" "Delete an auth method" auth_methods::LOOKUP_METHOD, Servers auth_methods::delete_method;
+    "acl auth-method list" "" "List the auth methods" acl::OUTPUT_FLAGS, Servers auth_methods::list_methods;
+    "acl auth-method read" "" "Print an auth method" auth_methods::LOOKUP_METHOD, Servers auth_methods::read_method;
+    "acl auth-method update" "" "Change an auth method" auth_methods::UPDATE_METHOD, Servers auth_methods::update_method;
+    "acl binding-rule create" "" "Create a binding rule" auth_methods::CREATE_RULE, Servers auth_methods::create_rule;
+    "acl binding-rule delete" "" "Delete a binding rule" auth_methods::LOOKUP_RULE, Servers auth_methods::delete_rule;
+    "acl binding-rule list" "" "List the binding rules" auth_methods::LIST_RULES, Servers auth_methods::list_rules;
+    "acl binding-rule read" "" "Print a binding rule" auth_methods::LOOKUP_RULE, Servers auth_methods::read_rule;
+    "acl binding-rule update" "" "Change a binding rule" auth_methods::UPDATE_RULE, Servers auth_methods::update_rule;
+    "acl bootstrap" "[SECRET_FILE]" "Create the first access token" acl::OUTPUT_FLAGS, Servers acl::bootstrap;
     "acl policy create" "" "Create a policy" acl::CREATE_POLICY, Servers acl::policy_create;
     "acl policy delete" "" "Delete a policy" acl::LOOKUP_FLAGS, Servers acl::policy_delete;
     "acl policy list" "" "List the policies" acl::OUTPUT_FLAGS, Servers acl::policy_list;
@@ -59,6 +70,9 @@ const COMMANDS: &[Command] = commands! {
     "acl role read" "" "Print a role" acl::LOOKUP_FLAGS, Servers acl::role_read;
     "acl role update" "" "Change a role" acl::UPDATE_ROLE, Servers acl::role_update;
     "acl set-agent-token" "TYPE TOKEN" "Give the agent a token for its own work" &[], Servers acl::set_agent_token;
+    "acl templated-policy list" "" "List the templated policies" acl::OUTPUT_FLAGS, Servers templated_policies::list;
+    "acl templated-policy preview" "" "Print the rules of a templated policy" templated_policies::PREVIEW, Servers templated_policies::preview;
+    "acl templated-policy read" "" "Describe a templated policy" templated_policies::READ, Servers templated_policies::read;
     "acl token clone" "" "Create a token like another one" acl::CLONE_TOKEN, Servers acl::token_clone;
     "acl token create" "" "Create a token" acl::CREATE_TOKEN, Servers acl::token_create;
     "acl token delete" "" "Delete a token" acl::DELETE_TOKEN, Servers acl::token_delete;
@@ -81,6 +95,8 @@ const COMMANDS: &[Command] = commands! {
     "kv put" "KEY [DATA]" "Write a value; @FILE reads a file, - standard input" kv::PUT, Servers kv::put;
     "leave" "" "Leave the cluster and stop the agent" &[], Agent agent::leave;
     "lock" "PREFIX PROGRAM..." "Run a program while a lock is held" lock::LOCK, Servers lock::run;
+    "login" "" "Exchange a JWT for an access token" login::LOGIN, Servers login::login;
+    "logout" "" "Delete the access token from a login" &[], Servers login::logout;
     "maint" "" "List, enable or disable maintenance mode of a node or service" agent::MAINT, Agent agent::maint;
     "members" "" "List the members of the cluster" agent::MEMBERS, Agent agent::members;
     "monitor" "" "Print the agent's log as it is written" agent::MONITOR, Agent agent::monitor;
@@ -103,8 +119,6 @@ const COMMANDS: &[Command] = commands! {
 
 /// Consul subcommands that hasup does not support, each with the reason.
 const UNSUPPORTED_COMMANDS: &[(&str, &str)] = &[
-    ("acl auth-method", "hasup supports only access tokens, not logins through other services"),
-    ("acl binding-rule", "hasup supports only access tokens, not logins through other services"),
     ("acl translate-rules", "hasup has only rules in the form that Consul has had since 1.4"),
     ("config", "hasup has no service mesh, which this would configure"),
     ("connect", "hasup has no service mesh"),
@@ -115,8 +129,6 @@ const UNSUPPORTED_COMMANDS: &[(&str, &str)] = &[
          watch -type=event` with a program of your own on each node",
     ),
     ("intention", "hasup has no service mesh"),
-    ("login", "hasup supports only access tokens, not logins through other services"),
-    ("logout", "hasup supports only access tokens, not logins through other services"),
     ("rtt", "hasup does not measure the distance between nodes"),
 ];
 

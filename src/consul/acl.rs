@@ -1,24 +1,30 @@
-//! Consul's ACL system: tokens, policies, roles and their rules.
+//! Consul's ACL system: tokens, policies, roles and their rules, and logins through auth methods.
 //!
 //! ```text
 //! request ──► token ──► policies ──► rules ──► Authorizer ──► checked by each handler
 //! ```
 //!
 //! No token is required until the agent's configuration, or root in a cluster, enables ACLs. Requests without a token
-//! and DNS queries get the permissions of the anonymous token. The records are in the replicated tables. Changes use
-//! compare-and-set on the ACL index and are retried on conflict.
+//! and DNS queries get the permissions of the anonymous token. The records are in the replicated tables. Changes that
+//! depend on other records use compare-and-set on the ACL index and are retried on conflict.
 //!
-//! Deliberately absent: auth methods and replication from another datacenter. Reads of them return what a Consul
-//! without any would.
+//! Deliberately absent: auth methods other than JWT, and replication from another datacenter.
 
 mod agent_tokens;
+mod auth_methods;
+mod authorize;
 mod authorizer;
+mod binding_rules;
+mod bindings;
 mod bootstrap;
+mod jwt;
 mod links;
+mod login;
 mod policies;
 pub(crate) mod records;
 mod roles;
 mod rules;
+mod templated_policies;
 #[cfg(test)]
 mod tests;
 mod tokens;
@@ -33,19 +39,29 @@ use hasup_store::tables::acl::AclTable;
 use hasup_store::tables::catalog::CatalogName;
 use hasup_store::tables::{ReplicatedState, TransactionFailure, TransactionStep};
 use hyper::StatusCode;
+
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use self::agent_tokens::AgentTokens;
 pub(crate) use self::agent_tokens::{AgentTokenKind, agent_token, replace_configured_tokens, set_agent_token};
+pub(crate) use self::auth_methods::{
+    handle_delete_auth_method, handle_get_auth_method, handle_list_auth_methods, handle_put_auth_method,
+};
+pub(crate) use self::authorize::handle_authorize;
 pub(crate) use self::authorizer::{Authorizer, DefaultAccess, permission_denied};
+pub(crate) use self::binding_rules::{
+    handle_delete_binding_rule, handle_get_binding_rule, handle_list_binding_rules, handle_put_binding_rule,
+};
 pub(crate) use self::bootstrap::{bootstrap, create_builtin_acl_records, store_acl_mode_and_bootstrap};
+use self::login::LoginState;
+pub(crate) use self::login::{handle_login, handle_logout};
 pub(crate) use self::policies::{
     handle_create_acl_policy, handle_delete_acl_policy, handle_get_acl_policy, handle_get_acl_policy_by_name,
     handle_list_acl_policies, handle_translate_legacy_acl_rules, handle_update_acl_policy,
 };
 pub use self::records::AclMode;
-use self::records::{ANONYMOUS_TOKEN_ID, AclRole, AclToken, policies as all_policies, unexpired_tokens as all_tokens};
+use self::records::{ANONYMOUS_TOKEN_ID, AclPolicy, AclRole, AclToken, MANAGEMENT_POLICY_ID};
 pub(crate) use self::records::{POLICY, ROLE, TOKEN};
 pub(crate) use self::roles::{
     handle_create_acl_role, handle_delete_role, handle_get_acl_role, handle_get_acl_role_by_name,
@@ -53,22 +69,28 @@ pub(crate) use self::roles::{
 };
 pub(crate) use self::rules::AclRule;
 pub(crate) use self::rules::{AccessLevel, AclResource, parse as parse_rules};
+pub(crate) use self::templated_policies::{
+    handle_get_templated_policy, handle_list_templated_policies, handle_preview_templated_policy,
+};
 pub(crate) use self::tokens::{
     handle_create_acl_token, handle_delete_acl_token, handle_get_acl_token, handle_get_own_acl_token,
     handle_list_acl_tokens, put_token,
 };
 use crate::budget::BudgetClass;
+use crate::go::json::{JsonFieldError, JsonFields};
 use crate::limits;
-use crate::read;
+
 use crate::records::decode_record;
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
 use crate::{Consul, ConsulSettings, Deployment, client};
 
-/// Maximum number of expired tokens removed in one Raft log entry.
-const EXPIRED_TOKEN_BATCH_SIZE: usize = 1000;
+/// The first release that supports templated policies and auth methods.
+const AUTH_METHODS_RELEASE: [u32; 3] = [0, 13, 0];
+/// Maximum number of records removed in one Raft log entry.
+const REMOVAL_BATCH_SIZE: usize = 1000;
 /// Maximum number of attempts for an ACL change that conflicts with concurrent changes.
-const MAX_CAS_ATTEMPTS: usize = 8;
+const MAX_CAS_ATTEMPTS: usize = 32;
 
 /// ACL settings from a standalone agent's configuration. In a cluster, root sets the mode with `hasup acl`.
 #[derive(Debug, Clone)]
@@ -133,17 +155,18 @@ pub enum AclDownPolicy {
     AsyncCache,
 }
 
-/// A node's in-memory ACL state: the token cache and the agent's own tokens.
+/// A node's in-memory ACL state: the token cache, the agent's own tokens and the keys of auth methods.
 #[derive(Debug)]
 pub(crate) struct AclState {
     token_cache: Mutex<Arc<TokenCache>>,
     agent_tokens: AgentTokens,
+    logins: LoginState,
 }
 
 impl AclState {
     /// Creates the state, with the agent tokens from `settings` and from its token file.
     pub(crate) fn new(settings: &AclSettings) -> Self {
-        Self { token_cache: Mutex::default(), agent_tokens: AgentTokens::load(settings) }
+        Self { token_cache: Mutex::default(), agent_tokens: AgentTokens::load(settings), logins: LoginState::default() }
     }
 }
 
@@ -153,7 +176,7 @@ impl AclState {
 struct TokenCache {
     index: u64,
     access: AclTable,
-    holders: HashMap<blake3::Hash, CachedToken>,
+    holders: HashMap<blake3::Hash, Arc<CachedToken>>,
     /// The key of the anonymous token in `holders`.
     anonymous: Option<blake3::Hash>,
 }
@@ -166,40 +189,57 @@ struct CachedToken {
 }
 
 impl TokenCache {
-    fn new(access: &AclTable) -> Self {
-        let holder = |(id, token, _): (&CatalogName, AclToken, _)| {
-            (
-                blake3::hash(token.secret.expose().as_bytes()),
-                CachedToken { id: id.clone(), token, rights: OnceLock::new() },
-            )
-        };
-        let holders: HashMap<_, _> = all_tokens(access).map(holder).collect();
+    /// Builds the cache for `access`. Each login changes the table, so unchanged tokens are taken from `previous`.
+    fn new(access: &AclTable, previous: &Self) -> Self {
+        let has_same_rules =
+            [POLICY, ROLE, records::SETTING].into_iter().all(|kind| access.all(kind).eq(previous.access.all(kind)));
+        let is_unchanged = |id: &str| has_same_rules && access.get(TOKEN, id) == previous.access.get(TOKEN, id);
+        let mut holders = previous.holders.clone();
+        holders.retain(|_, holder| is_unchanged(&holder.id));
+        for (id, record) in access.all(TOKEN).filter(|(id, _)| !is_unchanged(id)) {
+            let token: AclToken = decode_record(&record.body);
+            // A token written by a later release may be unreadable, which yields an empty secret.
+            if !token.has_expired() && !token.secret.expose().is_empty() {
+                let hash = blake3::hash(token.secret.expose().as_bytes());
+                holders.insert(hash, Arc::new(CachedToken { id: id.clone(), token, rights: OnceLock::new() }));
+            }
+        }
         let anonymous = holders.iter().find(|(_, holder)| *holder.id == *ANONYMOUS_TOKEN_ID).map(|(hash, _)| *hash);
         Self { index: access.index(), access: access.clone(), holders, anonymous }
     }
 
     fn find_token(&self, secret: &str) -> Option<&CachedToken> {
-        self.holders.get(&blake3::hash(secret.as_bytes())).filter(|holder| !holder.token.has_expired())
+        let holder = self.holders.get(&blake3::hash(secret.as_bytes()))?;
+        (!holder.token.has_expired()).then_some(holder)
     }
 
-    /// Collects the rules that a token gets from its policies, roles and identities.
-    fn rules(&self, token: &AclToken, datacenter: &str) -> Vec<AclRule> {
+    /// Collects the rules that a token gets from its policies, roles, identities and templated policies. Returns `None`
+    /// if a policy cannot be parsed, as its `deny` rules would be missing.
+    fn rules(&self, token: &AclToken, datacenter: &str) -> Option<Vec<AclRule>> {
         let counts = |datacenters: &[String]| datacenters.is_empty() || datacenters.iter().any(|own| own == datacenter);
-        let roles = token
-            .roles
-            .iter()
-            .filter_map(|id| self.access.get(ROLE, id))
-            .map(|role| decode_record::<AclRole>(&role.body));
-        let roles: Vec<AclRole> = roles.collect();
-        let ids = || token.policies.iter().chain(roles.iter().flat_map(|role| &role.policies));
-        let linked = all_policies(&self.access)
-            .filter(|(id, policy, _)| ids().any(|link| **link == ***id) && counts(&policy.datacenters));
-        // Invalid rules were rejected when the policy was written.
-        let rules = linked.flat_map(|(_, policy, _)| rules::parse(&policy.rules).unwrap_or_default());
+        let roles = token.roles.iter().filter_map(|id| self.access.get(ROLE, id));
+        let roles: Vec<AclRole> = roles.map(|role| decode_record(&role.body)).collect();
+        let ids = token.policies.iter().chain(roles.iter().flat_map(|role| &role.policies));
+        let policies =
+            ids.filter_map(|id| self.access.get(POLICY, id)).map(|record| decode_record::<AclPolicy>(&record.body));
+        let mut all = Vec::new();
+        for policy in policies.filter(|policy| counts(&policy.datacenters)) {
+            let log = |error: &String| {
+                tracing::error!(policy = policy.name, %error, "an ACL policy is invalid, so its tokens are denied everything. Update it");
+            };
+            all.extend(rules::parse_stored(&policy.rules).inspect_err(log).ok()?);
+        }
         let identities = token.identities.iter().chain(roles.iter().flat_map(|role| &role.identities));
-        let identities = identities.filter(|identity| counts(&identity.datacenters));
-        rules.chain(identities.flat_map(|identity| identity.rules())).collect()
+        all.extend(identities.filter(|identity| counts(&identity.datacenters)).flat_map(|identity| identity.rules()));
+        let templated = token.templated_policies.iter().chain(roles.iter().flat_map(|role| &role.templated_policies));
+        all.extend(templated.filter(|policy| counts(&policy.datacenters)).flat_map(templated_policies::expand));
+        Some(all)
     }
+}
+
+/// Returns Consul's error for a missing policy, auth method or binding rule.
+fn object_not_found(kind: &str) -> HttpError {
+    HttpError::not_found(format!("Requested {kind} does not exist: ACL not found"))
 }
 
 /// Returns Consul's "ACL not found" error for an unknown token.
@@ -223,7 +263,7 @@ fn token_cache(consul: &Consul, state: &ReplicatedState) -> Arc<TokenCache> {
     let access = &state.catalog.access;
     let mut known = consul.inner.guard.token_cache.lock();
     if known.index != access.index() {
-        *known = Arc::new(TokenCache::new(access));
+        *known = Arc::new(TokenCache::new(access, &known));
     }
     Arc::clone(&known)
 }
@@ -269,13 +309,16 @@ pub(crate) fn authorizer_for_secret(
     let known = token_cache(consul, state);
     let secret = secret.map_or("", Secret::expose);
     let holder = match secret {
-        "" => known.anonymous.and_then(|hash| known.holders.get(&hash)),
+        "" => known.anonymous.and_then(|hash| known.holders.get(&hash)).map(Arc::as_ref),
         secret => Some(known.find_token(secret).ok_or_else(acl_not_found)?),
     };
     // If no anonymous token exists, a request without a token has no rules.
     let Some(holder) = holder else { return Ok(Arc::new(Authorizer::new([], otherwise))) };
     let datacenter = &consul.settings().datacenter;
-    let rights = || Arc::new(Authorizer::new(known.rules(&holder.token, datacenter), otherwise));
+    let rights = || match known.rules(&holder.token, datacenter) {
+        Some(rules) => Arc::new(Authorizer::new(rules, otherwise)),
+        None => Arc::new(Authorizer::new([], DefaultAccess::Deny)),
+    };
     Ok(Arc::clone(holder.rights.get_or_init(rights)))
 }
 
@@ -372,14 +415,79 @@ fn require_acls_enabled(consul: &Consul) -> Result<(), HttpError> {
     }
 }
 
-/// Deletes a policy or role. Deleting one that does not exist succeeds.
+/// Fails unless all members support `feature`. An older member would ignore templated policies, and drop the auth
+/// method of a token that it updates, which would then outlive the method.
+fn require_upgraded_members(consul: &Consul, feature: &str) -> Result<(), HttpError> {
+    if hasup_store::tables::releases::all_members_run_at_least(&consul.store().state(), AUTH_METHODS_RELEASE) {
+        return Ok(());
+    }
+    Err(HttpError::internal(format!(
+        "nothing was changed: some nodes of the cluster run a hasup older than 0.13.0, which does not know {feature}. Upgrade them"
+    )))
+}
+
+/// Parses the body of `request` as a JSON object with `parse`. `prefix` starts the error message.
+fn decode_body<T>(
+    request: &Request,
+    prefix: &str,
+    parse: impl FnOnce(JsonFields<'_>) -> Result<T, JsonFieldError>,
+) -> Result<T, HttpError> {
+    let body = request.json(prefix)?;
+    JsonFields::from_value(&body).and_then(parse).map_err(|error| HttpError::bad_request(format!("{prefix}{error}")))
+}
+
+/// Fails if an ACL object has a field that is not in `names`, or is in a namespace or partition other than the default.
+fn deny_unknown_fields(fields: JsonFields<'_>, names: &str) -> Result<(), JsonFieldError> {
+    fields.deny_unknown_fields_ignoring_underscores(&format!("{names} Namespace Partition"))?;
+    for name in ["Namespace", "Partition"] {
+        if !matches!(fields.string(name)?.as_str(), "" | "default") {
+            return Err(format!("{name}s are a Consul Enterprise feature"));
+        }
+    }
+    Ok(())
+}
+
+/// Parses a duration that may be negative, given as text or as nanoseconds. Returns 0 if the field is absent.
+fn parse_signed_nanos(fields: JsonFields<'_>, name: &str) -> Result<i64, JsonFieldError> {
+    match fields.get(name) {
+        Some(Value::String(text)) if text.is_empty() => Ok(0),
+        Some(Value::String(text)) => crate::go::duration::parse_go_duration_as_nanos(text),
+        // Consul's snapshots store the numbers of an auth method's configuration as floats.
+        Some(Value::Number(number)) if number.is_f64() => Ok(number.as_f64().unwrap_or_default() as i64),
+        _ => fields.number(name),
+    }
+}
+
+/// Reads the ACL table consistently.
+async fn read_acls(consul: &Consul) -> Result<AclTable, HttpError> {
+    Ok(consul.store().read().await.map_err(|_| HttpError::no_leader())?.catalog.access.clone())
+}
+
+fn remove_step(kind: &str, id: &str) -> TransactionStep {
+    TransactionStep::RemoveAccess { kind: kind.into(), id: id.into() }
+}
+
+/// Deletes an ACL record. Deleting one that does not exist succeeds, and concurrent changes cannot prevent it.
 async fn delete_acl_object(consul: &Consul, kind: &str, id: &str) -> Result<HttpReply, HttpError> {
-    update_acls(consul, |access| {
-        let gone = access.get(kind, id).map(|_| TransactionStep::RemoveAccess { kind: kind.into(), id: id.into() });
-        Ok((gone.into_iter().collect(), ()))
-    })
-    .await?;
+    if read_acls(consul).await?.get(kind, id).is_some() {
+        write_acls_unconditionally(consul, vec![remove_step(kind, id)]).await?;
+    }
     Ok(HttpReply::json(&true))
+}
+
+/// Changes ACL records without compare-and-set, and returns the table once this node has applied the change.
+async fn write_acls_unconditionally(consul: &Consul, steps: Vec<TransactionStep>) -> Result<AclTable, HttpError> {
+    let written = consul.apply_internal_steps(steps).await?;
+    let index = written.map_err(|_| HttpError::internal("nothing was changed: the ACL table rejected the change"))?;
+    wait_until_applied(consul, index).await
+}
+
+/// Waits until this node has applied the log up to `index`, so that the client can read its own write.
+async fn wait_until_applied(consul: &Consul, index: u64) -> Result<AclTable, HttpError> {
+    let mut states = consul.store().states();
+    let applied = tokio::time::timeout(crate::WRITE_TIMEOUT, states.wait_for(|applied| applied.index >= index)).await;
+    let access = applied.ok().and_then(Result::ok).map(|applied| applied.state.catalog.access.clone());
+    access.ok_or_else(HttpError::no_leader)
 }
 
 /// Changes ACL records with compare-and-set, retrying on conflict. `decide` computes the steps and a result from
@@ -413,14 +521,7 @@ async fn update_acls_with_limit_check<T>(
         let steps = [vec![TransactionStep::ExpectAccess { index: access.index() }], steps].concat();
         check(consul, &steps)?;
         match consul.apply_internal_steps(steps).await? {
-            Ok(index) => {
-                // Wait until the change is applied locally, so that the client can read its own write.
-                let mut states = consul.store().states();
-                let applied = states.wait_for(|applied| applied.index >= index);
-                let applied = tokio::time::timeout(crate::WRITE_TIMEOUT, applied).await;
-                let applied = applied.ok().and_then(Result::ok).map(|applied| applied.state.catalog.access.clone());
-                return applied.map(|access| (told, access)).ok_or_else(HttpError::no_leader);
-            }
+            Ok(index) => return Ok((told, wait_until_applied(consul, index).await?)),
             Err(failures)
                 if failures.iter().any(|(_, failure)| matches!(failure, TransactionFailure::Stale { .. })) => {}
             Err(_) => break,
@@ -431,14 +532,15 @@ async fn update_acls_with_limit_check<T>(
     ))
 }
 
-/// Returns the steps that delete expired tokens, limited in number to keep the Raft log entry small.
-pub(crate) fn expired_token_deletion_steps(state: &ReplicatedState) -> Vec<TransactionStep> {
-    let all = state.catalog.access.all(TOKEN);
-    let ended = all.filter(|(_, record)| decode_record::<AclToken>(&record.body).has_expired());
-    ended
-        .take(EXPIRED_TOKEN_BATCH_SIZE)
-        .map(|(id, _)| TransactionStep::RemoveAccess { kind: TOKEN.into(), id: id.clone() })
-        .collect()
+/// Returns the leader's periodic steps. They delete a batch of expired tokens, and add the built-in policies that
+/// tables from an earlier release or an older Consul lack.
+pub(crate) fn acl_maintenance_steps(state: &ReplicatedState) -> Vec<TransactionStep> {
+    let access = &state.catalog.access;
+    let is_in_use = access.get(POLICY, MANAGEMENT_POLICY_ID).is_some();
+    let mut steps = if is_in_use { bootstrap::builtin_policy_steps(access) } else { Vec::new() };
+    let expired = access.all(TOKEN).filter(|(_, record)| decode_record::<AclToken>(&record.body).has_expired());
+    steps.extend(expired.take(REMOVAL_BATCH_SIZE).map(|(id, _)| remove_step(TOKEN, id)));
+    steps
 }
 
 /// Computes the `Hash` field of an ACL object, by which clients detect changes.
@@ -462,14 +564,8 @@ pub(crate) async fn report_acl_replication_disabled(consul: &Consul, _: Request)
     })))
 }
 
-/// Handles listing auth methods or binding rules, of which there are none.
-pub(crate) async fn reply_with_empty_acl_list(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
-    require_acl_access(consul, &request, AccessLevel::Read).await?;
-    let read = read::read_catalog(consul, &request, |state| state.catalog.access.index()).await?;
-    Ok(read.with_query_headers(HttpReply::empty_list(), read.state.catalog.access.index()))
-}
-
-/// Handles requests for a single auth method or binding rule: reads find nothing, and writes are not implemented.
+/// Handles the other paths under `/v1/acl/`, such as the token API before Consul 1.4: reads find nothing, and writes
+/// are not implemented.
 pub(crate) async fn reject_unsupported_acl_endpoint(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     let wanted = if request.method == hyper::Method::GET { AccessLevel::Read } else { AccessLevel::Write };
     require_acl_access(consul, &request, wanted).await?;
@@ -477,7 +573,7 @@ pub(crate) async fn reject_unsupported_acl_endpoint(consul: &Consul, request: Re
         AccessLevel::Read => Err(acl_not_found()),
         _ => Err(HttpError::new(
             StatusCode::NOT_IMPLEMENTED,
-            "nothing was changed: hasup supports tokens, policies and roles, but no auth methods",
+            "nothing was changed: hasup has neither the token API of Consul before 1.4 nor logins through a browser",
         )),
     }
 }

@@ -1,6 +1,7 @@
 //! The `?filter=` parameter: parses and evaluates expressions like `Service.Tags contains "v1" and Meta.zone != "b"`.
 
 pub(crate) mod schema;
+pub(crate) mod selector;
 
 use std::borrow::Cow;
 use std::sync::atomic::{AtomicUsize, Ordering};

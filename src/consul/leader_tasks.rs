@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
-use crate::acl::expired_token_deletion_steps;
+use crate::acl::acl_maintenance_steps;
 use crate::agent::{CONSUL_VERSION, member_host_port};
 use crate::agents::liveness;
 use crate::records::{CheckRecord, NodeRecord, ServiceRecord, encode_record};
@@ -182,7 +182,7 @@ async fn run_as_leader(consul: &Consul) {
             let (mut steps, next) = consul.inner.clerk.0.lock().expiry_steps(&state, now);
             // A new leader may not have received heartbeats from the other members yet.
             steps.extend(member_sync_steps(consul, &state, began.elapsed() > MEMBER_FAILURE_TIMEOUT));
-            steps.extend(expired_token_deletion_steps(&state));
+            steps.extend(acl_maintenance_steps(&state));
             if !steps.is_empty() {
                 let done = consul.store().transact_as_leader(steps, LEADER_REQUEST_TIMEOUT).await;
                 if !matches!(done, Ok(TransactionResult::Done { .. })) {

@@ -67,7 +67,7 @@ pub(crate) async fn start_consul_with(settings: ConsulSettings) -> (Consul, Temp
 }
 
 /// Returns whether `found` matches `expected`. Objects in `found` may have additional fields.
-fn json_matches(expected: &Value, found: &Value) -> bool {
+pub(crate) fn json_matches(expected: &Value, found: &Value) -> bool {
     match (expected, found) {
         (Value::Object(expected), Value::Object(found)) => {
             expected.iter().all(|(name, value)| found.get(name).is_some_and(|found| json_matches(value, found)))

@@ -20,20 +20,35 @@ pub(crate) enum DefaultAccess {
 /// Decides which operations a request's ACL token permits.
 #[derive(Debug, Default)]
 pub(crate) struct Authorizer {
-    exact: BTreeMap<(AclResource, Vec<u8>), AccessLevel>,
-    prefixes: BTreeMap<(AclResource, Vec<u8>), AccessLevel>,
+    exact: RuleTable,
+    prefixes: RuleTable,
     default_access: DefaultAccess,
 }
 
+type RuleTable = BTreeMap<(AclResource, Vec<u8>), AccessLevel>;
+
 impl Authorizer {
     pub(crate) fn new(rules: impl IntoIterator<Item = AclRule>, otherwise: DefaultAccess) -> Self {
-        let mut rights = Self { default_access: otherwise, ..Self::default() };
+        let (mut exact, mut prefixes) = (RuleTable::new(), RuleTable::new());
         for rule in rules {
-            let table = if rule.is_prefix { &mut rights.prefixes } else { &mut rights.exact };
+            let table = if rule.is_prefix { &mut prefixes } else { &mut exact };
             let known = table.entry((rule.resource, rule.name.into_bytes())).or_insert(rule.grant);
             *known = rule.grant.max(*known);
         }
-        rights
+        Self { exact, prefixes, default_access: otherwise }
+    }
+
+    /// Returns the access to the intentions of the service `name`. It comes from the matching service rule, which
+    /// without `intentions` grants at most read access.
+    fn intention_grant(&self, name: &[u8]) -> Option<AccessLevel> {
+        let of_rule = |table: &RuleTable, name: &[u8]| {
+            let service = *table.get(&(AclResource::Service, name.to_vec()))?;
+            let implied = if service == AccessLevel::Deny { service } else { AccessLevel::Read };
+            Some(table.get(&(AclResource::Intention, name.to_vec())).copied().unwrap_or(implied))
+        };
+        let prefixes = self.prefixes.keys().rev().filter(|(_, prefix)| name.starts_with(prefix));
+        let mut prefixes = prefixes.filter(|(resource, _)| *resource == AclResource::Service);
+        of_rule(&self.exact, name).or_else(|| of_rule(&self.prefixes, &prefixes.next()?.1))
     }
 
     /// Returns the rules for `resource`, with one that denies all other names if that is the default.
@@ -93,10 +108,13 @@ impl Authorizer {
             return true;
         }
         let name = name.as_ref();
-        let granted = self.matching_grant(resource, name);
-        // Without a keyring rule, the operator rule applies to the keyring.
-        let granted = granted
-            .or_else(|| self.matching_grant(AclResource::Operator, name).filter(|_| resource == AclResource::Keyring));
+        let granted = if resource == AclResource::Intention {
+            self.intention_grant(name)
+        } else {
+            self.matching_grant(resource, name)
+        };
+        let follows_operator = matches!(resource, AclResource::Keyring | AclResource::Mesh | AclResource::Peering);
+        let granted = granted.or_else(|| follows_operator.then(|| self.matching_grant(AclResource::Operator, name))?);
         granted.map_or_else(|| self.default_access(resource), |granted| allows(granted, wanted))
     }
 
@@ -141,7 +159,7 @@ impl Authorizer {
             return true;
         }
         let from = (AclResource::Key, prefix.to_vec());
-        let below = |table: &BTreeMap<(AclResource, Vec<u8>), AccessLevel>| {
+        let below = |table: &RuleTable| {
             let rules = table.range((Bound::Included(&from), Bound::Unbounded));
             let mut below = rules.take_while(|((of, name), _)| *of == AclResource::Key && name.starts_with(prefix));
             below.all(|(_, grant)| allows(*grant, AccessLevel::Write))

@@ -9,9 +9,9 @@ use uuid::Uuid;
 
 use super::records::{
     ANONYMOUS_TOKEN_ID, AclMode, AclToken, BOOTSTRAP_SETTING, MANAGEMENT_POLICY_ID, MODE_SETTING, POLICY, SETTING,
-    TOKEN, management_policy, now_ns, unexpired_tokens,
+    TOKEN, builtin_policies, now_ns, unexpired_tokens,
 };
-use super::tokens::{put_token_step, token_json};
+use super::tokens::{check_id, put_token_step, token_json};
 use crate::acl;
 use crate::records::encode_record;
 use crate::reply::{HttpError, HttpReply};
@@ -22,21 +22,36 @@ fn put_setting_step(id: &str, value: &impl serde::Serialize) -> TransactionStep 
     TransactionStep::PutAccess { kind: SETTING.into(), id: id.into(), body: encode_record(value) }
 }
 
-/// Returns the step that creates the `global-management` policy, if it is missing.
-fn management_policy_step(access: &AclTable) -> Option<TransactionStep> {
-    let is_there = access.get(POLICY, MANAGEMENT_POLICY_ID).is_some();
-    (!is_there).then(|| TransactionStep::PutAccess {
+/// Returns the steps that create the missing built-in policies.
+pub(super) fn builtin_policy_steps(access: &AclTable) -> Vec<TransactionStep> {
+    let missing = builtin_policies().into_iter().filter(|(id, _)| access.get(POLICY, id).is_none());
+    let put = |(id, policy): (&str, _)| TransactionStep::PutAccess {
         kind: POLICY.into(),
-        id: MANAGEMENT_POLICY_ID.into(),
-        body: encode_record(&management_policy()),
-    })
+        id: id.into(),
+        body: encode_record(&policy),
+    };
+    missing.map(put).collect()
+}
+
+/// Returns the reset index if ACLs are bootstrapped. Any token but the anonymous one proves that they are, as tables
+/// that were imported from Consul may lack the record of the bootstrap.
+fn bootstrap_index(access: &AclTable) -> Option<u64> {
+    let tokens = access.all(TOKEN).filter(|(id, _)| ***id != *ANONYMOUS_TOKEN_ID);
+    let recorded = access.get(SETTING, BOOTSTRAP_SETTING).map(|record| record.modify_index);
+    recorded.or_else(|| tokens.map(|(_, record)| record.create_index).max())
+}
+
+/// Returns the step that records a bootstrap which only the tokens prove, so that it outlasts their deletion.
+fn imported_bootstrap_step(access: &AclTable) -> Option<TransactionStep> {
+    let is_unrecorded = access.get(SETTING, BOOTSTRAP_SETTING).is_none() && bootstrap_index(access).is_some();
+    is_unrecorded.then(|| put_setting_step(BOOTSTRAP_SETTING, &"imported"))
 }
 
 /// Returns the step that creates the anonymous token, if it is missing.
 fn anonymous_token_step(access: &AclTable) -> Option<TransactionStep> {
     let token = AclToken {
         secret: Secret::new("anonymous"),
-        description: "Anonymous AclToken".to_owned(),
+        description: "Anonymous Token".to_owned(),
         created_ns: now_ns(),
         ..AclToken::default()
     };
@@ -58,19 +73,23 @@ fn bootstrap_steps(id: &str, secret: &Secret, description: &str) -> Vec<Transact
 
 const DESCRIPTION: &str = "Bootstrap Token (Global Management)";
 
-/// Creates the `global-management` policy, the anonymous token and the configured management token, if they are
-/// missing. Does nothing if the agent's configuration disables ACLs.
+/// Creates the built-in policies, the anonymous token and the configured management token, if they are missing. Does
+/// nothing if the agent's configuration disables ACLs. Each step is a compare-and-set, so all servers may run this at
+/// every start and at the same time.
 pub(crate) async fn create_builtin_acl_records(consul: &Consul) -> Result<(), String> {
     if consul.settings().acl.mode == AclMode::Off {
         return Ok(());
     }
-    let given = consul.settings().acl.management.as_ref();
+    let given = consul.settings().acl.management.as_ref().filter(|secret| !secret.expose().is_empty());
     let own = |access: &AclTable| {
         let secret = given.filter(|secret| !unexpired_tokens(access).any(|(_, token, _)| token.secret == **secret));
-        secret.map(|secret| bootstrap_steps(&Uuid::new_v4().to_string(), secret, "Master Token")).unwrap_or_default()
+        match secret {
+            Some(secret) => bootstrap_steps(&Uuid::new_v4().to_string(), secret, "Master Token"),
+            None => imported_bootstrap_step(access).into_iter().collect(),
+        }
     };
     let begin = async {
-        acl::update_acls(consul, |access| Ok((management_policy_step(access).into_iter().collect(), ()))).await?;
+        acl::update_acls(consul, |access| Ok((builtin_policy_steps(access), ()))).await?;
         acl::update_acls(consul, |access| Ok((anonymous_token_step(access).into_iter().collect(), ()))).await?;
         // Write this last, so that its log index matches the reset index that a new Consul reports.
         acl::update_acls(consul, |access| Ok((own(access), ()))).await
@@ -94,7 +113,7 @@ pub(crate) async fn store_acl_mode_and_bootstrap(
                 mode.is_some_and(|mode| mode != AclMode::Off) && access.get(SETTING, BOOTSTRAP_SETTING).is_none();
             let mut steps: Vec<TransactionStep> =
                 mode.map(|mode| put_setting_step(MODE_SETTING, &mode)).into_iter().collect();
-            steps.extend(management_policy_step(access).into_iter().chain(anonymous_token_step(access)));
+            steps.extend(builtin_policy_steps(access).into_iter().chain(anonymous_token_step(access)));
             if is_first || wants_token {
                 steps.extend(bootstrap_steps(&id, &secret, DESCRIPTION));
             }
@@ -113,7 +132,7 @@ fn reset_index(settings: &ConsulSettings) -> Option<u64> {
 }
 
 /// Handles `/v1/acl/bootstrap`: creates the first management token of a standalone agent. A cluster node refuses.
-pub(crate) async fn bootstrap(consul: &Consul, _: Request) -> Result<HttpReply, HttpError> {
+pub(crate) async fn bootstrap(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     acl::require_acls_enabled(consul)?;
     if !consul.settings().deployment.is_agent() {
         return Err(HttpError::forbidden(
@@ -121,18 +140,32 @@ pub(crate) async fn bootstrap(consul: &Consul, _: Request) -> Result<HttpReply, 
              `hasup acl bootstrap`",
         ));
     }
-    let (id, secret) = (Uuid::new_v4().to_string(), Secret::new(Uuid::new_v4().to_string()));
+    let chosen = if request.body.is_empty() {
+        String::new()
+    } else {
+        request.decode(|fields| fields.deny_unknown("BootstrapSecret")?.string("BootstrapSecret"))?
+    };
+    let id = Uuid::new_v4().to_string();
+    let secret = Secret::new(if chosen.is_empty() { Uuid::new_v4().to_string() } else { chosen });
+    // A configured management token closes the bootstrap, even if this server has not written it yet.
+    if bootstrap_index(&acl::read_acls(consul).await?).is_none() {
+        create_builtin_acl_records(consul).await.map_err(HttpError::internal)?;
+    }
     let reset = reset_index(consul.settings());
-    let ((), access) = acl::update_acls(consul, |access| {
-        let done = access.get(SETTING, BOOTSTRAP_SETTING).map(|done| done.modify_index);
-        match (done, reset) {
-            (Some(index), None) => Err(HttpError::forbidden(format!(
-                "Permission denied: ACL bootstrap no longer allowed (reset index: {index})"
-            ))),
-            (Some(index), Some(reset)) if index != reset => Err(HttpError::internal(format!(
-                "Invalid bootstrap reset index (specified {reset}, reset index: {index})"
-            ))),
-            _ => Ok((bootstrap_steps(&id, &secret, DESCRIPTION), ())),
+    let ((), access) = acl::update_acls(consul, |access| match (bootstrap_index(access), reset) {
+        (Some(index), None) => Err(HttpError::forbidden(format!(
+            "Permission denied: ACL bootstrap no longer allowed (reset index: {index})"
+        ))),
+        (Some(index), Some(reset)) if index != reset => {
+            Err(HttpError::internal(format!("Invalid bootstrap reset index (specified {reset}, reset index: {index})")))
+        }
+        _ => {
+            check_id(
+                "SecretID",
+                secret.expose(),
+                unexpired_tokens(access).any(|(_, token, _)| token.secret == secret),
+            )?;
+            Ok((bootstrap_steps(&id, &secret, DESCRIPTION), ()))
         }
     })
     .await?;

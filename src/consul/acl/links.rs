@@ -23,6 +23,30 @@ pub(super) fn find_policy_or_role_id_by_name(access: &AclTable, kind: &str, name
     access.all(kind).find(|(_, record)| has_it(&record.body)).map(|(id, _)| id.to_string())
 }
 
+/// Maximum length of a policy name in bytes.
+const POLICY_NAME_BYTES_MAX: usize = 128;
+/// Maximum length of the name of a service or node identity in bytes.
+const IDENTITY_NAME_BYTES_MAX: usize = 256;
+
+/// Returns whether `name` has 1 to `bytes_max` letters, digits, hyphens and underscores.
+pub(super) fn is_plain_name(name: &str, bytes_max: usize) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_');
+    (1..=bytes_max).contains(&name.len()) && name.bytes().all(is_plain)
+}
+
+/// Returns whether `name` is valid for a policy: a plain name that may contain one slash after its first character.
+pub(super) fn is_valid_policy_name(name: &str) -> bool {
+    !name.starts_with('/') && is_plain_name(&name.replacen('/', "-", 1), POLICY_NAME_BYTES_MAX)
+}
+
+/// Returns whether a login or a templated policy may name this service or node: a plain name in lower case that starts
+/// and ends with a letter or digit.
+pub(super) fn is_valid_identity_name(name: &str) -> bool {
+    is_plain_name(name, IDENTITY_NAME_BYTES_MAX)
+        && !name.contains(|letter: char| letter.is_ascii_uppercase())
+        && name.trim_matches(['-', '_']) == name
+}
+
 /// Links to policies or roles as (ID, name) pairs, in which one of the two may be empty.
 #[derive(Debug, Clone, Default)]
 pub(super) struct AclLinks(Vec<(String, String)>);
@@ -31,7 +55,7 @@ impl AclLinks {
     pub(super) fn read(fields: JsonFields<'_>, name: &str) -> Result<Self, JsonFieldError> {
         let links = fields.objects(name, "structs.ACLLink")?.into_iter();
         links
-            .map(|link| Ok((link.string("ID")?.to_ascii_lowercase(), link.string("Name")?)))
+            .map(|link| Ok((link.deny_unknown("ID Name")?.string("ID")?.to_ascii_lowercase(), link.string("Name")?)))
             .collect::<Result<_, _>>()
             .map(Self)
     }
@@ -66,10 +90,14 @@ impl AclLinks {
 /// Parses the service and node identities of a token or role.
 pub(super) fn parse_acl_identities(fields: JsonFields<'_>) -> Result<Vec<AclIdentity>, JsonFieldError> {
     let services = fields.objects("ServiceIdentities", "structs.ACLServiceIdentity")?.into_iter().map(|service| {
+        service.deny_unknown_fields_ignoring_underscores("ServiceName Datacenters")?;
+
         let (name, datacenters) = (service.string("ServiceName")?, service.strings("Datacenters")?.unwrap_or_default());
         Ok(AclIdentity { name, datacenters, is_node: false })
     });
     let nodes = fields.objects("NodeIdentities", "structs.ACLNodeIdentity")?.into_iter().map(|node| {
+        node.deny_unknown_fields_ignoring_underscores("NodeName Datacenter")?;
+
         Ok(AclIdentity { name: node.string("NodeName")?, datacenters: vec![node.string("Datacenter")?], is_node: true })
     });
     services.chain(nodes).collect()

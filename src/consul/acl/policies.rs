@@ -6,8 +6,8 @@ use hasup_store::tables::catalog::CatalogRecord;
 use serde_json::{Value, json};
 use uuid::Uuid;
 
-use super::links::find_policy_or_role_id_by_name;
-use super::records::{AclPolicy, AclToken, MANAGEMENT_POLICY_ID, POLICY, TOKEN, policies as all};
+use super::links::{find_policy_or_role_id_by_name, is_valid_policy_name};
+use super::records::{AclPolicy, AclToken, POLICY, TOKEN, builtin_policies, policies as all};
 use super::rules::{AccessLevel, parse, translate_legacy_rules};
 use super::{acl_not_found, content_hash, or_null};
 use crate::Consul;
@@ -18,8 +18,13 @@ use crate::records::{decode_record, encode_record};
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
 
-/// Maximum length of a policy name in bytes.
-const NAME_BYTES_MAX: usize = 128;
+/// The prefix of names that are reserved for built-in policies.
+const BUILTIN_NAME_PREFIX: &str = "builtin/";
+
+/// Returns the original name of the built-in policy with this ID, or `None` for any other policy.
+fn builtin_policy_name(id: &str) -> Option<String> {
+    builtin_policies().into_iter().find(|(builtin, _)| *builtin == id).map(|(_, policy)| policy.name)
+}
 
 /// Builds the JSON representation of a policy for API responses.
 fn policy_json(id: &str, policy: &AclPolicy, record: &CatalogRecord) -> Value {
@@ -36,7 +41,7 @@ fn policy_json(id: &str, policy: &AclPolicy, record: &CatalogRecord) -> Value {
 }
 
 fn find_policy_json(access: &AclTable, id: &str) -> Result<Value, HttpError> {
-    let record = access.get(POLICY, id).ok_or_else(acl_not_found)?;
+    let record = access.get(POLICY, id).ok_or_else(|| acl::object_not_found("policy"))?;
     Ok(policy_json(id, &decode_record(&record.body), record))
 }
 
@@ -67,7 +72,7 @@ async fn read_one_policy(
     acl::require_acl_access(consul, request, AccessLevel::Read).await?;
     let read = read::read_catalog(consul, request, |state| state.catalog.access.index_of(POLICY)).await?;
     let access = &read.state.catalog.access;
-    let found = id(access).ok_or_else(acl_not_found).and_then(|id| find_policy_json(access, &id));
+    let found = id(access).ok_or_else(|| acl::object_not_found("policy")).and_then(|id| find_policy_json(access, &id));
     let reply = found.map_or_else(HttpReply::from, |policy| HttpReply::json(&policy));
     Ok(read.with_query_headers(reply, access.index_of(POLICY)))
 }
@@ -92,9 +97,8 @@ fn policy_id_from_path(request: &Request) -> Result<String, HttpError> {
 
 /// Parses the policy and its ID from a request body.
 fn parse_policy_body(request: &Request) -> Result<(String, AclPolicy), HttpError> {
-    const TOLD: &str = "Policy decoding failed: ";
-    let value = request.json(TOLD)?;
-    let read = crate::go::json::JsonFields::from_value(&value).and_then(|fields| {
+    acl::decode_body(request, "Policy decoding failed: ", |fields| {
+        acl::deny_unknown_fields(fields, "ID Name Description Rules Datacenters Hash CreateIndex ModifyIndex")?;
         let policy = AclPolicy {
             name: fields.string("Name")?,
             description: fields.string("Description")?,
@@ -102,8 +106,7 @@ fn parse_policy_body(request: &Request) -> Result<(String, AclPolicy), HttpError
             datacenters: fields.strings("Datacenters")?.unwrap_or_default(),
         };
         Ok((fields.string("ID")?.to_ascii_lowercase(), policy))
-    });
-    read.map_err(|error| HttpError::bad_request(format!("{TOLD}{error}")))
+    })
 }
 
 /// Fails if a policy is invalid or its name is already in use.
@@ -112,8 +115,10 @@ fn validate_policy(access: &AclTable, id: &str, policy: &AclPolicy) -> Result<()
     if policy.name.is_empty() {
         return invalid("no Name is set");
     }
-    let is_plain = |letter: u8| letter.is_ascii_alphanumeric() || matches!(letter, b'-' | b'_');
-    if policy.name.len() > NAME_BYTES_MAX || !policy.name.bytes().all(is_plain) {
+    if policy.name.starts_with(BUILTIN_NAME_PREFIX) && builtin_policy_name(id).as_ref() != Some(&policy.name) {
+        return invalid(&format!("invalid Name. Names cannot be prefixed with '{BUILTIN_NAME_PREFIX}'"));
+    }
+    if !is_valid_policy_name(&policy.name) {
         return invalid("invalid Name. Only alphanumeric characters, '-' and '_' are allowed");
     }
     if find_policy_or_role_id_by_name(access, POLICY, &policy.name).is_some_and(|other| other != id) {
@@ -128,9 +133,16 @@ async fn write_policy(consul: &Consul, id: &str, policy: AclPolicy, is_new: bool
         if known.is_none() && !is_new {
             return Err(HttpError::internal(format!("cannot find policy {id}")));
         }
-        if id == MANAGEMENT_POLICY_ID && known.is_some_and(|known| known.rules != policy.rules) {
-            let text = "Changing the Rules for the builtin global-management policy is not permitted";
-            return Err(HttpError::internal(text));
+        if let (Some(name), Some(known)) = (builtin_policy_name(id), known) {
+            for (field, is_changed) in
+                [("Rules", known.rules != policy.rules), ("Datacenters", known.datacenters != policy.datacenters)]
+            {
+                if is_changed {
+                    return Err(HttpError::internal(format!(
+                        "Changing the {field} for the builtin {name} policy is not permitted"
+                    )));
+                }
+            }
         }
         validate_policy(access, id, &policy)?;
         Ok((vec![TransactionStep::PutAccess { kind: POLICY.into(), id: id.into(), body: encode_record(&policy) }], ()))
@@ -161,8 +173,8 @@ pub(crate) async fn handle_update_acl_policy(consul: &Consul, request: Request) 
 pub(crate) async fn handle_delete_acl_policy(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     acl::require_acl_access(consul, &request, AccessLevel::Write).await?;
     let id = policy_id_from_path(&request)?;
-    if id == MANAGEMENT_POLICY_ID {
-        return Err(HttpError::internal("Delete operation not permitted on the builtin global-management policy"));
+    if let Some(name) = builtin_policy_name(&id) {
+        return Err(HttpError::internal(format!("Delete operation not permitted on the builtin {name} policy")));
     }
     acl::delete_acl_object(consul, POLICY, &id).await
 }

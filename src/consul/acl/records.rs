@@ -208,22 +208,30 @@ pub(crate) struct AclPolicy {
     pub(crate) datacenters: Vec<String>,
 }
 
-/// Returns the built-in `global-management` policy, which grants everything.
-pub(crate) fn management_policy() -> AclPolicy {
-    let plain = ["acl", "keyring", "operator"].map(|word| format!("{word} = \"write\"\n"));
-    let named = ["agent", "event", "key", "node", "query", "service", "session"].map(|word| {
-        let more = if word == "service" { "\tintentions = \"write\"\n" } else { "" };
-        format!("{word}_prefix \"\" {{\n\tpolicy = \"write\"\n{more}}}\n")
-    });
-    let mut rules: Vec<String> = plain.into_iter().chain(named).collect();
-    rules.sort();
-    AclPolicy {
-        name: "global-management".to_owned(),
-        description: "Builtin AclPolicy that grants unlimited access".to_owned(),
-        // Clients compare this text with Consul's.
-        rules: format!("\n{}", rules.concat().trim_end()),
-        datacenters: Vec::new(),
-    }
+/// Returns the built-in policies with their IDs: `global-management` and `builtin/global-read-only`.
+pub(crate) fn builtin_policies() -> [(&'static str, AclPolicy); 2] {
+    let policy = |name: &str, description: &str, level: &str| {
+        // The `operator` rule also covers the mesh and peering.
+        let plain = ["acl", "keyring", "operator"].map(|word| format!("{word} = \"{level}\"\n"));
+        let named = ["agent", "event", "key", "node", "query", "service", "session"].map(|word| {
+            let more = if word == "service" { format!("\tintentions = \"{level}\"\n") } else { String::new() };
+            format!("{word}_prefix \"\" {{\n\tpolicy = \"{level}\"\n{more}}}\n")
+        });
+        let mut rules: Vec<String> = plain.into_iter().chain(named).collect();
+        rules.sort();
+        AclPolicy {
+            name: name.to_owned(),
+            description: description.to_owned(),
+            // Clients compare this text with Consul's.
+            rules: format!("\n{}", rules.concat().trim_end()),
+            datacenters: Vec::new(),
+        }
+    };
+    let read_only = "Builtin Policy that grants unlimited read-only access to all components";
+    [
+        (MANAGEMENT_POLICY_ID, policy("global-management", "Builtin Policy that grants unlimited access", "write")),
+        (READ_ONLY_POLICY_ID, policy("builtin/global-read-only", read_only, "read")),
+    ]
 }
 
 /// Returns the ACL mode that root has set for the cluster.
@@ -265,12 +273,11 @@ mod tests {
     use crate::records::encode_record;
 
     #[test]
-    fn the_policy_for_management_grants_everything() {
-        let rules = parse(&management_policy().rules).unwrap();
-        assert_eq!(
-            (rules.len(), rules.iter().all(|rule| rule.grant == AccessLevel::Write && rule.name.is_empty())),
-            (10, true)
-        );
+    fn builtin_policies_grant_their_level_on_everything() {
+        for ((_, policy), level) in builtin_policies().into_iter().zip([AccessLevel::Write, AccessLevel::Read]) {
+            let rules = parse(&policy.rules).unwrap();
+            assert_eq!((rules.len(), rules.iter().all(|rule| rule.grant == level && rule.name.is_empty())), (11, true));
+        }
     }
 
     #[test]

@@ -7,14 +7,15 @@ use serde_json::{Value, json};
 use uuid::Uuid;
 
 use super::links::{
-    AclLinks, add_links_to_json, find_policy_or_role_id_by_name, parse_acl_identities, validate_acl_identities,
+    AclLinks, add_links_to_json, find_policy_or_role_id_by_name, is_plain_name, parse_acl_identities,
+    validate_acl_identities,
 };
 use super::records::{AclRole, POLICY, ROLE};
 use super::rules::AccessLevel;
-use super::{acl_not_found, content_hash};
+use super::{acl_not_found, content_hash, templated_policies};
 use crate::Consul;
 use crate::acl;
-use crate::go::json::JsonFields;
+
 use crate::go::quoted;
 use crate::read;
 use crate::records::{decode_record, encode_record};
@@ -22,7 +23,7 @@ use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
 
 /// Maximum length of a role name in bytes.
-const NAME_BYTES_MAX: usize = 256;
+pub(super) const NAME_BYTES_MAX: usize = 256;
 
 fn role_json(access: &AclTable, id: &str, record: &CatalogRecord) -> Value {
     let role: AclRole = decode_record(&record.body);
@@ -32,6 +33,7 @@ fn role_json(access: &AclTable, id: &str, record: &CatalogRecord) -> Value {
         "CreateIndex": record.create_index, "ModifyIndex": record.modify_index,
     });
     add_links_to_json(&mut shown, access, &role.policies, &[], &role.identities);
+    templated_policies::add_to_json(&mut shown, &role.templated_policies);
     shown
 }
 
@@ -88,14 +90,19 @@ fn role_id_from_path(request: &Request) -> Result<String, HttpError> {
 
 /// Parses the role, its ID and its unresolved policy links from a request body.
 fn parse_role_body(request: &Request) -> Result<(String, AclRole, AclLinks), HttpError> {
-    const TOLD: &str = "Role decoding failed: ";
-    let value = request.json(TOLD)?;
-    let read = JsonFields::from_value(&value).and_then(|fields| {
-        let (name, description) = (fields.string("Name")?, fields.string("Description")?);
-        let role = AclRole { name, description, identities: parse_acl_identities(fields)?, ..AclRole::default() };
+    const FIELDS: &str =
+        "ID Name Description Policies ServiceIdentities NodeIdentities TemplatedPolicies Hash CreateIndex ModifyIndex";
+    acl::decode_body(request, "Role decoding failed: ", |fields| {
+        acl::deny_unknown_fields(fields, FIELDS)?;
+        let role = AclRole {
+            name: fields.string("Name")?,
+            description: fields.string("Description")?,
+            policies: Vec::new(),
+            identities: parse_acl_identities(fields)?,
+            templated_policies: templated_policies::parse_list(fields)?,
+        };
         Ok((fields.string("ID")?.to_ascii_lowercase(), role, AclLinks::read(fields, "Policies")?))
-    });
-    read.map_err(|error| HttpError::bad_request(format!("{TOLD}{error}")))
+    })
 }
 
 /// Fails if a role is invalid or its name is already in use.
@@ -104,8 +111,7 @@ fn validate_role(access: &AclTable, id: &str, role: &AclRole) -> Result<(), Http
     if role.name.is_empty() {
         return invalid("no Name is set");
     }
-    let is_plain = |letter: u8| letter.is_ascii_alphanumeric() || matches!(letter, b'-' | b'_');
-    if role.name.len() > NAME_BYTES_MAX || !role.name.bytes().all(is_plain) {
+    if !is_plain_name(&role.name, NAME_BYTES_MAX) {
         return invalid("invalid Name. Only alphanumeric characters, '-' and '_' are allowed");
     }
     if find_policy_or_role_id_by_name(access, ROLE, &role.name).is_some_and(|other| other != id) {
@@ -126,7 +132,11 @@ async fn write_role(
             return Err(HttpError::internal(format!("cannot find role {id}")));
         }
         validate_role(access, id, &role)?;
-        let role = AclRole { policies: links.resolve_ids(access, POLICY, "role")?, ..role.clone() };
+        let role = AclRole {
+            policies: links.resolve_ids(access, POLICY, "role")?,
+            templated_policies: templated_policies::validate_all(consul, &role.templated_policies)?,
+            ..role.clone()
+        };
         Ok((vec![TransactionStep::PutAccess { kind: ROLE.into(), id: id.into(), body: encode_record(&role) }], ()))
     })
     .await?;

@@ -13,13 +13,34 @@ pub(crate) enum AclResource {
     Acl,
     Agent,
     Event,
+    /// The intentions of a service, which only `/v1/internal/acl/authorize` reports on, like the mesh and peering.
+    Intention,
     Key,
     Keyring,
+    Mesh,
     Node,
     Operator,
+    Peering,
     Query,
     Service,
     Session,
+}
+
+impl AclResource {
+    /// Returns the resource with this keyword.
+    pub(crate) fn from_name(name: &str) -> Option<Self> {
+        keywords().find(|(keyword, _)| *keyword == name).map(|(_, resource)| resource)
+    }
+
+    /// Returns whether rules for this resource apply to a name or prefix.
+    pub(crate) fn has_names(self) -> bool {
+        UNNAMED_RESOURCES.iter().all(|(_, resource)| *resource != self)
+    }
+}
+
+fn keywords() -> impl Iterator<Item = (&'static str, AclResource)> {
+    let named = NAMED_RESOURCES.into_iter().map(|(keyword, resource, ..)| (keyword, resource));
+    named.chain(UNNAMED_RESOURCES).chain([("intention", AclResource::Intention)])
 }
 
 /// The access level that an ACL rule grants. Of two rules for the same name, the higher level wins.
@@ -34,7 +55,7 @@ pub(crate) enum AccessLevel {
 
 impl AccessLevel {
     fn from_name(name: &str) -> Option<Self> {
-        Some(match name {
+        Some(match name.to_ascii_lowercase().as_str() {
             "read" => Self::Read,
             "list" => Self::List,
             "write" => Self::Write,
@@ -79,8 +100,13 @@ const NAMED_RESOURCES: [(&str, AclResource, &str, &str, &str); 7] = [
 const ENTERPRISE_RULE_SUFFIX: &str = ", EnterpriseRule:acl.EnterpriseRule{}";
 
 /// Resources that have no names, with their keywords.
-const UNNAMED_RESOURCES: [(&str, AclResource); 3] =
-    [("acl", AclResource::Acl), ("keyring", AclResource::Keyring), ("operator", AclResource::Operator)];
+const UNNAMED_RESOURCES: [(&str, AclResource); 5] = [
+    ("acl", AclResource::Acl),
+    ("keyring", AclResource::Keyring),
+    ("mesh", AclResource::Mesh),
+    ("operator", AclResource::Operator),
+    ("peering", AclResource::Peering),
+];
 
 const PARSE_ERROR_PREFIX: &str = "Failed to parse ACL rules: ";
 
@@ -90,6 +116,18 @@ const PARSE_ERROR_PREFIX: &str = "Failed to parse ACL rules: ";
 /// The rules are invalid. The message uses Consul's wording.
 pub(crate) fn parse(text: &str) -> Result<Vec<AclRule>, String> {
     rules_from_items(&hcl::parse_acl_rules_hcl(text).map_err(|told| format!("{PARSE_ERROR_PREFIX}{told}"))?)
+}
+
+/// Parses the rules of a stored policy. Releases before 0.13.0 stored `mesh` and `peering` rules without validating
+/// them, so invalid ones are ignored.
+///
+/// # Errors
+/// As for [`parse`].
+pub(crate) fn parse_stored(text: &str) -> Result<Vec<AclRule>, String> {
+    let mut items = hcl::parse_acl_rules_hcl(text).map_err(|told| format!("{PARSE_ERROR_PREFIX}{told}"))?;
+    let is_newer = |keyword: &str| ["mesh", "peering"].iter().any(|newer| keyword.eq_ignore_ascii_case(newer));
+    items.retain(|item| !is_newer(&item.0) || rules_from_items(std::slice::from_ref(item)).is_ok());
+    rules_from_items(&items)
 }
 
 fn rules_from_items(items: &[(String, Value)]) -> Result<Vec<AclRule>, String> {
@@ -115,8 +153,10 @@ fn rules_from_items(items: &[(String, Value)]) -> Result<Vec<AclRule>, String> {
                 _ => continue,
             };
             for_each_named_block(value, &mut |name, fields| {
-                let grant = parse_access_level(resource, is_prefix, name, fields)?;
-                rules.push(AclRule { resource, name: name.to_owned(), is_prefix, grant });
+                let (grant, intentions) = parse_access_levels(resource, is_prefix, name, fields)?;
+                let rule = |resource, grant| AclRule { resource, name: name.to_owned(), is_prefix, grant };
+                rules.push(rule(resource, grant));
+                rules.extend(intentions.map(|grant| rule(AclResource::Intention, grant)));
                 Ok(())
             })?;
         }
@@ -151,12 +191,13 @@ fn missing_block_error(found: &str) -> String {
     )
 }
 
-fn parse_access_level(
+/// Returns the `policy` of a rule's block, and the `intentions` of a service rule.
+fn parse_access_levels(
     resource: AclResource,
     is_prefix: bool,
     name: &str,
     fields: &[(String, Value)],
-) -> Result<AccessLevel, String> {
+) -> Result<(AccessLevel, Option<AccessLevel>), String> {
     let text = |field: &str| {
         let found = fields.iter().rev().find(|(name, _)| name.eq_ignore_ascii_case(field));
         found.map_or("", |(_, value)| match value {
@@ -185,7 +226,7 @@ fn parse_access_level(
     if resource == AclResource::Service && !intentions.is_empty() && known(intentions).is_none() {
         return Err(wrong("intentions"));
     }
-    Ok(grant)
+    Ok((grant, known(intentions).filter(|_| resource == AclResource::Service)))
 }
 
 /// Translates legacy rules (before Consul 1.4), in which every name was a prefix, to the current syntax.
@@ -196,20 +237,22 @@ pub(crate) fn translate_legacy_rules(text: &str) -> Result<String, String> {
     let items = hcl::parse_acl_rules_hcl(text).map_err(|told| format!("{PARSE_ERROR_PREFIX}{told}"))?;
     // Read the items one at a time to preserve their order.
     let rules = items.iter().map(|item| rules_from_items(std::slice::from_ref(item))).collect::<Result<Vec<_>, _>>()?;
-    let written = rules.into_iter().flatten().map(|rule| {
-        let grant = rule.grant.name();
-        match NAMED_RESOURCES.iter().find(|(_, resource, ..)| *resource == rule.resource) {
-            Some((word, ..)) => format!("{word}_prefix {} {{\n  policy = \"{grant}\"\n}}", quoted(&rule.name)),
-            None => {
-                let word = UNNAMED_RESOURCES
-                    .iter()
-                    .find(|(_, resource)| *resource == rule.resource)
-                    .map_or("", |(word, _)| word);
-                format!("{word} = \"{grant}\"")
-            }
+    let rules = rules.into_iter().flatten().filter(|rule| rule.resource != AclResource::Intention);
+    Ok(format_rules(&rules.map(|rule| AclRule { is_prefix: true, ..rule }).collect::<Vec<_>>()))
+}
+
+/// Formats rules as the text of a policy.
+pub(crate) fn format_rules(rules: &[AclRule]) -> String {
+    let format = |rule: &AclRule| {
+        let keyword = keywords().find(|(_, resource)| *resource == rule.resource).map_or("", |(keyword, _)| keyword);
+        let (suffix, grant) = (if rule.is_prefix { "_prefix" } else { "" }, rule.grant.name());
+        if rule.resource.has_names() {
+            format!("{keyword}{suffix} {} {{\n  policy = \"{grant}\"\n}}", quoted(&rule.name))
+        } else {
+            format!("{keyword} = \"{grant}\"")
         }
-    });
-    Ok(written.collect::<Vec<_>>().join("\n\n"))
+    };
+    rules.iter().map(format).collect::<Vec<_>>().join("\n\n")
 }
 
 #[cfg(test)]
@@ -240,7 +283,8 @@ mod tests {
             ("key_prefix \"a/\" { policy = \"read\" } key \"b\" { policy = \"write\" }", "Key a/* read, Key b write"),
             ("# all\nkey_prefix \"\" {\n\tpolicy = \"list\" // too\n}\n/* { */", "Key * list"),
             ("operator = \"write\"\nkeyring = \"read\"\nacl = \"deny\"", "Acl  deny, Keyring  read, Operator  write"),
-            ("service \"web\" { policy = \"write\" intentions = \"read\" }", "Service web write"),
+            ("service \"web\" { policy = \"write\" intentions = \"read\" }", "Service web write, Intention web read"),
+            ("peering = \"read\" mesh = \"Write\" identity \"a\" { policy = \"read\" }", "Mesh  write, Peering  read"),
             ("key = { \"a\" = { policy = \"deny\" }, \"b\" = { policy = \"read\" } }", "Key a deny, Key b read"),
             (
                 "key \"a\\\"\\u00e9\\n\" { policy = <<END\nread\nEND\n}",
@@ -252,7 +296,7 @@ mod tests {
             ),
             ("{\"key\":[{\"a\":{\"policy\":\"read\"}},{\"b\":[{\"policy\":\"read\"}]}]}", "Key a read, Key b read"),
             (
-                "session_prefix \"\" { policy = \"write\" } agent \"n1\" { policy = \"read\" } node \"n1\" { policy = \"read\" } query \"q\" { policy = \"read\" } mesh = \"x\"",
+                "session_prefix \"\" { policy = \"write\" } agent \"n1\" { policy = \"read\" } node \"n1\" { policy = \"read\" } query \"q\" { policy = \"read\" } other = \"x\"",
                 "Agent n1 read, Node n1 read, Session * write, Query q read",
             ),
         ] {
@@ -287,9 +331,16 @@ mod tests {
                 "Invalid service policy: &acl.ServiceRule{Name:\"x\", Policy:\"r\", Intentions:\"\", EnterpriseRule:acl.EnterpriseRule{}}",
             ),
             ("operator = \"list\"", "Invalid operator policy: \"list\""),
+            ("mesh = \"x\"", "Invalid mesh policy: \"x\""),
         ] {
             assert_eq!(describe_parsed(text), wrong, "{text}");
         }
+    }
+
+    #[test]
+    fn stored_policy_with_an_invalid_mesh_rule_keeps_its_other_rules() {
+        let valid = "peering = \"read\" key \"a\" { policy = \"deny\" }";
+        assert_eq!(parse_stored(&format!("mesh = \"x\" {valid}")), parse(valid));
     }
 
     #[test]

@@ -1,6 +1,11 @@
 //! Tests of the ACL system through the HTTP handlers. Each test uses its own tables and sends requests with several
 //! tokens.
 
+mod agent_tokens;
+pub(super) mod issuer;
+mod login;
+mod policies;
+
 use std::time::Duration;
 
 use hasup_base::config::Secret;
@@ -18,7 +23,15 @@ const LIMITED_SECRET: &str = "aaaaaaaa-0000-0000-0000-00000000000a";
 
 /// Starts a standalone agent with ACLs enabled and a management token.
 async fn agent_with_acls(mode: AclMode) -> (Consul, tempfile::TempDir) {
-    let acl = AclSettings { mode, management: Some(Secret::new(MANAGEMENT_SECRET)), ..AclSettings::default() };
+    agent_with_settings(AclSettings { mode, ..deny_settings() }).await
+}
+
+/// Returns settings with the default policy `deny` and a management token.
+fn deny_settings() -> AclSettings {
+    AclSettings { mode: AclMode::Deny, management: Some(Secret::new(MANAGEMENT_SECRET)), ..AclSettings::default() }
+}
+
+async fn agent_with_settings(acl: AclSettings) -> (Consul, tempfile::TempDir) {
     let (consul, folder) = start_consul_with(ConsulSettings {
         deployment: crate::Deployment::Standalone,
         acl,
@@ -35,6 +48,20 @@ async fn send_with_token(consul: &Consul, token: &str, request: &str, body: &Val
     let body = if body.is_null() { String::new() } else { body.to_string() };
     let (status, answer) = send_request(consul, &format!("{request}{mark}token={token}"), &body).await;
     (status, serde_json::from_str(&answer).unwrap_or(Value::String(answer)))
+}
+
+/// Sends a request with the management token, asserts that it succeeds, and returns the response body.
+async fn manage(consul: &Consul, request: &str, body: Value) -> Value {
+    let (status, reply) = send_with_token(consul, MANAGEMENT_SECRET, request, &body).await;
+    assert!(status.starts_with("200"), "{request} {body}: {status} {reply}");
+    reply
+}
+
+/// Sends a request with the management token, and asserts that it fails with a message that contains `reason`.
+async fn assert_refused(consul: &Consul, request: &str, body: Value, reason: &str) {
+    let (status, reply) = send_with_token(consul, MANAGEMENT_SECRET, request, &body).await;
+    let has_reason = reply.as_str().is_some_and(|message| message.contains(reason));
+    assert!(!status.starts_with("200") && has_reason, "{request} {body}: {status} {reply}, expected {reason}");
 }
 
 /// Creates a token with this secret and a policy with `rules`.
@@ -462,7 +489,7 @@ fn expired_tokens_are_deleted_in_batches() {
     }
     let mut gone = Vec::new();
     while gone.last() != Some(&0) {
-        let steps = super::expired_token_deletion_steps(&state);
+        let steps = super::acl_maintenance_steps(&state);
         gone.push(steps.len());
         take(&mut state, steps);
     }

@@ -13,7 +13,7 @@ use super::records::{
     unexpired_tokens as all,
 };
 use super::rules::{AccessLevel, AclResource};
-use super::{acl_not_found, content_hash};
+use super::{acl_not_found, content_hash, templated_policies};
 use crate::Consul;
 use crate::acl;
 use crate::go::json::{JsonFieldError, JsonFields};
@@ -24,7 +24,7 @@ use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
 
 /// Allowed range of a token's TTL in nanoseconds: one minute to 24 hours.
-const TOKEN_TTL_RANGE_NS: std::ops::RangeInclusive<u64> = 60_000_000_000..=86_400_000_000_000;
+pub(super) const TOKEN_TTL_RANGE_NS: std::ops::RangeInclusive<u64> = 60_000_000_000..=86_400_000_000_000;
 
 /// Placeholder for a token's secret in responses to clients without ACL write access.
 const REDACTED_SECRET: &str = "<hidden>";
@@ -37,13 +37,18 @@ pub(super) fn token_json(
     record: &CatalogRecord,
     sees_secret: bool,
 ) -> Value {
-    let all = json!([token.policies, token.roles, token.identities]).to_string();
+    let mut all = json!([token.policies, token.roles, token.identities]).to_string();
+    all.extend(token.templated_policies.iter().map(|policy| json!(policy).to_string()));
     let mut shown = json!({
         "AccessorID": if token.written_id.is_empty() { id } else { &token.written_id }, "SecretID": if sees_secret { token.secret.expose() } else { REDACTED_SECRET },
         "Description": token.description, "Local": token.is_local, "CreateTime": format_rfc3339(token.created_ns),
         "Hash": content_hash(&[&token.description, &all]), "CreateIndex": record.create_index, "ModifyIndex": record.modify_index,
     });
     add_links_to_json(&mut shown, access, &token.policies, &token.roles, &token.identities);
+    templated_policies::add_to_json(&mut shown, &token.templated_policies);
+    if !token.auth_method.is_empty() {
+        shown["AuthMethod"] = json!(token.auth_method);
+    }
     if let Some(end) = token.expires_ns {
         shown["ExpirationTime"] = format_rfc3339(end).into();
     }
@@ -55,7 +60,7 @@ fn unexpired_token(access: &AclTable, id: &str) -> Option<AclToken> {
     access.get(TOKEN, id).map(|record| decode_record::<AclToken>(&record.body)).filter(|token| !token.has_expired())
 }
 
-fn find_token_json(access: &AclTable, id: &str, sees_secret: bool) -> Result<Value, HttpError> {
+pub(super) fn find_token_json(access: &AclTable, id: &str, sees_secret: bool) -> Result<Value, HttpError> {
     let (token, record) = unexpired_token(access, id).zip(access.get(TOKEN, id)).ok_or_else(acl_not_found)?;
     Ok(token_json(access, id, &token, record, sees_secret))
 }
@@ -67,9 +72,15 @@ pub(crate) async fn handle_list_acl_tokens(consul: &Consul, request: Request) ->
         (&read.state.catalog.access, read.rights.allows(AccessLevel::Write, AclResource::Acl, ""));
     let (policy, role) = (request.get("policy"), request.get("role"));
     let has = |links: &[String], wanted: &str| wanted.is_empty() || links.iter().any(|link| link == wanted);
-    let wanted = |token: &AclToken| has(&token.policies, policy) && has(&token.roles, role);
-    let is_of_login = !request.get("authmethod").is_empty();
-    let mut found: Vec<_> = all(access).filter(|(_, token, _)| wanted(token) && !is_of_login).collect();
+    let (method, service) = (request.get("authmethod"), request.get("servicename"));
+    let wanted = |token: &AclToken| {
+        has(&token.policies, policy)
+            && has(&token.roles, role)
+            && (method.is_empty() || token.auth_method.eq_ignore_ascii_case(method))
+            && (service.is_empty()
+                || token.identities.iter().any(|identity| !identity.is_node && identity.name == service))
+    };
+    let mut found: Vec<_> = all(access).filter(|(_, token, _)| wanted(token)).collect();
     found.sort_by(|one, other| one.1.secret.expose().cmp(other.1.secret.expose()));
     let found = found.iter().map(|(id, token, record)| token_json(access, id, token, record, sees_secret));
     Ok(read.with_query_headers(HttpReply::json(&found.collect::<Vec<_>>()), access.index_of(TOKEN)))
@@ -114,22 +125,23 @@ struct TokenRequest {
 
 impl TokenRequest {
     fn read(request: &Request) -> Result<Self, HttpError> {
-        const TOLD: &str = "Token decoding failed: ";
-        let value = request.json(TOLD)?;
-        JsonFields::from_value(&value)
-            .and_then(Self::from_fields)
-            .map_err(|error| HttpError::bad_request(format!("{TOLD}{error}")))
+        acl::decode_body(request, "Token decoding failed: ", Self::from_fields)
     }
 
     fn from_fields(fields: JsonFields<'_>) -> Result<Self, JsonFieldError> {
+        // Clients send back what they have read, so the fields of responses are accepted and ignored.
+        const FIELDS: &str = "AccessorID SecretID Description Policies Roles ServiceIdentities NodeIdentities \
+            TemplatedPolicies Local AuthMethod ExpirationTime ExpirationTTL Rules \
+            ID Legacy CreateTime Hash CreateIndex ModifyIndex";
+        acl::deny_unknown_fields(fields, FIELDS)?;
+        if !fields.string("Rules")?.is_empty() {
+            return Err("a token cannot have Rules: create a policy with them".to_owned());
+        }
         let end = match fields.string("ExpirationTime")? {
             none if none.is_empty() => None,
             text => Some(parse_rfc3339(&text).ok_or_else(|| format!("parsing time {} as \"RFC3339\"", quoted(&text)))?),
         };
-        let lives_ns = match fields.get("ExpirationTTL") {
-            Some(Value::String(text)) => duration::parse_go_duration_as_nanos(text)?,
-            _ => fields.number("ExpirationTTL")?,
-        };
+        let lives_ns = acl::parse_signed_nanos(fields, "ExpirationTTL")?;
         let written = fields.string("AccessorID")?;
         Ok(Self {
             id: written.to_ascii_lowercase(),
@@ -146,17 +158,19 @@ impl TokenRequest {
                 is_local: fields.boolean("Local")?,
                 created_ns: 0,
                 expires_ns: end,
-                ..AclToken::default()
+                templated_policies: templated_policies::parse_list(fields)?,
+                auth_method: fields.string("AuthMethod")?,
             },
         })
     }
 
     /// Returns the requested token with its policy and role links resolved to IDs.
-    fn resolve_links(&self, access: &AclTable) -> Result<AclToken, HttpError> {
+    fn resolve_links(&self, consul: &Consul, access: &AclTable) -> Result<AclToken, HttpError> {
         validate_acl_identities("token", &self.token.identities, self.token.is_local)?;
         let (policies, roles) =
             (self.policies.resolve_ids(access, POLICY, "token")?, self.roles.resolve_ids(access, ROLE, "token")?);
-        Ok(AclToken { policies, roles, ..self.token.clone() })
+        let templated_policies = templated_policies::validate_all(consul, &self.token.templated_policies)?;
+        Ok(AclToken { policies, roles, templated_policies, ..self.token.clone() })
     }
 
     /// Validates and returns the requested expiration time, or `None` if the token does not expire.
@@ -198,7 +212,7 @@ impl TokenRequest {
 }
 
 /// Fails if a token ID is malformed, reserved or already in use. `field` is `AccessorID` or `SecretID`.
-fn check_id(field: &str, id: &str, is_taken: bool) -> Result<(), HttpError> {
+pub(super) fn check_id(field: &str, id: &str, is_taken: bool) -> Result<(), HttpError> {
     let refuse = |why: String| Err(HttpError::internal(format!("Invalid Token: {why}")));
     if id.len() != 36 || Uuid::try_parse(id).is_err() {
         return refuse(format!("{field} is not a valid UUID"));
@@ -226,7 +240,7 @@ async fn insert_token(consul: &Consul, asked: TokenRequest) -> Result<HttpReply,
         check_id("AccessorID", &id, access.get(TOKEN, &id).is_some())?;
         let is_taken = all(access).any(|(_, token, _)| token.secret == secret);
         check_id("SecretID", secret.expose(), is_taken)?;
-        let (linked, expires_ns) = (asked.resolve_links(access)?, asked.expiration_time(created_ns)?);
+        let (linked, expires_ns) = (asked.resolve_links(consul, access)?, asked.expiration_time(created_ns)?);
         let token = AclToken { secret: secret.clone(), created_ns, expires_ns, ..linked };
         Ok((vec![put_token_step(&id, &token)], ()))
     })
@@ -236,7 +250,11 @@ async fn insert_token(consul: &Consul, asked: TokenRequest) -> Result<HttpReply,
 
 pub(crate) async fn handle_create_acl_token(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     acl::require_acl_access(consul, &request, AccessLevel::Write).await?;
-    insert_token(consul, TokenRequest::read(&request)?).await
+    let asked = TokenRequest::read(&request)?;
+    if !asked.token.auth_method.is_empty() {
+        return Err(HttpError::internal("AuthMethod field is disallowed outside of login"));
+    }
+    insert_token(consul, asked).await
 }
 
 /// Updates a token, or clones it if the path ends in `/clone`.
@@ -262,12 +280,16 @@ pub(crate) async fn put_token(consul: &Consul, request: Request) -> Result<HttpR
         if asked.token.is_local != known.is_local {
             return refuse(format!("Cannot toggle local mode of {id}"));
         }
+        if !asked.token.auth_method.is_empty() && asked.token.auth_method != known.auth_method {
+            return refuse(format!("Cannot change AuthMethod of {id}"));
+        }
         let end = asked.token.expires_ns;
         if asked.ttl_ns != 0 || end.is_some() && end != known.expires_ns {
             return refuse(format!("Cannot change expiration time of {id}"));
         }
-        let AclToken { description, policies, roles, identities, .. } = asked.resolve_links(access)?;
-        let token = AclToken { description, policies, roles, identities, ..known };
+        let AclToken { description, policies, roles, identities, templated_policies, .. } =
+            asked.resolve_links(consul, access)?;
+        let token = AclToken { description, policies, roles, identities, templated_policies, ..known };
         Ok((vec![put_token_step(&id, &token)], ()))
     })
     .await?;
@@ -278,6 +300,9 @@ async fn clone_token(consul: &Consul, id: &str, request: &Request) -> Result<Htt
     let description = TokenRequest::read(request)?.token.description;
     let state = consul.store().read().await.map_err(|_| HttpError::no_leader())?;
     let known = unexpired_token(&state.catalog.access, id).ok_or_else(acl_not_found)?;
+    if !known.auth_method.is_empty() {
+        return Err(HttpError::internal("Cannot clone a token created from an auth method"));
+    }
     let access = &state.catalog.access;
     let (policies, roles) = (
         AclLinks::from_existing_ids(access, POLICY, &known.policies),
@@ -298,13 +323,8 @@ pub(crate) async fn handle_delete_acl_token(consul: &Consul, request: Request) -
         return Err(HttpError::internal("Accessor ID is missing or an invalid UUID"));
     }
     let shown = acl::effective_token(consul, &request);
-    acl::update_acls(consul, |access| {
-        let Some(known) = unexpired_token(access, &id) else { return Ok((Vec::new(), ())) };
-        if shown.as_ref() == Some(&known.secret) {
-            return Err(HttpError::internal("Deletion of the request's authorization token is not permitted"));
-        }
-        Ok((vec![TransactionStep::RemoveAccess { kind: TOKEN.into(), id: id.as_str().into() }], ()))
-    })
-    .await?;
-    Ok(HttpReply::json(&true))
+    if unexpired_token(&acl::read_acls(consul).await?, &id).is_some_and(|known| Some(known.secret) == shown) {
+        return Err(HttpError::internal("Deletion of the request's authorization token is not permitted"));
+    }
+    acl::delete_acl_object(consul, TOKEN, &id).await
 }

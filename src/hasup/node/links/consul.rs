@@ -11,8 +11,8 @@ use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::types::NodeName;
 use hasup_consul::{
-    AclMode, CertificateFiles, Consul, ConsulListener, ConsulSettings, DnsListener, DnsSettings, ManagedCatalogEntries,
-    ManagedServicePlacement, ReloadingCertificates, ScriptCheckPolicy, UnixSocketPermissions,
+    AclMode, AclSettings, CertificateFiles, Consul, ConsulListener, ConsulSettings, DnsListener, DnsSettings,
+    ManagedCatalogEntries, ManagedServicePlacement, ReloadingCertificates, ScriptCheckPolicy, UnixSocketPermissions,
     UnreachableDurationsCallback,
 };
 use hasup_net::heartbeat::HeartbeatService;
@@ -33,13 +33,13 @@ const PORT_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Timeout of a single wait for a change of the ACL mode.
 const ACL_WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Creates the Consul-compatible API on top of `store`. `scratch` is the directory for its temporary files.
+/// Creates the Consul-compatible API on top of `store`. `data_dir` holds its temporary files and agent tokens.
 pub(crate) fn build_consul_api(
     name: &NodeName,
     config: &ConsulConfig,
     store: Store,
     pulses: HeartbeatService,
-    scratch: PathBuf,
+    data_dir: PathBuf,
 ) -> Consul {
     let silences: UnreachableDurationsCallback = Arc::new(move || {
         let (view, now) = (pulses.view(), boot_now());
@@ -54,8 +54,9 @@ pub(crate) fn build_consul_api(
         recursors: config.dns.recursors.clone(),
         ..DnsSettings::default()
     };
+    let acl = AclSettings { token_file: Some(data_dir.join("acl-tokens.json")), ..AclSettings::default() };
     let settings =
-        ConsulSettings { node: name.to_string(), scripts, temp_dir: scratch, dns, ..ConsulSettings::default() };
+        ConsulSettings { node: name.to_string(), scripts, temp_dir: data_dir, acl, dns, ..ConsulSettings::default() };
     Consul::new(settings, store, silences)
 }
 
