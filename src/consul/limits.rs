@@ -56,6 +56,7 @@ fn step_added_bytes(step: &TransactionStep) -> (usize, usize) {
         TransactionStep::Delete { .. }
         | TransactionStep::DeletePrefix { .. }
         | TransactionStep::Get { .. }
+        | TransactionStep::GetOrEmpty { .. }
         | TransactionStep::List { .. }
         | TransactionStep::ExpectIndex { .. }
         | TransactionStep::ExpectHolder { .. }

@@ -170,6 +170,7 @@ pub(crate) const ROUTES: &[Route] = routes! {
     "connect/" ALL Plain stubs::reject_mesh_request,
     "config" PUT Plain stubs::reject_mesh_request,
     "config/" ALL Read stubs::config,
+    "agent/connect/" ALL Plain stubs::reject_mesh_request,
     "discovery-chain/" ALL Plain stubs::reject_mesh_request,
     "exported-services" GET Read stubs::empty_list,
     "peerings" GET Read stubs::empty_list,

@@ -136,6 +136,7 @@ impl KvOperation {
             "lock" => TransactionStep::Lock { key: name, value, flags, session: holder },
             "unlock" => TransactionStep::Unlock { key: name, value, flags, session: holder },
             "get" => TransactionStep::Get { key: name },
+            "get-or-empty" => TransactionStep::GetOrEmpty { key: name },
             "get-tree" => TransactionStep::List { prefix: name },
             "check-index" => TransactionStep::ExpectIndex { key: name, index },
             "check-session" => TransactionStep::ExpectHolder { key: name, session: holder },
@@ -153,6 +154,7 @@ impl KvOperation {
             self.step,
             None | Some(
                 TransactionStep::Get { .. }
+                    | TransactionStep::GetOrEmpty { .. }
                     | TransactionStep::List { .. }
                     | TransactionStep::ExpectIndex { .. }
                     | TransactionStep::ExpectHolder { .. }
@@ -168,7 +170,7 @@ impl KvOperation {
             return Some("Must provide key".to_owned());
         }
         let may = match self.verb.as_str() {
-            "get" | "get-tree" => true,
+            "get" | "get-or-empty" | "get-tree" => true,
             "delete-tree" => rights.may_write_prefix(self.key.as_bytes()),
             // Whether these operations fail reveals the key's state.
             "check-index" | "check-session" => rights.allows(AccessLevel::Read, AclResource::Key, &self.key),
@@ -313,6 +315,13 @@ pub(crate) async fn handle(consul: &Consul, request: Request) -> Result<HttpRepl
         if asks_catalog && !releases::supports_catalog_compare(&state) {
             return Err(HttpError::internal(
                 "nothing was changed: some nodes of the cluster run a hasup older than 0.10.0, which takes only keys in transactions. Upgrade them",
+            ));
+        }
+        let is_newer = |step: &TransactionStep| matches!(step, TransactionStep::GetOrEmpty { .. });
+        if steps.iter().any(is_newer) && !releases::all_members_run_at_least(&state, [0, 13, 0]) {
+            return Err(HttpError::internal(
+                "nothing was changed: some nodes of the cluster run a hasup older than 0.13.0, which does not know \
+                 the verb get-or-empty. Upgrade them",
             ));
         }
         match consul.transact(steps, true).await? {

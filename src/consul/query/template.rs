@@ -57,16 +57,16 @@ impl<'a> Variables<'a> {
         }
     }
 
-    /// Replaces each `${…}` in `text` with its value, and each `$${` with `${`.
+    /// Replaces each `${…}` in `text` with its value, and each `$$` with `$`.
     fn interpolate(&mut self, text: &str) -> Result<String, TemplateError> {
         let (mut rendered, mut rest) = (String::new(), text);
-        while let Some((before, after)) = rest.split_once("${") {
+        while let Some((before, after)) = rest.split_once('$') {
             rendered += before;
-            if before.ends_with('$') {
-                rendered.push('{');
-                rest = after;
+            let Some(after) = after.strip_prefix('{') else {
+                rendered.push('$');
+                rest = after.strip_prefix('$').unwrap_or(after);
                 continue;
-            }
+            };
             let value = after.split_once('}').and_then(|(expression, after)| Some((self.evaluate(expression)?, after)));
             let (value, after) = value.ok_or_else(|| TemplateError::Format(text.to_owned()))?;
             self.inserted_bytes += value.len();
@@ -125,8 +125,8 @@ mod tests {
     #[test]
     fn expressions_are_replaced_and_unknown_ones_refused() {
         let text =
-            "${name.full} ${ name.prefix }|${name.suffix}|${match(1)}${match(7)}${match(-1)}${agent.segment}|$${a}$";
-        assert_eq!(interpolate(text).unwrap(), "geo-db geo-|db|é|${a}$");
+            "${name.full} ${ name.prefix }|${name.suffix}|${match(1)}${match(7)}${match(-1)}${agent.segment}|$${a}$$b$";
+        assert_eq!(interpolate(text).unwrap(), "geo-db geo-|db|é|${a}$b$");
         for text in ["${", "${name.full", "${}", "${name}", "${match(x)}", "${1 + 1}"] {
             assert!(matches!(interpolate(text), Err(TemplateError::Format(_))), "{text}");
         }
@@ -135,13 +135,13 @@ mod tests {
 
     #[test]
     fn escaped_text_is_rendered_as_it_was() {
-        const PIECES: [&str; 8] = ["${", "}", "{", "name.full", "match(", "1)", "é", "$ "];
+        const PIECES: [&str; 8] = ["${", "}", "{", "name.full", "match(", "1)", "é", "$"];
         let mut rng = Xoshiro256PlusPlus::seed_from_u64(7);
         for _ in 0..2000 {
             let text: String =
                 (0..rng.next_u32() % 8).map(|_| PIECES[rng.next_u32() as usize % PIECES.len()]).collect();
             assert!(interpolate(&text).is_ok() || text.contains("${"), "{text}");
-            assert_eq!(interpolate(&text.replace("${", "$${")).unwrap(), text);
+            assert_eq!(interpolate(&text.replace('$', "$$")).unwrap(), text);
         }
     }
 }

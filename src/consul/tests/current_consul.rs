@@ -3,14 +3,15 @@
 use bytes::Bytes;
 use hasup_base::config::Secret;
 use hasup_checks::HealthProbe;
+use hasup_store::tables::{Command, NewMember};
 use hyper::Method;
 use serde_json::{Value, json};
 
-use super::{run_cases, send_request, start_consul, start_consul_with};
+use super::{run_cases, send_request, start_consul, start_consul_with, test_member};
 use crate::records::{CheckMethod, CheckRecord};
 use crate::request::Request;
 use crate::routes::{RouteMatch, find_route};
-use crate::{AclMode, AclSettings, ConsulSettings, Deployment};
+use crate::{AclMode, AclSettings, ConsulSettings, Deployment, DnsListener, serve_dns};
 
 #[tokio::test]
 async fn newer_service_and_check_fields_are_kept_and_can_be_filtered() {
@@ -46,6 +47,8 @@ async fn newer_endpoints_answer() {
         ("GET agent/members?filter=Name==n1", "", "200", "[{}]"),
         ("GET agent/members?filter=Name!=n1", "", "200", "[]"),
         ("PUT kv/a?ns=default&partition=", "1", "200", "true"),
+        ("PUT txn", r#"[{"KV":{"Verb":"get-or-empty","Key":"none"}}]"#, "200", r#"{"Results":[{"KV":{"Key":"none","Value":null,"ModifyIndex":0}}]}"#),
+        ("PUT txn", r#"[{"KV":{"Verb":"get-or-empty","Key":"a"}},{"KV":{"Verb":"delete","Key":"a"}},{"KV":{"Verb":"get-or-empty","Key":"a"}}]"#, "200", r#"{"Results":[{"KV":{"Value":"MQ=="}},{"KV":{"Value":null}}]}"#),
         ("PUT kv/a?ns=team", "2", "400", r#"Invalid query parameter: "ns" - Namespaces are a Consul Enterprise feature"#),
     ])
     .await;
@@ -58,6 +61,42 @@ async fn newer_endpoints_answer() {
         let operations = json!(vec![json!({ "KV": { "Verb": "set", "Key": "a" } }); count]);
         assert_eq!(send_request(&consul, "PUT txn", &operations.to_string()).await.0, status);
     }
+}
+
+#[tokio::test]
+async fn writes_that_an_older_member_would_misread_are_refused() {
+    let (consul, _folder) = start_consul().await;
+    let member = NewMember {
+        version: "0.12.0".to_owned(),
+        peer_addresses: vec!["127.0.0.2:8300".to_owned()],
+        ..test_member("n2")
+    };
+    consul.store().write(Command::AddMember { member, token: None }, None, crate::WRITE_TIMEOUT).await.unwrap();
+    for (request, body) in [
+        ("POST query", r#"{"Name":"q","Service":{"Service":"web"}}"#),
+        ("PUT txn", r#"[{"KV":{"Verb":"get-or-empty","Key":"a"}},{"KV":{"Verb":"delete","Key":"a"}}]"#),
+    ] {
+        let (status, text) = send_request(&consul, request, body).await;
+        assert!(status == "500" && text.contains("older than 0.13.0"), "{request}: {text}");
+    }
+}
+
+#[tokio::test]
+async fn agent_describes_its_dns_listener() {
+    let (consul, _folder) = start_consul().await;
+    let describe = async || {
+        let (_, text) = send_request(&consul, "GET agent/self", "").await;
+        serde_json::from_str::<Value>(&text).unwrap()["DebugConfig"].take()
+    };
+    assert_eq!(describe().await["DNSPort"], -1);
+    let listener = DnsListener::open("127.0.0.1:0").await.unwrap();
+    let config = tokio::select! {
+        biased;
+        () = serve_dns(listener, consul.clone(), Default::default()) => unreachable!("nothing stops it"),
+        config = describe() => config,
+    };
+    let addresses = ["tcp", "udp"].map(|scheme| format!("{scheme}://127.0.0.1:{}", config["DNSPort"]));
+    assert_eq!((&config["DNSAddrs"], &config["DNSDomain"]), (&json!(addresses), &json!("consul.")));
 }
 
 #[test]

@@ -175,6 +175,8 @@ pub enum TransactionStep {
     },
     /// Restores a record of a Consul snapshot with its original indexes, after [`Self::BeginRestore`]. Since 0.13.0.
     Install { record: RestoredRecord },
+    /// Reads a key, or an empty entry if it does not exist. Since 0.13.0.
+    GetOrEmpty { key: Bytes },
 }
 
 impl TransactionStep {
@@ -191,6 +193,7 @@ impl TransactionStep {
             | Self::ExpectIndex { key, .. }
             | Self::ExpectHolder { key, .. }
             | Self::ExpectAbsent { key }
+            | Self::GetOrEmpty { key }
             | Self::DeletePrefix { prefix: key }
             | Self::List { prefix: key } => key.len(),
             Self::Reopen { keys } => keys.iter().map(|(key, _)| key.len() + ITEM_OVERHEAD_BYTES).sum(),
@@ -378,6 +381,10 @@ impl TransactionDraft {
             TransactionStep::Get { key } => {
                 let found = self.read_key(key).ok_or(TransactionFailure::Absent)?;
                 self.found.push(found);
+            }
+            TransactionStep::GetOrEmpty { key } => {
+                let empty = || Found { key: key.clone(), entry: KvTableEntry::default(), holder: None, item: None };
+                self.found.push(self.read_key(key).unwrap_or_else(empty));
             }
             TransactionStep::List { prefix } => {
                 let keys: Vec<Bytes> = self.table.list(prefix).map(|(key, _)| key.clone()).collect();
