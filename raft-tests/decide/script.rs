@@ -369,6 +369,7 @@ impl Script {
         let (assignment, index) = self.assignment.clone();
         let cluster = ClusterView {
             has_database: view.has_database(),
+            allows_even_voters: false,
             now,
             me: NodeId(leader),
             timing: timing.clone(),

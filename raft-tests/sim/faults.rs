@@ -160,6 +160,8 @@ pub struct Schedule {
     pub members: usize,
     /// Whether the cluster runs PostgreSQL. Without it, the nodes run only services (L31).
     pub has_database: bool,
+    /// Whether all members vote even if their number is even (L32).
+    pub allows_even_voters: bool,
     /// The priorities of the first initial members. All others have 100.
     pub priorities: Vec<u32>,
     /// The initial cluster options.

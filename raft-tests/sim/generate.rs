@@ -34,6 +34,7 @@ pub fn random_schedule(seed: u64) -> Schedule {
         members,
         options: ClusterOptions { durability, ..ClusterOptions::default() },
         has_database: true,
+        allows_even_voters: false,
         priorities: Vec::new(),
         nofailover: None,
         faults: Vec::new(),

@@ -13,7 +13,7 @@
 //! | `world` | the whole simulated cluster, and virtual time |
 //! | `invariants`, `handlers` | the invariant checks, and the event handlers |
 //! | `parallel`, `hosts`, `generate`, `run`, `schedule_file`, `translate`, `shrink` | generating, running, reading, printing and shrinking schedules |
-//! | `real_raft`, `schedules`, `mild_faults`, `non_members`, `no_database`, `regressions`, `mutations` | tests, including those of the real Raft implementation |
+//! | `real_raft`, `schedules`, `mild_faults`, `non_members`, `no_database`, `formation`, `regressions`, `mutations` | tests, including those of the real Raft implementation |
 
 #![cfg(test)]
 
@@ -22,6 +22,7 @@ mod clock;
 mod disk;
 mod event;
 mod faults;
+mod formation;
 mod generate;
 mod handlers;
 mod hosts;
@@ -58,7 +59,7 @@ use crate::run::BatchReport;
 use crate::shrink::{SHRINK_RUN_BUDGET, shrink};
 
 /// The simulator's modules in dependency order: each may import only those before it.
-const ORDER: [&str; 29] = [
+const ORDER: [&str; 30] = [
     "rng",
     "clock",
     "disk",
@@ -86,6 +87,7 @@ const ORDER: [&str; 29] = [
     "mild_faults",
     "non_members",
     "no_database",
+    "formation",
     "regressions",
     "mutations",
 ];

@@ -58,6 +58,7 @@ fn day_of_mild_faults_causes_no_failover() {
             members: 3,
             options: ClusterOptions::default(),
             has_database: true,
+            allows_even_voters: false,
             priorities: Vec::new(),
             nofailover: None,
             faults: faults_for_a_day(trouble(day)),

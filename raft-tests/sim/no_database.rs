@@ -103,6 +103,16 @@ fn random_faults_break_no_guarantee() {
 }
 
 #[test]
+fn even_numbers_of_voters_break_no_guarantee() {
+    let generate = |seed| {
+        let mut schedule = Schedule { allows_even_voters: true, ..random_schedule(seed) };
+        schedule.options.minority.policy = MinorityPolicy::default();
+        schedule
+    };
+    assert_random_schedules_hold(generate, "HASUP_SIM_SEEDS", 1_500);
+}
+
+#[test]
 fn recoveries_on_outsiders_leave_one_active_node() {
     assert_random_schedules_hold(outsider_schedule, "HASUP_SIM_OUTSIDER_SEEDS", 100);
 }
@@ -134,6 +144,7 @@ fn fixed_schedule(kinds: [MemberKind; 3], faults: Vec<(Time, Fault)>) -> Schedul
         kinds: kinds.to_vec(),
         members: 3,
         has_database: false,
+        allows_even_voters: false,
         priorities: Vec::new(),
         options: ClusterOptions::default(),
         nofailover: None,

@@ -37,6 +37,7 @@ pub fn random_schedule(seed: u64) -> Schedule {
         members,
         options,
         has_database: true,
+        allows_even_voters: false,
         priorities: Vec::new(),
         nofailover: None,
         faults,

@@ -17,6 +17,7 @@ fn three_node_schedule(faults: Vec<(Time, Fault)>) -> Schedule {
         members: 3,
         options: ClusterOptions::default(),
         has_database: true,
+        allows_even_voters: false,
         priorities: Vec::new(),
         nofailover: None,
         faults,

@@ -164,6 +164,7 @@ impl<'a> ScheduleFileRun<'a> {
             members,
             options: ClusterOptions::default(),
             has_database: true,
+            allows_even_voters: false,
             priorities: Vec::new(),
             nofailover: None,
             faults: Vec::new(),

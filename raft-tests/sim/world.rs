@@ -75,6 +75,8 @@ pub struct World {
     pub rules: Mutations,
     /// Whether the cluster runs PostgreSQL. Without it, the nodes run only services (L31).
     pub has_database: bool,
+    /// Whether all members vote even if their number is even (L32).
+    pub allows_even_voters: bool,
     /// Without a database: every role that a `hasup root` has taken, oldest first.
     pub role_starts: Vec<RoleStart>,
     pub nodes: Vec<SimNode>,
@@ -181,6 +183,7 @@ impl World {
             timing,
             rules,
             has_database: schedule.has_database,
+            allows_even_voters: schedule.allows_even_voters,
             role_starts: Vec::new(),
             nodes,
             network: SimNetwork::new(count),

@@ -65,7 +65,7 @@ pub struct HttpResponse {
     pub status: u16,
     /// The status line and the headers.
     head: String,
-    /// The body as it was received. Chunked encoding is not removed.
+    /// The body, without chunked encoding.
     pub body: Vec<u8>,
 }
 
@@ -74,7 +74,17 @@ impl HttpResponse {
         let end = bytes.windows(4).position(|window| window == b"\r\n\r\n")?;
         let head = String::from_utf8_lossy(&bytes[..end]).into_owned();
         let status = head.strip_prefix("HTTP/1.1 ")?.split(' ').next()?.parse().ok()?;
-        Some(Self { status, head, body: bytes[end + 4..].to_vec() })
+        let response = Self { status, head, body: bytes[end + 4..].to_vec() };
+        if response.header("Transfer-Encoding") != Some("chunked") {
+            return Some(response);
+        }
+        let (mut rest, mut body) = (&response.body[..], Vec::new());
+        while let Some(line) = rest.windows(2).position(|window| window == b"\r\n") {
+            let length = usize::from_str_radix(str::from_utf8(&rest[..line]).ok()?, 16).ok()?;
+            body.extend_from_slice(rest.get(line + 2..line + 2 + length)?);
+            rest = rest.get(line + length + 4..)?;
+        }
+        Some(Self { body, ..response })
     }
 
     /// Returns the value of the first header called `name`, in any case.

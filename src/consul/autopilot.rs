@@ -1,5 +1,5 @@
-//! Consul's Autopilot configuration, which is stored and returned for tools that set it. It never removes a member or
-//! makes it a voter.
+//! Consul's Autopilot configuration. The [servers](crate::servers) of `hasup agent` clean up dead servers by it. Elsewhere
+//! it is only stored and returned.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use hasup_store::tables::TransactionStep;
 use hasup_store::tables::acl::AclTable;
 use hyper::Method;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 
 use crate::Consul;
 use crate::acl;
@@ -26,11 +26,11 @@ pub(crate) const AUTOPILOT_RECORD: &str = "autopilot";
 /// Consul's Autopilot configuration as stored in the replicated tables.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct AutopilotConfig {
-    cleans_up: bool,
+    pub(crate) cleans_up: bool,
     last_contact: Duration,
     /// Number of Raft log entries that a server may lag and still count as healthy.
     pub(crate) max_trailing_logs: u64,
-    min_quorum: u64,
+    pub(crate) min_quorum: u64,
     stabilization: Duration,
     zone_tag: String,
     disables_migration: bool,
@@ -96,9 +96,19 @@ pub(crate) async fn configuration(consul: &Consul, request: Request) -> Result<H
     require_operator_access(consul, &request, AccessLevel::Read).await?;
     let read = read::read_catalog(consul, &request, |state| modify_index(&state.catalog.access)).await?;
     let access = &read.state.catalog.access;
-    let mut shown = AutopilotConfig::load(access).to_json(|span| duration::format_duration(span).into());
+    let kept = AutopilotConfig::load(access);
+    let mut shown = kept.to_json(|span| duration::format_duration(span).into());
     (shown["CreateIndex"], shown["ModifyIndex"]) = (1.into(), modify_index(access).into());
     Ok(HttpReply::json(&shown))
+}
+
+/// Returns the step that stores the defaults, overridden by `settings` under their names in the API.
+pub(crate) fn initial_configuration_step(settings: &Map<String, Value>) -> Result<TransactionStep, String> {
+    let mut wanted = AutopilotConfig::default().to_json(|span| duration::format_duration(span).into());
+    settings.iter().for_each(|(name, value)| wanted[name] = value.clone());
+    let wanted = JsonFields::from_value(&wanted).and_then(AutopilotConfig::read);
+    let body = encode_record(&wanted.map_err(|error| format!("`autopilot` is not valid: {error}"))?);
+    Ok(TransactionStep::PutAccess { kind: AUTOPILOT_RECORD.into(), id: AUTOPILOT_RECORD.into(), body })
 }
 
 async fn update_configuration(consul: &Consul, request: &Request) -> Result<HttpReply, HttpError> {

@@ -31,7 +31,7 @@ pub(crate) fn sort_by_near_param<T>(
 ) {
     let near = request.get("near");
     // The order stays unchanged if `near` names an external node.
-    if matches!(near, "_agent" | "_ip") || state.member_named(near).is_some() {
+    if matches!(near, "_agent" | "_ip") || crate::servers::find_member(state, near).is_some() {
         sort_by_distance(state, request.agent_node(consul), near, found, node);
     }
 }
@@ -46,7 +46,7 @@ pub(crate) fn sort_by_distance<T>(
     node: impl Fn(&T) -> &str,
 ) {
     let near = if matches!(near, "_agent" | "_ip") { agent } else { near };
-    let is_member = |name: &str| state.member_named(name).is_some();
+    let is_member = |name: &str| crate::servers::find_member(state, name).is_some();
     found.sort_by_key(|item| (node(item) != near, is_member(near) && !is_member(node(item))));
 }
 

@@ -322,6 +322,9 @@ async fn look_up_in_tables(consul: &Consul, query: &Query, inputs: &LookupInputs
         };
         let mut search = DnsLookup::new(view, inputs.seed);
         let answer = search.answer(query)?;
+        if !crate::servers::is_serving(consul, &state) {
+            return Some((DnsAnswer { code: ResponseCode::ServFail, ..DnsAnswer::default() }, BTreeSet::new()));
+        }
         let (follows_role, unknown) = (search.follows_role, search.unresolved_names);
         if follows_role && !is_present {
             // Require a quorum read, as a partitioned node would keep returning the former active node.

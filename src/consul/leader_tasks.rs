@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use hasup_base::codec::{decode, encode};
 use hasup_base::types::NodeId;
+use hasup_ha::record::Member;
 use hasup_store::TransactionResult;
 use hasup_store::tables::catalog::{CatalogName, Health};
 use hasup_store::tables::{Bytes, Command, ReplicatedState, SessionId, TransactionStep, WatchTarget, releases};
@@ -17,13 +18,13 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use crate::acl::acl_maintenance_steps;
-use crate::agent::{CONSUL_VERSION, member_host_port};
+use crate::agent::{CONSUL_VERSION, is_member_reachable, member_host_port};
 use crate::agents::liveness;
 use crate::records::{CheckRecord, NodeRecord, ServiceRecord, encode_record};
 use crate::reply::HttpError;
 use crate::session::NODE_CHECK;
 use crate::view::CONSUL_SERVICE;
-use crate::{Consul, Deployment};
+use crate::{Consul, Deployment, servers};
 
 /// A session expires after this multiple of its TTL, as in Consul. Some clients rely on that and request half the TTL
 /// that they want.
@@ -32,6 +33,8 @@ const SESSION_TTL_MULTIPLIER: u32 = 2;
 const EXPIRY_LEAD_TIME: Duration = Duration::from_millis(30);
 /// Time after which an unreachable member's node check becomes critical. A restart of hasup takes less.
 const MEMBER_FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time for which a new leader keeps the nodes of imported servers that have not joined.
+const IMPORT_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Interval at which the Raft leader synchronizes the Consul catalog with the cluster's members and their health.
 const MEMBER_SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of sessions expired in one Raft log entry. Any remainder follows immediately.
@@ -180,8 +183,7 @@ async fn run_as_leader(consul: &Consul) {
                     consul.store().write(Command::Unstage { id, parts: 0 }, None, LEADER_REQUEST_TIMEOUT).await;
             }
             let (mut steps, next) = consul.inner.clerk.0.lock().expiry_steps(&state, now);
-            // A new leader may not have received heartbeats from the other members yet.
-            steps.extend(member_sync_steps(consul, &state, began.elapsed() > MEMBER_FAILURE_TIMEOUT));
+            steps.extend(member_sync_steps(consul, &state, began.elapsed()));
             steps.extend(acl_maintenance_steps(&state));
             if !steps.is_empty() {
                 let done = consul.store().transact_as_leader(steps, LEADER_REQUEST_TIMEOUT).await;
@@ -198,59 +200,80 @@ async fn run_as_leader(consul: &Consul) {
     }
 }
 
-/// Returns the steps that synchronize the catalog with the cluster's members and their reachability.
-fn member_sync_steps(consul: &Consul, state: &ReplicatedState, may_be_lost: bool) -> Vec<TransactionStep> {
+/// Returns the steps that synchronize the catalog with the cluster's members and their reachability. This node has been
+/// the leader for `tenure`.
+fn member_sync_steps(consul: &Consul, state: &ReplicatedState, tenure: Duration) -> Vec<TransactionStep> {
     let silences = (consul.inner.silences)();
-    let told = || {
-        consul.settings().meta.clone().into_iter().filter(|_| consul.settings().deployment == Deployment::Standalone)
-    };
+    let is_server = consul.settings().deployment == Deployment::Server;
     let mut steps = Vec::new();
-    for member in state.members.values() {
-        let name = CatalogName::from(member.name.as_str());
-        let (address, port) = member_host_port(member);
-        let node = NodeRecord {
-            locality: None,
-            id: consul.node_uuid(state, &name),
-            tagged_addresses: default_tagged_addresses(&address),
-            address,
-            meta: std::iter::once(("consul-network-segment".to_owned(), String::new())).chain(told()).collect(),
-        };
-        let id = CatalogName::from(NODE_CHECK);
-        let known = state.catalog.checks.get(&(name.clone(), id.clone()));
-        let was_lost = known.is_some_and(|known| known.health == Health::Critical);
+    // A new server first announces its name in the catalog.
+    let is_named = |member: &Member| !is_server || servers::server_record(state, member.id).is_some();
+    for member in state.members.values().filter(|member| is_named(member)) {
+        let was_lost = !is_member_reachable(state, member);
         let is_silent = silences.get(&member.id).is_some_and(|silence| *silence > MEMBER_FAILURE_TIMEOUT);
-        let (health, output) = if is_silent && (may_be_lost || was_lost) {
-            (Health::Critical, "Agent not live or unreachable")
-        } else {
-            (Health::Passing, "Agent alive and reachable")
-        };
-        let check =
-            CheckRecord { name: "Serf Health Status".to_owned(), output: output.to_owned(), ..CheckRecord::default() };
-        let server = ServiceRecord { port: i64::from(port), meta: server_meta(), ..ServiceRecord::default() };
-        let (node, check, server) = (encode_record(&node), encode_record(&check), encode_record(&server));
-        let catalog = &state.catalog;
-        if catalog.nodes.get(&name).is_none_or(|known| known.body != node) {
-            steps.push(TransactionStep::PutNode { name: name.clone(), body: node });
-        }
-        let servers = CatalogName::from(CONSUL_SERVICE);
-        if catalog.services.get(&(name.clone(), servers.clone())).is_none_or(|known| known.record.body != server) {
-            let (node, id) = (name.clone(), servers.clone());
-            steps.push(TransactionStep::PutService { node, id, name: servers, body: server });
-        }
-        if known.is_none_or(|known| known.health != health || known.record.body != check) {
-            steps.push(TransactionStep::PutCheck { node: name, id, service: None, health, body: check });
-        }
+        // A new leader may not have received heartbeats from the other members yet.
+        steps.extend(member_steps(consul, state, member, is_silent && (was_lost || tenure > MEMBER_FAILURE_TIMEOUT)));
     }
-    let is_member = |name: &CatalogName| state.members.values().any(|member| member.name.as_str() == &**name);
-    let servers = CatalogName::from(CONSUL_SERVICE);
-    let gone = state.catalog.instances(CONSUL_SERVICE).filter(|(node, id, _)| **id == servers && !is_member(node));
+    let (former, deletions): (Vec<_>, Vec<_>) = servers::former_servers(state).unzip();
+    steps.extend(deletions);
+    // An imported server may still be on its way to the cluster.
+    let has_left = |name: &str| !is_server || tenure > IMPORT_GRACE_PERIOD || former.iter().any(|it| it.name == name);
+    let is_member = |name: &str| state.members.values().any(|member| servers::catalog_name(state, member) == name);
+    let instances = state.catalog.instances(CONSUL_SERVICE).filter(|(_, id, _)| ***id == *CONSUL_SERVICE);
     // A standalone agent may have been renamed, as containers are on each start.
     let renamed = state.members.values().next().filter(|_| consul.settings().deployment == Deployment::Standalone);
-    for (node, ..) in gone {
+    for (node, ..) in instances.filter(|(node, ..)| !is_member(node) && has_left(node)) {
         if let Some(member) = renamed {
             steps.extend(move_registrations_steps(state, node, &CatalogName::from(member.name.as_str())));
         }
         steps.push(TransactionStep::RemoveNode { name: node.clone() });
+    }
+    steps
+}
+
+/// Returns the steps that bring a member's node, its `consul` service and its `serfHealth` check up to date.
+pub(crate) fn member_steps(
+    consul: &Consul,
+    state: &ReplicatedState,
+    member: &Member,
+    is_lost: bool,
+) -> Vec<TransactionStep> {
+    let name = CatalogName::from(servers::catalog_name(state, member));
+    let mut meta = BTreeMap::from([("consul-network-segment".to_owned(), String::new())]);
+    match servers::server_record(state, member.id) {
+        Some(record) => meta.extend(record.meta),
+        None if consul.settings().deployment == Deployment::Standalone => meta.extend(consul.settings().meta.clone()),
+        None => {}
+    }
+    let (address, port) = member_host_port(member);
+    let node = NodeRecord {
+        id: consul.node_uuid(state, &name),
+        tagged_addresses: default_tagged_addresses(&address),
+        address,
+        meta,
+        ..NodeRecord::default()
+    };
+    let (health, output) = match is_lost {
+        true => (Health::Critical, "Agent not live or unreachable"),
+        false => (Health::Passing, "Agent alive and reachable"),
+    };
+    let check =
+        CheckRecord { name: "Serf Health Status".to_owned(), output: output.to_owned(), ..CheckRecord::default() };
+    let server = ServiceRecord { port: i64::from(port), meta: server_meta(), ..ServiceRecord::default() };
+    let (node, check, server) = (encode_record(&node), encode_record(&check), encode_record(&server));
+    let (catalog, mut steps) = (&state.catalog, Vec::new());
+    if catalog.nodes.get(&name).is_none_or(|known| known.body != node) {
+        steps.push(TransactionStep::PutNode { name: name.clone(), body: node });
+    }
+    let service = CatalogName::from(CONSUL_SERVICE);
+    if catalog.services.get(&(name.clone(), service.clone())).is_none_or(|known| known.record.body != server) {
+        let (node, id) = (name.clone(), service.clone());
+        steps.push(TransactionStep::PutService { node, id, name: service, body: server });
+    }
+    let id = CatalogName::from(NODE_CHECK);
+    let known = catalog.checks.get(&(name.clone(), id.clone()));
+    if known.is_none_or(|known| known.health != health || known.record.body != check) {
+        steps.push(TransactionStep::PutCheck { node: name, id, service: None, health, body: check });
     }
     steps
 }

@@ -17,8 +17,8 @@
 //! Deliberately absent: the service mesh and multiple datacenters. Reads of them return what a Consul that does not use
 //! them would.
 //!
-//! Requests change only Consul's tables, never the cluster's members, voters or roles, because any local user can reach
-//! the port.
+//! On a node, requests change only Consul's tables, never the cluster's members, voters or roles, because any local
+//! user can reach the port. The [`servers`] of `hasup agent` follow Consul's rules instead.
 //!
 //! Other machines can reach a node only over HTTPS, and only while requests without a token are denied. The code that
 //! opens the ports enforces this. `hasup agent` is not a node: like Consul, it listens wherever it is configured to.
@@ -62,6 +62,7 @@ mod request;
 mod response_types;
 mod routes;
 mod server;
+pub mod servers;
 mod session;
 pub mod snapshot;
 mod stubs;
@@ -225,6 +226,9 @@ struct ConsulInner {
     upkeep: CheckRunnerState,
     has_left: watch::Sender<bool>,
     definitions: DefinitionState,
+
+    /// Set only on a server of `hasup agent`.
+    membership: std::sync::OnceLock<Arc<dyn servers::ServerMembership>>,
     /// The command lines of the script checks in the agent's files. They are kept here because any client can write the
     /// tables.
     programs: Mutex<BTreeSet<Vec<String>>>,
@@ -277,6 +281,7 @@ impl Consul {
                 upkeep,
                 has_left,
                 definitions,
+                membership: std::sync::OnceLock::new(),
                 programs,
                 turns,
                 budget: HttpBudget::default(),
@@ -291,6 +296,7 @@ impl Consul {
     /// Runs the background tasks while polled: health checks, hasup's own catalog entries and, on the Raft leader,
     /// session expiry.
     pub async fn run_background_tasks(self) {
+        servers::wait_until_open(&self).await;
         tokio::join!(
             leader_tasks::run(&self),
             agents::liveness::run(&self),
@@ -393,6 +399,10 @@ impl Consul {
 
     /// Sets the managed services and checks that the catalog shows for this node.
     pub fn set_managed_entries(&self, managed: ManagedCatalogEntries) {
+        // An agent's catalog has only what Consul's would.
+        if self.settings().deployment.is_agent() {
+            return;
+        }
         self.inner.managed.send_if_modified(|known| {
             let is_new = known.as_ref() != Some(&managed);
             if is_new {
@@ -418,7 +428,8 @@ impl Consul {
     /// Returns a member's UUID in the catalog, which is the same on every node.
     fn node_uuid(&self, state: &ReplicatedState, name: &str) -> String {
         let given = self.settings().id.as_ref().filter(|_| name == self.settings().node);
-        given.cloned().unwrap_or_else(|| leader_tasks::derive_node_uuid(state, name))
+        let announced = || Some(servers::server_record(state, servers::find_member(state, name)?.id)?.uuid);
+        given.cloned().or_else(announced).unwrap_or_else(|| leader_tasks::derive_node_uuid(state, name))
     }
 
     /// Returns the state of a client agent, or `None` on a server.

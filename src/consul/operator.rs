@@ -1,24 +1,24 @@
-//! Handlers of `/v1/status` and `/v1/operator`: the Raft leader, peers and server health. Nothing here changes the
-//! membership.
+//! Handlers of `/v1/status` and `/v1/operator`: the Raft leader, peers and server health.
 
 use std::time::Duration;
 
 use hasup_base::types::NodeId;
 use hasup_ha::record::Member;
 use hasup_store::raft::RaftStatus;
+use hasup_store::tables::ReplicatedState;
 use hyper::StatusCode;
 use serde_json::{Value, json};
 use tokio::time::timeout;
 
 use crate::acl;
 use crate::acl::{AccessLevel, AclResource};
-use crate::agent::{CONSUL_VERSION, is_member_reachable, member_host_port, refuse_membership_change};
+use crate::agent::{CONSUL_VERSION, is_member_reachable, member_host_port, refuse_membership_change, remove_member};
 use crate::autopilot::AutopilotConfig;
-use crate::go::duration;
+use crate::go::{duration, quoted};
 use crate::read;
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
-use crate::{Consul, host_info, leader_tasks};
+use crate::{Consul, host_info, leader_tasks, servers};
 
 /// Timeout for this node to learn of the new leader after a transfer.
 const LEADER_UPDATE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -28,13 +28,20 @@ fn member_address(member: &Member) -> String {
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }
 }
 
+fn member_uuid(consul: &Consul, state: &ReplicatedState, member: &Member) -> String {
+    consul.node_uuid(state, &servers::catalog_name(state, member))
+}
+
 fn is_voter(known: &RaftStatus, id: NodeId) -> bool {
-    known.voters.iter().any(|voters| voters.contains(&id))
+    // Operators wait for this before they stop the next server, so a change of the voters must be complete.
+    !known.voters.is_empty() && known.voters.iter().all(|voters| voters.contains(&id))
 }
 
 /// Returns the address of the Raft leader, or an empty string if there is none.
 pub(crate) fn leader_address(consul: &Consul) -> String {
     let (state, leader) = (consul.store().state(), consul.store().leadership().borrow().leader);
+    // Clients take a leader as the sign that they can write.
+    let leader = leader.filter(|_| servers::is_serving(consul, &state));
     leader.and_then(|id| state.members.get(&id)).map(|member| member_address(member)).unwrap_or_default()
 }
 
@@ -67,7 +74,7 @@ pub(crate) async fn handle_get_raft_configuration(consul: &Consul, request: Requ
     let (state, known) = (consul.store().state(), consul.store().leadership().borrow().clone());
     let servers = state.members.values().map(|member| {
         json!({
-            "ID": consul.node_uuid(&state, member.name.as_str()), "Node": member.name.as_str(), "Address": member_address(member),
+            "ID": member_uuid(consul, &state, member), "Node": servers::catalog_name(&state, member), "Address": member_address(member),
             "Leader": known.leader == Some(member.id), "ProtocolVersion": "3", "Voter": is_voter(&known, member.id),
         })
     });
@@ -75,7 +82,7 @@ pub(crate) async fn handle_get_raft_configuration(consul: &Consul, request: Requ
     Ok(HttpReply::json(&json!({ "Servers": servers.collect::<Vec<_>>(), "Index": 0 })))
 }
 
-pub(crate) async fn refuse_raft_peer_removal(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
+pub(crate) async fn remove_raft_peer(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     match (request.has("id"), request.has("address")) {
         (false, false) => {
             let text = "Must specify either ?id with the server's ID or ?address with IP:port of peer to remove";
@@ -85,7 +92,16 @@ pub(crate) async fn refuse_raft_peer_removal(consul: &Consul, request: Request) 
         _ => {}
     }
     require_operator_access(consul, &request, AccessLevel::Write).await?;
-    refuse_membership_change("To remove a node, run `hasup nodes remove`")
+    let (state, kind) = (consul.store().state(), if request.has("id") { "id" } else { "address" });
+    let wanted = request.get(kind);
+    let is_wanted = |member: &Member| member_address(member) == wanted || member_uuid(consul, &state, member) == wanted;
+    match state.members.values().find(|member| is_wanted(member)) {
+        Some(member) => remove_member(consul, member.id).await,
+        None if consul.inner.membership.get().is_none() => {
+            refuse_membership_change("To remove a node, run `hasup nodes remove`")
+        }
+        None => Err(HttpError::internal(format!("{kind} {} was not found in the Raft configuration", quoted(wanted)))),
+    }
 }
 
 /// Transfers Raft leadership to the named server, or else to the standby with the most Raft log. This requires an
@@ -102,7 +118,7 @@ pub(crate) async fn handle_transfer_raft_leadership(consul: &Consul, request: Re
     let wanted = request.get("id");
     let is_wanted = |member: &Member| match wanted {
         "" => known.leader != Some(member.id),
-        wanted => consul.node_uuid(&state, member.name.as_str()) == wanted,
+        wanted => member_uuid(consul, &state, member) == wanted,
     };
     let members = state.members.values().filter(|member| is_voter(&known, member.id) && is_wanted(member));
     // Avoid the active node, which would pass leadership on immediately.
@@ -139,7 +155,7 @@ pub(crate) fn servers_health(consul: &Consul) -> ServersHealth {
     let mut healthy_voters = 0;
     let mut servers: Vec<Value> = Vec::new();
     for member in state.members.values() {
-        let is_alive = is_member_reachable(&state, member.name.as_str());
+        let is_alive = is_member_reachable(&state, member);
         let last_index = if member.id == consul.store().me() {
             known.last_log
         } else {
@@ -150,7 +166,7 @@ pub(crate) fn servers_health(consul: &Consul) -> ServersHealth {
         healthy_voters += usize::from(is_healthy && is_voter(&known, member.id));
         let silence = silences.get(&member.id).copied().unwrap_or(Duration::ZERO);
         servers.push(json!({
-            "ID": consul.node_uuid(&state, member.name.as_str()), "Name": member.name.as_str(), "Address": member_address(member),
+            "ID": member_uuid(consul, &state, member), "Name": servers::catalog_name(&state, member), "Address": member_address(member),
             "SerfStatus": if is_alive { "alive" } else { "failed" }, "Version": CONSUL_VERSION,
             "Leader": known.leader == Some(member.id), "LastContact": duration::format_duration(silence), "LastTerm": known.term,
             "LastIndex": last_index, "Healthy": is_healthy, "Voter": is_voter(&known, member.id),

@@ -50,7 +50,7 @@ macro_rules! routes {
         &[$(Route {
             path: $path,
             methods: $methods,
-            handler: |consul, request| dispatch(RouteKind::$kind, consul, request, |consul, request| $handler(consul, request).boxed()).boxed(),
+            handler: |consul, request| dispatch($path, RouteKind::$kind, consul, request, |consul, request| $handler(consul, request).boxed()).boxed(),
         },)*]
     };
 }
@@ -109,7 +109,7 @@ pub(crate) const ROUTES: &[Route] = routes! {
     "status/leader" GET Plain operator::leader,
     "status/peers" GET Plain operator::peers,
     "operator/raft/configuration" GET Plain operator::handle_get_raft_configuration,
-    "operator/raft/peer" DELETE Plain operator::refuse_raft_peer_removal,
+    "operator/raft/peer" DELETE Plain operator::remove_raft_peer,
     "operator/raft/transfer-leader" PUT_POST Plain operator::handle_transfer_raft_leadership,
     "operator/autopilot/configuration" READ_PUT Plain autopilot::configuration,
     "operator/autopilot/health" GET Plain operator::handle_get_autopilot_health,
@@ -181,12 +181,14 @@ pub(crate) const ROUTES: &[Route] = routes! {
 };
 
 async fn dispatch(
+    path: &str,
     kind: RouteKind,
     consul: &Consul,
     request: Request,
     handler: Handler,
 ) -> Result<HttpReply, HttpError> {
     request.reject_enterprise_parameters()?;
+    crate::servers::require_serving(consul, path)?;
     if kind != RouteKind::Plain {
         request.validate_read_parameters()?;
     }

@@ -109,8 +109,8 @@ pub(crate) async fn coordinates(consul: &Consul, request: Request) -> Result<Htt
     let read = read::read_catalog(consul, &request, |state| state.catalog.indexes.nodes).await?;
     let wanted = request.name();
     // Only cluster members have a coordinate.
-    let members = read.state.members.values().map(|member| member.name.as_str());
-    let is_wanted = |name: &&str| wanted.is_empty() || name.eq_ignore_ascii_case(&wanted);
+    let members = read.state.members.values().map(|member| crate::servers::catalog_name(&read.state, member));
+    let is_wanted = |name: &String| wanted.is_empty() || name.eq_ignore_ascii_case(&wanted);
     let members = members.filter(|name| is_wanted(name) && read.rights.may_read_node(name));
     let shown: Vec<Value> =
         members.map(|name| json!({ "Node": name, "Segment": "", "Coord": placeholder_network_coordinate() })).collect();
@@ -122,7 +122,7 @@ pub(crate) async fn coordinates(consul: &Consul, request: Request) -> Result<Htt
 pub(crate) async fn datacenter_coordinates(consul: &Consul, _: Request) -> Result<HttpReply, HttpError> {
     let state = consul.store().state();
     let nodes = state.members.values().map(|member| {
-        json!({ "Node": format!("{}.{}", member.name, consul.settings().datacenter), "Segment": "", "Coord": placeholder_network_coordinate() })
+        json!({ "Node": format!("{}.{}", crate::servers::catalog_name(&state, member), consul.settings().datacenter), "Segment": "", "Coord": placeholder_network_coordinate() })
     });
     let shown = json!({ "Datacenter": consul.settings().datacenter, "AreaID": "wan", "Coordinates": nodes.collect::<Vec<_>>() });
     Ok(HttpReply::json(&[shown]))

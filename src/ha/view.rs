@@ -419,6 +419,8 @@ pub struct ClusterView {
     pub not_streaming_since: BTreeMap<NodeId, BootTime>,
     /// Whether the cluster runs PostgreSQL. Without it, there are no WAL positions or synchronous standbys (L31).
     pub has_database: bool,
+    /// Whether an even number of members all vote, as Consul's servers do (L32).
+    pub allows_even_voters: bool,
 }
 
 /// The Raft leader's view of one member, as input for assignment decisions.

@@ -22,6 +22,7 @@ pub use commands::startup::{Daemon, prepare_daemon, run_daemon};
 use hasup_base::sys::journal::{self, JournalPriority};
 use hasup_base::types::escape;
 use hasup_chaos::remote::operator;
+pub use host::agent_dir::redirect_to_agent;
 pub use host::local::{LocalSettings, drop_privileges};
 pub use host::privileges::init_unprivileged_user;
 

@@ -18,6 +18,7 @@ mod signals;
 
 use std::ffi::OsString;
 use std::future::Future;
+use std::net::SocketAddr;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use hasup_base::sys::fs::write_durably;
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::sys::{current_exe, unprivileged};
 use hasup_base::types::{ClusterEpoch, DaemonIncarnation, hex};
+use hasup_consul::ConsulSettings;
 use hasup_files::MirrorProcessOptions;
 use hasup_ha::record::MemberKind;
 use hasup_net::heartbeat::{HeartbeatConfig, HeartbeatPrivateKey};
@@ -160,6 +162,30 @@ async fn run_node(
     tasks: &Tasks,
     signals: &mut Signals,
 ) -> anyhow::Result<NodeRunOutcome> {
+    let running = start_node(config, begin, declared_dir, None, tasks).await?;
+    notify_supervisor(&[sd_notify::NotifyState::Ready]);
+    if let Some(limit) = sd_notify::watchdog_enabled() {
+        tasks.spawn("watchdog", feed_watchdog(running.node.subscribe_to_control_loop_rounds(), limit));
+    }
+    let ended = tokio::select! {
+        ended = wait_for_signal(&running.node, signals) => ended,
+        ended = running.wait_for_shutdown_cause(config, tasks) => ended,
+    };
+    if !matches!(ended, ShutdownReason::RestartInProcess) {
+        // Not for an in-process restart: systemd kills a service that reports stopping and keeps running.
+        notify_supervisor(&[sd_notify::NotifyState::Stopping]);
+    }
+    running.shut_down(config, ended).await
+}
+
+/// Starts a node. `agent` has the settings of Consul's API if it is a server of `hasup agent`.
+async fn start_node(
+    config: &NodeConfig,
+    begin: InitRequest,
+    declared_dir: Option<PathBuf>,
+    agent: Option<ConsulSettings>,
+    tasks: &Tasks,
+) -> anyhow::Result<RunningNode> {
     let begin = recovery::rejoin::prepare_pending_rejoin(config)?.unwrap_or(begin);
     let identity =
         recovery::apply_pending_recovery(&config.data_dir, SavedNodeIdentity::load(&config.data_dir)?).await?;
@@ -173,9 +199,10 @@ async fn run_node(
         layout.prepare().context("prepare PostgreSQL's directories")?;
     }
     // Check all ports before creating anything, so that a start that cannot succeed leaves nothing behind.
-    let api_listeners = ports::listen(&config.api, ports::PortPurpose::Api).await?;
+    let is_agent = agent.is_some();
+    let api_listeners = if is_agent { Vec::new() } else { ports::listen(&config.api, ports::PortPurpose::Api).await? };
     let balancer_listeners = ports::listen_for_balancers(&config.balancer_listen).await?;
-    ports::require_free_heartbeat_port(&config.peer).await?;
+    ports::require_free_heartbeat_port(if is_agent { &config.api } else { &config.peer }).await?;
     if identity.is_none() {
         drop(ports::listen(&config.peer, ports::PortPurpose::Peer).await?);
         if config.runs_postgres() {
@@ -213,6 +240,7 @@ async fn run_node(
     let peer_listeners = ports::listen(&config.peer, ports::PortPurpose::Peer).await?;
     let bound = ports::local_addresses(&peer_listeners)?;
 
+    let heartbeat_port = if is_agent { config.api.port } else { config.peer.port };
     let pulse = HeartbeatConfig {
         me: identity.node_id,
         cluster_id: identity.cluster_id.clone(),
@@ -221,7 +249,7 @@ async fn run_node(
         incarnation: DaemonIncarnation(u64::from_le_bytes(random_bytes()?)),
         secret: HeartbeatPrivateKey::from(trust.keys.heartbeat_private_key()),
         timing: default_protocol_timing(),
-        listen: bound.clone(),
+        listen: bound.iter().map(|address| with_port(*address, heartbeat_port)).collect(),
     };
     // Start heartbeats before opening the store, so that the previous daemon's active role is kept however long that
     // takes.
@@ -268,6 +296,7 @@ async fn run_node(
         data_dir: config.data_dir.clone(),
         copy_rate_kib: config.postgres.copy_rate_kib,
         consul: config.consul.clone(),
+        agent,
         local: config.local.clone(),
         relay: relay_program(config)?,
         services_dir: config.services_dir.clone(),
@@ -318,52 +347,75 @@ async fn run_node(
             options,
             timeline,
             system_identifier,
+            is_agent,
         )
         .await?;
     }
     recovery::rejoin::remove_init_request_and_pre_rejoin_state(&config.data_dir)?;
     node.record_startup_complete();
     LastExit::remove(&config.data_dir);
-    notify_supervisor(&[sd_notify::NotifyState::Ready]);
-    if let Some(limit) = sd_notify::watchdog_enabled() {
-        tasks.spawn("watchdog", feed_watchdog(node.subscribe_to_control_loop_rounds(), limit));
+    Ok(RunningNode { node, consensus, bound })
+}
+
+fn with_port(mut address: SocketAddr, port: u16) -> SocketAddr {
+    address.set_port(port);
+    address
+}
+
+/// A node that has started and serves its ports.
+struct RunningNode {
+    node: Node,
+    consensus: Consensus,
+    /// The addresses of the peer port.
+    bound: Vec<SocketAddr>,
+}
+
+impl RunningNode {
+    /// Waits until a request or a failure ends this run of the node.
+    async fn wait_for_shutdown_cause(&self, config: &NodeConfig, tasks: &Tasks) -> ShutdownReason {
+        let raft_folder = config.data_dir.join("raft");
+        let raft_failure = raft_restart::wait_until_restart_can_repair_raft(self.consensus.leadership(), &raft_folder);
+        let address_change = address_change::wait_for_own_ip_address_change(&config.peer, self.bound.clone());
+        tokio::select! {
+            () = self.node.wait_for_restart_request() => ShutdownReason::RestartInProcess,
+            hands_over = self.node.wait_for_shutdown_request() => {
+                if hands_over { ShutdownReason::CleanShutdown } else { ShutdownReason::Restart }
+            }
+            () = tasks.failed() => ShutdownReason::Failed,
+            () = raft_failure => ShutdownReason::Failed,
+            () = address_change => ShutdownReason::AddressChanged,
+        }
     }
 
-    let ended = tokio::select! {
-        ended = wait_for_shutdown(&node, tasks, signals) => ended,
-        () = raft_restart::wait_until_restart_can_repair_raft(consensus.leadership(), &raft_folder) => ShutdownReason::Failed,
-        () = address_change::wait_for_own_ip_address_change(&config.peer, bound) => ShutdownReason::AddressChanged,
-    };
-    if !matches!(ended, ShutdownReason::RestartInProcess) {
-        // Not for an in-process restart: systemd kills a service that reports stopping and keeps running.
-        notify_supervisor(&[sd_notify::NotifyState::Stopping]);
-    }
-    if let ShutdownReason::CleanShutdown | ShutdownReason::AddressChanged = ended {
-        let then = if config.has_database { ", then stopping PostgreSQL" } else { "" };
-        tracing::info!("shutting down: handing over the active role{then}");
-        node.hand_over(SHUTDOWN_HANDOVER_TIMEOUT).await;
-        if guard_program(config).is_some() {
-            // This daemon started the guard, so nothing else will stop it.
-            node.stop_guard().await;
+    async fn shut_down(self, config: &NodeConfig, ended: ShutdownReason) -> anyhow::Result<NodeRunOutcome> {
+        let Self { node, consensus, .. } = self;
+        if let ShutdownReason::CleanShutdown | ShutdownReason::AddressChanged = ended {
+            let then = if config.has_database { ", then stopping PostgreSQL" } else { "" };
+            tracing::info!("shutting down: handing over the active role{then}");
+            node.hand_over(SHUTDOWN_HANDOVER_TIMEOUT).await;
+            if guard_program(config).is_some() {
+                // This daemon started the guard, so nothing else will stop it.
+                node.stop_guard().await;
+            }
         }
-    }
-    if config.has_database && (matches!(ended, ShutdownReason::CleanShutdown) || node.is_removed_from_cluster()) {
-        // A daemon that is only restarting leaves the relay running for its successor.
-        node.stop_relay().await;
-    }
-    let why = if node.is_removed_from_cluster() { DaemonExitReason::Left } else { DaemonExitReason::Stopped };
-    node.stop_heartbeats();
-    node.record_clean_shutdown().await;
-    consensus.shutdown().await;
-    match ended {
-        ShutdownReason::Failed => {
-            anyhow::bail!("a part of hasup failed; exiting, so that the supervisor restarts hasup")
+        if config.has_database && (matches!(ended, ShutdownReason::CleanShutdown) || node.is_removed_from_cluster()) {
+            // A daemon that is only restarting leaves the relay running for its successor.
+            node.stop_relay().await;
         }
-        ShutdownReason::AddressChanged => anyhow::bail!(
-            "the address of this machine has changed; exiting, so that the supervisor restarts hasup with the new one"
-        ),
-        ShutdownReason::RestartInProcess => Ok(NodeRunOutcome::RestartInProcess),
-        ShutdownReason::CleanShutdown | ShutdownReason::Restart => Ok(NodeRunOutcome::Exit(why)),
+        let why = if node.is_removed_from_cluster() { DaemonExitReason::Left } else { DaemonExitReason::Stopped };
+        node.stop_heartbeats();
+        node.record_clean_shutdown().await;
+        consensus.shutdown().await;
+        match ended {
+            ShutdownReason::Failed => {
+                anyhow::bail!("a part of hasup failed; exiting, so that the supervisor restarts hasup")
+            }
+            ShutdownReason::AddressChanged => anyhow::bail!(
+                "the address of this machine has changed; exiting, so that the supervisor restarts hasup with the new one"
+            ),
+            ShutdownReason::RestartInProcess => Ok(NodeRunOutcome::RestartInProcess),
+            ShutdownReason::CleanShutdown | ShutdownReason::Restart => Ok(NodeRunOutcome::Exit(why)),
+        }
     }
 }
 
@@ -397,7 +449,7 @@ enum ShutdownReason {
     Failed,
 }
 
-async fn wait_for_shutdown(node: &Node, tasks: &Tasks, signals: &mut Signals) -> ShutdownReason {
+async fn wait_for_signal(node: &Node, signals: &mut Signals) -> ShutdownReason {
     let Signals { hangup, terminate, interrupt } = signals;
     let rereads = async {
         while hangup.recv().await.is_some() {
@@ -411,9 +463,6 @@ async fn wait_for_shutdown(node: &Node, tasks: &Tasks, signals: &mut Signals) ->
         ended = rereads => ended,
         _ = terminate.recv() => if is_being_restarted().await { ShutdownReason::Restart } else { ShutdownReason::CleanShutdown },
         _ = interrupt.recv() => ShutdownReason::CleanShutdown,
-        () = node.wait_for_restart_request() => ShutdownReason::RestartInProcess,
-        hands_over = node.wait_for_shutdown_request() => if hands_over { ShutdownReason::CleanShutdown } else { ShutdownReason::Restart },
-        () = tasks.failed() => ShutdownReason::Failed,
     }
 }
 

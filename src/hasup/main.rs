@@ -29,13 +29,13 @@ fn main() -> ExitCode {
         Ok(line) => line,
         Err(code) => return code,
     };
-    let cli = match cli::parse(line) {
+    let mut cli = match cli::parse(line) {
         Ok(cli) => cli,
         Err(code) => return code,
     };
     #[cfg(feature = "mutations")]
     enable_mutation_from_env();
-    run(&cli).unwrap_or_else(|error| cli::report_error(&error, cli.reach.json))
+    run(&mut cli).unwrap_or_else(|error| cli::report_error(&error, cli.reach.json))
 }
 
 /// Runs the `consul` command if hasup was invoked as `consul`. Otherwise returns the arguments for hasup's own parser.
@@ -62,9 +62,11 @@ fn enable_mutation_from_env() {
     }
 }
 
-fn run(cli: &Cli) -> Result<ExitCode, CliError> {
+fn run(cli: &mut Cli) -> Result<ExitCode, CliError> {
     current_exe::mark_subcommands_available();
-    cli::init_unprivileged_user(cli)?;
+    if !cli::redirect_to_agent(cli)? {
+        cli::init_unprivileged_user(cli)?;
+    }
     match cli::prepare_daemon(cli)? {
         None => single_threaded_runtime()?.block_on(cli::run_command(cli)),
         Some(Daemon::ExecApart { words }) => Err(anyhow::Error::new(current_exe::exec_in_new_session(&words)).into()),

@@ -49,6 +49,7 @@ use hasup_base::role::Role;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::types::{BootTime, ClusterEpoch, Generation, NodeId, NodeMode, NodeName};
+use hasup_consul::ConsulSettings;
 use hasup_ha::persistent_state::DataState;
 use hasup_ha::record::MemberKind;
 use hasup_ha::timing::ProtocolTiming;
@@ -82,6 +83,7 @@ use self::control::rebuild::DatabaseRebuilder;
 use self::database::guard_link::{GuardLink, GuardLinkConfig};
 use self::database::parts::DatabaseParts;
 use self::links::relay::LocalRelayPorts;
+use self::links::servers::ServerGroup;
 use self::links::{LinkParts, LinkSettings};
 use self::recovery::RecoveryParts;
 use self::recovery::epoch::StartupEpochProbe;
@@ -118,6 +120,8 @@ pub struct NodeStartInputs {
     pub copy_rate_kib: Option<u32>,
     /// The configuration of the Consul-compatible API.
     pub consul: ConsulConfig,
+    /// The settings of Consul's API if the node is a server of `hasup agent`, which serves that API itself.
+    pub agent: Option<ConsulSettings>,
     /// The configuration of the local ports that relay to PostgreSQL.
     pub local: LocalPortsConfig,
     /// The relay program that serves the local ports.
@@ -208,7 +212,9 @@ pub struct Node {
     peer_service: Arc<dyn PeerService>,
     handle: NodeHandle,
     role: Role,
+    servers: ServerGroup,
 }
+
 impl Node {
     /// Starts the parts of the node that do not need the Raft store. From here on, a node that still runs its primary,
     /// or its services if there is no database, keeps the active role while the store opens.
@@ -303,6 +309,7 @@ impl Node {
             name: parts.name,
             kind: parts.kind,
             has_database: parts.has_database,
+            is_agent: parts.agent.is_some(),
             cluster_id: parts.cluster_id,
             cluster_generation: parts.cluster_generation,
             cluster_secret: parts.cluster_secret,
@@ -335,6 +342,7 @@ impl Node {
         let (local_ports, relay_task) = LocalRelayPorts::new(&cluster, &database.local, parts.local, parts.relay);
         let link_settings = LinkSettings {
             consul: &parts.consul,
+            agent: parts.agent,
             services_dir: &parts.services_dir,
             declared_dir: parts.declared_dir,
             divergence_id: recovery::rejoin::read_divergence_id(&cluster.local_node.data_dir),
@@ -435,6 +443,7 @@ impl Node {
         );
 
         Ok(Self {
+            servers: ServerGroup::new(&cluster, &links.switchovers, &links.consul),
             cluster,
             guard: database.guard,
             root: links.root,
@@ -454,6 +463,11 @@ impl Node {
     /// Returns the handle through which the API reads the node's status and sends it requests.
     pub fn handle(&self) -> NodeHandle {
         self.handle.clone()
+    }
+
+    /// Returns the handle with which a server of `hasup agent` changes the membership.
+    pub(crate) fn servers(&self) -> ServerGroup {
+        self.servers.clone()
     }
 
     /// Returns the handle to the replicated store.

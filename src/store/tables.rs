@@ -23,6 +23,7 @@
 
 pub mod acl;
 pub mod addresses;
+pub mod agent_cluster;
 mod bytes;
 pub mod catalog;
 pub mod command;

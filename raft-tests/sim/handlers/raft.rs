@@ -365,6 +365,7 @@ fn cluster_view(world: &mut World, node: usize, read: usize) -> Option<ClusterVi
     let timing = ProtocolTiming::from_options(&state.options);
     let (rules, durability, minority) = (world.rules, state.options.durability, state.options.minority.policy);
     let (me, has_database) = (world.nodes[node].id, world.has_database);
+    let allows_even_voters = world.allows_even_voters;
     let daemon = world.nodes[node].daemon.as_mut()?;
     let pulse = daemon.core.view();
     let (assignment, index) = state.record.clone()?;
@@ -418,6 +419,7 @@ fn cluster_view(world: &mut World, node: usize, read: usize) -> Option<ClusterVi
     let holder_unheard_for = if assignment.node == me { Duration::ZERO } else { now.since(heard) };
     Some(ClusterView {
         has_database,
+        allows_even_voters,
         now,
         me,
         quorum_regained_for: daemon.quorum.time_since_regained(now, timing.lease),

@@ -7,10 +7,11 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::ready;
 use hasup_base::sys::log_tap::{self, TappedLogEvent};
-use hasup_base::types::escape;
+use hasup_base::types::{NodeId, escape};
 use hasup_checks::MAX_OUTPUT_BYTES;
 use hasup_ha::record::Member;
 use hasup_store::tables::ReplicatedState;
+use hasup_store::tables::agent_cluster::is_agent_cluster;
 use hasup_store::tables::catalog::{CatalogName, Health};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
@@ -28,7 +29,7 @@ use crate::operator::{leader_address, servers_health};
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
 use crate::session::NODE_CHECK;
-use crate::{Consul, ScriptCheckPolicy, host_info, view};
+use crate::{Consul, ScriptCheckPolicy, host_info, servers, view};
 
 /// The Consul version that the API reports. Clients choose features by it; the manual's page `consul` explains it.
 pub(crate) const CONSUL_VERSION: &str = "1.17.3";
@@ -36,8 +37,18 @@ pub(crate) const CONSUL_VERSION: &str = "1.17.3";
 const GOSSIP_PORT: u16 = 8301;
 /// Consul's WAN gossip port, which is reported for each member.
 const GOSSIP_PORT_WAN: u16 = 8302;
+/// The time without a heartbeat up to which `force-leave` regards a server as alive.
+const ALIVE_SILENCE_MAX: Duration = Duration::from_secs(1);
 /// Timeout for connecting to the address of a `join` request.
 const JOIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Removes a server of `hasup agent` from its cluster. Other members are removed only by hasup's own commands.
+pub(crate) async fn remove_member(consul: &Consul, node: NodeId) -> Result<HttpReply, HttpError> {
+    match consul.inner.membership.get() {
+        Some(membership) => membership.remove(node).await.map(|()| HttpReply::empty()).map_err(HttpError::internal),
+        None => refuse_membership_change("To remove a node, run `hasup nodes remove`"),
+    }
+}
 
 /// Returns the error for a request that would change cluster membership. `instead` names the hasup command to use.
 pub(crate) fn refuse_membership_change<T>(instead: &str) -> Result<T, HttpError> {
@@ -54,8 +65,8 @@ pub(crate) fn member_host_port(member: &Member) -> (String, u16) {
 }
 
 /// Returns whether a member is reachable according to its node health check.
-pub(crate) fn is_member_reachable(state: &ReplicatedState, member: &str) -> bool {
-    let check = state.catalog.checks.get(&(CatalogName::from(member), CatalogName::from(NODE_CHECK)));
+pub(crate) fn is_member_reachable(state: &ReplicatedState, member: &Member) -> bool {
+    let check = state.catalog.checks.get(&(servers::catalog_name(state, member).into(), CatalogName::from(NODE_CHECK)));
     check.is_none_or(|check| check.health != Health::Critical)
 }
 
@@ -64,19 +75,25 @@ async fn require_agent_access(consul: &Consul, request: &Request, wanted: Access
     acl::authorizer(consul, request).await?.require(wanted, AclResource::Agent, &consul.settings().node)
 }
 
+/// Returns a member's Serf LAN port. Only the servers of `hasup agent` have one.
+fn lan_port(state: &ReplicatedState, member: &Member) -> u16 {
+    let port = member.api_address.rsplit_once(':').filter(|_| is_agent_cluster(state));
+    port.and_then(|(_, port)| port.parse().ok()).unwrap_or(GOSSIP_PORT)
+}
+
 fn member_json(consul: &Consul, state: &ReplicatedState, member: &Member, is_wan: bool) -> Value {
     let (host, port) = member_host_port(member);
-    let (name, datacenter) = (member.name.as_str(), &consul.settings().datacenter);
+    let (name, datacenter) = (&servers::catalog_name(state, member), &consul.settings().datacenter);
     json!({
         "Name": if is_wan { format!("{name}.{datacenter}") } else { name.to_owned() },
         "Addr": host,
-        "Port": if is_wan { GOSSIP_PORT_WAN } else { GOSSIP_PORT },
+        "Port": if is_wan { GOSSIP_PORT_WAN } else { lan_port(state, member) },
         "Tags": {
             "acls": if acl::acl_mode(consul.settings(), state) == AclMode::Off { "0" } else { "1" }, "build": format!("{CONSUL_VERSION}:"), "dc": datacenter, "ft_fs": "1", "ft_si": "1",
             "hasup": member.version, "id": consul.node_uuid(state, name), "port": port.to_string(), "raft_vsn": "3", "role": "consul",
             "segment": "", "vsn": "2", "vsn_max": "3", "vsn_min": "2", "wan_join_port": GOSSIP_PORT_WAN.to_string(),
         },
-        "Status": if is_member_reachable(state, name) { 1 } else { 4 },
+        "Status": if is_member_reachable(state, member) { 1 } else { 4 },
         "ProtocolMin": 1, "ProtocolMax": 5, "ProtocolCur": 2, "DelegateMin": 2, "DelegateMax": 5, "DelegateCur": 4,
     })
 }
@@ -108,13 +125,13 @@ pub(crate) async fn members(consul: &Consul, request: Request) -> Result<HttpRep
 pub(crate) async fn handle_agent_self(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     require_agent_access(consul, &request, AccessLevel::Read).await?;
     let (state, settings) = (consul.store().state(), consul.settings());
-    let member = state.member_named(&settings.node).map(|member| member_json(consul, &state, member, false));
+    let member = servers::find_member(&state, &settings.node).map(|member| member_json(consul, &state, member, false));
     let meta = view::find_catalog_node_by_name(&state, &settings.node).map(|node| node.record.meta).unwrap_or_default();
     let id = consul.node_uuid(&state, &settings.node);
     let ttl_min = u64::try_from(settings.session_ttl_min.as_nanos()).unwrap_or(u64::MAX);
     let known = consul.store().leadership().borrow().clone();
     let peers = known.voters.last().map_or(0, |voters| voters.iter().filter(|id| **id != consul.store().me()).count());
-    let failed = state.members.values().filter(|member| !is_member_reachable(&state, member.name.as_str())).count();
+    let failed = state.members.values().filter(|member| !is_member_reachable(&state, member)).count();
     let dns = crate::dns::describe_listeners(consul);
     let text = |number: u64| Value::String(number.to_string());
     let mut description = json!({
@@ -174,10 +191,19 @@ pub(crate) async fn reload(consul: &Consul, request: Request) -> Result<HttpRepl
     consul.reload().await.map(|()| HttpReply::empty()).map_err(HttpError::internal)
 }
 
-/// Handles `/v1/agent/join` without changing the membership: succeeds only if the address is already a member's.
+/// Handles `/v1/agent/join`. Except on a server of `hasup agent`, it changes nothing, and succeeds only if the address is
+/// already a member's.
 pub(crate) async fn join(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     require_agent_access(consul, &request, AccessLevel::Write).await?;
     let asked = request.name();
+    if let Some(membership) = consul.inner.membership.get() {
+        let joined = match request.has("wan") {
+            true => Err("hasup runs a single datacenter, without WAN federation".to_owned()),
+            false => membership.join(asked.clone()).await,
+        };
+        let failed = |why| HttpError::internal(format!("1 error occurred:\n\t* Failed to join {asked}: {why}\n\n"));
+        return joined.map(|()| HttpReply::empty()).map_err(failed);
+    }
     let port = asked.rsplit_once(':').and_then(|(host, port)| Some((host, port.parse::<u16>().ok()?)));
     let (host, port) = port.map_or((&*asked, GOSSIP_PORT), |(host, port)| (host, port));
     let state = consul.store().state();
@@ -203,7 +229,7 @@ pub(crate) async fn join(consul: &Consul, request: Request) -> Result<HttpReply,
     Ok(HttpReply::empty())
 }
 
-/// Handles `/v1/agent/leave`: stops a standalone agent. A cluster node refuses.
+/// Handles `/v1/agent/leave`: makes an agent leave its cluster and stop. A node refuses.
 pub(crate) async fn leave(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     require_agent_access(consul, &request, AccessLevel::Write).await?;
     if !consul.settings().deployment.is_agent() {
@@ -219,8 +245,15 @@ pub(crate) async fn force_leave(consul: &Consul, request: Request) -> Result<Htt
     if membership::force_leave(consul, &name, request.has("prune")).await? {
         return Ok(HttpReply::empty());
     }
-    if consul.store().state().member_named(&name).is_some() {
-        return refuse_membership_change("To remove a node, run `hasup nodes remove`");
+
+    let state = consul.store().state();
+    if let Some(member) = servers::find_member(&state, &name) {
+        // As in Consul, a server that is alive stays.
+        let silence = (consul.inner.silences)().get(&member.id).copied().unwrap_or_default();
+        if consul.inner.membership.get().is_some() && silence < ALIVE_SILENCE_MAX {
+            return Ok(HttpReply::empty());
+        }
+        return remove_member(consul, member.id).await;
     }
     Err(HttpError::internal(format!("agent: No node found with name '{name}'")))
 }

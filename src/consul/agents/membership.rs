@@ -98,7 +98,7 @@ pub(super) fn is_alive(state: &ReplicatedState, name: &str) -> bool {
 
 /// Returns whether `name` is a server's node.
 pub(super) fn is_server(state: &ReplicatedState, name: &str) -> bool {
-    state.members.values().any(|member| member.name.as_str().eq_ignore_ascii_case(name))
+    crate::servers::find_member(state, name).is_some()
         || state.catalog.services.contains_key(&(name.into(), CONSUL_SERVICE.into()))
 }
 

@@ -168,7 +168,7 @@ impl CatalogRegistration {
         let mut steps: Vec<TransactionStep> =
             renamed.into_iter().map(|name| TransactionStep::RemoveNode { name }).collect();
         // A cluster member's node record is maintained by hasup, not by clients.
-        if known.is_none() || self.writes_node(known.as_ref()) && state.member_named(&node).is_none() {
+        if known.is_none() || self.writes_node(known.as_ref()) && crate::servers::find_member(state, &node).is_none() {
             steps.push(TransactionStep::PutNode { name: node.clone(), body: encode_record(&self.record) });
         }
         if let Some((id, name, record)) = self.service {
@@ -214,7 +214,7 @@ impl CatalogRegistration {
             let text = format!("failed inserting node: Error while renaming Node ID: {}{place}: {why}", quoted(id));
             Err(HttpError::internal(text))
         };
-        if let Some(member) = known.as_ref().filter(|known| state.member_named(&known.name).is_some()) {
+        if let Some(member) = known.as_ref().filter(|known| crate::servers::find_member(state, &known.name).is_some()) {
             return refuse(format!(
                 "{} is a node of the cluster and cannot be renamed through the catalog",
                 member.name
@@ -254,7 +254,7 @@ fn reregistration_steps(
     node: &CatalogName,
     removed: &DeregistrationTarget,
 ) -> Vec<TransactionStep> {
-    if state.member_named(node).is_none() {
+    if crate::servers::find_member(state, node).is_none() {
         return Vec::new();
     }
     let catalog = &state.catalog;
@@ -307,7 +307,7 @@ fn is_locally_owned(record: &ServiceRecord) -> bool {
 
 /// Returns the steps that restore the agent registrations of all members.
 pub(crate) fn steps_to_restore_agent_registrations(state: &ReplicatedState) -> Vec<TransactionStep> {
-    let nodes = state.members.values().map(|member| CatalogName::from(member.name.as_str()));
+    let nodes = state.members.values().map(|member| CatalogName::from(crate::servers::catalog_name(state, member)));
     nodes.flat_map(|node| reregistration_steps(state, &node, &DeregistrationTarget::Node)).collect()
 }
 

@@ -11,7 +11,7 @@ use crate::quorum::majority_of;
 use crate::record::{Assignment, AssignmentReason, MemberKind};
 use crate::view::MemberView;
 
-/// Returns the desired voter set: an odd number of nodes, preferring current voters (L23).
+/// Returns the desired voter set: normally an odd number of nodes, preferring current voters (L23, L32).
 fn desired_voters(planner: &LeaderPlanner<'_>, current: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
     let set = planner.a.commit_sets.last();
     // A node that lost its Raft log could vote twice in one term.
@@ -33,8 +33,9 @@ fn desired_voters(planner: &LeaderPlanner<'_>, current: &BTreeSet<NodeId>) -> BT
     // The active node sorts first, even if it was a non-voter, so truncating to an odd number never drops it.
     // Unreachable nodes are dropped before reachable ones.
     wanted.sort_by_key(|node| (*node != planner.a.node, !current.contains(node), !is_reachable(planner, *node)));
-    let odd = if wanted.len().is_multiple_of(2) { wanted.len().saturating_sub(1) } else { wanted.len() };
-    wanted.truncate(odd.max(1));
+    if wanted.len().is_multiple_of(2) && !planner.view.allows_even_voters {
+        wanted.pop();
+    }
     wanted.into_iter().collect()
 }
 

@@ -199,6 +199,8 @@ pub enum NodeRequest {
         /// Whether to evaluate the recovery as a forced one.
         force: bool,
     },
+    /// Stop serving Consul's clients, and write the data of the cluster for Consul on each of its servers.
+    ConsulRetire,
     /// Confirm that the machines of overruled recoveries are switched off.
     RecoverAcknowledge,
     /// Recover the cluster on the receiving node alone, because the other nodes are permanently lost.
@@ -231,7 +233,7 @@ impl NodeRequest {
         match self {
             // Longer than the sum of the steps' timeouts, so that the node's own error arrives first.
             Self::Switchover { .. } | Self::Promote { .. } => Duration::from_secs(90),
-            Self::ModeSet { .. } => Duration::from_secs(90),
+            Self::ModeSet { .. } | Self::ConsulRetire => Duration::from_secs(90),
             Self::Shutdown { .. } => Duration::from_secs(60),
             Self::NodesRemove { .. } | Self::NodesRebuild { .. } | Self::LogLost { .. } | Self::Leave => {
                 Duration::from_secs(60)
@@ -298,6 +300,7 @@ impl NodeRequest {
             | Self::PasswordSet { .. }
             | Self::SalvageDrop { .. }
             | Self::Recover { .. }
+            | Self::ConsulRetire
             | Self::RecoverAcknowledge
             | Self::Rejoin { .. }
             | Self::Shutdown { .. } => false,

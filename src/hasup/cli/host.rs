@@ -1,5 +1,6 @@
 //! The local machine as commands see it: configuration files, privileges, systemd and the terminal.
 
+pub(crate) mod agent_dir;
 pub(crate) mod config_access;
 pub(crate) mod local;
 pub(crate) mod local_status;

@@ -5,6 +5,7 @@ mod frontend;
 mod node_id;
 mod options;
 mod reload;
+mod server;
 mod standalone;
 
 use std::fs::Permissions;
@@ -25,6 +26,7 @@ use hasup_store::raft::{CompactionPolicy, Consensus, MemoryLog, RaftParts, RaftT
 use self::frontend::Frontend;
 pub use self::options::{AgentOptions, AgentRole, ClusterSettings, UNIX_SOCKET_PREFIX};
 pub use self::reload::OptionsReader;
+pub(crate) use self::server::directory::{ServerDirectory, StagedImport};
 use super::lock::{DaemonLock, LockError};
 use super::raise_open_file_limit;
 
@@ -41,7 +43,7 @@ pub async fn run(mut options: AgentOptions, files: OptionsReader) -> anyhow::Res
     let mut frontend = Frontend::open(&options, files).await?;
     let reason = match &options.role {
         AgentRole::Standalone => standalone::run(&options, &mut frontend).await?,
-        AgentRole::Server(_) => anyhow::bail!("this build runs no cluster of servers"),
+        AgentRole::Server(cluster) => server::run(&options, cluster, &mut frontend).await?,
         AgentRole::Client(cluster) => client::run(&options, cluster, &mut frontend).await?,
     };
     frontend.close(reason)

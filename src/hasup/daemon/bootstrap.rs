@@ -24,7 +24,7 @@ use hasup_postgres::wal::timeline_history;
 use hasup_postgres::{ControlData, PostgresLayout, PostgresPrograms};
 use hasup_store::raft::Consensus;
 use hasup_store::request_id;
-use hasup_store::tables::{Command, CommandReply, NewMember, Proposal, ReplicatedState};
+use hasup_store::tables::{Command, CommandReply, NewMember, Proposal, ReplicatedState, agent_cluster};
 
 use super::identity::SavedNodeIdentity;
 use super::{certificate_hosts, layout, random_bytes};
@@ -145,6 +145,7 @@ pub(super) async fn write_initial_cluster_records(
     changes: &BTreeMap<String, String>,
     timeline: Timeline,
     system_identifier: Option<u64>,
+    is_agent: bool,
 ) -> anyhow::Result<()> {
     if !consensus.is_initialized().await? {
         consensus.initialize_single().await.context("start the Raft group")?;
@@ -193,6 +194,9 @@ pub(super) async fn write_initial_cluster_records(
         .map_err(|error| anyhow::anyhow!(error.to_string()))?;
     if *state().options.value != wished && state().options.index == 0 {
         propose(consensus, Command::set_options(None, wished), None).await?;
+    }
+    if is_agent && !agent_cluster::is_agent_cluster(&state()) {
+        propose(consensus, Command::Transact { steps: vec![agent_cluster::marker_step()], reads: false }, None).await?;
     }
     if state().assignment.is_none() {
         let event = first_event(&state(), config);

@@ -8,6 +8,7 @@ use hasup_base::sys::unprivileged;
 use hasup_base::types::NodeId;
 use hasup_store::raft::Consensus;
 use hasup_store::tables::ReplicatedState;
+use hasup_store::tables::agent_cluster::is_agent_cluster;
 
 fn file(data_dir: &Path) -> PathBuf {
     data_dir.join("members.json")
@@ -42,5 +43,7 @@ pub(super) async fn keep_peer_api_cache_updated(consensus: Consensus, data_dir: 
 }
 
 fn other_api_addresses(state: &ReplicatedState, me: NodeId) -> Vec<String> {
-    state.members.values().filter(|member| member.id != me).map(|member| member.api_address.clone()).collect()
+    // The servers of `hasup agent` have no API port.
+    let members = state.members.values().filter(|_| !is_agent_cluster(state));
+    members.filter(|member| member.id != me).map(|member| member.api_address.clone()).collect()
 }

@@ -168,6 +168,9 @@ pub(super) fn authorize_node_request(caller: CallerOrigin, request: &NodeRequest
         NodeRequest::Recover { .. } | NodeRequest::Rejoin { .. } => {
             "This can be done only on the node itself. Nothing was done. Run `hasup recover` or `hasup rejoin` there"
         }
+        NodeRequest::ConsulRetire => {
+            "This can be done only on a server itself. Nothing was done. Run `hasup migrate consul --back` there"
+        }
         NodeRequest::NodesMoved { .. } => {
             "New addresses are accepted only on the admin socket. Nothing was changed. Run `hasup nodes moved` on the \
              node itself"

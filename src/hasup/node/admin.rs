@@ -40,7 +40,7 @@ use super::admin::handle::QueuedApiRequest;
 use super::cluster::ca::{create_join_token, decrypt_cluster_ca};
 use super::cluster::errors::{ApiResult, refusal_error};
 use super::cluster::lost_raft_log::evict_member_with_lost_raft_log;
-use super::cluster::removal::remove_member;
+use super::cluster::removal::{RemovalCause, remove_member};
 use super::cluster::replacement::mark_member_for_replacement;
 use super::cluster::{Cluster, STORE_WRITE_TIMEOUT, member_name};
 use super::database::LocalDatabase;
@@ -52,6 +52,7 @@ use super::links::declared_health::{DeclaredItemHealthMonitor, SwitchoverRequire
 use super::links::dsn::{build_dsn, probe_active_virtual_address};
 use super::links::files::MirrorProcessLink;
 use super::links::relay::LocalRelayPorts;
+use super::links::servers::ServerGroup;
 use super::links::switchover::SwitchoverCoordinator;
 use super::recovery::RecoveryParts;
 use super::recovery::auto_rejoin::AutoRejoinBlocker;
@@ -252,7 +253,7 @@ impl ApiRequestDispatcher {
                 set_failover_preferences(&self.cluster, &name, priority, nofailover).await
             }
             NodeRequest::ModeSet { mode } => change_node_mode(&self.cluster, &self.switchovers, mode).await,
-            NodeRequest::NodesRemove { name } => remove_member(&self.cluster, &name).await,
+            NodeRequest::NodesRemove { name } => remove_member(&self.cluster, &name, RemovalCause::Operator).await,
             NodeRequest::NodesRebuild { name } => request_standby_rebuild(&self.cluster, &name).await,
             NodeRequest::NodesReplace { name } => mark_member_for_replacement(&self.cluster, &name).await,
             NodeRequest::NodesMoved { addresses } => {
@@ -268,7 +269,7 @@ impl ApiRequestDispatcher {
             }
             NodeRequest::Leave => {
                 let name = self.cluster.local_node.name.to_string();
-                remove_member(&self.cluster, &name).await
+                remove_member(&self.cluster, &name, RemovalCause::Operator).await
             }
             NodeRequest::OptionsList => Ok(self.options_response(&self.cluster.store.state().options)),
             NodeRequest::OptionsSet { changes } => self.set_cluster_options(&changes).await,
@@ -330,6 +331,9 @@ impl ApiRequestDispatcher {
             }
             NodeRequest::Recover { off, force } => {
                 request_single_node_recovery(&self.cluster, &self.auto_rejoin_blocker, &off, force).await
+            }
+            NodeRequest::ConsulRetire => {
+                ServerGroup::new(&self.cluster, &self.switchovers, &self.consul).retire().await
             }
             NodeRequest::RecoverAcknowledge => {
                 Ok(ActionResponse::response(match self.overruler.confirm_overruled_machines_off().await?.as_slice() {

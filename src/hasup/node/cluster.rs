@@ -25,6 +25,7 @@ pub(crate) mod version;
 pub(crate) mod views;
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -162,9 +163,18 @@ impl Cluster {
         let pulse_peer = |member: &Arc<Member>| HeartbeatPeer {
             id: member.id,
             key: member.pulse_key,
-            addresses: self.network.resolver.to_socket_addrs(&self.network.hints.addresses_of(member)),
+            addresses: self.heartbeat_addresses(member, &self.network.hints.addresses_of(member)),
         };
         others.map(pulse_peer).collect()
+    }
+
+    /// Returns the UDP addresses of `member`, whose peer port is at `peer_addresses`.
+    fn heartbeat_addresses(&self, member: &Member, peer_addresses: &[String]) -> Vec<SocketAddr> {
+        let mut addresses = self.network.resolver.to_socket_addrs(peer_addresses);
+        if let Some(lan) = member.api_address.parse::<SocketAddr>().ok().filter(|_| self.local_node.is_agent) {
+            addresses.iter_mut().for_each(|address| address.set_port(lan.port()));
+        }
+        addresses
     }
 
     /// Returns `with_database` in a cluster that runs PostgreSQL and `without` otherwise, for the wording of messages.
@@ -240,7 +250,7 @@ impl Cluster {
         let peer = |member: &Member| HeartbeatPeer {
             id: member.id,
             key: member.pulse_key,
-            addresses: self.network.resolver.to_socket_addrs(&member.peer_addresses),
+            addresses: self.heartbeat_addresses(member, &member.peer_addresses),
         };
         exclusion::excluded_members(state).map(peer).collect()
     }
@@ -306,6 +316,9 @@ pub(crate) struct LocalNode {
     pub(crate) kind: MemberKind,
     /// Whether the cluster runs PostgreSQL.
     pub(crate) has_database: bool,
+    /// Whether the node is a server of `hasup agent`. Such members have no API port: their `api_address` is their LAN
+    /// port, which also receives their heartbeats, as Consul's server port is not open for UDP.
+    pub(crate) is_agent: bool,
     pub(crate) cluster_id: String,
     pub(crate) cluster_generation: ClusterEpoch,
     pub(crate) cluster_secret: ClusterSecret,

@@ -9,6 +9,7 @@ pub(crate) mod files;
 pub(crate) mod interrupted_jobs;
 pub(crate) mod mirror_status;
 pub(crate) mod relay;
+pub(crate) mod servers;
 pub(crate) mod services;
 pub(crate) mod switchover;
 pub(crate) mod timers;
@@ -17,7 +18,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hasup_base::config::ConsulConfig;
-use hasup_consul::Consul;
+use hasup_consul::{Consul, ConsulSettings};
 use hasup_services::RootClient;
 
 use self::consul::ConsulPorts;
@@ -34,6 +35,8 @@ use super::database::parts::DatabaseParts;
 /// The configuration from which the [`LinkParts`] are built.
 pub(crate) struct LinkSettings<'a> {
     pub(crate) consul: &'a ConsulConfig,
+    /// The settings of Consul's API if the node is a server of `hasup agent`.
+    pub(crate) agent: Option<ConsulSettings>,
     /// The directory with the sockets of `hasup root`.
     pub(crate) services_dir: &'a Path,
     /// The directory that holds `declared.toml`, if known.
@@ -69,6 +72,7 @@ impl LinkParts {
         let consul = consul::build_consul_api(
             &cluster.local_node.name,
             settings.consul,
+            settings.agent,
             cluster.store.clone(),
             cluster.heartbeats.clone(),
             cluster.local_node.data_dir.clone(),

@@ -105,8 +105,13 @@ impl PeerService for TestService {
             if self.member(request.name.as_str()).is_some() {
                 return Err(JoinRefusal::NameTaken { name: request.name.clone() });
             }
-            let unreachable =
-                probe_joiner_addresses(&request.peer_addresses, &request.probe_key, Duration::from_secs(1)).await;
+            let unreachable = probe_joiner_addresses(
+                &request.peer_addresses,
+                &super::join::Transport::BOTH,
+                &request.probe_key,
+                Duration::from_secs(1),
+            )
+            .await;
             if !unreachable.is_empty() {
                 return Err(JoinRefusal::Unreachable { from: node_name(self.me.0), addresses: unreachable });
             }

@@ -460,6 +460,9 @@ pub enum CommandRejection {
         /// The member's hasup version.
         version: String,
     },
+    /// The cluster has handed its data back to Consul. Since 0.13.0.
+    #[error("No cluster leader: this cluster has handed its data back to Consul, and nothing was changed")]
+    Retired,
 }
 
 #[cfg(test)]

@@ -21,7 +21,7 @@ use super::exclusion::OverruledEpoch;
 use super::kv::KvTable;
 use super::transaction::{StagedTransaction, TransactionFailure};
 use super::watch::{RecentKeyChanges, WatchTarget};
-use super::{Bytes, addresses, exclusion, releases, transaction};
+use super::{Bytes, addresses, agent_cluster, exclusion, releases, transaction};
 
 /// The number of events that the cluster history keeps.
 pub const EVENTS_KEPT: usize = 10_000;
@@ -210,6 +210,7 @@ impl ReplicatedState {
     }
 
     fn apply_command(&mut self, index: u64, command: &Command) -> Result<CommandReply, NotApplied> {
+        agent_cluster::refuse_if_retired(self, command)?;
         match command {
             Command::Kv(command) => {
                 let (before, index) = (self.table.index(), self.table_index(index));
@@ -334,7 +335,10 @@ impl ReplicatedState {
     /// Copies the assignment into hasup's reserved keys, for key-value clients.
     fn mirror_assignment(&mut self, index: u64) {
         let index = self.table_index(index);
-        let Some(assignment) = &self.assignment else { return };
+        // Consul's servers have no such keys.
+        let Some(assignment) = self.assignment.as_ref().filter(|_| !agent_cluster::is_agent_cluster(self)) else {
+            return;
+        };
         let Some(member) = self.members.get(&assignment.node) else { return };
         let json = serde_json::to_vec(assignment.value.as_ref())
             .expect("an assignment consists of numbers, strings, lists and enums, which JSON can represent");

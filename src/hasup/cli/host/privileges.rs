@@ -41,6 +41,7 @@ pub fn init_unprivileged_user(cli: &Cli) -> Result<(), CliError> {
         | Command::ExecPostgres(_)
         | Command::ExecApart(_)
         | Command::Agent(_)
+        | Command::Migrate { .. }
         | Command::Consul(_)
         | Command::Demo(_)
         | Command::Chaos(_)
@@ -81,18 +82,9 @@ pub(crate) fn select_unprivileged_user(cli: &Cli, node: &NodeFlags) -> Result<()
     };
     let found = found.context("look up the user that hasup runs as")?;
     let Some(user) = found.or_else(|| User::from_name(FALLBACK_USER).ok().flatten()) else { return Ok(()) };
-    let name = CString::new(user.name.as_str()).context("the user's name holds a null byte")?;
-    let groups = getgrouplist(&name, user.gid).with_context(|| format!("look up the groups of user {}", user.name))?;
-    let groups = groups.into_iter().map(nix::unistd::Gid::as_raw).collect();
-    let (uid, gid) = (user.uid.as_raw(), user.gid.as_raw());
-    match unprivileged::set_unprivileged_user(unprivileged::UnprivilegedUser {
-        name: user.name.clone(),
-        uid,
-        gid,
-        groups,
-    }) {
+    match lend_to_user(&user)? {
         // The command may only query other machines, from a container that cannot switch users.
-        Err(_) if uid != 0 && !data_dir(&sources).exists() => Ok(()),
+        Err(_) if !user.uid.is_root() && !data_dir(&sources).exists() => Ok(()),
         Err(error) => Err(CliError::Refused(format!(
             "root cannot work as user {} here ({error}), and touches nothing that this user may change. Nothing was done. Set \
              `user` to the one that PostgreSQL runs as, or run this command as that user",
@@ -100,6 +92,15 @@ pub(crate) fn select_unprivileged_user(cli: &Cli, node: &NodeFlags) -> Result<()
         ))),
         Ok(()) => Ok(()),
     }
+}
+
+/// Makes [`unprivileged::run_unprivileged`] switch to `user`. The inner error says that this process cannot switch.
+pub(super) fn lend_to_user(user: &User) -> Result<std::io::Result<()>, CliError> {
+    let name = CString::new(user.name.as_str()).context("the user's name holds a null byte")?;
+    let groups = getgrouplist(&name, user.gid).with_context(|| format!("look up the groups of user {}", user.name))?;
+    let groups = groups.into_iter().map(nix::unistd::Gid::as_raw).collect();
+    let (name, uid, gid) = (user.name.clone(), user.uid.as_raw(), user.gid.as_raw());
+    Ok(unprivileged::set_unprivileged_user(unprivileged::UnprivilegedUser { name, uid, gid, groups }))
 }
 
 /// Creates the system user `name` with a group of the same name, unless the user exists. A person's account of that

@@ -29,8 +29,9 @@ pub(super) async fn run(options: &AgentOptions, frontend: &mut Frontend) -> anyh
     if let Some(folder) = &options.data_dir {
         anyhow::ensure!(
             !folder.join("raft/raft.db").exists(),
-            "{} holds the data of a Consul server, which hasup cannot read. Nothing was changed. Choose another \
-             directory with -data-dir",
+            "{} holds the data of a Consul server. Nothing was changed. To move that data to hasup, add the server's \
+             own address to `retry_join`, and follow `hasup manual consul-migrate`. Otherwise choose another directory \
+             with -data-dir",
             folder.display()
         );
     }

@@ -128,6 +128,7 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
         NodeRequest::Recover { off, force } => {
             call(Method::POST, "/v1/recovery", Some(json!({"off": off, "force": force})))
         }
+        NodeRequest::ConsulRetire => call(Method::POST, "/v1/consul/retire", None),
         NodeRequest::RecoverAcknowledge => call(Method::POST, "/v1/recovery/acknowledge", None),
         NodeRequest::Rejoin { drops_data } => call(Method::POST, "/v1/rejoin", Some(json!({"drops_data": drops_data}))),
         NodeRequest::ExchangeEpoch { word: None } => call(Method::GET, "/v1/life", None),
@@ -200,6 +201,7 @@ pub(in crate::http) fn decode_response(request: &ApiRequest, body: &[u8]) -> ser
         | NodeRequest::PasswordSet { .. }
         | NodeRequest::SalvageDrop { .. }
         | NodeRequest::Recover { .. }
+        | NodeRequest::ConsulRetire
         | NodeRequest::RecoverAcknowledge
         | NodeRequest::Shutdown { .. } => ApiResponse::Done(serde_json::from_slice(body)?),
         NodeRequest::TerminatedList { .. } => ApiResponse::Terminated(serde_json::from_slice(body)?),

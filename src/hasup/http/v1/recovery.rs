@@ -20,6 +20,7 @@ pub(super) fn register(table: &mut RouteTable) {
     table.add(routes!(acknowledge_recovery));
     table.add(routes!(rejoin));
     table.add(routes!(repair_store));
+    table.add(routes!(retire));
     // A node that was offline may lack the current token. The epoch notice is authenticated by its MAC instead.
     table.add(routes!(get_epoch)).allow(Access::Open);
     table.add(routes!(exchange_epoch)).allow(Access::Open);
@@ -79,6 +80,12 @@ async fn rejoin(node: NodeClient, OptionalJsonBody(body): OptionalJsonBody<Rejoi
 )]
 async fn repair_store(node: NodeClient, ResourceName(name): ResourceName) -> Response {
     node.respond(NodeRequest::RepairStore { from: name }).await
+}
+
+/// Makes the servers of `hasup agent` stop serving clients and write their data for Consul.
+#[utoipa::path(post, path = "/v1/consul/retire", tag = ADMIN_SOCKET_TAG, responses((status = OK, body = ActionResponse)))]
+async fn retire(node: NodeClient) -> Response {
+    node.respond(NodeRequest::ConsulRetire).await
 }
 
 /// Returns the receiving node's cluster epoch, without a MAC.

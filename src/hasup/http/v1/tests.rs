@@ -76,6 +76,7 @@ fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::Recover { off: vec![text("n1"), text("n2")], force: false },
         NodeRequest::Recover { off: Vec::new(), force: true },
         NodeRequest::RecoverAcknowledge,
+        NodeRequest::ConsulRetire,
         NodeRequest::Rejoin { drops_data: true },
         NodeRequest::NodesMoved { addresses: [("n2".to_owned(), "[fd00::2]:7400".to_owned())].into() },
         NodeRequest::ExchangeEpoch { word: None },

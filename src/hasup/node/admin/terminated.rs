@@ -13,7 +13,7 @@ use crate::api::error::ApiError;
 use crate::api::members::{RetainedNode, TerminatedNode, UnreachableMembers};
 use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
-use crate::node::cluster::removal::remove_member;
+use crate::node::cluster::removal::{RemovalCause, remove_member};
 use crate::node::cluster::{Cluster, find_member, member_name};
 
 /// A member from which this node receives no heartbeats.
@@ -121,7 +121,7 @@ pub(super) async fn remove_terminated_members(
         let is_meant =
             |node: &&TerminatedNode| !removed.contains(&node.name) && (only.is_empty() || only.contains(&node.name));
         let Some(next) = found.terminated.iter().find(is_meant).map(|node| node.name.clone()) else { break };
-        if let Err(error) = remove_member(cluster, &next).await {
+        if let Err(error) = remove_member(cluster, &next, RemovalCause::Operator).await {
             let before = match removed.as_slice() {
                 [] => String::new(),
                 removed => format!(" Removed before that: {}", removed.join(", ")),

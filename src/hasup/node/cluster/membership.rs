@@ -16,6 +16,7 @@ use hasup_ha::view::{MembershipStatus, RecordedAddressStatus};
 use hasup_net::peer::{PeerClient, PeerError, PeerRequest};
 use hasup_net::tls::config::MemberProtocol;
 use hasup_store::raft::ElectionBlock;
+use hasup_store::tables::agent_cluster::is_agent_cluster;
 use hasup_store::tables::{ReplicatedState, exclusion};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -98,6 +99,9 @@ impl OwnMembership {
     pub(crate) fn own_removal_message(&self, name: &str, state: &ReplicatedState) -> Option<String> {
         let stale = "What is shown here about other nodes is out of date. To join again, run `hasup destroy --yes` here, \
             then `hasup join`";
+        if is_agent_cluster(state) && self.removed_by(state).is_some() {
+            return Some(format!("{name} has left its cluster, or was removed from it"));
+        }
         if let Some(by) = self.removed_by(state) {
             let source =
                 if by == self.me { String::new() } else { format!(" (reported by {})", member_name(by, state)) };

@@ -14,7 +14,7 @@ use hasup_base::types::NodeId;
 use hasup_ha::options;
 use hasup_ha::record::{ClusterOptions, EventKind, Member, MemberKind};
 use hasup_ha::view::MembershipStatus;
-use hasup_net::peer::join::{JoinGrant, JoinRefusal, JoinRequest, OptionMismatch, probe_joiner_addresses};
+use hasup_net::peer::join::{JoinGrant, JoinRefusal, JoinRequest, OptionMismatch, Transport, probe_joiner_addresses};
 use hasup_net::peer::{PeerRefusal, PeerRequest, PeerResponse, PeerService, PeerVerdict};
 use hasup_store::WriteError;
 use hasup_store::raft::ProposeError;
@@ -139,7 +139,10 @@ impl PeerRequestHandler {
         let identity = state.identity.clone().ok_or_else(|| not_now("it is being started"))?;
         self.validate_join_request(&request, &state).await?;
 
-        let unreachable = probe_joiner_addresses(&request.peer_addresses, &request.probe_key, DIAL_BACK_TIMEOUT).await;
+        // The servers of `hasup agent` receive their heartbeats on another port.
+        let transports = if self.cluster.local_node.is_agent { &[Transport::Tcp][..] } else { &Transport::BOTH };
+        let unreachable =
+            probe_joiner_addresses(&request.peer_addresses, transports, &request.probe_key, DIAL_BACK_TIMEOUT).await;
         if !unreachable.is_empty() {
             return Err(JoinRefusal::Unreachable {
                 from: self.cluster.local_node.name.clone(),

@@ -1,4 +1,4 @@
-//! Removal of cluster members at an operator's request.
+//! Removal of cluster members.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,7 +12,7 @@ use hasup_store::tables::{Command, ReplicatedState, exclusion, releases};
 use tokio::time::{Instant, sleep};
 
 use super::errors::{ApiResult, refusal_error};
-use super::{Cluster, STORE_WRITE_TIMEOUT, find_member, member_name};
+use super::{Cluster, OPERATOR_REQUEST_RULE, STORE_WRITE_TIMEOUT, find_member, member_name};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::response::ActionResponse;
 
@@ -24,6 +24,16 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay after which the Raft leader completes a removal whose command was interrupted.
 const INTERRUPTED_REMOVAL_DELAY: Duration = Duration::from_secs(40);
 
+/// The reason why a member is removed, for the history.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RemovalCause {
+    Operator,
+    /// Autopilot cleans up a dead server of `hasup agent`.
+    Autopilot,
+    /// A server of `hasup agent` has lost its disk, and joins again.
+    Replaced,
+}
+
 /// Returns whether the assignment depends on `node` as the active node, a voter or a synchronous standby.
 pub(super) fn assignment_depends_on(record: &Assignment, node: NodeId) -> bool {
     let votes = record.voter_sets.iter().any(|set| set.contains(&node));
@@ -33,7 +43,7 @@ pub(super) fn assignment_depends_on(record: &Assignment, node: NodeId) -> bool {
 
 /// Removes a member that is not active. It first leaves the voter sets and the synchronous standby sets, so that
 /// nothing depends on it.
-pub(crate) async fn remove_member(cluster: &Cluster, name: &str) -> ApiResult {
+pub(crate) async fn remove_member(cluster: &Cluster, name: &str, cause: RemovalCause) -> ApiResult {
     let state = cluster.store.state();
     if let Some(excluded) = exclusion::rejoin_candidates(&state).find(|excluded| excluded.name.as_str() == name) {
         return remove_excluded_member(cluster, &state, excluded).await;
@@ -61,11 +71,12 @@ pub(crate) async fn remove_member(cluster: &Cluster, name: &str) -> ApiResult {
         }
         sleep(STREAMING_TIMEOUT / 20).await;
     }
-    let why = DecisionExplanation {
-        facts: vec![format!("an operator asked to remove {name}")],
-        rule: "an operator's order".to_owned(),
-        step: format!("removes {name}"),
+    let (fact, rule) = match cause {
+        RemovalCause::Operator => (format!("an operator asked to remove {name}"), OPERATOR_REQUEST_RULE),
+        RemovalCause::Autopilot => (format!("{name} is dead, and enough other servers vote"), "cleanup_dead_servers"),
+        RemovalCause::Replaced => (format!("a server with an empty disk has the name or address of {name}"), "L32"),
     };
+    let why = DecisionExplanation { facts: vec![fact], rule: rule.to_owned(), step: format!("removes {name}") };
     cluster.update_cluster_goals(None, |goals| goals.with_removal(id)).await?;
     // Wait until the Raft leader has taken the node out of the voter sets and the synchronous standby sets.
     let mut states = cluster.store.records();

@@ -14,6 +14,7 @@ use hasup_base::types::{BootTime, NodeId};
 use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
 use hasup_store::tables::ReplicatedState;
+use hasup_store::tables::agent_cluster::is_agent_cluster;
 use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
@@ -49,7 +50,11 @@ impl TcpHeartbeatPeers {
         let lasting = since.iter().filter(|(_, since)| now.since(**since) > TCP_FALLBACK_WARNING_DELAY);
         let sentence = |(node, _): (&NodeId, _)| {
             let member = state.members.get(node);
-            let port = member.and_then(|member| member.peer_addresses.first()?.rsplit_once(':'));
+            let address = member.and_then(|member| match is_agent_cluster(state) {
+                true => Some(&member.api_address),
+                false => member.peer_addresses.first(),
+            });
+            let port = address.and_then(|address| address.rsplit_once(':'));
             format!(
                 "{} answers over TCP but not over UDP. Heartbeats now depend on TCP, where one lost packet may cost \
                  the active node its role. Allow UDP to port {} in both directions",

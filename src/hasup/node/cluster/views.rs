@@ -13,6 +13,7 @@ use hasup_ha::record::{EventKind, Member, ResignReason};
 use hasup_ha::timing::ProtocolTiming;
 use hasup_ha::view::{AppliedAssignment, ClusterView, MemberView, TimelineComparison};
 use hasup_store::raft::RaftStatus;
+use hasup_store::tables::agent_cluster;
 use hasup_store::tables::{ReplicatedState, StoredEvent};
 
 use super::replacement::fully_replaced_members;
@@ -136,6 +137,7 @@ impl LeaderViewState {
             members,
             timing,
             has_database,
+            allows_even_voters: agent_cluster::is_agent_cluster(state),
         }
     }
 

@@ -34,9 +34,11 @@ const PORT_RETRY_DELAY: Duration = Duration::from_secs(5);
 const ACL_WATCH_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Creates the Consul-compatible API on top of `store`. `data_dir` holds its temporary files and agent tokens.
+/// The settings of `hasup agent`, if given, replace the node's.
 pub(crate) fn build_consul_api(
     name: &NodeName,
     config: &ConsulConfig,
+    agent: Option<ConsulSettings>,
     store: Store,
     pulses: HeartbeatService,
     data_dir: PathBuf,
@@ -57,7 +59,7 @@ pub(crate) fn build_consul_api(
     let acl = AclSettings { token_file: Some(data_dir.join("acl-tokens.json")), ..AclSettings::default() };
     let settings =
         ConsulSettings { node: name.to_string(), scripts, temp_dir: data_dir, acl, dns, ..ConsulSettings::default() };
-    Consul::new(settings, store, silences)
+    Consul::new(agent.unwrap_or(settings), store, silences)
 }
 
 /// Returns this node's declared services and health checks for the Consul catalog. Any local user can read them.

@@ -313,6 +313,9 @@ impl EpochProbeHandle {
     /// Returns the API addresses of the nodes that may know of a different epoch: unreachable members and excluded
     /// nodes.
     pub fn api_addresses_to_probe(&self) -> Vec<String> {
+        if self.cluster.local_node.is_agent {
+            return Vec::new();
+        }
         let state = self.cluster.store.state();
         let silent = unreachable_members(&self.cluster, &state)
             .into_iter()

@@ -88,6 +88,10 @@ pub enum Transport {
     Udp,
 }
 
+impl Transport {
+    pub const BOTH: [Self; 2] = [Self::Tcp, Self::Udp];
+}
+
 impl fmt::Display for Transport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {

@@ -117,13 +117,18 @@ async fn serve_udp_probes(udp: UdpSocket, key: &ProbeKey) {
     }
 }
 
-/// Probes every address of a joining node over TCP and UDP concurrently. Returns those that did not respond in the time
+/// Probes every address of a joining node over `transports` concurrently. Returns those that did not respond in the time
 /// `within`.
 ///
 /// Call it only after the join token is verified: it makes this node send to addresses that the joining node chose.
-pub async fn probe_joiner_addresses(addresses: &[String], key: &ProbeKey, within: Duration) -> Vec<UnreachableAddress> {
+pub async fn probe_joiner_addresses(
+    addresses: &[String],
+    transports: &[Transport],
+    key: &ProbeKey,
+    within: Duration,
+) -> Vec<UnreachableAddress> {
     let probes = addresses.iter().flat_map(|address| {
-        [Transport::Tcp, Transport::Udp].map(|transport| async move {
+        transports.iter().copied().map(move |transport| async move {
             let result = match transport {
                 Transport::Tcp => timeout(within, probe_tcp(address, key)).await,
                 Transport::Udp => timeout(within, probe_udp(address, key)).await,
@@ -209,9 +214,9 @@ mod tests {
         let (silent, _listening_but_mute, _mute) = bind_tcp_and_udp().await;
         let asking = async {
             let long = Duration::from_secs(20);
-            assert_eq!(probe_joiner_addresses(std::slice::from_ref(&mine), &key, long).await, vec![]);
+            assert_eq!(probe_joiner_addresses(std::slice::from_ref(&mine), &Transport::BOTH, &key, long).await, vec![]);
             let addresses = [mine.clone(), strange.clone(), silent.clone()];
-            let failed = probe_joiner_addresses(&addresses, &key, Duration::from_millis(500)).await;
+            let failed = probe_joiner_addresses(&addresses, &Transport::BOTH, &key, Duration::from_millis(500)).await;
             let failed: Vec<_> = failed.iter().map(|failed| (failed.address.as_str(), failed.transport)).collect();
             let expected = [&strange, &silent]
                 .map(|address| [(address.as_str(), Transport::Tcp), (address.as_str(), Transport::Udp)]);

@@ -1,0 +1,133 @@
+//! Tests of the cluster that the servers of `hasup agent` form, and of its operation with Consul's commands.
+
+use nix::sys::signal::Signal;
+use raft_tests::program::{acquire_test_slot, skip, slow_test_skip_reason};
+use raft_tests::wait::wait_for_true;
+use serde_json::Value;
+
+use crate::test_agent::{TIMEOUT, TestAgent, join_settings, leader_of, server_settings};
+
+fn start_servers(subnet: u8, listed: u8) -> [TestAgent; 3] {
+    let mut servers = [1, 2, 3].map(|number| TestAgent::new(subnet, number, &server_settings(subnet, listed)));
+    servers.iter_mut().for_each(TestAgent::start);
+    servers[0].call("PUT kv/kept", "1");
+    servers[0].wait_for_servers(&servers.each_ref());
+    servers
+}
+
+fn node_names(agent: &TestAgent) -> Vec<String> {
+    let nodes = agent.get("catalog/nodes");
+    nodes.as_array().unwrap().iter().map(|node| node["Node"].as_str().unwrap().to_owned()).collect()
+}
+
+#[test]
+fn three_servers_form_a_cluster_and_replace_one_that_lost_its_disk() {
+    let _slot = acquire_test_slot();
+    let mut servers = [1, 2, 3].map(|number| TestAgent::new(1, number, &server_settings(1, 3)));
+    servers[2].start();
+    servers[0].start();
+    wait_for_true("a count of two", TIMEOUT, || servers.iter().any(|it| it.log().contains("2 of 3 servers")));
+    assert_eq!(servers[0].get("status/leader"), "");
+    for request in ["PUT kv/a", "GET kv/a?stale"] {
+        let response = servers[0].request(request, "").unwrap();
+        assert_eq!((response.status, response.text().as_str()), (500, "No cluster leader"));
+    }
+    assert!(servers[0].run_failing(&["status"]).contains("not a member of a cluster yet"));
+
+    servers[1].start();
+    servers[0].call("PUT kv/kept", "1");
+    assert_eq!(servers[1].get("status/peers").as_array().unwrap().len(), 3, "it opens with all its voters");
+    assert_eq!(node_names(&servers[2]), ["Node_1", "Node_2", "Node_3"]);
+    assert_eq!(servers[2].get("kv/?keys"), serde_json::json!(["kept"]));
+    assert_eq!(servers[2].get("catalog/services"), serde_json::json!({"consul": []}));
+    wait_for_true("a healthy cluster", TIMEOUT, || servers[1].command(&["check"]).output().unwrap().status.success());
+    let status: Value = serde_json::from_str(&servers[1].run(&["status", "--json"])).unwrap();
+    assert_eq!(status["nodes"].as_array().unwrap().len(), 3);
+    assert!(servers[1].run(&["why"]).contains("active"));
+
+    let lost = leader_of(&servers);
+    let session = servers[lost].call("PUT session/create", "").json()["ID"].as_str().unwrap().to_owned();
+    servers[lost].lose_disk();
+    servers[(lost + 1) % 3].call("PUT kv/later", "2");
+    servers[lost].start();
+    assert_eq!(servers[lost].call("GET kv/kept?raw", "").text(), "1");
+    servers[lost].wait_for_servers(&servers.each_ref());
+    assert_eq!(servers[lost].get(&format!("session/info/{session}")), serde_json::json!([]));
+
+    servers.iter_mut().for_each(TestAgent::stop);
+    servers.iter_mut().for_each(TestAgent::start);
+    assert_eq!(servers[0].call("GET kv/later?raw", "").text(), "2");
+}
+
+#[test]
+fn consuls_commands_add_and_remove_servers() {
+    let _slot = acquire_test_slot();
+    let [mut one, mut two, mut three] = start_servers(2, 3);
+    let mut four = TestAgent::new(2, 4, &format!("server = true\n{}", join_settings(2, 3)));
+    four.start();
+    four.wait_for_log("is not in `retry_join` of the server");
+    one.run(&["consul", "join", &four.host]);
+    one.wait_for_servers(&[&one, &two, &three, &four]);
+
+    one.run(&["consul", "force-leave", &four.name]);
+    one.wait_for_servers(&[&one, &two, &three, &four]);
+    four.kill();
+    one.run(&["consul", "operator", "raft", "remove-peer", &format!("-address={}:8300", four.host)]);
+    one.wait_for_servers(&[&one, &two, &three]);
+
+    two.run(&["consul", "leave"]);
+    assert_eq!(two.wait_for_exit(), Some(0));
+    one.wait_for_servers(&[&one, &three]);
+    wait_for_true("a catalog without it", TIMEOUT, || node_names(&one) == ["Node_1", "Node_3"]);
+    two.start();
+    one.wait_for_servers(&[&one, &two, &three]);
+
+    three.signal(Signal::SIGINT);
+    assert_eq!(three.wait_for_exit(), Some(0));
+    one.wait_for_servers(&[&one, &two, &three]);
+    wait_for_true("its removal", TIMEOUT, || {
+        one.request(&format!("PUT agent/force-leave/{}", three.name), "");
+        one.get("status/peers").as_array().unwrap().len() == 2
+    });
+    three.start();
+    three.wait_for_log("no longer a member");
+    one.wait_for_servers(&[&one, &two, &three]);
+    one.kill();
+    assert_eq!(three.call("GET kv/kept?raw", "").text(), "1");
+}
+
+#[test]
+fn autopilot_removes_a_dead_server_once_three_others_vote() {
+    if let Some(why) = slow_test_skip_reason() {
+        return skip("autopilot_removes_a_dead_server_once_three_others_vote", &why);
+    }
+    let _slot = acquire_test_slot();
+    let [one, two, mut three] = start_servers(3, 4);
+    three.kill();
+    let health = || one.get(&format!("health/node/{}", three.name))[0]["Status"].clone();
+    wait_for_true("its failure", TIMEOUT, || health() == "critical");
+    one.wait_for_servers(&[&one, &two, &three]);
+    let mut four = TestAgent::new(3, 4, &server_settings(3, 4));
+    four.start();
+    one.wait_for_servers(&[&one, &two, &four]);
+    assert!(one.run(&["history"]).contains("is dead"));
+}
+
+#[test]
+fn last_server_is_recovered_and_the_lost_ones_join_it() {
+    let _slot = acquire_test_slot();
+    let [one, mut two, mut three] = start_servers(4, 3);
+    one.call("GET kv/kept", "");
+    let status: Value = serde_json::from_str(&one.run(&["status", "--json"])).unwrap();
+    let others = status["nodes"].as_array().unwrap().iter().filter(|node| node["name"] != status["me"]);
+    let off: Vec<&str> = others.map(|node| node["name"].as_str().unwrap()).collect();
+    for lost in [&mut two, &mut three] {
+        lost.lose_disk();
+        lost.start();
+    }
+    two.wait_for_log("A cluster without a leader admits nobody");
+    assert_eq!(two.get("status/leader"), "");
+    one.run(&["recover", "--off", &off.join(",")]);
+    one.wait_for_servers(&[&one, &two, &three]);
+    assert_eq!(three.call("GET kv/kept?raw", "").text(), "1");
+}

@@ -1,0 +1,281 @@
+//! The servers of a cluster that `hasup agent` has formed, as Consul's API shows them, and that cluster's lifecycle:
+//!
+//! ```text
+//! founded ──► begun: has the imported data ──► open: has all its voters, and serves clients ──► retired
+//! ```
+//!
+//! The records are in the ACL table, under kinds that snapshots leave alone. The daemon changes the membership, on
+//! behalf of this API through [`ServerMembership`].
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use hasup_base::types::NodeId;
+use hasup_ha::record::Member;
+use hasup_store::tables::agent_cluster::{CLUSTER_KIND, RETIRED_ID, is_agent_cluster, is_retired};
+use hasup_store::tables::transaction::with_steps_applied;
+use hasup_store::tables::{ReplicatedState, TransactionStep, WatchTarget};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+
+use crate::autopilot::{self, AutopilotConfig};
+use crate::leader_tasks::member_steps;
+use crate::records::{decode_record, encode_record};
+use crate::reply::HttpError;
+use crate::{Consul, Deployment, WRITE_TIMEOUT};
+
+/// The kind of the [`ServerRecord`]s, whose ids are node ids.
+const SERVER_KIND: &str = "server";
+/// The id of the [`FormationRecord`].
+const FORMATION_ID: &str = "formation";
+/// Interval at which the leader of a new cluster counts its voters.
+const OPENING_INTERVAL: Duration = Duration::from_millis(50);
+/// Autopilot never leaves fewer voters than this. With fewer, removing a dead one would not raise the failure
+/// tolerance, and would keep it from restoring the quorum later.
+const VOTERS_KEPT: usize = 3;
+
+/// What Consul's configuration says about a server. Each server writes its own when it starts.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ServerRecord {
+    /// The server's name in the catalog. Its name as a member is restricted to a DNS label.
+    pub name: String,
+    pub uuid: String,
+    pub meta: BTreeMap<String, String>,
+    /// The server's `retry_join`, from whose addresses all members admit servers.
+    pub retry_join: Vec<String>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct FormationRecord {
+    /// The number of voters with which the cluster opens.
+    servers: u64,
+    is_open: bool,
+}
+
+/// The daemon's operations on the membership of an agent's cluster. An error is a message for the client.
+pub trait ServerMembership: Send + Sync {
+    /// Removes a server from the cluster.
+    fn remove(&self, node: NodeId) -> BoxFuture<'_, Result<(), String>>;
+    /// Contacts the server at `address`, and lets it take part from now on.
+    fn join(&self, address: String) -> BoxFuture<'_, Result<(), String>>;
+}
+
+/// Lets the API of a server change the membership.
+pub fn set_membership(consul: &Consul, membership: Arc<dyn ServerMembership>) {
+    // Only the first call has an effect.
+    let _ = consul.inner.membership.set(membership);
+}
+
+/// Returns the record of a member, or `None` if it is no agent or has not written one yet.
+pub fn server_record(state: &ReplicatedState, node: NodeId) -> Option<ServerRecord> {
+    state.catalog.access.get(SERVER_KIND, &node.0.to_string()).map(|record| decode_record(&record.body))
+}
+
+/// Returns a member's name in the catalog.
+pub fn catalog_name(state: &ReplicatedState, member: &Member) -> String {
+    server_record(state, member.id).map_or_else(|| member.name.to_string(), |record| record.name)
+}
+
+/// Returns the member whose name in the catalog is `name`, ignoring case.
+pub(crate) fn find_member<'a>(state: &'a ReplicatedState, name: &str) -> Option<&'a Member> {
+    state.members.values().map(AsRef::as_ref).find(|member| catalog_name(state, member).eq_ignore_ascii_case(name))
+}
+
+/// Returns the records of the servers that are no longer members, each with the step that deletes it.
+pub(crate) fn former_servers(state: &ReplicatedState) -> impl Iterator<Item = (ServerRecord, TransactionStep)> + '_ {
+    let is_former = |id: &str| id.parse().is_ok_and(|id| !state.members.contains_key(&NodeId(id)));
+    state.catalog.access.all(SERVER_KIND).filter(move |(id, _)| is_former(id)).map(|(id, record)| {
+        (decode_record(&record.body), TransactionStep::RemoveAccess { kind: SERVER_KIND.into(), id: id.clone() })
+    })
+}
+
+fn formation(state: &ReplicatedState) -> Option<FormationRecord> {
+    state.catalog.access.get(CLUSTER_KIND, FORMATION_ID).map(|record| decode_record(&record.body))
+}
+
+fn formation_step(record: &FormationRecord) -> TransactionStep {
+    TransactionStep::PutAccess { kind: CLUSTER_KIND.into(), id: FORMATION_ID.into(), body: encode_record(record) }
+}
+
+/// Returns whether the founder has given the cluster its first data, so that other servers may join.
+pub fn has_begun(state: &ReplicatedState) -> bool {
+    formation(state).is_some()
+}
+
+/// Returns whether the cluster has had all the voters that it was founded for.
+pub fn is_open(state: &ReplicatedState) -> bool {
+    formation(state).is_some_and(|record| record.is_open)
+}
+
+/// Returns whether this process may show clients the tables in `state`. A server's are empty or incomplete at first, and
+/// outdated once the cluster has retired.
+pub fn is_serving(consul: &Consul, state: &ReplicatedState) -> bool {
+    let has_record = || state.catalog.access.get(SERVER_KIND, &consul.store().me().0.to_string()).is_some();
+    consul.settings().deployment != Deployment::Server || is_open(state) && has_record() && !is_retired(state)
+}
+
+/// Fails a request for the route `path` unless the server [is serving](is_serving) or the route is about the agent.
+pub(crate) fn require_serving(consul: &Consul, path: &str) -> Result<(), HttpError> {
+    let is_about_agent = matches!(
+        path.strip_prefix("agent/"),
+        Some("self" | "host" | "version" | "members" | "metrics" | "monitor" | "join/" | "leave" | "token/")
+    );
+    let may_respond = || is_about_agent || path.starts_with("status/") || is_serving(consul, &consul.store().state());
+    if consul.settings().deployment != Deployment::Server || may_respond() {
+        Ok(())
+    } else {
+        Err(HttpError::no_leader())
+    }
+}
+
+/// Waits until `condition` holds for the tables on this node, and returns them.
+pub async fn wait_until(consul: &Consul, condition: impl Fn(&ReplicatedState) -> bool) -> Arc<ReplicatedState> {
+    loop {
+        let state = consul.store().state();
+        if condition(&state) {
+            return state;
+        }
+        let seen = state.watch_index(&WatchTarget::Catalog);
+        drop(state);
+        consul.store().wait(&WatchTarget::Catalog, seen, Duration::from_secs(3600)).await;
+    }
+}
+
+async fn write(consul: &Consul, steps: Vec<TransactionStep>) -> Result<(), String> {
+    match consul.apply_internal_steps(steps).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(failures)) => Err(format!("the tables were changed meanwhile ({failures:?})")),
+        Err(error) => Err(error.text),
+    }
+}
+
+async fn read(consul: &Consul) -> Result<Arc<ReplicatedState>, String> {
+    consul.store().read_with_timeout(WRITE_TIMEOUT).await.map_err(|error| error.to_string())
+}
+
+/// The first data of a new cluster.
+#[derive(Debug, Clone, Copy)]
+pub enum FirstData<'a> {
+    /// No data, and the `autopilot` settings under their names in the API.
+    Empty(&'a Map<String, Value>),
+    /// A snapshot of Consul, and whether the operator accepts the loss of what hasup cannot hold.
+    Import { path: &'a Path, accepts_loss: bool },
+}
+
+/// On the founder, gives the cluster its first data, unless that has happened. The cluster opens with `servers` voters.
+///
+/// # Errors
+/// A message that explains why the data was not written, or may not have been.
+pub async fn begin(consul: &Consul, servers: usize, data: FirstData<'_>) -> Result<(), String> {
+    if has_begun(&*read(consul).await?) {
+        return Ok(());
+    }
+    let begun = formation_step(&FormationRecord { servers: servers as u64, is_open: false });
+    match data {
+        FirstData::Empty(settings) => {
+            write(consul, vec![autopilot::initial_configuration_step(settings)?, begun]).await
+        }
+        FirstData::Import { path, accepts_loss } => {
+            consul.import_snapshot(path, accepts_loss, vec![begun]).await.map(drop).map_err(|error| error.to_string())
+        }
+    }
+}
+
+/// Writes this server's record and its node in the catalog.
+///
+/// # Errors
+/// A message that explains why they were not written, or may not have been.
+pub async fn announce(consul: &Consul, retry_join: Vec<String>) -> Result<(), String> {
+    let (state, me, settings) = (read(consul).await?, consul.store().me(), consul.settings());
+    let member = state.members.get(&me).ok_or("this server is not a member")?;
+    let uuid = settings.id.clone().unwrap_or_else(|| crate::leader_tasks::derive_node_uuid(&state, &settings.node));
+    let record = ServerRecord { name: settings.node.clone(), uuid, meta: settings.meta.clone(), retry_join };
+    let mut steps = Vec::new();
+    for (former, delete) in former_servers(&state).filter(|(former, _)| former.name == record.name) {
+        // A new machine does not inherit the services and locks of the one whose name it has taken.
+        if former.uuid != record.uuid {
+            steps.push(TransactionStep::RemoveNode { name: record.name.as_str().into() });
+        }
+        steps.push(delete);
+    }
+    let id = me.0.to_string().into();
+    steps.push(TransactionStep::PutAccess { kind: SERVER_KIND.into(), id, body: encode_record(&record) });
+    steps.extend(member_steps(consul, &with_steps_applied(&state, &steps), member, false));
+    write(consul, steps).await
+}
+
+/// Returns once the cluster is open. Until then, the Raft leader opens it when it has all its voters.
+pub(crate) async fn wait_until_open(consul: &Consul) {
+    while consul.settings().deployment == Deployment::Server && !is_open(&consul.store().state()) {
+        let (state, raft) = (consul.store().state(), consul.store().leadership().borrow().clone());
+        let is_complete = |record: &FormationRecord| match &raft.voters[..] {
+            [voters] if raft.is_leader && raft.is_settled => {
+                voters.iter().filter(|voter| server_record(&state, **voter).is_some()).count() as u64 >= record.servers
+            }
+            _ => false,
+        };
+        if let Some(record) = formation(&state).filter(is_complete) {
+            let open = vec![formation_step(&FormationRecord { is_open: true, ..record })];
+            let opened = async {
+                consul.init_acls().await?;
+                write(consul, open).await
+            };
+            if let Err(why) = opened.await {
+                tracing::info!(why, "could not open the new cluster to clients yet, retrying");
+            }
+        }
+        tokio::time::sleep(OPENING_INTERVAL).await;
+    }
+}
+
+/// Returns whether Autopilot removes a dead voter if `live_voters` remain.
+pub fn removes_dead_voter(state: &ReplicatedState, live_voters: usize) -> bool {
+    let config = AutopilotConfig::load(&state.catalog.access);
+    config.cleans_up && live_voters >= VOTERS_KEPT && live_voters as u64 >= config.min_quorum
+}
+
+/// Returns whether Autopilot removes dead servers that do not vote.
+pub fn removes_dead_learner(state: &ReplicatedState) -> bool {
+    AutopilotConfig::load(&state.catalog.access).cleans_up
+}
+
+/// Makes the cluster refuse all changes of clients' data from now on, so that Consul can take over.
+///
+/// # Errors
+/// A message that explains why that was not written, or may not have been.
+pub async fn retire(consul: &Consul) -> Result<(), String> {
+    let state = read(consul).await?;
+    if !is_agent_cluster(&state) || !is_open(&state) {
+        return Err("only a cluster that `hasup agent` has formed can hand its data to Consul".to_owned());
+    }
+    write(consul, vec![marker_step(RETIRED_ID)]).await
+}
+
+/// Returns the table index at which the cluster retired.
+pub fn retirement_index(state: &ReplicatedState) -> Option<u64> {
+    state.catalog.access.get(CLUSTER_KIND, RETIRED_ID).map(|record| record.create_index)
+}
+
+/// Records that this server has written the retired cluster's data for Consul.
+///
+/// # Errors
+/// A message that explains why that was not written, or may not have been.
+pub async fn confirm_handback(consul: &Consul) -> Result<(), String> {
+    write(consul, vec![marker_step(&handback_id(consul.store().me()))]).await
+}
+
+/// Returns whether the server `node` has written the retired cluster's data for Consul.
+pub fn has_handed_back(state: &ReplicatedState, node: NodeId) -> bool {
+    state.catalog.access.get(CLUSTER_KIND, &handback_id(node)).is_some()
+}
+
+fn handback_id(node: NodeId) -> String {
+    format!("{RETIRED_ID}/{}", node.0)
+}
+
+fn marker_step(id: &str) -> TransactionStep {
+    TransactionStep::PutAccess { kind: CLUSTER_KIND.into(), id: id.into(), body: Default::default() }
+}

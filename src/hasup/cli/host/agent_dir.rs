@@ -1,0 +1,99 @@
+//! Points hasup's commands at the server of `hasup agent` on this machine, whose node is inside Consul's data directory.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+
+use anyhow::Context;
+use hasup_base::sys::unprivileged;
+use nix::unistd::{User, geteuid};
+
+use super::local::NODE_FILE;
+use super::privileges::lend_to_user;
+use crate::cli::CliError;
+use crate::cli::args::{Cli, Command};
+use crate::daemon;
+use crate::daemon::agent::ServerDirectory;
+
+/// The data directories of Consul's packages, deployment guide, container image and Ansible role. Root does not take
+/// the path from Consul's configuration, which the agent's user can write.
+const USUAL_DATA_DIRS: [&str; 5] =
+    ["/opt/consul", "/opt/consul/data", "/var/lib/consul", "/var/consul", "/consul/data"];
+
+/// If the command is meant for a server of `hasup agent`, sets its flags to that server's node and returns `true`.
+///
+/// # Errors
+/// The server is not a member yet, the command does not apply to it, or root cannot work as its user.
+pub fn redirect_to_agent(cli: &mut Cli) -> Result<bool, CliError> {
+    let applies = match &cli.command {
+        Command::Status { .. }
+        | Command::Check
+        | Command::Why { .. }
+        | Command::History { .. }
+        | Command::Logs { .. }
+        | Command::Nodes { .. }
+        | Command::Options { .. }
+        | Command::Switchover { .. }
+        | Command::Salvage { .. }
+        | Command::Recover { .. }
+        | Command::Rejoin { .. }
+        | Command::Repair { from: Some(_) } => true,
+        Command::Leave { .. } | Command::Repair { from: None } | Command::Acl { .. } | Command::Kv { .. } => false,
+        _ => return Ok(false),
+    };
+    let Some(directory) = find_server(cli) else { return Ok(false) };
+    if !applies {
+        return Err(CliError::Refused(format!(
+            "{} belongs to `hasup agent`, which has Consul's own commands for this. Nothing was done. See `hasup \
+             manual consul-cluster`",
+            directory.data_dir().display()
+        )));
+    }
+    work_as_owner(&directory)?;
+    if let Ok(reason) = unprivileged::read_to_string(&directory.waiting_path()) {
+        let is_running = daemon::is_running(&directory.cluster_dir());
+        let state = if is_running { "" } else { "`hasup agent` is not running. When it last ran, " };
+        return Err(CliError::Failed(anyhow::anyhow!("{state}{reason}")));
+    }
+    point_at(cli, &directory);
+    Ok(true)
+}
+
+/// Sets the flags of `cli` to the node in `directory`.
+pub(crate) fn point_at(cli: &mut Cli, directory: &ServerDirectory) {
+    cli.reach.data_dir = Some(directory.cluster_dir().display().to_string());
+    cli.reach.config = Some("/dev/null".into());
+}
+
+/// Returns the server in the directory that `--data-dir` names or, on a machine without a node, in a usual one.
+fn find_server(cli: &Cli) -> Option<ServerDirectory> {
+    let reach = &cli.reach;
+    let has_node = || Path::new(NODE_FILE).exists() || Path::new("/var/lib/hasup/node.toml").exists();
+    let is_named_otherwise = reach.config.is_some() || reach.run_dir.is_some() || !reach.target.is_empty();
+    let named =
+        reach.data_dir.as_ref().map(PathBuf::from).or_else(|| std::env::var_os("HASUP_DATA_DIR").map(Into::into));
+    let candidates = match named {
+        _ if is_named_otherwise => Vec::new(),
+        Some(dir) => vec![std::path::absolute(dir).ok()?],
+        None if has_node() => Vec::new(),
+        None => USUAL_DATA_DIRS.map(PathBuf::from).to_vec(),
+    };
+    // A user who may not enter the directory is to see that error, not that there is no node.
+    let is_server = |directory: &ServerDirectory| {
+        directory.own_dir().is_dir() && !matches!(directory.cluster_dir().try_exists(), Ok(false))
+            || directory.has_left_cluster()
+    };
+    candidates.into_iter().map(ServerDirectory::new).find(is_server)
+}
+
+/// Makes root work on `directory` with the privileges of its owner, unless that is root.
+pub(crate) fn work_as_owner(directory: &ServerDirectory) -> Result<(), CliError> {
+    let owners = [fs::metadata(directory.data_dir()), fs::symlink_metadata(directory.own_dir())];
+    let owner = owners.into_iter().flatten().map(|found| found.uid()).find(|owner| *owner != 0);
+    let Some(owner) = owner.filter(|_| geteuid().is_root()) else { return Ok(()) };
+    let user = User::from_uid(owner.into()).context("look up the owner of the data directory")?;
+    let user = user
+        .with_context(|| format!("user {owner} owns the data directory, but has no account. Run this as that user"))?;
+    lend_to_user(&user)?.with_context(|| format!("work as user {}", user.name))?;
+    Ok(())
+}

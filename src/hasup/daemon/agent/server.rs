@@ -1,0 +1,339 @@
+//! A server of `hasup agent`: the daemon of a cluster without PostgreSQL, configured from Consul's files.
+//!
+//! ```text
+//! empty ──► formation: founds or joins ──► member ──► removed: sets its state aside, and is empty again
+//!                                             └─────► retired: writes the data for Consul
+//! ```
+
+pub(super) mod directory;
+mod formation;
+mod handback;
+mod lan_service;
+mod protocol;
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use hasup_base::config::{ConfigFileText, ConfigSources, MachineDefaults, NodeConfig, load_config};
+use hasup_base::sys::fs::{remove_durably, write_durably};
+use hasup_base::sys::tasks::Tasks;
+use hasup_consul::Consul;
+use hasup_consul::servers::{self, FirstData};
+use hasup_net::lan::LanEndpoint;
+use hasup_store::{SingleNodeTransport, Store};
+use tempfile::TempDir;
+use tokio::net::TcpListener;
+use tokio::time::sleep;
+
+use self::directory::ServerDirectory;
+use self::lan_service::{LanService, ServerPhase};
+use super::frontend::{Frontend, StopReason};
+use super::options::{AgentOptions, ClusterSettings};
+use super::{lock_data_dir, start_in_memory_store};
+use crate::daemon::init_request::SAVED_FLAGS_FILE;
+use crate::daemon::lock::DaemonLock;
+use crate::daemon::recovery::rejoin::roll_back_if_auto_rejoin_failed;
+use crate::daemon::required_state::MissingStateError;
+use crate::daemon::{InitRequest, NodeRunOutcome, RunningNode, ShutdownReason, is_member, ports, start_node};
+use crate::node::NodeStartError;
+use crate::node::links::servers::ServerGroup;
+
+/// Delay before a failed join or write is retried.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Maximum length of a member name, which is part of the path of the admin socket.
+const MEMBER_NAME_BYTES_MAX: usize = 40;
+
+/// The parts of a server that last as long as its process.
+struct Server<'a> {
+    options: &'a AgentOptions,
+    cluster: &'a ClusterSettings,
+    config: NodeConfig,
+    /// The text of `config`, which hasup's commands read from the cluster directory.
+    config_text: String,
+    directory: ServerDirectory,
+    lan: Arc<LanService>,
+
+    /// An API without tables, which responds while the server is not a member.
+    placeholder: Consul,
+}
+
+/// The way in which one membership of a server ended.
+enum MembershipEnd {
+    Stop(StopReason),
+    /// The server starts over from the state on its disk.
+    StartOver,
+}
+
+/// Runs a server until a signal or a client stops it.
+pub(super) async fn run(
+    options: &AgentOptions,
+    cluster: &ClusterSettings,
+    frontend: &mut Frontend,
+) -> anyhow::Result<StopReason> {
+    let data_dir = options.data_dir.as_deref().context("a server needs `data_dir`. Nothing was started")?;
+    let _lock = lock_data_dir(data_dir)?;
+    let directory = ServerDirectory::new(std::path::absolute(data_dir)?);
+    directory.prepare()?;
+    warn_about_weak_settings(cluster, &directory);
+    let advertised: IpAddr = options.bind.parse().context("the advertised address is not an IP address")?;
+    let source = Some(cluster.listen).filter(|address| !address.is_unspecified());
+    let endpoint = LanEndpoint::new(cluster.security.clone(), source).context("the server did not start")?;
+    let listener = TcpListener::bind((cluster.listen, cluster.lan_port)).await.with_context(|| {
+        format!(
+            "the server did not start: cannot listen on port {} of {} for other agents. If Consul still runs here, \
+             stop it",
+            cluster.lan_port, cluster.listen
+        )
+    })?;
+    let (config, config_text) = node_config(options, cluster, &directory)?;
+    let addresses = [cluster.lan_port, options.server_port].map(|port| SocketAddr::new(advertised, port));
+    let lan = Arc::new(LanService::new(endpoint, addresses, cluster.retry_join.clone()));
+
+    let tasks = Tasks::new();
+    let scratch = TempDir::new_in(directory.own_dir()).context("create a temporary directory")?;
+    let consensus = start_in_memory_store(scratch.path(), &tasks).await?;
+    let (store, woken) = Store::new(consensus.clone(), SingleNodeTransport);
+    tasks.spawn("store waiters", woken);
+    let settings = frontend.consul_settings(directory.own_dir());
+    let placeholder = Consul::new(settings, store, Arc::new(Default::default));
+    servers::set_membership(&placeholder, lan.clone());
+    tasks.spawn("LAN port", Arc::clone(&lan).serve(listener));
+
+    let server = Server { options, cluster, config, config_text, directory, lan, placeholder };
+    let ended = loop {
+        let (node_tasks, ports) = (tasks.child(), tasks.child());
+        let ended = server.run_membership(frontend, &node_tasks, ports.clone()).await;
+        server.lan.set_phase(ServerPhase::Busy);
+        ports.drain().await;
+        node_tasks.drain().await;
+        match ended {
+            Ok(MembershipEnd::StartOver) => ports::wait_for_heartbeat_port_release(&server.config.api).await,
+            Ok(MembershipEnd::Stop(reason)) => break Ok(reason),
+            Err(error) => break Err(error),
+        }
+    };
+    tasks.drain().await;
+    consensus.shutdown().await;
+    ended
+}
+
+impl Server<'_> {
+    /// Becomes a member, unless the server is one, and runs the node. The placeholder is served by `ports` until then.
+    async fn run_membership(
+        &self,
+        frontend: &mut Frontend,
+        tasks: &Tasks,
+        ports: Tasks,
+    ) -> anyhow::Result<MembershipEnd> {
+        let (config, data_dir) = (&self.config, &self.config.data_dir);
+        self.directory.create_cluster_dir()?;
+        let _lock = DaemonLock::acquire(data_dir)?;
+        write_durably(&data_dir.join(SAVED_FLAGS_FILE), self.config_text.as_bytes(), 0o644)
+            .context("save the server's settings for hasup's commands")?;
+        frontend.serve(&self.placeholder, &ports).await?;
+        let begin = tokio::select! {
+            begin = formation::decide_start(&self.directory, &self.lan, self.cluster, config) => begin?,
+            reason = frontend.wait_for_stop(&self.placeholder, tasks) => return Ok(MembershipEnd::Stop(reason)),
+        };
+        self.lan.set_phase(ServerPhase::Busy);
+        let is_join = matches!(begin, InitRequest::Join { .. });
+        let settings = frontend.consul_settings(self.directory.own_dir());
+        let running = match start_node(config, begin, None, Some(settings), tasks).await {
+            Ok(running) => running,
+            Err(error) => return self.handle_failed_start(error, is_join).await,
+        };
+        remove_durably(&self.directory.waiting_path()).context("remove the note that the server waits")?;
+        let group = running.node.servers();
+        servers::set_membership(group.consul(), self.lan.clone());
+        self.lan.set_phase(ServerPhase::Member { group: group.clone(), stop: tasks.stop_token() });
+        tasks.spawn("autopilot", group.clone().run_autopilot());
+        ports.drain().await;
+        let served = self.serve_as_member(frontend, &running, tasks).await;
+
+        let mut is_removed = matches!(served, Ok(MemberEvent::Removed));
+        if matches!(served, Ok(MemberEvent::Stop(StopReason::Leave))) {
+            match group.leave().await {
+                Ok(()) => is_removed = true,
+                Err(why) => tracing::warn!("this server stops without leaving its cluster: {why}"),
+            }
+        }
+        let (reason, end) = match served {
+            Ok(MemberEvent::Node(reason)) => (reason, Ok(None)),
+            Ok(MemberEvent::Removed) => (ShutdownReason::RestartInProcess, Ok(None)),
+            Ok(MemberEvent::Stop(reason)) => (ShutdownReason::Restart, Ok(Some(reason))),
+            Err(error) => (ShutdownReason::Restart, Err(error)),
+        };
+        let outcome = running.shut_down(config, reason).await?;
+        if is_removed {
+            tasks.drain().await;
+            self.directory.set_removed_state_aside()?;
+            tracing::warn!("this server is no longer a member. It joins again as a new one whenever it runs");
+        }
+        Ok(match (end?, outcome) {
+            (Some(reason), _) => MembershipEnd::Stop(reason),
+            (None, NodeRunOutcome::RestartInProcess) => MembershipEnd::StartOver,
+            (None, NodeRunOutcome::Exit(_)) => MembershipEnd::Stop(StopReason::Stop),
+        })
+    }
+
+    /// Starts over after a failed join. Any other failure ends the process.
+    async fn handle_failed_start(&self, error: anyhow::Error, is_join: bool) -> anyhow::Result<MembershipEnd> {
+        let data_dir = &self.config.data_dir;
+        let Err(error) = roll_back_if_auto_rejoin_failed(data_dir, Err(error)) else {
+            return Ok(MembershipEnd::StartOver);
+        };
+        if is_join && !is_member(data_dir) {
+            let reason = format!("this server could not join its cluster, and retries: {error:#}");
+            tracing::warn!("{reason}");
+            self.directory.record_wait(&reason);
+            sleep(RETRY_DELAY).await;
+            return Ok(MembershipEnd::StartOver);
+        }
+        let has_lost_state = error.is::<MissingStateError>()
+            || matches!(error.downcast_ref(), Some(NodeStartError::RaftLogIncomplete { .. }));
+        anyhow::ensure!(
+            !has_lost_state,
+            "part of the Raft state in {0} is missing or older than it was. The server did not start, because it \
+             could vote twice. If the other servers have a leader, move {0} away: this server then joins them as a \
+             new member",
+            data_dir.display()
+        );
+        Err(error)
+    }
+
+    async fn serve_as_member(
+        &self,
+        frontend: &mut Frontend,
+        running: &RunningNode,
+        tasks: &Tasks,
+    ) -> anyhow::Result<MemberEvent> {
+        let group = running.node.servers();
+        frontend.serve(group.consul(), tasks).await?;
+        let register = frontend.register_definitions(group.consul());
+        let duties = async {
+            tokio::select! {
+                done = self.enter_cluster(&group, register) => done?,
+                () = handback::wait_for_retirement(&group) => {}
+            }
+            handback::hand_back_once_retired(&group, &self.directory, self.options).await;
+            std::future::pending().await
+        };
+        tokio::select! {
+            failed = duties => failed,
+            reason = frontend.wait_for_stop(group.consul(), tasks) => Ok(MemberEvent::Stop(reason)),
+            reason = running.wait_for_shutdown_cause(&self.config, tasks) => Ok(MemberEvent::Node(reason)),
+            () = group.wait_for_own_removal() => Ok(MemberEvent::Removed),
+        }
+    }
+
+    /// Gives a new cluster its first data, and then adds this server's node, services and checks to the catalog.
+    async fn enter_cluster(
+        &self,
+        group: &ServerGroup,
+        register: impl Future<Output = Result<(), String>>,
+    ) -> anyhow::Result<()> {
+        let consul = group.consul();
+        let founding = self.directory.load_formation()?.founding.filter(|_| !servers::has_begun(&group.state()));
+        if let Some(founding) = founding {
+            let path = self.directory.import_path();
+            let data = match founding.import {
+                Some(import) => FirstData::Import { path: &path, accepts_loss: import.accepts_loss },
+                None => FirstData::Empty(&self.cluster.autopilot),
+            };
+            let begun = servers::begin(consul, founding.servers, data).await;
+            begun.map_err(|why| anyhow::anyhow!("the new cluster did not get its first data: {why}"))?;
+        }
+        while let Err(why) = servers::announce(consul, self.cluster.retry_join.clone()).await {
+            tracing::debug!(why, "could not announce this server yet");
+            sleep(RETRY_DELAY).await;
+        }
+        if !servers::is_open(&group.state()) {
+            tracing::info!("the new cluster serves clients once all its servers have joined");
+        }
+        servers::wait_until(consul, |state| servers::is_serving(consul, state)).await;
+        self.directory.finish_import()?;
+        tracing::info!("this server is a member of its cluster, and serves clients");
+        while let Err(why) = consul.init_acls().await {
+            tracing::warn!(why, "could not create the ACL tokens of the configuration, retrying");
+            sleep(RETRY_DELAY).await;
+        }
+        if let Err(why) = register.await {
+            tracing::error!("{why}. The server runs without it. Correct the cause, and run `consul reload`");
+        }
+        Ok(())
+    }
+}
+
+/// The event that ends a server's work as a member.
+enum MemberEvent {
+    Stop(StopReason),
+    Node(ShutdownReason),
+    Removed,
+}
+
+fn warn_about_weak_settings(cluster: &ClusterSettings, directory: &ServerDirectory) {
+    let tls = &cluster.security.tls;
+    if cluster.security.keys.is_empty() && !tls.verifies_server_hostname {
+        tracing::warn!(
+            "neither `encrypt` nor `verify_server_hostname` is set: whoever has an address in `retry_join` can join as \
+             a server"
+        );
+    }
+    if directory.consul_raft_dir().join("peers.json").exists() {
+        tracing::warn!("raft/peers.json has no effect. To recover from a lost quorum, run `hasup recover`");
+    }
+}
+
+/// Derives a member name from a name in the catalog. A name that is not a short DNS label gets a hash, so that two names
+/// stay distinct.
+fn member_name(catalog_name: &str) -> String {
+    let name = catalog_name.to_ascii_lowercase();
+    let label: String = name.chars().map(|letter| if letter.is_ascii_alphanumeric() { letter } else { '-' }).collect();
+    let label = label.trim_matches('-');
+    if label == name && (1..=MEMBER_NAME_BYTES_MAX).contains(&label.len()) {
+        return name;
+    }
+    let hash = blake3::hash(name.as_bytes()).to_hex();
+    format!("{}-{}", &label[..label.len().min(MEMBER_NAME_BYTES_MAX - 7)], &hash[..6]).trim_matches('-').to_owned()
+}
+
+/// Returns the settings of the server's node, and their text as a node file.
+fn node_config(
+    options: &AgentOptions,
+    cluster: &ClusterSettings,
+    directory: &ServerDirectory,
+) -> anyhow::Result<(NodeConfig, String)> {
+    let quoted = |text: &dyn ToString| serde_json::Value::from(text.to_string()).to_string();
+    let (name, dir) = (quoted(&member_name(&options.catalog_name)), quoted(&directory.cluster_dir().display()));
+    let (host, listen) = (quoted(&options.bind), quoted(&cluster.listen));
+    let text = format!(
+        "# Written by `hasup agent` at each start, from Consul's configuration.\n\
+         node_name = {name}\nhost_ip = {host}\ndata_dir = {dir}\nrun_dir = {dir}\nno_postgres = true\n\
+         [peer]\nlisten = {listen}\nport = {}\n[api]\nlisten = {listen}\nport = {}\n[consul]\nlisten = \"off\"\n",
+        options.server_port, cluster.lan_port
+    );
+    let file = ConfigFileText { name: "Consul's configuration".to_owned(), text: text.clone() };
+    let sources = ConfigSources { files: vec![file], ..ConfigSources::default() };
+    let loaded = load_config(&sources, &MachineDefaults::default()).context("the server did not start")?;
+    Ok((loaded.config, text))
+}
+
+#[cfg(test)]
+mod tests {
+    use hasup_base::types::NodeName;
+
+    use super::*;
+
+    #[test]
+    fn every_catalog_name_has_its_own_member_name() {
+        assert_eq!(member_name("Consul-1"), "consul-1");
+        let (long, longer) = ("a".repeat(100), "a".repeat(101));
+        let names = ["a.b", "a_b", "a-b", "é", "_", "-a", &long, &longer].map(member_name);
+        assert_eq!(names.iter().collect::<std::collections::BTreeSet<_>>().len(), names.len());
+        for name in names {
+            assert!(name.len() <= MEMBER_NAME_BYTES_MAX && name.parse::<NodeName>().unwrap().is_label(), "{name}");
+        }
+    }
+}

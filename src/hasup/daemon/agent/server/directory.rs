@@ -1,0 +1,246 @@
+//! The files of a server in Consul's data directory.
+//!
+//! ```text
+//! raft/                     Consul's own; read only for its age, and replaced when the data is handed back
+//! hasup/cluster/            the node's data directory, with formation.json
+//! hasup/cluster.removed/    the same, from before this server last left its cluster
+//! hasup/cluster.retired/    the same, from before the data was handed back to Consul
+//! hasup/import.snap, .json  a snapshot of Consul that a new cluster is to start with
+//! hasup/imported.snap       that snapshot, once the server is a member
+//! hasup/final.snap          the data that was handed back
+//! hasup/waiting             why the server is not a member yet
+//! ```
+
+use std::fs;
+use std::io::{self, ErrorKind};
+use std::path::{Path, PathBuf};
+use std::time::UNIX_EPOCH;
+
+use anyhow::Context;
+use hasup_base::sys::fs::{ensure_dir, fsync_dir, remove_durably, write_durably};
+use hasup_ha::formation::{FormationState, ServerId};
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use crate::daemon::recovery::remove_dir_if_exists;
+use crate::daemon::{is_member, random_bytes};
+
+/// The description of the snapshot that waits for import. It is written after the snapshot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StagedImport {
+    pub(crate) last_index: u64,
+    /// When the snapshot was taken or handed over, in milliseconds since the Unix epoch.
+    pub(crate) at_ms: u64,
+    /// Whether the operator accepts the loss of what hasup cannot hold.
+    pub(crate) accepts_loss: bool,
+}
+
+/// A server's decision to found a cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Founding {
+    /// The number of voters with which the cluster opens.
+    pub(super) servers: usize,
+    pub(super) import: Option<StagedImport>,
+}
+
+/// How far a server has come in handing its cluster's data back to Consul.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Handback {
+    Begun,
+    Done,
+}
+
+/// The contents of `formation.json`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct SavedFormation {
+    pub(super) state: FormationState,
+    pub(super) founding: Option<Founding>,
+    /// The result of [`ServerDirectory::consul_modified_ms`] when the server became a member.
+    pub(super) consul_modified_ms: Option<u64>,
+    pub(super) handback: Option<Handback>,
+}
+
+/// The data directory of a server of `hasup agent`.
+#[derive(Debug, Clone)]
+pub(crate) struct ServerDirectory {
+    data_dir: PathBuf,
+}
+
+impl ServerDirectory {
+    pub(crate) fn new(data_dir: PathBuf) -> Self {
+        Self { data_dir }
+    }
+
+    pub(crate) fn data_dir(&self) -> &Path {
+        &self.data_dir
+    }
+
+    pub(crate) fn own_dir(&self) -> PathBuf {
+        self.data_dir.join("hasup")
+    }
+
+    pub(crate) fn cluster_dir(&self) -> PathBuf {
+        self.own_dir().join("cluster")
+    }
+
+    pub(super) fn removed_dir(&self) -> PathBuf {
+        self.own_dir().join("cluster.removed")
+    }
+
+    pub(super) fn consul_raft_dir(&self) -> PathBuf {
+        self.data_dir.join("raft")
+    }
+
+    pub(crate) fn import_path(&self) -> PathBuf {
+        self.own_dir().join("import.snap")
+    }
+
+    pub(crate) fn waiting_path(&self) -> PathBuf {
+        self.own_dir().join("waiting")
+    }
+
+    fn import_description_path(&self) -> PathBuf {
+        self.own_dir().join("import.json")
+    }
+
+    fn formation_path(&self) -> PathBuf {
+        self.cluster_dir().join("formation.json")
+    }
+
+    /// Returns whether the server has left a cluster, or was removed from one.
+    pub(crate) fn has_left_cluster(&self) -> bool {
+        self.removed_dir().exists()
+    }
+
+    /// Returns whether the server has state as a member that is still in use.
+    pub(crate) fn is_active_member(&self) -> anyhow::Result<bool> {
+        let saved = read_json::<SavedFormation>(&self.formation_path())?;
+        Ok(is_member(&self.cluster_dir()) && saved.is_none_or(|saved| saved.handback != Some(Handback::Done)))
+    }
+
+    /// Sets the state of a retired cluster aside, and refuses to start on state that is not this cluster's newest.
+    pub(super) fn prepare(&self) -> anyhow::Result<()> {
+        anyhow::ensure!(
+            !self.own_dir().join("log").exists(),
+            "{0} holds the data of a standalone agent, which a cluster would not have. Nothing was started. Start the \
+             agent without `retry_join` and `bootstrap_expect`, and run `consul snapshot save FILE`. Then stop it, move \
+             {0} away, and run `hasup migrate consul --import FILE`",
+            self.own_dir().display()
+        );
+        let Some(saved) = read_json::<SavedFormation>(&self.formation_path())? else { return Ok(()) };
+        match saved.handback {
+            Some(Handback::Done) => {
+                remove_dir_if_exists(&self.removed_dir())?;
+                self.move_cluster_dir(&self.own_dir().join("cluster.retired"))
+            }
+            Some(Handback::Begun) => Ok(()),
+            None => {
+                anyhow::ensure!(
+                    !is_member(&self.cluster_dir()) || self.consul_modified_ms()? <= saved.consul_modified_ms,
+                    "Consul has changed {raft} since this server moved to hasup, so the data in {own} may be outdated. \
+                     Nothing was started. If Consul has served clients, move {own} away and follow `hasup manual \
+                     consul-migrate` again. If not, move {raft} away",
+                    raft = self.consul_raft_dir().display(),
+                    own = self.cluster_dir().display(),
+                );
+                Ok(())
+            }
+        }
+    }
+
+    pub(super) fn create_cluster_dir(&self) -> anyhow::Result<()> {
+        ensure_dir(&self.cluster_dir(), 0o700).with_context(|| format!("create {}", self.cluster_dir().display()))
+    }
+
+    /// Makes a server whose removal is committed an empty one. The cluster has all that it has ever acknowledged.
+    pub(super) fn set_removed_state_aside(&self) -> anyhow::Result<()> {
+        self.move_cluster_dir(&self.removed_dir())?;
+        self.record_wait("this server had left its cluster. It joins again when it runs");
+        Ok(())
+    }
+
+    /// Saves why the server is not a member, for `hasup status`.
+    pub(super) fn record_wait(&self, reason: &str) {
+        if let Err(error) = write_durably(&self.waiting_path(), reason.as_bytes(), 0o600) {
+            tracing::warn!(%error, "could not save why this server is not a member, for `hasup status`");
+        }
+    }
+
+    fn move_cluster_dir(&self, to: &Path) -> anyhow::Result<()> {
+        remove_dir_if_exists(to)?;
+        fs::rename(self.cluster_dir(), to)
+            .and_then(|()| fsync_dir(&self.own_dir()))
+            .with_context(|| format!("move this server's former state to {}", to.display()))
+    }
+
+    /// Loads the server's state of formation. An empty directory gets a new identity.
+    pub(super) fn load_formation(&self) -> anyhow::Result<SavedFormation> {
+        if let Some(saved) = read_json(&self.formation_path())? {
+            return Ok(saved);
+        }
+        let state = FormationState { id: ServerId(u64::from_le_bytes(random_bytes()?)), attempt: 0, promise: None };
+        let saved = SavedFormation { state, founding: None, consul_modified_ms: None, handback: None };
+        self.save_formation(&saved).map(|()| saved)
+    }
+
+    pub(super) fn save_formation(&self, saved: &SavedFormation) -> anyhow::Result<()> {
+        write_json(&self.formation_path(), saved)
+    }
+
+    pub(super) fn staged_import(&self) -> anyhow::Result<Option<StagedImport>> {
+        read_json(&self.import_description_path())
+    }
+
+    /// Withdraws the snapshot that waits for import, if there is one.
+    pub(crate) fn withdraw_import(&self) -> anyhow::Result<()> {
+        let path = self.import_description_path();
+        remove_durably(&path).map(drop).with_context(|| format!("remove {}", path.display()))
+    }
+
+    /// Offers the snapshot at [`Self::import_path`] for import.
+    pub(crate) fn stage_import(&self, import: &StagedImport) -> anyhow::Result<()> {
+        write_json(&self.import_description_path(), import)
+    }
+
+    /// Keeps a member's snapshot from ever being imported again.
+    pub(super) fn finish_import(&self) -> anyhow::Result<()> {
+        self.withdraw_import()?;
+        match fs::rename(self.import_path(), self.own_dir().join("imported.snap")) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error).context("rename the imported snapshot"),
+            _ => Ok(()),
+        }
+    }
+
+    /// Returns when Consul last changed its Raft files, in milliseconds since the Unix epoch, or `None` without any.
+    pub(super) fn consul_modified_ms(&self) -> anyhow::Result<Option<u64>> {
+        let raft = self.consul_raft_dir();
+        let newest = || -> io::Result<_> {
+            let mut files = vec![raft.join("raft.db")];
+            for dir in ["wal", "snapshots"] {
+                for entry in absent_as_none(fs::read_dir(raft.join(dir)))?.into_iter().flatten() {
+                    files.push(entry?.path());
+                }
+            }
+            let times = files.iter().map(|file| absent_as_none(fs::metadata(file).and_then(|file| file.modified())));
+            Ok(times.collect::<io::Result<Vec<_>>>()?.into_iter().flatten().max())
+        };
+        let newest = newest().with_context(|| format!("look for Consul's data in {}", raft.display()))?;
+        Ok(newest.map(|time| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64))
+    }
+}
+
+fn absent_as_none<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        other => other.map(Some),
+    }
+}
+
+fn read_json<T: DeserializeOwned>(path: &Path) -> anyhow::Result<Option<T>> {
+    let read = || anyhow::Ok(absent_as_none(fs::read(path))?.map(|bytes| serde_json::from_slice(&bytes)).transpose()?);
+    read().with_context(|| format!("read {}", path.display()))
+}
+
+fn write_json(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
+    write_durably(path, &serde_json::to_vec(value)?, 0o600).with_context(|| format!("write {}", path.display()))
+}

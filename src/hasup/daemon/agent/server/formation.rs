@@ -1,0 +1,137 @@
+//! The rounds in which an empty server finds its cluster or founds one (L32).
+
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::Context;
+use futures_util::future::join_all;
+use hasup_base::config::NodeConfig;
+use hasup_base::sys::clock::wall_now;
+
+use hasup_ha::formation::{
+    EmptyServer, FormationStep, FormationView, FormationWaitReason, ImportOffer, decide_formation,
+};
+use hasup_net::tls::NodePrivateKeys;
+use tokio::time::{Instant, sleep};
+
+use super::directory::{Founding, SavedFormation, ServerDirectory};
+use super::lan_service::{LanService, ServerPhase};
+use super::protocol::{ServerRequest, ServerResponse};
+use crate::daemon::agent::ClusterSettings;
+use crate::daemon::{InitRequest, is_member};
+
+/// The interval between rounds during the first [`EAGER_DURATION`], and afterwards.
+const ROUND_INTERVALS: (Duration, Duration) = (Duration::from_millis(150), Duration::from_secs(1));
+const EAGER_DURATION: Duration = Duration::from_secs(120);
+
+/// Returns how the server's node starts. An empty server first waits until it may found or join a cluster.
+pub(super) async fn decide_start(
+    directory: &ServerDirectory,
+    lan: &LanService,
+    cluster: &ClusterSettings,
+    config: &NodeConfig,
+) -> anyhow::Result<InitRequest> {
+    if is_member(&config.data_dir) {
+        return Ok(InitRequest::load(&config.data_dir)?);
+    }
+    let mut saved = directory.load_formation()?;
+    let begin = match saved.founding {
+        Some(_) => None,
+        None => run_rounds(directory, lan, cluster, config, &mut saved).await?,
+    };
+    let begin = begin.unwrap_or(InitRequest::Start { options: Default::default(), adopt: false });
+    directory.save_formation(&SavedFormation { consul_modified_ms: directory.consul_modified_ms()?, ..saved })?;
+    begin.save(&config.data_dir, None)?;
+    Ok(begin)
+}
+
+/// Runs rounds until a member has admitted the server, or until it is the founder, in which case `None` is returned.
+async fn run_rounds(
+    directory: &ServerDirectory,
+    lan: &LanService,
+    cluster: &ClusterSettings,
+    config: &NodeConfig,
+    saved: &mut SavedFormation,
+) -> anyhow::Result<Option<InitRequest>> {
+    let keys = NodePrivateKeys::load_or_generate(&config.data_dir).context("create this server's keys")?;
+    let (name, key) = (config.node_name.clone(), keys.heartbeat_public_key());
+    let admit = ServerRequest::Admit { name, address: lan.server_address, key };
+    let (began, mut reported) = (Instant::now(), String::new());
+    loop {
+        let (import, now) = (directory.staged_import()?, wall_now().as_millis() as u64);
+        let me = EmptyServer {
+            state: saved.state,
+            expects: cluster.bootstrap_expect,
+            import: import.map(|it| ImportOffer { last_index: it.last_index, age_ms: now.saturating_sub(it.at_ms) }),
+            consul_idle_ms: directory.consul_modified_ms()?.map(|at| now.saturating_sub(at)),
+            was_member: directory.has_left_cluster(),
+        };
+        lan.set_phase(ServerPhase::Empty(me));
+        let (view, mut notes) = observe(lan, cluster, me).await;
+        let reason = match decide_formation(&view) {
+            FormationStep::Persist(state) => {
+                saved.state = state;
+                directory.save_formation(saved)?;
+                continue;
+            }
+            FormationStep::Found { servers } => {
+                tracing::info!(servers, imports = import.is_some(), "this server founds the cluster");
+                saved.founding = Some(Founding { servers, import });
+                return Ok(None);
+            }
+            FormationStep::Join(members) => {
+                for member in members {
+                    match lan.request_admission(member, &admit).await {
+                        Ok(ServerResponse::Admitted { token, address }) => {
+                            let targets = vec![address.to_string()];
+                            return Ok(Some(InitRequest::Join { targets, token, options: Default::default() }));
+                        }
+                        Ok(_) => notes.push(format!("{member}: the response is not an admission")),
+                        Err(error) => notes.push(format!("{member}: {error}")),
+                    }
+                }
+                "no member has admitted it. A cluster without a leader admits nobody: see `hasup manual consul-cluster`"
+                    .to_owned()
+            }
+            FormationStep::Wait(reason @ FormationWaitReason::FormerCluster) => {
+                format!("{reason}. To let it form a new cluster, delete {}", directory.removed_dir().display())
+            }
+            FormationStep::Wait(reason) => reason.to_string(),
+        };
+        let report =
+            [vec![format!("this server is not a member of a cluster yet: {reason}")], notes].concat().join(". ");
+        if report != reported {
+            tracing::info!("{report}");
+            directory.record_wait(&report);
+            reported = report;
+        }
+        sleep(if began.elapsed() < EAGER_DURATION { ROUND_INTERVALS.0 } else { ROUND_INTERVALS.1 }).await;
+    }
+}
+
+/// Asks all trusted servers for their status. Also returns a note for each that has none.
+async fn observe(lan: &LanService, cluster: &ClusterSettings, me: EmptyServer) -> (FormationView, Vec<String>) {
+    let trusted = lan.trusted();
+    let resolved = join_all(trusted.iter().map(async |entry| (entry, lan.resolve(entry).await))).await;
+    let (mut listed, mut notes) = (BTreeSet::new(), Vec::new());
+    let mut unresolved = 0;
+    for (entry, addresses) in resolved.iter().filter(|(entry, _)| cluster.retry_join.contains(entry)) {
+        listed.extend(addresses.iter().copied());
+        if addresses.is_empty() {
+            unresolved += 1;
+            notes.push(format!("{entry}: the name does not resolve"));
+        }
+    }
+    let addresses: BTreeSet<SocketAddr> = resolved.into_iter().flat_map(|(_, addresses)| addresses).collect();
+    let others = addresses.into_iter().filter(|address| *address != lan.address);
+    let mut responses = Vec::new();
+    for (address, status) in join_all(others.map(async |address| (address, lan.query_status(address).await))).await {
+        match status {
+            Ok(status) => responses.extend(status.map(|status| (address, status))),
+            Err(error) => notes.push(format!("{address}: {error}")),
+        }
+    }
+    let listed = listed.into_iter().map(Some).chain(std::iter::repeat_n(None, unresolved)).collect();
+    (FormationView { me, address: lan.address, listed, responses }, notes)
+}

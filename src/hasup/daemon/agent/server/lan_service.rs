@@ -1,0 +1,312 @@
+//! A server's LAN port, and its knowledge of which addresses belong to servers.
+//!
+//! Client agents have the gossip key too. A peer therefore counts as a server only with a server's certificate, or at a
+//! trusted address: one in `retry_join`, one that an operator has joined, or one that a trusted server trusts.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::Context;
+use futures_util::FutureExt;
+use futures_util::future::{BoxFuture, join_all};
+use hasup_base::types::NodeId;
+use hasup_consul::servers::{self, ServerMembership};
+use hasup_ha::formation::{EmptyServer, ServerStatus};
+use hasup_net::lan::{DEFAULT_LAN_PORT, LanEndpoint, LanError, LanPeer, LanPurpose, LanStream};
+use hasup_store::tables::agent_cluster::is_retired;
+use parking_lot::Mutex;
+use tokio::net::{TcpListener, TcpStream, lookup_host};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::protocol::{ServerRequest, ServerResponse, receive, send};
+use crate::node::links::servers::ServerGroup;
+
+/// Timeout for a server's status, so that a dead address does not delay a round of formation for long.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(1500);
+/// Timeout for an admission, which may remove a former member first.
+const ADMIT_TIMEOUT: Duration = Duration::from_secs(45);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long an address stays trusted after an operator or another server has last named it.
+const TRUST_DURATION: Duration = Duration::from_secs(600);
+/// Maximum number of addresses that are trusted besides those in the configuration.
+const LEARNED_MAX: usize = 64;
+/// Maximum number of unauthenticated connections, in total and from one address.
+const HANDSHAKES_MAX: (usize, usize) = (512, 64);
+/// Minimum interval between two warnings about refused peers.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
+
+/// What a server tells those who connect to its LAN port.
+#[derive(Clone)]
+pub(super) enum ServerPhase {
+    Empty(EmptyServer),
+    /// The server is starting or stopping as a member.
+    Busy,
+    Member {
+        group: ServerGroup,
+        /// Cancelled when the node stops.
+        stop: CancellationToken,
+    },
+}
+
+/// Serves the LAN port of a server, and sends requests to those of the others.
+pub(super) struct LanService {
+    endpoint: LanEndpoint,
+    /// The advertised LAN port.
+    pub(super) address: SocketAddr,
+    /// The advertised server port.
+    pub(super) server_address: SocketAddr,
+    retry_join: Vec<String>,
+    /// The further trusted addresses, each with the time until which it is trusted.
+    learned: Mutex<BTreeMap<String, Instant>>,
+    phase: Mutex<ServerPhase>,
+    /// The number of unauthenticated connections by source address.
+    handshakes: Mutex<BTreeMap<IpAddr, usize>>,
+    warned_at: Mutex<Option<Instant>>,
+}
+
+impl LanService {
+    pub(super) fn new(endpoint: LanEndpoint, addresses: [SocketAddr; 2], retry_join: Vec<String>) -> Self {
+        let ([address, server_address], phase) = (addresses, Mutex::new(ServerPhase::Busy));
+        let (learned, handshakes, warned_at) = Default::default();
+        Self { endpoint, address, server_address, retry_join, learned, phase, handshakes, warned_at }
+    }
+
+    pub(super) fn set_phase(&self, phase: ServerPhase) {
+        *self.phase.lock() = phase;
+    }
+
+    fn phase(&self) -> ServerPhase {
+        self.phase.lock().clone()
+    }
+
+    /// Returns the LAN ports of all trusted servers as `host:port`, including this one's.
+    pub(super) fn trusted(&self) -> BTreeSet<String> {
+        let mut trusted: BTreeSet<String> = self.retry_join.iter().cloned().collect();
+        trusted.insert(self.address.to_string());
+        let now = Instant::now();
+        trusted.extend(self.learned.lock().iter().filter(|(_, until)| now < **until).map(|(known, _)| known.clone()));
+        if let ServerPhase::Member { group, .. } = self.phase() {
+            let state = group.state();
+            for member in state.members.values() {
+                trusted.insert(member.api_address.clone());
+                trusted.extend(servers::server_record(&state, member.id).into_iter().flat_map(|it| it.retry_join));
+            }
+        }
+        trusted
+    }
+
+    fn trust(&self, addresses: Vec<String>) {
+        let (mut learned, now) = (self.learned.lock(), Instant::now());
+        learned.retain(|_, until| now < *until);
+        for address in addresses {
+            if learned.len() < LEARNED_MAX || learned.contains_key(&address) {
+                learned.insert(address, now + TRUST_DURATION);
+            }
+        }
+    }
+
+    /// Takes over the addresses that a trusted server trusts. A member relies on the store instead.
+    fn learn(&self, addresses: Vec<String>) {
+        if matches!(self.phase(), ServerPhase::Empty(_)) {
+            self.trust(addresses);
+        }
+    }
+
+    /// Resolves `host:port` to the addresses of this server's own family. Returns none if the name does not resolve.
+    pub(super) async fn resolve(&self, entry: &str) -> Vec<SocketAddr> {
+        let found = timeout(RESOLVE_TIMEOUT, lookup_host(entry)).await.ok().and_then(Result::ok);
+        found.into_iter().flatten().filter(|found| found.is_ipv4() == self.address.is_ipv4()).collect()
+    }
+
+    async fn call(&self, to: SocketAddr, request: &ServerRequest, limit: Duration) -> anyhow::Result<ServerResponse> {
+        let exchange = async {
+            let mut stream = self.endpoint.connect(to, LanPurpose::Server).await?;
+            send(&mut stream, request).await?;
+            receive(&mut stream).await
+        };
+        match timeout(limit, exchange).await.ok().context("no response")?? {
+            ServerResponse::Refused(why) => Err(anyhow::Error::msg(why)),
+            response => Ok(response),
+        }
+    }
+
+    /// Asks the trusted server at `address` for its status.
+    pub(super) async fn query_status(&self, address: SocketAddr) -> anyhow::Result<Option<ServerStatus>> {
+        let hello = ServerRequest::Hello { known: self.trusted().into_iter().collect() };
+        let ServerResponse::Status { status, known } = self.call(address, &hello, STATUS_TIMEOUT).await? else {
+            anyhow::bail!("the response is not a status");
+        };
+        self.learn(known);
+        Ok(status)
+    }
+
+    /// Asks the member at `address` to admit this server.
+    pub(super) async fn request_admission(
+        &self,
+        address: SocketAddr,
+        request: &ServerRequest,
+    ) -> anyhow::Result<ServerResponse> {
+        self.call(address, request, ADMIT_TIMEOUT).await
+    }
+
+    /// Serves the LAN port until the task is cancelled.
+    pub(super) async fn serve(self: Arc<Self>, listener: TcpListener) {
+        let mut open = JoinSet::new();
+        loop {
+            tokio::select! {
+                accepted = listener.accept() => match accepted {
+                    Ok((tcp, from)) if self.begin_handshake(from.ip()) => {
+                        open.spawn(Arc::clone(&self).serve_connection(tcp, from.ip()));
+                    }
+                    Ok(_) => {}
+                    Err(error) => {
+                        self.warn(&format!("the LAN port cannot accept a connection: {error}"));
+                        sleep(Duration::from_millis(50)).await;
+                    }
+                },
+                Some(_) = open.join_next() => {}
+            }
+        }
+    }
+
+    fn begin_handshake(&self, from: IpAddr) -> bool {
+        let mut handshakes = self.handshakes.lock();
+        let (total, own) = (handshakes.values().sum::<usize>(), handshakes.get(&from).copied().unwrap_or(0));
+        let has_room = total < HANDSHAKES_MAX.0 && own < HANDSHAKES_MAX.1;
+        if has_room {
+            handshakes.insert(from, own + 1);
+        }
+        has_room
+    }
+
+    fn end_handshake(&self, from: IpAddr) {
+        self.handshakes.lock().retain(|address, count| {
+            *count -= usize::from(*address == from);
+            *count > 0
+        });
+    }
+
+    fn warn(&self, message: &str) {
+        let mut warned_at = self.warned_at.lock();
+        if warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            *warned_at = Some(Instant::now());
+            tracing::warn!("{message}");
+        }
+    }
+
+    async fn serve_connection(self: Arc<Self>, tcp: TcpStream, from: IpAddr) {
+        let (mut stream, peer) = match self.endpoint.accept(tcp).await {
+            Ok(accepted) => accepted,
+            Err(error) => {
+                match error {
+                    LanError::Refused(why) => self.warn(&format!("an agent at {from} was refused: {why}")),
+                    error => tracing::debug!(%from, %error, "a connection to the LAN port failed"),
+                }
+                return self.end_handshake(from);
+            }
+        };
+        if peer.purpose == LanPurpose::ClientAgent {
+            self.end_handshake(from);
+            return self.serve_client_agent(stream, peer).await;
+        }
+        // The connection keeps counting, as its peer is not known to be a server yet.
+        let exchange = async {
+            let request = timeout(STATUS_TIMEOUT, receive(&mut stream)).await??;
+            let response = self.respond(peer, request).await;
+            timeout(STATUS_TIMEOUT, send(&mut stream, &response)).await?
+        };
+        if let Err(error) = exchange.await {
+            tracing::debug!(%from, %error, "a request of a server failed");
+        }
+        self.end_handshake(from);
+    }
+
+    /// Serves a client agent while this server serves clients. Otherwise the agent tries another server.
+    async fn serve_client_agent(&self, stream: LanStream, peer: LanPeer) {
+        let ServerPhase::Member { group, stop } = self.phase() else { return };
+        if servers::is_serving(group.consul(), &group.state()) {
+            hasup_consul::serve_client_agent(stream, peer.address, group.consul().clone(), stop).await;
+        }
+    }
+
+    async fn is_server(&self, peer: LanPeer) -> bool {
+        if peer.is_certified_server {
+            return true;
+        }
+        let trusted = self.trusted();
+        let resolved = join_all(trusted.iter().map(|entry| self.resolve(entry))).await;
+        resolved.iter().flatten().any(|address| address.ip() == peer.address)
+    }
+
+    async fn respond(&self, peer: LanPeer, request: ServerRequest) -> ServerResponse {
+        if !self.is_server(peer).await {
+            let why = format!(
+                "{0} is not in `retry_join` of the server at {1}, so it cannot join as a server. Add it there, or run \
+                 `consul join {0}` there",
+                peer.address,
+                self.address.ip()
+            );
+            self.warn(&why);
+            return ServerResponse::Refused(why);
+        }
+        match (request, self.phase()) {
+            (ServerRequest::Hello { known }, phase) => {
+                self.learn(known);
+                let status = match phase {
+                    ServerPhase::Empty(server) => Some(ServerStatus::Empty(server)),
+                    ServerPhase::Member { group, .. } if !is_retired(&group.state()) => Some(ServerStatus::Member),
+                    ServerPhase::Member { .. } | ServerPhase::Busy => None,
+                };
+                ServerResponse::Status { status, known: self.trusted().into_iter().collect() }
+            }
+            (ServerRequest::Admit { name, address, key }, ServerPhase::Member { group, .. }) => {
+                match group.admit(&name, &address.to_string(), key).await {
+                    Ok(token) => ServerResponse::Admitted { token, address: self.server_address },
+                    Err(error) => ServerResponse::Refused(error.message),
+                }
+            }
+            (ServerRequest::Admit { .. }, ServerPhase::Empty(_) | ServerPhase::Busy) => {
+                ServerResponse::Refused("the server is not a member".to_owned())
+            }
+        }
+    }
+
+    /// Trusts the server at `address` as an operator has asked, and tells it about this one.
+    async fn join_server(&self, address: &str) -> anyhow::Result<()> {
+        let has_port = address.parse::<IpAddr>().is_err() && address.contains(':') && !address.ends_with(']');
+        let entry = match address.parse::<IpAddr>() {
+            Ok(ip) => SocketAddr::new(ip, DEFAULT_LAN_PORT).to_string(),
+            Err(_) if has_port => address.to_owned(),
+            Err(_) => format!("{address}:{DEFAULT_LAN_PORT}"),
+        };
+        let resolved = *self.resolve(&entry).await.first().context("the name does not resolve")?;
+        self.trust(vec![entry]);
+        let status = self.query_status(resolved).await?;
+        if let (Some(ServerStatus::Member), ServerPhase::Member { group, .. }) = (status, self.phase()) {
+            let state = group.state();
+            anyhow::ensure!(
+                state.members.values().any(|member| member.api_address == resolved.to_string()),
+                "the server belongs to another cluster, and two clusters cannot be merged"
+            );
+        }
+        Ok(())
+    }
+}
+
+impl ServerMembership for LanService {
+    fn remove(&self, node: NodeId) -> BoxFuture<'_, Result<(), String>> {
+        async move {
+            let ServerPhase::Member { group, .. } = self.phase() else { return Err("No cluster leader".to_owned()) };
+            group.remove(node).await.map(drop).map_err(|error| error.message)
+        }
+        .boxed()
+    }
+
+    fn join(&self, address: String) -> BoxFuture<'_, Result<(), String>> {
+        async move { self.join_server(&address).await.map_err(|error| format!("{error:#}")) }.boxed()
+    }
+}

@@ -1,0 +1,200 @@
+//! The membership of a cluster that the servers of `hasup agent` have formed: admitting, leaving, removing, Autopilot's
+//! clean-up of dead servers, and retiring in favor of Consul.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hasup_base::config::Secret;
+use hasup_base::sys::clock::boot_now;
+use hasup_base::types::{NodeId, NodeName};
+use hasup_consul::{Consul, servers};
+use hasup_ha::view::MembershipStatus;
+use hasup_store::tables::ReplicatedState;
+use hasup_store::tables::agent_cluster::is_retired;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::declared_health::SwitchoverRequirement;
+use super::switchover::SwitchoverCoordinator;
+use crate::api::error::{ApiError, ErrorCode};
+use crate::api::response::{ActionResponse, ApiResponse};
+use crate::node::cluster::Cluster;
+use crate::node::cluster::ca::create_join_token;
+use crate::node::cluster::errors::{ApiResult, refusal_error};
+use crate::node::cluster::removal::{RemovalCause, remove_member};
+
+/// The validity period of the join token that an admitted server uses at once.
+const JOIN_TOKEN_TTL: Duration = Duration::from_secs(120);
+/// The time without heartbeats after which Autopilot regards a server as dead. Its locks were released at half of it.
+const DEAD_AFTER: Duration = Duration::from_secs(20);
+const AUTOPILOT_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for leaving the cluster. It stays below supervisors' stop timeouts.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for all servers to write the data of a retired cluster for Consul.
+const HANDBACK_TIMEOUT: Duration = Duration::from_secs(50);
+
+/// A server's handle to the membership of its cluster.
+#[derive(Clone)]
+pub(crate) struct ServerGroup {
+    cluster: Arc<Cluster>,
+    switchovers: Arc<SwitchoverCoordinator>,
+    consul: Consul,
+}
+
+impl ServerGroup {
+    pub(crate) fn new(cluster: &Arc<Cluster>, switchovers: &Arc<SwitchoverCoordinator>, consul: &Consul) -> Self {
+        Self { cluster: Arc::clone(cluster), switchovers: Arc::clone(switchovers), consul: consul.clone() }
+    }
+
+    pub(crate) fn consul(&self) -> &Consul {
+        &self.consul
+    }
+
+    pub(crate) fn state(&self) -> Arc<ReplicatedState> {
+        self.cluster.store.state()
+    }
+
+    /// Prepares the join of a trusted server, and returns its join token. A member with the server's name or address
+    /// but another key has lost its disk, and is removed first.
+    pub(crate) async fn admit(&self, name: &NodeName, address: &str, key: [u8; 32]) -> Result<Secret, ApiError> {
+        let state = self.cluster.store.read().await?;
+        if !servers::has_begun(&state) || is_retired(&state) {
+            return Err(refusal_error("The cluster is still being founded, or has handed its data back to Consul"));
+        }
+        for member in state.members.values().filter(|member| member.pulse_key != key) {
+            if member.name != *name && !member.peer_addresses.iter().any(|known| known == address) {
+                continue;
+            }
+            if self.is_reachable(member.id) {
+                return Err(refusal_error(format!(
+                    "The server {} at {} is running. Give the new server another `node_name` and address",
+                    member.name,
+                    member.peer_addresses.join(", ")
+                )));
+            }
+            remove_member(&self.cluster, member.name.as_str(), RemovalCause::Replaced).await?;
+        }
+        match create_join_token(&self.cluster, JOIN_TOKEN_TTL).await? {
+            ApiResponse::Token(token) => Ok(token.join_token),
+            _ => Err(refusal_error("The store returned an unexpected response")),
+        }
+    }
+
+    /// Returns whether this server or one that it reaches receives the heartbeats of `node`.
+    fn is_reachable(&self, node: NodeId) -> bool {
+        let members = self.state().members.clone();
+        let hears =
+            |peer: &NodeId| self.cluster.current_heartbeat_report(*peer).is_some_and(|it| it.hears.contains(&node));
+        self.cluster.current_heartbeat_report(node).is_some() || members.keys().any(hears)
+    }
+
+    /// Removes a server, which first hands over the active role if it has that.
+    pub(crate) async fn remove(&self, node: NodeId) -> ApiResult {
+        let state = self.cluster.store.read().await?;
+        let Some(member) = state.members.get(&node) else { return Ok(ActionResponse::response("It is no member")) };
+        if state.members.len() > 1 && state.assignment.as_ref().is_some_and(|assignment| assignment.node == node) {
+            self.switchovers.perform_switchover(None, SwitchoverRequirement::Nothing).await?;
+        }
+        remove_member(&self.cluster, member.name.as_str(), RemovalCause::Operator).await
+    }
+
+    /// Removes this server from the cluster.
+    pub(crate) async fn leave(&self) -> Result<(), String> {
+        if self.state().members.len() == 1 {
+            return Err("it is the only server".to_owned());
+        }
+        // The members stop responding once the removal is committed, so the request may never complete.
+        let refusal = async {
+            match self.remove(self.cluster.local_node.me).await {
+                Err(error) if error.code != ErrorCode::Unknown => error.message,
+                _ => std::future::pending().await,
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.wait_for_own_removal() => Ok(()),
+            why = refusal => Err(why),
+            () = sleep(LEAVE_TIMEOUT) => Err("the other servers did not confirm it in time".to_owned()),
+        }
+    }
+
+    /// Waits until this server has proof that it was removed (L29).
+    pub(crate) async fn wait_for_own_removal(&self) {
+        let mut rounds = self.cluster.signals.rounds.subscribe();
+        while self.cluster.membership.current(&self.state()) != MembershipStatus::Removed {
+            if rounds.changed().await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
+    /// Removes dead servers whenever this one is the Raft leader. Runs until the node stops.
+    pub(crate) async fn run_autopilot(self) {
+        let mut leadership = self.cluster.consensus.leadership();
+        while let Ok(term) = leadership.wait_for(|raft| raft.is_leader).await.map(|raft| raft.term) {
+            let since = Instant::now();
+            while leadership.borrow().is_leader && leadership.borrow().term == term {
+                if let Some(name) = self.find_dead_server().filter(|_| since.elapsed() > DEAD_AFTER) {
+                    match remove_member(&self.cluster, name.as_str(), RemovalCause::Autopilot).await {
+                        Ok(_) => tracing::warn!(%name, "Autopilot has removed a dead server"),
+                        Err(error) => tracing::info!(%name, %error, "Autopilot could not remove a dead server yet"),
+                    }
+                }
+                sleep(AUTOPILOT_INTERVAL).await;
+            }
+        }
+    }
+
+    fn find_dead_server(&self) -> Option<NodeName> {
+        let (state, peers, now) = (self.state(), self.cluster.heartbeats.view().peers, boot_now());
+        let voters = self.cluster.consensus.leadership().borrow().voters.last().cloned()?;
+        let live = voters.iter().filter(|voter| self.cluster.current_heartbeat_report(**voter).is_some()).count();
+        let is_dead = |node: NodeId| {
+            peers.get(&node).is_some_and(|peer| now.since(peer.proved_at) > DEAD_AFTER) && !self.is_reachable(node)
+        };
+        let may_remove = |node: NodeId| match voters.contains(&node) {
+            true => servers::removes_dead_voter(&state, live),
+            false => servers::removes_dead_learner(&state),
+        };
+        let dead = state.members.values().find(|member| is_dead(member.id) && may_remove(member.id));
+        dead.filter(|_| !is_retired(&state)).map(|member| member.name.clone())
+    }
+
+    /// Ends the cluster's service to clients, and waits until every server has written the data for Consul.
+    pub(crate) async fn retire(&self) -> ApiResult {
+        let state = self.cluster.store.read().await?;
+        let names = |state: &ReplicatedState, is_meant: &dyn Fn(NodeId) -> bool| {
+            let members = state.members.values().filter(|member| is_meant(member.id));
+            members.map(|member| servers::catalog_name(state, member)).collect::<Vec<_>>().join(", ")
+        };
+        let is_absent = |node| {
+            self.cluster.current_heartbeat_report(node).is_none() || servers::server_record(&state, node).is_none()
+        };
+        let absent = names(&state, &is_absent);
+        if !absent.is_empty() && !is_retired(&state) {
+            return Err(refusal_error(format!(
+                "Every server must receive the data, but these do not respond: {absent}. Nothing was changed. Start \
+                 them, or remove them with `consul force-leave NAME`"
+            )));
+        }
+        servers::retire(&self.consul).await.map_err(|why| {
+            ApiError::new(ErrorCode::Unknown, format!("The cluster may not have retired: {why}. Run this again"))
+        })?;
+        let is_done = |now: &ReplicatedState| state.members.keys().all(|node| servers::has_handed_back(now, *node));
+        if timeout(HANDBACK_TIMEOUT, servers::wait_until(&self.consul, is_done)).await.is_err() {
+            let state = self.state();
+            let late = names(&state, &|node| !servers::has_handed_back(&state, node));
+            return Err(ApiError::new(
+                ErrorCode::Unknown,
+                format!(
+                    "The cluster serves no clients any more, but these servers have not written its data for Consul: \
+                     {late}. Do not start Consul yet. Correct the cause that their logs name, and run this again"
+                ),
+            ));
+        }
+        Ok(ActionResponse::response(format!(
+            "The cluster serves no clients any more. Its data is ready for Consul on {}. Now start Consul in place of \
+             hasup, in the order that `hasup manual consul-migrate` gives",
+            names(&state, &|_| true)
+        )))
+    }
+}
