@@ -435,6 +435,35 @@ mod tests {
     }
 
     #[test]
+    fn restore_restarts_session_timers() {
+        let (node, id) = (CatalogName::from("n1"), SessionId(1));
+        let session = Session {
+            node: node.clone(),
+            checks: Vec::new(),
+            deletes: false,
+            lock_delay_ms: 0,
+            ttl_ms: 10_000,
+            body: Bytes::default(),
+            create_index: 0,
+        };
+        let steps = vec![
+            TransactionStep::BeginRestore { last_index: 0 },
+            TransactionStep::PutNode { name: node, body: Bytes::default() },
+            TransactionStep::PutSession { id, session },
+        ];
+        let (mut state, mut timers, began) = (ReplicatedState::new(), LeaderTimers::default(), Instant::now());
+        for (index, seconds) in [(1, 0), (2, 15)] {
+            state.apply(
+                index,
+                &Proposal::new(index.into(), 1, Command::Transact { steps: steps.clone(), reads: false }),
+            );
+            timers.expiry_steps(&state, began + Duration::from_secs(seconds));
+        }
+        let mut steps_after = |seconds| timers.expiry_steps(&state, began + Duration::from_secs(seconds)).0;
+        assert_eq!((steps_after(34), steps_after(35)), (vec![], vec![TransactionStep::EndSession { id }]));
+    }
+
+    #[test]
     fn sessions_and_lock_delays_expire_in_small_batches() {
         const SESSIONS: usize = 2500;
         let node = CatalogName::from("n1");

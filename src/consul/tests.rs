@@ -52,18 +52,23 @@ pub(crate) async fn start_consul() -> (Consul, TempDir) {
 }
 
 pub(crate) async fn start_consul_with(settings: ConsulSettings) -> (Consul, TempDir) {
+    let (consul, folder, _) = start_consul_and_raft(settings).await;
+    (consul, folder)
+}
+
+pub(crate) async fn start_consul_and_raft(settings: ConsulSettings) -> (Consul, TempDir, Consensus) {
     let folder = tempfile::tempdir().unwrap();
     let opened = Consensus::open(folder.path(), NodeId(1), RaftTiming::default(), Arc::new(SingleNodeTransport)).await;
     let consensus = opened.unwrap();
     consensus.initialize_single().await.unwrap();
-    let (store, woken) = Store::new(consensus, SingleNodeTransport);
+    let (store, woken) = Store::new(consensus.clone(), SingleNodeTransport);
     tokio::spawn(woken);
     store.write(Command::AddMember { member: test_member("n1"), token: None }, None, WRITE_TIMEOUT).await.unwrap();
     let settings = ConsulSettings { node: "n1".to_owned(), ..settings };
     let consul = Consul::new(settings, store, Arc::new(Default::default));
     tokio::spawn(consul.clone().run_background_tasks());
     consul.wait_until_registered().await;
-    (consul, folder)
+    (consul, folder, consensus)
 }
 
 /// Returns whether `found` matches `expected`. Objects in `found` may have additional fields.

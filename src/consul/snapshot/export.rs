@@ -101,7 +101,9 @@ fn write_access_records(state: &ReplicatedState, has_acls: bool, out: &mut dyn W
             let (fields, binary) = (kind.write)(access, id, &record.body);
             // The record of a prepared query outlasts the session with which the query has ended.
             let session = fields["Session"].as_str().and_then(SessionId::parse);
-            if session.is_some_and(|id| !state.catalog.sessions.contains_key(&id)) {
+            let has_ended = session.is_some_and(|id| !state.catalog.sessions.contains_key(&id));
+            // An unreadable token has no secret, without which Consul cannot store it.
+            if has_ended || fields["SecretID"] == "" {
                 continue;
             }
             let binary = binary.iter().map(|(name, bytes)| (*name, &bytes[..]));
