@@ -6,6 +6,7 @@
 //! | npm's `consul` | watching services and keys, and taking a lock |
 //! | Ansible | setting, reading, locking and deleting keys |
 //! | VictoriaMetrics | discovering a service, scraping it, and noticing its removal |
+//! | Consul 1.7.3 | snapshots in both directions with its own command, and `hasup migrate consul --check` |
 //! | Patroni | a three-node cluster with switchover, failover and reinitialization of a member, also on a hasup cluster |
 //! | Vault | its storage, lock and registration while the Raft leader dies, a step-down, and its secrets engine |
 //! | Terraform | the `consul` backend: the lock while the Raft leader dies, and a state in chunks |
@@ -28,6 +29,7 @@ mod node;
 mod npm;
 mod patroni;
 mod py_consul;
+mod snapshots;
 mod terraform;
 mod traefik;
 mod vault;

@@ -27,6 +27,7 @@ mod kv;
 mod lock;
 mod operator;
 mod output;
+mod reader;
 mod settings;
 mod snapshot;
 mod tls;
@@ -35,6 +36,8 @@ mod watch;
 
 use std::ffi::OsString;
 use std::path::Path;
+
+pub use self::reader::{AgentReadError, AgentReader};
 
 pub use self::validate::AgentConfigValidator;
 pub use self::watch::definition::{AgentWatch, WatchEndpoint};

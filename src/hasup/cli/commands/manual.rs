@@ -55,6 +55,7 @@ pages! {
     "files": "How do I replicate a directory to all nodes?",
     "consul": "How do Consul clients use hasup? What is different?",
     "consul-access": "How do I secure Consul's API with HTTPS and tokens?",
+    "consul-snapshots": "How do I back up Consul's data, and exchange it with Consul?",
     "settings": "Which node settings and cluster options are there?",
     "api": "Which HTTP routes and exit codes can scripts rely on?",
     "drill": "How do I test a failover on my own cluster?",

@@ -1,6 +1,7 @@
 //! `hasup migrate`: moves an existing system to hasup.
 
 mod check;
+mod findings;
 
 use std::process::ExitCode;
 

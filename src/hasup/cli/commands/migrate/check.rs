@@ -1,12 +1,28 @@
 //! `hasup migrate consul --check`: reports what would keep a Consul datacenter from working under hasup.
 
+use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Args;
+use hasup_consul::AclMode;
+use hasup_consul::snapshot::{SnapshotError, inspect_snapshot};
+use hasup_consul_cli::{AgentReadError, AgentReader};
+use serde::de::DeserializeOwned;
+use serde_json::json;
 
+use super::findings::{AgentFiles, Level, Observations, SnapshotFailure, evaluate};
 use crate::cli::CliError;
+use crate::cli::agent::inspect_config;
 use crate::cli::output::responses::OutputWriter;
+
+/// The directory in which Consul's packages keep the configuration.
+const DEFAULT_CONFIG_DIR: &str = "/etc/consul.d";
+/// Timeout for one request to Consul.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for downloading the snapshot, which may have hundreds of megabytes.
+const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The flags that locate a Consul agent and its configuration.
 #[derive(Debug, Args)]
@@ -21,8 +37,82 @@ pub(super) struct CheckFlags {
     /// come from Consul's environment variables, such as CONSUL_HTTP_TOKEN_FILE and CONSUL_CACERT
     #[arg(long, value_name = "ADDR")]
     http_addr: Option<String>,
+    /// Further flags with which the agent is started, such as -server or -node NAME
+    #[arg(last = true, value_name = "AGENT_FLAGS")]
+    agent_flags: Vec<OsString>,
 }
 
-pub(super) async fn run(_: &CheckFlags, _: OutputWriter) -> Result<ExitCode, CliError> {
-    Err(CliError::Refused("this build cannot inspect Consul, so nothing was checked".to_owned()))
+pub(super) async fn run(flags: &CheckFlags, out: OutputWriter) -> Result<ExitCode, CliError> {
+    let observed = observe(flags).await;
+    let findings = evaluate(&observed);
+    let worst = findings.iter().map(|finding| finding.level).max().unwrap_or(Level::Unknown);
+    let (verdict, summary, code) = match worst {
+        Level::Ok | Level::Note => ("ready", "This datacenter can move to hasup.", 0),
+        Level::Unknown => {
+            ("unknown", "Some checks could not be made, so it is unknown whether the move would work.", 1)
+        }
+        Level::Blocker => ("blocked", "Resolve the blockers before the move.", 3),
+    };
+    let lines =
+        findings.iter().map(|finding| format!("{:8}{:15}{}\n", finding.level.label(), finding.topic, finding.message));
+    let text = format!("{}\n{summary} Nothing was changed.", lines.collect::<String>());
+    out.print(&json!({ "verdict": verdict, "findings": findings, "snapshot": observed.snapshot.ok() }), &text)?;
+    Ok(ExitCode::from(code))
+}
+
+async fn observe(flags: &CheckFlags) -> Observations {
+    let reader = AgentReader::new(flags.http_addr.as_deref());
+    let snapshot = match fetch(&reader, "snapshot", SNAPSHOT_TIMEOUT).await.map(|file| inspect_snapshot(&file[..])) {
+        Ok(Ok(report)) => Ok(report),
+        Ok(Err(SnapshotError::TooLarge)) => Err(SnapshotFailure::TooLarge),
+        Ok(Err(error)) => Err(SnapshotFailure::Unreadable(error.to_string())),
+        Err(AgentReadError(why)) => Err(SnapshotFailure::Unreadable(why)),
+    };
+    Observations {
+        files: inspect_files(flags),
+        agent: fetch_json(&reader, "agent/self").await,
+        members: fetch_json(&reader, "agent/members").await,
+        datacenters: fetch_json(&reader, "catalog/datacenters").await,
+        snapshot,
+    }
+}
+
+async fn fetch(
+    reader: &Result<AgentReader, AgentReadError>,
+    path: &str,
+    timeout: Duration,
+) -> Result<Vec<u8>, AgentReadError> {
+    let response = tokio::time::timeout(timeout, reader.as_ref().map_err(Clone::clone)?.get(path)).await;
+    response.map_err(|_| AgentReadError(format!("no response within {} s", timeout.as_secs())))?
+}
+
+async fn fetch_json<T: DeserializeOwned>(
+    reader: &Result<AgentReader, AgentReadError>,
+    path: &str,
+) -> Result<T, AgentReadError> {
+    let body = fetch(reader, path, REQUEST_TIMEOUT).await?;
+    serde_json::from_slice(&body).map_err(|error| AgentReadError(format!("unexpected response to /v1/{path}: {error}")))
+}
+
+fn inspect_files(flags: &CheckFlags) -> AgentFiles {
+    let default = (flags.config_dir.is_empty() && flags.config_file.is_empty()).then(|| DEFAULT_CONFIG_DIR.into());
+    let folders = flags.config_dir.iter().chain(&default).map(|path| ("-config-dir", path));
+    let mut words = Vec::new();
+    for (flag, path) in folders.chain(flags.config_file.iter().map(|path| ("-config-file", path))) {
+        if let Err(error) = std::fs::File::open(path) {
+            return AgentFiles::Unreadable(format!("{}: {error}", path.display()));
+        }
+        words.extend([OsString::from(flag), path.into()]);
+    }
+    words.extend(flags.agent_flags.iter().cloned());
+    match inspect_config(&words) {
+        Ok(agent) => AgentFiles::Accepted {
+            node: agent.options.catalog_name,
+            datacenter: agent.options.datacenter,
+            has_acls: agent.options.acl.mode != AclMode::Off,
+            ignored: agent.ignored,
+            warnings: agent.warnings,
+        },
+        Err(reasons) => AgentFiles::Refused(reasons),
+    }
 }
