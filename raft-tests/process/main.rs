@@ -5,6 +5,7 @@ mod address_change;
 mod adopt;
 mod blocked_writes;
 mod certificate_renewal;
+mod client_agents;
 mod clock;
 mod cluster;
 mod connections;

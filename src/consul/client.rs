@@ -15,7 +15,7 @@ pub(crate) mod endpoints;
 pub(crate) mod forward;
 pub(crate) mod link;
 pub(crate) mod owners;
-mod saved;
+pub(crate) mod saved;
 mod sync;
 #[cfg(test)]
 mod tests;
@@ -96,6 +96,8 @@ pub(crate) struct ClientState {
     files: StateFiles,
     /// Requests a round of anti-entropy although the local catalog is unchanged.
     sync_wanted: Notify,
+    /// The digest of the node's entries in the catalog, if the last round of anti-entropy has not changed them.
+    synced_digest: Mutex<Option<u64>>,
 }
 
 impl ClientState {
@@ -155,6 +157,7 @@ impl ClientAgent {
             owners: Mutex::default(),
             files,
             sync_wanted: Notify::new(),
+            synced_digest: Mutex::default(),
         });
         let consul = Consul::new(settings, store, Arc::new(Default::default));
         consul.inner.client.get_or_init(|| Arc::clone(&client));

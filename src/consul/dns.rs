@@ -338,3 +338,9 @@ async fn look_up_in_tables(consul: &Consul, query: &Query, inputs: &LookupInputs
         }
     }
 }
+
+/// Returns the response to a query over UDP, for tests.
+#[cfg(test)]
+pub(crate) async fn resolve_datagram(consul: &Consul, query: &[u8]) -> Vec<u8> {
+    resolve(consul, query, Transport::Udp).await.expect("the message is a query")
+}

@@ -3,7 +3,11 @@
 use format_pins::{FormatPins, assert_literals_unchanged};
 
 use crate::acl::records::{AclAuthMethod, AclBindingRule, AclMode, AclPolicy, AclRole, AclToken};
+use crate::agents::membership::AgentRecord;
+use crate::agents::protocol;
 use crate::autopilot::AutopilotConfig;
+use crate::client::saved::{SavedIdentity, SavedState};
+use crate::dns::remote::{DnsRequest, DnsResponse};
 use crate::leader_tasks::{LeaderTaskRequest, LeaderTaskResponse};
 use crate::query::record::PreparedQuery;
 use crate::records::{CheckRecord, EventRecord, NodeRecord, ServiceRecord, SessionRecord};
@@ -26,6 +30,20 @@ fn formats_are_unchanged() {
         .json::<AclBindingRule>("ACL binding rule")
         .json::<AutopilotConfig>("autopilot")
         .json::<PreparedQuery>("prepared query")
+        .json::<AgentRecord>("client agent")
+        .json::<SavedIdentity>("client agent identity")
+        .json::<SavedState>("client agent state")
+        .json::<protocol::Heartbeat>("agent heartbeat")
+        .json::<protocol::HeartbeatResponse>("agent heartbeat response")
+        .json::<protocol::LeaveRequest>("agent leave")
+        .json::<protocol::EntriesRequest>("agent entries request")
+        .json::<protocol::NodeEntries>("agent entries")
+        .json::<protocol::CatalogUpdate>("agent update")
+        .json::<protocol::AliasRequest>("agent alias")
+        .json::<protocol::TokenRequest>("agent token")
+        .json::<crate::acl::AclRule>("agent token rule")
+        .json::<DnsRequest>("agent DNS request")
+        .json::<DnsResponse>("agent DNS response")
         .assert_unchanged();
 }
 

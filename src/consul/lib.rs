@@ -392,6 +392,16 @@ impl Consul {
         acl::store_acl_mode_and_bootstrap(self, mode, wants_token).await
     }
 
+    /// Returns whether the API belongs to `hasup agent`, and not to a node that `hasup start` or `join` created.
+    pub fn is_agent(&self) -> bool {
+        self.settings().deployment.is_agent()
+    }
+
+    /// Returns the name of the datacenter.
+    pub fn datacenter(&self) -> &str {
+        &self.settings().datacenter
+    }
+
     /// Returns the ACL mode according to this node's replica of the tables.
     pub fn current_acl_mode(&self) -> AclMode {
         acl::acl_mode(self.settings(), &self.store().state())

@@ -132,7 +132,12 @@ impl UpdatePlan<'_> {
                 }
                 // In a full catalog, a check still changes its status.
                 let body = match self.state.catalog.checks.get(&(node.clone(), id.clone())) {
-                    Some(old) if self.is_full && old.record.body.len() < record.len() => old.record.body.clone(),
+                    Some(old) if self.is_full && old.record.body.len() < record.len() => {
+                        if old.health == *health {
+                            return refuse(full);
+                        }
+                        old.record.body.clone()
+                    }
                     None if self.is_full => return refuse(full),
                     _ => record.as_str().into(),
                 };

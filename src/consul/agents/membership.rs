@@ -12,7 +12,8 @@ use serde_json::{Value, json};
 
 use super::liveness;
 use super::protocol::{
-    AgentIdentity, Heartbeat, HeartbeatResponse, KnownServer, LeaveRequest, SentSecret, Standing, entries_digest,
+    AgentIdentity, DEFAULT_LAN_PORT, Heartbeat, HeartbeatResponse, KnownServer, LeaveRequest, SentSecret, Standing,
+    entries_digest,
 };
 use crate::acl::{self, AclMode, AclResource};
 use crate::agent::{CONSUL_VERSION, member_host_port};
@@ -68,7 +69,7 @@ impl AgentRecord {
 
     /// Returns the record of an imported node, which is bound to no credential.
     pub(super) fn unbound(node: &NodeRecord) -> Self {
-        Self { id: node.id.clone(), address: node.address.clone(), port: 8301, ..Self::default() }
+        Self { id: node.id.clone(), address: node.address.clone(), port: DEFAULT_LAN_PORT, ..Self::default() }
     }
 
     /// Returns the step that stores the record with `status`, which begins now.
@@ -267,7 +268,11 @@ pub(super) async fn handle_heartbeat(consul: &Consul, heartbeat: &Heartbeat) -> 
     let standing = admit(consul, heartbeat).await;
     let state = consul.store().state();
     let servers = state.members.values();
-    let servers = servers.map(|member| KnownServer { name: member.name.to_string(), host: member_host_port(member).0 });
+    let servers = servers.map(|member| KnownServer {
+        name: member.name.to_string(),
+        host: member_host_port(member).0,
+        port: DEFAULT_LAN_PORT,
+    });
     HeartbeatResponse {
         servers: servers.collect(),
         acl_mode: acl::acl_mode(consul.settings(), &state),

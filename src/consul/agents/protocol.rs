@@ -14,6 +14,8 @@ use crate::session::NODE_CHECK;
 
 /// The header of a forwarded request that has the percent-encoded node name of the client agent.
 pub(crate) const NODE_HEADER: HeaderName = HeaderName::from_static("x-hasup-node");
+/// Consul's default Serf LAN port.
+pub(crate) const DEFAULT_LAN_PORT: u16 = 8301;
 /// Maximum size of a [`CatalogUpdate`]. One change fits, even if JSON escapes double its size.
 pub(crate) const UPDATE_BYTES_MAX: usize = 4 << 20;
 
@@ -88,11 +90,12 @@ pub(crate) enum Standing {
     NoLeader,
 }
 
-/// A server's node name and host.
+/// A server's node name and LAN port.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KnownServer {
     pub(crate) name: String,
     pub(crate) host: String,
+    pub(crate) port: u16,
 }
 
 /// A request to remove the agent's node from the catalog.

@@ -11,13 +11,11 @@ use super::{ClientState, link, saved};
 use crate::Consul;
 use crate::acl::{self, AccessLevel, AclResource};
 use crate::agents::membership::{AgentRecord, AgentStatus, member_json};
-use crate::agents::protocol::MembersRequest;
+use crate::agents::protocol::{DEFAULT_LAN_PORT, MembersRequest};
 use crate::filter::{ResultFilter, schema};
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
 
-/// Consul's default Serf LAN port, for an address without one.
-const DEFAULT_LAN_PORT: u16 = 8301;
 /// Timeout for fetching the members from a server.
 const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The endpoints through which a client reports to a TTL check.
@@ -70,7 +68,7 @@ fn own_member_json(consul: &Consul, client: &ClientState) -> Value {
 
 /// Turns a server's response to `/v1/agent/self` into that of a client agent.
 pub(crate) fn describe_as_client(consul: &Consul, client: &ClientState, description: &mut Value) {
-    let servers = client.link.current().map_or(0, |_| client.link.status.borrow().servers.servers.len().max(1));
+    let servers = client.link.current().map_or(0, |_| client.link.status.borrow().servers.len().max(1));
     description["Config"]["Server"] = false.into();
     description["DebugConfig"]["ServerMode"] = false.into();
     description["Member"] = own_member_json(consul, client);
@@ -94,8 +92,8 @@ async fn members(consul: &Consul, client: &ClientState, request: Request) -> Res
     };
     let mut members = listed.unwrap_or_else(|| {
         let remembered = client.link.status.borrow().servers.clone();
-        let failed = remembered.servers.into_iter().map(|server| {
-            let (address, port, status) = (server.host, remembered.port, AgentStatus::Failed);
+        let failed = remembered.into_iter().map(|server| {
+            let (address, port, status) = (server.host, server.port, AgentStatus::Failed);
             let record = AgentRecord { address, port, status, ..AgentRecord::default() };
             let mut member = member_json(consul, &server.name, &record);
             member["Tags"]["role"] = "consul".into();

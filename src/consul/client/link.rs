@@ -19,7 +19,7 @@ use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::{Method, Request as HttpRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
+
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::lookup_host;
 use tokio::sync::{Notify, watch};
@@ -115,24 +115,16 @@ impl ServerConnection {
     }
 }
 
-/// The servers as the last heartbeat listed them.
-#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub(crate) struct RememberedServers {
-    pub(super) servers: Vec<KnownServer>,
-    /// The LAN port of the server that sent the list. The others are assumed to use it too.
-    pub(super) port: u16,
-}
-
 /// The agent's current relation to the servers.
 #[derive(Clone)]
 pub(super) struct LinkStatus {
     connection: Option<ServerConnection>,
     /// The time at which the last connection was lost.
-    lost_at: Instant,
-    /// The digest of the node's entries in the catalog, or `None` while the agent is not known to be a member.
-    pub(super) digest: Option<u64>,
-    pub(super) servers: RememberedServers,
+    pub(super) lost_at: Instant,
+    /// Whether the last heartbeat on the connection has confirmed that the agent's node is registered.
+    pub(super) is_member: bool,
+    /// The servers as the last heartbeat listed them.
+    pub(super) servers: Vec<KnownServer>,
 }
 
 /// The connection of a client agent, and the servers that it can switch to.
@@ -148,9 +140,9 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    pub(super) fn new(dialer: ServerDialer, retry_join: Vec<String>, servers: RememberedServers) -> Self {
+    pub(super) fn new(dialer: ServerDialer, retry_join: Vec<String>, servers: Vec<KnownServer>) -> Self {
         let status =
-            watch::Sender::new(LinkStatus { connection: None, lost_at: Instant::now(), digest: None, servers });
+            watch::Sender::new(LinkStatus { connection: None, lost_at: Instant::now(), is_member: false, servers });
         let (problems, background) = (Mutex::default(), Mutex::default());
         Self { dialer, retry_join, status, heartbeat_wanted: Notify::new(), problems, background }
     }
@@ -233,8 +225,8 @@ impl Link {
 
     /// Returns the configured and the remembered servers as `host:port`, in random order.
     fn candidates(&self) -> Vec<String> {
-        let RememberedServers { servers, port } = self.status.borrow().servers.clone();
-        let remembered = servers.into_iter().map(|KnownServer { host, .. }| match host.contains(':') {
+        let servers = self.status.borrow().servers.clone();
+        let remembered = servers.into_iter().map(|KnownServer { host, port, .. }| match host.contains(':') {
             true => format!("[{host}]:{port}"),
             false => format!("{host}:{port}"),
         });
@@ -276,7 +268,7 @@ impl Link {
             status.send_if_modified(|status| {
                 let is_lost = status.connection.take_if(|current| current.ended.is_cancelled()).is_some();
                 if is_lost {
-                    (status.lost_at, status.digest) = (Instant::now(), None);
+                    (status.lost_at, status.is_member) = (Instant::now(), false);
                 }
                 is_lost
             });
@@ -308,17 +300,17 @@ impl Link {
             if !is_current {
                 status.connection.replace(connection.clone()).inspect(|former| former.ended.cancel());
             }
-            let digest = (response.standing == Standing::Member).then_some(response.digest);
-            if digest.is_some() && (!is_current || status.digest.is_none()) {
+            let is_member = response.standing == Standing::Member;
+            if is_member && !(is_current && status.is_member) {
                 tracing::info!(server, "this agent is a member of the cluster");
             }
-            let listed = RememberedServers { servers: response.servers, port: connection.address.port() };
+
             // A server without a leader may know only some of the others.
-            let has_new_servers = has_leader && listed != status.servers;
+            let has_new_servers = has_leader && response.servers != status.servers;
             if has_new_servers {
-                status.servers = listed;
+                status.servers = response.servers;
             }
-            std::mem::replace(&mut status.digest, digest) != digest || !is_current || has_new_servers
+            std::mem::replace(&mut status.is_member, is_member) != is_member || !is_current || has_new_servers
         });
     }
 }
@@ -334,6 +326,9 @@ async fn heartbeat(
     let has_leader = response.standing != Standing::NoLeader;
     if has_leader {
         tokens::store_acl_mode_of_servers(consul, response.acl_mode).await;
+    }
+    if response.standing == Standing::Member && *client.synced_digest.lock() != Some(response.digest) {
+        client.sync_wanted.notify_one();
     }
     client.link.publish(connection, response);
     Ok(has_leader)

@@ -23,7 +23,6 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use uuid::Uuid;
 
-use super::link::RememberedServers;
 use super::owners::Owner;
 use super::tokens::acl_mode_step;
 use super::{ClientAgentError, ClientState, apply_locally};
@@ -31,7 +30,7 @@ use crate::Consul;
 use crate::acl::AclMode;
 use crate::acl::records::stored_acl_mode;
 use crate::agents::membership::now_ms;
-use crate::agents::protocol::{CheckEntry, NodeEntries, SentSecret, ServiceEntry};
+use crate::agents::protocol::{CheckEntry, KnownServer, NodeEntries, SentSecret, ServiceEntry};
 use crate::records::{CheckMethod, CheckRecord, encode_record};
 
 const IDENTITY_FILE: &str = "identity.json";
@@ -55,7 +54,7 @@ pub(crate) struct SavedIdentity {
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct SavedState {
-    pub(super) servers: RememberedServers,
+    pub(super) servers: Vec<KnownServer>,
     /// The servers' ACL mode, so that the agent does not restart more open than they are.
     acl_mode: AclMode,
     binding: String,
@@ -223,4 +222,10 @@ pub(super) async fn run(consul: &Consul, client: &ClientState) {
             _ = statuses.changed() => {}
         }
     }
+}
+
+/// Waits until a save that was abandoned has finished, for tests.
+#[cfg(test)]
+pub(super) async fn wait_for_writes(client: &ClientState) {
+    drop(client.files.written.lock().await);
 }

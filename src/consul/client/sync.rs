@@ -166,18 +166,20 @@ async fn plan(
         .collect()
 }
 
-/// Runs one round. Returns the digest of the entries that it found, and a message for each change that was refused.
+/// Runs one round. Returns a message for each change that was refused.
 /// `new` has the newly registered services whose tags have not reached the catalog.
 async fn sync_once(
     consul: &Consul,
     client: &ClientState,
     new: &mut BTreeSet<CatalogName>,
-) -> Result<(u64, BTreeSet<String>), CallError> {
+) -> Result<BTreeSet<String>, CallError> {
     let remote = client.link.call(&EntriesRequest { agent: client.identity.clone() }, CALL_TIMEOUT).await?;
     let (mut refusals, mut still_new) = (BTreeSet::new(), BTreeSet::new());
+    let mut has_changed = false;
     for changes in batches(plan(consul, client, &remote, new).await) {
         let update = CatalogUpdate { agent: client.identity.clone(), changes };
         let reasons = client.link.call(&update, CALL_TIMEOUT).await?;
+        has_changed |= reasons.contains(&None);
         for ((change, _), why) in update.changes.iter().zip(reasons) {
             let Some(why) = why else { continue };
             refusals.insert(format!("{}: {why}", describe(change)));
@@ -188,7 +190,9 @@ async fn sync_once(
     }
     *new = still_new;
     saved::save_or_log(consul, client).await;
-    Ok((remote.digest, refusals))
+    // After a change, the former digest would mean that the change was undone, as by a restore.
+    *client.synced_digest.lock() = (!has_changed).then_some(remote.digest);
+    Ok(refusals)
 }
 
 /// Runs anti-entropy whenever the agent is a member.
@@ -196,12 +200,12 @@ pub(super) async fn run(consul: &Consul, client: &ClientState) {
     let mut statuses = client.link.status.subscribe();
     let (mut new, mut logged) = (BTreeSet::new(), BTreeSet::new());
     loop {
-        let Ok(reported) = statuses.wait_for(|status| status.digest.is_some()).await.map(|status| status.digest) else {
+        if statuses.wait_for(|status| status.is_member).await.is_err() {
             return;
-        };
+        }
         let seen = consul.store().state().watch_index(&WatchTarget::Catalog);
-        let (found, refusals) = match sync_once(consul, client, &mut new).await {
-            Ok(outcome) => outcome,
+        let refusals = match sync_once(consul, client, &mut new).await {
+            Ok(refusals) => refusals,
             Err(error) => {
                 tracing::debug!(%error, "a round of anti-entropy failed, and is repeated");
                 sleep(FAILURE_RETRY_DELAY + jitter(FAILURE_RETRY_DELAY)).await;
@@ -211,13 +215,9 @@ pub(super) async fn run(consul: &Consul, client: &ClientState) {
         refusals.difference(&logged).for_each(|refusal| tracing::warn!("{refusal}. The agent keeps trying"));
         let pause = if refusals.is_empty() { SYNC_INTERVAL } else { REFUSAL_RETRY_DELAY };
         logged = refusals;
-        let is_changed = async {
-            statuses.wait_for(|status| status.digest != reported && status.digest != Some(found)).await.is_ok()
-        };
         tokio::select! {
             _ = consul.store().wait(&WatchTarget::Catalog, seen, pause + jitter(pause / 2)) => {}
             () = client.sync_wanted.notified() => {}
-            _ = is_changed => {}
         }
     }
 }

@@ -120,6 +120,14 @@ pub struct AclBody {
     pub makes_token: bool,
 }
 
+/// A change of whether Consul's client agents may attach.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AgentsBody {
+    /// Whether client agents may attach.
+    pub enabled: bool,
+}
+
 /// A request to replace the cluster's CA.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -41,6 +41,32 @@ pub struct AclInfo {
     pub management_token: Option<Secret>,
 }
 
+/// Consul's client agents, and their key if they were just enabled.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct AgentsInfo {
+    /// Whether client agents may attach.
+    pub enabled: bool,
+    /// The gossip key, which each agent needs as `encrypt`.
+    #[serde(default, skip_serializing_if = "Option::is_none", serialize_with = "serialize_optional_secret")]
+    #[schema(value_type = Option<String>)]
+    pub key: Option<Secret>,
+    /// The agents that have attached, including those that have failed or left within 72 hours.
+    pub agents: Vec<AgentInfo>,
+}
+
+/// One of Consul's client agents.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct AgentInfo {
+    /// The name of the agent's node in Consul's catalog.
+    pub name: String,
+    /// The address that the agent advertises.
+    pub address: String,
+    /// `alive`, `leaving`, `left` or `failed`.
+    pub status: String,
+    /// The agent's release of hasup.
+    pub version: String,
+}
+
 fn serialize_optional_secret<S: Serializer>(token: &Option<Secret>, serializer: S) -> Result<S::Ok, S::Error> {
     token.as_ref().map(Secret::expose).serialize(serializer)
 }

@@ -139,6 +139,11 @@ pub enum NodeRequest {
         /// Whether to create a new management token. The first one is created when a `mode` is first set.
         makes_token: bool,
     },
+    /// List Consul's client agents, or change whether they may attach.
+    Agents {
+        /// Whether client agents may attach from now on, or `None` to change nothing.
+        enabled: Option<bool>,
+    },
     /// List the most recent history events, oldest first.
     History {
         /// The maximum number of events.
@@ -257,6 +262,7 @@ impl NodeRequest {
         match self {
             Self::TerminatedList { .. }
             | Self::Acl { mode: None, makes_token: false }
+            | Self::Agents { enabled: None }
             | Self::OptionsList
             | Self::PostgresList
             | Self::TokenList
@@ -296,6 +302,7 @@ impl NodeRequest {
             | Self::TokenCreate { .. }
             | Self::TokenRevoke { .. }
             | Self::Acl { .. }
+            | Self::Agents { .. }
             | Self::CaImport { .. }
             | Self::PasswordSet { .. }
             | Self::SalvageDrop { .. }

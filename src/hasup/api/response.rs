@@ -7,7 +7,7 @@ use hasup_ha::why::RoleExplanation;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use crate::api::credentials::{AclInfo, CaBundle, JoinTokenInfo, NewJoinToken};
+use crate::api::credentials::{AclInfo, AgentsInfo, CaBundle, JoinTokenInfo, NewJoinToken};
 use crate::api::declared::{MirroredFilesInfo, NodeDeclarations};
 use crate::api::history::{ClusterLogs, EventInfo};
 use crate::api::kv::{KvChanged, KvEntries};
@@ -35,6 +35,8 @@ pub enum ApiResponse {
     Tokens(Vec<JoinTokenInfo>),
     /// The response to `Acl`.
     Acl(AclInfo),
+    /// The response to `Agents`.
+    Agents(AgentsInfo),
     /// The response to `History`.
     History(Vec<EventInfo>),
     /// The response to `Why`.

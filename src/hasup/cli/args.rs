@@ -8,6 +8,7 @@ use clap::{Args, Parser, Subcommand};
 use clap_complete::Shell;
 
 use super::commands::acl::AclFlags;
+use super::commands::agents::AgentsFlags;
 use super::commands::manual;
 use super::commands::migrate::MigrateCommand;
 use super::commands::salvage::SalvageCommand;
@@ -431,6 +432,8 @@ pub enum Command {
     },
     /// Show or change whether Consul clients need ACL tokens
     Acl(AclFlags),
+    /// List Consul client agents, or let them attach to this cluster
+    Agents(AgentsFlags),
     /// Run a standalone Consul API for development and tests
     ///
     /// Example: hasup agent -dev

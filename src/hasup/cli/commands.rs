@@ -2,6 +2,7 @@
 
 pub(crate) mod acl;
 pub(crate) mod adoption;
+pub(crate) mod agents;
 pub(crate) mod check;
 pub(crate) mod cluster;
 pub(crate) mod completions;

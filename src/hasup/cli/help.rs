@@ -26,7 +26,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
         ],
     ),
     ("Recover", &["promote", "repair", "recover", "rejoin", "salvage"]),
-    ("Consul", &["consul", "kv", "acl", "agent", "migrate"]),
+    ("Consul", &["consul", "kv", "acl", "agent", "agents", "migrate"]),
     ("Test", &["demo", "chaos"]),
 ];
 

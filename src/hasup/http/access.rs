@@ -108,6 +108,7 @@ pub(super) fn authorize_node_request(caller: CallerOrigin, request: &NodeRequest
     }
     let refusal = match request {
         NodeRequest::Acl { mode: None, makes_token: false }
+        | NodeRequest::Agents { enabled: None }
         | NodeRequest::Switchover { .. }
         | NodeRequest::SwitchoverPlan { .. }
         | NodeRequest::SwitchoverCancel
@@ -160,6 +161,10 @@ pub(super) fn authorize_node_request(caller: CallerOrigin, request: &NodeRequest
         NodeRequest::Acl { .. } => {
             "Access control for Consul's clients can be changed only on a member itself. Nothing was done. Run \
              `hasup acl` there"
+        }
+        NodeRequest::Agents { .. } => {
+            "Client agents can be enabled and disabled only on a member itself. Nothing was done. Run `hasup agents` \
+             there"
         }
         // The remaining requests require an operator on the machine.
         NodeRequest::RepairStore { .. } => {

@@ -61,7 +61,7 @@ use super::recovery::overrule::EpochOverruler;
 use super::recovery::rejoin::{FormerDatabaseAction, rejoin_recovered_cluster};
 use super::recovery::single_node::{preview_recovery, request_single_node_recovery};
 use super::recovery::store_repair::{self, StoreRepair};
-use crate::api::credentials::{AclInfo, CaBundle, JoinTokenInfo};
+use crate::api::credentials::{AclInfo, AgentInfo, AgentsInfo, CaBundle, JoinTokenInfo};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::history::EventInfo;
 use crate::api::request::NodeRequest;
@@ -293,6 +293,7 @@ impl ApiRequestDispatcher {
                 self.cluster.store.write(Command::RevokeToken { id: id.clone() }, None, STORE_WRITE_TIMEOUT).await?;
                 Ok(ActionResponse::response(format!("Join token {id} was revoked")))
             }
+            NodeRequest::Agents { enabled } => self.configure_client_agents(enabled).await,
             NodeRequest::Acl { mode, makes_token } => self.configure_consul_acl(mode, makes_token).await,
             NodeRequest::Why { at } => explain_active_role(&self.cluster, at).await,
             NodeRequest::Logs { since } => fetch_and_merge_node_logs(&self.cluster, since).await,
@@ -405,6 +406,29 @@ impl ApiRequestDispatcher {
             event: stored.event.clone(),
         };
         state.events.iter().skip(skip).map(|stored| info(stored)).collect()
+    }
+
+    /// Enables or disables Consul's client agents if `enabled` is given, and lists them.
+    async fn configure_client_agents(&self, enabled: Option<bool>) -> ApiResult {
+        let consul = &self.consul;
+        if enabled.is_some() && consul.is_agent() {
+            return Err(refusal_error(
+                "Nothing was done: this cluster admits client agents by its `encrypt` setting".to_owned(),
+            ));
+        }
+        let key = match enabled {
+            Some(true) => Some(hasup_consul::enable_client_agents(consul).await.map_err(refusal_error)?),
+            Some(false) => hasup_consul::disable_client_agents(consul).await.map(|()| None).map_err(refusal_error)?,
+            None => None,
+        };
+        let agents = hasup_consul::list_client_agents(consul).into_iter().map(|agent| AgentInfo {
+            name: agent.name,
+            address: agent.address,
+            status: agent.status.to_owned(),
+            version: agent.version,
+        });
+        let enabled = consul.is_agent() || hasup_consul::client_agent_key(consul).is_some();
+        Ok(ApiResponse::Agents(AgentsInfo { enabled, key, agents: agents.collect() }))
     }
 
     /// Sets the Consul ACL mode if `mode` is given, and returns the mode in effect. Also returns a new management token

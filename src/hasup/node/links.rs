@@ -1,6 +1,7 @@
 //! The links group: adapters between the node and Consul's API, the relay, services and mirrored directories, and the
 //! switchovers and connection strings that depend on them.
 
+mod client_agents;
 pub(crate) mod consul;
 pub(crate) mod declared;
 pub(crate) mod declared_health;

@@ -9,7 +9,7 @@ use hasup_net::tls::Fingerprint;
 use serde_json::json;
 
 use super::token::TokenCommand;
-use super::{acl, declared, dsn, moved, rebuild, replace, salvage, services, terminated, why};
+use super::{acl, agents, declared, dsn, moved, rebuild, replace, salvage, services, terminated, why};
 use crate::api::postgres::PostgresConfigInfo;
 use crate::api::request::NodeRequest;
 use crate::api::response::ApiResponse;
@@ -120,6 +120,7 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
         Command::Token { command: None | Some(TokenCommand::List) } => NodeRequest::TokenList,
         Command::Token { command: Some(TokenCommand::Revoke { id }) } => NodeRequest::TokenRevoke { id: id.clone() },
         Command::Acl(flags) => flags.request(),
+        Command::Agents(flags) => flags.request(),
         Command::Why(flags) => flags.request(),
         Command::Logs(flags) => flags.request(),
         Command::Salvage { command } => salvage::request(command.as_ref()),
@@ -231,6 +232,7 @@ pub(crate) fn format_response(answer: &ApiResponse) -> String {
             format!("valid until {}\n{}", responses::format_unix_time(token.expires_at), token.join_token.expose())
         }
         ApiResponse::Acl(info) => acl::format_acl_info(info),
+        ApiResponse::Agents(info) => agents::format_agents_info(info),
         ApiResponse::Tokens(tokens) => {
             let rows: Vec<_> = tokens
                 .iter()

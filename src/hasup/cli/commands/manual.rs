@@ -56,6 +56,7 @@ pages! {
     "consul": "How do Consul clients use hasup? What is different?",
     "consul-access": "How do I secure Consul's API with HTTPS and tokens?",
     "consul-snapshots": "How do I back up Consul's data, and exchange it with Consul?",
+    "consul-agents": "How do I run Consul's client agents on application machines?",
     "settings": "Which node settings and cluster options are there?",
     "api": "Which HTTP routes and exit codes can scripts rely on?",
     "drill": "How do I test a failover on my own cluster?",

@@ -91,6 +91,10 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
         }
         NodeRequest::TokenList => call(Method::GET, "/v1/tokens", None),
         NodeRequest::TokenRevoke { id } => call(Method::DELETE, &format!("/v1/tokens/{}", percent::encode(id)), None),
+        NodeRequest::Agents { enabled: None } => call(Method::GET, "/v1/agents", None),
+        NodeRequest::Agents { enabled: Some(enabled) } => {
+            call(Method::PUT, "/v1/agents", Some(json!({"enabled": enabled})))
+        }
         NodeRequest::Acl { mode: None, makes_token: false } => call(Method::GET, "/v1/acl", None),
         NodeRequest::Acl { mode, makes_token } => {
             call(Method::PUT, "/v1/acl", Some(json!({"mode": mode, "makes_token": makes_token})))
@@ -214,6 +218,7 @@ pub(in crate::http) fn decode_response(request: &ApiRequest, body: &[u8]) -> ser
         | NodeRequest::AccessRemove { .. } => ApiResponse::Postgres(serde_json::from_slice(body)?),
         NodeRequest::TokenCreate { .. } => ApiResponse::Token(serde_json::from_slice(body)?),
         NodeRequest::TokenList => ApiResponse::Tokens(serde_json::from_slice(body)?),
+        NodeRequest::Agents { .. } => ApiResponse::Agents(serde_json::from_slice(body)?),
         NodeRequest::Acl { .. } => ApiResponse::Acl(serde_json::from_slice(body)?),
         NodeRequest::History { .. } => ApiResponse::History(serde_json::from_slice(body)?),
         NodeRequest::Why { .. } => ApiResponse::Why(serde_json::from_slice(body)?),

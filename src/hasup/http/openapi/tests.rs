@@ -194,7 +194,7 @@ async fn node_responses_match_their_schemas() {
     let router = TestRouter::start().await;
     let schemas = Schemas::fetch(&router).await;
     type Decode = fn(Value) -> ApiResponse;
-    let operations: [(&str, &str, Decode); 20] = [
+    let operations: [(&str, &str, Decode); 21] = [
         ("POST /v1/leave", "", |value| ApiResponse::Done(parse(value))),
         ("GET /v1/terminated", "", |value| ApiResponse::Terminated(parse(value))),
         ("GET /v1/options", "", |value| ApiResponse::Options(parse(value))),
@@ -202,6 +202,7 @@ async fn node_responses_match_their_schemas() {
         ("POST /v1/tokens", r#"{"ttl_seconds":1}"#, |value| ApiResponse::Token(parse(value))),
         ("GET /v1/tokens", "", |value| ApiResponse::Tokens(parse(value))),
         ("GET /v1/acl", "", |value| ApiResponse::Acl(parse(value))),
+        ("GET /v1/agents", "", |value| ApiResponse::Agents(parse(value))),
         ("GET /v1/history", "", |value| ApiResponse::History(parse(value))),
         ("GET /v1/why", "", |value| ApiResponse::Why(parse(value))),
         ("GET /v1/logs", "", |value| ApiResponse::Logs(parse(value))),

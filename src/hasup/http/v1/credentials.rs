@@ -5,8 +5,8 @@ use std::time::Duration;
 use axum::response::Response;
 use utoipa_axum::routes;
 
-use crate::api::bodies::{AclBody, BundleBody, PasswordBody, TokenBody};
-use crate::api::credentials::{AclInfo, CaBundle, JoinTokenInfo, NewJoinToken};
+use crate::api::bodies::{AclBody, AgentsBody, BundleBody, PasswordBody, TokenBody};
+use crate::api::credentials::{AclInfo, AgentsInfo, CaBundle, JoinTokenInfo, NewJoinToken};
 use crate::api::request::NodeRequest;
 use crate::api::response::ActionResponse;
 use crate::http::extract::{JsonBody, NodeClient, ResourceName};
@@ -19,6 +19,8 @@ pub(super) fn register(table: &mut RouteTable) {
     table.add(routes!(revoke_join_token));
     table.add(routes!(get_acl));
     table.add(routes!(set_acl));
+    table.add(routes!(list_agents));
+    table.add(routes!(set_agents));
     table.add(routes!(export_ca));
     table.add(routes!(import_ca));
     table.add(routes!(set_password));
@@ -63,6 +65,24 @@ async fn get_acl(node: NodeClient) -> Response {
 )]
 async fn set_acl(node: NodeClient, JsonBody(body): JsonBody<AclBody>) -> Response {
     node.respond(NodeRequest::Acl { mode: body.mode, makes_token: body.makes_token }).await
+}
+
+/// Lists Consul's client agents.
+#[utoipa::path(get, path = "/v1/agents", responses((status = OK, body = AgentsInfo)))]
+async fn list_agents(node: NodeClient) -> Response {
+    node.respond(NodeRequest::Agents { enabled: None }).await
+}
+
+/// Lets Consul's client agents attach and returns their key, or disconnects them.
+#[utoipa::path(
+    put,
+    path = "/v1/agents",
+    tag = ADMIN_SOCKET_TAG,
+    request_body = AgentsBody,
+    responses((status = OK, body = AgentsInfo))
+)]
+async fn set_agents(node: NodeClient, JsonBody(body): JsonBody<AgentsBody>) -> Response {
+    node.respond(NodeRequest::Agents { enabled: Some(body.enabled) }).await
 }
 
 /// Exports the cluster's CA with its private key.

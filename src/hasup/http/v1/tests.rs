@@ -55,6 +55,8 @@ fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::TokenRevoke { id: text("abc") },
         NodeRequest::Acl { mode: None, makes_token: false },
         NodeRequest::Acl { mode: Some(AclMode::Deny), makes_token: true },
+        NodeRequest::Agents { enabled: None },
+        NodeRequest::Agents { enabled: Some(true) },
         NodeRequest::History { limit: 7 },
         NodeRequest::Why { at: None },
         NodeRequest::Why { at: Some(1_800_000_000) },

@@ -25,6 +25,7 @@ use nix::unistd::Group;
 use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
+use super::client_agents::ClientAgentPort;
 use crate::api::status::Status;
 use crate::node::cluster::Cluster;
 
@@ -119,6 +120,7 @@ pub(crate) struct ConsulPorts {
     closed: Mutex<BTreeMap<(PortProtocol, String), PortClosedReason>>,
     /// The listeners that stay closed because another setting uses their default port, each with that setting's name.
     taken: Vec<(PortProtocol, &'static str)>,
+    client_agents: Arc<ClientAgentPort>,
 }
 
 impl ConsulPorts {
@@ -130,6 +132,7 @@ impl ConsulPorts {
             consul: consul.clone(),
             closed: Mutex::default(),
             taken: taken.into_iter().flatten().collect(),
+            client_agents: Arc::new(ClientAgentPort::new(cluster, consul)),
         }
     }
 
@@ -160,7 +163,7 @@ impl ConsulPorts {
                  to another port, or `{listen} = \"off\"` to do without"
             )
         });
-        self.closed.lock().iter().map(told).chain(taken).collect()
+        self.closed.lock().iter().map(told).chain(taken).chain(self.client_agents.status_note(node)).collect()
     }
 
     /// Opens a port, retrying until that succeeds: the program that is using it may release it later.
@@ -194,6 +197,7 @@ impl ConsulPorts {
 
     /// Spawns the tasks that serve Consul's HTTP, HTTPS and DNS interfaces until the node stops.
     pub(crate) fn spawn_consul_listeners(self: &Arc<Self>, config: ConsulConfig, tasks: &Tasks) {
+        tasks.spawn("client agent port", Arc::clone(&self.client_agents).run(tasks.stop_token()));
         for address in config.listen {
             tasks.spawn("consul port", Arc::clone(self).serve_http(address, tasks.stop_token()));
         }
