@@ -14,7 +14,7 @@ use serde_json::{Map, Value};
 use tokio::time::timeout;
 
 pub(crate) use self::cluster::{
-    CONSUL_VERSION, all_members, force_leave, handle_agent_self, host, is_member_reachable, join, leave,
+    CONSUL_VERSION, all_members, force_leave, handle_agent_self, host, is_member_reachable, join, lan_port, leave,
     member_host_port, members, metrics, monitor, placeholder_network_coordinate, refuse_membership_change, reload,
     remove_member, version,
 };

@@ -76,7 +76,7 @@ async fn require_agent_access(consul: &Consul, request: &Request, wanted: Access
 }
 
 /// Returns a member's Serf LAN port. Only the servers of `hasup agent` have one.
-fn lan_port(state: &ReplicatedState, member: &Member) -> u16 {
+pub(crate) fn lan_port(state: &ReplicatedState, member: &Member) -> u16 {
     let port = member.api_address.rsplit_once(':').filter(|_| is_agent_cluster(state));
     port.and_then(|(_, port)| port.parse().ok()).unwrap_or(GOSSIP_PORT)
 }

@@ -16,7 +16,7 @@ use super::protocol::{
     entries_digest,
 };
 use crate::acl::{self, AclMode, AclResource};
-use crate::agent::{CONSUL_VERSION, member_host_port};
+use crate::agent::{CONSUL_VERSION, lan_port, member_host_port};
 use crate::records::{CheckRecord, NodeRecord, decode_record, encode_record};
 use crate::reply::HttpError;
 use crate::request::Request;
@@ -269,9 +269,9 @@ pub(super) async fn handle_heartbeat(consul: &Consul, heartbeat: &Heartbeat) -> 
     let state = consul.store().state();
     let servers = state.members.values();
     let servers = servers.map(|member| KnownServer {
-        name: member.name.to_string(),
+        name: crate::servers::catalog_name(&state, member),
         host: member_host_port(member).0,
-        port: DEFAULT_LAN_PORT,
+        port: lan_port(&state, member),
     });
     HeartbeatResponse {
         servers: servers.collect(),
