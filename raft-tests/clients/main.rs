@@ -23,6 +23,7 @@ mod cluster;
 mod consul_command;
 mod install;
 mod metrics;
+mod migration;
 #[allow(dead_code, reason = "shared with the process tests, which use more of it")]
 #[path = "../process/node.rs"]
 mod node;
@@ -31,5 +32,8 @@ mod patroni;
 mod py_consul;
 mod snapshots;
 mod terraform;
+#[allow(dead_code, reason = "shared with the process tests, which use more of it")]
+#[path = "../process/test_agent.rs"]
+mod test_agent;
 mod traefik;
 mod vault;

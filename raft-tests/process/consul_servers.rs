@@ -1,5 +1,7 @@
 //! Tests of the cluster that the servers of `hasup agent` form, and of its operation with Consul's commands.
 
+use std::fs;
+
 use nix::sys::signal::Signal;
 use raft_tests::program::{acquire_test_slot, skip, slow_test_skip_reason};
 use raft_tests::wait::wait_for_true;
@@ -130,4 +132,58 @@ fn last_server_is_recovered_and_the_lost_ones_join_it() {
     one.run(&["recover", "--off", &off.join(",")]);
     one.wait_for_servers(&[&one, &two, &three]);
     assert_eq!(three.call("GET kv/kept?raw", "").text(), "1");
+}
+
+#[test]
+fn servers_with_consuls_data_import_once_and_hand_it_back() {
+    let _slot = acquire_test_slot();
+    let mut source = TestAgent::new(5, 9, "server = true\n");
+    source.start();
+    source.call("PUT kv/kept", "imported");
+    let snapshot = source.data_dir().join("backup.snap");
+    fs::write(&snapshot, source.call("GET snapshot", "").body).unwrap();
+    let import = ["migrate", "consul", "--import", snapshot.to_str().unwrap()];
+
+    let mut servers = [1, 2, 3].map(|number| TestAgent::new(5, number, &server_settings(5, 3)));
+    let raft_db = |server: &TestAgent| server.data_dir().join("raft/raft.db");
+    for server in &mut servers {
+        fs::create_dir_all(server.data_dir().join("raft")).unwrap();
+        fs::write(raft_db(server), "Consul's").unwrap();
+        server.start();
+    }
+    servers.iter().for_each(|server| server.wait_for_log("has data of Consul, which a new cluster would lack"));
+    servers[1].run(&import);
+    assert_eq!(servers[0].call("GET kv/kept?raw", "").text(), "imported");
+    servers[0].call("PUT kv/kept", "changed");
+    assert!(servers[1].run_failing(&import).contains("only a new cluster imports"));
+    servers.iter_mut().for_each(TestAgent::kill);
+    assert!(servers.iter().all(|server| fs::read(raft_db(server)).unwrap() == b"Consul's"));
+
+    // Consul has run on one server by mistake.
+    fs::write(raft_db(&servers[2]), "newer").unwrap();
+    servers.iter_mut().for_each(TestAgent::start);
+    assert_eq!(servers[2].wait_for_exit(), Some(1));
+    servers[2].wait_for_log("Consul has changed");
+    assert_eq!(servers[1].call("GET kv/kept?raw", "").text(), "changed");
+    assert!(servers[0].run_failing(&["migrate", "consul", "--back"]).contains("do not respond: Node_3"));
+    fs::remove_dir_all(servers[2].data_dir().join("raft")).unwrap();
+    servers[2].start();
+    servers[2].call("PUT kv/kept", "last");
+
+    servers[0].run(&["migrate", "consul", "--back"]);
+    for server in &mut servers {
+        assert_eq!(server.request("PUT kv/kept", "too late").unwrap().status, 500);
+        assert_eq!(fs::read_dir(server.data_dir().join("raft/snapshots")).unwrap().count(), 1);
+        server.stop();
+    }
+    servers.iter_mut().for_each(TestAgent::start);
+    let waits = || servers[0].command(&["status"]).output().unwrap().stderr;
+    wait_for_true("a wait for an import", TIMEOUT, || String::from_utf8_lossy(&waits()).contains("has data of Consul"));
+    servers[2].run(&[
+        "migrate",
+        "consul",
+        "--import",
+        servers[2].data_dir().join("hasup/final.snap").to_str().unwrap(),
+    ]);
+    assert_eq!(servers[0].call("GET kv/kept?raw", "").text(), "last");
 }

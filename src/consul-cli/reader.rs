@@ -32,8 +32,20 @@ impl AgentReader {
     /// # Errors
     /// The agent was not reached, did not respond with status 200, or says that ACLs hid a part of the response.
     pub async fn get(&self, path: &str) -> Result<Vec<u8>, AgentReadError> {
+        self.read(AgentRequest::get(path)).await
+    }
+
+    /// Like [`get`](Self::get), but the agent responds from its own state, even without a leader.
+    ///
+    /// # Errors
+    /// As for [`get`](Self::get).
+    pub async fn get_stale(&self, path: &str) -> Result<Vec<u8>, AgentReadError> {
+        self.read(AgentRequest::get(path).with_param("stale", "")).await
+    }
+
+    async fn read(&self, request: AgentRequest) -> Result<Vec<u8>, AgentReadError> {
         let read = async {
-            let response = self.0.send_streaming(AgentRequest::get(path)).await?;
+            let response = self.0.send_streaming(request).await?;
             let is_filtered = response.headers.get("x-consul-results-filtered-by-acls").is_some_and(|it| it == "true");
             response.read_to_end().await?.error_for_status().map(|response| (response.body, is_filtered))
         };

@@ -172,7 +172,7 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
         Command::Consul(passed) => {
             Ok(ExitCode::from(hasup_consul_cli::run(&passed.words, validate_agent_config).await))
         }
-        Command::Migrate { command } => commands::migrate::run(command, out).await,
+        Command::Migrate { command } => commands::migrate::run(cli, command, out).await,
         Command::Manual { page } => commands::manual::run(page.as_deref(), out),
         Command::Completions { shell } => {
             out.write_bytes(&commands::completions::completions(*shell))?;

@@ -55,6 +55,8 @@ pages! {
     "files": "How do I replicate a directory to all nodes?",
     "consul": "How do Consul clients use hasup? What is different?",
     "consul-access": "How do I secure Consul's API with HTTPS and tokens?",
+    "consul-cluster": "How do I run three Consul servers as hasup?",
+    "consul-migrate": "How do I move from Consul to hasup, and back?",
     "consul-snapshots": "How do I back up Consul's data, and exchange it with Consul?",
     "consul-agents": "How do I run Consul's client agents on application machines?",
     "settings": "Which node settings and cluster options are there?",

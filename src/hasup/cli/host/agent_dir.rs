@@ -11,7 +11,7 @@ use nix::unistd::{User, geteuid};
 use super::local::NODE_FILE;
 use super::privileges::lend_to_user;
 use crate::cli::CliError;
-use crate::cli::args::{Cli, Command};
+use crate::cli::args::{Cli, Command, GlobalFlags};
 use crate::daemon;
 use crate::daemon::agent::ServerDirectory;
 
@@ -55,14 +55,14 @@ pub fn redirect_to_agent(cli: &mut Cli) -> Result<bool, CliError> {
         let state = if is_running { "" } else { "`hasup agent` is not running. When it last ran, " };
         return Err(CliError::Failed(anyhow::anyhow!("{state}{reason}")));
     }
-    point_at(cli, &directory);
+    point_at(&mut cli.reach, &directory);
     Ok(true)
 }
 
-/// Sets the flags of `cli` to the node in `directory`.
-pub(crate) fn point_at(cli: &mut Cli, directory: &ServerDirectory) {
-    cli.reach.data_dir = Some(directory.cluster_dir().display().to_string());
-    cli.reach.config = Some("/dev/null".into());
+/// Sets the flags to the node in `directory`.
+pub(crate) fn point_at(reach: &mut GlobalFlags, directory: &ServerDirectory) {
+    reach.data_dir = Some(directory.cluster_dir().display().to_string());
+    reach.config = Some("/dev/null".into());
 }
 
 /// Returns the server in the directory that `--data-dir` names or, on a machine without a node, in a usual one.

@@ -193,7 +193,7 @@ impl ServerGroup {
         }
         Ok(ActionResponse::response(format!(
             "The cluster serves no clients any more. Its data is ready for Consul on {}. Now start Consul in place of \
-             hasup, in the order that `hasup manual consul-migrate` gives",
+             hasup on all agents",
             names(&state, &|_| true)
         )))
     }

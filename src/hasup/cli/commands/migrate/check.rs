@@ -13,6 +13,7 @@ use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::findings::{AgentFiles, Level, Observations, SnapshotFailure, evaluate};
+use super::formation::FormationSettings;
 use crate::cli::CliError;
 use crate::cli::agent::inspect_config;
 use crate::cli::output::responses::OutputWriter;
@@ -36,7 +37,7 @@ pub(super) struct CheckFlags {
     /// Address of Consul's HTTP API; default: CONSUL_HTTP_ADDR, or 127.0.0.1:8500. The token and the TLS settings
     /// come from Consul's environment variables, such as CONSUL_HTTP_TOKEN_FILE and CONSUL_CACERT
     #[arg(long, value_name = "ADDR")]
-    http_addr: Option<String>,
+    pub(super) http_addr: Option<String>,
     /// Further flags with which the agent is started, such as -server or -node NAME
     #[arg(last = true, value_name = "AGENT_FLAGS")]
     agent_flags: Vec<OsString>,
@@ -94,19 +95,34 @@ async fn fetch_json<T: DeserializeOwned>(
     serde_json::from_slice(&body).map_err(|error| AgentReadError(format!("unexpected response to /v1/{path}: {error}")))
 }
 
-fn inspect_files(flags: &CheckFlags) -> AgentFiles {
-    let default = (flags.config_dir.is_empty() && flags.config_file.is_empty()).then(|| DEFAULT_CONFIG_DIR.into());
-    let folders = flags.config_dir.iter().chain(&default).map(|path| ("-config-dir", path));
-    let mut words = Vec::new();
-    for (flag, path) in folders.chain(flags.config_file.iter().map(|path| ("-config-file", path))) {
-        if let Err(error) = std::fs::File::open(path) {
-            return AgentFiles::Unreadable(format!("{}: {error}", path.display()));
-        }
-        words.extend([OsString::from(flag), path.into()]);
+impl CheckFlags {
+    /// Returns the configuration directories and files, each with its flag of `hasup agent`.
+    pub(super) fn config_paths(&self) -> Vec<(&'static str, PathBuf)> {
+        let default = (self.config_dir.is_empty() && self.config_file.is_empty()).then(|| DEFAULT_CONFIG_DIR.into());
+        let folders = self.config_dir.iter().cloned().chain(default).map(|path| ("-config-dir", path));
+        folders.chain(self.config_file.iter().map(|path| ("-config-file", path.clone()))).collect()
     }
-    words.extend(flags.agent_flags.iter().cloned());
+
+    /// Returns the arguments with which the agent starts, or a message that names an unreadable path.
+    pub(super) fn agent_args(&self) -> Result<Vec<OsString>, String> {
+        let mut words = Vec::new();
+        for (flag, path) in self.config_paths() {
+            std::fs::File::open(&path).map_err(|error| format!("{}: {error}", path.display()))?;
+            words.extend([OsString::from(flag), path.into()]);
+        }
+        words.extend(self.agent_flags.iter().cloned());
+        Ok(words)
+    }
+}
+
+fn inspect_files(flags: &CheckFlags) -> AgentFiles {
+    let words = match flags.agent_args() {
+        Ok(words) => words,
+        Err(why) => return AgentFiles::Unreadable(why),
+    };
     match inspect_config(&words) {
         Ok(agent) => AgentFiles::Accepted {
+            formation: FormationSettings::from_options(&agent.options),
             node: agent.options.catalog_name,
             datacenter: agent.options.datacenter,
             has_acls: agent.options.acl.mode != AclMode::Off,

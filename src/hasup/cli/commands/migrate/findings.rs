@@ -7,6 +7,8 @@ use hasup_consul_cli::AgentReadError;
 use serde::Serialize;
 use serde_json::Value;
 
+use super::formation::FormationSettings;
+
 /// The oldest release of Consul whose snapshots hasup is tested with.
 const OLDEST_RELEASE: [u32; 2] = [1, 7];
 /// The statuses of a Serf member that is running, and of one that has left for good.
@@ -26,6 +28,8 @@ pub(super) enum AgentFiles {
         node: String,
         datacenter: String,
         has_acls: bool,
+        /// `None` for a client agent.
+        formation: Option<FormationSettings>,
         ignored: Vec<String>,
         warnings: Vec<String>,
     },
@@ -88,6 +92,7 @@ pub(super) fn evaluate(observed: &Observations) -> Vec<Finding> {
         ("release", check_release(observed)),
         ("federation", check_federation(observed)),
         ("members", check_members(observed)),
+        ("formation", check_formation(observed)),
         ("node names", check_node_names(observed)),
         ("service mesh", check_mesh(observed)),
         ("data", check_data(observed)),
@@ -220,6 +225,24 @@ fn check_members(observed: &Observations) -> TopicResult {
     ))
 }
 
+fn check_formation(observed: &Observations) -> TopicResult {
+    let AgentFiles::Accepted { formation, .. } = &observed.files else {
+        return Err("the configuration is not usable".to_owned());
+    };
+    let Some(formation) = formation else {
+        return Ok(vec![(Level::Ok, "run this check on the servers too".to_owned())]);
+    };
+    let members = current_members(observed)?;
+    let servers =
+        members.iter().filter(|member| member["Tags"]["role"] == "consul" && member["Status"] == MEMBER_ALIVE);
+    let addresses: Vec<_> = servers.filter_map(|server| text(&server["Addr"]).parse().ok()).collect();
+    let mut findings: Vec<_> = formation.problems(&addresses).into_iter().map(|why| (Level::Blocker, why)).collect();
+    if formation.leaves_on_terminate {
+        findings.push((Level::Note, "this server leaves on SIGTERM: stop it with SIGKILL in the cut-over".to_owned()));
+    }
+    Ok(ok_unless_blocked("this server would form a cluster with the others", findings))
+}
+
 fn check_node_names(observed: &Observations) -> TopicResult {
     let AgentFiles::Accepted { node, .. } = &observed.files else {
         return Err("the configuration does not yield this agent's name".to_owned());
@@ -311,6 +334,7 @@ mod tests {
             node: "n".to_owned(),
             datacenter: datacenter.to_owned(),
             has_acls,
+            formation: None,
             ignored: Vec::new(),
             warnings: Vec::new(),
         }
@@ -330,8 +354,14 @@ mod tests {
         type Case = (fn(&mut Observations), &'static str);
         let cases: &[Case] = &[
             (|_| {}, ""),
-            (|it| it.files = AgentFiles::Unreadable(String::new()), "UNKNOWN configuration, UNKNOWN node names"),
-            (|it| it.files = AgentFiles::Refused(vec!["no".to_owned()]), "BLOCKER configuration, UNKNOWN node names"),
+            (
+                |it| it.files = AgentFiles::Unreadable(String::new()),
+                "UNKNOWN configuration, UNKNOWN formation, UNKNOWN node names",
+            ),
+            (
+                |it| it.files = AgentFiles::Refused(vec!["no".to_owned()]),
+                "BLOCKER configuration, UNKNOWN formation, UNKNOWN node names",
+            ),
             (|it| it.files = files("dc1", true), "BLOCKER configuration"),
             (|it| it.files = files("east", false), "BLOCKER configuration"),
             (

@@ -12,9 +12,11 @@ use anyhow::Context;
 use base64::prelude::{BASE64_STANDARD, Engine};
 use hasup_base::sys::clock::wall_now;
 use hasup_base::sys::fs::{create_dir, fsync_dir, write_durably, write_durably_with};
+use hasup_consul::snapshot::write_snapshot_file;
 use hasup_consul::{AclMode, servers};
 use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::agent_cluster::is_retired;
+use hasup_store::tables::catalog::Health;
 use serde_json::json;
 
 use super::directory::{Handback, SavedFormation, ServerDirectory};
@@ -57,11 +59,16 @@ fn replace_raft_dir(
 ) -> anyhow::Result<()> {
     let saved = directory.load_formation()?;
     directory.save_formation(&SavedFormation { handback: Some(Handback::Begun), ..saved })?;
-    let (archive, staging) = (directory.own_dir().join("final.snap"), directory.own_dir().join("raft.new"));
-    hasup_consul::snapshot::write_snapshot_file(state, &options.datacenter, options.acl.mode != AclMode::Off, &archive)
-        .with_context(|| format!("write {}", archive.display()))?;
+    let export = |state: &ReplicatedState, name: &str| {
+        let (path, has_acls) = (directory.own_dir().join(name), options.acl.mode != AclMode::Off);
+        let written = write_snapshot_file(state, &options.datacenter, has_acls, &path);
+        written.with_context(|| format!("write {}", path.display())).map(|_| path)
+    };
+    export(state, "final.snap")?;
+    let (archive, staging) = (export(&without_serf_checks(state), "raft.snap")?, directory.own_dir().join("raft.new"));
     remove_dir_if_exists(&staging)?;
     write_raft_dir(state, &archive, &staging).with_context(|| format!("write {}", staging.display()))?;
+    fs::remove_file(&archive)?;
 
     let (raft, data_dir) = (directory.consul_raft_dir(), directory.data_dir());
     let former = data_dir.join(format!("raft.before-hasup-{}", wall_now().as_millis()));
@@ -76,6 +83,20 @@ fn replace_raft_dir(
     }
     fsync_dir(data_dir)?;
     directory.save_formation(&SavedFormation { handback: Some(Handback::Done), ..saved })
+}
+
+/// Returns `state` without the `serfHealth` checks of live nodes, but with the sessions that depend on them.
+///
+/// Consul's first leader deregisters each node that has this check and has not joined yet, which frees its locks. With
+/// `auto_encrypt`, no client agent can join before that. Consul adds the check again when the node joins.
+fn without_serf_checks(state: &ReplicatedState) -> ReplicatedState {
+    let mut stripped = state.clone();
+    for (key, check) in &state.catalog.checks {
+        if &*key.1 == "serfHealth" && check.health == Health::Passing {
+            stripped.catalog.checks.remove(key);
+        }
+    }
+    stripped
 }
 
 /// Creates a Raft directory in the layout of Consul's snapshot store, from the snapshot file `archive`.
