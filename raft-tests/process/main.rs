@@ -3,6 +3,7 @@
 
 mod address_change;
 mod adopt;
+mod agent_config;
 mod blocked_writes;
 mod certificate_renewal;
 mod client_agents;

@@ -54,6 +54,7 @@ pages! {
     "services": "How do services and virtual IPs follow the active node?",
     "files": "How do I replicate a directory to all nodes?",
     "consul": "How do Consul clients use hasup? What is different?",
+    "consul-config": "Which of Consul's settings does `hasup agent` apply?",
     "consul-access": "How do I secure Consul's API with HTTPS and tokens?",
     "consul-cluster": "How do I run three Consul servers as hasup?",
     "consul-migrate": "How do I move from Consul to hasup, and back?",
