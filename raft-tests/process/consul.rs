@@ -169,6 +169,23 @@ fn every_node_serves_consul_clients_through_restarts_and_a_switchover() {
     assert_eq!(reached["Status"], "critical");
 }
 
+/// Changes the datacenter and the DNS domain of a cluster that was started in `east`, and restores the domain.
+fn assert_all_nodes_follow_the_consul_names(nodes: &[TestNode; 3]) {
+    let wait_for_names = |datacenter: &str, domain: &str| {
+        for node in nodes {
+            node.wait_for_status(datacenter, |_| get(node, "catalog/datacenters").json()[0] == datacenter);
+            assert_eq!(get(node, &format!("catalog/nodes?dc={datacenter}")).status, 200);
+            let primary = format!("primary.postgresql.service.{datacenter}.{domain}");
+            node.wait_for_status(&primary, |_| resolve_dns(node, &primary).is_some());
+        }
+    };
+    wait_for_names("east", "consul");
+    nodes[1].json(&["options", "set", "consul_datacenter=West", "consul_domain=example.org"]);
+    wait_for_names("west", "example.org");
+    nodes[1].json(&["options", "set", "consul_datacenter=dc1", "consul_domain=consul"]);
+    wait_for_names("dc1", "consul");
+}
+
 #[test]
 fn enabling_acls_makes_all_nodes_require_tokens() {
     let name = "enabling_acls_makes_all_nodes_require_tokens";
@@ -178,7 +195,8 @@ fn enabling_acls_makes_all_nodes_require_tokens() {
     if uses_ipv6() {
         return skip(name, "all nodes have one address then, and so one port for Consul's clients");
     }
-    let nodes = start_cluster(233, &[]);
+    let nodes = start_cluster(233, &["--options", "consul_datacenter=east"]);
+    assert_all_nodes_follow_the_consul_names(&nodes);
     let [one, two, three] = &nodes;
     assert_eq!(put(one, "kv/a", "1").text(), "true");
     assert_eq!(one.json(&["acl"])["mode"], "off");

@@ -175,6 +175,8 @@ impl AclState {
 #[derive(Debug, Default)]
 struct TokenCache {
     index: u64,
+    /// The datacenter for which the permissions are resolved, as a policy may be limited to some.
+    datacenter: String,
     access: AclTable,
     holders: HashMap<blake3::Hash, Arc<CachedToken>>,
     /// The key of the anonymous token in `holders`.
@@ -190,9 +192,9 @@ struct CachedToken {
 
 impl TokenCache {
     /// Builds the cache for `access`. Each login changes the table, so unchanged tokens are taken from `previous`.
-    fn new(access: &AclTable, previous: &Self) -> Self {
-        let has_same_rules =
-            [POLICY, ROLE, records::SETTING].into_iter().all(|kind| access.all(kind).eq(previous.access.all(kind)));
+    fn new(access: &AclTable, datacenter: &str, previous: &Self) -> Self {
+        let has_same_rules = previous.datacenter == datacenter
+            && [POLICY, ROLE, records::SETTING].into_iter().all(|kind| access.all(kind).eq(previous.access.all(kind)));
         let is_unchanged = |id: &str| has_same_rules && access.get(TOKEN, id) == previous.access.get(TOKEN, id);
         let mut holders = previous.holders.clone();
         holders.retain(|_, holder| is_unchanged(&holder.id));
@@ -205,7 +207,7 @@ impl TokenCache {
             }
         }
         let anonymous = holders.iter().find(|(_, holder)| *holder.id == *ANONYMOUS_TOKEN_ID).map(|(hash, _)| *hash);
-        Self { index: access.index(), access: access.clone(), holders, anonymous }
+        Self { index: access.index(), datacenter: datacenter.to_owned(), access: access.clone(), holders, anonymous }
     }
 
     fn find_token(&self, secret: &str) -> Option<&CachedToken> {
@@ -262,8 +264,9 @@ pub(crate) fn acl_mode(settings: &ConsulSettings, state: &ReplicatedState) -> Ac
 fn token_cache(consul: &Consul, state: &ReplicatedState) -> Arc<TokenCache> {
     let access = &state.catalog.access;
     let mut known = consul.inner.guard.token_cache.lock();
-    if known.index != access.index() {
-        *known = Arc::new(TokenCache::new(access, &known));
+    let datacenter = &consul.settings().datacenter;
+    if known.index != access.index() || known.datacenter != *datacenter {
+        *known = Arc::new(TokenCache::new(access, datacenter, &known));
     }
     Arc::clone(&known)
 }

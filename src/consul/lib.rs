@@ -36,6 +36,7 @@ mod certificates;
 mod check_runner;
 mod client;
 pub mod config_file;
+mod current_settings;
 mod definitions;
 mod dns;
 mod event;
@@ -101,6 +102,7 @@ pub use self::certificates::{
 use self::check_runner::CheckRunnerState;
 use self::client::ClientState;
 pub use self::client::{ClientAgent, ClientAgentError, ClientAgentSettings, ServerDialer, ServerStream};
+use self::current_settings::SettingsHistory;
 use self::definitions::DefinitionState;
 pub use self::definitions::{AgentDefinitions, ConfigReloader};
 pub use self::dns::{DnsDomain, DnsListener, DnsSettings, SoaTimers, serve_dns};
@@ -216,7 +218,7 @@ pub struct Consul {
 }
 
 struct ConsulInner {
-    settings: ConsulSettings,
+    settings: SettingsHistory,
     store: Store,
     silences: UnreachableDurationsCallback,
     clerk: LeaderTaskState,
@@ -258,7 +260,7 @@ impl Default for SnapshotPermits {
 
 impl std::fmt::Debug for Consul {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Consul").field("settings", &self.inner.settings).finish_non_exhaustive()
+        f.debug_struct("Consul").field("settings", self.settings()).finish_non_exhaustive()
     }
 }
 
@@ -272,7 +274,7 @@ impl Consul {
             (SnapshotPermits::default(), AclState::new(&settings.acl), watch::Sender::new(None));
         Self {
             inner: Arc::new(ConsulInner {
-                settings,
+                settings: SettingsHistory::new(settings),
                 store,
                 silences,
                 clerk,
@@ -301,7 +303,8 @@ impl Consul {
             leader_tasks::run(&self),
             agents::liveness::run(&self),
             check_runner::run(&self),
-            managed::run(&self)
+            managed::run(&self),
+            current_settings::follow_cluster_options(&self)
         );
     }
 
@@ -432,7 +435,7 @@ impl Consul {
     }
 
     fn settings(&self) -> &ConsulSettings {
-        &self.inner.settings
+        self.inner.settings.current()
     }
 
     /// Returns a member's UUID in the catalog, which is the same on every node.

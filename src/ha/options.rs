@@ -137,7 +137,36 @@ const OPTION_DEFINITIONS: &[OptionDefinition] = &[
             Some(())
         },
     },
+    OptionDefinition {
+        name: "consul_datacenter",
+        valid_values: "up to 63 letters, digits, - and _, like dc1",
+        get: |options| options.consul.datacenter.clone().unwrap_or_else(|| DEFAULT_DATACENTER.to_owned()),
+        set: |options, text| {
+            let name = is_dns_label(text).then(|| text.to_ascii_lowercase())?;
+            options.consul.datacenter = (name != DEFAULT_DATACENTER).then_some(name);
+            Some(())
+        },
+    },
+    OptionDefinition {
+        name: "consul_domain",
+        valid_values: "a DNS domain of up to 128 characters, like consul.example.org",
+        get: |options| options.consul.domain.clone().unwrap_or_else(|| DEFAULT_DOMAIN.to_owned()),
+        set: |options, text| {
+            let text = text.strip_suffix('.').unwrap_or(text);
+            // A DNS name has at most 253 characters, and those of services and nodes come before the domain.
+            let name = (text.len() <= 128 && text.split('.').all(is_dns_label)).then(|| text.to_ascii_lowercase())?;
+            options.consul.domain = (name != DEFAULT_DOMAIN).then_some(name);
+            Some(())
+        },
+    },
 ];
+
+const DEFAULT_DATACENTER: &str = "dc1";
+const DEFAULT_DOMAIN: &str = "consul";
+
+fn is_dns_label(text: &str) -> bool {
+    (1..=63).contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
+}
 
 fn format_seconds(span: Duration) -> String {
     format!("{}s", span.as_secs())
@@ -293,7 +322,7 @@ mod tests {
     fn options_round_trip_through_text() {
         let texts = [
             "check_ttl_multiplier=0.5,check_fail_fast=false,minority=active,minority_budget=500",
-            "raft_multiplier=3,degrade_after=1 min 60 s",
+            "raft_multiplier=3,degrade_after=1 min 60 s,consul_domain=Example.org.",
         ];
         let texts = texts.map(str::to_owned);
         let changed = apply_option_changes(&ClusterOptions::default(), &parse_option_changes(&texts).unwrap()).unwrap();
@@ -321,6 +350,8 @@ mod tests {
             "write_stall_limit=2h",
             "minority=alone",
             "minority_budget=0",
+            "consul_datacenter=a.b",
+            "consul_domain=a..b",
         ] {
             let error = parse_option_changes(&[bad.to_owned()]).unwrap_err().to_string();
             assert!(error.contains("Nothing was changed"), "{error}");

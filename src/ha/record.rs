@@ -413,6 +413,18 @@ pub struct ClusterOptions {
     /// The behavior of a node without quorum. Since 0.9.0.
     #[serde(default)]
     pub minority: MinorityOptions,
+    /// The names that Consul's clients see. Since 0.13.0.
+    #[serde(default)]
+    pub consul: ConsulNames,
+}
+
+/// The datacenter and the DNS domain of a cluster's Consul API. `None` stands for the default, which is all that older
+/// releases know.
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
+pub struct ConsulNames {
+    pub datacenter: Option<String>,
+    /// The DNS domain in lower case, without a final dot.
+    pub domain: Option<String>,
 }
 
 impl ClusterOptions {
@@ -434,6 +446,7 @@ impl Default for ClusterOptions {
             role_changes_per_hour: 6,
             limits: ClusterTimeouts::default(),
             minority: MinorityOptions::default(),
+            consul: ConsulNames::default(),
         }
     }
 }

@@ -22,6 +22,7 @@ use hasup_consul::{AclMode, Consul};
 use hasup_ha::options;
 use hasup_ha::record::EventKind;
 use hasup_services::RootClient;
+use hasup_store::tables::releases;
 use hasup_store::tables::{Command, ReplicatedState};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -380,6 +381,14 @@ impl ApiRequestDispatcher {
         let command = |state: &ReplicatedState| {
             let changed = options::apply_option_changes(&state.options, changes)
                 .map_err(|error| ApiError::new(ErrorCode::BadRequest, error.to_string()))?;
+            if let Some(old) = releases::member_too_old_for_options(state, &changed) {
+                let text = format!(
+                    "{} runs hasup {}, which does not know consul_datacenter and consul_domain. Nothing was changed. \
+                     Upgrade all nodes first",
+                    old.name, old.version
+                );
+                return Err(ApiError::new(ErrorCode::Refused, text));
+            }
             let differ = options::describe_option_changes(&state.options, &changed);
             let event = self.cluster.setting_change_event(
                 EventKind::OptionsChanged,

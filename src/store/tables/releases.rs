@@ -1,7 +1,7 @@
 //! Feature gates: which data may be written to the Raft log, depending on the hasup releases that the members run.
 
 use hasup_base::codec::EncodingFormat;
-use hasup_ha::record::Member;
+use hasup_ha::record::{ClusterOptions, ConsulNames, Member};
 
 use super::command::CommandRejection;
 use super::state::ReplicatedState;
@@ -29,6 +29,9 @@ const EXCLUSION_RELEASE: [u32; 3] = [0, 11, 0];
 
 /// The first release that restores a Consul snapshot with its original indexes.
 const INDEXED_RESTORE_RELEASE: [u32; 3] = [0, 13, 0];
+
+/// The first release that supports [`ClusterOptions::consul`].
+const CONSUL_NAMES_RELEASE: [u32; 3] = [0, 13, 0];
 
 /// Returns whether every member runs hasup `release` or later. An older release drops unknown fields from the
 /// records that it stores, so a field must keep its default until all members support it.
@@ -72,6 +75,15 @@ pub fn supports_indexed_restore(state: &ReplicatedState) -> bool {
     all_members_run_at_least(state, INDEXED_RESTORE_RELEASE)
 }
 
+/// Returns a member that would drop a part of `options`, which therefore must not be written.
+pub fn member_too_old_for_options<'a>(state: &'a ReplicatedState, options: &ClusterOptions) -> Option<&'a Member> {
+    state.members.values().map(AsRef::as_ref).find(|member| !can_read_options(member, options))
+}
+
+fn can_read_options(member: &Member, options: &ClusterOptions) -> bool {
+    options.consul == ConsulNames::default() || member.runs_at_least(CONSUL_NAMES_RELEASE)
+}
+
 /// Returns the members whose release does not support pausing. While there are any, no pause may be written,
 /// because they would ignore it.
 pub fn members_without_pause_support(state: &ReplicatedState) -> Vec<&Member> {
@@ -90,7 +102,7 @@ pub(super) fn check_member_can_read_state(state: &ReplicatedState, member: &Memb
     let needs_restore = state.table.restored_at() > 0 && !member.runs_at_least(INDEXED_RESTORE_RELEASE);
     let needs =
         [needs_format_2, needs_postgres, needs_catalog, needs_pause, needs_access, needs_exclusion, needs_restore];
-    if needs.contains(&true) {
+    if needs.contains(&true) || !can_read_options(member, &state.options) {
         return Err(CommandRejection::TooOld { name: member.name.clone(), version: member.version.clone() });
     }
     Ok(())
@@ -106,6 +118,25 @@ mod tests {
     use super::*;
     use crate::tables::state::tests::{TestLog, add_member_command, new_member, unwrap_rejection};
     use crate::tables::{Command, CommandReply, NewMember, TransactionStep};
+
+    #[test]
+    fn consul_names_and_members_of_older_releases_exclude_each_other() {
+        let mut log = TestLog::new();
+        log.propose(add_member_command("n1", "n1:1"));
+        let set_version = |log: &mut TestLog, version: &str| {
+            let member = NewMember { version: version.to_owned(), ..new_member("n1", "n1:1") }.with_id(NodeId(1));
+            log.propose(Command::ChangeMember { expected: log.state.members_index, member })
+        };
+        let consul = ConsulNames { datacenter: Some("east".to_owned()), domain: None };
+        let named = ClusterOptions { consul, ..ClusterOptions::default() };
+        set_version(&mut log, "0.12.0");
+        assert!(member_too_old_for_options(&log.state, &named).is_some());
+        assert!(member_too_old_for_options(&log.state, &ClusterOptions::default()).is_none());
+        set_version(&mut log, "0.13.0");
+        assert!(member_too_old_for_options(&log.state, &named).is_none());
+        log.propose(Command::set_options(None, named));
+        assert!(matches!(unwrap_rejection(set_version(&mut log, "0.12.0")), CommandRejection::TooOld { .. }));
+    }
 
     #[test]
     fn format_2_is_permanent_once_all_members_read_it() {
