@@ -373,7 +373,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_typical_server_names_its_settings_without_effect() {
-        let text = r#"server = true bootstrap_expect = 3 data_dir = "/d" bind_addr = "{{ GetPrivateIP }}"
+        let text = r#"server = true bootstrap_expect = 3.0 data_dir = "/d" bind_addr = "{{ GetPrivateIP }}"
             client_addr = "0.0.0.0" connect { enabled = true } ui_config { enabled = true } log_file = "/var/log/"
             auto_encrypt { allow_tls = true } ports { grpc_tls = 8503 } limits { kv_max_value_size = 1048576 }
             autopilot { min_quorum = 3 server_stabilization_time = "1.5s" } retry_join_wan = []

@@ -80,7 +80,9 @@ impl RemainingSettings {
             None | Some(Value::Null) => return Ok(None),
             Some(found) => found,
         };
-        let number = found.as_i64().or_else(|| found.as_str().and_then(|text| text.trim().parse().ok()));
+        // Flags are strings, and some generators of JSON write 3 as 3.0.
+        let text = found.as_str().map_or_else(|| found.to_string(), str::to_owned);
+        let number = text.trim().trim_end_matches(".0").parse().ok();
         number.map(Some).ok_or_else(|| usage_error(format!("{name} = {found} is not valid: use a whole number")))
     }
 
