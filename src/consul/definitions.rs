@@ -67,7 +67,14 @@ pub(crate) struct DefinitionState {
     record: Mutex<Option<DefinitionRecord>>,
 }
 
-/// What an agent remembers about its definitions across restarts.
+impl DefinitionState {
+    /// Returns whether [`apply`] has been called since the start.
+    pub(crate) async fn has_been_applied(&self) -> bool {
+        self.record.lock().await.is_some()
+    }
+}
+
+/// The record of an agent's definitions, which it keeps across restarts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 struct DefinitionRecord {

@@ -352,7 +352,14 @@ impl Consul {
     /// The configuration is invalid and nothing was changed, or [`Self::register_definitions`] failed.
     pub async fn reload(&self) -> Result<(), String> {
         let Some(reloader) = self.inner.definitions.reloader.get() else { return Ok(()) };
-        self.register_definitions(&reloader(self.clone()).await?).await
+        let definitions = reloader(self.clone()).await?;
+        // A server registers the latest definitions once it has joined its cluster. Before that, its tables are not the
+        // cluster's, and what it took over from Consul would be lost.
+        if self.inner.definitions.has_been_applied().await {
+            self.register_definitions(&definitions).await
+        } else {
+            Ok(())
+        }
     }
 
     /// Replaces the keys, the catalog and the ACL records with those of the snapshot file at `path`, without checking any

@@ -122,6 +122,9 @@ async fn consuls_saved_registrations_are_taken_over_once_for_each_run_of_consul(
     write_consuls_files(data.path());
     let (consul, _tables) = start(data.path(), ScriptCheckPolicy::LocalOnly).await;
     let defined = files(json!([{ "name": "in-files", "check": { "ttl": "60s" } }]), json!([]));
+    consul.set_config_reloader(Box::new(|_| Box::pin(async { Ok(AgentDefinitions::default()) })));
+    consul.reload().await.unwrap();
+    assert_eq!(registered(&consul).await, "; ", "a server that has not joined yet takes nothing over");
     consul.register_definitions(&defined).await.unwrap();
     assert_eq!(registered(&consul).await, ALL);
     let (services, checks) = (get(&consul, "agent/services").await, get(&consul, "agent/checks").await);
