@@ -19,7 +19,7 @@ use super::archive::{LEGACY_HEADER, record_type, write_archive};
 use super::export::write_record;
 use super::msgpack::{GoStruct, go_time, write_struct};
 use super::*;
-use crate::acl::records::{MANAGEMENT_POLICY_ID, management_policy};
+use crate::acl::records::{MANAGEMENT_POLICY_ID, builtin_policies};
 use crate::routes::{RouteMatch, find_route};
 use crate::tests::{send_request, start_consul, start_consul_with, test_member};
 use crate::{AclSettings, ConsulSettings, Deployment, WRITE_TIMEOUT};
@@ -118,7 +118,7 @@ fn access_records() -> Vec<(u8, Value)> {
     });
     let policy = json!({
         "ID": MANAGEMENT_POLICY_ID, "Name": "global-management", "Description": "all",
-        "Rules": management_policy().rules, "Datacenters": ["dc1"],
+        "Rules": builtin_policies()[0].1.rules, "Datacenters": ["dc1"],
     });
     let role = json!({
         "ID": UUID, "Name": "r", "Description": "d", "Policies": link, "ServiceIdentities": services,
