@@ -54,7 +54,7 @@ pub(crate) async fn usage(consul: &Consul, request: Request) -> Result<HttpReply
     let read = read::read_catalog(consul, &request, index).await?;
     read.rights.require(AccessLevel::Read, AclResource::Operator, "")?;
     let shown = json!({ "Usage": { &consul.settings().datacenter: usage_json(&read.state) } });
-    Ok(read.with_query_headers(HttpReply::json(&shown), index(&read.state)))
+    Ok(read.reply_with_query_fields(shown, index(&read.state)))
 }
 
 fn usage_json(state: &ReplicatedState) -> Value {

@@ -138,7 +138,7 @@ async fn explain(consul: &Consul, request: &Request, name: &str) -> Result<HttpR
         return Err(permission_denied());
     }
     let shown = json!({ "Query": query_json(&read.rights, id, &query, record) });
-    Ok(read.with_query_headers(HttpReply::json(&shown), queries_index(&read.state)))
+    Ok(read.reply_with_query_fields(shown, queries_index(&read.state)))
 }
 
 async fn execute(consul: &Consul, request: &Request, name: &str) -> Result<HttpReply, HttpError> {
@@ -161,7 +161,7 @@ async fn execute(consul: &Consul, request: &Request, name: &str) -> Result<HttpR
         "Datacenter": consul.settings().datacenter, "Failovers": 0,
     });
     let index = view::service_index(state, &query.service.service).max(queries_index(state));
-    Ok(read.with_query_headers(HttpReply::json(&shown), index))
+    Ok(read.reply_with_query_fields(shown, index))
 }
 
 /// A client's change of the query with a given ID.

@@ -57,6 +57,14 @@ impl TablesReadContext {
         reply.with_leader_headers(self.knows_leader, self.last_contact)
     }
 
+    /// Responds with the JSON object `shown`, for the endpoints that repeat the index and leader headers in their body.
+    pub(crate) fn reply_with_query_fields(&self, mut shown: serde_json::Value, index: u64) -> HttpReply {
+        shown["Index"] = index.max(1).into();
+        shown["KnownLeader"] = self.knows_leader.into();
+        shown["LastContact"] = i64::try_from(self.last_contact.as_nanos()).unwrap_or(i64::MAX).into();
+        self.with_query_headers(HttpReply::json(&shown), index)
+    }
+
     /// Adds the index and leader headers to `reply`. `index` is that of the last change of the requested data.
     pub(crate) fn with_query_headers(&self, reply: HttpReply, index: u64) -> HttpReply {
         let has_hidden = self.has_hidden_results.as_ref().is_some_and(|has_hidden| has_hidden.load(Ordering::Relaxed));

@@ -24,25 +24,16 @@ Instance = collections.namedtuple("Instance", ["port", "version"])
 WithToken = collections.namedtuple("WithToken", ["instance", "token", "version"])
 
 MESH = "hasup has no service mesh"
-LOGIN = "nobody logs in to hasup for a token"
-NEWER = "newer than the Consul whose API hasup has"
+MASTER = "the first management token has the description that Consul 1.10 gave it"
 DIFFERS = {
-    "test_acl_templated_policy.py": NEWER,
-    "test_acl_token_create_templated": NEWER,
-    "test_acl_token_list": NEWER,
-    "test_acl_token_read_self": NEWER,
-    "test_acl_policy_delete": NEWER,
-    "test_acl_role_crud": NEWER,
-    "test_acl_auth_method_crud": LOGIN,
-    "test_acl_binding_rule_crud": LOGIN,
+    "test_acl_token_list": MASTER,
+    "test_acl_token_read_self": MASTER,
     "test_config.py": MESH,
     "test_connect.py": MESH,
     "test_agent_self": MESH,
-    "test_agent_service_register_kind_proxy_locality": MESH,
     "test_catalog_gateway_services": MESH,
     "test_discovery_chain_get": MESH,
     "test_coordinate_update": "hasup measures no distances between nodes",
-    "test_usage": NEWER,
 }
 
 

@@ -79,6 +79,10 @@ async fn read_one_policy(
 
 pub(crate) async fn handle_get_acl_policy(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     let id = policy_id_from_path(&request)?;
+    if let Some(why) = crate::go::uuid_syntax_error(&id) {
+        acl::require_acl_access(consul, &request, AccessLevel::Read).await?;
+        return Err(HttpError::internal(format!("failed acl policy lookup: index error: {why}")));
+    }
     read_one_policy(consul, &request, |_| Some(id.clone())).await
 }
 

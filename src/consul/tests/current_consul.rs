@@ -40,7 +40,7 @@ async fn newer_service_and_check_fields_are_kept_and_can_be_filtered() {
 async fn newer_endpoints_answer() {
     run_cases(&[
         ("PUT agent/service/register", r#"{"Name":"web","Connect":{"Native":true}}"#, "200", ""),
-        ("GET operator/usage", "", "200i", r#"{"Usage":{"dc1":{"Nodes":1,"Services":2,"ServiceInstances":2,"BillableServiceInstances":1,"ConnectServiceInstances":{"connect-native":1}}}}"#),
+        ("GET operator/usage", "", "200i", r#"{"KnownLeader":true,"Usage":{"dc1":{"Nodes":1,"Services":2,"ServiceInstances":2,"BillableServiceInstances":1,"ConnectServiceInstances":{"connect-native":1}}}}"#),
         ("GET peerings", "", "200i", "[]"),
         ("GET peering/x", "", "404", r#"Peering not found for "x""#),
         ("GET config/api-gateway", "", "200i", "[]"),
