@@ -137,7 +137,7 @@ fn last_server_is_recovered_and_the_lost_ones_join_it() {
 #[test]
 fn servers_with_consuls_data_import_once_and_hand_it_back() {
     let _slot = acquire_test_slot();
-    let mut source = TestAgent::new(5, 9, "server = true\n");
+    let mut source = TestAgent::new(6, 1, &format!("server = true\nbootstrap_expect = 1\n{}", join_settings(6, 1)));
     source.start();
     source.call("PUT kv/kept", "imported");
     let snapshot = source.data_dir().join("backup.snap");
