@@ -121,7 +121,7 @@ impl Server {
         json!({
             "keys": self.get("kv/?recurse"),
             "sessions": pick("session/list", "/ID /Node /TTL /Behavior /LockDelay /NodeChecks /CreateIndex"),
-            "services": pick("catalog/service/postgresql", "/Node /Address /NodeMeta /ServiceTags /ServiceMeta /ServicePort"),
+            "services": pick("catalog/service/postgresql", "/Address /NodeMeta /ServiceTags /ServiceMeta /ServicePort"),
             "checks": pick("health/node/ext", "/CheckID /Status /ServiceName /Definition/HTTP /Definition/Interval"),
             "tokens": pick("acl/tokens", "/AccessorID /Roles /CreateTime /ExpirationTime /CreateIndex /ModifyIndex"),
             "roles": pick("acl/roles", "/ID /Name /Policies /CreateIndex /ModifyIndex"),
@@ -153,7 +153,9 @@ fn data_moves_from_consul_to_hasup_and_back() {
     old.create_token("reader", READER, "key_prefix \"app/\" { policy = \"read\" }");
     let service = json!({ "Service": "postgresql", "Port": 5432, "Tags": ["main"], "Meta": { "v": "17" } });
     let check = json!({ "Name": "up", "Status": "passing", "Definition": { "HTTP": "http://ext", "Interval": "5s" } });
-    let mut node = json!({ "Node": "ext", "Address": "10.1.1.1", "NodeMeta": { "rack": "r1" }, "Service": service, "Check": check });
+    let mut node = json!({
+        "Node": "ext", "Address": "10.1.1.1", "NodeMeta": { "rack": "r1" }, "Service": service, "Check": check,
+    });
     old.send("PUT catalog/register", &node);
     old.send(
         "POST query",

@@ -362,8 +362,8 @@ impl Consul {
         }
     }
 
-    /// Replaces the keys, the catalog and the ACL records with those of the snapshot file at `path`, without checking any
-    /// token, and applies `extra` in the same transaction. An `ExpectAccess` step among them is checked before the
+    /// Replaces the keys, the catalog and the ACL records with those of the snapshot file at `path`, without checking
+    /// any token, and applies `extra` in the same transaction. An `ExpectAccess` step among them is checked before the
     /// restore, and the others follow it. On success, this node has applied the import.
     ///
     /// # Errors

@@ -65,8 +65,8 @@ pub fn inspect_snapshot_file(path: &Path) -> Result<SnapshotReport, SnapshotErro
     inspect_snapshot(File::open(path)?)
 }
 
-/// Writes `state` as a snapshot in Consul's format to `path`, atomically and readable only by its owner, and returns the
-/// snapshot's last index. The records of the ACL system are included if `has_acls` is set. This blocks.
+/// Writes `state` as a snapshot in Consul's format to `path`, atomically and readable only by its owner, and returns
+/// the snapshot's last index. The records of the ACL system are included if `has_acls` is set. This blocks.
 ///
 /// # Errors
 /// The file cannot be written.

@@ -89,7 +89,8 @@ fn describe_conflict(current: u64) -> String {
 pub enum TransactionResult {
     /// All steps were applied.
     Done {
-        /// The Raft log index of the transaction. The changed records have its [table index](ReplicatedState::table_index).
+        /// The Raft log index of the transaction. The changed records have its [table
+        /// index](ReplicatedState::table_index).
         index: u64,
         /// The keys and catalog items that the transaction read and, if requested, the keys that it wrote. `None` if
         /// the first response was lost and the results were too large to cache for the retry.

@@ -30,10 +30,13 @@ pub(super) struct AccessKind {
     /// Whether the kind belongs to the ACL system, which may be disabled.
     pub(super) is_acl: bool,
     /// Returns the ID and the body of a record of Consul.
-    pub(super) read: fn(&GoStruct<'_>, &Value) -> Result<(String, Bytes), JsonFieldError>,
+    pub(super) read: fn(&GoStruct<'_>, &Value) -> ReadResult,
     /// Returns the fields of Consul's record, given the table and the record's ID and body.
     pub(super) write: fn(&AclTable, &str, &Bytes) -> ConsulFields,
 }
+
+/// The ID and the body of a record in the ACL table, or the reason why Consul's record is invalid.
+pub(super) type ReadResult = Result<(String, Bytes), JsonFieldError>;
 
 /// The fields of one of Consul's records: a JSON object, and the byte strings.
 pub(super) type ConsulFields = (Value, Vec<(&'static str, Vec<u8>)>);
@@ -181,7 +184,7 @@ pub(super) fn is_legacy_token(token: &GoStruct<'_>) -> bool {
     !token.bytes("Rules").is_empty() || token.bytes("AccessorID").is_empty()
 }
 
-fn read_token(raw: &GoStruct<'_>, json: &Value) -> Result<(String, Bytes), JsonFieldError> {
+fn read_token(raw: &GoStruct<'_>, json: &Value) -> ReadResult {
     let fields = JsonFields::from_value(json)?;
     let (id, written_id) = (read_id(fields, "AccessorID")?, fields.string("AccessorID")?);
     let mut policies = read_links(fields, "Policies")?;
@@ -218,7 +221,7 @@ fn write_token(access: &AclTable, id: &str, body: &Bytes) -> ConsulFields {
     (fields, binary)
 }
 
-fn read_policy(_: &GoStruct<'_>, json: &Value) -> Result<(String, Bytes), JsonFieldError> {
+fn read_policy(_: &GoStruct<'_>, json: &Value) -> ReadResult {
     let fields = JsonFields::from_value(json)?;
     let policy = AclPolicy {
         name: fields.string("Name")?,
@@ -237,7 +240,7 @@ fn write_policy(_: &AclTable, id: &str, body: &Bytes) -> ConsulFields {
     (fields, vec![hash_field(body)])
 }
 
-fn read_role(_: &GoStruct<'_>, json: &Value) -> Result<(String, Bytes), JsonFieldError> {
+fn read_role(_: &GoStruct<'_>, json: &Value) -> ReadResult {
     let fields = JsonFields::from_value(json)?;
     let role = AclRole {
         name: fields.string("Name")?,
@@ -258,7 +261,7 @@ fn write_role(access: &AclTable, id: &str, body: &Bytes) -> ConsulFields {
     (fields, vec![hash_field(body)])
 }
 
-fn read_binding_rule(_: &GoStruct<'_>, json: &Value) -> Result<(String, Bytes), JsonFieldError> {
+fn read_binding_rule(_: &GoStruct<'_>, json: &Value) -> ReadResult {
     let fields = JsonFields::from_value(json)?;
     let rule = AclBindingRule {
         description: fields.string("Description")?,
@@ -280,7 +283,7 @@ fn write_binding_rule(_: &AclTable, id: &str, body: &Bytes) -> ConsulFields {
     (fields, Vec::new())
 }
 
-fn read_auth_method(_: &GoStruct<'_>, json: &Value) -> Result<(String, Bytes), JsonFieldError> {
+fn read_auth_method(_: &GoStruct<'_>, json: &Value) -> ReadResult {
     let fields = JsonFields::from_value(json)?;
     let method = AclAuthMethod {
         name: fields.string("Name")?,
@@ -304,7 +307,7 @@ fn write_auth_method(_: &AclTable, _: &str, body: &Bytes) -> ConsulFields {
     (fields, Vec::new())
 }
 
-fn read_query(_: &GoStruct<'_>, json: &Value) -> Result<(String, Bytes), JsonFieldError> {
+fn read_query(_: &GoStruct<'_>, json: &Value) -> ReadResult {
     // The parser's message might quote the query's token.
     let query: PreparedQuery = serde_json::from_value(json.clone()).map_err(|_| "a field has the wrong type")?;
     Ok((read_id(JsonFields::from_value(json)?, "ID")?, encode_record(&query)))
@@ -316,7 +319,7 @@ fn write_query(_: &AclTable, id: &str, body: &Bytes) -> ConsulFields {
     (fields, Vec::new())
 }
 
-fn read_autopilot(_: &GoStruct<'_>, json: &Value) -> Result<(String, Bytes), JsonFieldError> {
+fn read_autopilot(_: &GoStruct<'_>, json: &Value) -> ReadResult {
     Ok((AUTOPILOT_RECORD.to_owned(), encode_record(&AutopilotConfig::read(JsonFields::from_value(json)?)?)))
 }
 

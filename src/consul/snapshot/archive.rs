@@ -4,8 +4,8 @@
 //! MessagePack header followed by records, each a type byte and a MessagePack value.
 //!
 //! Releases before 0.13.0 wrote a gzip-compressed file of their own. It has a first line that names the format, then
-//! parts, each a length (u32, little-endian) and that many bytes of encoded transaction steps, then a length of 0 and the
-//! BLAKE3 hash of everything before it.
+//! parts, each a length (u32, little-endian) and that many bytes of encoded transaction steps, then a length of 0 and
+//! the BLAKE3 hash of everything before it.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};

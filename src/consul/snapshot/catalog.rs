@@ -61,8 +61,8 @@ const TYPED_FIELDS: [(FieldType, &str); 9] = [
 
 /// Returns the fields of `object` that are set and have the type that Consul expects, in Consul's spelling.
 ///
-/// hasup stores these objects as clients wrote them, and a Consul server crashes if a snapshot that it is restoring has a
-/// field of the wrong type.
+/// hasup stores these objects as clients wrote them, and a Consul server crashes if a snapshot that it is restoring has
+/// a field of the wrong type.
 fn typed_fields(object: &Value) -> Map<String, Value> {
     let is_texts = |value: &Value| value.as_array().is_some_and(|items| items.iter().all(Value::is_string));
     let typed = |(name, value): (&String, &Value)| {

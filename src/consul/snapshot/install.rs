@@ -108,8 +108,8 @@ async fn stage_and_apply(
 
 /// Returns the steps that keep the current agent registrations of this cluster's members.
 ///
-/// A check in `imported_health` takes that status. A new agent's checks are critical until they have run, which must not
-/// end the imported sessions that depend on them.
+/// A check in `imported_health` takes that status. A new agent's checks are critical until they have run, which must
+/// not end the imported sessions that depend on them.
 fn own_registration_steps(
     state: &ReplicatedState,
     imported_health: &BTreeMap<(CatalogName, CatalogName), Health>,

@@ -350,12 +350,12 @@ async fn losses_are_counted_and_need_consent_but_housekeeping_does_not() {
     ]);
     let file = consul_file(&records);
     let expected = "catalog entries imported from peers (1), catalog or ACL records over 940 KiB (1), certificate \
-        authorities of a service mesh in use (1), config entries of kind `mesh` (1), intentions (2), keys that are empty \
-        or longer than 4 KiB (1), keys under hasup/ (1), keys with values over 512 KiB (1), legacy ACL tokens (1), \
+        authorities of a service mesh in use (1), config entries of kind `mesh` (1), intentions (2), keys that are \
+        empty or longer than 4 KiB (1), keys under hasup/ (1), keys with values over 512 KiB (1), legacy ACL tokens (1), \
         logins through auth methods of type `kubernetes` (1), peerings (1), records in Enterprise namespaces or \
         partitions (1), records of type 64, from Consul Enterprise or a later release (1), rules that hasup cannot \
-        parse, in policy `odd` (1), sessions whose node or check is missing, with their locks (1), v2 resources of type \
-        `catalog.Thing` (1)";
+        parse, in policy `odd` (1), sessions whose node or check is missing, with their locks (1), v2 resources of \
+        type `catalog.Thing` (1)";
     assert_eq!(inspect_snapshot(&file[..]).unwrap().losses.to_string(), expected);
 
     let (consul, _folder) = start_consul().await;
@@ -390,7 +390,10 @@ async fn tokens_stay_out_of_snapshots_while_acls_are_disabled() {
 async fn file_of_an_earlier_release_restores_with_its_lock_and_tokens() {
     let contents = read_snapshot(&consul_file(&full_records())[..], TableSizeLimits::default(), true).unwrap();
     let steps = contents.records.into_iter().filter_map(|record| record.into_renumbering_step());
-    let is_new = |step: &TransactionStep| matches!(step, TransactionStep::PutAccess { kind, .. } if !["token", "policy", "role"].contains(&&**kind));
+    let is_new = |step: &TransactionStep| match step {
+        TransactionStep::PutAccess { kind, .. } => !["token", "policy", "role"].contains(&&**kind),
+        _ => false,
+    };
     let first = vec![TransactionStep::Clear, TransactionStep::RemoveAccess { kind: "token".into(), id: "".into() }];
     let file = legacy_file(&[first, steps.filter(|step| !is_new(step)).collect()]);
     let (consul, _folder) = start_agent_with_acls(Some("configured")).await;

@@ -295,8 +295,8 @@ impl KvTable {
         }
     }
 
-    /// Returns whether `expected` is the modify index of `key`, or 0 for a missing key. For a restored key, the index of
-    /// the restore matches too, because some clients use the index of the response for compare-and-set.
+    /// Returns whether `expected` is the modify index of `key`, or 0 for a missing key. For a restored key, the index
+    /// of the restore matches too, because some clients use the index of the response for compare-and-set.
     pub(super) fn is_unchanged_since(&self, key: &[u8], expected: u64) -> bool {
         match self.get(key) {
             Some(entry) => expected == entry.modify_index || expected == entry.modify_index.max(self.restored_at),

@@ -3,8 +3,8 @@
 //! Clients hold compare-and-set indexes from before the snapshot, and expect the index of a query never to fall. A
 //! snapshot from another cluster may be far ahead of this Raft log. The keys and the catalog therefore use *table
 //! indexes*: the Raft log index plus an offset, which a restore raises and which never falls
-//! ([`ReplicatedState::table_index`](super::ReplicatedState::table_index)). The cluster's own records and events, and the
-//! reply to a transaction, keep the plain Raft log index.
+//! ([`ReplicatedState::table_index`](super::ReplicatedState::table_index)). The cluster's own records and events, and
+//! the reply to a transaction, keep the plain Raft log index.
 
 use serde::{Deserialize, Serialize};
 
@@ -17,8 +17,8 @@ use super::transaction::TransactionStep;
 /// The highest index that a snapshot may have. Clients that read JSON numbers as floats are exact up to twice as much.
 pub const SNAPSHOT_INDEX_MAX: u64 = 1 << 52;
 
-/// A record of a Consul snapshot. An index of 0 is unknown, and becomes the table index of the restore. Add new variants
-/// only at the end.
+/// A record of a Consul snapshot. An index of 0 is unknown, and becomes the table index of the restore. Add new
+/// variants only at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum RestoredRecord {
     Node {

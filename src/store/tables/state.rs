@@ -467,8 +467,8 @@ impl ReplicatedState {
         self.ended_epochs.iter().find(|ended| ended.generation == generation).copied()
     }
 
-    /// Returns the index of the last change to the data selected by `watch`, including deletions: a table index for keys
-    /// and the catalog, otherwise a Raft log index. The result never decreases.
+    /// Returns the index of the last change to the data selected by `watch`, including deletions: a table index for
+    /// keys and the catalog, otherwise a Raft log index. The result never decreases.
     ///
     /// For a prefix, this reads every key under it. Use [`changed_since`](Self::changed_since) to decide whether to
     /// wake a waiter.

@@ -189,8 +189,8 @@ fn check_federation(observed: &Observations) -> TopicResult {
     Ok(vec![(Level::Ok, format!("{own} is not federated over the WAN"))])
 }
 
-/// Returns the members that have not left. Fails if the list is evidently incomplete, as Consul omits the nodes that the
-/// token may not read.
+/// Returns the members that have not left. Fails if the list is evidently incomplete, as Consul omits the nodes that
+/// the token may not read.
 fn current_members(observed: &Observations) -> Result<Vec<&Value>, String> {
     let members = response(&observed.members)?;
     let is_listed = |name: &String| members.iter().any(|member| text(&member["Name"]).eq_ignore_ascii_case(name));
@@ -317,12 +317,11 @@ mod tests {
     }
 
     fn healthy() -> Observations {
+        let config = json!({ "Datacenter": "east", "Version": "1.21.0", "NodeName": "n" });
         let debug = json!({ "PrimaryDatacenter": "east", "ACLsEnabled": true });
         Observations {
             files: files("east", true),
-            agent: Ok(
-                json!({ "Config": { "Datacenter": "east", "Version": "1.21.0", "NodeName": "n" }, "DebugConfig": debug }),
-            ),
+            agent: Ok(json!({ "Config": config, "DebugConfig": debug })),
             members: Ok(vec![member("S1.example.org", "consul")]),
             datacenters: Ok(vec!["east".to_owned()]),
             snapshot: Ok(SnapshotReport { servers: vec!["S1.example.org".to_owned()], ..SnapshotReport::default() }),
