@@ -9,6 +9,7 @@
 //! | Consul 1.7.3 | snapshots in both directions with its own command, and `hasup migrate consul --check` |
 //! | Patroni | a three-node cluster with switchover, failover and reinitialization of a member, also on a hasup cluster |
 //! | Vault | its storage, lock and registration while the Raft leader dies, a step-down, and its secrets engine |
+//! | Nomad | workload identities with ACLs, and a template of NGINX that follows a lock, while the Raft leader dies |
 //! | Terraform | the `consul` backend: the lock while the Raft leader dies, and a state in chunks |
 //! | Traefik | routes from tags and from keys, before and after the Raft leader dies |
 //! | the `consul` command | common commands before and after the Raft leader dies, and `lock` throughout |
@@ -27,6 +28,7 @@ mod migration;
 #[allow(dead_code, reason = "shared with the process tests, which use more of it")]
 #[path = "../process/node.rs"]
 mod node;
+mod nomad;
 mod npm;
 mod patroni;
 mod py_consul;

@@ -195,7 +195,7 @@ fn enabling_acls_makes_all_nodes_require_tokens() {
     if uses_ipv6() {
         return skip(name, "all nodes have one address then, and so one port for Consul's clients");
     }
-    let nodes = start_cluster(233, &["--options", "consul_datacenter=east"]);
+    let mut nodes = start_cluster(233, &["--options", "consul_datacenter=east"]);
     assert_all_nodes_follow_the_consul_names(&nodes);
     let [one, two, three] = &nodes;
     assert_eq!(put(one, "kv/a", "1").text(), "true");
@@ -226,6 +226,19 @@ fn enabling_acls_makes_all_nodes_require_tokens() {
         let moved = put(one, &format!("operator/raft/transfer-leader?token={token}"), "");
         moved.status == 200 && leader() != before
     });
+
+    // The token for DNS queries survives a restart.
+    let dns =
+        put(one, &format!("acl/token?token={token}"), r#"{"TemplatedPolicies":[{"TemplateName":"builtin/dns"}]}"#);
+    let body = json!({ "Token": dns.json()["SecretID"] }).to_string();
+    assert_eq!(put(three, &format!("agent/token/dns?token={token}"), &body).status, 200);
+    nodes[2].stop();
+    nodes[2].run();
+    let [one, _, three] = &nodes;
+    let name = format!("{}.node.consul", one.name);
+    assert_eq!(get(three, &format!("kv/a?raw&token={token}")).text(), "2");
+    three.wait_for_status("DNS finds a node", |_| resolve_dns(three, &name).is_some());
+    assert_eq!(resolve_dns(one, &name), None, "the token belongs to one node");
 
     assert_eq!(one.json(&["acl", "disable"])["mode"], "off");
     one.wait_for_status("no token is needed", |_| get(one, "kv/a?raw").text() == "2");

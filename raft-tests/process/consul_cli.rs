@@ -33,13 +33,17 @@ impl Drop for DevAgent {
 
 impl DevAgent {
     fn start() -> Self {
+        Self::start_with(&[])
+    }
+
+    fn start_with(flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
         symlink(hasup_binary(), folder.path().join("consul")).unwrap();
         let port = TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port();
         let log = File::create(folder.path().join("log")).unwrap();
         let mut command = Command::new(folder.path().join("consul"));
         command.args(["agent", "-dev", "-dns-port", "-1", "-http-port", &port.to_string()]).stdin(Stdio::null());
-        command.args(["-serf-lan-port=-1", "-pid-file"]).arg(folder.path().join("pid"));
+        command.args(["-serf-lan-port=-1", "-pid-file"]).arg(folder.path().join("pid")).args(flags);
         let process = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
         wait_for_true("the agent's port", WAIT_TIMEOUT, || TcpStream::connect(("127.0.0.1", port)).is_ok());
         Self { address: format!("127.0.0.1:{port}"), folder, process }
@@ -160,4 +164,49 @@ fn commands_print_the_output_that_consul_scripts_expect() {
         .run_shell("consul snapshot save all.snap && consul kv delete greeting && consul snapshot restore all.snap");
     assert_eq!(saved.0, Some(0), "{saved:?}");
     assert_eq!(agent.run_shell("consul kv get greeting").1, "hello <world>\n");
+}
+
+/// An Ed25519 public key, and a JWT signed with it that is valid from 2020 to 2120 and has the claim `"job": "web"`.
+const PUBLIC_KEY: &str = "MCowBQYDK2VwAyEAeYzeuhHsqXKVIvj0V15SVQrMfcYEg2VF301k200yV4M=";
+const JWT: &str = "eyJhbGciOiJFZERTQSJ9.eyJpYXQiOjE1Nzc4MzY4MDAsImV4cCI6NDczMzUxMDQwMCwiam9iIjoid2ViIn0.\
+                   rBPpzniZ8ZS2_oysUReFQzrnKcv2ZFLHiYlMlxWCuOeK-9lFKpNd1x8oTK8FjfPaG6R3sk-zBU_HqjN-n5NaBA";
+
+#[test]
+fn acl_commands_set_up_a_login_and_manage_templated_policies() {
+    let agent = DevAgent::start_with(&["-hcl", r#"acl { enabled = true default_policy = "deny" }"#]);
+    let key = format!("-----BEGIN PUBLIC KEY-----\n{PUBLIC_KEY}\n-----END PUBLIC KEY-----");
+    let config = serde_json::json!({ "JWTValidationPubKeys": [key], "ClaimMappings": { "job": "job" } });
+    fs::write(agent.path("config.json"), config.to_string()).unwrap();
+    fs::write(agent.path("jwt"), JWT).unwrap();
+    fs::write(agent.path("root"), "5d2c1b7e-0000-4000-8000-000000000001\n").unwrap();
+    assert_eq!(agent.run_shell("consul acl bootstrap root").0, Some(0));
+    let rule_id = "$(consul acl binding-rule list -method ci | head -c 8)";
+    let role_id = "$(consul acl role read -name r | awk '/^ID/ {print $2}')";
+    for (line, printed) in [
+        ("consul acl auth-method create -type jwt -name ci -config @config.json", "Type:          jwt\n"),
+        ("consul acl auth-method update -name ci -max-token-ttl 5m", "MaxTokenTTL:   5m0s\n"),
+        ("consul acl auth-method read -name ci -format json", "\"job\": \"job\""),
+        ("consul acl auth-method list", "ci:\n   Type:"),
+        ("consul acl binding-rule create -method ci -bind-name other", "BindType:     service\n"),
+        (&format!("consul acl binding-rule update -id {rule_id} -bind-name '${{value.job}}'"), "AuthMethod:   ci\n"),
+        ("consul login -method ci -bearer-token-file jwt -token-sink-file own -meta a=b && stat -c %a own", "600"),
+        ("CONSUL_HTTP_TOKEN_FILE=own consul acl token read -self", "   web (Datacenters: all)\n"),
+        ("export CONSUL_HTTP_TOKEN_FILE=own; consul logout && ! consul logout 2>&1", "ACL not found"),
+        (&format!("consul acl binding-rule delete -id {rule_id}"), "deleted successfully"),
+        ("! consul login -method ci -bearer-token-file jwt -token-sink-file own 2>&1", "Permission denied"),
+        ("consul acl auth-method delete -name ci && ! consul acl auth-method read -name ci 2>&1", "does not exist"),
+        ("consul acl templated-policy list", "builtin/dns\nbuiltin/node\n"),
+        ("consul acl templated-policy read -name builtin/node -meta", "node \"{{.Name}}\" {"),
+        ("consul acl templated-policy preview -name builtin/node -var name:db1", "node \"db1\" {"),
+        ("consul acl token create -templated-policy builtin/service -var name:api", "builtin/service\n      Name: api"),
+        ("consul acl role create -name r -templated-policy builtin/dns", "   builtin/dns\n"),
+        (
+            &format!("consul acl role update -id {role_id} -append-templated-policy builtin/nomad-client"),
+            "   builtin/dns\n      Datacenters: all\n   builtin/nomad-client\n",
+        ),
+        ("consul acl set-agent-token dns anonymous", "set successfully"),
+    ] {
+        let (status, output) = agent.run_shell(&format!("export CONSUL_HTTP_TOKEN_FILE=root; {line}"));
+        assert!(status == Some(0) && output.contains(printed), "{line}: {status:?} {output}");
+    }
 }

@@ -56,6 +56,7 @@ pages! {
     "consul": "How do Consul clients use hasup? What is different?",
     "consul-config": "Which of Consul's settings does `hasup agent` apply?",
     "consul-access": "How do I secure Consul's API with HTTPS and tokens?",
+    "consul-login": "How do Nomad's workloads and other programs log in with a JWT?",
     "consul-cluster": "How do I run three Consul servers as hasup?",
     "consul-migrate": "How do I move from Consul to hasup, and back?",
     "consul-snapshots": "How do I back up Consul's data, and exchange it with Consul?",
