@@ -407,8 +407,8 @@ pub(crate) async fn token_create(given: &ParsedArgs) -> CommandResult {
     ];
     if rights.iter().all(|flag| given.values(flag).is_empty()) {
         return Err(CommandError::new(
-            "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, -service-identity, -node-identity, \
-             -templated-policy, or -templated-policy-file at least once",
+            "Cannot create a token without specifying -policy-name, -policy-id, -role-name, -role-id, \
+             -service-identity, -node-identity, -templated-policy, or -templated-policy-file at least once",
         ));
     }
     let client = AgentClient::new(given)?;

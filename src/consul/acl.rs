@@ -227,7 +227,10 @@ impl TokenCache {
         let mut all = Vec::new();
         for policy in policies.filter(|policy| counts(&policy.datacenters)) {
             let log = |error: &String| {
-                tracing::error!(policy = policy.name, %error, "an ACL policy is invalid, so its tokens are denied everything. Update it");
+                tracing::error!(
+                    policy = policy.name, %error,
+                    "an ACL policy is invalid, so its tokens are denied everything. Update it"
+                );
             };
             all.extend(rules::parse_stored(&policy.rules).inspect_err(log).ok()?);
         }
@@ -425,7 +428,8 @@ fn require_upgraded_members(consul: &Consul, feature: &str) -> Result<(), HttpEr
         return Ok(());
     }
     Err(HttpError::internal(format!(
-        "nothing was changed: some nodes of the cluster run a hasup older than 0.13.0, which does not know {feature}. Upgrade them"
+        "nothing was changed: some nodes of the cluster run a hasup older than 0.13.0, which does not know \
+         {feature}. Upgrade them"
     )))
 }
 

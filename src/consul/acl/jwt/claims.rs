@@ -91,7 +91,7 @@ impl MappedClaims {
         Ok(claims)
     }
 
-    /// Returns the text of `${value.<name>}`: empty if the token lacks the claim, and `None` if nothing is mapped to it.
+    /// Returns the text of `${value.<name>}`: empty if the token lacks the claim, and `None` if none is mapped.
     pub(in crate::acl) fn value(&self, name: &str) -> Option<&str> {
         self.values.get(name).map(String::as_str).or_else(|| self.missing.contains(name).then_some(""))
     }

@@ -231,7 +231,8 @@ async fn binding_rules_grant_what_their_selectors_match() {
     let token = login(&consul, &jwt(json!({ "host": { "id": 7 }, "groups": ["dev", "ops"] }))).await.unwrap();
     let expected = json!({
         "Description": "token created via login: {\"host\":\"a\"}", "Local": true, "AuthMethod": "jwt",
-        "ServiceIdentities": [{ "ServiceName": "web" }], "NodeIdentities": [{ "NodeName": "host-7", "Datacenter": "dc1" }],
+        "ServiceIdentities": [{ "ServiceName": "web" }],
+        "NodeIdentities": [{ "NodeName": "host-7", "Datacenter": "dc1" }],
         "Roles": [{ "Name": "ops" }], "Policies": [{ "Name": "web-keys" }],
         "TemplatedPolicies": [{ "TemplateName": "builtin/api-gateway", "TemplateVariables": { "name": "gw-web" } }],
     });

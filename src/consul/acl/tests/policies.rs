@@ -107,12 +107,13 @@ async fn unknown_fields_and_invalid_templates_are_refused() {
 #[tokio::test]
 async fn authorize_reports_the_rules_of_current_consul() {
     let (consul, _folder) = agent_with_acls(AclMode::Deny).await;
-    let rules = r#"operator = "write" peering = "read" key_prefix "a/" { policy = "write" } key "a/b/c" { policy = "read" }
+    let rules = r#"operator = "write" peering = "read" key_prefix "a/" { policy = "write" }
+        key "a/b/c" { policy = "read" }
         service_prefix "" { policy = "read" intentions = "write" } service_prefix "w" { policy = "write" }
         service "db" { policy = "deny" }"#;
     create_token_with_rules(&consul, LIMITED_SECRET, rules).await;
-    let expected = "mesh::write peering::read !peering::write intention:api:write intention:web:read !intention:web:write \
-        !intention:db:read key:a/c:write-prefix !key:a/b:write-prefix key:a/:list !acl::read";
+    let expected = "mesh::write peering::read !peering::write intention:api:write intention:web:read \
+        !intention:web:write !intention:db:read key:a/c:write-prefix !key:a/b:write-prefix key:a/:list !acl::read";
     assert_permissions(&consul, LIMITED_SECRET, expected).await;
     assert_permissions(&consul, "", "!key:a/c:read").await;
     for (body, reason) in [
