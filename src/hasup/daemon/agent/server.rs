@@ -23,7 +23,7 @@ use hasup_consul::Consul;
 use hasup_consul::servers::{self, FirstData};
 use hasup_net::lan::LanEndpoint;
 use hasup_store::{SingleNodeTransport, Store};
-use tempfile::TempDir;
+
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 
@@ -92,8 +92,8 @@ pub(super) async fn run(
     let lan = Arc::new(LanService::new(endpoint, addresses, cluster.retry_join.clone()));
 
     let tasks = Tasks::new();
-    let scratch = TempDir::new_in(directory.own_dir()).context("create a temporary directory")?;
-    let consensus = start_in_memory_store(scratch.path(), &tasks).await?;
+    // This store is never initialized, so its directory stays empty.
+    let consensus = start_in_memory_store(&directory.own_dir().join("placeholder"), &tasks).await?;
     let (store, woken) = Store::new(consensus.clone(), SingleNodeTransport);
     tasks.spawn("store waiters", woken);
     let settings = frontend.consul_settings(directory.own_dir());
