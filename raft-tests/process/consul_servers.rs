@@ -86,6 +86,9 @@ fn consuls_commands_add_and_remove_servers() {
 
     three.signal(Signal::SIGINT);
     assert_eq!(three.wait_for_exit(), Some(0));
+    // After their restart, the others have never heard of it.
+    [&mut one, &mut two].into_iter().for_each(TestAgent::kill);
+    [&mut one, &mut two].into_iter().for_each(TestAgent::start);
     one.wait_for_servers(&[&one, &two, &three]);
     wait_for_true("its removal", TIMEOUT, || {
         one.request(&format!("PUT agent/force-leave/{}", three.name), "");

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use crate::acl::acl_maintenance_steps;
-use crate::agent::{CONSUL_VERSION, is_member_reachable, member_host_port};
+use crate::agent::{ALIVE_SILENCE_MAX, CONSUL_VERSION, is_member_reachable, member_host_port};
 use crate::agents::liveness;
 use crate::records::{CheckRecord, NodeRecord, ServiceRecord, encode_record};
 use crate::reply::HttpError;
@@ -209,10 +209,13 @@ fn member_sync_steps(consul: &Consul, state: &ReplicatedState, tenure: Duration)
     // A new server first announces its name in the catalog.
     let is_named = |member: &Member| !is_server || servers::server_record(state, member.id).is_some();
     for member in state.members.values().filter(|member| is_named(member)) {
-        let was_lost = !is_member_reachable(state, member);
-        let is_silent = silences.get(&member.id).is_some_and(|silence| *silence > MEMBER_FAILURE_TIMEOUT);
-        // A new leader may not have received heartbeats from the other members yet.
-        steps.extend(member_steps(consul, state, member, is_silent && (was_lost || tenure > MEMBER_FAILURE_TIMEOUT)));
+        let silence = silences.get(&member.id).copied().unwrap_or_default();
+        let is_lost = match is_member_reachable(state, member) {
+            // A new leader may not have received heartbeats from the other members yet.
+            true => silence.min(tenure) > MEMBER_FAILURE_TIMEOUT,
+            false => silence > ALIVE_SILENCE_MAX,
+        };
+        steps.extend(member_steps(consul, state, member, is_lost));
     }
     let (former, deletions): (Vec<_>, Vec<_>) = servers::former_servers(state).unzip();
     steps.extend(deletions);

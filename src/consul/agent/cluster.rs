@@ -37,8 +37,8 @@ pub(crate) const CONSUL_VERSION: &str = "1.17.3";
 const GOSSIP_PORT: u16 = 8301;
 /// Consul's WAN gossip port, which is reported for each member.
 const GOSSIP_PORT_WAN: u16 = 8302;
-/// The time without a heartbeat up to which `force-leave` regards a server as alive.
-const ALIVE_SILENCE_MAX: Duration = Duration::from_secs(1);
+/// The time without a heartbeat up to which a member counts as alive.
+pub(crate) const ALIVE_SILENCE_MAX: Duration = Duration::from_secs(1);
 /// Timeout for connecting to the address of a `join` request.
 const JOIN_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 

@@ -20,6 +20,7 @@ pub(crate) mod removal;
 pub(crate) mod replacement;
 pub(crate) mod resolver;
 pub(crate) mod sched_priority;
+pub(crate) mod silence;
 pub(crate) mod tcp_heartbeat;
 pub(crate) mod version;
 pub(crate) mod views;
@@ -59,6 +60,7 @@ use self::address_hints::{AddressHints, LocalEndpoint};
 use self::membership::OwnMembership;
 use self::persistent_state::PersistentStateFile;
 use self::resolver::MemberDnsCache;
+use self::silence::MemberSilences;
 use self::tcp_heartbeat::TcpHeartbeatPeers;
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::status::{PauseStatus, PlannedSwitchoverInfo};
@@ -83,6 +85,7 @@ pub(crate) struct Cluster {
     pub(crate) persistent_state: Arc<PersistentStateFile>,
     pub(crate) network: PeerNetwork,
     pub(crate) membership: OwnMembership,
+    pub(crate) silences: Arc<MemberSilences>,
     pub(crate) role: PublishedNodeState,
     pub(crate) signals: NodeWakeSignals,
     pub(crate) tasks: Tasks,
@@ -118,6 +121,7 @@ impl Cluster {
             Arc::clone(&resources.wake_control_loop),
         ));
         Self {
+            silences: Arc::new(MemberSilences::new(resources.store.clone(), resources.heartbeats.clone())),
             local_node,
             store: resources.store,
             consensus: resources.consensus,

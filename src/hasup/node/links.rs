@@ -75,7 +75,7 @@ impl LinkParts {
             settings.consul,
             settings.agent,
             cluster.store.clone(),
-            cluster.heartbeats.clone(),
+            Arc::clone(&cluster.silences),
             cluster.local_node.data_dir.clone(),
         );
         let consul_ports = Arc::new(ConsulPorts::new(cluster, &consul, settings.consul));

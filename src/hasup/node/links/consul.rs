@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_base::config::{Address, ConsulConfig, ConsulHttpsConfig, OptionalListener, SocketConfig};
-use hasup_base::sys::clock::boot_now;
+
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::types::NodeName;
 use hasup_consul::{
@@ -15,7 +15,7 @@ use hasup_consul::{
     ManagedCatalogEntries, ManagedServicePlacement, ReloadingCertificates, ScriptCheckPolicy, UnixSocketPermissions,
     UnreachableDurationsCallback,
 };
-use hasup_net::heartbeat::HeartbeatService;
+
 use hasup_net::tls::store::TlsPaths;
 use hasup_services::ServiceState;
 use hasup_store::Store;
@@ -28,6 +28,7 @@ use tokio_util::sync::CancellationToken;
 use super::client_agents::ClientAgentPort;
 use crate::api::status::Status;
 use crate::node::cluster::Cluster;
+use crate::node::cluster::silence::MemberSilences;
 
 /// The delay before retrying to open a port that is in use.
 const PORT_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -41,13 +42,10 @@ pub(crate) fn build_consul_api(
     config: &ConsulConfig,
     agent: Option<ConsulSettings>,
     store: Store,
-    pulses: HeartbeatService,
+    silences: Arc<MemberSilences>,
     data_dir: PathBuf,
 ) -> Consul {
-    let silences: UnreachableDurationsCallback = Arc::new(move || {
-        let (view, now) = (pulses.view(), boot_now());
-        view.peers.iter().map(|(node, peer)| (*node, now.since(peer.proved_at))).collect()
-    });
+    let silences: UnreachableDurationsCallback = Arc::new(move || silences.current());
     let scripts = if config.may_run_scripts { ScriptCheckPolicy::All } else { ScriptCheckPolicy::Off };
     let ttl = Duration::from_secs(config.dns.ttl_s.into());
     let dns = DnsSettings {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_base::config::Secret;
-use hasup_base::sys::clock::boot_now;
+
 use hasup_base::types::{NodeId, NodeName};
 use hasup_consul::{Consul, servers};
 use hasup_ha::view::MembershipStatus;
@@ -145,12 +145,11 @@ impl ServerGroup {
     }
 
     fn find_dead_server(&self) -> Option<NodeName> {
-        let (state, peers, now) = (self.state(), self.cluster.heartbeats.view().peers, boot_now());
+        let (state, silences) = (self.state(), self.cluster.silences.current());
         let voters = self.cluster.consensus.leadership().borrow().voters.last().cloned()?;
         let live = voters.iter().filter(|voter| self.cluster.current_heartbeat_report(**voter).is_some()).count();
-        let is_dead = |node: NodeId| {
-            peers.get(&node).is_some_and(|peer| now.since(peer.proved_at) > DEAD_AFTER) && !self.is_reachable(node)
-        };
+        let is_dead =
+            |node: NodeId| silences.get(&node).is_some_and(|silence| *silence > DEAD_AFTER) && !self.is_reachable(node);
         let may_remove = |node: NodeId| match voters.contains(&node) {
             true => servers::removes_dead_voter(&state, live),
             false => servers::removes_dead_learner(&state),
