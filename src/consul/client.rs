@@ -94,6 +94,8 @@ pub(crate) struct ClientState {
     tokens: ResolvedTokens,
     owners: Mutex<Owners>,
     files: StateFiles,
+    /// See [`saved::SavedState::forget_if_consul_has_run`].
+    consul_run: Option<String>,
     /// Requests a round of anti-entropy although the local catalog is unchanged.
     sync_wanted: Notify,
     /// The digest of the node's entries in the catalog, if the last round of anti-entropy has not changed them.
@@ -136,7 +138,11 @@ impl ClientAgent {
         own: ClientAgentSettings,
         tasks: &Tasks,
     ) -> Result<Self, ClientAgentError> {
-        let (files, SavedIdentity { node_id, credential }, saved) = StateFiles::open(&own.state_dir)?;
+        let (files, SavedIdentity { node_id, credential }, mut saved) = StateFiles::open(&own.state_dir)?;
+        let consul_run = match &settings.agent_data_dir {
+            Some(folder) => saved.forget_if_consul_has_run(folder)?,
+            None => None,
+        };
         let id = settings.id.clone().unwrap_or(node_id).to_ascii_lowercase();
         let settings = ConsulSettings { deployment: Deployment::Client, id: Some(id.clone()), ..settings };
         let (consensus, store) = start_local_store(&files.scratch_dir(), tasks).await?;
@@ -156,6 +162,7 @@ impl ClientAgent {
             tokens: ResolvedTokens::default(),
             owners: Mutex::default(),
             files,
+            consul_run,
             sync_wanted: Notify::new(),
             synced_digest: Mutex::default(),
         });

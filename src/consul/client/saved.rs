@@ -58,8 +58,30 @@ pub(crate) struct SavedState {
     /// The servers' ACL mode, so that the agent does not restart more open than they are.
     acl_mode: AclMode,
     binding: String,
+    /// Identifies the last run of Consul in this data directory, as of the agent's start.
+    consul_run: Option<String>,
     services: Vec<(ServiceEntry, Option<Owner>)>,
     checks: Vec<(CheckEntry, Option<Owner>)>,
+}
+
+impl SavedState {
+    /// Forgets the services and checks if Consul has run in `data_dir` since they were saved, as after a move back.
+    /// Consul's own files then have the current ones. Returns the value to save with the next state.
+    pub(super) fn forget_if_consul_has_run(&mut self, data_dir: &Path) -> Result<Option<String>, ClientAgentError> {
+        // Consul appends to this file whenever it runs.
+        let path = data_dir.join("serf/local.snapshot");
+        let run = match std::fs::read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(self.consul_run.clone()),
+            read => Some(blake3::hash(&read.map_err(file_error(&path))?).to_hex().to_string()),
+        };
+        if run != self.consul_run && !(self.services.is_empty() && self.checks.is_empty()) {
+            tracing::info!(
+                "Consul has run here in the meantime, so its registrations replace those that hasup had saved"
+            );
+            (self.services, self.checks) = (Vec::new(), Vec::new());
+        }
+        Ok(run)
+    }
 }
 
 /// The directory of a client agent.
@@ -174,6 +196,7 @@ pub(super) async fn save(consul: &Consul, client: &ClientState) -> Result<(), Cl
             servers,
             acl_mode: stored_acl_mode(&state.catalog.access),
             binding: owners.binding.clone(),
+            consul_run: client.consul_run.clone(),
             services: services.map(|(owner, entry)| (entry, owner)).collect(),
             checks: checks.map(|(owner, entry)| (entry, owner)).collect(),
         };

@@ -608,6 +608,22 @@ async fn ttl_that_ends_while_the_agent_is_stopped_has_expired_at_its_start() {
 }
 
 #[tokio::test]
+async fn saved_registrations_are_forgotten_only_if_consul_has_run_since() {
+    let (server, data) = (Server::start(AclSettings::default()).await, TempDir::new().unwrap());
+    let settings = || ConsulSettings { agent_data_dir: Some(data.path().to_owned()), ..settings_of("c1", NODE_ID) };
+    let serf = data.path().join("serf/local.snapshot");
+    std::fs::create_dir(data.path().join("serf")).unwrap();
+    std::fs::write(&serf, "first run").unwrap();
+    let mut agent = Agent::open(&server, settings(), TempDir::new().unwrap()).await;
+    agent.send("PUT agent/service/register", json!({ "Name": "web" })).await;
+    for (contents, is_kept) in [(Some("first run"), true), (None, true), (Some("second run"), false)] {
+        contents.map_or_else(|| std::fs::remove_file(&serf), |contents| std::fs::write(&serf, contents)).unwrap();
+        agent = Agent::open(&server, settings(), agent.kill().await).await;
+        assert_eq!(agent.send("GET agent/services", Value::Null).await.get("web").is_some(), is_kept, "{contents:?}");
+    }
+}
+
+#[tokio::test]
 async fn dns_uses_the_agents_token_domain_and_recursors() {
     let server = Server::start_with_acls().await;
     for (node, address) in [("inside", "10.1.1.1"), ("outside", "db.example.org")] {
