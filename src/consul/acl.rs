@@ -44,6 +44,7 @@ use parking_lot::Mutex;
 use serde_json::{Value, json};
 
 use self::agent_tokens::AgentTokens;
+pub use self::agent_tokens::has_node_token;
 pub(crate) use self::agent_tokens::{AgentTokenKind, agent_token, replace_configured_tokens, set_agent_token};
 pub(crate) use self::auth_methods::{
     handle_delete_auth_method, handle_get_auth_method, handle_list_auth_methods, handle_put_auth_method,

@@ -89,7 +89,7 @@ use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 
 use self::acl::AclState;
-pub use self::acl::{AclDownPolicy, AclMode, AclSettings};
+pub use self::acl::{AclDownPolicy, AclMode, AclSettings, has_node_token};
 use self::agents::liveness::AgentDeadlines;
 pub use self::agents::{
     ClientAgentInfo, client_agent_key, disable_client_agents, enable_client_agents, list_client_agents,

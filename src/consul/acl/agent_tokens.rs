@@ -95,6 +95,17 @@ impl AgentTokens {
     }
 }
 
+/// Returns whether a client agent with these settings starts with a token for registering its node.
+#[must_use]
+pub fn has_node_token(settings: &AclSettings) -> bool {
+    let saved = settings.token_file.as_deref().and_then(|path| read_token_file(path).ok()).unwrap_or_default();
+    let is_for_node = |kind| matches!(kind, AgentTokenKind::Agent | AgentTokenKind::Default);
+    configured_tokens(settings)
+        .into_iter()
+        .chain(saved)
+        .any(|(kind, token)| is_for_node(kind) && !token.expose().is_empty())
+}
+
 fn configured_tokens(settings: &AclSettings) -> TokensByKind {
     let tokens = [
         (AgentTokenKind::Default, &settings.default_token),

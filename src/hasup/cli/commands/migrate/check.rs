@@ -6,8 +6,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use hasup_consul::AclMode;
 use hasup_consul::snapshot::{SnapshotError, inspect_snapshot};
+use hasup_consul::{AclMode, has_node_token};
 use hasup_consul_cli::{AgentReadError, AgentReader};
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -123,6 +123,7 @@ fn inspect_files(flags: &CheckFlags) -> AgentFiles {
     match inspect_config(&words) {
         Ok(agent) => AgentFiles::Accepted {
             formation: FormationSettings::from_options(&agent.options),
+            lacks_node_token: agent.options.acl.mode == AclMode::Deny && !has_node_token(&agent.options.acl),
             node: agent.options.catalog_name,
             datacenter: agent.options.datacenter,
             has_acls: agent.options.acl.mode != AclMode::Off,

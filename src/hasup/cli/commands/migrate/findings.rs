@@ -30,6 +30,8 @@ pub(super) enum AgentFiles {
         has_acls: bool,
         /// `None` for a client agent.
         formation: Option<FormationSettings>,
+        /// Whether ACLs deny by default, and the agent starts without a token for its node.
+        lacks_node_token: bool,
         ignored: Vec<String>,
         warnings: Vec<String>,
     },
@@ -151,6 +153,11 @@ fn check_files(observed: &Observations) -> TopicResult {
         if agent["DebugConfig"]["ACLsEnabled"] == true && !has_acls {
             findings.push((Level::Blocker, format!("the agent enforces ACLs, but these files do not. {HINT}")));
         }
+    }
+    if matches!(observed.files, AgentFiles::Accepted { formation: None, lacks_node_token: true, .. }) {
+        let message = "this client agent would restart without a token, so its node would fail and lose its locks. Set \
+            acl.tokens.agent to a token that may write the node";
+        findings.push((Level::Blocker, message.to_owned()));
     }
     Ok(ok_unless_blocked("hasup agent accepts these files. Check those of the other agents too", findings))
 }
@@ -334,6 +341,7 @@ mod tests {
             datacenter: datacenter.to_owned(),
             has_acls,
             formation: None,
+            lacks_node_token: false,
             ignored: Vec::new(),
             warnings: Vec::new(),
         }
@@ -363,6 +371,14 @@ mod tests {
             ),
             (|it| it.files = files("dc1", true), "BLOCKER configuration"),
             (|it| it.files = files("east", false), "BLOCKER configuration"),
+            (
+                |it| {
+                    if let AgentFiles::Accepted { lacks_node_token, .. } = &mut it.files {
+                        *lacks_node_token = true;
+                    }
+                },
+                "BLOCKER configuration",
+            ),
             (
                 |it| it.agent = Err(AgentReadError(String::new())),
                 "UNKNOWN release, UNKNOWN federation, UNKNOWN node names",
