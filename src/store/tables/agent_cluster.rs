@@ -10,15 +10,17 @@ use super::transaction::TransactionStep;
 pub const CLUSTER_KIND: &str = "cluster";
 /// The id of the record that says that the cluster has handed its data back to Consul.
 pub const RETIRED_ID: &str = "retired";
+/// The id of the record that marks the cluster as formed by `hasup agent`.
+const MARKER_ID: &str = "agent";
 
 /// Returns whether the servers of `hasup agent` have formed the cluster.
 pub fn is_agent_cluster(state: &ReplicatedState) -> bool {
-    state.catalog.access.index_of(CLUSTER_KIND) > 0
+    state.catalog.access.get(CLUSTER_KIND, MARKER_ID).is_some()
 }
 
 /// Returns the step that marks a new cluster as formed by `hasup agent`.
 pub fn marker_step() -> TransactionStep {
-    TransactionStep::PutAccess { kind: CLUSTER_KIND.into(), id: "agent".into(), body: Default::default() }
+    TransactionStep::PutAccess { kind: CLUSTER_KIND.into(), id: MARKER_ID.into(), body: Default::default() }
 }
 
 /// Returns whether the cluster has handed its data back to Consul.
