@@ -33,6 +33,13 @@ const INDEXED_RESTORE_RELEASE: [u32; 3] = [0, 13, 0];
 /// The first release that supports [`ClusterOptions::consul`].
 const CONSUL_NAMES_RELEASE: [u32; 3] = [0, 13, 0];
 
+/// The first release that supports the records of the kinds [`AGENT_AND_LOGIN_KINDS`].
+const AGENTS_AND_LOGINS_RELEASE: [u32; 3] = [0, 13, 0];
+
+/// The kinds in the ACL table for Consul's client agents, logins and prepared queries. An older member would stop
+/// watching the agents, and let the token of a login outlive its auth method.
+const AGENT_AND_LOGIN_KINDS: [&str; 3] = ["agent-key", "auth-method", "query"];
+
 /// Returns whether every member runs hasup `release` or later. An older release drops unknown fields from the
 /// records that it stores, so a field must keep its default until all members support it.
 pub fn all_members_run_at_least(state: &ReplicatedState, release: [u32; 3]) -> bool {
@@ -100,8 +107,18 @@ pub(super) fn check_member_can_read_state(state: &ReplicatedState, member: &Memb
     let has_exclusions = !state.overruled.is_empty() || !state.shut_out.is_empty();
     let needs_exclusion = has_exclusions && !member.runs_at_least(EXCLUSION_RELEASE);
     let needs_restore = state.table.restored_at() > 0 && !member.runs_at_least(INDEXED_RESTORE_RELEASE);
-    let needs =
-        [needs_format_2, needs_postgres, needs_catalog, needs_pause, needs_access, needs_exclusion, needs_restore];
+    let has_new_kinds = AGENT_AND_LOGIN_KINDS.iter().any(|kind| state.catalog.access.all(kind).next().is_some());
+    let needs_kinds = has_new_kinds && !member.runs_at_least(AGENTS_AND_LOGINS_RELEASE);
+    let needs = [
+        needs_format_2,
+        needs_postgres,
+        needs_catalog,
+        needs_pause,
+        needs_access,
+        needs_exclusion,
+        needs_restore,
+        needs_kinds,
+    ];
     if needs.contains(&true) || !can_read_options(member, &state.options) {
         return Err(CommandRejection::TooOld { name: member.name.clone(), version: member.version.clone() });
     }
@@ -136,6 +153,28 @@ mod tests {
         assert!(member_too_old_for_options(&log.state, &named).is_none());
         log.propose(Command::set_options(None, named));
         assert!(matches!(unwrap_rejection(set_version(&mut log, "0.12.0")), CommandRejection::TooOld { .. }));
+    }
+
+    #[test]
+    fn member_cannot_return_to_a_release_without_agents_and_logins_while_they_are_in_use() {
+        for kind in AGENT_AND_LOGIN_KINDS {
+            let mut log = TestLog::new();
+            log.propose(add_member_command("n1", "n1:1"));
+            let set_version = |log: &mut TestLog, version: &str| {
+                let member = NewMember { version: version.to_owned(), ..new_member("n1", "n1:1") }.with_id(NodeId(1));
+                log.propose(Command::ChangeMember { expected: log.state.members_index, member })
+            };
+            let transact = |step| Command::Transact { steps: vec![step], reads: false };
+            set_version(&mut log, "0.13.0");
+            log.propose(transact(TransactionStep::PutAccess {
+                kind: kind.into(),
+                id: "a".into(),
+                body: Default::default(),
+            }));
+            assert!(matches!(unwrap_rejection(set_version(&mut log, "0.12.0")), CommandRejection::TooOld { .. }));
+            log.propose(transact(TransactionStep::RemoveAccess { kind: kind.into(), id: "a".into() }));
+            assert!(matches!(set_version(&mut log, "0.12.0"), CommandReply::Applied { .. }), "{kind}");
+        }
     }
 
     #[test]
