@@ -11,7 +11,9 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
 use crate::Consul;
+use crate::acl::records::{AUTH_METHOD, BINDING_RULE};
 use crate::acl::{POLICY, ROLE, TOKEN};
+use crate::query::record::PREPARED_QUERY;
 use crate::reply::HttpError;
 
 /// Memory limits of the Consul tables.
@@ -100,7 +102,7 @@ fn catalog_bytes(state: &ReplicatedState) -> usize {
         let checks: usize = session.checks.iter().map(|check| check.len() + SESSION_CHECK_OVERHEAD_BYTES).sum();
         session.node.len() + checks + session.body.len()
     });
-    let access = [TOKEN, POLICY, ROLE]
+    let access = [TOKEN, POLICY, ROLE, AUTH_METHOD, BINDING_RULE, PREPARED_QUERY]
         .into_iter()
         .flat_map(|kind| catalog.access.all(kind).map(move |(id, record)| kind.len() + id.len() + record.body.len()));
     let all = nodes.chain(events).chain(services).chain(checks).chain(sessions).chain(access);

@@ -29,6 +29,11 @@ pub(crate) const PREVIEW: &[Flag] =
 /// Builds the templated policies from the flag `name_flag` with `-var`, and from the file in `file_flag`.
 fn from_flags(given: &ParsedArgs, name_flag: &str, file_flag: &str) -> Result<Vec<Value>, CommandError> {
     let mut policies = Vec::new();
+    if given.values(name_flag).len() > 1 || given.values(file_flag).len() > 1 {
+        return Err(CommandError::new(format!(
+            "Give -{name_flag} and -{file_flag} at most once each. A file may list several policies"
+        )));
+    }
     if let Some(name) = given.value(name_flag) {
         let variable = |text: &String| match text.split_once(':') {
             Some((name, value)) => Ok((name.to_owned(), json!(value))),

@@ -104,7 +104,14 @@ fn validate_rule(access: &AclTable, rule: &AclBindingRule) -> Result<(), HttpErr
     })?;
     let config = JwtConfig::of_method(&decode_record::<AclAuthMethod>(&method.body));
     let config = config.map_err(|error| invalid(format!("its auth method cannot be used: {error}")))?;
-    ClaimSelector::parse(&rule.selector).map_err(|error| invalid(format!("Selector is invalid: {error}")))?;
+    let selector =
+        ClaimSelector::parse(&rule.selector).map_err(|error| invalid(format!("Selector is invalid: {error}")))?;
+    // A negated test of a misspelled name would match every login.
+    let is_mapped =
+        |(kind, name): &(&str, &str)| if *kind == "list" { config.maps_list(name) } else { config.maps_value(name) };
+    if let Some((kind, name)) = selector.claims().into_iter().find(|claim| !is_mapped(claim)) {
+        return Err(invalid(format!("Selector is invalid: the auth method maps no claim to {kind}.{name}")));
+    }
     let sample = |name: &str| config.maps_value(name).then_some("sample");
     Binding::of_rule(rule, sample).map(drop).map_err(|error| invalid(error.to_string()))
 }

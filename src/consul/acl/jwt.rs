@@ -77,7 +77,12 @@ impl JwtValidator {
     /// Fails if the keys come from an issuer that does not serve them now.
     pub(super) async fn check_key_source(&self) -> Result<(), MethodError> {
         let KeySource::Issuer(endpoint) = &self.config.key_source else { return Ok(()) };
-        endpoint.fetch_keys().await.map(drop).map_err(|error| MethodError::KeySource(endpoint.field_name(), error))
+        let usable = |keys: Vec<PublicKey>| if keys.is_empty() { Err(issuer::FetchError::NoUsableKey) } else { Ok(()) };
+        endpoint
+            .fetch_keys()
+            .await
+            .and_then(usable)
+            .map_err(|error| MethodError::KeySource(endpoint.field_name(), error))
     }
 
     /// Verifies the signature and the claims of `jwt`, and returns its mapped claims.

@@ -132,6 +132,9 @@ fn validate_policy(access: &AclTable, id: &str, policy: &AclPolicy) -> Result<()
 }
 
 async fn write_policy(consul: &Consul, id: &str, policy: AclPolicy, is_new: bool) -> Result<HttpReply, HttpError> {
+    if acl::rules::has_capitalized_level(&policy.rules) {
+        acl::require_upgraded_members(consul, "access levels with capital letters")?;
+    }
     let ((), access) = acl::update_acls(consul, |access| {
         let known = access.get(POLICY, id).map(|record| decode_record::<AclPolicy>(&record.body));
         if known.is_none() && !is_new {

@@ -130,6 +130,19 @@ pub(crate) fn parse_stored(text: &str) -> Result<Vec<AclRule>, String> {
     rules_from_items(&items)
 }
 
+/// Returns whether `text` has an access level with capitals, such as `Deny`. Releases before 0.13.0 ignore such a policy.
+pub(crate) fn has_capitalized_level(text: &str) -> bool {
+    fn has_one(value: &Value) -> bool {
+        match value {
+            Value::Text(word) => AccessLevel::from_name(word).is_some_and(|level| level.name() != word),
+            Value::Word(_) => false,
+            Value::List(values) => values.iter().any(has_one),
+            Value::Object(fields) => fields.iter().any(|(_, value)| has_one(value)),
+        }
+    }
+    hcl::parse_acl_rules_hcl(text).is_ok_and(|items| items.iter().any(|(_, value)| has_one(value)))
+}
+
 fn rules_from_items(items: &[(String, Value)]) -> Result<Vec<AclRule>, String> {
     let mut rules = Vec::new();
     for (word, resource) in UNNAMED_RESOURCES {

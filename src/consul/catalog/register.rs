@@ -353,7 +353,7 @@ impl CheckRegistration {
 
 /// Normalizes a check's `Definition` as Consul returns it: durations as text, and empty fields omitted.
 pub(crate) fn normalize_definition(fields: JsonFields<'_>) -> Result<Value, JsonFieldError> {
-    const KEPT: &str = "HTTP TLSServerName TLSSkipVerify Header Method Body DisableRedirects TCP H2PING OutputMaxSize ScriptArgs DockerContainerID Shell GRPC GRPCUseTLS AliasNode AliasService";
+    const KEPT: &str = "HTTP TLSServerName TLSSkipVerify Header Method Body DisableRedirects TCP H2PING OutputMaxSize ScriptArgs DockerContainerID Shell GRPC GRPCUseTLS AliasNode AliasService UDP TCPUseTLS OSService H2PingUseTLS SessionName";
     let is_empty = |value: &Value| match value {
         Value::Null | Value::Bool(false) => true,
         Value::Bool(true) => false,

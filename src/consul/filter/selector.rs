@@ -30,6 +30,21 @@ impl ClaimSelector {
         Ok(Self(Some(require_claims_of_patterns(expression))))
     }
 
+    /// Returns the claims that the selector tests by name, each as `value` or `list` and the name.
+    pub(crate) fn claims(&self) -> Vec<(&str, &str)> {
+        let (mut claims, mut open) = (Vec::new(), Vec::from_iter(&self.0));
+        while let Some(expression) = open.pop() {
+            match expression {
+                Expression::Or(terms) | Expression::And(terms) => open.extend(terms),
+                Expression::Not(term) => open.push(term),
+                Expression::Test { path, .. } => {
+                    claims.extend(path.first().zip(path.get(1)).map(|(kind, name)| (&**kind, &**name)))
+                }
+            }
+        }
+        claims
+    }
+
     /// Returns whether `claims`, an object with the fields `value` and `list`, match. A selector that takes too long
     /// does not.
     pub(crate) fn matches(&self, claims: &Value) -> bool {

@@ -8,15 +8,23 @@ use super::record::{
 use super::template::{self, TemplateError};
 use crate::go::duration;
 use crate::go::json::{JsonFieldError, JsonFields};
+use crate::records::encode_record;
 
 /// What a client sees in place of a query's token if it may not read secrets.
 pub(super) const HIDDEN_TOKEN: &str = "<hidden>";
+/// The maximum size and number of queries without a name. Storing them needs no permission, and each lookup reads all.
+const UNNAMED_BYTES_MAX: usize = 4 << 10;
+const UNNAMED_MAX: usize = 1000;
 
 /// The reason why a prepared query is not stored.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum InvalidQuery {
     #[error("Must be bound to a session")]
     Unbound,
+    #[error("a query without a name may have at most {UNNAMED_BYTES_MAX} bytes")]
+    UnnamedTooLarge,
+    #[error("there are already {UNNAMED_MAX} queries without a name")]
+    TooManyUnnamed,
     #[error("Bad Token '{HIDDEN_TOKEN}', it looks like a query definition with a redacted token was submitted")]
     HiddenToken,
     #[error("Must provide a Service name to query")]
@@ -93,6 +101,9 @@ pub(super) fn validate(query: &PreparedQuery) -> Result<(), InvalidQuery> {
     if query.acl_name().is_none() && query.session.is_empty() {
         return Err(InvalidQuery::Unbound);
     }
+    if query.acl_name().is_none() && encode_record(query).len() > UNNAMED_BYTES_MAX {
+        return Err(InvalidQuery::UnnamedTooLarge);
+    }
     if query.token == HIDDEN_TOKEN {
         return Err(InvalidQuery::HiddenToken);
     }
@@ -122,6 +133,11 @@ pub(super) fn check_against_tables(
     query: &PreparedQuery,
 ) -> Result<(), InvalidQuery> {
     let name = query.acl_name().map(str::to_lowercase);
+    let mut unnamed =
+        live_queries(state).filter(|(other_id, other, _)| ***other_id != *id && other.acl_name().is_none());
+    if name.is_none() && unnamed.nth(UNNAMED_MAX - 1).is_some() {
+        return Err(InvalidQuery::TooManyUnnamed);
+    }
     for (other_id, other, _) in live_queries(state).filter(|_| name.is_some()) {
         if name.as_deref() == Some(other_id) {
             return Err(InvalidQuery::NameIsId(query.name.clone()));

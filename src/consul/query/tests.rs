@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use super::record::PREPARED_QUERY;
 use crate::tests::{send_request, start_consul, start_consul_with};
-use crate::{AclMode, AclSettings, Consul, ConsulSettings, Deployment};
+use crate::{AclMode, AclSettings, Consul, ConsulSettings, Deployment, TableSizeLimits};
 
 const MANAGEMENT: &str = "11111111-2222-3333-4444-555555555555";
 
@@ -113,6 +113,7 @@ async fn invalid_queries_are_refused() {
     create(&consul, json!({ "Template": template, "Service": { "Service": "db" } })).await;
     for (changes, message) in [
         (json!({ "Name": "" }), "Must be bound to a session"),
+        (json!({ "Name": "", "Session": id, "Service": { "Service": "x".repeat(5000) } }), "at most 4096 bytes"),
         (json!({ "ID": id }), "ID must be empty"),
         (json!({ "Name": "TAKEN" }), "aliases an existing query name"),
         (json!({ "Name": id }), "aliases an existing query ID"),
@@ -135,6 +136,16 @@ async fn invalid_queries_are_refused() {
     }
     assert_eq!(send(&consul, "", "DELETE query/", Value::Null).await.0, "500");
     assert_eq!(succeed(&consul, "GET query", Value::Null).await.as_array().unwrap().len(), 2);
+}
+
+#[tokio::test]
+async fn queries_count_towards_the_size_limit_of_the_catalog() {
+    let limits = TableSizeLimits { catalog_bytes: 100_000, ..TableSizeLimits::default() };
+    let (consul, _folder) = start_consul_with(ConsulSettings { limits, ..ConsulSettings::default() }).await;
+    for (name, status) in [("a", "200"), ("b", "200"), ("c", "500")] {
+        let query = json!({ "Name": name, "Service": { "Service": "x".repeat(40_000) } });
+        assert_eq!(send(&consul, "", "POST query", query).await.0, status);
+    }
 }
 
 #[tokio::test]

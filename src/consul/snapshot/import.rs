@@ -18,7 +18,7 @@ use super::export::{LOCK_DELAYS_FIELD, OWN_BODY_FIELD};
 use super::msgpack::{GoStruct, leading_string};
 use super::report::{SnapshotError, SnapshotReport};
 use crate::acl::parse_rules;
-use crate::acl::records::{AUTH_METHOD, BINDING_RULE, BOOTSTRAP_SETTING, POLICY, ROLE, SETTING, TOKEN};
+use crate::acl::records::{AUTH_METHOD, AclBindingRule, BINDING_RULE, BOOTSTRAP_SETTING, POLICY, ROLE, SETTING, TOKEN};
 use crate::go::json::{JsonFieldError, JsonFields};
 use crate::limits::{TableSizeLimits, restored_bytes};
 use crate::query::record::PREPARED_QUERY;
@@ -108,10 +108,32 @@ impl SnapshotReader {
         self.contents.report.losses.add(what);
     }
 
+    /// Drops the binding rules whose auth method is missing, as a later method of that name would inherit them. Consul
+    /// 1.7 saves only one of its methods.
+    fn drop_rules_without_method(&mut self) {
+        let SnapshotContents { records, report, .. } = &mut self.contents;
+        let methods = records.iter().filter_map(|record| match record {
+            RestoredRecord::Access { kind, id, .. } if **kind == *AUTH_METHOD => Some(id.to_ascii_lowercase()),
+            _ => None,
+        });
+        let methods: BTreeSet<String> = methods.collect();
+        records.retain(|record| {
+            let RestoredRecord::Access { kind, record, .. } = record else { return true };
+            let method = (**kind == *BINDING_RULE).then(|| decode_record::<AclBindingRule>(&record.body).auth_method);
+            let Some(missing) = method.filter(|name| !methods.contains(&name.to_ascii_lowercase())) else {
+                return true;
+            };
+            report.losses.add_named("binding rules of the missing auth method", missing.as_bytes());
+            report.counts.binding_rules -= 1;
+            false
+        });
+    }
+
     fn finish(mut self, sha256: String) -> Result<SnapshotContents, SnapshotError> {
         if self.has_ca && self.contents.report.counts.mesh_services > 0 {
             self.lose("certificate authorities of a service mesh in use");
         }
+        self.drop_rules_without_method();
         // Without this record, anybody could obtain a management token from an agent.
         if let Some(index) = self.bootstrap_index.filter(|_| self.keeps_acls) {
             let record = CatalogRecord { body: encode_record(&""), create_index: index, modify_index: index };

@@ -45,7 +45,10 @@ fn validate_times(config: &JwtConfig, payload: &Value, now_s: i64) -> Result<(),
     if now_s.saturating_add(config.clock_skew_leeway_s)
         < start.unwrap_or(end.saturating_sub(config.not_before_leeway_s))
     {
-        return Err(JwtError::Claims("token not valid yet (nbf, iat)"));
+        return Err(JwtError::Claims(match start {
+            Some(_) => "token not valid yet (nbf, iat)",
+            None => "token not valid yet: it has neither nbf nor iat, and expires later than NotBeforeLeeway allows",
+        }));
     }
     Ok(())
 }

@@ -91,6 +91,11 @@ impl JwtConfig {
         self.value_mappings.values().any(|target| target == name)
     }
 
+    /// Returns whether a claim is mapped to `list.<name>`.
+    pub(in crate::acl) fn maps_list(&self, name: &str) -> bool {
+        self.list_mappings.values().any(|target| target == name)
+    }
+
     /// Returns the issuer that OpenID Connect discovery uses, if the keys come from there.
     pub(super) fn discovery_issuer(&self) -> Option<&str> {
         match &self.key_source {

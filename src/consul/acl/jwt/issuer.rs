@@ -54,6 +54,8 @@ pub(in crate::acl) enum FetchError {
     NoKeySetUrl,
     #[error("the response is not a JSON Web Key Set of at most {KEYS_MAX} signing keys")]
     InvalidKeySet,
+    #[error("the key set has no signing key of a supported type")]
+    NoUsableKey,
 }
 
 /// The place where an issuer publishes its keys.

@@ -22,6 +22,8 @@ const DER_BIT_STRING: u8 = 0x03;
 pub(super) struct PublicKey {
     /// The `kid` of a key from a key set.
     id: Option<String>,
+    /// The `alg` of a key from a key set, which restricts it to that algorithm (RFC 8725, section 3.1).
+    algorithm: Option<String>,
     key: DecodingKey,
 }
 
@@ -32,7 +34,7 @@ impl PublicKey {
             let certificate = CertificateDer::from_pem_slice(pem.as_bytes()).ok()?;
             Some(ParsedCertificate::try_from(&certificate).ok()?.subject_public_key_info())
         })?;
-        Some(Self { id: None, key: parse_subject_public_key_info(&info)? })
+        Some(Self { id: None, algorithm: None, key: parse_subject_public_key_info(&info)? })
     }
 
     /// Converts one entry of a JSON Web Key Set. Returns `None` unless it is a signing key of a supported type.
@@ -44,13 +46,15 @@ impl PublicKey {
             ("sig", "OKP", Some("Ed25519")) => DecodingKey::from_ed_components(text("x")?),
             _ => return None,
         };
-        Some(Self { id: text("kid").map(str::to_owned), key: key.ok()? })
+        Some(Self { id: text("kid").map(str::to_owned), algorithm: text("alg").map(str::to_owned), key: key.ok()? })
     }
 
     /// Returns whether the key fits the algorithm and the key ID in a token's header.
     pub(super) fn may_have_signed(&self, header: &Header) -> bool {
         let has_other_id = self.id.as_ref().zip(header.kid.as_ref()).is_some_and(|(own, wanted)| own != wanted);
-        self.key.family() == header.alg.family() && !has_other_id
+        let has_other_algorithm =
+            self.algorithm.as_ref().is_some_and(|own| own.parse::<Algorithm>().is_ok_and(|own| own != header.alg));
+        self.key.family() == header.alg.family() && !has_other_id && !has_other_algorithm
     }
 
     pub(super) fn decoding_key(&self) -> &DecodingKey {

@@ -274,6 +274,8 @@ async fn invalid_auth_methods_and_binding_rules_are_refused() {
         (json!({ "BindVars": { "Name": "a" } }), "BindVars is only for"),
         (json!({ "BindType": "templated-policy", "BindName": "builtin/node" }), "name is required"),
         (json!({ "Selector": "job == web" }), "Selector is invalid"),
+        (json!({ "Selector": "not (value.jbo == web)" }), "maps no claim to value.jbo"),
+        (json!({ "Selector": "ops not in list.gruops" }), "maps no claim to list.gruops"),
         (json!({ "Selektor": "value.job == web" }), "unknown field"),
     ] {
         assert_refused(&consul, "PUT acl/binding-rule", with(rule.clone(), changes), reason).await;

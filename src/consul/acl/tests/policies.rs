@@ -161,6 +161,7 @@ async fn new_kinds_of_records_wait_until_all_members_know_them() {
         ("PUT acl/token", json!({ "TemplatedPolicies": policies })),
         ("PUT acl/role", json!({ "Name": "r", "TemplatedPolicies": policies })),
         ("PUT acl/auth-method", json!({})),
+        ("PUT acl/policy", json!({ "Name": "p", "Rules": r#"key "a" { policy = "Deny" }"# })),
         ("PUT acl/binding-rule", json!({})),
     ] {
         assert_refused(&consul, request, body, "older than 0.13.0").await;
@@ -170,7 +171,7 @@ async fn new_kinds_of_records_wait_until_all_members_know_them() {
 
 /// Starts a server that has not created the built-in records yet.
 async fn uninitialized_server(acl: AclSettings) -> (Consul, tempfile::TempDir) {
-    start_consul_with(ConsulSettings { deployment: Deployment::Server, acl, ..ConsulSettings::default() }).await
+    start_consul_with(ConsulSettings { deployment: Deployment::Standalone, acl, ..ConsulSettings::default() }).await
 }
 
 async fn bootstrap_status(consul: &Consul) -> String {
