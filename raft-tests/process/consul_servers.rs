@@ -119,6 +119,25 @@ fn autopilot_removes_a_dead_server_once_three_others_vote() {
 }
 
 #[test]
+fn server_with_other_settings_neither_opens_the_store_nor_founds_a_second_cluster() {
+    let _slot = acquire_test_slot();
+    let acl = "\nacl { enabled = true, default_policy = \"deny\", tokens { initial_management = \"root\" } }\n";
+    let settings = |number| server_settings(7, 3) + if number == 1 { "" } else { acl };
+    let mut servers = [1, 2, 3].map(|number| TestAgent::new(7, number, &settings(number)));
+    servers.iter_mut().for_each(TestAgent::start);
+    servers[0].call("PUT kv/secret?token=root", "1");
+    assert_eq!(servers[0].request("GET kv/secret", "").unwrap().status, 403);
+
+    servers[0].lose_disk();
+    let file = servers[0].config_dir().join("consul.hcl");
+    let alone = format!("server = true\nbootstrap_expect = 1\n{}", join_settings(7, 1));
+    fs::write(&file, fs::read_to_string(&file).unwrap().replace(&settings(1), &alone)).unwrap();
+    servers[0].start();
+    servers[0].wait_for_log("founds no second one");
+    assert_eq!(servers[0].get("status/leader"), "");
+}
+
+#[test]
 fn last_server_is_recovered_and_the_lost_ones_join_it() {
     let _slot = acquire_test_slot();
     let [one, mut two, mut three] = start_servers(4, 3);
@@ -172,8 +191,16 @@ fn servers_with_consuls_data_import_once_and_hand_it_back() {
     fs::remove_dir_all(servers[2].data_dir().join("raft")).unwrap();
     servers[2].start();
     servers[2].call("PUT kv/kept", "last");
+    servers[1].kill();
+    assert!(servers[0].run_failing(&["migrate", "consul", "--back"]).contains("Nothing was changed"));
+    servers[1].start();
+    servers[1].call("GET kv/kept", "");
 
     servers[0].run(&["migrate", "consul", "--back"]);
+    let check = || String::from_utf8_lossy(&servers[1].command(&["check"]).output().unwrap().stdout).into_owned();
+    wait_for_true("a critical check", TIMEOUT, || {
+        check().contains("CRITICAL") && check().contains("handed its data back")
+    });
     for server in &mut servers {
         assert_eq!(server.request("PUT kv/kept", "too late").unwrap().status, 500);
         assert_eq!(fs::read_dir(server.data_dir().join("raft/snapshots")).unwrap().count(), 1);

@@ -69,7 +69,11 @@ impl Formation {
             let disk = EmptyServer {
                 state,
                 expects: (index == 0 || rng.chance(850)).then_some(expects),
-                import: (is_migration && index == 0).then_some(ImportOffer { last_index: 7, age_ms: 10 }),
+                import: (is_migration && index == 0).then_some(ImportOffer {
+                    last_index: 7,
+                    age_ms: 10,
+                    is_from_last_leader: true,
+                }),
                 consul_idle_ms: is_migration.then_some(20),
                 was_member: false,
             };

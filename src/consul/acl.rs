@@ -258,7 +258,10 @@ pub(crate) fn acl_mode(settings: &ConsulSettings, state: &ReplicatedState) -> Ac
     let stored = || records::stored_acl_mode(&state.catalog.access);
     match settings.deployment {
         Deployment::Node => stored(),
-        Deployment::Standalone | Deployment::Server => settings.acl.mode,
+        Deployment::Standalone => settings.acl.mode,
+        // Consul's leader authorizes for all servers, so one with weaker settings must not open the store.
+        Deployment::Server if settings.acl.mode == AclMode::Deny => AclMode::Deny,
+        Deployment::Server => settings.acl.mode.max(crate::servers::strictest_acl_mode(state)),
         // A client agent stores the mode of its servers, and enforces the stricter one.
         Deployment::Client if settings.acl.mode == AclMode::Deny || stored() == AclMode::Off => settings.acl.mode,
         Deployment::Client => stored(),
@@ -273,6 +276,13 @@ fn token_cache(consul: &Consul, state: &ReplicatedState) -> Arc<TokenCache> {
         *known = Arc::new(TokenCache::new(access, datacenter, &known));
     }
     Arc::clone(&known)
+}
+
+/// Returns when the token with this secret expires, in nanoseconds since the Unix epoch.
+pub(crate) fn token_expiry_ns(consul: &Consul, secret: &Secret) -> Option<u64> {
+    let state = consul.store().state();
+    let holder = token_cache(consul, &state).holders.get(&blake3::hash(secret.expose().as_bytes())).cloned();
+    holder.and_then(|holder| holder.token.expires_ns)
 }
 
 /// Returns the token that applies to `request`: its own, or else the default token. A client agent has already

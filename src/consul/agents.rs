@@ -16,7 +16,7 @@ pub(crate) mod liveness;
 pub(crate) mod membership;
 pub(crate) mod protocol;
 
-pub use self::connection::serve_client_agent;
+pub use self::connection::{AgentOrigin, serve_client_agent};
 pub use self::key::{
     ClientAgentInfo, client_agent_key, disable_client_agents, enable_client_agents, list_client_agents,
 };

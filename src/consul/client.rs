@@ -197,7 +197,11 @@ impl ClientAgent {
     /// # Errors
     /// No server has confirmed the removal.
     pub async fn leave(&self) -> Result<(), ClientAgentError> {
-        let request = LeaveRequest { agent: self.client.identity.clone(), token: node_token(&self.consul) };
+        let request = LeaveRequest {
+            agent: self.client.identity.clone(),
+            address: self.client.node.address.clone(),
+            token: node_token(&self.consul),
+        };
         let left = self.client.link.call_once_on_any_server(&request, LEAVE_TIMEOUT).await;
         left.map_err(|error| ClientAgentError::NotLeft(error.to_string()))
     }

@@ -92,7 +92,7 @@ use self::acl::AclState;
 pub use self::acl::{AclDownPolicy, AclMode, AclSettings, has_node_token};
 use self::agents::liveness::AgentDeadlines;
 pub use self::agents::{
-    ClientAgentInfo, client_agent_key, disable_client_agents, enable_client_agents, list_client_agents,
+    AgentOrigin, ClientAgentInfo, client_agent_key, disable_client_agents, enable_client_agents, list_client_agents,
     serve_client_agent,
 };
 use self::budget::HttpBudget;

@@ -167,6 +167,7 @@ pub(crate) const ROUTES: &[Route] = routes! {
     "internal/acl/authorize" POST Plain acl::handle_authorize,
     "acl/" ALL Plain acl::reject_unsupported_acl_endpoint,
     "connect/intentions" ALL Indexed stubs::empty_list,
+    "connect/intentions/match" GET Indexed stubs::match_no_intentions,
     "connect/" ALL Plain stubs::reject_mesh_request,
     "config" PUT Plain stubs::reject_mesh_request,
     "config/" ALL Read stubs::config,
@@ -194,6 +195,13 @@ async fn dispatch(
     }
     let is_indented = request.has("pretty");
     let reply = match handler(consul, request).await {
+        // A server without tables knows no token yet, and clients discard one that is refused.
+        Err(fault)
+            if fault.status == StatusCode::FORBIDDEN
+                && !crate::servers::is_serving(consul, &consul.store().state()) =>
+        {
+            HttpReply::from(HttpError::no_leader())
+        }
         Err(fault) if kind == RouteKind::Indexed && fault.status == StatusCode::FORBIDDEN => {
             HttpReply::from(fault).with_index_header(1).with_leader_headers(false, Duration::ZERO)
         }

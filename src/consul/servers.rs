@@ -25,7 +25,7 @@ use crate::autopilot::{self, AutopilotConfig};
 use crate::leader_tasks::member_steps;
 use crate::records::{decode_record, encode_record};
 use crate::reply::HttpError;
-use crate::{Consul, Deployment, WRITE_TIMEOUT};
+use crate::{AclMode, Consul, Deployment, WRITE_TIMEOUT};
 
 /// The kind of the [`ServerRecord`]s, whose ids are node ids.
 const SERVER_KIND: &str = "server";
@@ -46,6 +46,7 @@ pub struct ServerRecord {
     pub meta: BTreeMap<String, String>,
     /// The server's `retry_join`, from whose addresses all members admit servers.
     pub retry_join: Vec<String>,
+    pub acl_mode: AclMode,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -72,6 +73,17 @@ pub fn set_membership(consul: &Consul, membership: Arc<dyn ServerMembership>) {
 /// Returns the record of a member, or `None` if it is no agent or has not written one yet.
 pub fn server_record(state: &ReplicatedState, node: NodeId) -> Option<ServerRecord> {
     state.catalog.access.get(SERVER_KIND, &node.0.to_string()).map(|record| decode_record(&record.body))
+}
+
+/// Returns the strictest ACL mode that a member is configured with. All servers enforce it.
+pub fn strictest_acl_mode(state: &ReplicatedState) -> AclMode {
+    /// The part of a [`ServerRecord`] that each request needs.
+    #[derive(Default, Deserialize)]
+    struct Mode {
+        acl_mode: AclMode,
+    }
+    let records = state.members.keys().filter_map(|node| state.catalog.access.get(SERVER_KIND, &node.0.to_string()));
+    records.map(|record| decode_record::<Mode>(&record.body).acl_mode).max().unwrap_or_default()
 }
 
 /// Returns a member's name in the catalog.
@@ -192,7 +204,8 @@ pub async fn announce(consul: &Consul, retry_join: Vec<String>) -> Result<(), St
     let (state, me, settings) = (read(consul).await?, consul.store().me(), consul.settings());
     let member = state.members.get(&me).ok_or("this server is not a member")?;
     let uuid = settings.id.clone().unwrap_or_else(|| crate::leader_tasks::derive_node_uuid(&state, &settings.node));
-    let record = ServerRecord { name: settings.node.clone(), uuid, meta: settings.meta.clone(), retry_join };
+    let (name, meta, acl_mode) = (settings.node.clone(), settings.meta.clone(), settings.acl.mode);
+    let record = ServerRecord { name, uuid, meta, retry_join, acl_mode };
     let mut steps = Vec::new();
     for (former, delete) in former_servers(&state).filter(|(former, _)| former.name == record.name) {
         // A new machine does not inherit the services and locks of the one whose name it has taken.

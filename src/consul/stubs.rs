@@ -1,16 +1,23 @@
 //! Stub handlers for Consul features that hasup lacks: the service mesh and cluster peering. Reads return what a
 //! Consul that does not use them would.
 
+use std::collections::BTreeMap;
+
 use hyper::{Method, StatusCode};
 
-use crate::Consul;
 use crate::go::quoted;
 use crate::read;
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
+use crate::{Consul, Deployment};
 
-/// Handles keyring requests with the error that Consul returns without gossip encryption.
-pub(crate) async fn keyring(_: &Consul, _: Request) -> Result<HttpReply, HttpError> {
+/// Refuses keyring requests. Without other agents, the error is the one that Consul returns without gossip encryption.
+pub(crate) async fn keyring(consul: &Consul, _: Request) -> Result<HttpReply, HttpError> {
+    if matches!(consul.settings().deployment, Deployment::Server | Deployment::Client) {
+        return Err(HttpError::internal(
+            "hasup's gossip keys are managed in files, not through the API: see `hasup manual consul-cluster`",
+        ));
+    }
     Err(HttpError::internal(
         "Keyring is empty (encryption not enabled): hasup has no gossip, and its nodes talk over TLS",
     ))
@@ -23,6 +30,13 @@ pub(crate) async fn empty_list(consul: &Consul, request: Request) -> Result<Http
     }
     let read = read::read_catalog(consul, &request, |_| 1).await?;
     Ok(read.with_query_headers(HttpReply::empty_list(), 1))
+}
+
+/// Handles `/v1/connect/intentions/match` with an empty list for each name.
+pub(crate) async fn match_no_intentions(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
+    let read = read::read_catalog(consul, &request, |_| 1).await?;
+    let matches: BTreeMap<_, [(); 0]> = request.all("name").map(|name| (name, [])).collect();
+    Ok(read.with_query_headers(HttpReply::json(&matches), 1))
 }
 
 /// Handles `/v1/health/ingress` with an empty list of instances.

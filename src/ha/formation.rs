@@ -44,6 +44,9 @@ pub struct ImportOffer {
     pub last_index: u64,
     /// The time since the snapshot was handed over, in milliseconds.
     pub age_ms: u64,
+    /// Whether it was taken from this server's Consul after that had lost its quorum. That Consul runs on for a while,
+    /// but commits nothing alone.
+    pub is_from_last_leader: bool,
 }
 
 /// The status of a server that belongs to no cluster.
@@ -154,8 +157,8 @@ impl EmptyServer {
         match (founder.import, self.consul_idle_ms) {
             _ if index(self) > index(founder) => Some(FormationWaitReason::Import(address)),
             (None, Some(_)) => Some(FormationWaitReason::Import(address)),
-            // Consul runs on after the snapshot on the server that it was taken from, but commits nothing alone.
-            (Some(import), Some(idle)) if index(self) != index(founder) && idle + AGE_TOLERANCE_MS < import.age_ms => {
+            (Some(import), _) if import.is_from_last_leader && index(self) == index(founder) => None,
+            (Some(import), Some(idle)) if idle + AGE_TOLERANCE_MS < import.age_ms => {
                 Some(FormationWaitReason::OutdatedImport(address))
             }
             _ => None,
@@ -271,10 +274,13 @@ mod tests {
     #[test]
     fn servers_with_consuls_data_need_an_import_that_is_newer() {
         let with_data = |id, idle| EmptyServer { consul_idle_ms: Some(idle), ..server(id) };
-        let importer = EmptyServer { import: Some(ImportOffer { last_index: 7, age_ms: 60_000 }), ..with_data(9, 10) };
+        let offer = |is_from_last_leader| Some(ImportOffer { last_index: 7, age_ms: 60_000, is_from_last_leader });
+        let importer = EmptyServer { import: offer(true), ..with_data(9, 10) };
         let decide = |me, idle| decide(me, &[with_data(1, idle), server(2)], &[1, 2]);
         assert_eq!(decide(server(9), 70_000), FormationStep::Wait(FormationWaitReason::Import(address(1))));
         assert_eq!(decide(importer, 20_000), FormationStep::Wait(FormationWaitReason::OutdatedImport(address(1))));
         assert_eq!(decide(importer, 70_000), FormationStep::Found { servers: 3 });
+        let from_file = EmptyServer { import: offer(false), ..importer };
+        assert_eq!(decide(from_file, 70_000), FormationStep::Wait(FormationWaitReason::OutdatedImport(address(9))));
     }
 }

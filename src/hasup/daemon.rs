@@ -228,6 +228,14 @@ async fn start_node(
         ),
     };
     anyhow::ensure!(
+        !is_agent || identity.name == config.node_name,
+        "this server is called {0} in its cluster, but {1} in its settings. It did not start. Restore its `node_name`. To \
+         rename it while the other servers have a leader, move {2} away: it then joins them as a new member",
+        identity.name,
+        config.node_name,
+        config.data_dir.display()
+    );
+    anyhow::ensure!(
         identity.name == config.node_name,
         "this node is called {0} in the cluster, but {1} in its settings. The node did not start. Set node_name = \
          \"{0}\" in the node file. To rename the node, run `hasup nodes remove {0}` on another member, then \

@@ -100,6 +100,8 @@ pub struct LanPeer {
     pub address: IpAddr,
     /// Whether the dialer has shown a server's certificate, as `verify_server_hostname` requires of servers.
     pub is_certified_server: bool,
+    /// Whether a client agent was accepted without the certificate that `verify_incoming` asks for, as with `auto_encrypt`.
+    pub lacks_certificate: bool,
 }
 
 /// The reason why an acceptor refused a dialer. The discriminant is sent, and 0 means that the dialer was accepted.
@@ -243,8 +245,9 @@ impl LanEndpoint {
         let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
         let tls = &self.security.tls;
         let needs_server_certificate = purpose == LanPurpose::Server && tls.verifies_server_hostname;
-        let needs_certificate =
-            tls.verifies_incoming && (purpose == LanPurpose::Server || !tls.admits_agents_without_certificate);
+        let lacks_certificate =
+            tls.verifies_incoming && !needs_server_certificate && !certificates.is_valid_client(chain);
+        let needs_certificate = purpose == LanPurpose::Server || !tls.admits_agents_without_certificate;
         let verdict = match shared {
             None => Err(LanRefusal::WrongKey),
             Some(_) if datacenter != self.datacenter_hash() => Err(LanRefusal::WrongDatacenter),
@@ -252,7 +255,7 @@ impl LanEndpoint {
                 Ok(()) => Ok(()),
                 Err(_) => Err(LanRefusal::NoServerCertificate),
             },
-            Some(_) if needs_certificate && !certificates.is_valid_client(chain) => Err(LanRefusal::NoCertificate),
+            Some(_) if needs_certificate && lacks_certificate => Err(LanRefusal::NoCertificate),
             Some(_) => Ok(()),
         };
         let mut response = vec![verdict.err().map_or(0, |refusal| refusal as u8)];
@@ -262,7 +265,10 @@ impl LanEndpoint {
         stream.write_all(&response).await?;
         stream.flush().await?;
         verdict?;
-        Ok((stream.into(), LanPeer { purpose, address, is_certified_server: needs_server_certificate }))
+        Ok((
+            stream.into(),
+            LanPeer { purpose, address, is_certified_server: needs_server_certificate, lacks_certificate },
+        ))
     }
 
     /// Returns the gossip keys, or else a public one, so that agents without keys accept only each other.

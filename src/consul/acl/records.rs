@@ -38,8 +38,8 @@ pub(crate) const ANONYMOUS_TOKEN_ID: &str = "00000000-0000-0000-0000-00000000000
 /// ID prefix that is reserved for built-in policies and tokens.
 pub(crate) const RESERVED_ID_PREFIX: &str = "00000000-0000-0000-0000-0000000000";
 
-/// Whether Consul ACLs are enabled, and with which default policy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
+/// Whether Consul ACLs are enabled, and with which default policy. A stricter mode is greater.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum AclMode {
     /// ACLs are disabled: anyone who can reach the port may read and change everything.

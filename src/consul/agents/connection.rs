@@ -4,6 +4,8 @@ use std::convert::Infallible;
 use std::net::IpAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -21,7 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::protocol::{
     AgentCall, AliasRequest, CatalogUpdate, EntriesRequest, Heartbeat, LeaveRequest, MembersRequest, NODE_HEADER,
-    Standing, TokenRequest, UPDATE_BYTES_MAX,
+    Standing, TokenRequest, TokenRules, UPDATE_BYTES_MAX,
 };
 use super::{entries, membership};
 use crate::acl::{self, AclResource};
@@ -110,13 +112,22 @@ impl HttpBody for PiecewiseBody {
     }
 }
 
-/// Serves the client agent at `address` until it disconnects or `stop` is cancelled. The caller must have authenticated
+/// What the LAN port has established about a client agent.
+#[derive(Debug, Clone, Copy)]
+pub struct AgentOrigin {
+    pub address: IpAddr,
+    /// Whether the agent lacks a required certificate. Consul's `auto_encrypt` issues one for a token that may write the
+    /// agent's node, so such a token takes its place.
+    pub lacks_certificate: bool,
+}
+
+/// Serves a client agent until it disconnects or `stop` is cancelled. The caller must have authenticated
 /// `stream` by the gossip key.
-pub async fn serve_client_agent<S>(stream: S, address: IpAddr, consul: Consul, stop: CancellationToken)
+pub async fn serve_client_agent<S>(stream: S, origin: AgentOrigin, consul: Consul, stop: CancellationToken)
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let peer = Arc::new(AgentPeer::new(&consul));
+    let peer = Arc::new(AgentPeer::new(&consul, origin));
     let executor = StreamExecutor { consul: consul.clone(), tasks: Arc::default() };
     let served = Arc::clone(&peer);
     let service = service_fn(move |request| {
@@ -149,7 +160,7 @@ where
         }
     };
     if let Some(Err(error)) = ended {
-        tracing::debug!(%address, %error, "the connection of a client agent ended early");
+        tracing::debug!(address = %origin.address, %error, "the connection of a client agent ended early");
     }
 }
 
@@ -157,12 +168,18 @@ where
 struct AgentPeer {
     connection: Arc<TrackedConnection>,
     class: Mutex<BudgetClass>,
+    /// Whether the agent has neither a required certificate nor a token in its place.
+    is_unverified: AtomicBool,
 }
 
 impl AgentPeer {
-    fn new(consul: &Consul) -> Self {
+    fn new(consul: &Consul, origin: AgentOrigin) -> Self {
         let class = acl::budget_class_of_new_connection(consul);
-        Self { connection: consul.inner.budget.connections.open(class), class: Mutex::new(class) }
+        Self {
+            connection: consul.inner.budget.connections.open(class),
+            class: Mutex::new(class),
+            is_unverified: origin.lacks_certificate.into(),
+        }
     }
 }
 
@@ -170,6 +187,13 @@ async fn handle(consul: &Consul, peer: &AgentPeer, request: HttpRequest<Incoming
     let (stream, class) = (STREAM.with(Arc::clone), *peer.class.lock());
     // The connections with the oldest requests are evicted first.
     peer.connection.start_request(class);
+    let is_own_call = [Heartbeat::PATH, LeaveRequest::PATH].contains(&request.uri().path())
+        && !request.headers().contains_key(NODE_HEADER);
+    if peer.is_unverified.load(Relaxed) && !is_own_call {
+        return Err(HttpError::forbidden(
+            "Permission denied: this agent has no certificate, and its agent token may not write its node",
+        ));
+    }
     if let Some(node) = request.headers().get(NODE_HEADER) {
         let node = String::from_utf8_lossy(&percent_decode_path(node.to_str().unwrap_or_default())).into_owned();
         return Ok(server::handle_forwarded_request(consul, &stream, request, node).await);
@@ -207,6 +231,14 @@ async fn handle_call(consul: &Consul, peer: &AgentPeer, path: &str, body: &[u8])
     match path {
         Heartbeat::PATH => {
             let handler = |heartbeat: Heartbeat| async move {
+                if peer.is_unverified.load(Relaxed) {
+                    let request = membership::request_with(heartbeat.token.as_ref());
+                    let rights = acl::resolve_authorizer_in_state(consul, &consul.store().state(), &request);
+                    let may_write = rights.and_then(|rights| {
+                        rights.require_write_with_detailed_error(AclResource::Node, &heartbeat.agent.name)
+                    });
+                    peer.is_unverified.store(may_write.is_err(), Relaxed);
+                }
                 let response = membership::handle_heartbeat(consul, &heartbeat).await;
                 match response.standing {
                     Standing::Member => *peer.class.lock() = BudgetClass::Trusted,
@@ -230,7 +262,11 @@ async fn handle_call(consul: &Consul, peer: &AgentPeer, path: &str, body: &[u8])
                 let request = membership::request_with(request.token.as_ref());
                 let rights = acl::authorizer(consul, &request).await?;
                 let local = [AclResource::Agent, AclResource::Node, AclResource::Service, AclResource::Operator];
-                Ok(local.into_iter().flat_map(|resource| rights.rules_for(resource)).collect())
+                let rules = local.into_iter().flat_map(|resource| rights.rules_for(resource)).collect();
+                Ok(TokenRules {
+                    rules,
+                    expires_ns: request.token.and_then(|secret| acl::token_expiry_ns(consul, &secret)),
+                })
             };
             respond(body, handler).await
         }

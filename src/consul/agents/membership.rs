@@ -145,6 +145,13 @@ fn join_steps(
         return Err("its node name, node ID or address is invalid".to_owned());
     }
     let own = own_record(state, &heartbeat.agent);
+    if let Some(own) = own.as_ref().filter(|own| own.address != node.address && is_alive(state, name)) {
+        return Err(format!(
+            "this agent's identity is in use at {}. If this is a copy, stop it and delete its data directory. If the \
+             machine has a new address, it joins as soon as the old node has failed",
+            own.address
+        ));
+    }
     let known: Option<NodeRecord> = state.catalog.nodes.get(name).map(|known| decode_record(&known.body));
     let mut steps = Vec::new();
     if own.is_none() || known.as_ref().is_none_or(|known| known.id != node.id) {
@@ -196,7 +203,8 @@ fn displacement_steps(
     for other in view::nodes(state).filter(|other| other.name.eq_ignore_ascii_case(name) || has_same_id(other)) {
         let bound = AgentRecord::find(state, &other.name).filter(|record| !record.credential_hash.is_empty());
         let is_same = *other.name == *name && (has_same_id(&other) || other.record.id.is_empty());
-        let is_own = bound.map_or(is_same, |bound| bound.belongs_to(&heartbeat.agent));
+        let is_own = bound
+            .map_or(is_same, |bound| bound.belongs_to(&heartbeat.agent) && bound.address == heartbeat.node.address);
         if is_server(state, &other.name) || !is_own && is_alive(state, &other.name) {
             return Err(format!(
                 "its node name or ID belongs to the live node {} ({}, ID {}). Give each agent its own `node_name` and \
@@ -237,7 +245,9 @@ async fn admit(consul: &Consul, heartbeat: &Heartbeat) -> Standing {
     let name = &heartbeat.agent.name;
     if !join_steps_for_token(consul, &consul.store().state(), heartbeat).is_ok_and(|steps| steps.is_empty()) {
         // A write may be slow, and must not delay the heartbeat of a member.
-        if own_record(&consul.store().state(), &heartbeat.agent).is_some() {
+        if own_record(&consul.store().state(), &heartbeat.agent)
+            .is_some_and(|own| own.address == heartbeat.node.address)
+        {
             liveness::report_heartbeat(consul, name).await;
         }
         let Ok(state) = consul.store().read_with_timeout(liveness::REPORT_TIMEOUT).await else {
@@ -260,7 +270,12 @@ async fn admit(consul: &Consul, heartbeat: &Heartbeat) -> Standing {
             }
         }
     }
-    if liveness::report_heartbeat(consul, name).await { Standing::Member } else { Standing::NoLeader }
+    // A server that cannot apply its log, as with a full disk, still reaches the leader. The agent must use another.
+    let (is_reported, read) = tokio::join!(
+        liveness::report_heartbeat(consul, name),
+        consul.store().read_with_timeout(liveness::REPORT_TIMEOUT)
+    );
+    if is_reported && read.is_ok() { Standing::Member } else { Standing::NoLeader }
 }
 
 /// Handles the heartbeat of a client agent.
@@ -295,7 +310,8 @@ async fn apply(consul: &Consul, steps: Vec<TransactionStep>) -> Result<(), HttpE
 /// Removes the node of an agent that leaves. This succeeds without a change if the agent has no node.
 pub(super) async fn handle_leave(consul: &Consul, leave: LeaveRequest) -> Result<(), HttpError> {
     let state = consul.store().read().await.map_err(|_| HttpError::no_leader())?;
-    let (name, Some(record)) = (&leave.agent.name, own_record(&state, &leave.agent)) else { return Ok(()) };
+    let own = own_record(&state, &leave.agent).filter(|own| own.address == leave.address);
+    let (name, Some(record)) = (&leave.agent.name, own) else { return Ok(()) };
     acl::resolve_authorizer_in_state(consul, &state, &request_with(leave.token.as_ref()))?
         .require_write_with_detailed_error(AclResource::Node, name)?;
     apply(consul, leave_steps(&state, name, &record)).await?;

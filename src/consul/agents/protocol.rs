@@ -41,7 +41,7 @@ calls! {
     "/agent/entries" EntriesRequest => NodeEntries,
     "/agent/update" CatalogUpdate => Vec<Option<String>>,
     "/agent/alias" AliasRequest => AliasResponse,
-    "/agent/token" TokenRequest => Vec<AclRule>,
+    "/agent/token" TokenRequest => TokenRules,
     "/agent/dns" crate::dns::remote::DnsRequest => Option<crate::dns::remote::DnsResponse>,
 }
 
@@ -102,6 +102,8 @@ pub(crate) struct KnownServer {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct LeaveRequest {
     pub(crate) agent: AgentIdentity,
+    /// The address of the agent's node, which tells it from a copy with the same identity.
+    pub(crate) address: String,
     pub(crate) token: Option<SentSecret>,
 }
 
@@ -219,4 +221,12 @@ pub(crate) struct AliasResponse {
 pub(crate) struct TokenRequest {
     /// The token, or `None` for the anonymous token.
     pub(crate) token: Option<SentSecret>,
+}
+
+/// The response to a [`TokenRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct TokenRules {
+    pub(crate) rules: Vec<AclRule>,
+    /// When the token expires, in nanoseconds since the Unix epoch.
+    pub(crate) expires_ns: Option<u64>,
 }

@@ -87,6 +87,9 @@ pub(crate) async fn forward(
         sleep(ATTEMPT_DELAY * attempt).await;
         attempt += 1;
     };
+    if head.uri.path() == "/v1/acl/logout" {
+        super::tokens::forget(client, acl::effective_token(consul, request).as_ref());
+    }
     if let Some(connection) = &request.connection {
         let window = u64::from(STREAM_WINDOW_BYTES);
         connection.charge(response.body().size_hint().exact().map_or(window, |length| length.min(window)) as usize);

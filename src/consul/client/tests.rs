@@ -21,9 +21,12 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::*;
+use crate::AgentOrigin;
+use crate::acl::records::{AclToken, TOKEN};
 use crate::agents::liveness::AgentDeadlines;
 use crate::agents::membership::now_ms;
 use crate::agents::protocol::{CatalogUpdate, EntriesRequest, EntryChange};
+use crate::records::decode_record;
 use crate::tests::{send_request, start_consul_with};
 use crate::{AclDownPolicy, AclMode, AclSettings, ConsulListener, DnsSettings, serve, serve_client_agent};
 
@@ -44,6 +47,7 @@ struct Server {
 struct Network {
     is_down: AtomicBool,
     drops_responses: AtomicBool,
+    lacks_certificates: AtomicBool,
     connections: Mutex<CancellationToken>,
 }
 
@@ -95,7 +99,9 @@ impl Server {
                 }
                 let ((agent, near), (far, server)) = (duplex(1 << 16), duplex(1 << 16));
                 let cut = network.connections.lock().clone();
-                tokio::spawn(serve_client_agent(server, address.ip(), consul, CancellationToken::new()));
+                let origin =
+                    AgentOrigin { address: address.ip(), lacks_certificate: network.lacks_certificates.load(Relaxed) };
+                tokio::spawn(serve_client_agent(server, origin, consul, CancellationToken::new()));
                 tokio::spawn(async move {
                     let ((mut from_agent, mut to_agent), (mut from_server, mut to_server)) = (split(near), split(far));
                     let responses = async {
@@ -154,9 +160,13 @@ fn settings_of(node: &str, id: &str) -> ConsulSettings {
 impl Agent {
     /// Opens an agent that serves its clients, but does not run yet.
     async fn open(server: &Server, settings: ConsulSettings, folder: TempDir) -> Self {
+        Self::open_at("10.0.0.9", server, settings, folder).await
+    }
+
+    async fn open_at(address: &str, server: &Server, settings: ConsulSettings, folder: TempDir) -> Self {
         let own = ClientAgentSettings {
             state_dir: folder.path().join("client"),
-            address: "10.0.0.9".to_owned(),
+            address: address.to_owned(),
             lan_port: 8301,
             retry_join: vec!["127.0.0.1:8301".to_owned()],
             dialer: server.dialer(),
@@ -422,6 +432,32 @@ async fn nobody_takes_the_name_or_id_of_a_live_node() {
 }
 
 #[tokio::test]
+async fn copy_of_an_agent_joins_only_once_the_original_has_failed() {
+    let server = Server::start(AclSettings::default()).await;
+    let original = Agent::join(&server).await;
+    original.send("PUT session/create", json!({ "Name": "holder" })).await;
+    let identity = std::fs::read(original.folder.path().join("client/identity.json")).unwrap();
+    let start_copy = async |name| {
+        let folder = TempDir::new().unwrap();
+        std::fs::create_dir(folder.path().join("client")).unwrap();
+        std::fs::write(folder.path().join("client/identity.json"), &identity).unwrap();
+        Agent::open_at("10.0.0.10", &server, settings_of(name, NODE_ID), folder).await.run()
+    };
+    for name in ["c1", "c2"] {
+        let copy = start_copy(name).await;
+        copy.wait_for_standing(false).await;
+        copy.agent.leave().await.unwrap();
+        copy.kill().await;
+    }
+    assert_eq!(server.list("session/node/c1", "Name").await, json!(["holder"]));
+
+    original.kill().await;
+    server.pass_time(Duration::from_secs(20)).await;
+    start_copy("c1").await.wait_for_standing(true).await;
+    assert_eq!(server.list("catalog/nodes", "Address").await[0], "10.0.0.10");
+}
+
+#[tokio::test]
 async fn node_leaves_by_itself_or_by_force_but_not_while_its_agent_runs() {
     let server = Server::start(AclSettings::default()).await;
     let agent = Agent::join(&server).await;
@@ -482,6 +518,42 @@ async fn each_request_and_registration_is_authorized_by_its_own_token() {
     agent.send("PUT agent/token/agent", json!({ "Token": OTHER_ID })).await;
     assert!(agent.agent.leave().await.is_err());
     assert_eq!(server.list("catalog/nodes", "Node").await, json!(["c1", "n1"]));
+}
+
+#[tokio::test]
+async fn agent_without_a_required_certificate_needs_a_token_for_its_node() {
+    let server = Server::start_with_acls().await;
+    server.network.lacks_certificates.store(true, Relaxed);
+    for (token, status) in [(None, 403), (Some(WEB_TOKEN), 403), (Some(NODE_TOKEN), 200)] {
+        let acl = AclSettings { agent_token: token.map(Secret::new), ..AclSettings::default() };
+        let agent = Agent::start(&server, ConsulSettings { acl, ..settings_of("c1", NODE_ID) }).await;
+        agent.wait_for_standing(status == 200).await;
+        assert_eq!(agent.try_send(&format!("PUT kv/a?token={ROOT}"), json!(1)).await.0, status, "{token:?}");
+        agent.kill().await;
+    }
+}
+
+#[tokio::test]
+async fn cached_token_is_refused_once_it_has_expired() {
+    let server = Server::start_with_acls().await;
+    let agent = Agent::start(&server, settings_of("c1", NODE_ID)).await;
+    agent.wait_for_standing(false).await;
+    // The API accepts no lifetime under a minute.
+    let (id, end_ms) = (accessor(WEB_TOKEN), now_ms() + 3000);
+    let stored: AclToken = decode_record(&server.consul.store().state().catalog.access.get(TOKEN, &id).unwrap().body);
+    let body = encode_record(&AclToken { expires_ns: Some(end_ms * 1_000_000), ..stored });
+    server
+        .consul
+        .apply_internal_steps(vec![TransactionStep::PutAccess { kind: TOKEN.into(), id: id.into(), body }])
+        .await
+        .unwrap()
+        .unwrap();
+    let register = async || {
+        agent.try_send(&format!("PUT agent/service/register?token={WEB_TOKEN}"), json!({ "Name": "web" })).await.0
+    };
+    assert!(register().await == 200 || now_ms() >= end_ms);
+    wait_for(async || now_ms() > end_ms, true).await;
+    assert_eq!(register().await, 403);
 }
 
 #[tokio::test]

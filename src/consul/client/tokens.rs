@@ -14,8 +14,9 @@ use super::link::CallError;
 use super::{ClientState, apply_locally};
 use crate::Consul;
 use crate::acl::records::{MODE_SETTING, SETTING, stored_acl_mode};
-use crate::acl::{AclDownPolicy, AclMode, AclRule, Authorizer, DefaultAccess};
-use crate::agents::protocol::{SentSecret, TokenRequest};
+use crate::acl::{AclDownPolicy, AclMode, Authorizer, DefaultAccess};
+use crate::agents::membership::now_ms;
+use crate::agents::protocol::{SentSecret, TokenRequest, TokenRules};
 use crate::records::encode_record;
 use crate::reply::HttpError;
 
@@ -33,7 +34,7 @@ pub(super) struct ResolvedTokens(Mutex<HashMap<blake3::Hash, CachedToken>>);
 #[derive(Default)]
 struct CachedToken {
     /// The servers' last response with its time.
-    response: Option<(Result<Vec<AclRule>, HttpError>, Instant)>,
+    response: Option<(Result<TokenRules, HttpError>, Instant)>,
     /// The time of the last attempt, if no server responded to it.
     failed_at: Option<Instant>,
 }
@@ -62,6 +63,11 @@ pub(super) async fn store_acl_mode_of_servers(consul: &Consul, mode: AclMode) {
             client.tokens.0.lock().clear();
         }
     }
+}
+
+/// Drops a token from the cache, as when it has logged out.
+pub(super) fn forget(client: &ClientState, secret: Option<&Secret>) {
+    client.tokens.0.lock().remove(&cache_key(secret));
 }
 
 /// Resolves a token through the servers, unless the cache may answer.
@@ -123,7 +129,10 @@ pub(crate) fn cached_authorizer(
     let tokens = client.tokens.0.lock();
     let usable = tokens.get(&cache_key(secret)).filter(|token| token.failed_at.is_none() || extends);
     match usable.and_then(|token| token.response.as_ref()) {
-        Some((rules, _)) => Ok(Arc::new(Authorizer::new(rules.clone()?, otherwise))),
+        Some((Ok(token), _)) if token.expires_ns.is_some_and(|end| end / 1_000_000 <= now_ms()) => {
+            Err(HttpError::forbidden("ACL not found"))
+        }
+        Some((token, _)) => Ok(Arc::new(Authorizer::new(token.clone()?.rules, otherwise))),
         None if policy == AclDownPolicy::Allow => Ok(Arc::new(Authorizer::new([], DefaultAccess::Allow))),
         None => Err(HttpError::forbidden("Permission denied: no server can resolve the token now")),
     }

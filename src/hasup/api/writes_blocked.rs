@@ -45,6 +45,8 @@ pub enum WritesBlockedReason {
     PrimaryStalled,
     /// In a cluster without a database, the services of the active node wait for files that may be missing.
     FilesUnavailable,
+    /// The servers of `hasup agent` have handed their data back to Consul.
+    HandedBack,
     /// A reason that only a later release knows.
     #[serde(other)]
     Unknown,

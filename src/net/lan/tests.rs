@@ -35,7 +35,12 @@ async fn agents_need_a_common_key_and_datacenter() {
     let peer = connect(&security(&[2, 1]), LanPurpose::Server, &security(&[3, 1])).await.unwrap();
     assert_eq!(
         peer,
-        LanPeer { purpose: LanPurpose::Server, address: [127, 0, 0, 9].into(), is_certified_server: false }
+        LanPeer {
+            purpose: LanPurpose::Server,
+            address: [127, 0, 0, 9].into(),
+            is_certified_server: false,
+            lacks_certificate: false
+        }
     );
     assert!(connect(&security(&[]), LanPurpose::ClientAgent, &security(&[])).await.is_ok());
     for (dialer, acceptor) in [(&[1][..], &[2][..]), (&[], &[1]), (&[1], &[])] {
@@ -106,5 +111,6 @@ async fn only_a_server_certificate_passes_for_a_server() {
         assert_eq!(refusal(connect(uncertified, LanPurpose::ClientAgent, &server).await), LanRefusal::NoCertificate);
     }
     server.tls.admits_agents_without_certificate = true;
-    assert!(connect(&security(&[1]), LanPurpose::ClientAgent, &server).await.is_ok());
+    assert!(connect(&security(&[1]), LanPurpose::ClientAgent, &server).await.unwrap().lacks_certificate);
+    assert!(!connect(&client, LanPurpose::ClientAgent, &server).await.unwrap().lacks_certificate);
 }

@@ -12,6 +12,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{ArgGroup, Args, Subcommand};
+use hasup_base::sys::unprivileged::run_unprivileged;
 use nix::unistd::geteuid;
 
 use self::check::CheckFlags;
@@ -23,7 +24,7 @@ use crate::cli::agent::inspect_config;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::host::agent_dir;
 use crate::cli::host::local::LocalSettings;
-use crate::cli::output::responses::OutputWriter;
+use crate::cli::output::responses::{OutputWriter, print_escaped_to_stderr};
 use crate::daemon;
 use crate::daemon::agent::{AgentOptions, ServerDirectory};
 use crate::http::client::{ApiClient, ApiTarget};
@@ -120,8 +121,15 @@ async fn hand_back(cli: &Cli, directory: &ServerDirectory, out: OutputWriter) ->
             directory.data_dir().display()
         )));
     }
+    if run_unprivileged(|| directory.waiting_path().exists()) {
+        return Err(CliError::Refused("this server is not a member, or has already written the data for Consul. Nothing was changed. Run this on \
+             another server".to_owned()));
+    }
     let socket = LocalSettings::load(&reach, &NodeFlags::default())?.config.admin_socket();
     let server = ApiClient::new(vec![ApiTarget::Admin(socket)], None, None).context("prepare to ask the server")?;
+    print_escaped_to_stderr(
+        "Checking the servers. The cluster then stops serving clients, even if this is interrupted",
+    )?;
     match server.request(&NodeRequest::ConsulRetire).await? {
         ApiResponse::Done(done) => out.print(&done, &done.message),
         _ => Err(anyhow::anyhow!("the server sent an unexpected response").into()),

@@ -19,6 +19,7 @@ use crate::cli::host::local::LocalSettings;
 use crate::cli::host::local_status;
 use crate::cli::host::prompt::{is_interactive, prompt_line};
 use crate::cli::output::responses::OutputWriter;
+use crate::daemon::agent::ServerDirectory;
 use crate::http::client::{ApiClient, ApiTarget};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -70,7 +71,8 @@ pub(crate) async fn run(cli: &Cli, off: &[String], force: bool, out: OutputWrite
             && before.as_ref().map(life) != Some(life(&status))
             && status.active_ready
         {
-            let text = recovered_message(&info, began.elapsed());
+            let text =
+                recovered_message(&info, began.elapsed(), ServerDirectory::holds_cluster_of_agent(&config.data_dir));
             out.print(
                 &json!({"node": info.node, "left_behind": excluded_nodes(&info), "seconds": began.elapsed().as_secs_f64()}),
                 &text,
@@ -150,12 +152,16 @@ fn describe_consequences(info: &RecoveryPreviewInfo) -> String {
     )
 }
 
-fn recovered_message(info: &RecoveryPreviewInfo, took: Duration) -> String {
+fn recovered_message(info: &RecoveryPreviewInfo, took: Duration, is_agent: bool) -> String {
     let name = &info.node;
+    let advice = if is_agent {
+        "Start servers with an empty data directory, which join by themselves"
+    } else {
+        "Run `hasup token create` here and `hasup join` on new machines"
+    };
     format!(
         "{name} accepts writes again, as a single node, after {:.1} s. One more failure loses data: add nodes soon. \
-         Run `hasup token create` here and `hasup join` on new machines. If {} should come back, `hasup status` \
-         there says whether `hasup rejoin` is needed\n",
+         {advice}. If {} should come back, `hasup status` there says whether `hasup rejoin` is needed\n",
         took.as_secs_f64(),
         excluded_nodes(info).join(" or ")
     )
@@ -179,6 +185,8 @@ mod tests {
             text.contains("Switch db1 and db2 off first") && text.contains("db4 answers, and joins again"),
             "{text}"
         );
-        assert!(recovered_message(&info, Duration::from_secs(3)).contains("If db1 or db2 or db4 should come back"));
+        assert!(
+            recovered_message(&info, Duration::from_secs(3), false).contains("If db1 or db2 or db4 should come back")
+        );
     }
 }

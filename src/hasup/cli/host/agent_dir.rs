@@ -41,7 +41,16 @@ pub fn redirect_to_agent(cli: &mut Cli) -> Result<bool, CliError> {
         Command::Leave { .. } | Command::Repair { from: None } | Command::Acl { .. } | Command::Kv { .. } => false,
         _ => return Ok(false),
     };
-    let Some(directory) = find_server(cli) else { return Ok(false) };
+    let Some(directory) = candidate_directories(cli).into_iter().find(is_server) else {
+        let client =
+            candidate_directories(cli).into_iter().find(|directory| directory.own_dir().join("client").is_dir());
+        return client.map_or(Ok(false), |directory| {
+            Err(CliError::Refused(format!(
+                "{} belongs to a client agent. Nothing was done. Run this on a server, or use `consul members`",
+                directory.data_dir().display()
+            )))
+        });
+    };
     if !applies {
         return Err(CliError::Refused(format!(
             "{} belongs to `hasup agent`, which has Consul's own commands for this. Nothing was done. See `hasup \
@@ -65,8 +74,8 @@ pub(crate) fn point_at(reach: &mut GlobalFlags, directory: &ServerDirectory) {
     reach.config = Some("/dev/null".into());
 }
 
-/// Returns the server in the directory that `--data-dir` names or, on a machine without a node, in a usual one.
-fn find_server(cli: &Cli) -> Option<ServerDirectory> {
+/// Returns the directory that `--data-dir` names or, on a machine without a node, the usual ones.
+fn candidate_directories(cli: &Cli) -> Vec<ServerDirectory> {
     let reach = &cli.reach;
     let has_node = || Path::new(NODE_FILE).exists() || Path::new("/var/lib/hasup/node.toml").exists();
     let is_named_otherwise = reach.config.is_some() || reach.run_dir.is_some() || !reach.target.is_empty();
@@ -74,23 +83,34 @@ fn find_server(cli: &Cli) -> Option<ServerDirectory> {
         reach.data_dir.as_ref().map(PathBuf::from).or_else(|| std::env::var_os("HASUP_DATA_DIR").map(Into::into));
     let candidates = match named {
         _ if is_named_otherwise => Vec::new(),
-        Some(dir) => vec![std::path::absolute(dir).ok()?],
+        Some(dir) => std::path::absolute(dir).into_iter().collect(),
         None if has_node() => Vec::new(),
         None => USUAL_DATA_DIRS.map(PathBuf::from).to_vec(),
     };
-    // A user who may not enter the directory is to see that error, not that there is no node.
-    let is_server = |directory: &ServerDirectory| {
-        directory.own_dir().is_dir() && !matches!(directory.cluster_dir().try_exists(), Ok(false))
-            || directory.has_left_cluster()
-    };
-    candidates.into_iter().map(ServerDirectory::new).find(is_server)
+    candidates.into_iter().map(ServerDirectory::new).collect()
+}
+
+/// Returns whether `directory` is a server's. A user who may not enter it is to see that error, not that there is no node.
+fn is_server(directory: &ServerDirectory) -> bool {
+    directory.own_dir().is_dir() && !matches!(directory.cluster_dir().try_exists(), Ok(false))
+        || directory.has_left_cluster()
 }
 
 /// Makes root work on `directory` with the privileges of its owner, unless that is root.
 pub(crate) fn work_as_owner(directory: &ServerDirectory) -> Result<(), CliError> {
-    let owners = [fs::metadata(directory.data_dir()), fs::symlink_metadata(directory.own_dir())];
-    let owner = owners.into_iter().flatten().map(|found| found.uid()).find(|owner| *owner != 0);
-    let Some(owner) = owner.filter(|_| geteuid().is_root()) else { return Ok(()) };
+    if !geteuid().is_root() {
+        return Ok(());
+    }
+    let data_dir = directory.data_dir();
+    let mut owners = vec![fs::metadata(data_dir).with_context(|| format!("open {}", data_dir.display()))?.uid()];
+    owners.extend(fs::symlink_metadata(directory.own_dir()).map(|found| found.uid()));
+    // The owner of a parent can redirect the path at any time.
+    for parent in
+        data_dir.ancestors().skip(1).filter(|_| USUAL_DATA_DIRS.iter().any(|usual| data_dir == Path::new(usual)))
+    {
+        owners.push(fs::metadata(parent).with_context(|| format!("open {}", parent.display()))?.uid());
+    }
+    let Some(owner) = owners.into_iter().find(|owner| *owner != 0) else { return Ok(()) };
     let user = User::from_uid(owner.into()).context("look up the owner of the data directory")?;
     let user = user
         .with_context(|| format!("user {owner} owns the data directory, but has no account. Run this as that user"))?;

@@ -13,6 +13,7 @@ use crate::api::status::Status;
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::output::responses::format_unix_time;
+use crate::daemon::agent::ServerDirectory;
 use crate::daemon::identity::SavedNodeIdentity;
 use crate::daemon::init_request::InitRequest;
 use crate::daemon::last_exit::{DaemonExitReason, LastExit};
@@ -53,7 +54,10 @@ pub(crate) async fn fetch_status(cli: &Cli) -> Result<StatusWithNotice, CliError
     });
     match client.status_with_target().await {
         Ok((status, ApiTarget::Admin(_))) => {
-            local::cache_member_api_addresses(&status);
+            // Servers of `hasup agent` have no API port, and their user's home is the directory of their configuration.
+            if !cli.reach.data_dir.as_ref().is_some_and(|dir| ServerDirectory::holds_cluster_of_agent(Path::new(dir))) {
+                local::cache_member_api_addresses(&status);
+            }
             Ok(StatusWithNotice { status, notice: None, is_access_denied: false })
         }
         Ok((status, ApiTarget::Tcp(_))) => {
@@ -111,7 +115,17 @@ pub(crate) async fn diagnose_unresponsive_node(
             has_left,
         };
     }
-    let told = unresponsive_message(connected, socket, ended.as_ref(), systemd::has_unit());
+    let is_stopped_agent = |error: &io::Error| {
+        matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused)
+            && ServerDirectory::holds_cluster_of_agent(&config.data_dir)
+    };
+    let told = match &connected {
+        Err(error) if is_stopped_agent(error) => {
+            "`hasup agent` is not running on this machine. Start its unit, usually with `systemctl start consul`"
+                .to_owned()
+        }
+        _ => unresponsive_message(connected, socket, ended.as_ref(), systemd::has_unit()),
+    };
     LocalNodeDiagnosis { message: told, is_access_denied: is_closed, has_left: false }
 }
 

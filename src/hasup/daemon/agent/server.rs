@@ -149,6 +149,7 @@ impl Server<'_> {
         servers::set_membership(group.consul(), self.lan.clone());
         self.lan.set_phase(ServerPhase::Member { group: group.clone(), stop: tasks.stop_token() });
         tasks.spawn("autopilot", group.clone().run_autopilot());
+        tasks.spawn("cancel removal", group.clone().cancel_own_removal());
         ports.drain().await;
         let served = self.serve_as_member(frontend, &running, tasks).await;
 
@@ -255,6 +256,11 @@ impl Server<'_> {
         servers::wait_until(consul, |state| servers::is_serving(consul, state)).await;
         self.directory.finish_import()?;
         tracing::info!("this server is a member of its cluster, and serves clients");
+        if servers::strictest_acl_mode(&group.state()) > self.options.acl.mode {
+            tracing::warn!(
+                "another server has stricter `acl` settings. They apply here too, until it has the same as this one"
+            );
+        }
         while let Err(why) = consul.init_acls().await {
             tracing::warn!(why, "could not create the ACL tokens of the configuration, retrying");
             sleep(RETRY_DELAY).await;

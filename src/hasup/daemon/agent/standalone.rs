@@ -16,7 +16,7 @@ use tempfile::TempDir;
 
 use super::frontend::{Frontend, StopReason};
 use super::options::AgentOptions;
-use super::{lock_data_dir, start_in_memory_store};
+use super::{ServerDirectory, lock_data_dir, start_in_memory_store};
 
 /// Timeout for the agent to become the leader of its single-node Raft group, and to register itself.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -28,7 +28,7 @@ pub(super) async fn run(options: &AgentOptions, frontend: &mut Frontend) -> anyh
     let scratch = TempDir::new().context("create a directory for snapshots")?;
     if let Some(folder) = &options.data_dir {
         anyhow::ensure!(
-            !folder.join("raft/raft.db").exists(),
+            ServerDirectory::new(folder.clone()).consul_modified_ms()?.is_none(),
             "{} holds the data of a Consul server. Nothing was changed. To move that data to hasup, add the server's \
              own address to `retry_join`, and follow `hasup manual consul-migrate`. Otherwise choose another directory \
              with -data-dir",

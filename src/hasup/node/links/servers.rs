@@ -29,6 +29,8 @@ const DEAD_AFTER: Duration = Duration::from_secs(20);
 const AUTOPILOT_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for leaving the cluster. It stays below supervisors' stop timeouts.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for all servers to show that they run, before the cluster retires.
+const PRESENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for all servers to write the data of a retired cluster for Consul.
 const HANDBACK_TIMEOUT: Duration = Duration::from_secs(50);
 
@@ -117,6 +119,18 @@ impl ServerGroup {
         }
     }
 
+    /// Withdraws a removal of this server that was requested before it started, as by a leave that lost its quorum.
+    /// The store never removes a voter, so this cannot race with that removal.
+    pub(crate) async fn cancel_own_removal(self) {
+        let me = self.cluster.local_node.me;
+        if !self.state().goals.value.removing.contains(&me) {
+            return;
+        }
+        while self.cluster.update_cluster_goals(None, |goals| goals.without_membership_goals_for(me)).await.is_err() {
+            sleep(AUTOPILOT_INTERVAL).await;
+        }
+    }
+
     /// Waits until this server has proof that it was removed (L29).
     pub(crate) async fn wait_for_own_removal(&self) {
         let mut rounds = self.cluster.signals.rounds.subscribe();
@@ -165,9 +179,18 @@ impl ServerGroup {
             let members = state.members.values().filter(|member| is_meant(member.id));
             members.map(|member| servers::catalog_name(state, member)).collect::<Vec<_>>().join(", ")
         };
+        // A server that has just died still counts as reachable, so each must send a heartbeat from now on.
+        let began = Instant::now();
         let is_absent = |node| {
-            self.cluster.current_heartbeat_report(node).is_none() || servers::server_record(&state, node).is_none()
+            let is_silent =
+                self.cluster.silences.current().get(&node).is_some_and(|silence| *silence >= began.elapsed());
+            is_silent
+                || self.cluster.current_heartbeat_report(node).is_none()
+                || servers::server_record(&state, node).is_none()
         };
+        while began.elapsed() < PRESENCE_TIMEOUT && state.members.keys().any(|node| is_absent(*node)) {
+            sleep(PRESENCE_TIMEOUT / 40).await;
+        }
         let absent = names(&state, &is_absent);
         if !absent.is_empty() && !is_retired(&state) {
             return Err(refusal_error(format!(
@@ -186,7 +209,8 @@ impl ServerGroup {
                 ErrorCode::Unknown,
                 format!(
                     "The cluster serves no clients any more, but these servers have not written its data for Consul: \
-                     {late}. Do not start Consul yet. Correct the cause that their logs name, and run this again"
+                     {late}. Do not start Consul yet. Correct the cause that their logs name, or remove a \
+                     lost one with `hasup nodes remove NAME`. Then run this again"
                 ),
             ));
         }

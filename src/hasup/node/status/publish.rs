@@ -24,6 +24,7 @@ use hasup_postgres::{ConnectionUsage, PostgresCondition};
 use hasup_services::{RootClient, RootStatus};
 use hasup_store::raft::RaftStatus;
 use hasup_store::tables::ReplicatedState;
+use hasup_store::tables::agent_cluster::is_retired;
 
 use self::failure_cost::{describe_failure_cost, tolerated_failures, waiting_commits_message};
 use self::frequent_failovers::{add_frequent_failover_warnings, is_failover_waiting_for_operator};
@@ -397,6 +398,8 @@ fn writes_blocked_inputs<'a>(
         has_stale_assignment: has_stale_assignment(view),
         needs_operator: is_failover_waiting_for_operator(cluster, state, view, plan),
         is_stalled: view.postgres.stalled_for > view.timing.write_stall_limit,
+        is_agent: cluster.local_node.is_agent,
+        is_retired: is_retired(state),
     }
 }
 

@@ -47,6 +47,10 @@ pub(crate) struct BlockedWritesDiagnosisInputs<'a> {
     pub(crate) needs_operator: bool,
     /// Whether this node's PostgreSQL has taken no write for `write_stall_limit`.
     pub(crate) is_stalled: bool,
+    /// Whether the node is a server of `hasup agent`, which has no unit named `hasup`.
+    pub(crate) is_agent: bool,
+    /// Whether the cluster has handed its data back to Consul.
+    pub(crate) is_retired: bool,
 }
 
 /// Diagnoses blocked writes, and suppresses transient reasons until they have lasted for a grace period.
@@ -64,7 +68,9 @@ impl WritesBlockedDetector {
         facts: &BlockedWritesDiagnosisInputs<'_>,
     ) -> Option<WritesBlocked> {
         let mut found = self.detect_with_grace_period(status, facts)?;
-        if status.cluster.no_database {
+        if facts.is_agent {
+            found.next = found.next.replace(" (`systemctl start hasup`)", "");
+        } else if status.cluster.no_database {
             found.summary = found.summary.replacen("Writes are", "Services are", 1);
         }
         Some(found)
@@ -100,6 +106,14 @@ impl WritesBlockedDetector {
 fn diagnose(status: &Status, facts: &BlockedWritesDiagnosisInputs<'_>) -> Option<WritesBlocked> {
     if let Some(notice) = &status.not_a_member {
         return Some(diagnose_exclusion(&status.me, facts.exclusion, notice));
+    }
+    if facts.is_retired {
+        let next = "Start Consul in place of hasup, or import the final data again: see `hasup manual consul-migrate`.";
+        return Some(writes_blocked_by(
+            WritesBlockedReason::HandedBack,
+            "the cluster has handed its data back to Consul",
+            next,
+        ));
     }
     let found = diagnose_member(status, facts)?;
     // Members with a different state look unreachable, and `hasup recover` would be the wrong advice.

@@ -164,6 +164,9 @@ fn check_files(observed: &Observations) -> TopicResult {
 
 fn check_release(observed: &Observations) -> TopicResult {
     let agent = response(&observed.agent)?;
+    if agent["Stats"]["hasup"].is_object() {
+        return Ok(vec![(Level::Blocker, "this agent is hasup already, not Consul".to_owned())]);
+    }
     let version = text(&agent["Config"]["Version"]);
     let mut numbers = version.split('.').map(|number| number.parse::<u32>().ok());
     let (Some(Some(major)), Some(Some(minor))) = (numbers.next(), numbers.next()) else {
@@ -384,6 +387,7 @@ mod tests {
                 "UNKNOWN release, UNKNOWN federation, UNKNOWN node names",
             ),
             (|it| agent(it)["Config"]["Version"] = json!("1.6.10"), "BLOCKER release"),
+            (|it| agent(it)["Stats"] = json!({ "hasup": {} }), "BLOCKER release"),
             (|it| agent(it)["Config"]["Version"] = json!("2.0.1+ent"), "NOTE release"),
             (|it| agent(it)["DebugConfig"]["PrimaryDatacenter"] = json!("west"), "BLOCKER federation"),
             (|it| it.datacenters = Ok(vec!["east".to_owned(), "west".to_owned()]), "BLOCKER federation"),

@@ -28,6 +28,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for one request to Consul, which may be for a snapshot of hundreds of megabytes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
+const CONSUL_MUST_RUN: &str = "Run this on Consul's leader, while Consul runs there. If hasup has replaced it too early, put \
+    Consul back on all servers and start over";
 
 /// The source and the terms of an import.
 pub(super) struct ImportRequest<'a> {
@@ -47,7 +49,7 @@ pub(super) async fn run(
     if request.options.role.cluster().is_none_or(|cluster| cluster.bootstrap_expect.is_none()) {
         return Err(CliError::Refused(
             "only a server with `retry_join` and `bootstrap_expect` imports, as it founds the cluster. Nothing was \
-             changed. Add these settings; a single server lists its own address"
+             changed. Run this on Consul's leader, and give it these settings; a single server lists its own address"
                 .to_owned(),
         ));
     }
@@ -67,16 +69,22 @@ pub(super) async fn run(
     };
     let report = require_importable(&snapshot, &request)?;
     let at_ms = wall_now().as_millis() as u64;
-    let staged = StagedImport { last_index: report.last_index, at_ms, accepts_loss: request.accepts_loss };
+    let staged = StagedImport {
+        last_index: report.last_index,
+        at_ms,
+        accepts_loss: request.accepts_loss,
+        is_from_last_leader: request.file.is_none(),
+    };
     run_unprivileged(|| {
         directory.withdraw_import()?;
         let path = directory.import_path();
         write_durably(&path, &snapshot, 0o600).with_context(|| format!("write {}", path.display()))?;
         directory.stage_import(&staged)
     })?;
+    let caveat = if request.file.is_some() { "Whatever was written after it was taken will be lost. " } else { "" };
     let text = format!(
-        "The snapshot at index {} is ready for import ({}). Now start hasup in place of Consul here, and on the client \
-         agents",
+        "The snapshot at index {} is ready for import ({}). {caveat}Now start hasup in place of Consul here, and \
+         on the client agents",
         report.last_index, report.counts
     );
     out.print(&json!({ "snapshot": report, "path": directory.import_path() }), &text)
@@ -134,8 +142,8 @@ async fn fetch(read: impl Future<Output = Result<Vec<u8>, AgentReadError>>) -> R
     let read = timeout(REQUEST_TIMEOUT, read).await.unwrap_or_else(|_| Err(AgentReadError("no response".to_owned())));
     read.map_err(|AgentReadError(why)| {
         CliError::Failed(anyhow::anyhow!(
-            "could not read from Consul: {why}. Nothing was imported. Consul must keep running here, and \
-             CONSUL_HTTP_TOKEN_FILE must name a management token if ACLs are enabled"
+            "could not read from Consul: {why}. Nothing was imported. With ACLs, CONSUL_HTTP_TOKEN_FILE must name a \
+             management token. {CONSUL_MUST_RUN}"
         ))
     })
 }
@@ -143,9 +151,7 @@ async fn fetch(read: impl Future<Output = Result<Vec<u8>, AgentReadError>>) -> R
 async fn fetch_progress(reader: &AgentReader) -> Result<(RaftProgress, Value), CliError> {
     let agent: Value = serde_json::from_slice(&fetch(reader.get("agent/self")).await?).unwrap_or_default();
     let progress = RaftProgress::parse(&agent).ok_or_else(|| {
-        CliError::Refused(
-            "the agent is not a Consul server. Nothing was changed. Run this on Consul's leader".to_owned(),
-        )
+        CliError::Refused(format!("the agent is not a Consul server. Nothing was changed. {CONSUL_MUST_RUN}"))
     })?;
     Ok((progress, agent))
 }

@@ -18,12 +18,15 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::Context;
 use hasup_base::sys::fs::{ensure_dir, fsync_dir, remove_durably, write_durably};
+use hasup_base::sys::unprivileged::run_unprivileged;
 use hasup_ha::formation::{FormationState, ServerId};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::daemon::recovery::remove_dir_if_exists;
 use crate::daemon::{is_member, random_bytes};
+
+const FORMATION_FILE: &str = "formation.json";
 
 /// The description of the snapshot that waits for import. It is written after the snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -33,6 +36,8 @@ pub(crate) struct StagedImport {
     pub(crate) at_ms: u64,
     /// Whether the operator accepts the loss of what hasup cannot hold.
     pub(crate) accepts_loss: bool,
+    /// See [`ImportOffer::is_from_last_leader`](hasup_ha::formation::ImportOffer::is_from_last_leader).
+    pub(crate) is_from_last_leader: bool,
 }
 
 /// A server's decision to found a cluster.
@@ -104,7 +109,12 @@ impl ServerDirectory {
     }
 
     fn formation_path(&self) -> PathBuf {
-        self.cluster_dir().join("formation.json")
+        self.cluster_dir().join(FORMATION_FILE)
+    }
+
+    /// Returns whether `node_dir`, the data directory of a node, is the cluster directory of a server.
+    pub(crate) fn holds_cluster_of_agent(node_dir: &Path) -> bool {
+        run_unprivileged(|| node_dir.join(FORMATION_FILE).exists())
     }
 
     /// Returns whether the server has left a cluster, or was removed from one.
@@ -212,7 +222,7 @@ impl ServerDirectory {
     }
 
     /// Returns when Consul last changed its Raft files, in milliseconds since the Unix epoch, or `None` without any.
-    pub(super) fn consul_modified_ms(&self) -> anyhow::Result<Option<u64>> {
+    pub(crate) fn consul_modified_ms(&self) -> anyhow::Result<Option<u64>> {
         let raft = self.consul_raft_dir();
         let newest = || -> io::Result<_> {
             let mut files = vec![raft.join("raft.db")];

@@ -1,7 +1,7 @@
 //! The rounds in which an empty server finds its cluster or founds one (L32).
 
 use std::collections::BTreeSet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -13,7 +13,8 @@ use hasup_ha::formation::{
     EmptyServer, FormationStep, FormationView, FormationWaitReason, ImportOffer, decide_formation,
 };
 use hasup_net::tls::NodePrivateKeys;
-use tokio::time::{Instant, sleep};
+use tokio::net::UdpSocket;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::directory::{Founding, SavedFormation, ServerDirectory};
 use super::lan_service::{LanService, ServerPhase};
@@ -24,6 +25,8 @@ use crate::daemon::{InitRequest, is_member};
 /// The interval between rounds during the first [`EAGER_DURATION`], and afterwards.
 const ROUND_INTERVALS: (Duration, Duration) = (Duration::from_millis(150), Duration::from_secs(1));
 const EAGER_DURATION: Duration = Duration::from_secs(120);
+/// How long a server listens for members before it founds a cluster alone. That is many heartbeat intervals.
+const HEARTBEAT_WAIT: Duration = Duration::from_millis(1500);
 
 /// Returns how the server's node starts. An empty server first waits until it may found or join a cluster.
 pub(super) async fn decide_start(
@@ -63,7 +66,11 @@ async fn run_rounds(
         let me = EmptyServer {
             state: saved.state,
             expects: cluster.bootstrap_expect,
-            import: import.map(|it| ImportOffer { last_index: it.last_index, age_ms: now.saturating_sub(it.at_ms) }),
+            import: import.map(|it| ImportOffer {
+                last_index: it.last_index,
+                age_ms: now.saturating_sub(it.at_ms),
+                is_from_last_leader: it.is_from_last_leader,
+            }),
             consul_idle_ms: directory.consul_modified_ms()?.map(|at| now.saturating_sub(at)),
             was_member: directory.has_left_cluster(),
         };
@@ -76,9 +83,17 @@ async fn run_rounds(
                 continue;
             }
             FormationStep::Found { servers } => {
-                tracing::info!(servers, imports = import.is_some(), "this server founds the cluster");
-                saved.founding = Some(Founding { servers, import });
-                return Ok(None);
+                let is_alone = servers == 1 && import.is_none();
+                let sender = if is_alone { listen_for_heartbeat(cluster).await? } else { None };
+                let Some(member) = sender else {
+                    tracing::info!(servers, imports = import.is_some(), "this server founds the cluster");
+                    saved.founding = Some(Founding { servers, import });
+                    return Ok(None);
+                };
+                format!(
+                    "a member of an existing cluster, at {member}, still contacts it, so it founds no second one. To join that \
+                     cluster, add its servers to `retry_join`"
+                )
             }
             FormationStep::Join(members) => {
                 for member in members {
@@ -108,6 +123,15 @@ async fn run_rounds(
         }
         sleep(if began.elapsed() < EAGER_DURATION { ROUND_INTERVALS.0 } else { ROUND_INTERVALS.1 }).await;
     }
+}
+
+/// Returns the sender of a datagram to the LAN port, if one arrives soon. The servers that have joined a single server
+/// keep sending heartbeats to it after it has lost its disk.
+async fn listen_for_heartbeat(cluster: &ClusterSettings) -> anyhow::Result<Option<IpAddr>> {
+    let socket = UdpSocket::bind((cluster.listen, cluster.lan_port)).await;
+    let socket = socket.with_context(|| format!("listen on UDP port {} for other servers", cluster.lan_port))?;
+    let received = timeout(HEARTBEAT_WAIT, socket.recv_from(&mut [0])).await;
+    Ok(received.ok().and_then(Result::ok).map(|(_, sender)| sender.ip()))
 }
 
 /// Asks all trusted servers for their status. Also returns a note for each that has none.

@@ -60,7 +60,7 @@ fn replace_raft_dir(
     let saved = directory.load_formation()?;
     directory.save_formation(&SavedFormation { handback: Some(Handback::Begun), ..saved })?;
     let export = |state: &ReplicatedState, name: &str| {
-        let (path, has_acls) = (directory.own_dir().join(name), options.acl.mode != AclMode::Off);
+        let (path, has_acls) = (directory.own_dir().join(name), servers::strictest_acl_mode(state) != AclMode::Off);
         let written = write_snapshot_file(state, &options.datacenter, has_acls, &path);
         written.with_context(|| format!("write {}", path.display())).map(|_| path)
     };

@@ -12,6 +12,7 @@ use anyhow::Context;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use hasup_base::types::NodeId;
+use hasup_consul::AgentOrigin;
 use hasup_consul::servers::{self, ServerMembership};
 use hasup_ha::formation::{EmptyServer, ServerStatus};
 use hasup_net::lan::{DEFAULT_LAN_PORT, LanEndpoint, LanError, LanPeer, LanPurpose, LanStream};
@@ -229,7 +230,8 @@ impl LanService {
     async fn serve_client_agent(&self, stream: LanStream, peer: LanPeer) {
         let ServerPhase::Member { group, stop } = self.phase() else { return };
         if servers::is_serving(group.consul(), &group.state()) {
-            hasup_consul::serve_client_agent(stream, peer.address, group.consul().clone(), stop).await;
+            let agent = AgentOrigin { address: peer.address, lacks_certificate: peer.lacks_certificate };
+            hasup_consul::serve_client_agent(stream, agent, group.consul().clone(), stop).await;
         }
     }
 
@@ -284,6 +286,11 @@ impl LanService {
             Err(_) => format!("{address}:{DEFAULT_LAN_PORT}"),
         };
         let resolved = *self.resolve(&entry).await.first().context("the name does not resolve")?;
+        // Only a server listens on its LAN port. It may not trust this one yet, so its refusal of a request is no obstacle.
+        self.endpoint
+            .connect(resolved, LanPurpose::Server)
+            .await
+            .context("no server responds there. A client agent joins by its own `retry_join`")?;
         self.trust(vec![entry]);
         let status = self.query_status(resolved).await?;
         if let (Some(ServerStatus::Member), ServerPhase::Member { group, .. }) = (status, self.phase()) {

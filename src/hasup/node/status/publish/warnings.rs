@@ -5,6 +5,7 @@ use hasup_ha::condition::NodeCondition;
 use hasup_ha::heartbeat::HeartbeatView;
 use hasup_ha::record::MemberKind;
 use hasup_store::tables::ReplicatedState;
+use hasup_store::tables::agent_cluster::is_agent_cluster;
 
 use crate::api::status::{NodeStatus, PauseStatus};
 
@@ -48,6 +49,9 @@ pub(super) fn member_warnings(
                 others.join(" and "),
                 node.name
             )
+        } else if majority && is_agent_cluster(state) {
+            "check that it runs, and the network to it. If it is lost for good, start an empty server in its place"
+                .to_owned()
         } else if majority {
             format!(
                 "check that it runs, and the network to it. If it is lost for good, run `hasup nodes replace {0}`, or `hasup nodes remove {0}` to do without it",

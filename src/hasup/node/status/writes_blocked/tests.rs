@@ -126,6 +126,8 @@ impl ClusterFixture {
         let mut detector = WritesBlockedDetector::default();
         [BootTime(1), BootTime(1) + GRACE_PERIOD].map(|now| {
             let facts = BlockedWritesDiagnosisInputs {
+                is_agent: false,
+                is_retired: false,
                 now,
                 assignment: self.assignment.as_ref(),
                 reports: self.reports.iter().map(|(node, report)| (*node, report)).collect(),
