@@ -321,7 +321,7 @@ async fn catalog_endpoints_match_consul() {
     const NODE: &str = "{\"Node\":\"db\",\"Address\":\"10.0.0.9\",\"ID\":\"40e4a748-2192-161a-0510-9bf59fe950b5\",\
                         \"Service\":{\"Service\":\"pg\",\"Port\":5432,\"Tags\":[\"a\"]},\
                         \"Checks\":[{\"Name\":\"alive\",\"Status\":\"passing\"},\
-                        {\"CheckID\":\"c\",\"Name\":\"up\",\"ServiceID\":\"pg\",\"Definition\":{\"TCP\":\"x:1\",\"Interval\":\"90s\",\"HTTP\":\"\"}}]}";
+                        {\"CheckID\":\"c\",\"Name\":\"up\",\"ServiceID\":\"pg\",\"Definition\":{\"TCP\":\"x:1\",\"TCPUseTLS\":true,\"Interval\":\"90s\",\"HTTP\":\"\"}}]}";
     run_cases(&[
         ("PUT catalog/register", "{\"Address\":\"a\"}", "500", "Must provide node"),
         ("PUT catalog/register", "{\"Node\":\"db\"}", "500", "Must provide address if SkipNodeUpdate is not set"),
@@ -351,7 +351,7 @@ async fn catalog_endpoints_match_consul() {
             "",
             "200i",
             "[{\"Checks\":[{\"CheckID\":\"alive\",\"Definition\":{}},\
-             {\"CheckID\":\"c\",\"Status\":\"critical\",\"Definition\":{\"TCP\":\"x:1\",\"Interval\":\"1m30s\"}}]}]",
+             {\"CheckID\":\"c\",\"Status\":\"critical\",\"Definition\":{\"TCP\":\"x:1\",\"TCPUseTLS\":true,\"Interval\":\"1m30s\"}}]}]",
         ),
         ("GET health/service/pg?passing=odd", "", "400i", "Invalid value for ?passing"),
         ("GET catalog/nodes?filter=Odd==1", "", "500i", "Failed to create boolean expression evaluator: Selector \"Odd\" is not valid"),

@@ -371,6 +371,15 @@ async fn losses_are_counted_and_need_consent_but_housekeeping_does_not() {
     assert_eq!(consul.store().state().catalog.access.all("policy").count(), 0);
 }
 
+#[test]
+fn binding_rule_without_its_auth_method_is_a_loss() {
+    let others = access_records().into_iter().filter(|(kind, _)| *kind != record_type::AUTH_METHOD);
+    let records: Vec<_> = others.map(|(kind, fields)| record(kind, &fields)).collect();
+    let report = inspect_snapshot(&consul_file(&records)[..]).unwrap();
+    assert_eq!(report.losses.to_string(), "binding rules of the missing auth method `Jobs` (1)");
+    assert_eq!(report.counts.binding_rules, 0);
+}
+
 #[tokio::test]
 async fn tokens_stay_out_of_snapshots_while_acls_are_disabled() {
     let (consul, _folder) = start_consul().await;

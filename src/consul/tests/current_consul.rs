@@ -42,6 +42,7 @@ async fn newer_endpoints_answer() {
         ("PUT agent/service/register", r#"{"Name":"web","Connect":{"Native":true}}"#, "200", ""),
         ("GET operator/usage", "", "200i", r#"{"KnownLeader":true,"Usage":{"dc1":{"Nodes":1,"Services":2,"ServiceInstances":2,"BillableServiceInstances":1,"ConnectServiceInstances":{"connect-native":1}}}}"#),
         ("GET peerings", "", "200i", "[]"),
+        ("GET connect/intentions/match?by=source&name=web", "", "200i", r#"{"web":[]}"#),
         ("GET peering/x", "", "404", r#"Peering not found for "x""#),
         ("GET config/api-gateway", "", "200i", "[]"),
         ("GET agent/members?filter=Name==n1", "", "200", "[{}]"),

@@ -164,6 +164,14 @@ mod tests {
     use super::*;
 
     #[test]
+    fn key_that_names_its_algorithm_fits_no_other() {
+        let key = PublicKey::from_jwk(&serde_json::json!({ "kty": "RSA", "n": "AQAB", "e": "AQAB", "alg": "RS256" }))
+            .unwrap();
+        assert!(key.may_have_signed(&Header::new(Algorithm::RS256)));
+        assert!(!key.may_have_signed(&Header::new(Algorithm::RS512)));
+    }
+
+    #[test]
     fn damaged_public_keys_never_panic_and_truncated_ones_are_rejected() {
         let valid = [&[0x30, 0x2a, 0x30, 0x05, 0x06, 0x03, 0x2b, 0x65, 0x70, 0x03, 0x21, 0x00][..], &[7; 32]].concat();
         assert_eq!(parse_subject_public_key_info(&valid).unwrap().try_get_as_bytes().unwrap(), [7; 32]);
