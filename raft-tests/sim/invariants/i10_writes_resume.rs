@@ -103,5 +103,8 @@ fn convergence_problem(world: &World) -> Option<String> {
 
 fn expected_voters(world: &World) -> usize {
     let members = world.raft.newest().members.len();
+    if world.allows_even_voters {
+        return members;
+    }
     if members.is_multiple_of(2) { members - 1 } else { members }
 }
