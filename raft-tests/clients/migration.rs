@@ -268,6 +268,8 @@ fn datacenter_moves_to_hasup_and_back_with_its_files_unchanged() {
         dc.servers[lost].lose_disk();
         writer.assert_complete(&dc.client, "without one server");
         dc.servers[lost].start();
+        // Until it serves, the others may still list the member that it replaces.
+        dc.servers[lost].call("GET kv/held", "");
         dc.wait_until_complete();
         assert_eq!(dc.client.call(&format!("PUT kv/held?release={holder}"), "").json(), true);
         dc.lock(&dc.servers[0], "held");

@@ -206,7 +206,8 @@ fn check_and_restore_report_what_would_be_lost() {
     let _slot = acquire_test_slot();
     let old = Server::start(&consul);
     let check = |token: &str| {
-        let output = old.run(hasup_binary(), token, &["migrate", "consul", "--check", "--json", "--config-dir", "."]);
+        let words = ["migrate", "consul", "--check", "--json", "--config-dir", ".", "--", "-retry-join=127.0.0.1"];
+        let output = old.run(hasup_binary(), token, &words);
         let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{output:?}"));
         (output.status.code().unwrap(), report)
     };

@@ -174,24 +174,25 @@ impl ServerGroup {
 
     /// Ends the cluster's service to clients, and waits until every server has written the data for Consul.
     pub(crate) async fn retire(&self) -> ApiResult {
-        let state = self.cluster.store.read().await?;
+        let mut state = self.cluster.store.read().await?;
         let names = |state: &ReplicatedState, is_meant: &dyn Fn(NodeId) -> bool| {
             let members = state.members.values().filter(|member| is_meant(member.id));
             members.map(|member| servers::catalog_name(state, member)).collect::<Vec<_>>().join(", ")
         };
         // A server that has just died still counts as reachable, so each must send a heartbeat from now on.
         let began = Instant::now();
-        let is_absent = |node| {
+        let is_absent = |state: &ReplicatedState, node| {
             let is_silent =
                 self.cluster.silences.current().get(&node).is_some_and(|silence| *silence >= began.elapsed());
             is_silent
                 || self.cluster.current_heartbeat_report(node).is_none()
-                || servers::server_record(&state, node).is_none()
+                || servers::server_record(state, node).is_none()
         };
-        while began.elapsed() < PRESENCE_TIMEOUT && state.members.keys().any(|node| is_absent(*node)) {
+        while began.elapsed() < PRESENCE_TIMEOUT && state.members.keys().any(|node| is_absent(&state, *node)) {
             sleep(PRESENCE_TIMEOUT / 40).await;
+            state = self.state();
         }
-        let absent = names(&state, &is_absent);
+        let absent = names(&state, &|node| is_absent(&state, node));
         if !absent.is_empty() && !is_retired(&state) {
             return Err(refusal_error(format!(
                 "Every server must receive the data, but these do not respond: {absent}. Nothing was changed. Start \
@@ -201,7 +202,7 @@ impl ServerGroup {
         servers::retire(&self.consul).await.map_err(|why| {
             ApiError::new(ErrorCode::Unknown, format!("The cluster may not have retired: {why}. Run this again"))
         })?;
-        let is_done = |now: &ReplicatedState| state.members.keys().all(|node| servers::has_handed_back(now, *node));
+        let is_done = |now: &ReplicatedState| now.members.keys().all(|node| servers::has_handed_back(now, *node));
         if timeout(HANDBACK_TIMEOUT, servers::wait_until(&self.consul, is_done)).await.is_err() {
             let state = self.state();
             let late = names(&state, &|node| !servers::has_handed_back(&state, node));
@@ -217,7 +218,7 @@ impl ServerGroup {
         Ok(ActionResponse::response(format!(
             "The cluster serves no clients any more. Its data is ready for Consul on {}. Now start Consul in place of \
              hasup on all agents",
-            names(&state, &|_| true)
+            names(&self.state(), &|_| true)
         )))
     }
 }

@@ -114,13 +114,14 @@ fn write_raft_dir(state: &ReplicatedState, archive: &Path, raft: &Path) -> anyho
             write_durably_with(&tables, 0o600, |file| io::copy(&mut entry, file).map(drop))?;
         }
     }
-    let voters = state.members.values().map(|member| {
-        let record = servers::server_record(state, member.id).context("a server has not announced itself")?;
-        Ok(json!({ "Suffrage": 0, "ID": record.uuid, "Address": member.peer_addresses.first() }))
+    // A server that joined at the last moment can no longer announce itself. Consul's leader adds it when it starts.
+    let voters = state.members.values().filter_map(|member| {
+        let record = servers::server_record(state, member.id)?;
+        Some(json!({ "Suffrage": 0, "ID": record.uuid, "Address": member.peer_addresses.first() }))
     });
     let meta = json!({
         "Version": 1, "ID": id, "Index": index, "Term": 1, "Peers": null,
-        "Configuration": { "Servers": voters.collect::<anyhow::Result<Vec<_>>>()? }, "ConfigurationIndex": 1,
+        "Configuration": { "Servers": voters.collect::<Vec<_>>() }, "ConfigurationIndex": 1,
         "Size": fs::metadata(&tables)?.len(),
         "CRC": BASE64_STANDARD.encode(crc64_ecma(BufReader::new(File::open(&tables)?))?.to_be_bytes()),
     });
