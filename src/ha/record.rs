@@ -541,11 +541,18 @@ impl OperatorGoals {
     /// `node`. Switchovers that name the node are kept.
     #[must_use]
     pub fn without_membership_goals_for(&self, node: NodeId) -> Self {
-        let mut goals = self.clone();
-        goals.removing.remove(&node);
+        let mut goals = self.without_removal(node);
         goals.rebuilding.retain(|data| data.node != node);
         goals.replacing.remove(&node);
         goals.without_log.remove(&node);
+        goals
+    }
+
+    /// Returns the goals without the removal of `node`. If that member has lost its Raft log, it must still not vote.
+    #[must_use]
+    pub fn without_removal(&self, node: NodeId) -> Self {
+        let mut goals = self.clone();
+        goals.removing.remove(&node);
         goals
     }
 }
@@ -734,6 +741,12 @@ pub struct DecisionExplanation {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn withdrawn_removal_keeps_a_node_without_its_log_from_voting() {
+        let goals = OperatorGoals { without_log: [NodeId(2)].into(), ..OperatorGoals::default() };
+        assert_eq!(goals.with_removal(NodeId(2)).without_removal(NodeId(2)), goals);
+    }
 
     #[test]
     fn multiplier_formats_without_trailing_zeros_and_scales_exactly() {

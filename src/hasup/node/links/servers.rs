@@ -126,7 +126,7 @@ impl ServerGroup {
         if !self.state().goals.value.removing.contains(&me) {
             return;
         }
-        while self.cluster.update_cluster_goals(None, |goals| goals.without_membership_goals_for(me)).await.is_err() {
+        while self.cluster.update_cluster_goals(None, |goals| goals.without_removal(me)).await.is_err() {
             sleep(AUTOPILOT_INTERVAL).await;
         }
     }
