@@ -117,7 +117,7 @@ pub struct AclSettings {
     /// The file that keeps the tokens set through `/v1/agent/token/` across restarts, in the format of Consul's
     /// `acl-tokens.json`. If `None`, they are kept only in memory.
     pub token_file: Option<PathBuf>,
-    /// What a client agent does with a token while no server can resolve it.
+    /// A client agent's policy for tokens that no server can resolve (Consul's `down_policy`).
     pub down_policy: AclDownPolicy,
     /// How long a client agent caches the permissions of a token.
     pub token_ttl: Duration,

@@ -37,7 +37,7 @@ const OPENING_INTERVAL: Duration = Duration::from_millis(50);
 /// tolerance, and would keep it from restoring the quorum later.
 const VOTERS_KEPT: usize = 3;
 
-/// What Consul's configuration says about a server. Each server writes its own when it starts.
+/// The replicated part of a server's Consul configuration. Each server writes its own when it starts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServerRecord {
     /// The server's name in the catalog. Its name as a member is restricted to a DNS label.

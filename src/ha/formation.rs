@@ -63,7 +63,7 @@ pub struct EmptyServer {
     pub was_member: bool,
 }
 
-/// What a server reports about itself to the other servers.
+/// The membership status that a server reports to the other servers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ServerStatus {
     Empty(EmptyServer),

@@ -112,7 +112,7 @@ impl HttpBody for PiecewiseBody {
     }
 }
 
-/// What the LAN port has established about a client agent.
+/// A client agent's source address, and the result of verifying its certificate.
 #[derive(Debug, Clone, Copy)]
 pub struct AgentOrigin {
     pub address: IpAddr,

@@ -67,7 +67,7 @@ pub(super) fn parse_dns_query_target(labels: &[String], kind: RecordType, datace
     }
 }
 
-/// What the labels between a keyword and the domain select within this datacenter.
+/// The qualifiers between a keyword and the domain in a DNS name, such as a named port.
 struct Scope {
     port: Option<String>,
 }

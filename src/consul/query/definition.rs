@@ -10,7 +10,7 @@ use crate::go::duration;
 use crate::go::json::{JsonFieldError, JsonFields};
 use crate::records::encode_record;
 
-/// What a client sees in place of a query's token if it may not read secrets.
+/// The placeholder for a query's token in responses to clients that may not read secrets.
 pub(super) const HIDDEN_TOKEN: &str = "<hidden>";
 /// The maximum size and number of queries without a name. Storing them needs no permission, and each lookup reads all.
 const UNNAMED_BYTES_MAX: usize = 4 << 10;

@@ -122,8 +122,11 @@ async fn hand_back(cli: &Cli, directory: &ServerDirectory, out: OutputWriter) ->
         )));
     }
     if run_unprivileged(|| directory.waiting_path().exists()) {
-        return Err(CliError::Refused("this server is not a member, or has already written the data for Consul. Nothing was changed. Run this on \
-             another server".to_owned()));
+        return Err(CliError::Refused(
+            "this server is not a member, or has already written the data for Consul. Nothing was changed. Run \
+             this on another server"
+                .to_owned(),
+        ));
     }
     let socket = LocalSettings::load(&reach, &NodeFlags::default())?.config.admin_socket();
     let server = ApiClient::new(vec![ApiTarget::Admin(socket)], None, None).context("prepare to ask the server")?;

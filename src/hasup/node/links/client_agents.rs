@@ -116,29 +116,29 @@ impl ClientAgentPort {
         let mut oldest_first: VecDeque<AbortHandle> = VecDeque::new();
         loop {
             tokio::select! {
-                            accepted = listener.accept() => {
-                                let Ok((tcp, _)) = accepted else {
-                                    sleep(ACCEPT_RETRY_DELAY).await;
-                                    continue;
-                                };
-                                oldest_first.retain(|handshake| !handshake.is_finished());
-                                if oldest_first.len() >= HANDSHAKES_MAX {
-                                    oldest_first.pop_front().inspect(AbortHandle::abort);
-                                }
-                                let endpoint = Arc::clone(&endpoint);
-                                oldest_first.push_back(handshakes.spawn(async move { endpoint.accept(tcp).await }));
-                            }
-                            Some(handshake) = handshakes.join_next() => match handshake {
-                                // The key admits no servers to this kind of cluster.
-                                Ok(Ok((stream, peer))) if peer.purpose == LanPurpose::ClientAgent => {
-                                    let agent = AgentOrigin { address: peer.address, lacks_certificate: peer.lacks_certificate };
-            agents.spawn(serve_client_agent(stream, agent, self.consul.clone(), stop.clone()));
-                                }
-                                Ok(Err(error)) => tracing::debug!(%error, "a connection to the LAN port was refused"),
-                                Ok(Ok(_)) | Err(_) => {}
-                            },
-                            Some(_) = agents.join_next() => {}
-                        }
+                accepted = listener.accept() => {
+                    let Ok((tcp, _)) = accepted else {
+                        sleep(ACCEPT_RETRY_DELAY).await;
+                        continue;
+                    };
+                    oldest_first.retain(|handshake| !handshake.is_finished());
+                    if oldest_first.len() >= HANDSHAKES_MAX {
+                        oldest_first.pop_front().inspect(AbortHandle::abort);
+                    }
+                    let endpoint = Arc::clone(&endpoint);
+                    oldest_first.push_back(handshakes.spawn(async move { endpoint.accept(tcp).await }));
+                }
+                Some(handshake) = handshakes.join_next() => match handshake {
+                    // The key admits no servers to this kind of cluster.
+                    Ok(Ok((stream, peer))) if peer.purpose == LanPurpose::ClientAgent => {
+                        let origin = AgentOrigin { address: peer.address, lacks_certificate: peer.lacks_certificate };
+                        agents.spawn(serve_client_agent(stream, origin, self.consul.clone(), stop.clone()));
+                    }
+                    Ok(Err(error)) => tracing::debug!(%error, "a connection to the LAN port was refused"),
+                    Ok(Ok(_)) | Err(_) => {}
+                },
+                Some(_) = agents.join_next() => {}
+            }
         }
     }
 }

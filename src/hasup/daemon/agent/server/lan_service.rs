@@ -40,7 +40,7 @@ const HANDSHAKES_MAX: (usize, usize) = (512, 64);
 /// Minimum interval between two warnings about refused peers.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What a server tells those who connect to its LAN port.
+/// The membership phase of a server, which determines its responses on the LAN port.
 #[derive(Clone)]
 pub(super) enum ServerPhase {
     Empty(EmptyServer),
