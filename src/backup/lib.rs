@@ -1,1 +1,6 @@
-//! Backup targets.
+//! Backups: the target that holds them, the engine that backs up and restores PostgreSQL, and the catalog of what can
+//! be restored.
+//!
+//! Deliberately absent: the schedule and all knowledge of roles, which belong to the node.
+
+pub mod target;

@@ -690,6 +690,10 @@ pub enum EventKind {
     OverruledStopped,
     /// A node's replicated state differed from that of the other members, and was replaced.
     StoreRepaired,
+    /// An operator enabled, changed, disabled or requested backups, or the WAL archive got a gap.
+    Backup,
+    /// Data was restored from a backup.
+    Restored,
 }
 
 impl EventKind {
@@ -723,6 +727,8 @@ impl EventKind {
             Self::RecoveryOverruled => "recovery_overruled",
             Self::OverruledStopped => "overruled_stopped",
             Self::StoreRepaired => "store_repaired",
+            Self::Backup => "backup",
+            Self::Restored => "restored",
         }
     }
 }

@@ -13,7 +13,7 @@ use crate::tables::restore::RestoreIndexes;
 use crate::tables::snapshot::SnapshotSection;
 use crate::tables::snapshot::catalog::{AclSectionItem, CatalogSectionItem};
 use crate::tables::state::Versioned;
-use crate::tables::{EndedEpoch, FormerAddresses, OverruledEpoch};
+use crate::tables::{Bytes, EndedEpoch, FormerAddresses, OverruledEpoch};
 
 #[test]
 fn formats_are_unchanged() {
@@ -35,6 +35,7 @@ fn formats_are_unchanged() {
         .binary::<PlannedSwitchover>("section planned_switchover")
         .binary::<ClusterTimeouts>("section limits")
         .binary::<RestoreIndexes>("section restore_indexes")
+        .binary::<(String, Versioned<Bytes>)>("section record")
         .binary::<RaftRequest>("raft request")
         .binary::<RaftResponse>("raft response")
         .assert_unchanged();
@@ -55,6 +56,7 @@ fn texts_that_other_releases_depend_on_are_unchanged() {
         "catalog",
         "access",
         "restore_indexes",
+        "record",
         "vote",
         "committed",
         "purged",

@@ -31,6 +31,7 @@ pub mod digest;
 mod epoch;
 pub mod exclusion;
 pub mod kv;
+pub mod records;
 pub mod recovery;
 pub mod releases;
 pub mod restore;
@@ -46,6 +47,7 @@ pub use command::{Command, CommandRejection, CommandReply, KvCommand, NewMember,
 pub use epoch::EndedEpoch;
 pub use exclusion::OverruledEpoch;
 pub use kv::{KvTable, KvTableEntry};
+pub use records::{StoredRecord, UnreadableRecord};
 pub use recovery::RecoverySurvivor;
 pub use restore::RestoredRecord;
 pub use sessions::{Session, SessionId};

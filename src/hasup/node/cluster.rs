@@ -50,7 +50,7 @@ use hasup_net::heartbeat::{HeartbeatPeer, HeartbeatService};
 use hasup_net::peer::{DaemonRunId, MemberAddresses, PeerClient};
 use hasup_net::tls::{ClusterSecret, TlsContext};
 use hasup_store::raft::Consensus;
-use hasup_store::tables::{Command, ReplicatedState, exclusion};
+use hasup_store::tables::{Command, ReplicatedState, StoredRecord, exclusion, releases};
 use hasup_store::{Store, WriteError};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
@@ -201,6 +201,25 @@ impl Cluster {
         let command = |state: &ReplicatedState| {
             let goals = change(&state.goals.value);
             Ok((Command::set_goals(Some(state.goals.index), goals), event.clone(), ()))
+        };
+        self.store.read_modify_write(command, STORE_WRITE_TIMEOUT).await
+    }
+
+    /// Replaces the named record of type `T` by the result of `change`, which runs again after a conflict. `None`
+    /// deletes the record. Appends `event` to the history together with the change.
+    pub(crate) async fn update_record<T: StoredRecord>(
+        &self,
+        change: impl Fn(Option<T>) -> Result<Option<T>, ApiError>,
+        event: Option<HistoryEvent>,
+    ) -> Result<(), ApiError> {
+        let command = |state: &ReplicatedState| {
+            if let Some(old) = releases::member_without_named_records(state) {
+                let text =
+                    format!("{} runs hasup {}. Nothing was changed. Upgrade all nodes first", old.name, old.version);
+                return Err(ApiError::new(ErrorCode::Refused, text));
+            }
+            let old = state.record().map_err(|error| ApiError::new(ErrorCode::Refused, error.to_string()))?;
+            Ok((Command::set_record(state, change(old)?.as_ref()), event.clone(), ()))
         };
         self.store.read_modify_write(command, STORE_WRITE_TIMEOUT).await
     }

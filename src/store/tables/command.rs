@@ -13,6 +13,8 @@ use hasup_ha::record::{
 use serde::{Deserialize, Serialize};
 
 use super::Bytes;
+use super::records::{self, StoredRecord};
+use super::state::ReplicatedState;
 use super::transaction::{Found, TransactionFailure, TransactionStep};
 
 /// The maximum length of a key, in bytes.
@@ -187,9 +189,26 @@ pub enum Command {
         /// The overruled epoch.
         epoch: ClusterEpoch,
     },
+    /// Sets or deletes a [named record](super::records). Only written once all members support it.
+    SetRecord {
+        name: String,
+        /// The compare-and-set index.
+        expected: u64,
+        /// The record as JSON, or empty to delete it.
+        value: Bytes,
+    },
 }
 
 impl Command {
+    /// Returns the command that sets a named record, or deletes it for `None`, unless it has changed since `state`.
+    pub fn set_record<T: StoredRecord>(state: &ReplicatedState, record: Option<&T>) -> Self {
+        Self::SetRecord {
+            name: T::NAME.to_owned(),
+            expected: state.record_index::<T>(),
+            value: records::encode(record),
+        }
+    }
+
     /// Returns the command that changes the goals, in a form that every member can read.
     pub fn set_goals(expected: Option<u64>, goals: OperatorGoals) -> Self {
         Self::set_goals_in(codec::current_format(), expected, goals)
@@ -253,6 +272,7 @@ impl Command {
             Self::Unstage { .. } => "unstage",
             Self::OverruleEpoch { .. } => "overrule_epoch",
             Self::ConfirmEpochStopped { .. } => "confirm_epoch_stopped",
+            Self::SetRecord { .. } => "set_record",
         }
     }
 }
@@ -463,6 +483,9 @@ pub enum CommandRejection {
     /// The cluster has handed its data back to Consul. Since 0.13.0.
     #[error("No cluster leader: this cluster has handed its data back to Consul, and nothing was changed")]
     Retired,
+    /// A named record exceeds [`RECORD_BYTES_MAX`](records::RECORD_BYTES_MAX). Since 0.14.0.
+    #[error("the record `{name}` is too large for the store. Nothing was changed")]
+    RecordTooLarge { name: String },
 }
 
 #[cfg(test)]

@@ -134,6 +134,11 @@ pub fn compute_state_digest(state: &ReplicatedState) -> StateDigest {
     if state.table.restored_at() > 0 {
         out.numbers(&[state.index_offset, state.table.restored_at()]);
     }
+    if !state.records.is_empty() {
+        out.list(&state.records, |out, (name, json)| {
+            out.bytes(name.as_bytes()).bytes(&json.value).numbers(&[json.index]);
+        });
+    }
     out.finish()
 }
 

@@ -36,6 +36,9 @@ const CONSUL_NAMES_RELEASE: [u32; 3] = [0, 13, 0];
 /// The first release that supports the records of the kinds [`AGENT_AND_LOGIN_KINDS`].
 const AGENTS_AND_LOGINS_RELEASE: [u32; 3] = [0, 13, 0];
 
+/// The first release that supports [named records](super::records).
+const NAMED_RECORDS_RELEASE: [u32; 3] = [0, 14, 0];
+
 /// The kinds in the ACL table for Consul's client agents, logins and prepared queries. An older member would stop
 /// watching the agents, and let the token of a login outlive its auth method.
 const AGENT_AND_LOGIN_KINDS: [&str; 3] = ["agent-key", "auth-method", "query"];
@@ -82,6 +85,11 @@ pub fn supports_indexed_restore(state: &ReplicatedState) -> bool {
     all_members_run_at_least(state, INDEXED_RESTORE_RELEASE)
 }
 
+/// Returns a member whose release does not support named records. While there is one, none may be written.
+pub fn member_without_named_records(state: &ReplicatedState) -> Option<&Member> {
+    state.members.values().map(AsRef::as_ref).find(|member| !member.runs_at_least(NAMED_RECORDS_RELEASE))
+}
+
 /// Returns a member that would drop a part of `options`, which therefore must not be written.
 pub fn member_too_old_for_options<'a>(state: &'a ReplicatedState, options: &ClusterOptions) -> Option<&'a Member> {
     state.members.values().map(AsRef::as_ref).find(|member| !can_read_options(member, options))
@@ -109,7 +117,9 @@ pub(super) fn check_member_can_read_state(state: &ReplicatedState, member: &Memb
     let needs_restore = state.table.restored_at() > 0 && !member.runs_at_least(INDEXED_RESTORE_RELEASE);
     let has_new_kinds = AGENT_AND_LOGIN_KINDS.iter().any(|kind| state.catalog.access.all(kind).next().is_some());
     let needs_kinds = has_new_kinds && !member.runs_at_least(AGENTS_AND_LOGINS_RELEASE);
+    let needs_records = !state.records.is_empty() && !member.runs_at_least(NAMED_RECORDS_RELEASE);
     let needs = [
+        needs_records,
         needs_format_2,
         needs_postgres,
         needs_catalog,

@@ -127,6 +127,8 @@ const LIMITS_SECTION: &str = "limits";
 const POSTGRES_SECTION: &str = "postgres";
 /// The snapshot section with the offset of the table indexes. Absent if no Consul snapshot was ever restored.
 const RESTORE_SECTION: &str = "restore_indexes";
+/// The snapshot section with one named record.
+const RECORD_SECTION: &str = "record";
 
 impl NamedSection {
     fn former_members(codec: EncodingFormat, names: &[(NodeId, NodeName)]) -> Self {
@@ -172,6 +174,11 @@ impl NamedSection {
         Self { name: RESTORE_SECTION.to_owned(), format: 1, since: "0.13.0".to_owned(), is_needed: true, body }
     }
 
+    fn record(codec: EncodingFormat, record: (&String, &Versioned<Bytes>)) -> Self {
+        let body = encode_as(codec, &record);
+        Self { name: RECORD_SECTION.to_owned(), format: 1, since: "0.14.0".to_owned(), is_needed: true, body }
+    }
+
     /// Restores this section into `state`. Skips an unknown section if it is optional, and fails if it is required.
     fn restore(self, state: &mut ReplicatedState) -> Result<(), SnapshotError> {
         match (self.name.as_str(), self.format) {
@@ -197,6 +204,7 @@ impl NamedSection {
                 (state.index_offset, state.catalog.access.restored_at) = (offset, restored_at);
                 state.table.set_restored_at(restored_at);
             }
+            (RECORD_SECTION, 1) => state.records.extend([decode::<(String, Versioned<Bytes>)>(&self.body)?]),
             (catalog::CATALOG_SECTION, 1) => catalog::restore(state, &self.body)?,
             (catalog::ACL_SECTION, 1) => catalog::restore_acls(state, &self.body)?,
             _ if !self.is_needed => {}
@@ -261,6 +269,9 @@ pub fn write(state: &ReplicatedState, label: &[u8], out: impl Write) -> io::Resu
     }
     if state.table.restored_at() > 0 {
         out.write_frame(&SnapshotSection::Named(NamedSection::restore_indexes(codec, state)))?;
+    }
+    for record in &state.records {
+        out.write_frame(&SnapshotSection::Named(NamedSection::record(codec, record)))?;
     }
     out.write_frames(state.members.values().cloned(), SnapshotSection::Members)?;
     let former = state.former_members.iter().map(|(id, name)| (*id, name.clone()));

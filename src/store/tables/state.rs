@@ -19,6 +19,7 @@ use super::command::{Command, CommandRejection, CommandReply, NewMember, Proposa
 use super::epoch::EndedEpoch;
 use super::exclusion::OverruledEpoch;
 use super::kv::KvTable;
+use super::records::{self, StoredRecord, UnreadableRecord};
 use super::transaction::{StagedTransaction, TransactionFailure};
 use super::watch::{RecentKeyChanges, WatchTarget};
 use super::{Bytes, addresses, agent_cluster, exclusion, releases, transaction};
@@ -132,6 +133,9 @@ pub struct ReplicatedState {
     pub table: KvTable,
     /// The Consul catalog: nodes, services, checks, sessions, user events and ACLs.
     pub catalog: Catalog,
+    /// The [named records](records) as JSON. A deleted one stays with an empty value, which keeps its index. Since
+    /// 0.14.0.
+    pub(super) records: OrdMap<String, Versioned<Bytes>>,
     /// The timestamp of the newest command, in milliseconds since the Unix epoch. Not monotonic: an earlier proposer's
     /// clock may have been ahead, even by years.
     pub clock_ms: u64,
@@ -175,6 +179,19 @@ impl ReplicatedState {
     /// See [`restore`](super::restore).
     pub fn table_index(&self, log_index: u64) -> u64 {
         log_index.saturating_add(self.index_offset)
+    }
+
+    /// Returns the named record of type `T`, or `None` if it is not set.
+    ///
+    /// # Errors
+    /// The record cannot be decoded.
+    pub fn record<T: StoredRecord>(&self) -> Result<Option<T>, UnreadableRecord> {
+        self.records.get(T::NAME).map_or(Ok(None), |json| records::decode(&json.value))
+    }
+
+    /// Returns the Raft log index of the last change to the named record of type `T`, or 0 if it was never set.
+    pub fn record_index<T: StoredRecord>(&self) -> u64 {
+        self.records.get(T::NAME).map_or(0, |json| json.index)
     }
 
     /// Returns the member called `name`.
@@ -277,6 +294,13 @@ impl ReplicatedState {
                 }
                 let steps: Vec<_> = staged.parts.iter().flat_map(|part| part.iter().cloned()).collect();
                 return Ok(transaction::apply(self, index, &steps, false));
+            }
+            Command::SetRecord { name, expected, value } => {
+                check_expected_index(self.records.get(name).map_or(0, |json| json.index), Some(*expected))?;
+                if value.len() > records::RECORD_BYTES_MAX {
+                    return Err(CommandRejection::RecordTooLarge { name: name.clone() }.into());
+                }
+                self.records.insert(name.clone(), Versioned::new(value, index));
             }
             // Several members may propose these two at once. The conflict keeps their events out of the history.
             Command::OverruleEpoch { epoch, node } => {

@@ -187,6 +187,8 @@ impl PeerDispatcher {
             | PeerRequest::Moved(_)
             | PeerRequest::DaemonStart
             | PeerRequest::Pulse(_)
+            | PeerRequest::Backup(_)
+            | PeerRequest::Ui(_)
             | PeerRequest::Verdict => Err(PeerRefusal::Unsupported),
         }
     }

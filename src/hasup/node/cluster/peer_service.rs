@@ -126,6 +126,8 @@ impl PeerRequestHandler {
             | PeerRequest::LeftSlots
             | PeerRequest::Log { .. }
             | PeerRequest::Salvage
+            | PeerRequest::Backup(_)
+            | PeerRequest::Ui(_)
             | PeerRequest::Admin(_) => self.extension.handle(from, request).await,
         }
     }
