@@ -18,6 +18,7 @@
 //! instructions before it stops counting.) If commits wait for one standby, any connection that counts stands for a
 //! complete replica, so no slot is used.
 
+pub mod archive;
 pub mod logical_handover;
 pub mod logical_sync;
 pub(crate) mod restart_lsn;
