@@ -9,6 +9,7 @@ pub(crate) mod commands;
 mod help;
 pub(crate) mod host;
 pub(crate) mod output;
+pub(crate) mod past_time;
 mod time_args;
 
 use std::io::Write;
@@ -144,6 +145,7 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
             commands::salvage::confirm_salvage_drop(args)?;
             commands::cluster::run(cli, out).await
         }
+        Command::Restore(flags) => commands::restore::run(cli, flags, out).await,
         Command::Destroy { yes } => commands::destroy::run(cli, *yes, out).await,
         Command::Demo(args) => {
             let mut args = args.clone();

@@ -11,6 +11,7 @@ use super::commands::acl::AclFlags;
 use super::commands::agents::AgentsFlags;
 use super::commands::manual;
 use super::commands::migrate::MigrateCommand;
+use super::commands::restore::RestoreFlags;
 use super::commands::salvage::SalvageCommand;
 use super::commands::token::TokenCommand;
 use super::commands::why::{LogsFlags, WhyFlags};
@@ -394,6 +395,12 @@ pub enum Command {
         #[command(subcommand)]
         command: Option<SalvageCommand>,
     },
+    /// Look at an earlier state of the database, or bring it back
+    ///
+    /// Restores a temporary copy from the backups, on this node. The cluster's tables and databases stay as they are.
+    ///
+    /// Example: hasup restore --at "10 minutes ago" --database shop --table public.orders
+    Restore(RestoreFlags),
     /// Check the cluster's health, for monitoring
     ///
     /// Exit codes: 0 ok, 1 warning, 2 critical, 3 unknown.

@@ -22,6 +22,7 @@ pub(crate) mod recover;
 pub(crate) mod rejoin;
 pub(crate) mod repair;
 pub(crate) mod replace;
+pub(crate) mod restore;
 pub(crate) mod salvage;
 pub(crate) mod services;
 pub(crate) mod startup;

@@ -25,7 +25,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "root",
         ],
     ),
-    ("Recover", &["promote", "repair", "recover", "rejoin", "salvage"]),
+    ("Recover", &["promote", "repair", "recover", "rejoin", "salvage", "restore"]),
     ("Consul", &["consul", "kv", "acl", "agent", "agents", "migrate"]),
     ("Test", &["demo", "chaos"]),
 ];

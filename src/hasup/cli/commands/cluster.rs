@@ -162,6 +162,7 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
         | Command::Repair { .. }
         | Command::Dsn { .. }
         | Command::Destroy { .. }
+        | Command::Restore(_)
         | Command::Check
         | Command::Config { .. }
         | Command::Demo(_)

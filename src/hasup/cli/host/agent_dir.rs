@@ -35,6 +35,7 @@ pub fn redirect_to_agent(cli: &mut Cli) -> Result<bool, CliError> {
         | Command::Options { .. }
         | Command::Switchover { .. }
         | Command::Salvage { .. }
+        | Command::Restore(_)
         | Command::Recover { .. }
         | Command::Rejoin { .. }
         | Command::Repair { from: Some(_) } => true,

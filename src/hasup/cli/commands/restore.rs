@@ -1,0 +1,41 @@
+//! `hasup restore`: reads the database as it was at an earlier time, or brings back a part of it.
+
+use std::process::ExitCode;
+
+use clap::{ArgGroup, Args};
+
+use crate::cli::CliError;
+use crate::cli::args::Cli;
+use crate::cli::output::responses::OutputWriter;
+use crate::cli::past_time::{format_utc_and_local, parse_past_time};
+
+/// The flags of `hasup restore`.
+#[derive(Debug, Args)]
+#[command(group = ArgGroup::new("action").required(true).multiple(true))]
+pub struct RestoreFlags {
+    /// The time to go back to, like "2026-03-01 14:05", "yesterday 14:05 UTC" or "10 minutes ago"
+    ///
+    /// A time without a zone is this machine's local time.
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
+    pub(crate) at: u64,
+    /// Open psql on a read-only copy
+    #[arg(long, group = "action", conflicts_with_all = ["table", "new_name"])]
+    pub(crate) shell: bool,
+    /// Restore this database under a new name; with --table or --shell, the database to use
+    #[arg(long, value_name = "NAME", group = "action")]
+    pub(crate) database: Option<String>,
+    /// Restore only this table, under a new name next to the current one
+    #[arg(long, value_name = "[SCHEMA.]NAME", requires = "database")]
+    pub(crate) table: Option<String>,
+    /// The name of the restored table or database; by default the old name followed by the time
+    #[arg(long = "as", value_name = "NAME", requires = "database")]
+    pub(crate) new_name: Option<String>,
+    /// Further arguments for psql, after `--`
+    #[arg(last = true, value_name = "ARGS", requires = "shell")]
+    pub(crate) arguments: Vec<String>,
+}
+
+/// Runs `hasup restore`.
+pub(crate) async fn run(_cli: &Cli, flags: &RestoreFlags, _out: OutputWriter) -> Result<ExitCode, CliError> {
+    Err(CliError::Refused(format!("this build cannot restore a copy as of {}", format_utc_and_local(flags.at))))
+}
