@@ -68,6 +68,8 @@ pub struct NodeConfig {
     pub peer: EndpointConfig,
     /// The endpoint of the HTTP API.
     pub api: EndpointConfig,
+    /// The name and certificate under which browsers reach the web UI.
+    pub ui: UiConfig,
     /// The addresses on which load balancers can check this node's role over plain HTTP. Empty by default.
     pub balancer_listen: Vec<Address>,
     /// The listeners for Consul clients.
@@ -271,4 +273,13 @@ impl Drop for Secret {
     fn drop(&mut self) {
         self.0.zeroize();
     }
+}
+
+/// The settings of the web UI, which is served on the API port.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct UiConfig {
+    /// The address that browsers use instead of the API's advertised one.
+    pub address: Option<Address>,
+    /// The paths of the operator's certificate for `address`, and of its key.
+    pub certificate: Option<(PathBuf, PathBuf)>,
 }

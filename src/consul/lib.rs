@@ -72,6 +72,7 @@ mod tests;
 mod txn;
 mod ui;
 mod view;
+mod web_ui;
 
 #[cfg(test)]
 mod format_tests;
@@ -96,6 +97,7 @@ pub use self::agents::{
     serve_client_agent,
 };
 use self::budget::HttpBudget;
+pub use self::budget::cpu::CpuThrottle;
 pub use self::certificates::{
     CertificateFiles, ReloadingCertificates, TlsVersionAndCiphers, explain_certificate_error,
 };
@@ -115,6 +117,7 @@ pub use self::listener::{ConsulListener, UnixSocketPermissions};
 pub use self::managed::{ManagedCatalogEntries, ManagedServicePlacement};
 use self::reply::HttpError;
 pub use self::server::serve;
+pub use self::web_ui::{ApiCallError, ApiCaller, WebUiHandler};
 
 /// Parses a duration in Consul's syntax, such as `10s`.
 ///
@@ -242,6 +245,8 @@ struct ConsulInner {
     guard: AclState,
     /// The hasup services to register in the catalog for this node, or `None` until they are known.
     managed: watch::Sender<Option<ManagedCatalogEntries>>,
+    /// The handler of `/ui/` on the HTTP ports, if the web UI is enabled there.
+    web_ui: OnceLock<WebUiHandler>,
 }
 
 /// Limits on the number of concurrent snapshot operations.
@@ -291,6 +296,7 @@ impl Consul {
                 dns_addresses: Mutex::default(),
                 guard,
                 managed,
+                web_ui: OnceLock::new(),
             }),
         }
     }
@@ -344,6 +350,11 @@ impl Consul {
     /// Sets the callback that [`Self::reload`] uses. Only the first call has an effect.
     pub fn set_config_reloader(&self, reloader: ConfigReloader) {
         let _ = self.inner.definitions.reloader.set(reloader);
+    }
+
+    /// Serves `/ui/` on the HTTP ports with `handler`. Only the first call has an effect.
+    pub fn enable_web_ui(&self, handler: WebUiHandler) {
+        let _ = self.inner.web_ui.set(handler);
     }
 
     /// Rereads an agent's configuration and applies it. On a node, it does nothing.

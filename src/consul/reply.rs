@@ -76,6 +76,10 @@ impl HttpReply {
         Self(response)
     }
 
+    pub(crate) fn from_response(response: Response<Body>) -> Self {
+        Self(response)
+    }
+
     pub(crate) fn stream(body: Body) -> Self {
         Self(Response::new(body))
     }

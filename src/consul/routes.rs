@@ -126,6 +126,7 @@ pub(crate) const ROUTES: &[Route] = routes! {
     "internal/ui/services" GET Indexed ui::services,
     "internal/ui/nodes" GET Indexed ui::nodes,
     "internal/ui/node/" GET Indexed ui::node,
+    "internal/ui/locks" GET Indexed ui::locks,
     "agent/token/" PUT Plain acl::set_agent_token,
     "acl/bootstrap" PUT Plain acl::bootstrap,
     "acl/replication" GET Plain acl::report_acl_replication_disabled,

@@ -38,11 +38,12 @@ use crate::reply::{Body, HttpError, HttpReply};
 use crate::request::{Request, percent_decode_path};
 use crate::routes::{RouteMatch, find_route};
 use crate::snapshot::authorize_snapshot;
+use crate::web_ui;
 
 /// Timeout for an idle connection and for reading a request's head. Clients keep connections open for minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for reading a request body.
-const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum body size of requests other than those for keys and snapshots.
 const BODY_BYTES: usize = 512 << 10;
@@ -141,7 +142,10 @@ async fn serve_connection<S>(
         let answer: std::pin::Pin<Box<dyn Future<Output = _> + Send>> = Box::pin(async move {
             let rules = &consul.settings().http_rules;
             let outcome = match rules.check(request.method(), request.uri().path(), may_write) {
-                Ok(()) => handle_request(&consul, &client, request, None).await,
+                Ok(()) => match web_ui::handler_for(&consul, request.uri().path()) {
+                    Some(ui) => Box::pin(web_ui::serve(&consul, &client, ui, request)).await.into(),
+                    None => handle_request(&consul, &client, request, None).await,
+                },
                 Err(refusal) => refusal.into(),
             };
             let mut response = match outcome {
@@ -343,7 +347,7 @@ async fn spool_snapshot(mut body: Incoming, consul: &Consul) -> Result<File, Htt
 }
 
 /// Reads the body of a request for `path` into memory, within the client's budget.
-async fn read_body<'a>(
+pub(crate) async fn read_body<'a>(
     consul: &'a Consul,
     request: &Request,
     path: &[u8],

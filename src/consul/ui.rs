@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::catalog::Health;
+use hasup_store::tables::{Bytes, ReplicatedState, WatchTarget};
 use serde_json::{Value, json};
 
 use crate::Consul;
-use crate::acl::AclResource;
+use crate::acl::{AccessLevel, AclResource};
 use crate::agent::placeholder_network_coordinate;
 use crate::filter::{ResultFilter, schema};
 use crate::health::{HealthEntry, service_and_node_checks};
@@ -102,6 +102,22 @@ pub(crate) async fn node(consul: &Consul, request: Request) -> Result<HttpReply,
     let shown = found.map(|node| node_dump_json(consul, &read, &node));
     let reply = shown.map_or_else(HttpReply::not_found, |node| HttpReply::json(&node));
     Ok(read.with_query_headers(reply, catalog_index(&read.state)))
+}
+
+/// Handles `/v1/internal/ui/locks`, which Consul lacks: lists the locked keys with their sessions, without the values.
+pub(crate) async fn locks(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
+    let watch = WatchTarget::Prefix(Bytes::from(&b""[..]));
+    let read = read::read_tables(consul, &request, &watch, |state, since| state.changed_since(&watch, since)).await?;
+    let (table, rights) = (&read.state.table, &read.rights);
+    let needs_list = crate::acl::enforces_key_list_policy(consul.settings());
+    let level = if needs_list { AccessLevel::List } else { AccessLevel::Read };
+    let held = table.list(b"").filter_map(|(key, _)| Some((key, table.holder(key)?)));
+    let shown: Vec<Value> = read.compute_if_any_readable(AclResource::Key, || {
+        held.filter(|(key, _)| rights.allows(level, AclResource::Key, &***key))
+            .map(|(key, session)| json!({ "Key": String::from_utf8_lossy(key), "Session": session.to_string() }))
+            .collect()
+    });
+    Ok(read.with_query_headers(HttpReply::json(&shown), table.index()))
 }
 
 /// Handles `/v1/coordinate/nodes` and `/v1/coordinate/node/NAME` with the same placeholder coordinate for each member.

@@ -107,6 +107,19 @@ pub const SETTINGS: &[SettingDefinition] = &[
     define_setting("api.port", SettingType::Port, "7401", "port of the API"),
     define_setting("api.advertise", SettingType::List, "(host_ip)", "host or host:port at which clients reach the API"),
     define_setting(
+        "ui.address",
+        SettingType::Text,
+        "(api.advertise)",
+        "host or host:port at which browsers reach the UI",
+    ),
+    define_setting(
+        "ui.cert_file",
+        SettingType::Text,
+        "(the node's own)",
+        "server certificate for the name in ui.address",
+    ),
+    define_setting("ui.key_file", SettingType::Text, "(the node's own)", "private key for ui.cert_file"),
+    define_setting(
         "balancer_listen",
         SettingType::List,
         "(none)",

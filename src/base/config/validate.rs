@@ -119,6 +119,7 @@ impl ConfigValidator {
         let mode = self.mode();
         let peer = self.endpoint("peer", &stand_in, 7400);
         let api = self.endpoint("api", &stand_in, 7401);
+        let ui = listeners::validate_ui(self, &api);
         let balancer_listen = listeners::validate_balancer(self);
         let mut consul = listeners::validate_consul(self, &stand_in);
         let postgres = self.postgres(&stand_in, &pgdata);
@@ -152,6 +153,7 @@ impl ConfigValidator {
             mode,
             peer,
             api,
+            ui,
             balancer_listen,
             consul,
             local,

@@ -15,14 +15,14 @@ const BURST: Duration = Duration::from_secs(2);
 
 /// Runs futures one at a time, in the order in which they become ready, for a share of one core.
 #[derive(Debug, Default)]
-pub(crate) struct CpuThrottle {
+pub struct CpuThrottle {
     /// The time before which no throttled work may run, because earlier work has used up the CPU share until then.
     used_until: Mutex<Option<Instant>>,
 }
 
 impl CpuThrottle {
     /// Runs `work`. Only the time in which it computes counts, and not the time in which it waits.
-    pub(crate) async fn run<T>(&self, work: impl Future<Output = T>) -> T {
+    pub async fn run<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {
             let mut used_until = self.used_until.lock().await;

@@ -7,7 +7,10 @@ use std::path::PathBuf;
 
 use super::super::host::{Address, Host};
 use super::super::raw::{SettingOrigin, SettingValue};
-use super::super::{ConsulConfig, ConsulHttpsConfig, DnsConfig, LocalPortsConfig, OptionalListener, SocketConfig};
+use super::super::{
+    ConsulConfig, ConsulHttpsConfig, DnsConfig, EndpointConfig, LocalPortsConfig, OptionalListener, SocketConfig,
+    UiConfig,
+};
 use super::ConfigValidator;
 
 const DNS_PORT_KEY: &str = "consul.dns_port";
@@ -29,6 +32,33 @@ pub(super) fn report_duplicate_ports(validator: &mut ConfigValidator, ports: &[(
             validator.report_problem(key, &format!("is the same as {other}"), "choose different ports");
         }
     }
+}
+
+/// Reads the name and the certificate under which browsers reach the web UI on the port of `api`.
+pub(super) fn validate_ui(validator: &mut ConfigValidator, api: &EndpointConfig) -> UiConfig {
+    const ADDRESS: &str = "ui.address";
+    let given = match validator.take_configured(ADDRESS) {
+        Some((SettingValue::Text(text), _)) => vec![text],
+        _ => Vec::new(),
+    };
+    let cure = "use host or host:port, IPv6 in brackets";
+    let address = validator.parse_each(ADDRESS, given, cure, |item| Address::parse(item, api.port)).pop();
+    let (certificate, key) = (validator.path("ui.cert_file", ""), validator.path("ui.key_file", ""));
+    // The certificate is selected by SNI, which carries only names. Members verify theirs against the cluster CA.
+    let has_own_name = address.as_ref().is_some_and(|address| {
+        matches!(address.host, Host::Name(_)) && api.advertise.iter().all(|advertised| advertised.host != address.host)
+    });
+    match (&certificate, &key) {
+        (Some(_), None) => validator.report_problem("ui.cert_file", "needs ui.key_file", "set ui.key_file too"),
+        (None, Some(_)) => validator.report_problem("ui.key_file", "needs ui.cert_file", "set ui.cert_file too"),
+        (Some(_), Some(_)) if !has_own_name => validator.report_problem(
+            "ui.cert_file",
+            "needs a host name that only browsers use",
+            "set ui.address to a name in the certificate that is not in api.advertise",
+        ),
+        _ => {}
+    }
+    UiConfig { address, certificate: certificate.zip(key) }
 }
 
 /// Reads the addresses on which load balancers are served without TLS.
@@ -320,6 +350,12 @@ mod tests {
             ("consul.listen = \"unix://c.sock\"\n", "is not an absolute path"),
             ("consul.socket_mode = \"rw\"\n", "0660"),
             ("consul.cert_file = \"/c.crt\"\n", "set consul.key_file too"),
+            ("ui.cert_file = \"/c.crt\"\n", "set ui.key_file too"),
+            ("[ui]\ncert_file = \"/c\"\nkey_file = \"/k\"\naddress = \"10.0.0.9\"\n", "only browsers use"),
+            (
+                "api.advertise = [\"a.org\"]\n[ui]\ncert_file = \"/c\"\nkey_file = \"/k\"\naddress = \"a.org\"\n",
+                "only browsers",
+            ),
             ("consul.https_port = 8500\n", "consul.https_port = 8500 is the same as consul.port"),
         ] {
             let problems = load_from_text(text).unwrap_err();
