@@ -323,6 +323,12 @@ pub fn is_pending(layout: &PostgresLayout) -> bool {
     journal_path(layout).exists()
 }
 
+/// Discards a base backup that was started but not installed.
+pub(crate) fn discard(layout: &PostgresLayout) -> Result<(), PgError> {
+    layout.new_data_staging_dir().remove()?;
+    remove_file(&journal_path(layout))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -193,6 +193,11 @@ impl PostgresLayout {
         self.staging_dir("new")
     }
 
+    /// Returns the staging directory in which an in-place restore prepares its copy, on the file system of `pgdata`.
+    pub fn restore_staging_dir(&self) -> PgStagingDir {
+        self.staging_dir("restore")
+    }
+
     /// Returns the staging directory in which replaced data directories await removal.
     pub fn old_data_staging_dir(&self) -> PgStagingDir {
         self.staging_dir("old")

@@ -135,7 +135,7 @@ fn delete_node_data(config: &NodeConfig, is_inside: bool) -> Result<String, CliE
             layout.make_standby_signal_regular_file().context("keep the database from being started by mistake")?;
         }
         // Remove an incomplete base backup and the data that it was about to replace.
-        for holder in [layout.new_data_staging_dir(), layout.old_data_staging_dir()] {
+        for holder in [layout.new_data_staging_dir(), layout.old_data_staging_dir(), layout.restore_staging_dir()] {
             holder.remove().with_context(|| format!("delete {}", holder.path().display()))?;
         }
     }
