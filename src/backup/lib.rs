@@ -3,4 +3,5 @@
 //!
 //! Deliberately absent: the schedule and all knowledge of roles, which belong to the node.
 
+pub mod storage;
 pub mod target;
