@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use hasup_checks::{HealthProbe, ProbeResult};
 use hasup_store::tables::catalog::{CatalogName, Health, StoredCheck};
+use hasup_store::tables::restore_hold::is_on_hold;
 use hasup_store::tables::{ReplicatedState, TransactionFailure, TransactionStep, WatchTarget};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, RwLock, RwLockWriteGuard, mpsc};
@@ -32,6 +33,8 @@ const TTL_EXPIRED_OUTPUT: &str = "TTL expired";
 const WRITE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for a TTL report to be written to the catalog.
 const REPORT_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval for checking whether the hold on a restored cluster has ended.
+const HOLD_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum delay before the first run of a check.
 const MAX_FIRST_RUN_DELAY: Duration = Duration::from_secs(1);
 
@@ -369,6 +372,11 @@ fn reconcile_checks(
     let seen = state.watch_index(&WatchTarget::Catalog);
     let mut due = PendingCheckWork { seen, own, changed: Vec::new(), overdue: Vec::new(), next: OUTPUT_SYNC_INTERVAL };
     checks.retain(|id, _| due.own.contains_key(id));
+    if is_on_hold(&state) {
+        // A probe could reach the systems of the original cluster. The checks keep their restored status.
+        due.own.retain(|_, (_, record)| !matches!(record.upkeep(), Some(CheckMethod::Look { .. })));
+        due.next = HOLD_POLL_INTERVAL;
+    }
     for (id, (check, record)) in &due.own {
         let (upkeep, made_at) = (record.upkeep().cloned().unwrap_or(CheckMethod::None), check.record.create_index);
         if checks.get(id).is_none_or(|kept| kept.upkeep != upkeep || kept.create_index != made_at) {

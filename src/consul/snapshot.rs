@@ -9,6 +9,7 @@
 
 mod access;
 mod archive;
+pub mod backup;
 mod catalog;
 mod export;
 mod import;

@@ -46,6 +46,7 @@ mod remote_session;
 pub mod replay_progress;
 pub mod requirements;
 pub mod restored;
+pub mod restored_cluster;
 pub mod rewind;
 pub mod role_privileges;
 pub mod salvage;

@@ -192,7 +192,10 @@ async fn run_on_change_loop(changes: OnChangeRunner) {
     loop {
         let now = Instant::now();
         let files = changes.files.borrow().clone();
-        let reports = seen.borrow_and_update().files.directories.clone();
+        let reports = {
+            let board = seen.borrow_and_update();
+            if board.is_on_hold { Vec::new() } else { board.files.directories.clone() }
+        };
         let mut next: Option<Instant> = None;
         for declared in files.iter().filter(|files| files.on_change.is_some()) {
             let name = &declared.directory.name;

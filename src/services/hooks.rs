@@ -141,6 +141,9 @@ impl HookRunner {
 
 /// Returns a key that identifies the current occurrence of a hook event. Hooks run again only if the key changes.
 fn occurrence_key(change: HookEvent, board: &RootState) -> Option<String> {
+    if board.is_on_hold {
+        return None;
+    }
     let taken = Some(board.cluster.taken).filter(|taken| taken.is_known());
     match change {
         HookEvent::Active => {

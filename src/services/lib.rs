@@ -37,6 +37,7 @@ mod network;
 mod preflight;
 mod process_group;
 mod protocol;
+mod restore_hold;
 mod role_state;
 mod root;
 mod server;
@@ -63,6 +64,7 @@ pub use protocol::{
     ActivationReason, AddressState, AddressStatus, ClusterInfo, DeclarationKind, HookState, HookStatus, JobName,
     PreflightFailure, RootRequest, RootStatus, ServiceState, ServiceStatus,
 };
+pub use restore_hold::mark_restore_hold;
 pub use root::delete_newest_generation_file;
 pub use server::{RootError, RootOptions, run};
 pub use systemd::Systemd;

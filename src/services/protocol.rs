@@ -130,6 +130,9 @@ pub struct ClusterInfo {
     /// start while a confirmed file may be missing. Since 0.12.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub membership: Option<u64>,
+    /// Whether the cluster was restored from a backup and is on hold, so that only mirroring may run. Since 0.14.0.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub on_hold: bool,
 }
 
 impl ClusterInfo {
@@ -378,6 +381,9 @@ pub struct RootStatus {
     /// Whether a systemd timer is declared as an active-only service. Since 0.11.0.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub has_timers: bool,
+    /// Whether the hold on a restored cluster keeps services, addresses and hooks off. Since 0.14.0.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub on_hold: bool,
     /// The generation of the active role that this machine has, until its deadline passes. Since 0.12.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub active: Option<Generation>,

@@ -27,6 +27,7 @@ use super::network::NetworkSockets;
 use super::preflight::run_preflight_loop;
 use super::process_group::ServiceCgroups;
 use super::protocol::{HookState, PROTOCOL_VERSION, RootRequest, RootStatus, ServiceState};
+use super::restore_hold;
 use super::role_state::NewestGeneration;
 use super::server::RootOptions;
 use super::state::{AddressEntry, RootState, ServiceEntry};
@@ -155,6 +156,9 @@ impl RootSupervisor {
         if let (RootRequest::Active { .. }, Some(news)) = (order, &news) {
             self.record_started_role(news.role_key());
         }
+        if let Some(news) = &news {
+            self.follow_restore_hold(news.on_hold);
+        }
         self.board.send_if_modified(|board| {
             let news = news.unwrap_or_else(|| board.cluster.clone());
             let is_new = board.role != role || board.cluster != news;
@@ -162,6 +166,15 @@ impl RootSupervisor {
             is_new
         });
         Ok(self.publish())
+    }
+
+    /// Starts or ends the hold on a restored cluster, as the daemon reports it.
+    fn follow_restore_hold(&self, is_on_hold: bool) {
+        let has_changed =
+            self.board.send_if_modified(|board| std::mem::replace(&mut board.is_on_hold, is_on_hold) != is_on_hold);
+        if has_changed && let Err(error) = restore_hold::mark_restore_hold(&self.options.declared, is_on_hold) {
+            tracing::warn!(%error, "could not save the state of the hold on this restored cluster for the next boot");
+        }
     }
 
     /// Adds to a rejection the commands with which an operator resets the stored generation. hasup's user can cause
@@ -233,6 +246,7 @@ impl RootSupervisor {
             ready: board.active_role_once_hooks_ran(),
             begun: self.begun.clone(),
             speaks: PROTOCOL_VERSION,
+            on_hold: board.is_on_hold,
             active: board.role.standing.is_active().then_some(board.role.generation),
             ended: self.machine.fence.ended(),
             ..RootStatus::idle(&self.declared)
@@ -282,6 +296,10 @@ impl RootSupervisor {
                 Ok(()) => parse_declarations(&path.display().to_string(), &text).map_err(|wrong| wrong.0),
             },
         };
+        // The marker is written before the declarations, so it is read after them.
+        if restore_hold::is_marked(path) {
+            self.board.send_modify(|board| board.is_on_hold = true);
+        }
         match read {
             Ok(declared) => (self.declared, self.declaration_errors) = (declared, Vec::new()),
             Err(wrong) => {

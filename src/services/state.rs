@@ -23,6 +23,8 @@ pub(crate) struct RootState {
     pub(crate) addresses: BTreeMap<String, AddressEntry>,
     /// The names of the services that an operator has stopped temporarily with `hasup services stop`.
     pub(crate) held: BTreeSet<String>,
+    /// Whether the hold on a restored cluster keeps services, addresses, hooks and `on_change` commands off.
+    pub(crate) is_on_hold: bool,
     /// The result of each hook that has run.
     pub(crate) hooks: BTreeMap<String, HookStatus>,
     /// The entries that failed their preflight check.
@@ -103,6 +105,7 @@ impl RootState {
     pub(crate) fn should_run(&self, name: &str) -> bool {
         self.services.get(name).is_some_and(|seen| {
             !seen.is_retired
+                && !self.is_on_hold
                 && !self.held.contains(name)
                 && (!self.is_ending || seen.is_unit && seen.runs != ServicePlacement::Active)
                 && match seen.runs {
@@ -144,6 +147,7 @@ impl RootState {
     pub(crate) fn should_hold_address(&self, name: &str) -> bool {
         self.addresses.get(name).is_some_and(|seen| {
             !seen.is_retired
+                && !self.is_on_hold
                 && match self.role.standing {
                     RoleKind::Active | RoleKind::HandingOver => !seen.is_for_reads || self.cluster.reads,
                     // Keep the address until the services that use it have stopped.
@@ -234,6 +238,10 @@ impl RootState {
 
     /// Returns the identity of the active role once activation is complete, including the `active` hooks.
     pub(crate) fn active_role_once_hooks_ran(&self) -> Option<RoleSince> {
+        if self.is_on_hold {
+            // Nothing is going to start, so nothing is waited for.
+            return (self.role.standing == RoleKind::Active && self.are_files_settled()).then_some(self.cluster.taken);
+        }
         self.active_role_once_entries_tried().filter(|taken| self.active_hooks_done == Some(*taken))
     }
 }

@@ -35,6 +35,7 @@ pub mod records;
 pub mod recovery;
 pub mod releases;
 pub mod restore;
+pub mod restore_hold;
 pub mod sessions;
 pub mod snapshot;
 pub mod state;

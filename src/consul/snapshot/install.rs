@@ -124,7 +124,7 @@ fn own_registration_steps(
 }
 
 /// Takes as many steps as fit into one Raft log entry, or returns `None` if there are no more.
-fn next_part(steps: &mut Peekable<impl Iterator<Item = TransactionStep>>) -> Option<Vec<TransactionStep>> {
+pub(super) fn next_part(steps: &mut Peekable<impl Iterator<Item = TransactionStep>>) -> Option<Vec<TransactionStep>> {
     let (mut part, mut bytes) = (Vec::new(), 0);
     let size = |step: &TransactionStep| step.bytes() + STEP_OVERHEAD_BYTES;
     while let Some(step) = steps.next_if(|step| part.is_empty() || bytes + size(step) <= PART_BYTES) {

@@ -12,6 +12,9 @@ pub struct NodeDeclarations {
     pub node: String,
     /// The text of the file. Empty if the file does not exist.
     pub text: String,
+    /// Whether the cluster was restored from a backup and is on hold, so that nothing declared may run yet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub on_hold: bool,
 }
 
 /// The state of the cluster's mirrored directories, as `hasup files` prints it.

@@ -109,13 +109,8 @@ pub fn ineffective_setting_warnings(postgres: &Postgres) -> Vec<String> {
 /// # Errors
 /// Fails if the files cannot be written or PostgreSQL cannot be queried.
 pub async fn apply(postgres: &Postgres, shared: &ClusterPostgresConfig) -> Result<BTreeMap<String, String>, PgError> {
-    let mut refused = find_rejected(postgres, &shared.settings).await?;
-    let taken = shared.settings.iter().filter(|(name, _)| !refused.contains_key(*name));
-    let taken = taken.map(|(name, value)| (name.clone(), value.clone())).collect();
+    let mut refused = write_settings(postgres, shared).await?;
     let layout = postgres.layout();
-    layout.make_dir(&layout.config_dir())?;
-    layout.write_if_changed(&layout.shared_settings_file(), render_settings(&taken).as_bytes())?;
-    postgres.update_and_reload_settings(|dynamic| dynamic.is_logical = shared.is_logical())?;
     let config = fs::read_to_string(layout.config_file()).unwrap_or_default();
     if let Some(config) = with_include(&config, &layout.shared_settings_include()) {
         layout.write(&layout.config_file(), config.as_bytes())?;
@@ -132,6 +127,31 @@ pub async fn apply(postgres: &Postgres, shared: &ClusterPostgresConfig) -> Resul
         }
     }
     reload_and_wait(postgres).await;
+    Ok(refused)
+}
+
+/// Writes the settings and `pg_hba.conf` rules of a restored cluster, so that they apply from PostgreSQL's first start.
+/// The original's server has validated the rules. Settings that this node's PostgreSQL rejects are left out.
+///
+/// # Errors
+/// Fails if the files cannot be written or PostgreSQL's programs cannot be run.
+pub async fn write_before_first_start(postgres: &Postgres, shared: &ClusterPostgresConfig) -> Result<(), PgError> {
+    write_settings(postgres, shared).await?;
+    postgres.layout().write(&postgres.layout().shared_access_file(), render_hba_rules(shared).as_bytes())
+}
+
+/// Writes the cluster-wide settings that PostgreSQL accepts, and returns the others with its error messages.
+async fn write_settings(
+    postgres: &Postgres,
+    shared: &ClusterPostgresConfig,
+) -> Result<BTreeMap<String, String>, PgError> {
+    let refused = find_rejected(postgres, &shared.settings).await?;
+    let taken = shared.settings.iter().filter(|(name, _)| !refused.contains_key(*name));
+    let taken = taken.map(|(name, value)| (name.clone(), value.clone())).collect();
+    let layout = postgres.layout();
+    layout.make_dir(&layout.config_dir())?;
+    layout.write_if_changed(&layout.shared_settings_file(), render_settings(&taken).as_bytes())?;
+    postgres.update_and_reload_settings(|dynamic| dynamic.is_logical = shared.is_logical())?;
     Ok(refused)
 }
 

@@ -275,6 +275,9 @@ impl DeclarationPaths {
             )));
         }
         ensure_dir(&self.folder, 0o755).with_context(|| format!("make {}", self.folder.display()))?;
+        if found.on_hold {
+            hasup_services::mark_restore_hold(&path, true).context("put the declarations on hold")?;
+        }
         write_durably(&path, found.text.as_bytes(), 0o644).with_context(|| format!("write {shown}"))?;
         let told = format!("{shown} is now as on {node}. {}", self.reload_root().await);
         Ok(PullOutcome { has_changed: true, message: told })

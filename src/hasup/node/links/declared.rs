@@ -19,6 +19,7 @@ use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
 use hasup_services::RootClient;
 use hasup_store::tables::ReplicatedState;
+use hasup_store::tables::restore_hold::is_on_hold;
 use parking_lot::Mutex;
 
 use super::declared_health::DeclaredItemHealthMonitor;
@@ -158,7 +159,8 @@ impl DeclaredTomlComparer {
                 }
             }
         };
-        Ok(ApiResponse::Declared(NodeDeclarations { node: name.to_string(), text }))
+        let on_hold = is_on_hold(&self.cluster.store.state());
+        Ok(ApiResponse::Declared(NodeDeclarations { node: name.to_string(), text, on_hold }))
     }
 }
 

@@ -14,6 +14,7 @@ use hasup_ha::record::{Assignment, AssignmentReason, DecisionExplanation, EventK
 use hasup_ha::state::NodeState;
 use hasup_services::{ActivationReason, ClusterInfo, RootClient, RootRequest, RootStatus, ServiceState, ServiceStatus};
 use hasup_store::tables::ReplicatedState;
+use hasup_store::tables::restore_hold::is_on_hold;
 use tokio::time::{Instant, timeout};
 
 use super::declared_health::FAULT_REPORT_DELAY;
@@ -126,6 +127,7 @@ impl RootProcessRoleReporter {
             parted: self.divergence_id.clone(),
             last_runs: None,
             membership: (!self.cluster.local_node.has_database).then(|| membership_number(state)),
+            on_hold: is_on_hold(state),
         }
     }
 
@@ -203,8 +205,8 @@ impl RootProcessRoleReporter {
         let mut timers = SystemdTimerHandover::default();
         loop {
             let now = status.borrow_and_update().clone();
-            if now.is_none() {
-                // The next `hasup root` has not received any command.
+            if now.as_ref().is_none_or(|root| root.on_hold && !is_on_hold(&self.cluster.store.state())) {
+                // The next `hasup root` has not received any command, or this one has found an outdated hold marker.
                 told = None;
             }
             let mut order = now.as_ref().and_then(|status| self.next_root_command(status, &left));

@@ -1,0 +1,149 @@
+//! Keeps a database that was restored for a new cluster from acting in the name of the original: its subscriptions and
+//! its WAL archiving are paused.
+//!
+//! Subscriptions are disabled in the catalog before the first start. Unlike a setting, that reaches every standby with
+//! the WAL, and ends without a restart.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::fs;
+use std::path::Path;
+use std::time::Duration;
+
+use hasup_base::sys::exec::{ExternalCommand, OperationLock};
+
+use super::config::conf_file::ConfFile;
+use super::config::settings::{quote_conf_value, strip_settings};
+use super::control::{DEFAULT_DATABASE, Postgres};
+use super::layout::{PostgresLayout, put_standby_signal};
+use super::{PgError, PostgresPrograms, file_error};
+
+/// The settings through which PostgreSQL archives WAL.
+pub const ARCHIVE_SETTINGS: [&str; 2] = ["archive_command", "archive_library"];
+/// Timeout for disabling the subscriptions, including a checkpoint.
+const PAUSE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// The statements that disable all subscriptions and remember the enabled ones. Single-user mode ends each at a newline.
+const PAUSE_SUBSCRIPTIONS_SQL: &str = "\
+create schema if not exists hasup
+create table if not exists hasup.paused_subscriptions (subscription oid)
+insert into hasup.paused_subscriptions select oid from pg_subscription where subenabled
+update pg_subscription set subenabled = false where subenabled
+";
+
+/// Query for the database and the statement that enable each paused subscription again.
+const PAUSED_SUBSCRIPTIONS_QUERY: &str = "\
+select datname, format('alter subscription %I enable', subname)
+from pg_subscription s join pg_database d on d.oid = subdbid
+where not subenabled and subslotname is not null and s.oid in (select subscription from hasup.paused_subscriptions)";
+
+/// Prepares the recovered and cleanly stopped database in `layout` for its first start under hasup. Returns the
+/// archiving settings that were in effect in its files, and no longer are.
+///
+/// # Errors
+/// A file cannot be changed, or PostgreSQL fails in single-user mode.
+pub async fn pause_outside_effects(
+    programs: &PostgresPrograms,
+    layout: &PostgresLayout,
+    lock: &OperationLock,
+) -> Result<BTreeMap<String, String>, PgError> {
+    let archiving = pause_archiving(layout)?;
+    disable_subscriptions(programs, layout, lock).await?;
+    put_standby_signal(layout, &layout.pgdata)?;
+    Ok(archiving)
+}
+
+fn pause_archiving(layout: &PostgresLayout) -> Result<BTreeMap<String, String>, PgError> {
+    let read = |path: &Path| fs::read_to_string(path).map_err(file_error("read", path));
+    let conf = layout.pgdata.join("postgresql.conf");
+    let later = [layout.adopted_file(), layout.pgdata.join("postgresql.auto.conf")];
+    let files = std::iter::once(&conf).chain(&later);
+    let mut found: BTreeMap<_, _> = files.flat_map(|path| ConfFile::read(path).unwrap_or_default().settings).collect();
+    found.retain(|name, _| ARCHIVE_SETTINGS.contains(&name.as_str()));
+    if found.is_empty() {
+        return Ok(found);
+    }
+    // The setting may be in an included file, so it is overridden here. The cluster's settings are read later.
+    let mut text = read(&conf)? + "\n# Restored from a backup by hasup: the archive is that of another cluster.\n";
+    text += "archive_command = '/bin/true'\n";
+    if found.contains_key("archive_library") {
+        text += "archive_library = ''\n";
+    }
+    layout.write(&conf, text.as_bytes())?;
+    for path in later.iter().filter(|path| path.exists()) {
+        let (_, rest) = strip_settings(&read(path)?, |name| ARCHIVE_SETTINGS.contains(&name));
+        layout.write(path, rest.as_bytes())?;
+    }
+    found.retain(|_, value| !value.is_empty() && value != "/bin/true");
+    Ok(found)
+}
+
+async fn disable_subscriptions(
+    programs: &PostgresPrograms,
+    layout: &PostgresLayout,
+    lock: &OperationLock,
+) -> Result<(), PgError> {
+    // The database's own settings may name libraries and files that only the original's machines have.
+    let (conf, script) = (layout.data_dir.join("single-user.conf"), layout.data_dir.join("single-user.sql"));
+    let control = super::ControlData::read(programs, layout).await?;
+    let mut settings = format!("data_directory = {}\n", quote_conf_value(&layout.pgdata.to_string_lossy()));
+    settings.extend(control.required.iter().map(|(name, value)| format!("{name} = {value}\n")));
+    layout.write(&conf, settings.as_bytes())?;
+    layout.write(&script, PAUSE_SUBSCRIPTIONS_SQL.as_bytes())?;
+    let mut args: Vec<OsString> = ["-c", "exec \"$@\" <\"$0\""].map(OsString::from).into();
+    args.extend([script.into(), programs.path("postgres").into(), "--single".into(), "-D".into()]);
+    args.extend([layout.pgdata.clone().into(), "-c".into(), format!("config_file={}", conf.display()).into()]);
+    for setting in [
+        "exit_on_error=on",
+        "search_path=pg_catalog",
+        "default_transaction_read_only=off",
+        "synchronous_commit=local",
+        "wal_log_hints=on",
+        "archive_mode=off",
+        "shared_preload_libraries=",
+        "session_preload_libraries=",
+    ] {
+        args.extend(["-c".into(), setting.into()]);
+    }
+    args.push(DEFAULT_DATABASE.into());
+    ExternalCommand::new("/bin/sh", args, PAUSE_TIMEOUT).run_with(Some(lock), |_| {}).await?;
+    Ok(())
+}
+
+/// Enables the subscriptions that [`pause_outside_effects`] has disabled. Needs a primary; idempotent.
+///
+/// # Errors
+/// PostgreSQL does not respond, or refuses to enable one. The others before it stay enabled.
+pub async fn resume_subscriptions(postgres: &Postgres, limit: Duration) -> Result<(), PgError> {
+    let what = "enable the restored subscriptions";
+    let mut session = postgres.session_in(DEFAULT_DATABASE, limit).await?;
+    if session.value(what, "select to_regclass('hasup.paused_subscriptions') is null", limit).await? == "t" {
+        return Ok(());
+    }
+    for row in session.query(what, PAUSED_SUBSCRIPTIONS_QUERY, limit).await? {
+        if let [Some(database), Some(statement)] = row.as_slice() {
+            postgres.session_in(database, limit).await?.query(what, statement, limit).await?;
+        }
+    }
+    session.query(what, "drop table hasup.paused_subscriptions", limit).await.map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn archiving_is_removed_from_every_file_and_the_effective_value_is_returned() {
+        let folder = tempfile::tempdir().unwrap();
+        let layout = PostgresLayout { pgdata: folder.path().to_owned(), ..PostgresLayout::new("/nowhere") };
+        let files = ["postgresql.conf", "hasup-adopted.conf", "postgresql.auto.conf"].map(|it| folder.path().join(it));
+        fs::write(&files[0], "include 'more.conf'\n").unwrap();
+        fs::write(folder.path().join("more.conf"), "archive_command = 'first'\n").unwrap();
+        fs::write(&files[1], "archive_command = 'second'\n").unwrap();
+        fs::write(&files[2], "archive_command = 'third'\nwork_mem = '9MB'\n").unwrap();
+        let pair = |name: &str, value: &str| (name.to_owned(), value.to_owned());
+        assert_eq!(pause_archiving(&layout).unwrap(), [pair("archive_command", "third")].into());
+        let left: BTreeMap<_, _> = files.iter().flat_map(|path| ConfFile::read(path).unwrap().settings).collect();
+        assert_eq!(left, [pair("archive_command", "/bin/true"), pair("work_mem", "9MB")].into());
+    }
+}
