@@ -3,5 +3,8 @@
 //!
 //! Deliberately absent: the schedule and all knowledge of roles, which belong to the node.
 
+pub mod catalog;
+pub mod engine;
+pub mod schedule;
 pub mod storage;
 pub mod target;

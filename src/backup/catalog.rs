@@ -1,0 +1,295 @@
+//! The catalog of a target's database backups and archived WAL, and what can be restored from them. Pure.
+//!
+//! The archive is described as spans. A span is an unbroken sequence of WAL segments along one timeline history, and
+//! covers a period of time. A failover continues a span. A new one starts if WAL was lost before it was archived, or if
+//! the database continues from an earlier point than the archive's end, as after an in-place restore. The earlier span
+//! then stays restorable on its own timeline.
+
+use hasup_base::types::{Lsn, Timeline};
+use serde::{Deserialize, Serialize};
+
+/// The key of the catalog in the target, as JSON.
+pub const CATALOG_KEY: &str = "database.json";
+
+/// The database backups and the archived WAL in a target.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatabaseCatalog {
+    pub postgres_major: u32,
+    /// The size of a WAL segment.
+    pub segment_bytes: u64,
+    /// The completed backups, oldest first.
+    pub backups: Vec<DatabaseBackup>,
+    /// The spans of archived WAL, oldest first. The last one is being extended.
+    pub spans: Vec<ArchiveSpan>,
+}
+
+/// Whether a backup stands alone or holds only the changes since the one before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum BackupKind {
+    Incremental,
+    Full,
+}
+
+impl BackupKind {
+    /// Returns the name that operators see.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Incremental => "incremental",
+            Self::Full => "full",
+        }
+    }
+}
+
+/// A completed base backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DatabaseBackup {
+    /// The engine's name for the backup.
+    pub label: String,
+    pub kind: BackupKind,
+    /// The start, in Unix milliseconds.
+    pub started_at_ms: u64,
+    /// A time just after the end, in Unix milliseconds. The backup can be restored to this or a later time.
+    pub finished_at_ms: u64,
+    pub timeline: Timeline,
+    /// The LSN from which the backup needs WAL.
+    pub start_lsn: Lsn,
+    /// The LSN up to which the backup needs WAL.
+    pub stop_lsn: Lsn,
+    /// The size of the restored database.
+    pub database_bytes: u64,
+    /// The bytes that this backup added to the target.
+    pub stored_bytes: u64,
+    /// Whether data pages with a wrong checksum were found.
+    pub has_page_errors: bool,
+}
+
+/// A PostgreSQL timeline with its ancestors.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WalHistory {
+    pub timeline: Timeline,
+    /// The ancestor timelines, oldest first, each with the LSN at which this history leaves it.
+    pub ancestors: Vec<(Timeline, Lsn)>,
+}
+
+impl WalHistory {
+    /// Returns the timeline that wrote the last byte before `lsn`.
+    pub fn timeline_before(&self, lsn: Lsn) -> Timeline {
+        self.ancestors.iter().find(|(_, end)| lsn <= *end).map_or(self.timeline, |(timeline, _)| *timeline)
+    }
+
+    fn ranges(&self) -> impl Iterator<Item = (Timeline, Lsn)> {
+        self.ancestors.iter().copied().chain([(self.timeline, Lsn(u64::MAX))])
+    }
+
+    /// Returns the LSN up to which both histories have the same WAL. A timeline number is never used twice (L13).
+    fn common_end(&self, other: &Self) -> Option<Lsn> {
+        let shared = |(timeline, end): (Timeline, Lsn)| Some(other.ranges().find(|it| it.0 == timeline)?.1.min(end));
+        self.ranges().filter_map(shared).max()
+    }
+}
+
+/// An unbroken sequence of archived WAL segments along one history.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ArchiveSpan {
+    /// The history, without the ancestors that end before `start`.
+    pub history: WalHistory,
+    /// The start of the first segment.
+    pub start: Lsn,
+    /// The end of the last segment.
+    pub end: Lsn,
+    /// The time from which the database followed this history, in Unix milliseconds.
+    pub from_ms: u64,
+    /// The latest time after which the span is known to have a commit, in Unix milliseconds.
+    pub until_ms: u64,
+}
+
+impl ArchiveSpan {
+    /// Returns whether the span has all the WAL that `backup` needs, and continues it.
+    fn continues(&self, backup: &DatabaseBackup) -> bool {
+        self.start <= backup.start_lsn
+            && backup.stop_lsn <= self.end
+            && self.history.timeline_before(backup.stop_lsn) == backup.timeline
+    }
+
+    /// Returns the LSN up to which the span has the WAL of `history`, if it has any.
+    fn end_on(&self, history: &WalHistory) -> Option<Lsn> {
+        self.history.common_end(history).map(|common| common.min(self.end)).filter(|end| *end >= self.start)
+    }
+
+    fn trim_history(&mut self) {
+        self.history.ancestors.retain(|(_, end)| *end >= self.start);
+    }
+}
+
+/// A period to any moment of which the database can be restored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RestorableRange {
+    /// The first moment, in Unix milliseconds.
+    pub from_ms: u64,
+    /// The last moment, in Unix milliseconds.
+    pub until_ms: u64,
+}
+
+/// The backup and the WAL from which the database of a given time is restored.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestorePlan {
+    pub backup: DatabaseBackup,
+    /// The timeline that recovery follows.
+    pub timeline: Timeline,
+    /// The time at which recovery stops, in Unix milliseconds, or `None` for the end of the archive.
+    pub at_ms: Option<u64>,
+    /// The LSN up to which the archive has WAL. A recovery without a time must reach it, or a segment is missing.
+    pub archive_end: Lsn,
+    /// The latest time that the archive is known to cover on this timeline, in Unix milliseconds.
+    pub archived_until_ms: u64,
+}
+
+/// The reason why a time cannot be restored.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum PlanError {
+    #[error("the target has no complete database backup yet. `hasup backup status` shows why")]
+    NoBackup,
+    #[error("that time is before the oldest backup. The earliest time that can be restored is {}", format_utc(.earliest_ms.div_ceil(1000) * 1000))]
+    TooEarly { earliest_ms: u64 },
+    #[error(
+        "the archive has a gap at that time. The nearest times that can be restored are {} and {}",
+        format_utc(*.before_ms), format_utc(.after_ms.div_ceil(1000) * 1000)
+    )]
+    InGap { before_ms: u64, after_ms: u64 },
+    #[error("the archive does not reach that time. The latest time that can be restored is {}", format_utc(*.latest_ms))]
+    NotArchived { latest_ms: u64 },
+}
+
+/// Formats Unix milliseconds as a time in UTC, rounded down to the second.
+pub fn format_utc(at_ms: u64) -> String {
+    let at = i64::try_from(at_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
+    at.map_or_else(|| format!("{at_ms} ms"), |at| at.strftime("%Y-%m-%d %H:%M:%S UTC").to_string())
+}
+
+impl DatabaseCatalog {
+    /// Returns the catalog of an empty target.
+    pub fn new(postgres_major: u32, segment_bytes: u64) -> Self {
+        Self { postgres_major, segment_bytes, backups: Vec::new(), spans: Vec::new() }
+    }
+
+    /// Returns the start of the WAL segment that holds `lsn`.
+    pub fn segment_start(&self, lsn: Lsn) -> Lsn {
+        Lsn(lsn.0 - lsn.0 % self.segment_bytes.max(1))
+    }
+
+    /// Returns the start of the first segment of `history` that the archive lacks, or `None` if the archive has nothing
+    /// of that history.
+    pub fn next_segment(&self, history: &WalHistory) -> Option<Lsn> {
+        self.spans.iter().filter_map(|span| span.end_on(history)).max().map(|end| self.segment_start(end))
+    }
+
+    /// Makes the last span follow `history`, and starts a new one if the archive has left that history. Returns `false`
+    /// if the archive has nothing of it, so that [`Self::start_span`] is needed.
+    pub fn follow(&mut self, history: &WalHistory) -> bool {
+        let ends = self.spans.iter().enumerate().filter_map(|(index, span)| Some((span.end_on(history)?, index)));
+        let Some((end, index)) = ends.max() else { return false };
+        if index + 1 < self.spans.len() || end < self.spans[index].end {
+            let from_ms = self.spans.iter().map(|span| span.until_ms).max().unwrap_or_default();
+            let (start, end) = (self.spans[index].start, self.segment_start(end));
+            self.spans.push(ArchiveSpan { history: history.clone(), start, end, from_ms, until_ms: from_ms });
+        }
+        let last = self.spans.last_mut().expect("a span with this history was found");
+        last.history = history.clone();
+        last.trim_history();
+        true
+    }
+
+    /// Starts a span at the segment that holds `lsn`, without a connection to earlier WAL.
+    pub fn start_span(&mut self, history: &WalHistory, lsn: Lsn, now_ms: u64) {
+        // A span that no backup has followed restores nothing.
+        if self.current_backups().next().is_none() {
+            self.spans.pop();
+        }
+        let start = self.segment_start(lsn);
+        let mut span = ArchiveSpan { history: history.clone(), start, end: start, from_ms: now_ms, until_ms: now_ms };
+        span.trim_history();
+        self.spans.push(span);
+    }
+
+    /// Replaces the list of backups, and forgets the spans and the WAL that have expired with earlier backups.
+    pub fn set_backups(&mut self, backups: Vec<DatabaseBackup>) {
+        self.backups = backups;
+        let last = self.spans.len().saturating_sub(1);
+        let mut spans = std::mem::take(&mut self.spans);
+        for (index, mut span) in spans.drain(..).enumerate() {
+            let oldest = self.backups.iter().filter(|backup| span.continues(backup)).map(|it| it.start_lsn).min();
+            if let Some(oldest) = oldest {
+                span.start = self.segment_start(oldest);
+                span.trim_history();
+            }
+            if oldest.is_some() || index == last {
+                self.spans.push(span);
+            }
+        }
+    }
+
+    /// Returns the backups that the WAL being archived continues, oldest first.
+    pub fn current_backups(&self) -> impl Iterator<Item = &DatabaseBackup> {
+        self.backups.iter().filter(|backup| self.spans.last().is_some_and(|span| span.continues(backup)))
+    }
+
+    fn range_of(&self, span: &ArchiveSpan) -> Option<RestorableRange> {
+        let first = self.backups.iter().filter(|backup| span.continues(backup)).map(|it| it.finished_at_ms).min()?;
+        let range = RestorableRange { from_ms: first.max(span.from_ms), until_ms: span.until_ms };
+        (range.from_ms <= range.until_ms).then_some(range)
+    }
+
+    /// Returns the periods that can be restored, oldest first. Adjoining ones are merged.
+    pub fn ranges(&self) -> Vec<RestorableRange> {
+        let mut ranges: Vec<RestorableRange> = Vec::new();
+        for range in self.spans.iter().filter_map(|span| self.range_of(span)) {
+            match ranges.last_mut() {
+                Some(last) if (last.from_ms..=last.until_ms).contains(&range.from_ms) => {
+                    last.until_ms = last.until_ms.max(range.until_ms);
+                }
+                _ => ranges.push(range),
+            }
+        }
+        ranges
+    }
+
+    /// Chooses the backup and the timeline for the database as of `at_ms`, or as of the end of the archive.
+    ///
+    /// # Errors
+    /// The time cannot be restored.
+    pub fn plan_restore(&self, at_ms: Option<u64>) -> Result<RestorePlan, PlanError> {
+        let plan = |span: &ArchiveSpan| {
+            let covers = |at| self.range_of(span).is_some_and(|range| (range.from_ms..=range.until_ms).contains(&at));
+            let is_usable = |backup: &&DatabaseBackup| {
+                span.continues(backup) && at_ms.is_none_or(|at| backup.finished_at_ms <= at && covers(at))
+            };
+            Some(RestorePlan {
+                backup: self.backups.iter().rfind(is_usable)?.clone(),
+                timeline: span.history.timeline,
+                at_ms,
+                archive_end: span.end,
+                archived_until_ms: span.until_ms,
+            })
+        };
+        // A time on the border of two spans belongs to the earlier one: it is the last moment before a rollback.
+        let found = match at_ms {
+            Some(_) => self.spans.iter().find_map(plan),
+            None => self.spans.iter().rev().find_map(plan),
+        };
+        found.ok_or_else(|| {
+            let (at, ranges) = (at_ms.unwrap_or(u64::MAX), self.ranges());
+            let before = ranges.iter().map(|range| range.until_ms).filter(|until| *until < at).max();
+            let after = ranges.iter().map(|range| range.from_ms).filter(|from| *from > at).min();
+            match (before, after) {
+                (None, None) => PlanError::NoBackup,
+                (None, Some(earliest_ms)) => PlanError::TooEarly { earliest_ms },
+                (Some(latest_ms), None) => PlanError::NotArchived { latest_ms },
+                (Some(before_ms), Some(after_ms)) => PlanError::InGap { before_ms, after_ms },
+            }
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,176 @@
+//! Tests of the catalog, including a seeded model of a cluster that fails over, rolls back and loses WAL.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use rand_xoshiro::Xoshiro256PlusPlus;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+
+use super::*;
+
+const SEGMENT: u64 = 4;
+
+/// A database in which each unit of WAL is one commit, with the archiver's view of it.
+struct Model {
+    history: WalHistory,
+    /// The commit time of each unit of the current WAL.
+    wal: Vec<u64>,
+    now: u64,
+    catalog: DatabaseCatalog,
+    /// The archived segments by timeline and number.
+    archive: BTreeMap<(Timeline, u64), Vec<u64>>,
+    histories: BTreeMap<Timeline, WalHistory>,
+    /// The WAL that each backup contains, by label.
+    backups: BTreeMap<String, Vec<u64>>,
+    /// The times at which commits were discarded, each with the WAL before that.
+    discarded: Vec<(u64, Vec<u64>)>,
+}
+
+impl Model {
+    fn new() -> Self {
+        let history = WalHistory { timeline: Timeline(1), ancestors: Vec::new() };
+        let mut catalog = DatabaseCatalog::new(15, SEGMENT);
+        catalog.start_span(&history, Lsn(0), 0);
+        let histories = BTreeMap::from([(Timeline(1), history.clone())]);
+        let (archive, backups) = (BTreeMap::new(), BTreeMap::new());
+        Self { history, wal: Vec::new(), now: 0, catalog, archive, histories, backups, discarded: Vec::new() }
+    }
+
+    fn end(&self) -> Lsn {
+        Lsn(self.wal.len() as u64)
+    }
+
+    fn commit(&mut self) {
+        self.now += 2;
+        self.wal.push(self.now);
+    }
+
+    fn archive(&mut self) {
+        let span = self.catalog.spans.last_mut().unwrap();
+        while span.end.0 + SEGMENT <= self.wal.len() as u64 {
+            let segment = self.wal[span.end.0 as usize..][..SEGMENT as usize].to_vec();
+            span.until_ms = span.until_ms.max(segment[segment.len() - 1] - 1);
+            let key = (self.history.timeline_before(Lsn(span.end.0 + SEGMENT)), span.end.0 / SEGMENT);
+            assert!(self.archive.insert(key, segment.clone()).is_none_or(|old| old == segment));
+            span.end.0 += SEGMENT;
+        }
+    }
+
+    fn back_up(&mut self) {
+        let (label, start_lsn) = (self.now.to_string(), self.end());
+        self.backups.insert(label.clone(), self.wal.clone());
+        self.commit();
+        let mut backups = self.catalog.backups.clone();
+        backups.push(DatabaseBackup {
+            label,
+            kind: BackupKind::Full,
+            started_at_ms: self.now,
+            finished_at_ms: self.now + 1,
+            timeline: self.history.timeline,
+            start_lsn,
+            stop_lsn: self.end(),
+            database_bytes: 0,
+            stored_bytes: 0,
+            has_page_errors: false,
+        });
+        // The two oldest of six backups expire.
+        let expired = if backups.len() == 6 { 2 } else { 0 };
+        self.catalog.set_backups(backups.split_off(expired));
+    }
+
+    /// Promotes a node that lacks the last `lost` units of WAL.
+    fn promote(&mut self, lost: u64) {
+        let fork = Lsn(self.end().0.saturating_sub(lost));
+        if lost > 0 {
+            self.discarded.push((self.now, self.wal.clone()));
+        }
+        self.wal.truncate(fork.0 as usize);
+        let parent = self.history.timeline_before(fork);
+        self.history.ancestors.retain(|(timeline, _)| *timeline < parent);
+        self.history.ancestors.push((parent, fork));
+        self.history.timeline = Timeline(self.history.timeline.0 + 1);
+        self.histories.insert(self.history.timeline, self.history.clone());
+        if !self.catalog.follow(&self.history) {
+            self.catalog.start_span(&self.history, self.end(), self.now);
+        }
+        assert_eq!(self.catalog.next_segment(&self.history), self.catalog.spans.last().map(|span| span.end));
+    }
+
+    /// Recovers as PostgreSQL would, and returns the commits. Panics if a segment is missing before the target.
+    fn restore(&self, plan: &RestorePlan, at: u64) -> Vec<u64> {
+        let mut wal = self.backups[&plan.backup.label].clone();
+        loop {
+            let (next, history) = (wal.len() as u64, &self.histories[&plan.timeline]);
+            let number = next / SEGMENT;
+            let segment = &self.archive[&(history.timeline_before(Lsn((number + 1) * SEGMENT)), number)];
+            match segment[(next % SEGMENT) as usize] {
+                commit if commit > at => return wal,
+                commit => wal.push(commit),
+            }
+        }
+    }
+}
+
+#[test]
+fn every_listed_time_restores_a_state_that_existed_then() {
+    let mut restored = 0;
+    for seed in 0..150 {
+        let (mut random, mut model) = (Xoshiro256PlusPlus::seed_from_u64(seed), Model::new());
+        for _ in 0..150 {
+            match random.next_u64() % 40 {
+                0 | 1 => model.back_up(),
+                2 | 3 => model.promote(0),
+                4 => model.promote(random.next_u64() % 30),
+                5 if random.next_u64() % 3 == 0 => {
+                    let (history, end) = (model.history.clone(), model.end());
+                    model.catalog.start_span(&history, end, model.now);
+                }
+                6..=14 => model.archive(),
+                _ => model.commit(),
+            }
+        }
+        let ranges = model.catalog.ranges();
+        for at in 0..model.now {
+            let plan = model.catalog.plan_restore(Some(at));
+            let is_listed = ranges.iter().any(|range| (range.from_ms..=range.until_ms).contains(&at));
+            assert_eq!(plan.is_ok(), is_listed, "seed {seed} at {at}");
+            let Ok(plan) = plan else { continue };
+            // Commits that a later promotion discarded may be missing, if they were never archived.
+            let later = model.discarded.iter().filter(|(when, _)| *when >= at).map(|(_, wal)| wal).chain([&model.wal]);
+            let states: BTreeSet<Vec<u64>> =
+                later.map(|wal| wal.iter().copied().filter(|commit| *commit <= at).collect()).collect();
+            assert!(states.contains(&model.restore(&plan, at)), "seed {seed} at {at}");
+            restored += 1;
+        }
+    }
+    assert!(restored > 5000, "only {restored} times were restorable");
+}
+
+#[test]
+fn failovers_leave_one_range_and_lost_wal_leaves_two() {
+    let mut model = Model::new();
+    let work = |model: &mut Model| {
+        (0..9).for_each(|_| model.commit());
+        model.archive();
+    };
+    assert_eq!(model.catalog.plan_restore(None), Err(PlanError::NoBackup));
+    model.back_up();
+    for lost in [0, 1, 7, 0] {
+        work(&mut model);
+        model.promote(lost);
+    }
+    work(&mut model);
+    let [first] = model.catalog.ranges()[..] else { panic!("{:?}", model.catalog.ranges()) };
+
+    work(&mut model);
+    let (history, end) = (model.history.clone(), Lsn(model.end().0 + SEGMENT));
+    (0..SEGMENT).for_each(|_| model.commit());
+    model.catalog.start_span(&history, end, model.now);
+    assert_eq!(model.catalog.current_backups().count(), 0, "a full backup is needed");
+    model.back_up();
+    work(&mut model);
+    let [before, after] = model.catalog.ranges()[..] else { panic!("{:?}", model.catalog.ranges()) };
+    let error = |at| model.catalog.plan_restore(Some(at)).unwrap_err();
+    assert_eq!(error(first.from_ms - 1), PlanError::TooEarly { earliest_ms: first.from_ms });
+    assert_eq!(error(after.from_ms - 1), PlanError::InGap { before_ms: before.until_ms, after_ms: after.from_ms });
+    assert_eq!(error(after.until_ms + 1), PlanError::NotArchived { latest_ms: after.until_ms });
+}
