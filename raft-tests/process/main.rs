@@ -4,6 +4,7 @@
 mod address_change;
 mod adopt;
 mod agent_config;
+mod backup;
 mod blocked_writes;
 mod certificate_renewal;
 mod client_agents;

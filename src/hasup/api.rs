@@ -1,6 +1,7 @@
 //! The request, response, status and error types of the HTTP API, by topic. They have no behaviour beyond formatting
 //! and simple accessors, and import nothing from the node, the server or the command line.
 
+pub mod backup;
 pub mod bodies;
 pub mod credentials;
 pub mod declared;

@@ -106,6 +106,7 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
     let out = output::responses::OutputWriter::new(cli.reach.json);
     match &cli.command {
         Command::Kv { command } => commands::kv::run(cli, command, out).await,
+        Command::Backup(flags) => commands::backup::run(cli, flags, out).await.map(|()| ExitCode::SUCCESS),
         Command::Check => commands::check::run(cli, out).await,
         Command::Leave { yes } => commands::leave::run(cli, *yes, out).await,
         Command::Rejoin { drop, yes } => commands::rejoin::run(cli, *drop, *yes, out).await,
@@ -344,6 +345,11 @@ mod tests {
             "agents list",
             "agents enable",
             "agents disable",
+            "backup",
+            "backup enable /b --keep 30d --full-every 2w --daily-at 3:15 --wal-within 5m --no-wait",
+            "backup now --full",
+            "backup list --json",
+            "backup disable",
             "demo --smoke --json",
             "chaos run --schedule f --allow-skip loss --json",
             "agent -dev -node=n1 -http-port 18500",

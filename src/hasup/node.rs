@@ -13,13 +13,14 @@
 //! An event only wakes the control loop, which then observes everything again. Long-running work on PostgreSQL is a
 //! single background job, so that heartbeats, revocations and fences never wait for a base backup or a checkpoint.
 //!
-//! The node consists of seven groups. Each imports only from the groups listed before it.
+//! The node consists of eight groups. Each imports only from the groups listed before it.
 //!
 //! | Group | Contents |
 //! |---|---|
 //! | [`cluster`] | identity, store, Raft, network, membership, leader work, peer service, certificates; no database |
 //! | `database` | the local PostgreSQL and its guard; settings, passwords, replication slots, minority writes |
 //! | `links` | Consul's API, the relay, services, mirrored directories; switchovers and connection strings |
+//! | `backup` | the backup target, the WAL archive, backup runs and restores |
 //! | [`recovery`] | recovery after quorum loss, epochs, rejoin, salvage, store repair |
 //! | [`status`] | monitoring of the machine, health checks, the published status |
 //! | [`control`] | the control loop and the execution of its steps |
@@ -30,6 +31,7 @@
 //! service, planned switchovers in the leader task, and the listener for a new certificate.
 
 pub(crate) mod admin;
+pub(crate) mod backup;
 pub mod cluster;
 pub mod control;
 pub(crate) mod database;
@@ -71,6 +73,7 @@ use self::admin::handle::NodeHandle;
 use self::admin::peer_requests::PeerDispatcher;
 use self::admin::planned_switchover::SwitchoverScheduler;
 use self::admin::postgres::PostgresAdmin;
+use self::backup::BackupParts;
 use self::cluster::leader_link::PeerTransport;
 use self::cluster::peer_service::PeerRequestHandler;
 use self::cluster::persistent_state::PersistentStateFile;
@@ -88,7 +91,9 @@ use self::links::{LinkParts, LinkSettings};
 use self::recovery::RecoveryParts;
 use self::recovery::epoch::StartupEpochProbe;
 pub(crate) use self::recovery::store_repair::SALVAGED_STORE_PREFIX;
+use self::status::checks::HealthChecks;
 use self::status::disk::MachineMonitor;
+use self::status::publish::StatusPublisher;
 use crate::api::status::Status;
 
 pub(crate) use self::cluster::peer_service::FIRST_NODE_PRIORITY;
@@ -348,6 +353,7 @@ impl Node {
             divergence_id: recovery::rejoin::read_divergence_id(&cluster.local_node.data_dir),
         };
         let links = LinkParts::new(&cluster, &database, root, local_ports, link_settings);
+        let backup = BackupParts::new(&cluster, &database, &role);
         let recovery = RecoveryParts::new(&cluster, &database.local, &links.root, parts.store_repair);
         let machine = Arc::new(MachineMonitor::new(&cluster, &database.local, &database.reachability));
 
@@ -357,14 +363,24 @@ impl Node {
         let base_backup = BaseBackupClient::new(&cluster, &database.local, parts.copy_rate_kib);
         let rebuilder = Arc::new(DatabaseRebuilder::new(&cluster, &database, base_backup));
         let executor = StepExecutor::new(&cluster, &database, &links, &rebuilder);
-        let control_loop = ControlLoop::new(&cluster, &database, &links, &recovery, &machine, executor, published);
+        let health_checks = HealthChecks::new(&cluster, &database, &links, &machine);
+        let publisher = StatusPublisher::new(&cluster, &database, &links, &backup, &recovery, health_checks);
+        let control_loop =
+            ControlLoop::new(&cluster, &database, &links, &recovery, &machine, executor, (publisher, published));
         let held_role = control_loop.held_role_recorder();
 
         let planner = Arc::new(SwitchoverScheduler::new(&cluster, &links.mirror_status, &links.switchovers));
         let postgres_admin = Arc::new(PostgresAdmin::new(&cluster, &database, &links));
-        let api =
-            Arc::new(ApiRequestDispatcher::new(&cluster, &database, &links, &recovery, &planner, &postgres_admin));
-        let extension = Box::new(PeerDispatcher::new(&cluster, &database, &links, &postgres_admin));
+        let api = Arc::new(ApiRequestDispatcher::new(
+            &cluster,
+            &database,
+            &links,
+            &backup,
+            &recovery,
+            &planner,
+            &postgres_admin,
+        ));
+        let extension = Box::new(PeerDispatcher::new(&cluster, &database, &links, &backup, &postgres_admin));
         let peer_service = Arc::new(PeerRequestHandler { cluster: Arc::clone(&cluster), extension });
         let (handle, requests) = NodeHandle::new(status, 1024);
 
@@ -398,6 +414,7 @@ impl Node {
         tasks.spawn("declared health", Arc::clone(&links.declared_health).poll_declared_health());
         links.consul_ports.spawn_consul_listeners(parts.consul, tasks);
 
+        backup.spawn_tasks(tasks);
         tasks.spawn("control loop", control_loop.run());
         let advance_planned_switchover = move |state: Arc<ReplicatedState>| {
             let planner = Arc::clone(&planner);

@@ -8,6 +8,7 @@ use hasup_base::config::Secret;
 use hasup_base::types::NodeMode;
 use hasup_consul::AclMode;
 
+use crate::api::backup::BackupRequest;
 use crate::api::kv::KeyRequest;
 use crate::api::recovery::AuthenticatedEpochNotice;
 
@@ -225,6 +226,8 @@ pub enum NodeRequest {
         /// The sender's epoch notice.
         word: Option<AuthenticatedEpochNotice>,
     },
+    /// Inspect, configure or start backups.
+    Backup(BackupRequest),
     /// Shut the daemon down cleanly.
     Shutdown {
         /// Whether to hand over the active role first. Otherwise PostgreSQL keeps running under the guard.
@@ -252,6 +255,7 @@ impl NodeRequest {
             Self::NodesMoved { .. } => Duration::from_secs(20),
             // Up to a million rows, or a whole database.
             Self::SalvageRows { .. } | Self::SalvageDrop { .. } => Duration::from_secs(300),
+            Self::Backup(request) => request.response_timeout(),
             Self::FilesWait { within, .. } => *within + Duration::from_secs(10),
             _ => Duration::from_secs(10),
         }
@@ -260,6 +264,7 @@ impl NodeRequest {
     /// Returns whether the request is read-only, and therefore safe to retry.
     pub fn is_read_only(&self) -> bool {
         match self {
+            Self::Backup(request) => request.is_read_only(),
             Self::TerminatedList { .. }
             | Self::Acl { mode: None, makes_token: false }
             | Self::Agents { enabled: None }

@@ -7,6 +7,7 @@ use hasup_ha::why::RoleExplanation;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::api::backup::{BackupList, BackupRequested, BackupStatus};
 use crate::api::credentials::{AclInfo, AgentsInfo, CaBundle, JoinTokenInfo, NewJoinToken};
 use crate::api::declared::{MirroredFilesInfo, NodeDeclarations};
 use crate::api::history::{ClusterLogs, EventInfo};
@@ -67,6 +68,12 @@ pub enum ApiResponse {
     Life(AuthenticatedEpochNotice),
     /// The response to `Rejoin`.
     Rejoining(RejoinResponse),
+    /// The response to a request for the backup status.
+    BackupStatus(Box<BackupStatus>),
+    /// The response to a request for the list of backups.
+    BackupList(BackupList),
+    /// The response to a request that starts a backup.
+    BackupRequested(BackupRequested),
 }
 
 /// The response to an API request that performed an action.

@@ -17,6 +17,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use utoipa::ToSchema;
 
+use crate::api::backup::BackupStatus;
 use crate::api::progress::ProgressStatus;
 use crate::api::schemas;
 use crate::api::takeover::TakeoverTimings;
@@ -132,6 +133,9 @@ pub struct Status {
     /// The timings of this node's last takeover of the active role. `None` if there was none since the daemon started.
     #[serde(default)]
     pub takeover: Option<TakeoverTimings>,
+    /// The state of the backups. `None` if they were never enabled. Since 0.14.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backup: Option<BackupStatus>,
     /// The cluster's CA certificates as PEM, newest first. Served at `/v1/ca`.
     #[serde(skip)]
     pub ca_pem: String,
@@ -488,6 +492,7 @@ impl Status {
         Self {
             cluster: ClusterStatus::default(),
             me: me.into(),
+            backup: None,
             published_at: BootTime::default(),
             stale_ms: None,
             not_a_member: None,

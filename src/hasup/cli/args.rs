@@ -9,6 +9,7 @@ use clap_complete::Shell;
 
 use super::commands::acl::AclFlags;
 use super::commands::agents::AgentsFlags;
+use super::commands::backup::BackupFlags;
 use super::commands::manual;
 use super::commands::migrate::MigrateCommand;
 use super::commands::restore::RestoreFlags;
@@ -437,6 +438,8 @@ pub enum Command {
         #[arg(long)]
         generate: bool,
     },
+    /// Enable, start and list backups
+    Backup(BackupFlags),
     /// Show or change whether Consul clients need ACL tokens
     Acl(AclFlags),
     /// List Consul client agents, or let them attach to this cluster

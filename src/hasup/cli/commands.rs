@@ -3,6 +3,7 @@
 pub(crate) mod acl;
 pub(crate) mod adoption;
 pub(crate) mod agents;
+pub(crate) mod backup;
 pub(crate) mod backup_target;
 pub(crate) mod check;
 pub(crate) mod cluster;

@@ -18,6 +18,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "options",
             "postgres",
             "services",
+            "backup",
             "leave",
             "destroy",
             "run",

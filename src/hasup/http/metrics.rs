@@ -118,6 +118,17 @@ fn render_metrics(status: &Status, now: BootTime) -> Result<String, std::fmt::Er
         "Number of warnings that need an operator's attention",
         i64::try_from(status.cluster.warnings.len()).ok(),
     );
+    let backup = status.backup.as_ref();
+    page.gauge("backup_enabled", "Whether backups are enabled", truth(backup.is_some_and(|backup| backup.enabled)));
+    if let Some(backup) = backup.filter(|backup| backup.enabled) {
+        page.gauge("backup_ok", "Whether there is no warning about backups", truth(backup.warnings.is_empty()));
+        page.gauge("backup_failing", "Whether the last backup failed", truth(backup.failure.is_some()));
+        let last = signed(backup.last_backup.as_ref().map_or(0, |last| last.finished_at));
+        page.gauge("backup_last_success_timestamp_seconds", "End of the last complete backup, or 0", Some(last));
+        page.gauge("backup_archiving", "Whether WAL is archived within its delay", backup.is_archiving.and_then(truth));
+        let until = backup.is_archiving.map(|_| signed(backup.restorable.last().map_or(0, |range| range.until)));
+        page.gauge("backup_restorable_until_timestamp_seconds", "Latest time that can be restored, or 0", until);
+    }
     let of_node = |name: &str| vec![("node", name.to_owned())];
     let lags = status.nodes.iter().filter_map(|node| Some((of_node(&node.name), signed(node.lag_bytes?))));
     page.family("node_lag_bytes", "Replication lag of a node behind the active node", lags);

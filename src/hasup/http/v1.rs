@@ -1,6 +1,7 @@
 //! hasup's own API under `/v1`: one handler for each operation, grouped by topic. A handler's doc comment and
 //! `#[utoipa::path]` attribute are its entry in the OpenAPI description.
 
+mod backup;
 mod credentials;
 mod declared;
 mod failover;
@@ -21,6 +22,7 @@ use super::route_table::RouteTable;
 const MAX_WAIT: Duration = Duration::from_secs(600);
 
 pub(super) fn register(table: &mut RouteTable) {
+    backup::register(table);
     credentials::register(table);
     declared::register(table);
     failover::register(table);

@@ -38,6 +38,7 @@ use self::salvage::{delete_salvage_entry, list_cluster_salvage, read_salvaged_ro
 use self::terminated::{find_terminated_members, remove_terminated_members};
 use self::why::{explain_active_role, fetch_and_merge_node_logs};
 use super::admin::handle::QueuedApiRequest;
+use super::backup::{self, BackupParts};
 use super::cluster::ca::{create_join_token, decrypt_cluster_ca};
 use super::cluster::errors::{ApiResult, refusal_error};
 use super::cluster::lost_raft_log::evict_member_with_lost_raft_log;
@@ -116,6 +117,7 @@ pub(crate) struct ApiRequestDispatcher {
     declarations: Arc<DeclaredTomlComparer>,
     mirror: Arc<MirrorProcessLink>,
     switchovers: Arc<SwitchoverCoordinator>,
+    backup: Arc<BackupParts>,
     store_repair: Arc<StoreRepair>,
     overruler: EpochOverruler,
     auto_rejoin_blocker: Arc<AutoRejoinBlocker>,
@@ -128,6 +130,7 @@ impl ApiRequestDispatcher {
         cluster: &Arc<Cluster>,
         database: &DatabaseParts,
         links: &LinkParts,
+        backup: &Arc<BackupParts>,
         recovery: &RecoveryParts,
         planner: &Arc<SwitchoverScheduler>,
         postgres_admin: &Arc<PostgresAdmin>,
@@ -143,6 +146,7 @@ impl ApiRequestDispatcher {
             declarations: Arc::clone(&links.declarations),
             mirror: Arc::clone(&links.mirror),
             switchovers: Arc::clone(&links.switchovers),
+            backup: Arc::clone(backup),
             store_repair: Arc::clone(&recovery.store_repair),
             overruler: recovery.overruler.clone(),
             auto_rejoin_blocker: Arc::clone(&recovery.auto_rejoin_blocker),
@@ -356,6 +360,7 @@ impl ApiRequestDispatcher {
             NodeRequest::ExchangeEpoch { word } => {
                 Ok(ApiResponse::Life(respond_to_epoch_notice(&self.cluster, word.as_ref())))
             }
+            NodeRequest::Backup(request) => backup::requests::handle(&self.backup, request).await,
             NodeRequest::Shutdown { handover } => {
                 self.cluster.role.shutdown.send_replace(Some(handover));
                 Ok(ActionResponse::response("The node is stopping"))

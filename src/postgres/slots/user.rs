@@ -101,7 +101,7 @@ select json_build_object('in_recovery', pg_is_in_recovery(), 'replayed', pg_last
         'is_copied', coalesce((all_of ->> 'synced')::boolean, false), 'is_ready', not temporary) end) order by slot_name), '[]')
     from (select slot.*, to_jsonb(slot) as all_of from pg_replication_slots slot) slots
     where (not temporary and (slot_type = 'physical' or confirmed_flush_lsn is not null) or (all_of ->> 'synced')::boolean)
-      and slot_name !~ '^hasup_[ns][0-9]+$'),
+      and slot_name !~ '^hasup_([ns][0-9]+|archive)$'),
   'streams', (select coalesce(json_agg(slot_name), '[]') from pg_replication_slots where slot_name ~ '^hasup_s[0-9]+$'))";
 
 /// The persisted record of which user slots on this node are cluster-wide and which are local.

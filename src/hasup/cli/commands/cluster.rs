@@ -9,7 +9,7 @@ use hasup_net::tls::Fingerprint;
 use serde_json::json;
 
 use super::token::TokenCommand;
-use super::{acl, agents, declared, dsn, moved, rebuild, replace, salvage, services, terminated, why};
+use super::{acl, agents, backup, declared, dsn, moved, rebuild, replace, salvage, services, terminated, why};
 use crate::api::postgres::PostgresConfigInfo;
 use crate::api::request::NodeRequest;
 use crate::api::response::ApiResponse;
@@ -166,6 +166,7 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
         | Command::Check
         | Command::Config { .. }
         | Command::Demo(_)
+        | Command::Backup(_)
         | Command::Chaos(_)
         | Command::Kv { .. }
         | Command::Manual { .. }
@@ -226,6 +227,9 @@ fn nodes_set_request(node: &str, changes: &[String]) -> Result<NodeRequest, CliE
 pub(crate) fn format_response(answer: &ApiResponse) -> String {
     match answer {
         ApiResponse::Done(done) => done.message.clone(),
+        ApiResponse::BackupStatus(status) => backup::format_status(status),
+        ApiResponse::BackupList(list) => backup::format_list(list),
+        ApiResponse::BackupRequested(requested) => requested.message.clone(),
         ApiResponse::Terminated(found) => terminated::format_unreachable_members(found),
         ApiResponse::Options(options) => options_text(options),
         ApiResponse::Postgres(info) => postgres_text(info),

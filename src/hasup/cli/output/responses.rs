@@ -282,6 +282,7 @@ pub(crate) fn format_status(status: &Status, notice: Option<&str>) -> String {
     if !cluster.failure_cost.is_empty() && status.writes_blocked.is_none() {
         text += &format!("{}\n", cluster.failure_cost);
     }
+    text.extend(status.backup.as_ref().map(crate::cli::commands::backup::format_summary));
     if let Some(planned) = &cluster.planned_switchover {
         text += &format!("Planned: {planned}; `hasup switchover --cancel` cancels it\n");
     }

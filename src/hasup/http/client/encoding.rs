@@ -6,6 +6,7 @@ use hasup_files::JsonPath;
 use http::Method;
 use serde_json::json;
 
+use crate::api::backup::BackupRequest;
 use crate::api::kv::KeyRequest;
 use crate::api::request::{ApiRequest, NodeRequest};
 use crate::api::response::ApiResponse;
@@ -137,6 +138,14 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
         NodeRequest::Rejoin { drops_data } => call(Method::POST, "/v1/rejoin", Some(json!({"drops_data": drops_data}))),
         NodeRequest::ExchangeEpoch { word: None } => call(Method::GET, "/v1/life", None),
         NodeRequest::ExchangeEpoch { word: Some(word) } => call(Method::POST, "/v1/life", Some(json!(word))),
+        NodeRequest::Backup(request) => match request {
+            BackupRequest::Status => call(Method::GET, "/v1/backup", None),
+            BackupRequest::List => call(Method::GET, "/v1/backup/list", None),
+            BackupRequest::Enable(body) => call(Method::PUT, "/v1/backup", Some(json!(body))),
+            BackupRequest::Disable => call(Method::DELETE, "/v1/backup", None),
+            BackupRequest::Now { full } => call(Method::POST, "/v1/backup/now", Some(json!({"full": full}))),
+            BackupRequest::Flush => call(Method::POST, "/v1/backup/flush", None),
+        },
         NodeRequest::Shutdown { handover } => call(Method::POST, "/v1/shutdown", Some(json!({"handover": handover}))),
     }
 }
@@ -232,6 +241,14 @@ pub(in crate::http) fn decode_response(request: &ApiRequest, body: &[u8]) -> ser
         NodeRequest::FilesWait { .. } => ApiResponse::Safe(serde_json::from_slice(body)?),
         NodeRequest::RecoveryPreview { .. } => ApiResponse::Recovery(serde_json::from_slice(body)?),
         NodeRequest::Rejoin { .. } => ApiResponse::Rejoining(serde_json::from_slice(body)?),
+        NodeRequest::Backup(request) => match request {
+            BackupRequest::Status => ApiResponse::BackupStatus(serde_json::from_slice(body)?),
+            BackupRequest::List => ApiResponse::BackupList(serde_json::from_slice(body)?),
+            BackupRequest::Enable(_) | BackupRequest::Now { .. } => {
+                ApiResponse::BackupRequested(serde_json::from_slice(body)?)
+            }
+            BackupRequest::Disable | BackupRequest::Flush => ApiResponse::Done(serde_json::from_slice(body)?),
+        },
         NodeRequest::ExchangeEpoch { .. } => ApiResponse::Life(serde_json::from_slice(body)?),
     })
 }

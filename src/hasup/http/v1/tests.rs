@@ -11,6 +11,7 @@ use hasup_base::types::{ClusterEpoch, NodeMode};
 use hasup_consul::AclMode;
 use utoipa_axum::routes;
 
+use crate::api::backup::{BackupEnableBody, BackupRequest};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::kv::KeyRequest;
 use crate::api::recovery::AuthenticatedEpochNotice;
@@ -57,6 +58,15 @@ fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::Acl { mode: Some(AclMode::Deny), makes_token: true },
         NodeRequest::Agents { enabled: None },
         NodeRequest::Agents { enabled: Some(true) },
+        NodeRequest::Backup(BackupRequest::Status),
+        NodeRequest::Backup(BackupRequest::List),
+        NodeRequest::Backup(BackupRequest::Enable(Box::new(BackupEnableBody {
+            retention_days: Some(3),
+            ..Default::default()
+        }))),
+        NodeRequest::Backup(BackupRequest::Disable),
+        NodeRequest::Backup(BackupRequest::Now { full: true }),
+        NodeRequest::Backup(BackupRequest::Flush),
         NodeRequest::History { limit: 7 },
         NodeRequest::Why { at: None },
         NodeRequest::Why { at: Some(1_800_000_000) },

@@ -16,6 +16,7 @@ use hasup_store::tables::ReplicatedState;
 
 use super::postgres::PostgresAdmin;
 use super::salvage::list_local_salvage;
+use crate::node::backup::{self, BackupParts};
 use crate::node::cluster::peer_service::{PeerServiceExtension, peer_refusal_because};
 use crate::node::cluster::{Cluster, member_name};
 use crate::node::database::LocalDatabase;
@@ -52,6 +53,7 @@ pub(crate) struct PeerDispatcher {
     declared_health: Arc<DeclaredItemHealthMonitor>,
     declarations: Arc<DeclaredTomlComparer>,
     mirror: Arc<MirrorProcessLink>,
+    backup: Arc<BackupParts>,
     postgres_admin: Arc<PostgresAdmin>,
 }
 
@@ -60,6 +62,7 @@ impl PeerDispatcher {
         cluster: &Arc<Cluster>,
         database: &DatabaseParts,
         links: &LinkParts,
+        backup: &Arc<BackupParts>,
         postgres_admin: &Arc<PostgresAdmin>,
     ) -> Self {
         Self {
@@ -74,6 +77,7 @@ impl PeerDispatcher {
             declared_health: Arc::clone(&links.declared_health),
             declarations: Arc::clone(&links.declarations),
             mirror: Arc::clone(&links.mirror),
+            backup: Arc::clone(backup),
             postgres_admin: Arc::clone(postgres_admin),
         }
     }
@@ -173,6 +177,7 @@ impl PeerDispatcher {
                 self.mirror.check_is_source_of_all_directories().await.map_err(peer_refusal_because)?;
                 Ok(PeerResponse::Admin(Vec::new()))
             }
+            PeerRequest::Backup(json) => Ok(PeerResponse::Admin(backup::peer::respond(&self.backup, &json).await)),
             PeerRequest::Admin(bytes) => {
                 self.app_password.handle_forwarded_password_change(&bytes).await?;
                 Ok(PeerResponse::Admin(Vec::new()))
@@ -187,7 +192,6 @@ impl PeerDispatcher {
             | PeerRequest::Moved(_)
             | PeerRequest::DaemonStart
             | PeerRequest::Pulse(_)
-            | PeerRequest::Backup(_)
             | PeerRequest::Ui(_)
             | PeerRequest::Verdict => Err(PeerRefusal::Unsupported),
         }

@@ -40,7 +40,6 @@ use crate::node::links::consul;
 use crate::node::recovery::RecoveryParts;
 use crate::node::recovery::epoch::StartupEpochProbe;
 use crate::node::recovery::store_repair::StoreRepair;
-use crate::node::status::checks::HealthChecks;
 use crate::node::status::disk::MachineMonitor;
 use crate::node::status::publish;
 
@@ -227,9 +226,8 @@ impl ControlLoop {
         recovery: &RecoveryParts,
         machine: &Arc<MachineMonitor>,
         executor: StepExecutor,
-        published: watch::Sender<Arc<Status>>,
+        (publisher, published): (publish::StatusPublisher, watch::Sender<Arc<Status>>),
     ) -> Self {
-        let health_checks = HealthChecks::new(cluster, database, links, machine);
         Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(&database.local),
@@ -252,7 +250,7 @@ impl ControlLoop {
             waiting_for_wal_end_since: None,
             changed_at: Instant::now(),
             failed: None,
-            publisher: publish::StatusPublisher::new(cluster, database, links, recovery, health_checks),
+            publisher,
         }
     }
 

@@ -31,7 +31,7 @@ pub(crate) struct PostgresObservation {
 
 impl PostgresObservation {
     /// Returns the replication status that PostgreSQL reported, or `None` if it did not respond to the query.
-    pub(super) fn live_facts(&self) -> Option<&ReplicationStatus> {
+    pub(crate) fn live_facts(&self) -> Option<&ReplicationStatus> {
         match &self.facts {
             PostgresCondition::Live(live) => Some(live),
             _ => None,

@@ -35,6 +35,7 @@ use super::writes_blocked::{self, ExclusionCause};
 use crate::api::status::{
     ClusterStatus, NodeProblemStatus, NodeStatus, PostgresStatus, RaftRole, SoftwareVersions, Status, duration_millis,
 };
+use crate::node::backup::BackupParts;
 use crate::node::cluster::{Cluster, member_name, pause_status, planned_switchover_info, with_member_names};
 use crate::node::database::LocalDatabase;
 use crate::node::database::cluster_settings::ClusterSettingsSync;
@@ -112,6 +113,7 @@ pub(crate) struct StatusPublisher {
     declared_health: Arc<DeclaredItemHealthMonitor>,
     declarations: Arc<DeclaredTomlComparer>,
     mirror_status: Arc<MirrorStatusCache>,
+    backup: Arc<BackupParts>,
     store_repair: Arc<StoreRepair>,
     startup_probe: Arc<StartupEpochProbe>,
     auto_rejoin_blocker: Arc<AutoRejoinBlocker>,
@@ -133,6 +135,7 @@ impl StatusPublisher {
         cluster: &Arc<Cluster>,
         database: &DatabaseParts,
         links: &LinkParts,
+        backup: &Arc<BackupParts>,
         recovery: &RecoveryParts,
         health_checks: HealthChecks,
     ) -> Self {
@@ -149,6 +152,7 @@ impl StatusPublisher {
             declared_health: Arc::clone(&links.declared_health),
             declarations: Arc::clone(&links.declarations),
             mirror_status: Arc::clone(&links.mirror_status),
+            backup: Arc::clone(backup),
             store_repair: Arc::clone(&recovery.store_repair),
             startup_probe: Arc::clone(&recovery.startup_probe),
             auto_rejoin_blocker: Arc::clone(&recovery.auto_rejoin_blocker),
@@ -257,6 +261,8 @@ impl StatusPublisher {
         cluster.warnings.extend(self.cluster.network.clones.recent_clone_warnings());
         cluster.warnings.extend(self.cluster.network.hints.warnings(state));
         cluster.warnings.extend(self.startup_probe.virtual_address_held_elsewhere_warning());
+        let backup = self.backup.health.status(state);
+        cluster.warnings.extend(backup.iter().flat_map(|backup| backup.warnings.clone()));
         cluster.overruled = overruled_epoch_warnings(state);
         cluster.warnings.extend(cluster.overruled.clone());
         cluster.warnings.extend(self.minority_writes.minority_writes_warning(
@@ -358,6 +364,7 @@ impl StatusPublisher {
             hooks,
             files,
             mirrored: self.mirror_status.directory_statuses(),
+            backup,
             hindrances,
             mistakes,
             declared: declared.items,

@@ -1,0 +1,165 @@
+//! The requests, responses and status of backups. Times are in Unix seconds.
+
+use std::time::Duration;
+
+use hasup_backup::target::Target;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+use crate::api::progress::ProgressStatus;
+
+/// A request about backups.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum BackupRequest {
+    /// Return the [`BackupStatus`], with the progress of a running backup.
+    Status,
+    /// Read the list of backups from the target.
+    List,
+    /// Check a target from every node and start backing up to it, or change the schedule.
+    Enable(Box<BackupEnableBody>),
+    /// Stop backing up. The target keeps its backups.
+    Disable,
+    /// Start a backup. The response comes at once.
+    Now {
+        /// Whether the backup must be a full one.
+        full: bool,
+    },
+    /// Archive all WAL that has been written so far.
+    Flush,
+}
+
+impl BackupRequest {
+    /// Returns how long a client should wait for the response.
+    pub fn response_timeout(&self) -> Duration {
+        match self {
+            Self::Status | Self::Disable | Self::Now { .. } => Duration::from_secs(10),
+            Self::List => Duration::from_secs(120),
+            Self::Enable(_) | Self::Flush => Duration::from_secs(300),
+        }
+    }
+
+    /// Returns whether the request changes nothing, and is therefore safe to retry.
+    pub fn is_read_only(&self) -> bool {
+        match self {
+            Self::Status | Self::List => true,
+            Self::Enable(_) | Self::Disable | Self::Now { .. } | Self::Flush => false,
+        }
+    }
+}
+
+/// The body of a request to enable backups. A field that is absent keeps its value, or has its default.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct BackupEnableBody {
+    /// The target's `location` and `credentials`.
+    #[schema(value_type = Option<Object>)]
+    pub target: Option<Target>,
+    /// The days for which every moment stays restorable; default: 14.
+    pub retention_days: Option<u32>,
+    /// The days between two full backups; default: 7.
+    pub full_every_days: Option<u32>,
+    /// The time of the daily backup, in minutes after midnight in the active node's time zone; default: 120.
+    pub minute_of_day: Option<u32>,
+    /// The longest time until a commit is in the archive; default: 60.
+    pub wal_delay_seconds: Option<u32>,
+}
+
+/// The body of a request to start a backup.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct BackupNowBody {
+    /// Whether the backup must be a full one.
+    pub full: bool,
+}
+
+/// The response to a request that starts a backup.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BackupRequested {
+    pub message: String,
+    /// The request's number. The backup has ended once `answered` in the status has reached it. `None` if no backup was
+    /// needed.
+    pub request: Option<u64>,
+}
+
+/// The state of the cluster's backups.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct BackupStatus {
+    /// Whether backups are being made. After `hasup backup disable`, the other fields describe the former target.
+    pub enabled: bool,
+    /// The target's address, or `None` if backups were never enabled.
+    pub target: Option<String>,
+    /// The schedule and the retention, as a sentence.
+    pub schedule: String,
+    /// The last backup in which every part succeeded.
+    pub last_backup: Option<BackupRunInfo>,
+    /// The failure of the last backup. `None` if it succeeded.
+    pub failure: Option<String>,
+    pub running: Option<RunningBackup>,
+    /// The time at which the next backup is due.
+    pub next_backup_at: Option<u64>,
+    /// The number of the latest request for a backup that has ended, with success or not.
+    pub answered: u64,
+    /// The time up to which the database's WAL is in the archive.
+    pub archived_until: Option<u64>,
+    /// Whether WAL is archived without errors and within the configured delay. `None` without a database.
+    pub is_archiving: Option<bool>,
+    /// The periods to any moment of which the database can be restored, oldest first.
+    pub restorable: Vec<TimeRange>,
+    /// The problems of the backups that need an operator's attention.
+    pub warnings: Vec<String>,
+}
+
+/// A completed backup run.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BackupRunInfo {
+    /// `full` or `incremental`.
+    pub kind: String,
+    pub started_at: u64,
+    pub finished_at: u64,
+}
+
+/// A backup run in progress.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct RunningBackup {
+    /// `full` or `incremental`.
+    pub kind: String,
+    pub node: String,
+    pub started_at: u64,
+    /// The progress. In a node's status, only the node that runs the backup has it.
+    pub progress: Option<ProgressStatus>,
+}
+
+/// A period of time, including both ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TimeRange {
+    pub from: u64,
+    pub until: u64,
+}
+
+/// The backups in the target, as read from there.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct BackupList {
+    /// The target's address.
+    pub target: String,
+    /// The periods to any moment of which the database can be restored, oldest first.
+    pub restorable: Vec<TimeRange>,
+    /// The backups, oldest first.
+    pub backups: Vec<StoredBackup>,
+}
+
+/// One backup in the target.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct StoredBackup {
+    /// `database`, `keys` or `files`.
+    pub part: String,
+    /// The backup's name in the target.
+    pub name: String,
+    /// `full` or `incremental`.
+    pub kind: String,
+    pub finished_at: u64,
+    /// The size after a restore, if it is known.
+    pub size_bytes: Option<u64>,
+    /// The bytes that the backup added to the target, if that is known.
+    pub stored_bytes: Option<u64>,
+}

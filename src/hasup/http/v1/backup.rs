@@ -1,0 +1,60 @@
+//! The operations on backups.
+
+use axum::response::Response;
+use utoipa_axum::routes;
+
+use crate::api::backup::{BackupEnableBody, BackupList, BackupNowBody, BackupRequest, BackupRequested, BackupStatus};
+use crate::api::request::NodeRequest;
+use crate::api::response::ActionResponse;
+use crate::http::extract::{JsonBody, NodeClient, OptionalJsonBody};
+use crate::http::route_table::RouteTable;
+
+pub(super) fn register(table: &mut RouteTable) {
+    table.add(routes!(get_backup_status));
+    table.add(routes!(enable_backups));
+    table.add(routes!(disable_backups));
+    table.add(routes!(list_backups));
+    table.add(routes!(start_backup));
+    table.add(routes!(flush_wal_archive));
+}
+
+/// Returns the state of the backups, with the progress of a running one.
+#[utoipa::path(get, path = "/v1/backup", responses((status = OK, body = BackupStatus)))]
+async fn get_backup_status(node: NodeClient) -> Response {
+    node.respond(NodeRequest::Backup(BackupRequest::Status)).await
+}
+
+/// Checks a target from every node and starts backing up to it, or changes the schedule.
+#[utoipa::path(put, path = "/v1/backup", request_body = BackupEnableBody, responses((status = OK, body = BackupRequested)))]
+async fn enable_backups(node: NodeClient, JsonBody(body): JsonBody<BackupEnableBody>) -> Response {
+    node.respond(NodeRequest::Backup(BackupRequest::Enable(Box::new(body)))).await
+}
+
+/// Stops backing up. The target keeps its backups.
+#[utoipa::path(delete, path = "/v1/backup", responses((status = OK, body = ActionResponse)))]
+async fn disable_backups(node: NodeClient) -> Response {
+    node.respond(NodeRequest::Backup(BackupRequest::Disable)).await
+}
+
+/// Reads the list of backups and the restorable periods from the target.
+#[utoipa::path(get, path = "/v1/backup/list", responses((status = OK, body = BackupList)))]
+async fn list_backups(node: NodeClient) -> Response {
+    node.respond(NodeRequest::Backup(BackupRequest::List)).await
+}
+
+/// Starts a backup, and responds at once.
+#[utoipa::path(
+    post,
+    path = "/v1/backup/now",
+    request_body = Option<BackupNowBody>,
+    responses((status = OK, body = BackupRequested))
+)]
+async fn start_backup(node: NodeClient, OptionalJsonBody(body): OptionalJsonBody<BackupNowBody>) -> Response {
+    node.respond(NodeRequest::Backup(BackupRequest::Now { full: body.full })).await
+}
+
+/// Archives all WAL that has been written so far.
+#[utoipa::path(post, path = "/v1/backup/flush", responses((status = OK, body = ActionResponse)))]
+async fn flush_wal_archive(node: NodeClient) -> Response {
+    node.respond(NodeRequest::Backup(BackupRequest::Flush)).await
+}

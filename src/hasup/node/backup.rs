@@ -1,0 +1,148 @@
+//! The backup group: the cluster's backup target, the WAL archive and the backup runs.
+//!
+//! Settings and results are [records] in the store, so every node reports the same state and a new active node
+//! continues where the former one stopped. All work on the target runs in background tasks that the control loop never
+//! waits for, so a slow or dead target delays neither commits nor a failover.
+
+pub(crate) mod archiver;
+pub(crate) mod catalog;
+pub(crate) mod enable;
+pub(crate) mod health;
+pub(crate) mod peer;
+pub(crate) mod probe;
+pub(crate) mod records;
+pub(crate) mod requests;
+mod retention;
+pub(crate) mod runner;
+pub(crate) mod target;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hasup_base::role::Role;
+use hasup_base::sys::clock::{boot_now, wall_now};
+use hasup_base::sys::tasks::Tasks;
+use hasup_base::types::Generation;
+use hasup_ha::record::MemberKind;
+use hasup_store::tables::ReplicatedState;
+use tokio::time::sleep;
+
+use self::archiver::WalArchiver;
+use self::catalog::CatalogWriter;
+use self::health::BackupHealth;
+use self::records::BackupSettings;
+use self::runner::BackupRunner;
+use self::target::TargetHandle;
+use super::cluster::Cluster;
+use super::database::LocalDatabase;
+use super::database::parts::DatabaseParts;
+use crate::api::status::duration_millis;
+
+/// The interval at which the active node checks that it still holds the lease.
+const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The time after a promotion in which nothing is backed up, as clients and standbys are reconnecting.
+const PROMOTION_SETTLE_TIME: Duration = Duration::from_secs(2);
+
+/// Returns the wall clock in Unix milliseconds.
+pub(crate) fn now_ms() -> u64 {
+    duration_millis(wall_now())
+}
+
+/// The parts of the backup group.
+pub(crate) struct BackupParts {
+    pub(crate) cluster: Arc<Cluster>,
+    pub(crate) database: Arc<LocalDatabase>,
+    pub(crate) target: Arc<TargetHandle>,
+    pub(crate) archiver: Arc<WalArchiver>,
+    pub(crate) runner: Arc<BackupRunner>,
+    pub(crate) health: BackupHealth,
+    role: Role,
+}
+
+impl BackupParts {
+    /// Creates the parts of the backup group. Starts no task.
+    pub(crate) fn new(cluster: &Arc<Cluster>, database: &DatabaseParts, role: &Role) -> Arc<Self> {
+        let target = Arc::new(TargetHandle::new(cluster, &database.local));
+        let archiver = Arc::new(WalArchiver::new(cluster, &database.local));
+        let runner = Arc::new(BackupRunner::new(cluster, &archiver));
+        Arc::new(Self {
+            cluster: Arc::clone(cluster),
+            database: Arc::clone(&database.local),
+            health: BackupHealth::new(cluster, &runner),
+            target,
+            archiver,
+            runner,
+            role: role.clone(),
+        })
+    }
+
+    /// Spawns the group's tasks. They are idle until backups are enabled.
+    pub(crate) fn spawn_tasks(self: &Arc<Self>, tasks: &Tasks) {
+        if self.cluster.local_node.kind != MemberKind::Data {
+            return;
+        }
+        tasks.spawn("backup target", probe::monitor_target(Arc::clone(&self.cluster), Arc::clone(&self.target)));
+        tasks.spawn("backups", Arc::clone(self).work_while_active());
+        if self.cluster.local_node.has_database {
+            let slot = retention::maintain_archive_slot(Arc::clone(&self.cluster), Arc::clone(&self.database));
+            tasks.spawn("archive slot", slot);
+        }
+    }
+
+    /// Archives and backs up whenever this node holds the lease. The work is cancelled, with its child processes, when
+    /// the lease ends or the settings change.
+    async fn work_while_active(self: Arc<Self>) {
+        let (mut records, mut settled) = (self.cluster.store.records(), None);
+        loop {
+            let me = self.cluster.local_node.me;
+            let is_needed = |state: &ReplicatedState| {
+                BackupSettings::enabled_in(state).is_some() && state.assignment.as_ref().is_some_and(|it| it.node == me)
+            };
+            if records.wait_for(|applied| is_needed(&applied.state)).await.is_err() {
+                return;
+            }
+            let Some(term @ (promoted, _)) = self.current_term() else {
+                sleep(ROLE_POLL_INTERVAL).await;
+                continue;
+            };
+            let work = async {
+                if settled.replace(promoted) != Some(promoted) {
+                    sleep(PROMOTION_SETTLE_TIME).await;
+                }
+                self.work(promoted).await;
+            };
+            let ended = async {
+                while self.current_term() == Some(term) {
+                    sleep(ROLE_POLL_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                () = work => sleep(ROLE_POLL_INTERVAL).await,
+                () = ended => {}
+            }
+        }
+    }
+
+    /// Returns the generation of this node's promotion and the version of the settings, if it holds the lease.
+    fn current_term(&self) -> Option<(Generation, u64)> {
+        let state = self.cluster.store.state();
+        let promoted = state.assignment.as_ref()?.promoted;
+        self.role.current().is_active_at(boot_now()).then(|| (promoted, state.record_index::<BackupSettings>()))
+    }
+
+    /// Runs the archiver and the schedule. Returns only if the target cannot be opened, which `monitor_target` reports.
+    async fn work(&self, promoted: Generation) {
+        let Ok(Some(target)) = self.target.current().await else { return };
+        if !target.settings.is_enabled {
+            return;
+        }
+        let catalog =
+            self.cluster.local_node.has_database.then(|| CatalogWriter::new(&self.cluster, &target, promoted));
+        let archive = async {
+            if let Some(catalog) = &catalog {
+                self.archiver.archive_continuously(&target, catalog).await;
+            }
+        };
+        tokio::join!(archive, self.runner.run_schedule(&target, catalog.as_ref(), promoted));
+    }
+}

@@ -1,0 +1,226 @@
+//! Derives the status and the warnings of the backups from the store's records, so that all nodes show the same.
+
+use std::sync::Arc;
+
+use hasup_backup::catalog::{DatabaseCatalog, format_utc};
+use hasup_backup::schedule::{self, BACKUP_AGE_MAX_MS, BackupPolicy};
+use hasup_base::types::units::format_seconds;
+use hasup_store::tables::ReplicatedState;
+use jiff::tz::TimeZone;
+
+use super::now_ms;
+use super::records::{BackupResults, BackupSettings, CatalogRecord, RecordCache};
+use super::runner::{BackupRunner, full_backup_state};
+use crate::api::backup::{BackupRunInfo, BackupStatus, RunningBackup, TimeRange};
+use crate::node::cluster::Cluster;
+
+/// The time beyond the configured delay after which the archive counts as behind. It allows for a failover.
+const ARCHIVE_LAG_TOLERANCE_MS: u64 = 60_000;
+
+/// Builds the [`BackupStatus`].
+pub(crate) struct BackupHealth {
+    cluster: Arc<Cluster>,
+    runner: Arc<BackupRunner>,
+    settings: RecordCache<BackupSettings>,
+    results: RecordCache<BackupResults>,
+    catalog: RecordCache<CatalogRecord>,
+    /// The system's time zone when the daemon started. Looking it up may read files.
+    zone: TimeZone,
+}
+
+impl BackupHealth {
+    pub(super) fn new(cluster: &Arc<Cluster>, runner: &Arc<BackupRunner>) -> Self {
+        Self {
+            cluster: Arc::clone(cluster),
+            runner: Arc::clone(runner),
+            settings: RecordCache::default(),
+            results: RecordCache::default(),
+            catalog: RecordCache::default(),
+            zone: TimeZone::system(),
+        }
+    }
+
+    /// Returns the state of the backups, or `None` if they were never enabled. Does no I/O.
+    pub(crate) fn status(&self, state: &ReplicatedState) -> Option<BackupStatus> {
+        let read = || Ok::<_, String>((self.settings.get(state)?, self.results.get(state)?, self.catalog.get(state)?));
+        let (settings, results, catalog) = match read() {
+            Ok((settings, results, catalog)) => (settings?, results, catalog),
+            Err(why) => return Some(BackupStatus { warnings: vec![why], ..BackupStatus::default() }),
+        };
+        let results = results.filter(|results| results.target_id == settings.target_id).unwrap_or_default();
+        let catalog = catalog.as_ref().filter(|record| record.target_id == settings.target_id).map(|it| &it.catalog);
+        let has_database = self.cluster.local_node.has_database;
+        let facts = Facts { settings: &settings, results: &results, catalog, has_database, now_ms: now_ms() };
+
+        let promoted = state.assignment.as_ref().map(|assignment| assignment.promoted);
+        let running = results.running.as_ref().filter(|run| settings.is_enabled && Some(run.promoted) == promoted);
+        let full = full_backup_state(has_database, catalog);
+        let (next_ms, _) = schedule::next_run(&settings.policy, &results.runs, full, facts.now_ms, &self.zone);
+        let mut warnings = facts.warnings();
+        for (node, problem) in results.node_problems.iter().filter(|_| settings.is_enabled) {
+            // The warnings above cover the node that makes the backups.
+            let is_covered = !warnings.is_empty() && state.assignment.as_ref().is_some_and(|it| it.node == *node);
+            let name = state.members.get(node).filter(|_| !is_covered).map(|member| &member.name);
+            warnings.extend(
+                name.map(|name| format!("backups cannot run on {name}, as they must while it is active: {problem}")),
+            );
+        }
+        Some(BackupStatus {
+            enabled: settings.is_enabled,
+            target: Some(settings.location.to_string()),
+            schedule: describe_schedule(&settings.policy, has_database),
+            last_backup: results.runs.last_success.map(|run| BackupRunInfo {
+                kind: run.kind.as_str().to_owned(),
+                started_at: run.started_at_ms / 1000,
+                finished_at: run.finished_at_ms / 1000,
+            }),
+            failure: results.runs.failure.as_ref().map(|failure| format!("{}: {}", failure.node, failure.message)),
+            running: running.map(|run| RunningBackup {
+                kind: run.kind.as_str().to_owned(),
+                node: run.node.clone(),
+                started_at: run.started_at_ms / 1000,
+                progress: self.runner.progress().filter(|_| run.node == self.cluster.local_node.name.as_str()),
+            }),
+            next_backup_at: settings.is_enabled.then_some(next_ms / 1000),
+            answered: results.runs.answered,
+            archived_until: facts.archived_until_ms().map(|until_ms| until_ms / 1000),
+            is_archiving: has_database.then(|| settings.is_enabled && facts.archive_warning().is_none()),
+            restorable: catalog.map(restorable_ranges).unwrap_or_default(),
+            warnings,
+        })
+    }
+}
+
+/// The inputs from which the warnings follow.
+struct Facts<'a> {
+    settings: &'a BackupSettings,
+    results: &'a BackupResults,
+    catalog: Option<&'a DatabaseCatalog>,
+    has_database: bool,
+    now_ms: u64,
+}
+
+impl Facts<'_> {
+    fn archived_until_ms(&self) -> Option<u64> {
+        Some(self.catalog?.spans.last()?.until_ms)
+    }
+
+    fn warnings(&self) -> Vec<String> {
+        if !self.settings.is_enabled {
+            return Vec::new();
+        }
+        let newest = self.catalog.and_then(|catalog| catalog.current_backups().last());
+        let gap = self.results.gap.as_ref().filter(|_| newest.is_none()).map(|gap| {
+            format!(
+                "{}. No later time can be restored until the next full backup is complete. To allow for longer outages \
+                 of the target, raise max_slot_wal_keep_size",
+                gap.message
+            )
+        });
+        let damage = newest.filter(|backup| backup.has_page_errors).map(|backup| {
+            format!(
+                "backup {} found data pages with a wrong checksum, so the database was damaged on the node that made it. \
+                 Check the active node with `pg_amcheck`",
+                backup.label
+            )
+        });
+        [self.archive_warning(), gap, self.backup_warning(), damage].into_iter().flatten().collect()
+    }
+
+    fn archive_warning(&self) -> Option<String> {
+        let reached = self.archived_until_ms().unwrap_or_default().max(self.settings.enabled_at_ms);
+        let consequence =
+            "The nodes keep the WAL meanwhile, up to max_slot_wal_keep_size; after that, the archive gets a gap";
+        if let Some(failure) = &self.results.archive_failure {
+            let since = format_utc(reached);
+            return Some(format!(
+                "WAL has not been archived since {since}. {consequence}. {}: {}",
+                failure.node, failure.message
+            ));
+        }
+        let lag_ms = self.now_ms.saturating_sub(reached);
+        let lag_max_ms = u64::from(self.settings.policy.wal_delay_seconds) * 1000 + ARCHIVE_LAG_TOLERANCE_MS;
+        (self.has_database && lag_ms > lag_max_ms).then(|| {
+            let (since, location) = (format_utc(reached), &self.settings.location);
+            format!("the WAL archive ends at {since}: {location} is too slow or does not respond, or no node is active. {consequence}")
+        })
+    }
+
+    fn backup_warning(&self) -> Option<String> {
+        let runs = &self.results.runs;
+        let last = runs.last_success.map(|run| run.finished_at_ms);
+        let known = last.map_or_else(
+            || "There is no complete backup".to_owned(),
+            |at| format!("The last complete one is from {}", format_utc(at)),
+        );
+        if let Some(failure) = &runs.failure {
+            return Some(format!(
+                "the last backup failed. {known}. hasup retries by itself, or with `hasup backup now`. {}: {}",
+                failure.node, failure.message
+            ));
+        }
+        let age_ms = self.now_ms.saturating_sub(last.unwrap_or(self.settings.enabled_at_ms));
+        (age_ms > BACKUP_AGE_MAX_MS)
+            .then(|| format!("backups are overdue. {known}. `hasup backup status` shows whether one is running"))
+    }
+}
+
+/// Returns the restorable periods in whole seconds, each of which can be restored.
+pub(super) fn restorable_ranges(catalog: &DatabaseCatalog) -> Vec<TimeRange> {
+    let ranges = catalog.ranges().into_iter();
+    let ranges = ranges.map(|range| TimeRange { from: range.from_ms.div_ceil(1000), until: range.until_ms / 1000 });
+    ranges.filter(|range| range.from <= range.until).collect()
+}
+
+/// Describes `policy` for operators.
+pub(super) fn describe_schedule(policy: &BackupPolicy, has_database: bool) -> String {
+    let days = |count: u32| if count == 1 { "1 day".to_owned() } else { format!("{count} days") };
+    let daily = format!("daily at {:02}:{:02}", policy.minute_of_day / 60, policy.minute_of_day % 60);
+    let kept = format!("kept for {}", days(policy.retention_days));
+    if !has_database {
+        return format!("{daily}, {kept}");
+    }
+    let full = if policy.full_every_days == 1 {
+        "always full".to_owned()
+    } else {
+        format!("full every {}", days(policy.full_every_days))
+    };
+    format!("{daily}, {full}, WAL within {}, {kept}", format_seconds(policy.wal_delay_seconds.into()))
+}
+
+#[cfg(test)]
+mod tests {
+    use hasup_backup::catalog::{BackupKind, WalHistory};
+    use hasup_backup::schedule::CompletedRun;
+    use hasup_backup::target::Location;
+    use hasup_base::types::{Lsn, Timeline};
+
+    use super::*;
+
+    #[test]
+    fn silence_becomes_a_warning_although_nothing_has_failed() {
+        let settings = BackupSettings {
+            is_enabled: true,
+            target_id: String::new(),
+            location: Location::Directory { path: "/b".into() },
+            encrypted_credentials: String::new(),
+            policy: BackupPolicy::default(),
+            enabled_at_ms: 0,
+        };
+        let mut results = BackupResults::default();
+        results.runs.last_success =
+            Some(CompletedRun { kind: BackupKind::Full, started_at_ms: 0, finished_at_ms: 5000 });
+        let mut catalog = DatabaseCatalog::new(15, 16);
+        catalog.start_span(&WalHistory { timeline: Timeline(1), ancestors: Vec::new() }, Lsn(0), 10_000);
+        let warnings = |settings, has_database, now_ms| {
+            let facts = Facts { settings, results: &results, catalog: Some(&catalog), has_database, now_ms };
+            facts.warnings().iter().map(|warning| warning[..19].to_owned()).collect::<Vec<_>>()
+        };
+        let late = BACKUP_AGE_MAX_MS + 5001;
+        assert_eq!(warnings(&settings, true, 130_000), [""; 0]);
+        assert_eq!(warnings(&settings, true, 130_001), ["the WAL archive end"]);
+        assert_eq!(warnings(&settings, true, late), ["the WAL archive end", "backups are overdue"]);
+        assert_eq!(warnings(&settings, false, late), ["backups are overdue"]);
+        assert_eq!(warnings(&BackupSettings { is_enabled: false, ..settings.clone() }, true, late), [""; 0]);
+    }
+}

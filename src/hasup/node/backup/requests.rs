@@ -1,0 +1,140 @@
+//! Handles the API's requests about backups.
+
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use hasup_backup::catalog::{DatabaseBackup, format_utc};
+use hasup_ha::record::{EventKind, HistoryEvent, MemberKind};
+
+use super::peer::{self, BackupPeerRequest};
+use super::records::{BackupResults, BackupSettings};
+use super::target::no_target_error;
+use super::{BackupParts, catalog, enable, health, now_ms, probe};
+use crate::api::backup::{BackupList, BackupRequest, BackupRequested, BackupStatus, StoredBackup};
+use crate::api::error::{ApiError, ErrorCode};
+use crate::api::response::{ActionResponse, ApiResponse};
+use crate::node::cluster::Cluster;
+use crate::node::cluster::errors::{ApiResult, refusal_error};
+
+/// Timeout for asking the active node for its progress.
+const PROGRESS_TIMEOUT: Duration = Duration::from_millis(500);
+/// The time by which the work for a request ends before the client's timeout, so that its error arrives.
+const RESPONSE_MARGIN: Duration = Duration::from_secs(10);
+
+/// Handles an API request about backups.
+pub(crate) async fn handle(parts: &BackupParts, request: BackupRequest) -> ApiResult {
+    let limit = request.response_timeout().saturating_sub(RESPONSE_MARGIN);
+    match request {
+        BackupRequest::Status => Ok(ApiResponse::BackupStatus(Box::new(status(parts).await))),
+        BackupRequest::List => Ok(ApiResponse::BackupList(list(parts, limit).await?)),
+        BackupRequest::Enable(body) => Ok(ApiResponse::BackupRequested(enable::enable(parts, *body).await?)),
+        BackupRequest::Disable => disable(&parts.cluster).await,
+        BackupRequest::Now { full } => Ok(ApiResponse::BackupRequested(back_up_now(&parts.cluster, full).await?)),
+        BackupRequest::Flush if !parts.cluster.local_node.has_database => {
+            Err(refusal_error("This cluster has no database, and so no WAL. Nothing was done"))
+        }
+        BackupRequest::Flush => {
+            let started_ms = now_ms();
+            parts.archiver.flush(limit).await?;
+            Ok(ActionResponse::response(format!("All WAL up to {} is archived", format_utc(started_ms))))
+        }
+    }
+}
+
+async fn status(parts: &BackupParts) -> BackupStatus {
+    let mut status = parts.health.status(&parts.cluster.store.state()).unwrap_or_default();
+    if let (Some(running), Ok(Some(active))) = (&mut status.running, peer::other_active_node(&parts.cluster)) {
+        // The status is useful without the progress.
+        let progress = peer::call(&parts.cluster, active, &BackupPeerRequest::Progress, PROGRESS_TIMEOUT).await;
+        running.progress = progress.ok().flatten();
+    }
+    status
+}
+
+async fn list(parts: &BackupParts, limit: Duration) -> Result<BackupList, ApiError> {
+    if parts.cluster.local_node.kind == MemberKind::Witness
+        && let Some(active) = peer::other_active_node(&parts.cluster)?
+    {
+        return peer::call(&parts.cluster, active, &BackupPeerRequest::List, limit).await;
+    }
+    list_here(parts).await
+}
+
+/// Lists what the target holds now. The store's records are not used, as the target may have lost files.
+pub(super) async fn list_here(parts: &BackupParts) -> Result<BackupList, ApiError> {
+    let target = parts.target.require().await?;
+    let unreadable = |why: String| ApiError::new(ErrorCode::Internal, format!("The backups cannot be listed: {why}"));
+    probe::check_marker(&parts.cluster, &target).await.map_err(unreadable)?;
+    let mut list =
+        BackupList { target: target.settings.location.to_string(), restorable: Vec::new(), backups: Vec::new() };
+    if parts.cluster.local_node.has_database {
+        let backups = target.engine.backups().await.map_err(|error| unreadable(error.to_string()))?;
+        list.backups.extend(backups.iter().map(stored_backup));
+        if let Some(mut catalog) = catalog::download(&target).await.map_err(unreadable)? {
+            catalog.backups.retain(|known| backups.iter().any(|found| found.label == known.label));
+            list.restorable = health::restorable_ranges(&catalog);
+        }
+    }
+    list.backups.sort_by_key(|backup| backup.finished_at);
+    Ok(list)
+}
+
+fn stored_backup(backup: &DatabaseBackup) -> StoredBackup {
+    StoredBackup {
+        part: "database".to_owned(),
+        name: backup.label.clone(),
+        kind: backup.kind.as_str().to_owned(),
+        finished_at: backup.finished_at_ms / 1000,
+        size_bytes: Some(backup.database_bytes),
+        stored_bytes: Some(backup.stored_bytes),
+    }
+}
+
+async fn disable(cluster: &Cluster) -> ApiResult {
+    let Some(settings) = BackupSettings::enabled_in(&*cluster.store.read().await?) else {
+        return Ok(ActionResponse::response("Backups are not enabled. Nothing was changed"));
+    };
+    let facts = vec![format!("they went to {}", settings.location)];
+    let event = cluster.setting_change_event(EventKind::Backup, facts, "backups are disabled".to_owned());
+    let disable = |stored: Option<BackupSettings>| Ok(stored.map(|it| BackupSettings { is_enabled: false, ..it }));
+    cluster.update_record(disable, event).await?;
+    Ok(ActionResponse::response(format!(
+        "Backups are disabled. Those in {} stay and can be restored. `hasup backup enable` resumes them",
+        settings.location
+    )))
+}
+
+async fn back_up_now(cluster: &Cluster, full: bool) -> Result<BackupRequested, ApiError> {
+    let settings =
+        cluster.store.read().await?.record::<BackupSettings>().map_err(|it| refusal_error(it.to_string()))?;
+    let settings = settings.ok_or_else(no_target_error)?;
+    if !settings.is_enabled {
+        return Err(refusal_error("Backups are disabled. Nothing was done. Resume them with `hasup backup enable`"));
+    }
+    let facts = vec![format!("requested on {}", cluster.local_node.name)];
+    let step = if full { "a full backup starts" } else { "a backup starts" };
+    let event = cluster.setting_change_event(EventKind::Backup, facts, step.to_owned());
+    let request = request_run(cluster, &settings, full, event).await?;
+    let message =
+        format!("The active node backs up to {}. `hasup backup status` shows the progress", settings.location);
+    Ok(BackupRequested { message, request: Some(request) })
+}
+
+/// Asks the active node for a backup run, and returns the request's number. The request survives a failover.
+pub(super) async fn request_run(
+    cluster: &Cluster,
+    settings: &BackupSettings,
+    full: bool,
+    event: Option<HistoryEvent>,
+) -> Result<u64, ApiError> {
+    let number = AtomicU64::new(0);
+    let request = |results: &mut BackupResults| {
+        results.runs.requested += 1;
+        if full {
+            results.runs.requested_full = results.runs.requested;
+        }
+        number.store(results.runs.requested, Ordering::Relaxed);
+    };
+    BackupResults::update(cluster, settings, event, request).await?;
+    Ok(number.into_inner())
+}

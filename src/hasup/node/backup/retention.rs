@@ -1,0 +1,61 @@
+//! Keeps the WAL that the archive lacks on this node, whatever its role, so that any node can continue the archive.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hasup_backup::catalog::WalHistory;
+use hasup_base::sys::coalesced_sleep::sleep_at_least;
+use hasup_base::types::Timeline;
+use hasup_postgres::Postgres;
+use hasup_postgres::slots::archive::{self, ArchiveRetention};
+use hasup_store::tables::ReplicatedState;
+
+use super::records::{BackupSettings, CatalogRecord};
+use crate::node::cluster::Cluster;
+use crate::node::cluster::errors::format_error_chain;
+use crate::node::database::{LocalDatabase, SHORT_QUERY_TIMEOUT};
+
+/// The interval for updating the slot. `wal_keep_size` covers the time until a new slot exists.
+const SLOT_UPDATE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Reads the history of `timeline` from this node's `pg_wal`.
+pub(super) fn read_history(postgres: &Postgres, timeline: Timeline) -> Result<WalHistory, String> {
+    let history = postgres.history(timeline).map_err(|error| format_error_chain(&error))?;
+    let history = history.ok_or_else(|| format!("the history file of timeline {timeline} is missing in pg_wal"))?;
+    Ok(WalHistory { timeline, ancestors: history.ancestors })
+}
+
+/// Keeps the archive's replication slot at the end of the archive, and drops it when backups are disabled.
+pub(super) async fn maintain_archive_slot(cluster: Arc<Cluster>, database: Arc<LocalDatabase>) {
+    let mut records = cluster.store.records();
+    // The version of the settings for which the slot is known to be absent. Without settings, it never existed.
+    let mut dropped_for = 0;
+    loop {
+        if records.wait_for(|applied| applied.state.record_index::<BackupSettings>() != dropped_for).await.is_err() {
+            return;
+        }
+        let state = cluster.store.state();
+        if let Some(timeline) = database.last_observation().live_facts().map(|live| live.timeline) {
+            let wanted = wanted_retention(&state, &database.postgres, timeline);
+            match archive::reconcile(&database.postgres, wanted, SHORT_QUERY_TIMEOUT).await {
+                Ok(()) if wanted == ArchiveRetention::Off => dropped_for = state.record_index::<BackupSettings>(),
+                Ok(()) => {}
+                Err(error) => {
+                    tracing::debug!(error = %format_error_chain(&error), "could not update the archive's slot yet");
+                }
+            }
+        }
+        sleep_at_least(SLOT_UPDATE_INTERVAL).await;
+    }
+}
+
+fn wanted_retention(state: &ReplicatedState, postgres: &Postgres, timeline: Timeline) -> ArchiveRetention {
+    match state.record::<BackupSettings>() {
+        Ok(Some(settings)) if settings.is_enabled => {
+            let next = || CatalogRecord::of(state, &settings)?.next_segment(&read_history(postgres, timeline).ok()?);
+            next().map_or(ArchiveRetention::Unchanged, ArchiveRetention::From)
+        }
+        Ok(_) => ArchiveRetention::Off,
+        Err(_) => ArchiveRetention::Unchanged,
+    }
+}

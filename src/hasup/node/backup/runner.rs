@@ -1,0 +1,207 @@
+//! Runs backups on the active node, by the schedule and on request, and records their results.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hasup_backup::catalog::{BackupKind, DatabaseCatalog};
+use hasup_backup::schedule::{self, CompletedRun, Failure, FullBackup};
+use hasup_base::types::Generation;
+use hasup_base::types::units::format_seconds;
+use jiff::tz::TimeZone;
+use parking_lot::Mutex;
+use tokio::time::{Instant, timeout};
+
+use super::archiver::WalArchiver;
+use super::catalog::CatalogWriter;
+use super::now_ms;
+use super::records::{BackupResults, CatalogRecord, StartedRun};
+use super::target::OpenTarget;
+use crate::api::progress::{ProgressKind, ProgressStatus};
+use crate::node::cluster::Cluster;
+
+/// The longest time between two looks at the schedule. The wall clock may jump.
+const SCHEDULE_POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// Timeout for archiving the WAL that was written before or during a backup.
+const WAL_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The width of the progress bar, in characters.
+const BAR_WIDTH: usize = 20;
+
+/// Returns the state of the database's full backups for the schedule. `catalog` is `None` if nothing is archived yet.
+pub(super) fn full_backup_state(has_database: bool, catalog: Option<&DatabaseCatalog>) -> FullBackup {
+    let current = catalog.into_iter().flat_map(DatabaseCatalog::current_backups);
+    match current.filter(|backup| backup.kind == BackupKind::Full).map(|backup| backup.started_at_ms).max() {
+        Some(started_at_ms) => FullBackup::StartedAt(started_at_ms),
+        None if has_database => FullBackup::Missing,
+        None => FullBackup::NotNeeded,
+    }
+}
+
+/// The part of a backup that is running.
+#[derive(Debug, Clone, Copy)]
+struct Step {
+    activity: &'static str,
+    started_at: Instant,
+    /// The share that is done, from 0 to 100, and when it last grew. `None` for a step that is not measured.
+    percent: Option<(f64, Instant)>,
+}
+
+/// Runs this node's backups.
+pub(crate) struct BackupRunner {
+    cluster: Arc<Cluster>,
+    archiver: Arc<WalArchiver>,
+    step: Mutex<Option<Step>>,
+}
+
+impl BackupRunner {
+    pub(super) fn new(cluster: &Arc<Cluster>, archiver: &Arc<WalArchiver>) -> Self {
+        Self { cluster: Arc::clone(cluster), archiver: Arc::clone(archiver), step: Mutex::default() }
+    }
+
+    /// Returns the progress of the backup that this node runs or has run last.
+    pub(super) fn progress(&self) -> Option<ProgressStatus> {
+        let Step { activity, started_at, percent } = (*self.step.lock())?;
+        let (done, grown_at) = percent.unwrap_or((0.0, started_at));
+        let seconds_left = (done >= 1.0).then(|| (started_at.elapsed().as_secs_f64() * (100.0 - done) / done) as u64);
+        let mut text = activity.to_owned();
+        if percent.is_some() {
+            let bar = "#".repeat((done as usize * BAR_WIDTH) / 100);
+            text += &format!(" [{bar:.<BAR_WIDTH$}] {} %", done as u64);
+        }
+        text.extend(seconds_left.filter(|left| *left > 0).map(|left| format!(", about {} left", format_seconds(left))));
+        Some(ProgressStatus {
+            work: ProgressKind::Copying,
+            done_bytes: 0,
+            total_bytes: 0,
+            percent: done as u64,
+            seconds_left,
+            still_seconds: grown_at.elapsed().as_secs(),
+            text,
+        })
+    }
+
+    fn begin_step(&self, activity: &'static str) {
+        *self.step.lock() = Some(Step { activity, started_at: Instant::now(), percent: None });
+    }
+
+    /// Starts each backup when it is due, until the future is dropped. `catalog` is `None` without a database.
+    pub(super) async fn run_schedule(
+        &self,
+        target: &OpenTarget,
+        catalog: Option<&CatalogWriter>,
+        promoted: Generation,
+    ) {
+        let (settings, mut records) = (&target.settings, self.cluster.store.records());
+        loop {
+            // A stale store would repeat the run that has just ended.
+            let Ok(state) = self.cluster.store.read().await else {
+                tokio::time::sleep(SCHEDULE_POLL_INTERVAL).await;
+                continue;
+            };
+            let results = BackupResults::of(&state, settings);
+            let full = full_backup_state(catalog.is_some(), CatalogRecord::of(&state, settings).as_ref());
+            let (now, zone) = (now_ms(), TimeZone::system());
+            let (due, kind) = schedule::next_run(&settings.policy, &results.runs, full, now, &zone);
+            // A run that was interrupted on this or another node is repeated.
+            let is_due = due <= now || results.running.is_some();
+            let kind = results.running.map_or(kind, |interrupted| kind.max(interrupted.kind));
+            if is_due && self.run_and_record(target, catalog, promoted, kind, results.runs.requested).await {
+                continue;
+            }
+            if matches!(timeout(SCHEDULE_POLL_INTERVAL, records.changed()).await, Ok(Err(_))) {
+                return;
+            }
+        }
+    }
+
+    /// Runs a backup that answers the requests up to the number `requested`. Returns whether its result was recorded.
+    async fn run_and_record(
+        &self,
+        target: &OpenTarget,
+        catalog: Option<&CatalogWriter>,
+        promoted: Generation,
+        kind: BackupKind,
+        requested: u64,
+    ) -> bool {
+        let (node, started_at_ms) = (self.cluster.local_node.name.to_string(), now_ms());
+        self.begin_step("starting");
+        let started = StartedRun { kind, node: node.clone(), promoted, started_at_ms };
+        let start = |results: &mut BackupResults| results.running = Some(started.clone());
+        if BackupResults::update(&self.cluster, &target.settings, None, start).await.is_err() {
+            return false;
+        }
+        let (result, finished_at_ms) = (self.run_backup(target, catalog, kind).await, now_ms());
+        // A backup that a switchover has cut short did not fail. The caller drops this future, and the next active node
+        // repeats the run.
+        if result.is_err() {
+            tokio::time::sleep(3 * super::ROLE_POLL_INTERVAL).await;
+        }
+        match &result {
+            Ok(()) => tracing::info!(kind = kind.as_str(), "the backup is complete"),
+            Err(error) => tracing::warn!(kind = kind.as_str(), error, "the backup failed"),
+        }
+        let finish = |results: &mut BackupResults| {
+            let runs = &mut results.runs;
+            (results.running, runs.answered) = (None, runs.answered.max(requested));
+            runs.failure =
+                result.clone().err().map(|message| Failure { at_ms: finished_at_ms, node: node.clone(), message });
+            runs.failures = if result.is_ok() { 0 } else { runs.failures.saturating_add(1) };
+            if result.is_ok() {
+                runs.last_success = Some(CompletedRun { kind, started_at_ms, finished_at_ms });
+            }
+        };
+        BackupResults::update(&self.cluster, &target.settings, None, finish).await.is_ok()
+    }
+
+    /// Backs up every part of the cluster. A part that fails does not keep the others from being backed up.
+    async fn run_backup(
+        &self,
+        target: &OpenTarget,
+        catalog: Option<&CatalogWriter>,
+        kind: BackupKind,
+    ) -> Result<(), String> {
+        super::probe::check_marker(&self.cluster, target).await?;
+        let mut results = Vec::new();
+        if let Some(catalog) = catalog {
+            results.push(("database", self.back_up_database(target, catalog, kind).await));
+        }
+        let failures: Vec<String> =
+            results.into_iter().filter_map(|(part, result)| Some(format!("{part}: {}", result.err()?))).collect();
+        if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
+    }
+
+    /// Backs up the database. Succeeds only if the backup and its WAL are in the target and in the catalog.
+    async fn back_up_database(
+        &self,
+        target: &OpenTarget,
+        catalog: &CatalogWriter,
+        kind: BackupKind,
+    ) -> Result<(), String> {
+        let flush = async || self.archiver.flush_here(WAL_TIMEOUT).await.map_err(|error| error.message);
+        // A backup is useless unless the archive continues it, so the archiver must work before it starts.
+        self.begin_step("archiving WAL");
+        flush().await?;
+        self.begin_step("backing up the database");
+        let record_percent = |percent| {
+            if let Some(step) = self.step.lock().as_mut() {
+                step.percent = Some((percent, Instant::now()));
+            }
+        };
+        let backed_up = target.engine.back_up(kind, record_percent).await;
+        // The engine may have expired backups even if it failed afterwards.
+        let listed = target.engine.backups().await;
+        let newest = listed.as_ref().ok().and_then(|backups| backups.last().cloned());
+        if let Ok(backups) = &listed {
+            catalog.update(|catalog| catalog.set_backups(backups.clone())).await?;
+        }
+        backed_up.and(listed).map_err(|error| error.to_string())?;
+        let newest = newest.ok_or("the target does not list the backup that was just made")?;
+        self.begin_step("archiving WAL");
+        // The backup is restorable from the full second after its end.
+        tokio::time::sleep(Duration::from_millis((newest.finished_at_ms + 2).saturating_sub(now_ms()).min(1002))).await;
+        flush().await?;
+        match catalog.get().await.is_some_and(|catalog| catalog.current_backups().any(|backup| *backup == newest)) {
+            true => Ok(()),
+            false => Err("WAL that the backup needs was removed before it could be archived".to_owned()),
+        }
+    }
+}
