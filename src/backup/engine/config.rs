@@ -89,6 +89,8 @@ pub(super) fn render(
         // The daemon archives WAL itself, and waits for the WAL that a backup needs.
         text.set("archive-check", "n")?.set("start-fast", "y")?;
         text.0 += "\n[global:archive-push]\ncompress-level=1\n";
+        // hasup's `standby.signal` is a link to the data directory, which the engine would refuse.
+        text.0 += "\n[global:backup]\nexclude=standby.signal\n";
         let _infallible = writeln!(text.0, "\n[{STANZA}]");
         text.set("pg1-path", source.data_dir.display())?.set("pg1-socket-path", source.socket_dir.display())?;
         text.set("pg1-port", source.port)?.set("pg1-user", &source.superuser)?;
