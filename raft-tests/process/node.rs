@@ -246,11 +246,15 @@ impl TestNode {
 
     /// Joins this node to the cluster of `member`, passing the extra flags `more` to `hasup join`.
     pub(crate) fn join_with(&mut self, member: &TestNode, token: &str, more: &[&str]) -> Value {
+        self.join_at(&member.peer_address(), token, more)
+    }
+
+    /// Joins this node to the cluster of the member whose peer address is `peer`.
+    pub(crate) fn join_at(&mut self, peer: &str, token: &str, more: &[&str]) -> Value {
         let file = self.folder.path().join("token");
         fs::write(&file, format!("{token}\n")).unwrap();
-        let peer = member.peer_address();
         let file = file.display().to_string();
-        self.start_daemon(&[&["join", &peer, "--token-file", &file][..], more].concat())
+        self.start_daemon(&[&["join", peer, "--token-file", &file][..], more].concat())
     }
 
     /// Spawns the daemon with the arguments `words`, without waiting. Its output goes to the files `out` and `log`.

@@ -5,6 +5,7 @@
 
 pub mod catalog;
 pub mod engine;
+pub mod keys;
 pub mod schedule;
 pub mod storage;
 pub mod target;

@@ -14,6 +14,7 @@ pub mod progress;
 pub mod recovery;
 pub mod request;
 pub mod response;
+pub mod restored;
 pub mod salvage;
 pub mod schemas;
 pub mod status;

@@ -146,6 +146,7 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
             commands::salvage::confirm_salvage_drop(args)?;
             commands::cluster::run(cli, out).await
         }
+        Command::Restore(flags) if flags.confirm_original_gone => commands::start_from::end_hold(cli, out).await,
         Command::Restore(flags) => commands::restore::run(cli, flags, out).await,
         Command::Destroy { yes } => commands::destroy::run(cli, *yes, out).await,
         Command::Demo(args) => {

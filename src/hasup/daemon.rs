@@ -2,7 +2,7 @@
 
 mod address_change;
 pub mod agent;
-mod bootstrap;
+pub(crate) mod bootstrap;
 pub mod identity;
 pub mod init_request;
 mod join;
@@ -10,6 +10,7 @@ pub mod last_exit;
 pub mod lock;
 pub mod peer_api_cache;
 pub mod ports;
+pub(crate) mod prepared_restore;
 pub mod raft_restart;
 mod raft_timing;
 pub(crate) mod recovery;
@@ -41,7 +42,7 @@ use hasup_net::tls::{NodeCredentials, TlsContext, host_of};
 use hasup_postgres::adopt::{self, AdoptionError, AdoptionPlan};
 use hasup_postgres::config::settings::LOCALHOST;
 use hasup_postgres::config::validate::{RejectedSetting, effective_startup_settings, validate_settings};
-use hasup_postgres::controldata::system_identifier;
+
 use hasup_postgres::guard::{self, GuardOptions, GuardProgram};
 use hasup_postgres::slots::slot_retention_limit_mib;
 use hasup_postgres::{
@@ -60,6 +61,7 @@ use self::identity::SavedNodeIdentity;
 use self::init_request::InitFailure;
 use self::last_exit::{DaemonExitReason, LastExit};
 use self::lock::DaemonLock;
+use self::prepared_restore::PreparedRestore;
 use self::signals::Signals;
 use crate::http::{self, Api, ApiCredentials, BasicCredentials};
 use crate::node::database::password::derive_initial_password;
@@ -212,10 +214,12 @@ async fn start_node(
     if identity.is_some() && matches!(begin, InitRequest::Run | InitRequest::Anew) {
         required_state::require_state_files(&config.data_dir, config.node_name.as_str(), begin == InitRequest::Anew)?;
     }
+    let is_restore = matches!(begin, InitRequest::Start { restore: true, .. });
+    let restore = is_restore.then(|| PreparedRestore::load(&config.data_dir)).transpose()?;
     let identity = match (identity, &begin) {
         (Some(identity), _) => identity,
         (None, InitRequest::Start { adopt, .. }) => {
-            bootstrap::prepare_first_node(config, &programs, &layout, *adopt).await?
+            bootstrap::prepare_first_node(config, &programs, &layout, *adopt, restore.as_ref()).await?
         }
         (None, InitRequest::Join { targets, token, options }) => {
             let joined = join::join(config, &programs, targets, token, options).await?;
@@ -290,7 +294,18 @@ async fn start_node(
     if config.has_database {
         write_initial_app_password(&password_file, &trust)?;
     }
-    let settings = static_settings(config);
+    let postgres = Arc::new(Postgres::new(PostgresSetup { layout, programs, settings: static_settings(config) }));
+    let create_cluster = async |options| {
+        let (trust, restore) = (&trust, restore.as_ref());
+        bootstrap::write_initial_cluster_records(
+            config, &identity, trust, &consensus, options, &postgres, is_agent, restore,
+        )
+        .await
+    };
+    if let InitRequest::Start { options, restore: true, .. } = &begin {
+        // No client may see the store before it is restored.
+        create_cluster(options).await?;
+    }
     let node = Node::start(NodeStartInputs {
         last_failure: LastExit::load_error(&config.data_dir),
         me: identity.node_id,
@@ -321,11 +336,7 @@ async fn start_node(
         certificate_hosts: certificate_hosts(config),
         peers,
         consensus: consensus.clone(),
-        postgres: Arc::new(Postgres::new(PostgresSetup {
-            layout: layout.clone(),
-            programs: programs.clone(),
-            settings,
-        })),
+        postgres: Arc::clone(&postgres),
         tls: Arc::clone(&tls),
         ca_file: paths.ca,
         password_file,
@@ -339,27 +350,11 @@ async fn start_node(
         "epoch probe",
         recovery::epoch_probe::run_epoch_probes(node.epoch_probe_handle(), TlsPaths::in_data_dir(&config.data_dir).ca),
     );
-    if let InitRequest::Start { options, .. } = &begin {
-        let (timeline, system_identifier) = match config.has_database {
-            true => (
-                bootstrap::read_newest_timeline_on_disk(&programs, &layout).await?,
-                Some(system_identifier(&layout.pgdata).context("read which database this is")?),
-            ),
-            false => Default::default(),
-        };
-        bootstrap::write_initial_cluster_records(
-            config,
-            &identity,
-            &trust,
-            &consensus,
-            options,
-            timeline,
-            system_identifier,
-            is_agent,
-        )
-        .await?;
+    if let InitRequest::Start { options, restore: false, .. } = &begin {
+        create_cluster(options).await?;
     }
     recovery::rejoin::remove_init_request_and_pre_rejoin_state(&config.data_dir)?;
+    prepared_restore::remove(&config.data_dir)?;
     node.record_startup_complete();
     LastExit::remove(&config.data_dir);
     Ok(RunningNode { node, consensus, bound })
@@ -566,11 +561,11 @@ async fn log_api_failure(serving: impl Future<Output = Result<(), http::ServeErr
 
 /// Returns the nearest existing directory among the ancestors of `path`, to find the file system on which the database
 /// will be created.
-fn nearest_existing_dir(path: &Path) -> &Path {
+pub(crate) fn nearest_existing_dir(path: &Path) -> &Path {
     path.ancestors().find(|folder| folder.is_dir()).unwrap_or(Path::new("/"))
 }
 
-fn layout(config: &NodeConfig) -> PostgresLayout {
+pub(crate) fn layout(config: &NodeConfig) -> PostgresLayout {
     PostgresLayout { data_dir: config.data_dir.clone(), pgdata: config.postgres.data_dir.clone(), owner: None }
 }
 

@@ -7,7 +7,10 @@ use crate::api::salvage::SalvageEntryInfo;
 use crate::daemon::identity::SavedNodeIdentity;
 use crate::daemon::init_request::{InitFailure, InitRequest};
 use crate::daemon::last_exit::LastExit;
+use crate::daemon::prepared_restore::RestoreJournal;
 use crate::http::client::member_cache::MemberCache;
+use crate::node::backup::keys::KeysFailure;
+use crate::node::backup::restored_cluster::RestoredCluster;
 use crate::node::cluster::address_hints::AddressHint;
 use crate::node::cluster::membership::MembershipReports;
 use crate::node::control::held_role::HeldActiveRole;
@@ -53,6 +56,9 @@ fn formats_are_unchanged() {
         .json::<PendingStoreRepair>("pending store repair")
         .json::<UnreplicatedWrites>("unreplicated writes")
         .json::<AliveMarker>("alive marker")
+        .json::<RestoreJournal>("restore journal")
+        .json::<RestoredCluster>("restored cluster")
+        .json::<KeysFailure>("keys failure")
         .assert_unchanged();
 }
 

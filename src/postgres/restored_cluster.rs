@@ -10,11 +10,14 @@ use std::fs;
 use std::path::Path;
 use std::time::Duration;
 
-use hasup_base::sys::exec::{ExternalCommand, OperationLock};
+use hasup_base::sys::exec::ExternalCommand;
+use rustix::process::Signal;
+use tokio::time::{Instant, sleep};
 
 use super::config::conf_file::ConfFile;
-use super::config::settings::{quote_conf_value, strip_settings};
-use super::control::{DEFAULT_DATABASE, Postgres};
+use super::config::settings::strip_settings;
+use super::control::{DEFAULT_DATABASE, POLL_INTERVAL, Postgres};
+use super::guard::procs::{processes, send_signal};
 use super::layout::{PostgresLayout, put_standby_signal};
 use super::{PgError, PostgresPrograms, file_error};
 
@@ -22,6 +25,9 @@ use super::{PgError, PostgresPrograms, file_error};
 pub const ARCHIVE_SETTINGS: [&str; 2] = ["archive_command", "archive_library"];
 /// Timeout for disabling the subscriptions, including a checkpoint.
 const PAUSE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// Timeout for killed programs to exit.
+const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The statements that disable all subscriptions and remember the enabled ones. Single-user mode ends each at a newline.
 const PAUSE_SUBSCRIPTIONS_SQL: &str = "\
@@ -37,6 +43,30 @@ select datname, format('alter subscription %I enable', subname)
 from pg_subscription s join pg_database d on d.oid = subdbid
 where not subenabled and subslotname is not null and s.oid in (select subscription from hasup.paused_subscriptions)";
 
+/// Kills the programs that a killed restore left working in `staged`, a directory that only hasup uses. Each of them
+/// names it in an argument of the form `NAME=staged`.
+///
+/// # Errors
+/// A program does not exit.
+pub async fn stop_orphaned_programs(staged: &Path) -> Result<(), PgError> {
+    let (ending, began) = (format!("={}", staged.display()), Instant::now());
+    let works_there = |pid: &u32| {
+        let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+        line.split(|byte| *byte == 0).any(|argument| argument.ends_with(ending.as_bytes()))
+    };
+    loop {
+        let orphans: Vec<u32> = processes().into_iter().map(|process| process.pid).filter(works_there).collect();
+        if orphans.is_empty() {
+            return Ok(());
+        }
+        if began.elapsed() > KILL_TIMEOUT {
+            return Err(PgError::Timeout { what: "stop the programs of an interrupted restore", limit: KILL_TIMEOUT });
+        }
+        orphans.into_iter().for_each(|pid| send_signal(pid, Signal::KILL));
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
 /// Prepares the recovered and cleanly stopped database in `layout` for its first start under hasup. Returns the
 /// archiving settings that were in effect in its files, and no longer are.
 ///
@@ -45,10 +75,9 @@ where not subenabled and subslotname is not null and s.oid in (select subscripti
 pub async fn pause_outside_effects(
     programs: &PostgresPrograms,
     layout: &PostgresLayout,
-    lock: &OperationLock,
 ) -> Result<BTreeMap<String, String>, PgError> {
     let archiving = pause_archiving(layout)?;
-    disable_subscriptions(programs, layout, lock).await?;
+    disable_subscriptions(programs, layout).await?;
     put_standby_signal(layout, &layout.pgdata)?;
     Ok(archiving)
 }
@@ -78,21 +107,17 @@ fn pause_archiving(layout: &PostgresLayout) -> Result<BTreeMap<String, String>, 
     Ok(found)
 }
 
-async fn disable_subscriptions(
-    programs: &PostgresPrograms,
-    layout: &PostgresLayout,
-    lock: &OperationLock,
-) -> Result<(), PgError> {
+async fn disable_subscriptions(programs: &PostgresPrograms, layout: &PostgresLayout) -> Result<(), PgError> {
     // The database's own settings may name libraries and files that only the original's machines have.
     let (conf, script) = (layout.data_dir.join("single-user.conf"), layout.data_dir.join("single-user.sql"));
     let control = super::ControlData::read(programs, layout).await?;
-    let mut settings = format!("data_directory = {}\n", quote_conf_value(&layout.pgdata.to_string_lossy()));
-    settings.extend(control.required.iter().map(|(name, value)| format!("{name} = {value}\n")));
+    let settings: String = control.required.iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
     layout.write(&conf, settings.as_bytes())?;
     layout.write(&script, PAUSE_SUBSCRIPTIONS_SQL.as_bytes())?;
     let mut args: Vec<OsString> = ["-c", "exec \"$@\" <\"$0\""].map(OsString::from).into();
     args.extend([script.into(), programs.path("postgres").into(), "--single".into(), "-D".into()]);
     args.extend([layout.pgdata.clone().into(), "-c".into(), format!("config_file={}", conf.display()).into()]);
+    args.extend(["-c".into(), format!("data_directory={}", layout.pgdata.display()).into()]);
     for setting in [
         "exit_on_error=on",
         "search_path=pg_catalog",
@@ -106,7 +131,7 @@ async fn disable_subscriptions(
         args.extend(["-c".into(), setting.into()]);
     }
     args.push(DEFAULT_DATABASE.into());
-    ExternalCommand::new("/bin/sh", args, PAUSE_TIMEOUT).run_with(Some(lock), |_| {}).await?;
+    ExternalCommand::new("/bin/sh", args, PAUSE_TIMEOUT).run().await?;
     Ok(())
 }
 

@@ -26,13 +26,15 @@ pub enum BackupRequest {
     },
     /// Archive all WAL that has been written so far.
     Flush,
+    /// End the hold on a restored cluster, as its original is gone.
+    EndHold,
 }
 
 impl BackupRequest {
     /// Returns how long a client should wait for the response.
     pub fn response_timeout(&self) -> Duration {
         match self {
-            Self::Status | Self::Disable | Self::Now { .. } => Duration::from_secs(10),
+            Self::Status | Self::Disable | Self::EndHold | Self::Now { .. } => Duration::from_secs(10),
             Self::List => Duration::from_secs(120),
             Self::Enable(_) | Self::Flush => Duration::from_secs(300),
         }
@@ -42,7 +44,7 @@ impl BackupRequest {
     pub fn is_read_only(&self) -> bool {
         match self {
             Self::Status | Self::List => true,
-            Self::Enable(_) | Self::Disable | Self::Now { .. } | Self::Flush => false,
+            Self::Enable(_) | Self::Disable | Self::EndHold | Self::Now { .. } | Self::Flush => false,
         }
     }
 }

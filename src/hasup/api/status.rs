@@ -177,6 +177,9 @@ pub struct ClusterStatus {
     /// The warnings about overruled recoveries whose machines may still accept writes. They are critical. Since 0.11.0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub overruled: Vec<String>,
+    /// The origin and the hold of a cluster that was restored from a backup. Since 0.14.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub restored: Option<super::restored::RestoredStatus>,
     /// Informational messages that need no immediate action.
     #[serde(default)]
     pub notes: Vec<String>,

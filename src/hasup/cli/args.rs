@@ -14,6 +14,7 @@ use super::commands::manual;
 use super::commands::migrate::MigrateCommand;
 use super::commands::restore::RestoreFlags;
 use super::commands::salvage::SalvageCommand;
+use super::commands::start_from::FromFlags;
 use super::commands::token::TokenCommand;
 use super::commands::why::{LogsFlags, WhyFlags};
 use super::output::drivers::Driver;
@@ -167,6 +168,9 @@ pub enum Command {
         /// Startup flags.
         #[command(flatten)]
         begin: StartupFlags,
+        /// The backups to restore.
+        #[command(flatten)]
+        restore: Box<FromFlags>,
     },
     /// Join this node to a cluster
     ///

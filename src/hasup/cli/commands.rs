@@ -27,6 +27,7 @@ pub(crate) mod replace;
 pub(crate) mod restore;
 pub(crate) mod salvage;
 pub(crate) mod services;
+pub(crate) mod start_from;
 pub(crate) mod startup;
 pub(crate) mod terminated;
 pub(crate) mod token;

@@ -18,7 +18,10 @@ use hasup_ha::record::{
     HistoryEvent, MemberKind, SyncStandbySet,
 };
 use hasup_net::tls::{NodeCredentials, NodeIdentity, NodePrivateKeys};
+use hasup_postgres::Postgres;
 use hasup_postgres::adopt::{AdoptionError, AdoptionPlan};
+use hasup_postgres::config::cluster_settings;
+use hasup_postgres::controldata::system_identifier;
 use hasup_postgres::initdb::initdb;
 use hasup_postgres::wal::timeline_history;
 use hasup_postgres::{ControlData, PostgresLayout, PostgresPrograms};
@@ -27,6 +30,7 @@ use hasup_store::request_id;
 use hasup_store::tables::{Command, CommandReply, NewMember, Proposal, ReplicatedState, agent_cluster};
 
 use super::identity::SavedNodeIdentity;
+use super::prepared_restore::PreparedRestore;
 use super::{certificate_hosts, layout, random_bytes};
 use crate::node::{FIRST_NODE_PRIORITY, Node};
 
@@ -36,7 +40,8 @@ const FIRST_NODE_ID: NodeId = NodeId(1);
 const INITDB_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for the first node to become the Raft leader.
 const FIRST_ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
-const STORE_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for one write to the store. Installing a million restored keys takes seconds.
+const STORE_WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the path of the file that holds the encrypted CA until it is written to the store.
 fn bootstrap_ca_path(data_dir: &Path) -> PathBuf {
@@ -55,7 +60,7 @@ pub(super) fn refuse_existing_database(layout: &PostgresLayout) -> Result<(), Ad
 }
 
 /// Fails if PostgreSQL's data directory cannot be replaced by a rename, for example because it is a mount point.
-pub(super) fn require_replaceable_pgdata(config: &NodeConfig) -> anyhow::Result<()> {
+pub(crate) fn require_replaceable_pgdata(config: &NodeConfig) -> anyhow::Result<()> {
     let layout = layout(config);
     anyhow::ensure!(
         !layout.is_pgdata_immovable(),
@@ -78,13 +83,8 @@ fn inspect_stopped_database(config: &NodeConfig) -> Result<AdoptionPlan, Adoptio
     Err(AdoptionError { pgdata: adoption.pgdata, problems: vec![problem], running: None })
 }
 
-/// Creates the first node's CA, certificates and identity, and creates or adopts its database.
-pub(super) async fn prepare_first_node(
-    config: &NodeConfig,
-    programs: &PostgresPrograms,
-    layout: &PostgresLayout,
-    adopt: bool,
-) -> anyhow::Result<SavedNodeIdentity> {
+/// Fails if the node's settings keep it from becoming active.
+pub(crate) fn require_fit_as_first_node(config: &NodeConfig) -> anyhow::Result<()> {
     if config.is_witness {
         anyhow::bail!("the first node of a cluster becomes active and cannot be a witness. Nothing was started");
     }
@@ -95,10 +95,30 @@ pub(super) async fn prepare_first_node(
             config.mode
         );
     }
+    Ok(())
+}
+
+/// Creates the first node's CA, certificates and identity, and creates or adopts its database.
+pub(super) async fn prepare_first_node(
+    config: &NodeConfig,
+    programs: &PostgresPrograms,
+    layout: &PostgresLayout,
+    adopt: bool,
+    restore: Option<&PreparedRestore>,
+) -> anyhow::Result<SavedNodeIdentity> {
+    require_fit_as_first_node(config)?;
     let adoption = if !config.has_database {
         None
     } else if adopt {
         Some(inspect_stopped_database(config)?)
+    } else if restore.is_some() {
+        anyhow::ensure!(
+            layout.pgdata.join("PG_VERSION").exists(),
+            "the restored database is not in {}. The node did not start. Run `hasup destroy --yes`, then \
+             `hasup start --from` again",
+            layout.pgdata.display()
+        );
+        None
     } else {
         require_replaceable_pgdata(config)?;
         refuse_existing_database(layout)?;
@@ -111,7 +131,10 @@ pub(super) async fn prepare_first_node(
         .context("create the cluster's CA")?;
     trust.save(&config.data_dir).context("save this node's certificates")?;
     let mut sealed = authority.to_encrypted_record(&trust.cluster_secret).context("encrypt the CA's key")?;
-    sealed.nodes_use_password = adoption.as_ref().is_some_and(|adoption| adoption.has_own_tls);
+    sealed.nodes_use_password = match &adoption {
+        Some(adoption) => adoption.has_own_tls,
+        None => restore.is_some_and(|restore| restore.keys.header.nodes_use_password),
+    };
     let bytes = serde_json::to_vec(&sealed).context("encode the CA")?;
     write_durably(&bootstrap_ca_path(&config.data_dir), &bytes, 0o600).context("save the CA")?;
     if let Some(adoption) = adoption {
@@ -143,10 +166,17 @@ pub(super) async fn write_initial_cluster_records(
     trust: &NodeCredentials,
     consensus: &Consensus,
     changes: &BTreeMap<String, String>,
-    timeline: Timeline,
-    system_identifier: Option<u64>,
+    postgres: &Postgres,
     is_agent: bool,
+    restore: Option<&PreparedRestore>,
 ) -> anyhow::Result<()> {
+    let (timeline, system_identifier) = match config.has_database {
+        true => (
+            read_newest_timeline_on_disk(postgres.programs(), postgres.layout()).await?,
+            Some(system_identifier(&postgres.layout().pgdata).context("read which database this is")?),
+        ),
+        false => Default::default(),
+    };
     if !consensus.is_initialized().await? {
         consensus.initialize_single().await.context("start the Raft group")?;
     }
@@ -157,6 +187,11 @@ pub(super) async fn write_initial_cluster_records(
         .context("the first node did not become the Raft leader in time")??;
 
     let state = || std::sync::Arc::clone(&consensus.state().borrow().state);
+    if restore.is_some() {
+        // An interrupted attempt may have left entries that are not applied yet.
+        propose(consensus, Command::AppendEvents, None).await?;
+        codec::switch_to_format_2();
+    }
     if state().identity.is_none() {
         let cluster = ClusterIdentity {
             id: identity.cluster_id.clone(),
@@ -190,7 +225,9 @@ pub(super) async fn write_initial_cluster_records(
         codec::switch_to_format_2();
         propose(consensus, Command::SetTrust { expected: 0, trust: sealed }, None).await?;
     }
-    let wished = options::apply_option_changes(&ClusterOptions::for_new_cluster(), changes)
+    let mut all_changes = restore.map(|restore| restore.keys.header.options.clone()).unwrap_or_default();
+    all_changes.extend(changes.clone());
+    let wished = options::apply_option_changes(&ClusterOptions::for_new_cluster(), &all_changes)
         .map_err(|error| anyhow::anyhow!(error.to_string()))?;
     if *state().options.value != wished && state().options.index == 0 {
         propose(consensus, Command::set_options(None, wished), None).await?;
@@ -199,7 +236,18 @@ pub(super) async fn write_initial_cluster_records(
         propose(consensus, Command::Transact { steps: vec![agent_cluster::marker_step()], reads: false }, None).await?;
     }
     if state().assignment.is_none() {
-        let event = first_event(&state(), config);
+        let mut event = first_event(&state(), config);
+        if let Some(restore) = restore {
+            for command in restore.commands(&state())? {
+                propose(consensus, command, None).await?;
+            }
+            if config.has_database {
+                let shared = restore.postgres_config();
+                let written = cluster_settings::write_before_first_start(postgres, &shared).await;
+                written.context("write PostgreSQL's restored settings")?;
+            }
+            event.why.facts.push(format!("it is restored from a backup of cluster {}", restore.keys.header.cluster_id));
+        }
         propose(consensus, Command::SetAssignment { expected: 0, assignment: first_assignment(timeline) }, Some(event))
             .await?;
     }
@@ -208,7 +256,7 @@ pub(super) async fn write_initial_cluster_records(
 }
 
 /// Returns the newest timeline of the database on disk, which is 1 for a new database.
-pub(super) async fn read_newest_timeline_on_disk(
+async fn read_newest_timeline_on_disk(
     programs: &PostgresPrograms,
     layout: &PostgresLayout,
 ) -> anyhow::Result<Timeline> {
@@ -258,11 +306,13 @@ async fn propose(consensus: &Consensus, command: Command, event: Option<HistoryE
     let name = command.name();
     let mut proposal = Proposal::new(request_id(), at_ms, command);
     proposal.events.extend(event);
-    match consensus
-        .propose(proposal, STORE_WRITE_TIMEOUT)
-        .await
-        .with_context(|| format!("write {name} to the store"))?
-    {
+    let reply = consensus.propose(proposal, STORE_WRITE_TIMEOUT).await;
+    let reply = reply.with_context(|| format!("write {name} to the store"))?;
+    if let CommandReply::Applied { index } = reply {
+        // The caller decides its next step from this node's state.
+        consensus.state().wait_for(|applied| applied.index >= index).await.context("the store has stopped")?;
+    }
+    match reply {
         CommandReply::Applied { .. }
         | CommandReply::MemberAdded { .. }
         | CommandReply::Nothing

@@ -43,6 +43,9 @@ pub enum InitRequest {
         /// Whether to adopt an existing database instead of creating one.
         #[serde(default)]
         adopt: bool,
+        /// Whether the cluster starts from the restore that `hasup start --from` has prepared. Since 0.14.0.
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        restore: bool,
     },
     /// Join an existing cluster.
     Join {
@@ -329,7 +332,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let remembered = folder.path().join(SAVED_FLAGS_FILE);
         fs::write(&remembered, "witness = true\n").unwrap();
-        let begin = InitRequest::Start { options: BTreeMap::new(), adopt: false };
+        let begin = InitRequest::Start { options: BTreeMap::new(), adopt: false, restore: false };
         begin.save(folder.path(), None).unwrap();
         let lost = anyhow::Error::new(JoinError::NotReached { tried: "a".to_owned() }).context("join");
         InitFailure::record(folder.path(), &lost).unwrap();

@@ -31,13 +31,13 @@ pub enum LockError {
 
 /// An exclusive lock on a data directory. It is released on drop, or when the process exits for any reason.
 #[derive(Debug)]
-pub(super) struct DaemonLock {
+pub(crate) struct DaemonLock {
     _file: File,
 }
 
 impl DaemonLock {
     /// Locks `data_dir`. Call this before reading or writing anything in the directory.
-    pub(super) fn acquire(data_dir: &Path) -> Result<Self, LockError> {
+    pub(crate) fn acquire(data_dir: &Path) -> Result<Self, LockError> {
         let path = data_dir.join("daemon.lock");
         let failed = |source| LockError::Io { path: path.clone(), source };
         let open = OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(0o600).open(&path);

@@ -186,7 +186,7 @@ pub(super) async fn listen_for_balancers(addresses: &[Address]) -> Result<Vec<Tc
 }
 
 /// Checks that PostgreSQL's port is free, so that a conflict is reported before the database is created.
-pub(super) async fn require_free_postgres_port(postgres: &PostgresConfig) -> Result<(), PortError> {
+pub(crate) async fn require_free_postgres_port(postgres: &PostgresConfig) -> Result<(), PortError> {
     for host in &postgres.listen {
         bind(host, postgres.port, PortPurpose::Postgres).await?;
     }

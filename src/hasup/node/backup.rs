@@ -8,10 +8,12 @@ pub(crate) mod archiver;
 pub(crate) mod catalog;
 pub(crate) mod enable;
 pub(crate) mod health;
+pub(crate) mod keys;
 pub(crate) mod peer;
 pub(crate) mod probe;
 pub(crate) mod records;
 pub(crate) mod requests;
+pub(crate) mod restored_cluster;
 mod retention;
 pub(crate) mod runner;
 pub(crate) mod target;
@@ -61,10 +63,15 @@ pub(crate) struct BackupParts {
 
 impl BackupParts {
     /// Creates the parts of the backup group. Starts no task.
-    pub(crate) fn new(cluster: &Arc<Cluster>, database: &DatabaseParts, role: &Role) -> Arc<Self> {
+    pub(crate) fn new(
+        cluster: &Arc<Cluster>,
+        database: &DatabaseParts,
+        role: &Role,
+        consul: &hasup_consul::Consul,
+    ) -> Arc<Self> {
         let target = Arc::new(TargetHandle::new(cluster, &database.local));
         let archiver = Arc::new(WalArchiver::new(cluster, &database.local));
-        let runner = Arc::new(BackupRunner::new(cluster, &archiver));
+        let runner = Arc::new(BackupRunner::new(cluster, &archiver, keys::KeysBackupWriter::new(cluster, consul)));
         Arc::new(Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(&database.local),
@@ -83,6 +90,10 @@ impl BackupParts {
         }
         tasks.spawn("backup target", probe::monitor_target(Arc::clone(&self.cluster), Arc::clone(&self.target)));
         tasks.spawn("backups", Arc::clone(self).work_while_active());
+        tasks.spawn(
+            "restored cluster",
+            restored_cluster::finish_restore(Arc::clone(&self.cluster), Arc::clone(&self.database)),
+        );
         if self.cluster.local_node.has_database {
             let slot = retention::maintain_archive_slot(Arc::clone(&self.cluster), Arc::clone(&self.database));
             tasks.spawn("archive slot", slot);
@@ -143,6 +154,10 @@ impl BackupParts {
                 self.archiver.archive_continuously(&target, catalog).await;
             }
         };
-        tokio::join!(archive, self.runner.run_schedule(&target, catalog.as_ref(), promoted));
+        tokio::join!(
+            archive,
+            self.runner.keys.back_up_changes(&target),
+            self.runner.run_schedule(&target, catalog.as_ref(), promoted)
+        );
     }
 }

@@ -14,9 +14,9 @@ use crate::initdb::WAL_SIZE_SETTINGS;
 use crate::layout::PostgresLayout;
 
 /// The note for the operator when the adopted directory is a backup of a database that hasup created.
-pub(super) const HASUP_BACKUP_NOTE: &str = "it is a backup of a database that hasup created, so it gets hasup's default access rules. It does not include \
-     the settings and pg_hba.conf rules of the former cluster. Run `hasup password --generate` to set a new password \
-     for the role app";
+pub(super) const HASUP_BACKUP_NOTE: &str = "it is a backup of a database that hasup created, so it gets hasup's default access rules. The settings and \
+     pg_hba.conf rules of the former cluster return only with --from. Run `hasup password --generate` to set a new \
+     password for the role app";
 
 /// Returns true if the data directory is an unstarted base backup that has its first WAL segment, and false if it is
 /// not a base backup.

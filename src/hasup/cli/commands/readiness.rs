@@ -11,7 +11,7 @@ use hasup_net::peer::join::JoinTokenText;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use super::{cluster, declared};
+use super::{cluster, declared, start_from};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::request::NodeRequest;
 use crate::api::response::ApiResponse;
@@ -138,7 +138,12 @@ pub(crate) async fn wait_for_node_and_print_next_steps(
     let peer = config.peer.advertise.first().map(ToString::to_string).unwrap_or_default();
     let authority = token.join_token.expose().parse::<JoinTokenText>().context("read the join token")?.fingerprint();
     token.join_token = declared::append_root_part_to_join_token(folder, &token.join_token, true)?;
-    let (value, text) = cluster::format_cluster_started_output(name, &peer, dsn.as_ref(), &token, authority);
+    let (mut value, mut text) = cluster::format_cluster_started_output(name, &peer, dsn.as_ref(), &token, authority);
+    if let Some(restored) = &status.cluster.restored {
+        let password_file = dsn.as_ref().and_then(|dsn| dsn.password_file.as_deref()).map(Path::new);
+        text = format!("{}\n{text}", start_from::describe_restore(&restored.origin, password_file));
+        value["restored"] = json!(restored);
+    }
     out.print(&value, &text)
 }
 

@@ -16,7 +16,8 @@ pub struct RestoreFlags {
     /// The time to go back to, like "2026-03-01 14:05", "yesterday 14:05 UTC" or "10 minutes ago"
     ///
     /// A time without a zone is this machine's local time.
-    #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time, required = false)]
+    #[arg(required_unless_present = "confirm_original_gone", default_value_if("confirm_original_gone", "true", "now"))]
     pub(crate) at: u64,
     /// Open psql on a read-only copy
     #[arg(long, group = "action", conflicts_with_all = ["table", "new_name"])]
@@ -30,6 +31,9 @@ pub struct RestoreFlags {
     /// The name of the restored table or database; by default the old name followed by the time
     #[arg(long = "as", value_name = "NAME", requires = "database")]
     pub(crate) new_name: Option<String>,
+    /// End the hold after `hasup start --from`: start services, addresses, subscriptions and archiving
+    #[arg(long, group = "action", conflicts_with_all = ["at", "shell", "database"])]
+    pub(crate) confirm_original_gone: bool,
     /// Further arguments for psql, after `--`
     #[arg(last = true, value_name = "ARGS", requires = "shell")]
     pub(crate) arguments: Vec<String>,

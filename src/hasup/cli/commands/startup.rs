@@ -20,6 +20,7 @@ use tokio::time::sleep;
 use super::adoption::{AdoptionConsent, check_adoption};
 use super::declared::{self, RootJoinTask};
 use super::readiness::{STATUS_POLL_INTERVAL, wait_for_node_and_print_next_steps};
+use super::start_from::{self, RestoreSource};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::status::Status;
 use crate::cli::CliError;
@@ -101,15 +102,16 @@ pub enum Daemon {
 /// The settings are invalid, the node is already initialized, or its directories cannot be created.
 pub fn prepare_daemon(cli: &Cli) -> Result<Option<Daemon>, CliError> {
     match &cli.command {
-        Command::Start { node, begin, adopt, stop_running, empty_unlogged } => {
+        Command::Start { node, begin, adopt, stop_running, empty_unlogged, restore } => {
             let options =
                 options::parse_option_changes(&begin.options).map_err(|error| CliError::Usage(error.to_string()))?;
             let mut node = node.clone();
             let folder = adopt.as_ref().map(|folder| folder.trim_end_matches('/').to_owned());
             node.postgres_data_dir = folder.or(node.postgres_data_dir);
-            let ask = || Ok(InitRequest::Start { options, adopt: adopt.is_some() });
+            let source = RestoreSource::open(cli, restore, &mut node, adopt.is_some())?;
+            let ask = || Ok(InitRequest::Start { options, adopt: adopt.is_some(), restore: restore.from.is_some() });
             let allowed = AdoptionConsent { stop_running: *stop_running, empty_unlogged: *empty_unlogged };
-            prepare_start_or_join(cli, &node, begin, allowed, ask).map(Some)
+            prepare_start_or_join(cli, &node, begin, allowed, source, ask).map(Some)
         }
         Command::Join { members, token, token_file, node, begin } => {
             let options =
@@ -132,7 +134,7 @@ pub fn prepare_daemon(cli: &Cli) -> Result<Option<Daemon>, CliError> {
                 vouched = of_root;
                 Ok(InitRequest::Join { targets, token, options })
             };
-            let daemon = prepare_start_or_join(cli, node, begin, AdoptionConsent::default(), ask)?;
+            let daemon = prepare_start_or_join(cli, node, begin, AdoptionConsent::default(), None, ask)?;
             arrange_service_pull(&cli.reach, daemon, vouched).map(Some)
         }
         Command::Run { node, .. } => {
@@ -176,6 +178,7 @@ fn prepare_start_or_join(
     node: &NodeFlags,
     flags: &StartupFlags,
     allowed: AdoptionConsent,
+    source: Option<RestoreSource<'_>>,
     ask: impl FnOnce() -> Result<InitRequest, CliError>,
 ) -> Result<Daemon, CliError> {
     if !flags.foreground && !systemd::is_available() {
@@ -211,6 +214,8 @@ fn prepare_start_or_join(
         );
         return Err(CliError::Refused(text));
     }
+    let is_restore = matches!(&cli.command, Command::Start { restore, .. } if restore.from.is_some());
+    start_from::refuse_mixed_attempts(&config.data_dir, &begin_before, is_restore)?;
     // An earlier attempt may have been killed at any point.
     if !unprivileged::run_unprivileged(|| config.data_dir.join(SAVED_FLAGS_FILE).exists())
         && begin_before == InitRequest::Run
@@ -247,6 +252,7 @@ fn prepare_start_or_join(
         // An interrupted start continues with the database that it already adopted.
         _ if daemon::is_member(&config.data_dir) || !config.has_database => None,
         InitRequest::Start { adopt: true, .. } => Some(check_adoption(&config, owner, flags, allowed)?),
+        InitRequest::Start { restore: true, .. } => None,
         InitRequest::Start { .. } => {
             let looked = unprivileged::run_unprivileged(|| daemon::refuse_foreign_database(&config));
             looked.map_err(|error| CliError::Refused(error.to_string()))?;
@@ -255,6 +261,7 @@ fn prepare_start_or_join(
         InitRequest::Join { .. } | InitRequest::Run | InitRequest::Anew => None,
     };
     settings_check::require_valid_postgres_settings(&local, adoption.as_ref())?;
+    let restore = source.map(|source| source.check(cli, &config)).transpose()?;
     let mut remembered = format!(
         "# Settings from the command line of `hasup start` or `hasup join`. A setting that was edited in the node file \
          since then is read from there.\n{}",
@@ -274,11 +281,19 @@ fn prepare_start_or_join(
     create_node_dirs(&local, owner)?;
     // Files that are created as hasup's user need no change of owner.
     let given = owner.filter(|_| unprivileged::unprivileged_user().is_none());
+    let save_flags = || {
+        init_request::write_owned_file(&config.data_dir.join(SAVED_FLAGS_FILE), remembered.as_bytes(), 0o644, given)
+            .context("save the settings from the command line")
+    };
+    if let Some(restore) = restore {
+        // The file marks the directory as hasup's, for the next attempt and for `hasup destroy`.
+        unprivileged::run_unprivileged(save_flags)?;
+        restore.run(&config)?;
+    }
     let refused = unprivileged::run_unprivileged(|| -> anyhow::Result<_> {
         InitFailure::remove(&config.data_dir).context("remove the error of the previous attempt")?;
         begin.save(&config.data_dir, given).context("save how this node starts")?;
-        init_request::write_owned_file(&config.data_dir.join(SAVED_FLAGS_FILE), remembered.as_bytes(), 0o644, given)
-            .context("save the settings from the command line")?;
+        save_flags()?;
         let stopped = adoption.map_or(Ok(()), |adoption| adoption.stop_server(SERVER_STOP_TIMEOUT));
         if stopped.is_err() {
             InitRequest::withdraw(&config.data_dir, given).context("remove the saved start request")?;
@@ -602,7 +617,9 @@ mod tests {
         fs::remove_dir_all(path.join("n1")).unwrap();
         assert_eq!(code("start --foreground --node-name n1 --host-ip ::1 --options nonsense=1"), Err(2));
         let began = code("start --foreground --node-name n1 --host-ip ::1 --options durability=one_node").unwrap();
-        assert!(matches!(&began, InitRequest::Start { options, adopt: false } if options["durability"] == "one_node"));
+        assert!(
+            matches!(&began, InitRequest::Start { options, adopt: false, .. } if options["durability"] == "one_node")
+        );
         // After an interruption, `run` continues the request with the persisted name and address.
         assert_eq!(code("run"), Ok(began));
         InitRequest::remove(&path.join("n1")).unwrap();

@@ -144,6 +144,7 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
             BackupRequest::Enable(body) => call(Method::PUT, "/v1/backup", Some(json!(body))),
             BackupRequest::Disable => call(Method::DELETE, "/v1/backup", None),
             BackupRequest::Now { full } => call(Method::POST, "/v1/backup/now", Some(json!({"full": full}))),
+            BackupRequest::EndHold => call(Method::DELETE, "/v1/restore/hold", None),
             BackupRequest::Flush => call(Method::POST, "/v1/backup/flush", None),
         },
         NodeRequest::Shutdown { handover } => call(Method::POST, "/v1/shutdown", Some(json!({"handover": handover}))),
@@ -247,7 +248,9 @@ pub(in crate::http) fn decode_response(request: &ApiRequest, body: &[u8]) -> ser
             BackupRequest::Enable(_) | BackupRequest::Now { .. } => {
                 ApiResponse::BackupRequested(serde_json::from_slice(body)?)
             }
-            BackupRequest::Disable | BackupRequest::Flush => ApiResponse::Done(serde_json::from_slice(body)?),
+            BackupRequest::Disable | BackupRequest::EndHold | BackupRequest::Flush => {
+                ApiResponse::Done(serde_json::from_slice(body)?)
+            }
         },
         NodeRequest::ExchangeEpoch { .. } => ApiResponse::Life(serde_json::from_slice(body)?),
     })

@@ -16,6 +16,7 @@ pub(super) fn register(table: &mut RouteTable) {
     table.add(routes!(list_backups));
     table.add(routes!(start_backup));
     table.add(routes!(flush_wal_archive));
+    table.add(routes!(end_restore_hold));
 }
 
 /// Returns the state of the backups, with the progress of a running one.
@@ -57,4 +58,10 @@ async fn start_backup(node: NodeClient, OptionalJsonBody(body): OptionalJsonBody
 #[utoipa::path(post, path = "/v1/backup/flush", responses((status = OK, body = ActionResponse)))]
 async fn flush_wal_archive(node: NodeClient) -> Response {
     node.respond(NodeRequest::Backup(BackupRequest::Flush)).await
+}
+
+/// Ends the hold on a cluster that was restored from a backup, confirming that the original is gone.
+#[utoipa::path(delete, path = "/v1/restore/hold", responses((status = OK, body = ActionResponse)))]
+async fn end_restore_hold(node: NodeClient) -> Response {
+    node.respond(NodeRequest::Backup(BackupRequest::EndHold)).await
 }

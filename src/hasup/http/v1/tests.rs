@@ -64,6 +64,7 @@ fn node_requests() -> Vec<NodeRequest> {
             retention_days: Some(3),
             ..Default::default()
         }))),
+        NodeRequest::Backup(BackupRequest::EndHold),
         NodeRequest::Backup(BackupRequest::Disable),
         NodeRequest::Backup(BackupRequest::Now { full: true }),
         NodeRequest::Backup(BackupRequest::Flush),

@@ -57,6 +57,9 @@ impl BackupHealth {
         let full = full_backup_state(has_database, catalog);
         let (next_ms, _) = schedule::next_run(&settings.policy, &results.runs, full, facts.now_ms, &self.zone);
         let mut warnings = facts.warnings();
+        if settings.is_enabled && results.runs.failure.is_none() {
+            warnings.extend(super::keys::failure_warning(state, &settings));
+        }
         for (node, problem) in results.node_problems.iter().filter(|_| settings.is_enabled) {
             // The warnings above cover the node that makes the backups.
             let is_covered = !warnings.is_empty() && state.assignment.as_ref().is_some_and(|it| it.node == *node);

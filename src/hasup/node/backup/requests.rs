@@ -28,6 +28,7 @@ pub(crate) async fn handle(parts: &BackupParts, request: BackupRequest) -> ApiRe
         BackupRequest::Status => Ok(ApiResponse::BackupStatus(Box::new(status(parts).await))),
         BackupRequest::List => Ok(ApiResponse::BackupList(list(parts, limit).await?)),
         BackupRequest::Enable(body) => Ok(ApiResponse::BackupRequested(enable::enable(parts, *body).await?)),
+        BackupRequest::EndHold => super::restored_cluster::end_hold(&parts.cluster).await,
         BackupRequest::Disable => disable(&parts.cluster).await,
         BackupRequest::Now { full } => Ok(ApiResponse::BackupRequested(back_up_now(&parts.cluster, full).await?)),
         BackupRequest::Flush if !parts.cluster.local_node.has_database => {
@@ -75,6 +76,7 @@ pub(super) async fn list_here(parts: &BackupParts) -> Result<BackupList, ApiErro
             list.restorable = health::restorable_ranges(&catalog);
         }
     }
+    list.backups.extend(super::keys::list_daily(&target.storage).await.map_err(|error| unreadable(error.to_string()))?);
     list.backups.sort_by_key(|backup| backup.finished_at);
     Ok(list)
 }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use super::archiver::WalArchiver;
 use super::catalog::CatalogWriter;
+use super::keys::KeysBackupWriter;
 use super::now_ms;
 use super::records::{BackupResults, CatalogRecord, StartedRun};
 use super::target::OpenTarget;
@@ -49,12 +50,13 @@ struct Step {
 pub(crate) struct BackupRunner {
     cluster: Arc<Cluster>,
     archiver: Arc<WalArchiver>,
+    pub(super) keys: KeysBackupWriter,
     step: Mutex<Option<Step>>,
 }
 
 impl BackupRunner {
-    pub(super) fn new(cluster: &Arc<Cluster>, archiver: &Arc<WalArchiver>) -> Self {
-        Self { cluster: Arc::clone(cluster), archiver: Arc::clone(archiver), step: Mutex::default() }
+    pub(super) fn new(cluster: &Arc<Cluster>, archiver: &Arc<WalArchiver>, keys: KeysBackupWriter) -> Self {
+        Self { cluster: Arc::clone(cluster), archiver: Arc::clone(archiver), keys, step: Mutex::default() }
     }
 
     /// Returns the progress of the backup that this node runs or has run last.
@@ -164,6 +166,8 @@ impl BackupRunner {
         if let Some(catalog) = catalog {
             results.push(("database", self.back_up_database(target, catalog, kind).await));
         }
+        self.begin_step("backing up keys and settings");
+        results.push(("keys", self.keys.back_up(target).await));
         let failures: Vec<String> =
             results.into_iter().filter_map(|(part, result)| Some(format!("{part}: {}", result.err()?))).collect();
         if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }

@@ -36,6 +36,7 @@ use crate::api::status::{
     ClusterStatus, NodeProblemStatus, NodeStatus, PostgresStatus, RaftRole, SoftwareVersions, Status, duration_millis,
 };
 use crate::node::backup::BackupParts;
+use crate::node::backup::restored_cluster;
 use crate::node::cluster::{Cluster, member_name, pause_status, planned_switchover_info, with_member_names};
 use crate::node::database::LocalDatabase;
 use crate::node::database::cluster_settings::ClusterSettingsSync;
@@ -603,8 +604,10 @@ fn cluster_status(
     let survived = if hindrance.is_some() { 0 } else { survived };
     let mut warnings = warnings::member_warnings(state, &member_name(view.me, state), majority, nodes, reached_by);
     warnings.extend(paused.as_ref().map(|pause| warnings::pause_warning(pause, view.has_database())));
+    warnings.extend(restored_cluster::warnings(state));
     ClusterStatus {
         overruled: Vec::new(),
+        restored: restored_cluster::status(state),
         no_database: !view.has_database(),
         id: identity.map(|identity| identity.id.clone()).unwrap_or_default(),
         name: identity.map(|identity| identity.name.clone()).unwrap_or_default(),

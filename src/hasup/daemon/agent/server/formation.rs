@@ -43,7 +43,7 @@ pub(super) async fn decide_start(
         Some(_) => None,
         None => run_rounds(directory, lan, cluster, config, &mut saved).await?,
     };
-    let begin = begin.unwrap_or(InitRequest::Start { options: Default::default(), adopt: false });
+    let begin = begin.unwrap_or(InitRequest::Start { options: Default::default(), adopt: false, restore: false });
     directory.save_formation(&SavedFormation { consul_modified_ms: directory.consul_modified_ms()?, ..saved })?;
     begin.save(&config.data_dir, None)?;
     Ok(begin)

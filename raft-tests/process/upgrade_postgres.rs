@@ -1,0 +1,134 @@
+//! Runs the commands of the manual's page `upgrade-postgres`, forward and back.
+
+use std::fs;
+use std::process::Command;
+use std::time::Duration;
+
+use raft_tests::program::{acquire_test_slot, postgres_17_bin_dir, skip, slow_test_skip_reason};
+use raft_tests::require;
+use raft_tests::wait::wait_until;
+
+use crate::consul::{get, put};
+use crate::files::{declare_uploads, write_upload};
+use crate::node::{TestNode, find_active, is_healthy_cluster, postgres_bin_dir, start_cluster};
+use crate::restore_cluster::{ACCESS_RULE, LONG_LEASE, TestTarget, skip_reason, succeed};
+use crate::services::RootProcess;
+
+const PAGE: &str = include_str!("../../src/manual/upgrade-postgres.md");
+const TIMEOUT: Duration = Duration::from_secs(120);
+
+/// An operator who types the page's commands. The test's nodes stand in for systemd.
+struct Operator {
+    /// The page's variables that are the same on all nodes.
+    variables: String,
+    /// The peer address and the join token that `hasup start` has printed.
+    joining: Option<(String, String)>,
+}
+
+impl Operator {
+    fn shell(&self, node: &TestNode, script: &str) -> String {
+        let (folder, port) = (node.folder.path().display(), node.ports[2]);
+        let script = format!(
+            "{} DATA={folder}/d NODE_FILE={folder}/node.toml\nexport PGPORT={port}\nhasup() {{ {} \"$@\"; }}\n{script}",
+            self.variables,
+            node.command_prefix()
+        );
+        let ended = Command::new("bash").args(["-eo", "pipefail", "-c", &script]).current_dir("/").output().unwrap();
+        assert!(ended.status.success(), "{script}\n{ended:?}");
+        String::from_utf8(ended.stdout).unwrap()
+    }
+
+    /// Runs a block of the page. Commands that start or stop the node only occur in a block's first line.
+    fn run(&mut self, node: &mut TestNode, block: &str) {
+        let (first, mut rest) = block.split_once('\n').unwrap();
+        if first == "systemctl stop hasup" {
+            node.stop();
+        } else if first == "systemctl start hasup" {
+            node.run();
+        } else if let Some(flags) = first.strip_prefix("hasup start ") {
+            let flags = self.shell(node, &format!("printf '%s\\n' {flags}"));
+            let started = node.start(&flags.lines().collect::<Vec<_>>());
+            self.joining = Some((node.peer_address(), started["join_token"].as_str().unwrap().to_owned()));
+        } else if first.starts_with("hasup join ") {
+            let (peer, token) = self.joining.as_ref().unwrap();
+            node.join_at(peer, token, &[]);
+        } else {
+            rest = block;
+        }
+        self.shell(node, rest);
+    }
+}
+
+fn assert_cluster_is_complete(nodes: &[TestNode; 3], is_upgraded: bool) {
+    let active = &nodes[find_active(nodes)];
+    active.wait_for_status("a whole cluster", is_healthy_cluster);
+    for node in nodes {
+        let found =
+            node.sql_in("app", "select count(*), current_setting('server_version_num')::int >= 170000 from orders");
+        assert_eq!(found, format!("1000|{}", if is_upgraded { "t" } else { "f" }));
+        assert_eq!(get(node, "kv/color?raw").text(), "green");
+        wait_until(TIMEOUT, || {
+            let found = node
+                .sql("select current_setting('work_mem'), count(*) from pg_hba_file_rules where address = '192.0.2.0'");
+            require!(found == "9MB|1", "{}: {found}", node.name)
+        });
+    }
+    let name = format!("written-{is_upgraded}");
+    wait_until(TIMEOUT, || {
+        let status = active.json(&["status"]);
+        require!(status["services"][0]["state"] == "running", "{status}")
+    });
+    write_upload(active, &name);
+    for path in nodes.iter().flat_map(|node| ["before", &name].map(|it| node.folder.path().join("uploads").join(it))) {
+        wait_until(TIMEOUT, || require!(path.exists(), "{} is missing", path.display()));
+    }
+}
+
+#[test]
+fn manual_upgrades_to_a_new_major_version_and_back() {
+    let new = match skip_reason().or_else(slow_test_skip_reason).map_or_else(postgres_17_bin_dir, Err) {
+        Ok(new) if new != postgres_bin_dir() => new,
+        Ok(_) => return skip("it needs a system whose own PostgreSQL is older than 17, such as Debian 12"),
+        Err(why) => return skip(&why),
+    };
+    let _slot = acquire_test_slot();
+    let blocks: Vec<&str> = PAGE.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
+    let [_variables, back_up, stop, convert, start, join, go_live, swap_back, start_old] = blocks[..] else {
+        panic!("the page has other blocks: {blocks:?}");
+    };
+    let (target, work) = (TestTarget::owned_by("postgres"), TestTarget::owned_by("postgres"));
+    let mut nodes = start_cluster(217, &LONG_LEASE);
+    nodes.iter().for_each(declare_uploads);
+    write_upload(&nodes[0], "before");
+    let _roots = nodes.each_ref().map(RootProcess::start);
+    succeed(&nodes[0], &["backup", "enable", &target.path]);
+    succeed(&nodes[0], &["postgres", "set", "work_mem=9MB"]);
+    succeed(&nodes[0], &["postgres", "access", "add", ACCESS_RULE]);
+    nodes[0].sql_in("app", "create table orders as select generate_series(1, 1000) as id");
+    put(&nodes[0], "kv/color", "green");
+    let password = |node: &TestNode| fs::read_to_string(node.data_dir().join("postgres/app.password")).unwrap();
+    let (old_password, options) = (password(&nodes[0]), nodes[0].json(&["options"]));
+
+    let old = postgres_bin_dir();
+    let variables =
+        format!("OLD={} NEW={} WORK={}/work TARGET={}", old.display(), new.display(), work.path, target.path);
+    let mut operator = Operator { variables, joining: None };
+    operator.run(&mut nodes[0], back_up);
+    for node in nodes.iter_mut().rev() {
+        operator.run(node, stop);
+        // Debian's own directories would be found without this.
+        fs::write(node.folder.path().join("node.toml"), format!("postgres.bin_dir = {new:?}\n")).unwrap();
+    }
+    operator.run(&mut nodes[0], convert);
+    operator.run(&mut nodes[0], start);
+    nodes[1..].iter_mut().for_each(|node| operator.run(node, join));
+    operator.run(&mut nodes[1], go_live);
+    assert_cluster_is_complete(&nodes, true);
+    assert_eq!(nodes[2].json(&["options"]), options);
+    wait_until(TIMEOUT, || require!(password(&nodes[2]) == old_password, "the password has not arrived"));
+
+    nodes.iter_mut().rev().for_each(|node| operator.run(node, swap_back));
+    nodes.iter_mut().for_each(|node| operator.run(node, start_old));
+    assert_cluster_is_complete(&nodes, false);
+    succeed(&nodes[0], &["backup", "now"]);
+}

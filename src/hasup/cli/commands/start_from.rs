@@ -1,0 +1,322 @@
+//! `hasup start --from`: restores a cluster from its backups on a new machine.
+//!
+//! The command checks everything that it can, restores, and only then hands over to the daemon, see
+//! [`prepared_restore`]. It only reads the target, with the privileges of hasup's user, and keeps no credentials for
+//! it. After an interruption it starts over, unless everything has been fetched.
+
+mod database;
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+
+use anyhow::Context;
+use clap::Args;
+use hasup_backup::keys::{self, FormatError, KeysBackup, KeysError};
+use hasup_backup::storage::Storage;
+use hasup_backup::target::{Location, Target, TargetMarker};
+use hasup_base::config::NodeConfig;
+use hasup_base::sys::fs::ensure_dir;
+use hasup_base::sys::unprivileged::{self, UnprivilegedUser, run_unprivileged};
+use hasup_ha::options;
+use hasup_ha::record::ClusterOptions;
+use nix::unistd::geteuid;
+
+use self::database::DatabaseRestore;
+use super::backup_target::TargetFlags;
+use super::cluster::format_response;
+use super::declared;
+use crate::api::backup::BackupRequest;
+use crate::api::request::NodeRequest;
+use crate::api::restored::RestoreOrigin;
+use crate::cli::CliError;
+use crate::cli::args::{Cli, NodeFlags};
+use crate::cli::host::local;
+use crate::cli::host::local::LocalSettings;
+use crate::cli::host::privileges::{block_on_unprivileged, select_unprivileged_user};
+use crate::cli::output::responses::OutputWriter;
+use crate::cli::output::responses::print_escaped_to_stderr;
+use crate::cli::past_time::{format_utc_and_local, parse_past_time};
+
+use crate::daemon::lock::DaemonLock;
+use crate::daemon::prepared_restore::{self, RestoreJournal};
+use crate::daemon::{self, InitRequest, bootstrap};
+use crate::node::backup::keys::restore_commands;
+
+/// The id of the group `nogroup`, which owns nothing.
+const NO_GROUP: u32 = 65_534;
+
+/// The flags of `hasup start` that restore a cluster from its backups.
+#[derive(Debug, Args)]
+#[command(next_help_heading = "Restore from a backup")]
+pub struct FromFlags {
+    /// Restore the cluster whose backups are in this directory, s3:// or sftp:// target
+    ///
+    /// The result is a new cluster, which is on hold until you confirm that the original is gone. With --adopt, the
+    /// database is not restored. See `hasup manual restore-cluster`.
+    #[arg(long, value_name = "TARGET")]
+    pub(crate) from: Option<String>,
+    /// Restore the state at this time instead of the newest, like "2026-03-01 14:05" or "2 hours ago"
+    #[arg(long, value_name = "TIME", requires = "from")]
+    at: Option<String>,
+    /// File with the key that `hasup backup enable` printed, to restore declared.toml and the mirrored directories
+    #[arg(long, value_name = "FILE", requires = "from")]
+    recovery_key_file: Option<PathBuf>,
+    #[command(flatten)]
+    access: TargetFlags,
+}
+
+fn refusal(problem: impl std::fmt::Display) -> CliError {
+    CliError::Refused(format!("{problem:#}. Nothing was changed"))
+}
+
+/// Runs `work` on the storage of `target`, as hasup's user.
+fn with_storage<T: Send>(
+    target: &Target,
+    work: impl AsyncFnOnce(&Storage) -> anyhow::Result<T> + Send,
+) -> anyhow::Result<T> {
+    block_on_unprivileged(async || {
+        let scratch = tempfile::tempdir().context("create a temporary directory")?;
+        work(&Storage::open(target, scratch.path())?).await
+    })
+}
+
+/// A backup target that has been found to hold a cluster's backups.
+pub(crate) struct RestoreSource<'a> {
+    flags: &'a FromFlags,
+    target: Target,
+    marker: TargetMarker,
+    at_ms: Option<u64>,
+    /// Whether the operator supplies the database with `--adopt`.
+    is_adoption: bool,
+}
+
+impl<'a> RestoreSource<'a> {
+    /// Reads the marker of the target that `flags` name, and adapts `node` and hasup's user to the kind of cluster.
+    /// Returns `None` without `--from`, or if the node exists already and so needs no target.
+    pub(crate) fn open(
+        cli: &Cli,
+        flags: &'a FromFlags,
+        node: &mut NodeFlags,
+        is_adoption: bool,
+    ) -> Result<Option<Self>, CliError> {
+        let Some(text) = &flags.from else { return Ok(None) };
+        let config = LocalSettings::load_for_start_or_join(&cli.reach, node)?.config;
+        if daemon::is_member(&config.data_dir) {
+            return Ok(None);
+        }
+        let at_ms = flags.at.as_deref().map(parse_past_time).transpose();
+        let at_ms = at_ms.map_err(|error| CliError::Usage(format!("--at: {error}. Nothing was changed")))?;
+        let target = flags.access.resolve(text)?;
+        let marker = read_marker(cli, node, &target)?.ok_or_else(|| {
+            refusal(format!("{} holds no backups of hasup. Check the path, and that it is mounted", target.location))
+        })?;
+        if marker.has_database && !config.has_database {
+            return Err(refusal("the backups are of a cluster with PostgreSQL, but no_postgres is set. Remove it"));
+        }
+        if !marker.has_database && is_adoption {
+            return Err(refusal("the backups are of a cluster without PostgreSQL, which cannot adopt a database"));
+        }
+        if !marker.has_database {
+            node.no_postgres = true;
+            select_unprivileged_user(cli, node)?;
+        }
+        Ok(Some(Self { flags, target, marker, at_ms, is_adoption }))
+    }
+
+    /// Checks, without changing anything, that the restore can succeed on the node with the settings `config`.
+    pub(crate) fn check(self, cli: &Cli, config: &NodeConfig) -> Result<CheckedRestore<'a>, CliError> {
+        bootstrap::require_fit_as_first_node(config).map_err(|error| CliError::Usage(error.to_string()))?;
+        if let Some(error) = daemon::ports::test_bind_node_ports(config).first() {
+            return Err(CliError::Refused(error.to_string()));
+        }
+        let journal = run_unprivileged(|| RestoreJournal::load(&config.data_dir))?;
+        let steps = match journal {
+            Some(journal) if journal.request == self.request() => None,
+            Some(journal) => {
+                return Err(refusal(format!(
+                    "{} holds a restore with other flags ({}). Run that command again, or discard it with \
+                     `hasup destroy --yes`",
+                    config.data_dir.display(),
+                    journal.request
+                )));
+            }
+            None => Some(self.plan_steps(cli, config)?),
+        };
+        Ok(CheckedRestore { source: self, steps })
+    }
+
+    fn request(&self) -> String {
+        let at = self.flags.at.as_ref().map(|at| format!(" --at {at:?}")).unwrap_or_default();
+        let key = if self.flags.recovery_key_file.is_some() { " --recovery-key-file" } else { "" };
+        format!("--from {}{at}{key}{}", self.target.location, if self.is_adoption { " --adopt" } else { "" })
+    }
+
+    fn plan_steps(&self, cli: &Cli, config: &NodeConfig) -> Result<RestoreSteps, CliError> {
+        let has_database = self.marker.has_database && !self.is_adoption;
+        let (database, keys) = with_storage(&self.target, async |storage| {
+            let database = match has_database {
+                true => Some(DatabaseRestore::check(storage, &self.target, config, self.at_ms).await?),
+                false => None,
+            };
+            Ok((database, fetch_keys(storage, self.at_ms, has_database).await?))
+        })
+        .map_err(refusal)?;
+        let release = &keys.header.release;
+        options::apply_option_changes(&ClusterOptions::for_new_cluster(), &keys.header.options)
+            .map_err(|error| anyhow::anyhow!(error.to_string()))
+            .and_then(|_| Ok(restore_commands(&keys)?))
+            .map_err(|error| refusal(format!("the backup that hasup {release} wrote cannot be restored: {error:#}")))?;
+        let declared_dir = declared::declarations_dir(&cli.reach, config).filter(|_| geteuid().is_root());
+        Ok(RestoreSteps { database, keys, declared_dir })
+    }
+}
+
+/// Reads the target's marker. Which user hasup runs as depends on the marker, so a directory that the likeliest one
+/// cannot read is tried as its owner.
+fn read_marker(cli: &Cli, node: &NodeFlags, target: &Target) -> Result<Option<TargetMarker>, CliError> {
+    let read = || with_storage(target, async |storage| Ok(storage.read_marker().await?));
+    let first = read();
+    let (Err(_), Location::Directory { path }, Some(user)) =
+        (&first, &target.location, unprivileged::unprivileged_user())
+    else {
+        return first.map_err(refusal);
+    };
+    let owner = fs::metadata(path).map_or(0, |found| found.uid());
+    if [0, user.uid].contains(&owner) {
+        return first.map_err(refusal);
+    }
+    let owner = UnprivilegedUser { name: owner.to_string(), uid: owner, gid: NO_GROUP, groups: Vec::new() };
+    unprivileged::set_unprivileged_user(owner).context("read the target as its owner")?;
+    let second = read();
+    select_unprivileged_user(cli, node)?;
+    second.or(first).map_err(refusal)
+}
+
+/// Downloads the newest intact backup of the store that was taken by `at_ms`.
+async fn fetch_keys(storage: &Storage, at_ms: Option<u64>, has_database: bool) -> anyhow::Result<KeysBackup> {
+    let objects = keys::list(storage).await?;
+    let candidates = match keys::candidates(&objects, at_ms) {
+        // The database can reach further back than the keys, and must stay restorable.
+        Err(KeysError::TooEarly { .. }) if has_database => {
+            print_escaped_to_stderr("warning: no backup of the keys is as old as that time. The oldest one is used")?;
+            objects
+        }
+        candidates => candidates?,
+    };
+    for object in &candidates {
+        match keys::download(storage, object).await {
+            Err(error @ KeysError::Unusable { reason: FormatError::Damaged(_), .. }) => {
+                print_escaped_to_stderr(&format!("warning: {error}. The next one is tried"))?;
+            }
+            downloaded => return Ok(downloaded?),
+        }
+    }
+    anyhow::bail!("every backup of the keys for that time is damaged")
+}
+
+struct RestoreSteps {
+    database: Option<DatabaseRestore>,
+    keys: KeysBackup,
+    /// The directory of `declared.toml`, if this process is root and knows it.
+    declared_dir: Option<PathBuf>,
+}
+
+/// A restore that has passed its checks.
+pub(crate) struct CheckedRestore<'a> {
+    source: RestoreSource<'a>,
+    /// The work to do, or `None` if an earlier run has fetched everything.
+    steps: Option<RestoreSteps>,
+}
+
+impl CheckedRestore<'_> {
+    /// Restores into the node's directories, which must exist. Afterwards the daemon can create the cluster.
+    pub(crate) fn run(self, config: &NodeConfig) -> Result<(), CliError> {
+        let data_dir = &config.data_dir;
+        let _lock =
+            run_unprivileged(|| DaemonLock::acquire(data_dir)).map_err(|error| CliError::Refused(error.to_string()))?;
+        let restored = self.steps.map_or(Ok(()), |steps| steps.run(&self.source, config));
+        restored
+            .context("the restore failed, and no cluster was started. Correct the cause and run the command again")?;
+        if config.has_database && !self.source.is_adoption {
+            run_unprivileged(|| database::move_into_place(config))?;
+        }
+        Ok(())
+    }
+}
+
+impl RestoreSteps {
+    fn run(self, source: &RestoreSource<'_>, config: &NodeConfig) -> anyhow::Result<()> {
+        let data_dir = &config.data_dir;
+        run_unprivileged(|| {
+            // The request of an earlier `hasup start` would create an empty cluster.
+            InitRequest::remove(data_dir)?;
+            ensure_dir(&prepared_restore::work_dir(data_dir), 0o700).context("create the directory of the restore")
+        })?;
+        let origin = RestoreOrigin {
+            target: source.target.location.to_string(),
+            cluster_id: source.marker.cluster_id.clone(),
+            database_at_ms: self.database.as_ref().map(DatabaseRestore::restored_at_ms),
+            keys_at_ms: self.keys.header.taken_at_ms,
+            files_at_ms: None,
+        };
+        let mut journal = RestoreJournal { request: source.request(), origin, ..RestoreJournal::default() };
+        if let Some(database) = &self.database {
+            journal.paused_archiving = block_on_unprivileged(async || database.stage(&source.target, config).await)?;
+        }
+        if let Some(dir) = &self.declared_dir {
+            // `hasup root` starts before the daemon can tell it about the hold.
+            let mark = |()| hasup_services::mark_restore_hold(&dir.join("declared.toml"), true);
+            ensure_dir(dir, 0o755).and_then(mark).context("put the declarations on hold")?;
+        }
+        run_unprivileged(|| journal.save(data_dir, &self.keys))
+    }
+}
+
+/// Refuses a `start` or `join` that would mix a restore with something else. `is_restore` says whether it has `--from`.
+pub(crate) fn refuse_mixed_attempts(data_dir: &Path, before: &InitRequest, is_restore: bool) -> Result<(), CliError> {
+    let was_restore = run_unprivileged(|| prepared_restore::work_dir(data_dir).exists());
+    let command = match (was_restore, is_restore) {
+        (true, false) => "`hasup start --from`",
+        (false, true) if daemon::is_member(data_dir) && *before != InitRequest::Run => "`hasup start` without --from",
+        _ => return Ok(()),
+    };
+    Err(CliError::Refused(format!(
+        "{} holds a node whose {command} did not finish. Nothing was changed. Run that command again, or delete the \
+         node first with `hasup destroy --yes`",
+        data_dir.display()
+    )))
+}
+
+/// Returns the report of a finished restore, with the operator's next steps. `password_file` is set if hasup manages
+/// the application's role.
+pub(crate) fn describe_restore(origin: &RestoreOrigin, password_file: Option<&Path>) -> String {
+    let mut text = format!("Restored cluster {} from {} as a new cluster:\n", origin.cluster_id, origin.target);
+    if let Some(at_ms) = origin.database_at_ms {
+        text += &format!("  database           as of {}\n", format_utc_and_local(at_ms));
+    }
+    text += &format!("  keys and settings  as of {}\n", format_utc_and_local(origin.keys_at_ms));
+    text += &match origin.files_at_ms {
+        Some(at_ms) => format!("  files              as of {}\n", format_utc_and_local(at_ms)),
+        None => "  files              not restored: that needs --recovery-key-file and a backup of them\n".to_owned(),
+    };
+    text += "\nIt is on hold: services, hooks, virtual addresses, Consul checks, subscriptions and archive_command are \
+             off.\nOnce the original is gone for good, run `hasup restore --confirm-original-gone`.\n\
+             It has no backups until `hasup backup enable` names a new target. Clients need its new CA certificate.\n";
+    if let Some(file) = password_file {
+        text += &format!(
+            "The role app keeps its password, which the backup holds only as a hash. Write it into {}, or set a new one \
+             with `hasup password --generate`.\n",
+            file.display()
+        );
+    }
+    text
+}
+
+/// Runs `hasup restore --confirm-original-gone`.
+pub(crate) async fn end_hold(cli: &Cli, out: OutputWriter) -> Result<ExitCode, CliError> {
+    let response = local::client(cli)?.request(&NodeRequest::Backup(BackupRequest::EndHold)).await?;
+    out.print(&response, &format_response(&response))?;
+    Ok(ExitCode::SUCCESS)
+}
