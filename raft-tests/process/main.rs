@@ -5,6 +5,7 @@ mod address_change;
 mod adopt;
 mod agent_config;
 mod backup;
+mod backup_files;
 mod blocked_writes;
 mod certificate_renewal;
 mod client_agents;

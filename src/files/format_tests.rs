@@ -2,6 +2,7 @@
 
 use format_pins::{FormatPins, assert_literals_unchanged};
 
+use crate::backup::{Manifest, StreamEntry, StreamHeader};
 use crate::control_protocol::{JsonPath, LocalMirrorRequest, LocalMirrorResponse, MirrorConfig, MirrorReport};
 use crate::index::IndexRecord;
 use crate::open_files::OpenFilesRecord;
@@ -14,6 +15,9 @@ fn formats_are_unchanged() {
         .format_2::<OpenFilesRecord>("open files")
         .format_2::<MirrorRequest>("peer request")
         .format_2::<MirrorResponse>("peer response")
+        .format_2::<StreamHeader>("backup header")
+        .format_2::<StreamEntry>("backup entry")
+        .json::<Manifest>("backup manifest")
         .json::<MirrorConfig>("configuration")
         .json::<MirrorReport>("report")
         .json::<LocalMirrorRequest>("local request")

@@ -28,6 +28,7 @@ mod account_names;
 mod accounts;
 mod acl;
 mod aside;
+pub mod backup;
 mod chunking;
 mod cipher;
 mod control_protocol;

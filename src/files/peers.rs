@@ -84,7 +84,7 @@ impl DownloadThrottle {
 ///
 /// # Errors
 /// Describes why there is no valid key, and how to obtain one.
-fn read_key(path: &Path) -> Result<Zeroizing<[u8; 32]>, String> {
+pub(crate) fn read_key(path: &Path) -> Result<Zeroizing<[u8; 32]>, String> {
     let text = hasup_base::sys::input::read_text(path).map(Zeroizing::new);
     let text = text.map_err(|error| format!("{} cannot be read ({error}). {ROOT_KEY_HINT}", path.display()))?;
     hex::decode(text.trim())

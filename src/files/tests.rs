@@ -3,6 +3,7 @@
 
 mod account_names;
 mod aside;
+mod backup;
 mod cluster;
 mod content;
 mod excluded;

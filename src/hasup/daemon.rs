@@ -765,6 +765,7 @@ pub async fn run_root(declared: &Path, services_dir: &Path, state_dir: &Path, us
     let user = geteuid().is_root().then_some(found.uid.as_raw());
     let program = std::env::current_exe().context("find hasup's executable")?;
     let watchdog = vec![program.clone().into_os_string(), "root-watch".into()];
+    let backup = vec![program.clone().into_os_string(), "root-backup".into(), declared.into()];
     let mut mirror = vec![program.into_os_string(), "root-files".into()];
     for (flag, value) in [("--declared", declared), ("--services-dir", services_dir), ("--state-dir", state_dir)] {
         mirror.extend([flag.into(), value.as_os_str().to_owned()]);
@@ -772,7 +773,7 @@ pub async fn run_root(declared: &Path, services_dir: &Path, state_dir: &Path, us
     mirror.extend(["--user".into(), found.name.into()]);
     let (declared, folder, state_dir) = (declared.to_owned(), services_dir.to_owned(), state_dir.to_owned());
     let systemd = hasup_services::Systemd::default();
-    hasup_services::run(RootOptions { declared, folder, user, state_dir, mirror, watchdog, systemd }).await?;
+    hasup_services::run(RootOptions { declared, folder, user, state_dir, mirror, backup, watchdog, systemd }).await?;
     Ok(())
 }
 
@@ -804,6 +805,18 @@ pub async fn run_root_files(declared: &Path, services_dir: &Path, state_dir: &Pa
         user: geteuid().is_root().then_some(found.uid.as_raw()),
     };
     hasup_files::run(options).await.context("mirror files")
+}
+
+/// Runs `hasup root-backup`, which writes an encrypted backup of root's data to its standard output.
+///
+/// # Errors
+/// The reader has gone.
+pub fn run_root_backup(declared: &Path) -> anyhow::Result<()> {
+    // `hasup root` must survive the OOM killer and get the CPU, but this process need not. Failures are harmless.
+    let _ = hasup_base::sys::fs::write_volatile(Path::new("/proc/self/oom_score_adj"), b"0");
+    let _ = rustix::process::setpriority_process(None, 10);
+    let mut output = std::fs::File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
+    hasup_services::write_root_backup(declared, &mut output).context("send a backup of the files to the daemon")
 }
 
 /// Replaces this process with PostgreSQL, which is killed if the guard dies. Returns only on failure.

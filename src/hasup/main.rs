@@ -105,6 +105,10 @@ fn run(cli: &mut Cli) -> Result<ExitCode, CliError> {
             runtime.shutdown_timeout(DRAIN_TIMEOUT);
             ended.map(|()| ExitCode::SUCCESS)
         }
+        Some(Daemon::RootBackup(declared)) => {
+            daemon::run_root_backup(&declared)?;
+            Ok(ExitCode::SUCCESS)
+        }
         Some(Daemon::RootWatch) => {
             daemon::run_root_watchdog()?;
             Ok(ExitCode::SUCCESS)

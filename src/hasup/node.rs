@@ -353,7 +353,7 @@ impl Node {
             divergence_id: recovery::rejoin::read_divergence_id(&cluster.local_node.data_dir),
         };
         let links = LinkParts::new(&cluster, &database, root, local_ports, link_settings);
-        let backup = BackupParts::new(&cluster, &database, &role, &links.consul);
+        let backup = BackupParts::new(&cluster, &database, &role, &links);
         let recovery = RecoveryParts::new(&cluster, &database.local, &links.root, parts.store_repair);
         let machine = Arc::new(MachineMonitor::new(&cluster, &database.local, &database.reachability));
 

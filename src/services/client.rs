@@ -86,6 +86,11 @@ impl RootClient {
         self.path.exists()
     }
 
+    /// Returns the path of the socket on which `hasup root` sends a backup of its data.
+    pub fn backup_socket(&self) -> PathBuf {
+        hasup_files::backup::backup_socket_path(self.path.parent().unwrap_or(&self.path))
+    }
+
     /// Returns a receiver for changes of the status of `hasup root`.
     pub fn watch(&self) -> watch::Receiver<Option<RootStatus>> {
         self.status.clone()

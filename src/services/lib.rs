@@ -25,6 +25,7 @@
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
 mod addresses;
+mod backup;
 mod client;
 mod command;
 mod compat;
@@ -54,6 +55,7 @@ mod watchdog;
 #[cfg(test)]
 mod format_tests;
 
+pub use backup::write_root_backup;
 pub use client::{LeaseDeadlineSender, RootClient};
 pub use compat::build_root_role_request;
 pub use declared::{

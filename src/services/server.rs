@@ -10,6 +10,7 @@ use std::{fs, io};
 
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::sys::{priority, trusted};
+use hasup_files::backup::backup_socket_path;
 use rustix::process::Pid;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
@@ -18,6 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::sleep;
 
+use super::backup::serve_backups;
 use super::fence::ServiceFence;
 use super::protocol::{LINE_BYTES_MAX, RootMessage, RootRequest, RootStatus, renewal_socket_path, request_socket_path};
 use super::root::{RootSupervisor, read_newest_generation};
@@ -40,6 +42,8 @@ pub struct RootOptions {
     pub state_dir: PathBuf,
     /// The command line of the mirroring process.
     pub mirror: Vec<OsString>,
+    /// The command line of the process that runs [`write_root_backup`](super::write_root_backup).
+    pub backup: Vec<OsString>,
     /// The command line of the process that runs [`run_watchdog`](super::run_watchdog). If empty, no watchdog runs.
     pub watchdog: Vec<OsString>,
     /// The paths of `systemctl` and of systemd's unit and timer directories.
@@ -96,6 +100,10 @@ pub async fn run(options: RootOptions) -> Result<(), RootError> {
     if !options.watchdog.is_empty() {
         tasks.spawn("watchdog", supervise_watchdog(options.watchdog.clone(), fence.clone()));
     }
+    match open_backup_socket(&options) {
+        Ok(listener) => tasks.spawn("backups", serve_backups(listener, options.backup.clone())),
+        Err(error) => tracing::error!(%error, "files cannot be backed up, as the socket for that cannot be opened"),
+    }
     let folder = options.folder.clone();
     let mut root = RootSupervisor::start(options, fence.clone(), tasks.clone(), ends);
     let mut seen = root.board.subscribe();
@@ -122,7 +130,7 @@ pub async fn run(options: RootOptions) -> Result<(), RootError> {
     drop(watch);
     if has_ended {
         // A missing socket tells the daemon that nothing is left running.
-        for path in [request_socket_path(&folder), renewal_socket_path(&folder)] {
+        for path in [request_socket_path(&folder), renewal_socket_path(&folder), backup_socket_path(&folder)] {
             let _ = fs::remove_file(path);
         }
     }
@@ -153,6 +161,16 @@ fn open_sockets(options: &RootOptions) -> Result<(UnixListener, UnixDatagram), R
         }
     }
     Ok(opened)
+}
+
+fn open_backup_socket(options: &RootOptions) -> io::Result<UnixListener> {
+    let path = backup_socket_path(&options.folder);
+    // Binding reports a file that is still there.
+    let _ = fs::remove_file(&path);
+    let before = rustix::process::umask(rustix::fs::Mode::from_raw_mode(0o177));
+    let listener = UnixListener::bind(&path);
+    rustix::process::umask(before);
+    chown(&path, options.user, None).and(listener)
 }
 
 /// Requests real-time priority and locked memory, so that load cannot delay the fence. The main thread gets the

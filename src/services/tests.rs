@@ -33,6 +33,7 @@ pub(super) fn test_root_options(declared: PathBuf, sockets: &Path) -> RootOption
         user: None,
         state_dir,
         mirror: Vec::new(),
+        backup: Vec::new(),
         watchdog: Vec::new(),
         systemd: Systemd::default(),
     }

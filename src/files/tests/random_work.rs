@@ -113,7 +113,7 @@ fn random_steps(seed: u64) -> Vec<ScenarioStep> {
 
 /// All user-visible properties of a directory entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
-struct EntryProperties {
+pub(super) struct EntryProperties {
     kind: String,
     mode: u32,
     owner: (u32, u32),
@@ -123,7 +123,7 @@ struct EntryProperties {
     first: PathBuf,
 }
 
-fn inspect_tree(top: &Path) -> BTreeMap<PathBuf, EntryProperties> {
+pub(super) fn inspect_tree(top: &Path) -> BTreeMap<PathBuf, EntryProperties> {
     let (mut found, mut open, mut inodes) = (BTreeMap::new(), vec![top.to_owned()], BTreeMap::new());
     while let Some(path) = open.pop() {
         let Ok(facts) = path.symlink_metadata() else { continue };
@@ -180,7 +180,10 @@ fn inspect_tree(top: &Path) -> BTreeMap<PathBuf, EntryProperties> {
 }
 
 /// Returns a readable description of the differences between two directory listings.
-fn differences(one: &BTreeMap<PathBuf, EntryProperties>, other: &BTreeMap<PathBuf, EntryProperties>) -> String {
+pub(super) fn differences(
+    one: &BTreeMap<PathBuf, EntryProperties>,
+    other: &BTreeMap<PathBuf, EntryProperties>,
+) -> String {
     let names: std::collections::BTreeSet<_> = one.keys().chain(other.keys()).collect();
     let differ = names.into_iter().filter(|name| one.get(*name) != other.get(*name));
     differ.map(|name| format!("  {name:?}\n    {:?}\n    {:?}\n", one.get(name), other.get(name))).collect()

@@ -17,6 +17,11 @@ pub enum BackupRequest {
     List,
     /// Check a target from every node and start backing up to it, or change the schedule.
     Enable(Box<BackupEnableBody>),
+    /// Record that a recovery key was printed for safekeeping.
+    RecoveryKeyShown {
+        /// The key's id, which is no secret.
+        id: String,
+    },
     /// Stop backing up. The target keeps its backups.
     Disable,
     /// Start a backup. The response comes at once.
@@ -35,6 +40,7 @@ impl BackupRequest {
     pub fn response_timeout(&self) -> Duration {
         match self {
             Self::Status | Self::Disable | Self::EndHold | Self::Now { .. } => Duration::from_secs(10),
+            Self::RecoveryKeyShown { .. } => Duration::from_secs(10),
             Self::List => Duration::from_secs(120),
             Self::Enable(_) | Self::Flush => Duration::from_secs(300),
         }
@@ -43,6 +49,7 @@ impl BackupRequest {
     /// Returns whether the request changes nothing, and is therefore safe to retry.
     pub fn is_read_only(&self) -> bool {
         match self {
+            Self::RecoveryKeyShown { .. } => false,
             Self::Status | Self::List => true,
             Self::Enable(_) | Self::Disable | Self::EndHold | Self::Now { .. } | Self::Flush => false,
         }
@@ -64,6 +71,14 @@ pub struct BackupEnableBody {
     pub minute_of_day: Option<u32>,
     /// The longest time until a commit is in the archive; default: 60.
     pub wal_delay_seconds: Option<u32>,
+}
+
+/// The body of a request to record that a recovery key was printed.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RecoveryKeyBody {
+    /// The last eight digits of the key, which are no secret.
+    pub id: String,
 }
 
 /// The body of a request to start a backup.

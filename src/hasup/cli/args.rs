@@ -234,6 +234,12 @@ pub enum Command {
     /// Mirror directories for `hasup root`
     #[command(hide = true)]
     RootFiles(RootFlags),
+    /// Write an encrypted backup of root's data; started by `hasup root`
+    #[command(hide = true)]
+    RootBackup {
+        /// The path of declared.toml
+        declared: PathBuf,
+    },
     /// Monitor `hasup root`, which starts this command
     #[command(hide = true)]
     RootWatch,

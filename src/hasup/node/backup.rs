@@ -7,6 +7,7 @@
 pub(crate) mod archiver;
 pub(crate) mod catalog;
 pub(crate) mod enable;
+pub(crate) mod files;
 pub(crate) mod health;
 pub(crate) mod keys;
 pub(crate) mod peer;
@@ -38,6 +39,7 @@ use self::target::TargetHandle;
 use super::cluster::Cluster;
 use super::database::LocalDatabase;
 use super::database::parts::DatabaseParts;
+use super::links::LinkParts;
 use crate::api::status::duration_millis;
 
 /// The interval at which the active node checks that it still holds the lease.
@@ -63,15 +65,12 @@ pub(crate) struct BackupParts {
 
 impl BackupParts {
     /// Creates the parts of the backup group. Starts no task.
-    pub(crate) fn new(
-        cluster: &Arc<Cluster>,
-        database: &DatabaseParts,
-        role: &Role,
-        consul: &hasup_consul::Consul,
-    ) -> Arc<Self> {
+    pub(crate) fn new(cluster: &Arc<Cluster>, database: &DatabaseParts, role: &Role, links: &LinkParts) -> Arc<Self> {
         let target = Arc::new(TargetHandle::new(cluster, &database.local));
         let archiver = Arc::new(WalArchiver::new(cluster, &database.local));
-        let runner = Arc::new(BackupRunner::new(cluster, &archiver, keys::KeysBackupWriter::new(cluster, consul)));
+        let files = files::FilesBackupWriter::new(cluster, links, role);
+        let keys = keys::KeysBackupWriter::new(cluster, &links.consul);
+        let runner = Arc::new(BackupRunner::new(cluster, &archiver, keys, files));
         Arc::new(Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(&database.local),

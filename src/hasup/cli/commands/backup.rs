@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use super::backup_target::TargetFlags;
 use super::cluster::format_response;
+use super::recovery_key;
 use crate::api::backup::{BackupEnableBody, BackupList, BackupRequest, BackupRequested, BackupStatus, TimeRange};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::request::NodeRequest;
@@ -53,6 +54,10 @@ enum BackupCommand {
         #[arg(long)]
         no_wait: bool,
     },
+    /// Print the recovery key of the backed-up files; needs root
+    ///
+    /// A restore of declared.toml and the mirrored directories needs this key. Store it away from the cluster.
+    Key,
     /// List the backups in the target, and the times that can be restored
     List,
     /// Show the schedule, the last results and any problems
@@ -117,10 +122,11 @@ pub(crate) async fn run(cli: &Cli, flags: &BackupFlags, out: OutputWriter) -> Re
     let client = local::client(cli)?;
     let (request, waits) = match &flags.command {
         None | Some(BackupCommand::Status) => (BackupRequest::Status, false),
+        Some(BackupCommand::Key) => return recovery_key::print(cli, &client, out).await,
         Some(BackupCommand::List) => (BackupRequest::List, false),
         Some(BackupCommand::Disable) => (BackupRequest::Disable, false),
         Some(BackupCommand::Now { full, no_wait }) => (BackupRequest::Now { full: *full }, !no_wait),
-        Some(BackupCommand::Enable(flags)) => return enable(&client, flags, out).await,
+        Some(BackupCommand::Enable(flags)) => return enable(cli, &client, flags, out).await,
     };
     match client.request(&NodeRequest::Backup(request)).await? {
         ApiResponse::BackupRequested(BackupRequested { request: Some(number), .. }) if waits => {
@@ -130,7 +136,7 @@ pub(crate) async fn run(cli: &Cli, flags: &BackupFlags, out: OutputWriter) -> Re
     }
 }
 
-async fn enable(client: &ApiClient, flags: &EnableFlags, out: OutputWriter) -> Result<(), CliError> {
+async fn enable(cli: &Cli, client: &ApiClient, flags: &EnableFlags, out: OutputWriter) -> Result<(), CliError> {
     let body = BackupEnableBody {
         target: flags.location.as_deref().map(|location| flags.access.resolve(location)).transpose()?,
         retention_days: flags.keep,
@@ -138,7 +144,11 @@ async fn enable(client: &ApiClient, flags: &EnableFlags, out: OutputWriter) -> R
         minute_of_day: flags.daily_at,
         wal_delay_seconds: flags.wal_within,
     };
-    match client.request(&NodeRequest::Backup(BackupRequest::Enable(Box::new(body)))).await? {
+    let response = client.request(&NodeRequest::Backup(BackupRequest::Enable(Box::new(body)))).await?;
+    if flags.location.is_some() {
+        recovery_key::print_if_readable(cli, client).await?;
+    }
+    match response {
         ApiResponse::BackupRequested(BackupRequested { request: Some(number), message }) if !flags.no_wait => {
             print_escaped_to_stderr(&message)?;
             wait_for_backup(client, number, out).await

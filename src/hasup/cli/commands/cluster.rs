@@ -138,6 +138,7 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
         | Command::Services { .. }
         | Command::Root(_)
         | Command::RootFiles(_)
+        | Command::RootBackup { .. }
         | Command::RootWatch
         | Command::Files { .. }
         | Command::Nodes {

@@ -46,6 +46,7 @@ pages! {
     "monitoring": "What should I alert on? Why did the active role move?",
     "postgres": "How do I change PostgreSQL's settings and access rules?",
     "backup": "How do I back up and restore the database?",
+    "backup-targets": "Where can backups go, and what is the recovery key?",
     "restore-cluster": "How do I restore a lost cluster on new machines?",
     "failures": "What happens when something fails? What can be lost?",
     "recovery": "What do I do after losing quorum or a Raft log?",

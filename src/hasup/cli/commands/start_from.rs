@@ -27,6 +27,7 @@ use self::database::DatabaseRestore;
 use super::backup_target::TargetFlags;
 use super::cluster::format_response;
 use super::declared;
+use super::restore_files::FilesRestore;
 use crate::api::backup::BackupRequest;
 use crate::api::request::NodeRequest;
 use crate::api::restored::RestoreOrigin;
@@ -169,7 +170,11 @@ impl<'a> RestoreSource<'a> {
             .and_then(|_| Ok(restore_commands(&keys)?))
             .map_err(|error| refusal(format!("the backup that hasup {release} wrote cannot be restored: {error:#}")))?;
         let declared_dir = declared::declarations_dir(&cli.reach, config).filter(|_| geteuid().is_root());
-        Ok(RestoreSteps { database, keys, declared_dir })
+        let files = match &self.flags.recovery_key_file {
+            Some(key_file) => FilesRestore::check(&self.target, key_file, self.at_ms, &cli.reach, config),
+            None => super::restore_files::warn_if_left_behind(&self.target).map(|()| None),
+        };
+        Ok(RestoreSteps { database, keys, files: files.map_err(refusal)?, declared_dir })
     }
 }
 
@@ -219,6 +224,7 @@ async fn fetch_keys(storage: &Storage, at_ms: Option<u64>, has_database: bool) -
 struct RestoreSteps {
     database: Option<DatabaseRestore>,
     keys: KeysBackup,
+    files: Option<FilesRestore>,
     /// The directory of `declared.toml`, if this process is root and knows it.
     declared_dir: Option<PathBuf>,
 }
@@ -270,6 +276,7 @@ impl RestoreSteps {
             let mark = |()| hasup_services::mark_restore_hold(&dir.join("declared.toml"), true);
             ensure_dir(dir, 0o755).and_then(mark).context("put the declarations on hold")?;
         }
+        journal.origin.files_at_ms = self.files.map(FilesRestore::run).transpose()?;
         run_unprivileged(|| journal.save(data_dir, &self.keys))
     }
 }

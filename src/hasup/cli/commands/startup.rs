@@ -78,6 +78,8 @@ pub enum Daemon {
     Root(RootFlags),
     /// `hasup root-files`, which mirrors the declared directories of this machine.
     RootFiles(RootFlags),
+    /// `hasup root-backup`, which backs up the declarations in this file and their directories.
+    RootBackup(PathBuf),
     /// The watchdog that stops services if `hasup root` cannot.
     RootWatch,
     /// `hasup agent`, which serves Consul's API without a cluster.
@@ -164,6 +166,7 @@ pub fn prepare_daemon(cli: &Cli) -> Result<Option<Daemon>, CliError> {
         Command::Relay { node } => Ok(Some(Daemon::Relay { config: LocalSettings::load(&cli.reach, node)?.config })),
         Command::Root(flags) => Ok(Some(Daemon::Root(flags.clone()))),
         Command::RootFiles(flags) => Ok(Some(Daemon::RootFiles(flags.clone()))),
+        Command::RootBackup { declared } => Ok(Some(Daemon::RootBackup(declared.clone()))),
         Command::RootWatch => Ok(Some(Daemon::RootWatch)),
         Command::Agent(passed) => Ok(agent::parse_args(&passed.words)?.map(|agent| Daemon::Agent(Box::new(agent)))),
         Command::ExecApart(passed) => Ok(Some(Daemon::ExecApart { words: passed.words.clone() })),
@@ -512,6 +515,7 @@ pub async fn run_daemon(daemon: Daemon) -> Result<(), CliError> {
         Daemon::Root(RootFlags { declared, services_dir, state_dir, user }) => {
             Ok(daemon::run_root(&declared, &services_dir, &state_dir, &user).await?)
         }
+        Daemon::RootBackup(declared) => Ok(daemon::run_root_backup(&declared)?),
         Daemon::RootFiles(RootFlags { declared, services_dir, state_dir, user }) => {
             Ok(daemon::run_root_files(&declared, &services_dir, &state_dir, &user).await?)
         }

@@ -37,6 +37,7 @@ pub fn init_unprivileged_user(cli: &Cli) -> Result<(), CliError> {
     let node = match &cli.command {
         Command::Root(_)
         | Command::RootFiles(_)
+        | Command::RootBackup { .. }
         | Command::RootWatch
         | Command::ExecPostgres(_)
         | Command::ExecApart(_)

@@ -140,6 +140,9 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
         NodeRequest::ExchangeEpoch { word: Some(word) } => call(Method::POST, "/v1/life", Some(json!(word))),
         NodeRequest::Backup(request) => match request {
             BackupRequest::Status => call(Method::GET, "/v1/backup", None),
+            BackupRequest::RecoveryKeyShown { id } => {
+                call(Method::PUT, "/v1/backup/recovery-key", Some(json!({"id": id})))
+            }
             BackupRequest::List => call(Method::GET, "/v1/backup/list", None),
             BackupRequest::Enable(body) => call(Method::PUT, "/v1/backup", Some(json!(body))),
             BackupRequest::Disable => call(Method::DELETE, "/v1/backup", None),
@@ -244,6 +247,7 @@ pub(in crate::http) fn decode_response(request: &ApiRequest, body: &[u8]) -> ser
         NodeRequest::Rejoin { .. } => ApiResponse::Rejoining(serde_json::from_slice(body)?),
         NodeRequest::Backup(request) => match request {
             BackupRequest::Status => ApiResponse::BackupStatus(serde_json::from_slice(body)?),
+            BackupRequest::RecoveryKeyShown { .. } => ApiResponse::Done(serde_json::from_slice(body)?),
             BackupRequest::List => ApiResponse::BackupList(serde_json::from_slice(body)?),
             BackupRequest::Enable(_) | BackupRequest::Now { .. } => {
                 ApiResponse::BackupRequested(serde_json::from_slice(body)?)

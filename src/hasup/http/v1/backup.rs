@@ -3,6 +3,7 @@
 use axum::response::Response;
 use utoipa_axum::routes;
 
+use crate::api::backup::RecoveryKeyBody;
 use crate::api::backup::{BackupEnableBody, BackupList, BackupNowBody, BackupRequest, BackupRequested, BackupStatus};
 use crate::api::request::NodeRequest;
 use crate::api::response::ActionResponse;
@@ -13,6 +14,7 @@ pub(super) fn register(table: &mut RouteTable) {
     table.add(routes!(get_backup_status));
     table.add(routes!(enable_backups));
     table.add(routes!(disable_backups));
+    table.add(routes!(record_recovery_key));
     table.add(routes!(list_backups));
     table.add(routes!(start_backup));
     table.add(routes!(flush_wal_archive));
@@ -35,6 +37,17 @@ async fn enable_backups(node: NodeClient, JsonBody(body): JsonBody<BackupEnableB
 #[utoipa::path(delete, path = "/v1/backup", responses((status = OK, body = ActionResponse)))]
 async fn disable_backups(node: NodeClient) -> Response {
     node.respond(NodeRequest::Backup(BackupRequest::Disable)).await
+}
+
+/// Records that a recovery key was printed for safekeeping, which ends the warning about it.
+#[utoipa::path(
+    put,
+    path = "/v1/backup/recovery-key",
+    request_body = RecoveryKeyBody,
+    responses((status = OK, body = ActionResponse))
+)]
+async fn record_recovery_key(node: NodeClient, JsonBody(body): JsonBody<RecoveryKeyBody>) -> Response {
+    node.respond(NodeRequest::Backup(BackupRequest::RecoveryKeyShown { id: body.id })).await
 }
 
 /// Reads the list of backups and the restorable periods from the target.

@@ -60,6 +60,7 @@ fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::Agents { enabled: Some(true) },
         NodeRequest::Backup(BackupRequest::Status),
         NodeRequest::Backup(BackupRequest::List),
+        NodeRequest::Backup(BackupRequest::RecoveryKeyShown { id: "0123abcd".to_owned() }),
         NodeRequest::Backup(BackupRequest::Enable(Box::new(BackupEnableBody {
             retention_days: Some(3),
             ..Default::default()

@@ -68,6 +68,7 @@ impl BackupHealth {
                 name.map(|name| format!("backups cannot run on {name}, as they must while it is active: {problem}")),
             );
         }
+        warnings.extend(settings.is_enabled.then(|| super::files::unsaved_key_warning(state)).flatten());
         Some(BackupStatus {
             enabled: settings.is_enabled,
             target: Some(settings.location.to_string()),

@@ -25,6 +25,7 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(10);
 pub(crate) async fn handle(parts: &BackupParts, request: BackupRequest) -> ApiResult {
     let limit = request.response_timeout().saturating_sub(RESPONSE_MARGIN);
     match request {
+        BackupRequest::RecoveryKeyShown { id } => super::files::record_shown_key(&parts.cluster, &id).await,
         BackupRequest::Status => Ok(ApiResponse::BackupStatus(Box::new(status(parts).await))),
         BackupRequest::List => Ok(ApiResponse::BackupList(list(parts, limit).await?)),
         BackupRequest::Enable(body) => Ok(ApiResponse::BackupRequested(enable::enable(parts, *body).await?)),
@@ -77,6 +78,7 @@ pub(super) async fn list_here(parts: &BackupParts) -> Result<BackupList, ApiErro
         }
     }
     list.backups.extend(super::keys::list_daily(&target.storage).await.map_err(|error| unreadable(error.to_string()))?);
+    list.backups.extend(super::files::list(&target.storage).await.map_err(|error| unreadable(error.to_string()))?);
     list.backups.sort_by_key(|backup| backup.finished_at);
     Ok(list)
 }

@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use super::archiver::WalArchiver;
 use super::catalog::CatalogWriter;
+use super::files::FilesBackupWriter;
 use super::keys::KeysBackupWriter;
 use super::now_ms;
 use super::records::{BackupResults, CatalogRecord, StartedRun};
@@ -51,12 +52,18 @@ pub(crate) struct BackupRunner {
     cluster: Arc<Cluster>,
     archiver: Arc<WalArchiver>,
     pub(super) keys: KeysBackupWriter,
+    files: FilesBackupWriter,
     step: Mutex<Option<Step>>,
 }
 
 impl BackupRunner {
-    pub(super) fn new(cluster: &Arc<Cluster>, archiver: &Arc<WalArchiver>, keys: KeysBackupWriter) -> Self {
-        Self { cluster: Arc::clone(cluster), archiver: Arc::clone(archiver), keys, step: Mutex::default() }
+    pub(super) fn new(
+        cluster: &Arc<Cluster>,
+        archiver: &Arc<WalArchiver>,
+        keys: KeysBackupWriter,
+        files: FilesBackupWriter,
+    ) -> Self {
+        Self { cluster: Arc::clone(cluster), archiver: Arc::clone(archiver), keys, files, step: Mutex::default() }
     }
 
     /// Returns the progress of the backup that this node runs or has run last.
@@ -168,6 +175,8 @@ impl BackupRunner {
         }
         self.begin_step("backing up keys and settings");
         results.push(("keys", self.keys.back_up(target).await));
+        self.begin_step("backing up files");
+        results.push(("files", self.files.back_up(target).await));
         let failures: Vec<String> =
             results.into_iter().filter_map(|(part, result)| Some(format!("{part}: {}", result.err()?))).collect();
         if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
