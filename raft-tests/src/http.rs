@@ -48,14 +48,34 @@ impl HttpRequest {
 
     /// Sends the request, and reads the response until the server closes the connection.
     pub fn send(&self) -> io::Result<HttpResponse> {
+        let mut bytes = Vec::new();
+        self.write()?.read_to_end(&mut bytes)?;
+        HttpResponse::parse(&bytes)
+            .ok_or_else(|| io::Error::other(format!("not an HTTP response: {:?}", String::from_utf8_lossy(&bytes))))
+    }
+
+    /// Sends the request to a server that keeps the connection open, and reads the response up to its `Content-Length`.
+    pub fn send_and_read_by_length(&self) -> io::Result<HttpResponse> {
+        let mut stream = self.write()?;
+        let (mut bytes, mut chunk) = (Vec::new(), [0; 1 << 16]);
+        loop {
+            match stream.read(&mut chunk)? {
+                0 => return Err(io::ErrorKind::UnexpectedEof.into()),
+                count => bytes.extend_from_slice(&chunk[..count]),
+            }
+            let is_complete = |it: &HttpResponse| it.header("Content-Length") == Some(&it.body.len().to_string());
+            if let Some(response) = HttpResponse::parse(&bytes).filter(is_complete) {
+                return Ok(response);
+            }
+        }
+    }
+
+    fn write(&self) -> io::Result<TcpStream> {
         let mut stream = TcpStream::connect(&self.address)?;
         stream.set_read_timeout(self.timeout)?;
         stream.set_write_timeout(self.timeout)?;
         stream.write_all(&self.to_bytes(self.body.len()))?;
-        let mut bytes = Vec::new();
-        stream.read_to_end(&mut bytes)?;
-        HttpResponse::parse(&bytes)
-            .ok_or_else(|| io::Error::other(format!("not an HTTP response: {:?}", String::from_utf8_lossy(&bytes))))
+        Ok(stream)
     }
 }
 

@@ -19,4 +19,6 @@ pub mod salvage;
 pub mod schemas;
 pub mod status;
 pub mod takeover;
+pub mod ui;
+pub(crate) mod verdict;
 pub mod writes_blocked;

@@ -108,6 +108,7 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
         Command::Kv { command } => commands::kv::run(cli, command, out).await,
         Command::Backup(flags) => commands::backup::run(cli, flags, out).await.map(|()| ExitCode::SUCCESS),
         Command::Check => commands::check::run(cli, out).await,
+        Command::Ui(flags) => commands::ui::run(cli, flags, out).await,
         Command::Leave { yes } => commands::leave::run(cli, *yes, out).await,
         Command::Rejoin { drop, yes } => commands::rejoin::run(cli, *drop, *yes, out).await,
         Command::Recover { acknowledge: true, .. } => commands::recover::acknowledge(cli, out).await,

@@ -16,6 +16,7 @@ mod raft_timing;
 pub(crate) mod recovery;
 pub mod required_state;
 mod signals;
+mod web_ui;
 
 use std::ffi::OsString;
 use std::future::Future;
@@ -538,12 +539,17 @@ async fn serve_api(
         }
         None => None,
     };
-    let api = Api::new(node.handle(), node.store(), node.role(), ApiCredentials { api_token, metrics_token, balancer });
+    let mut api =
+        Api::new(node.handle(), node.store(), node.role(), ApiCredentials { api_token, metrics_token, balancer });
+    if !listeners.is_empty() {
+        api = api.with_ui(web_ui::start_web_ui(config, trust, node, tasks));
+    }
+    let api_tls = http::ui::with_ui_certificate(tls.api_server(), &config.ui, tasks);
     let admin = http::bind_admin_socket(&config.admin_socket()).await.context("open the admin socket")?;
     tasks.spawn("admin socket", http::serve_admin(admin, api.clone(), tasks.stop_token()));
     for listener in listeners {
         let is_local = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
-        let server = (!is_local).then(|| tls.api_server());
+        let server = (!is_local || config.ui.certificate.is_some()).then(|| Arc::clone(&api_tls));
         let serving = http::serve_tcp(listener, server, api.clone(), tasks.stop_token());
         tasks.spawn("API port", log_api_failure(serving));
     }

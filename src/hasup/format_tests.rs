@@ -9,6 +9,7 @@ use crate::daemon::init_request::{InitFailure, InitRequest};
 use crate::daemon::last_exit::LastExit;
 use crate::daemon::prepared_restore::RestoreJournal;
 use crate::http::client::member_cache::MemberCache;
+use crate::http::ui::timeline::ObservedTimeline;
 use crate::node::backup::keys::KeysFailure;
 use crate::node::backup::restored_cluster::RestoredCluster;
 use crate::node::cluster::address_hints::AddressHint;
@@ -39,6 +40,7 @@ fn formats_are_unchanged() {
         .json::<InitFailure>("init failure")
         .json::<LastExit>("last exit")
         .json::<MemberCache>("member cache")
+        .json::<ObservedTimeline>("plots")
         .json::<AddressHint>("address hint")
         .json::<MembershipReports>("membership reports")
         .json::<ForkPoint>("fork point")

@@ -2,7 +2,7 @@
 //!
 //! Access rules: the admin socket has full access and is protected by its file mode. Over TCP, a route needs the API
 //! token unless it is registered as open or as readable, which means open from loopback and with the metrics token. A
-//! few requests are refused everywhere but on the admin socket.
+//! few requests are refused everywhere but on the admin socket. The web [`ui`] has sessions of its own.
 //!
 //! No plaintext leaves the machine: [`serve_tcp`] requires TLS on a non-loopback address and accepts plain HTTP only
 //! from this machine. The one exception is opt-in: [`serve_balancers`] reveals the nodes' roles and nothing else.
@@ -22,6 +22,7 @@ mod query;
 mod retry_after;
 mod route_table;
 mod server;
+pub mod ui;
 mod v1;
 
 use std::sync::Arc;
@@ -51,6 +52,8 @@ pub struct Api {
     access: Arc<ApiCredentials>,
     /// Limits the requests of callers without the API token, over all listeners.
     open_requests: Arc<Semaphore>,
+    /// The web UI, or `None` on a server of `hasup agent`, which has no API port.
+    ui: Option<Arc<ui::WebUi>>,
 }
 
 impl Api {
@@ -58,11 +61,20 @@ impl Api {
     /// and authenticates callers against `access`.
     pub fn new(handle: NodeHandle, store: Store, role: Role, access: ApiCredentials) -> Self {
         let open_requests = Arc::new(Semaphore::new(UNAUTHENTICATED_REQUESTS_MAX));
-        Self { handle, store, role, access: Arc::new(access), open_requests }
+        Self { handle, store, role, access: Arc::new(access), open_requests, ui: None }
+    }
+
+    /// Returns this API with `ui` at `/ui/`.
+    #[must_use]
+    pub fn with_ui(self, ui: ui::WebUi) -> Self {
+        Self { ui: Some(Arc::new(ui)), ..self }
     }
 
     fn router(&self) -> Router {
-        route_table().into_router(self).layer(map_response_with_state(self.clone(), add_minority_header))
+        route_table()
+            .into_router(self)
+            .merge(ui::router(self))
+            .layer(map_response_with_state(self.clone(), add_minority_header))
     }
 
     /// Returns a router with only the role endpoints, for the plaintext listener.

@@ -39,6 +39,10 @@ pub(super) async fn show(scene: &mut DemoCluster, progress: Progress) -> anyhow:
     let mut seen_until = BootTime(0);
     let mut last_gap: Option<WriteGap> = None;
     let mut to_try = String::new();
+    let ui = ui_link(scene).await;
+    if !is_terminal {
+        progress.line(&ui);
+    }
     loop {
         scene.ensure_writer_running()?;
         let view = scene.status_from_any_node().await;
@@ -68,7 +72,7 @@ pub(super) async fn show(scene: &mut DemoCluster, progress: Progress) -> anyhow:
             // Move the cursor home, print, and clear the rest, which avoids flicker.
             let unit = if scene.has_database { "rows" } else { "writes" };
             let page = format!(
-                "{text}\n{rows} {unit} acknowledged\n\n{to_try}\n\nCtrl-C stops all and leaves nothing behind\n"
+                "{text}\n{rows} {unit} acknowledged\n\n{ui}\n\n{to_try}\n\nCtrl-C stops all and leaves nothing behind\n"
             );
             let page = page.replace('\n', "\x1b[K\n");
             write!(std::io::stdout(), "\x1b[H{page}\x1b[J")
@@ -79,6 +83,18 @@ pub(super) async fn show(scene: &mut DemoCluster, progress: Progress) -> anyhow:
             shown = text;
         }
         sleep(REFRESH_INTERVAL).await;
+    }
+}
+
+/// Returns the line with a link to the first node's web UI, or with the reason why there is none.
+async fn ui_link(scene: &DemoCluster) -> String {
+    let Some(first) = scene.nodes.first() else { return String::new() };
+    match first.node.run_command(&["ui"], Duration::from_secs(10)).await {
+        Ok(link) => {
+            let url = link["url"].as_str().unwrap_or_default();
+            format!("Web UI (the link works once; `hasup ui` prints another):\n  {url}")
+        }
+        Err(error) => format!("no link to the web UI: {error:#}"),
     }
 }
 

@@ -2,7 +2,7 @@
 //! the metrics read it.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
@@ -136,6 +136,9 @@ pub struct Status {
     /// The state of the backups. `None` if they were never enabled. Since 0.14.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupStatus>,
+    /// The contacts and replication streams between the members. Shown in the web UI.
+    #[serde(skip)]
+    pub links: MemberLinks,
     /// The cluster's CA certificates as PEM, newest first. Served at `/v1/ca`.
     #[serde(skip)]
     pub ca_pem: String,
@@ -193,6 +196,17 @@ pub struct ClusterStatus {
     /// 0.12.0.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_database: bool,
+}
+
+/// The contacts and replication streams between the members, as far as the reporting node knows them.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct MemberLinks {
+    /// For each reachable member, the peers with which it reports to exchange heartbeats in both directions.
+    pub contacts: BTreeMap<NodeId, BTreeSet<NodeId>>,
+    /// The members whose heartbeats arrive at the reporting node without confirming any of its own.
+    pub one_way: BTreeSet<NodeId>,
+    /// The standbys that stream from the active node, according to a fresh report from it.
+    pub streaming: BTreeSet<NodeId>,
 }
 
 /// A former member that a recovery excluded.
@@ -526,6 +540,7 @@ impl Status {
             services_ready: true,
             written_alone: None,
             takeover: None,
+            links: MemberLinks::default(),
             ca_pem: String::new(),
         }
     }

@@ -182,6 +182,7 @@ fn build_agent_config(merged: MergedSettings, machine: &Machine) -> Result<Agent
         http,
         https,
         http_rules: ports::take_http_rules(&mut taken)?,
+        serves_ui: taken.take_bool("ui_config.enabled")? | taken.take_bool("ui")?,
         certificates: ports::take_https_certificate_settings(&mut taken)?,
         socket_owner: ports::take_unix_socket_owner_and_mode(&mut taken)?,
         dns_settings: dns::take_dns_settings(&mut taken, machine, &dns)?,
@@ -379,8 +380,8 @@ pub(super) mod tests {
             autopilot { min_quorum = 3 server_stabilization_time = "1.5s" } retry_join_wan = []
             acl { enabled = true down_policy = "deny" enable_token_persistence = true }"#;
         let AgentCommandConfig { options, ignored, warnings, .. } = agent(&["-hcl", text]).unwrap();
-        let expected =
-            "connect.enabled limits.kv_max_value_size log_file ports.grpc_tls retry_join_wan ui_config.enabled";
+        let expected = "connect.enabled limits.kv_max_value_size log_file ports.grpc_tls retry_join_wan";
+        assert!(options.serves_ui);
         assert_eq!((ignored.join(" ").as_str(), warnings.len()), (expected, 2));
         let autopilot = Value::from(options.role.cluster().unwrap().autopilot.clone());
         assert_eq!(autopilot, serde_json::json!({ "MinQuorum": 3, "ServerStabilizationTime": "1500ms" }));

@@ -387,6 +387,11 @@ pub enum Command {
         #[command(subcommand)]
         command: Option<TokenCommand>,
     },
+    /// Print a one-time link to the web UI
+    ///
+    /// The link signs one browser in, on all nodes. It needs the admin socket or the API token, but no quorum. See `hasup
+    /// manual ui`.
+    Ui(super::commands::ui::UiFlags),
     /// Show the cluster's events and their causes
     History {
         /// Number of events to show, newest last

@@ -33,4 +33,5 @@ pub(crate) mod start_from;
 pub(crate) mod startup;
 pub(crate) mod terminated;
 pub(crate) mod token;
+pub(crate) mod ui;
 pub(crate) mod why;

@@ -26,6 +26,7 @@ use crate::api::error::{ApiError, ErrorCode};
 use crate::api::request::ApiRequest;
 use crate::api::response::ApiResponse;
 use crate::api::status::Status;
+use crate::api::ui::{UiLink, UiLinkBody};
 
 /// Timeout for connecting to one node before the client tries the next.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -117,6 +118,18 @@ impl ApiClient {
         let (body, from) = self.call(&call, STATUS_TIMEOUT, true).await?;
         let status = serde_json::from_slice(&body).map_err(|error| invalid_response_error(&error))?;
         Ok((status, from))
+    }
+
+    /// Returns a link that signs a browser in to the web UI of the first reachable node.
+    ///
+    /// # Errors
+    /// Returns `unreachable` if no node responds, otherwise the node's error.
+    pub async fn create_ui_link(&self, request: UiLinkBody) -> Result<UiLink, ApiError> {
+        let body = serde_json::json!(request).to_string().into_bytes();
+        let call = EncodedRequest { method: Method::POST, target: "/v1/ui/links".to_owned(), body };
+        // A retry is safe, as a code that nobody received just expires.
+        let (body, _) = self.call(&call, STATUS_TIMEOUT, true).await?;
+        serde_json::from_slice(&body).map_err(|error| invalid_response_error(&error))
     }
 
     /// Sends `request` to the first reachable node.

@@ -22,6 +22,11 @@ impl QueryParams {
         self.0.iter().find(|(found, _)| found == name).map(|(_, value)| value.as_str())
     }
 
+    /// Returns all values of `name`.
+    pub(super) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        self.0.iter().filter(move |(found, _)| found == name).map(|(_, value)| value.as_str())
+    }
+
     /// Returns whether the parameter `name` is present with a value other than `false` or `0`.
     pub(super) fn has_flag(&self, name: &str) -> bool {
         self.get(name).is_some_and(|value| value != "false" && value != "0")

@@ -165,6 +165,7 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
         | Command::Destroy { .. }
         | Command::Restore(_)
         | Command::Check
+        | Command::Ui(_)
         | Command::Config { .. }
         | Command::Demo(_)
         | Command::Backup(_)

@@ -43,6 +43,7 @@ pages! {
     "clients": "How do applications connect, and survive a failover?",
     "load-balancers": "How does a load balancer find the primary?",
     "operate": "How do I switch over, pause, or add and replace nodes?",
+    "ui": "How do I see and operate the cluster in a browser?",
     "monitoring": "What should I alert on? Why did the active role move?",
     "postgres": "How do I change PostgreSQL's settings and access rules?",
     "backup": "How do I back up and restore the database?",

@@ -28,6 +28,7 @@ pub fn redirect_to_agent(cli: &mut Cli) -> Result<bool, CliError> {
     let applies = match &cli.command {
         Command::Status { .. }
         | Command::Check
+        | Command::Ui(_)
         | Command::Why { .. }
         | Command::History { .. }
         | Command::Logs { .. }

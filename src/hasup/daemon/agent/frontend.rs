@@ -86,6 +86,9 @@ impl Frontend {
         let options = &self.options;
         let config = Arc::clone(&self.config);
         consul.set_config_reloader(Box::new(move |consul| Box::pin(Arc::clone(&config).reload(consul))));
+        if options.serves_ui {
+            crate::http::ui::enable_on_consul_port(consul);
+        }
         let http = if self.http.is_empty() { open_http(options).await? } else { std::mem::take(&mut self.http) };
         let (https_addresses, https): (Vec<_>, Vec<_>) = open_https(options, &self.config).await.into_iter().unzip();
         for port in http.into_iter().chain(https) {

@@ -56,6 +56,8 @@ pub struct AgentOptions {
     pub pid_file: Option<PathBuf>,
     /// The restrictions and response headers of the HTTP and HTTPS ports.
     pub http_rules: HttpRules,
+    /// Whether the HTTP and HTTPS ports serve the web UI.
+    pub serves_ui: bool,
     pub log: LogConfig,
     /// The services and checks in the configuration files.
     pub definitions: AgentDefinitions,

@@ -1,14 +1,19 @@
-//! The operations on join tokens, the Consul API's ACL, the cluster's CA and the application's password.
+//! The operations on join tokens, the Consul API's ACL, the CA, the application's password and links to the web UI.
 
 use std::time::Duration;
 
+use axum::Json;
+use axum::extract::State;
 use axum::response::Response;
 use utoipa_axum::routes;
 
 use crate::api::bodies::{AclBody, AgentsBody, BundleBody, PasswordBody, TokenBody};
 use crate::api::credentials::{AclInfo, AgentsInfo, CaBundle, JoinTokenInfo, NewJoinToken};
+use crate::api::error::{ApiError, ErrorCode};
 use crate::api::request::NodeRequest;
 use crate::api::response::ActionResponse;
+use crate::api::ui::{UiLink, UiLinkBody};
+use crate::http::Api;
 use crate::http::extract::{JsonBody, NodeClient, ResourceName};
 use crate::http::openapi::ADMIN_SOCKET_TAG;
 use crate::http::route_table::RouteTable;
@@ -24,6 +29,7 @@ pub(super) fn register(table: &mut RouteTable) {
     table.add(routes!(export_ca));
     table.add(routes!(import_ca));
     table.add(routes!(set_password));
+    table.add(routes!(create_ui_link));
 }
 
 /// Lists the join tokens, without their secrets.
@@ -113,4 +119,18 @@ async fn import_ca(node: NodeClient, JsonBody(body): JsonBody<BundleBody>) -> Re
 )]
 async fn set_password(node: NodeClient, JsonBody(body): JsonBody<PasswordBody>) -> Response {
     node.respond(NodeRequest::PasswordSet { password: body.password }).await
+}
+
+/// Creates a link that signs one browser in to this node's web UI. Needs no quorum.
+#[utoipa::path(post, path = "/v1/ui/links", request_body = UiLinkBody, responses((status = OK, body = UiLink)))]
+async fn create_ui_link(
+    State(api): State<Api>,
+    JsonBody(body): JsonBody<UiLinkBody>,
+) -> Result<Json<UiLink>, ApiError> {
+    let ui = api.ui.as_ref().ok_or_else(|| {
+        let text = "A server of `hasup agent` has no API port, so no link was created. Set `ui_config.enabled`, and open \
+                    /ui/ on its HTTP port";
+        ApiError::new(ErrorCode::Refused, text)
+    })?;
+    ui.create_link(&body).map(Json)
 }

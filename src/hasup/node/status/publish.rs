@@ -33,7 +33,8 @@ use super::checks::{HealthCheckLastPassTimes, HealthChecks};
 use super::takeover::{TakeoverPhaseSample, TakeoverTimer};
 use super::writes_blocked::{self, ExclusionCause};
 use crate::api::status::{
-    ClusterStatus, NodeProblemStatus, NodeStatus, PostgresStatus, RaftRole, SoftwareVersions, Status, duration_millis,
+    ClusterStatus, MemberLinks, NodeProblemStatus, NodeStatus, PostgresStatus, RaftRole, SoftwareVersions, Status,
+    duration_millis,
 };
 use crate::node::backup::BackupParts;
 use crate::node::backup::restored_cluster;
@@ -330,6 +331,7 @@ impl StatusPublisher {
         }
         let RootStatus { services, addresses, hooks, files, hindrances, wrong: mistakes, .. } =
             services.unwrap_or_default();
+        let links = member_links(&self.cluster, view, plan, &nodes);
         let mut status = Status {
             cluster,
             me: self.cluster.local_node.name.to_string(),
@@ -372,6 +374,7 @@ impl StatusPublisher {
             takeover: self
                 .takeover
                 .record_takeover_phases(TakeoverPhaseSample::from_round(view, plan), duration_millis(wall_now())),
+            links,
             ca_pem: state.trust.as_ref().map(|trust| trust.value.ca_certificates.concat()).unwrap_or_default(),
         };
         let facts = writes_blocked_inputs(&self.cluster, state, view, plan, critical_divergence);
@@ -440,6 +443,22 @@ fn streaming_standby_ids(cluster: &Cluster, view: &NodeView, plan: &NodePlan) ->
     let is_new = report.state == NodeState::Active && age <= view.timing.report_max_age;
     let active = report.active.as_ref().filter(|_| is_new)?;
     Some(active.streaming.iter().map(|member| member.node).collect())
+}
+
+fn member_links(cluster: &Cluster, view: &NodeView, plan: &NodePlan, nodes: &[NodeStatus]) -> MemberLinks {
+    let reachable = nodes.iter().filter(|node| node.is_reachable);
+    let me = cluster.local_node.me;
+    // This node's own report gets its contacts only when it is sent.
+    let own = reachable.clone().map(|node| node.id).filter(|node| *node != me).collect();
+    let contacts = |node: &NodeStatus| Some((node.id, view.heartbeats.peers.get(&node.id)?.report.hears.clone()));
+    let arrives = |node: &&NodeStatus| {
+        view.heartbeats.arrived.get(&node.id).is_some_and(|at| view.now.since(*at) < view.timing.report_max_age)
+    };
+    MemberLinks {
+        contacts: reachable.filter_map(contacts).chain([(me, own)]).collect(),
+        one_way: nodes.iter().filter(|node| !node.is_reachable).filter(arrives).map(|node| node.id).collect(),
+        streaming: streaming_standby_ids(cluster, view, plan).unwrap_or_default(),
+    }
 }
 
 /// Returns the standbys of `active` that are reachable but not streaming.
