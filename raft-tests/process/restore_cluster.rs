@@ -17,7 +17,6 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::consul::{get, put};
-use crate::files::{declare_uploads, write_upload};
 use crate::node::{TestNode, find_active, is_healthy_cluster, start_cluster, wait_for_check};
 use crate::services::RootProcess;
 
@@ -109,7 +108,7 @@ fn enable_acls(node: &TestNode) -> String {
 #[test]
 fn keys_tokens_and_options_return_without_postgres() {
     if let Some(why) = skip_reason() {
-        return skip(&why);
+        return skip("keys_tokens_and_options_return_without_postgres", &why);
     }
     let _slot = acquire_test_slot();
     let mut original = TestNode::new(201);
@@ -194,7 +193,7 @@ fn keys_tokens_and_options_return_without_postgres() {
 #[test]
 fn changed_key_is_backed_up_by_itself_and_a_failure_is_reported() {
     if let Some(why) = skip_reason().or_else(slow_test_skip_reason) {
-        return skip(&why);
+        return skip("changed_key_is_backed_up_by_itself_and_a_failure_is_reported", &why);
     }
     let _slot = acquire_test_slot();
     let mut original = TestNode::new(206);
@@ -238,7 +237,7 @@ fn declared_dir(node: &TestNode) -> [String; 2] {
 #[test]
 fn lost_cluster_returns_and_stays_on_hold_through_joins_restarts_and_failovers() {
     if let Some(why) = skip_reason().or_else(slow_test_skip_reason) {
-        return skip(&why);
+        return skip("lost_cluster_returns_and_stays_on_hold_through_joins_restarts_and_failovers", &why);
     }
     let _slot = acquire_test_slot();
     let mut publisher = TestNode::new(166);
@@ -346,7 +345,7 @@ fn back_up_one_node(number: u8, target: &TestTarget) {
 #[test]
 fn restore_can_be_killed_in_every_step_and_never_serves_half_of_it() {
     if let Some(why) = skip_reason().or_else(slow_test_skip_reason) {
-        return skip(&why);
+        return skip("restore_can_be_killed_in_every_step_and_never_serves_half_of_it", &why);
     }
     let _slot = acquire_test_slot();
     let target = TestTarget::owned_by("postgres");
@@ -393,7 +392,7 @@ fn restore_can_be_killed_in_every_step_and_never_serves_half_of_it() {
 #[test]
 fn damaged_or_unsuitable_backup_starts_no_cluster() {
     if let Some(why) = skip_reason().or_else(slow_test_skip_reason) {
-        return skip(&why);
+        return skip("damaged_or_unsuitable_backup_starts_no_cluster", &why);
     }
     let _slot = acquire_test_slot();
     let target = TestTarget::owned_by("postgres");

@@ -88,8 +88,13 @@ fn assert_cluster_is_complete(nodes: &[TestNode; 3], is_upgraded: bool) {
 fn manual_upgrades_to_a_new_major_version_and_back() {
     let new = match skip_reason().or_else(slow_test_skip_reason).map_or_else(postgres_17_bin_dir, Err) {
         Ok(new) if new != postgres_bin_dir() => new,
-        Ok(_) => return skip("it needs a system whose own PostgreSQL is older than 17, such as Debian 12"),
-        Err(why) => return skip(&why),
+        Ok(_) => {
+            return skip(
+                "manual_upgrades_to_a_new_major_version_and_back",
+                "it needs a system whose own PostgreSQL is older than 17, such as Debian 12",
+            );
+        }
+        Err(why) => return skip("manual_upgrades_to_a_new_major_version_and_back", &why),
     };
     let _slot = acquire_test_slot();
     let blocks: Vec<&str> = PAGE.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
