@@ -105,14 +105,16 @@ struct SmallDisk(PathBuf);
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        run(Path::new("/"), &format!("umount --lazy {}", self.0.display()));
+        drop(Command::new("umount").arg("--lazy").arg(&self.0).status());
     }
 }
 
 /// Mounts a small file system at the directory `root` of a target, fills it, and makes it read-only.
 async fn check_full_and_read_only(storage: &Storage, root: &Path) {
     fs::create_dir(root).unwrap();
-    if !run(Path::new("/"), &format!("mount -t tmpfs -o size=64k tmpfs {}", root.display())) {
+    let mount =
+        |words: &[&str]| Command::new("mount").args(words).arg(root).output().is_ok_and(|it| it.status.success());
+    if !mount(&["-t", "tmpfs", "-o", "size=64k", "tmpfs"]) {
         return eprintln!("SKIPPED: a tmpfs cannot be mounted");
     }
     let _disk = SmallDisk(root.to_owned());
@@ -121,7 +123,7 @@ async fn check_full_and_read_only(storage: &Storage, root: &Path) {
     assert_fails(storage.put("a", vec![1; 1 << 20].into()).await, Kind::Full);
     assert_eq!(storage.get("a").await, Ok(Some("old".into())));
     assert_eq!(fs::read_dir(root).unwrap().count(), 2, "the temporary file is removed");
-    assert!(run(Path::new("/"), &format!("mount -o remount,ro {}", root.display())));
+    assert!(mount(&["-o", "remount,ro"]));
     assert_fails(storage.put("a", "new".into()).await, Kind::Denied);
 }
 
@@ -217,7 +219,7 @@ fn open_s3(port: u16, bucket: &str, ca_pem: &str, secret: &str) -> Storage {
         is_path_style: true,
         ca_pem: Some(ca_pem.to_owned()),
     };
-    let credentials = Credentials::AccessKey { id: "id".to_owned(), secret: Secret::new(secret) };
+    let credentials = Credentials::AccessKey { id: "test-key".to_owned(), secret: Secret::new(secret) };
     Storage::open(&Target { location, credentials }, Path::new("/")).unwrap()
 }
 
@@ -300,7 +302,7 @@ async fn s3_stores_objects_in_rclone() {
     ));
     fs::create_dir_all(home.path().join("data/bucket")).unwrap();
     let mut rclone = Command::new("rclone");
-    rclone.current_dir(&home).args(["serve", "s3", "data", "--config", "", "--auth-key", "id,secret"]);
+    rclone.current_dir(&home).args(["serve", "s3", "data", "--config", "", "--auth-key", "test-key,secret"]);
     rclone.args(["--cert", "s3.crt", "--key", "s3.key", "--addr", &format!("127.0.0.1:{port}")]);
     let Some(_server) = Server::start(&mut rclone, port).await else {
         return eprintln!("SKIPPED: rclone is not installed");
@@ -359,7 +361,8 @@ async fn sftp_stores_objects_in_sshd_and_names_its_faults() {
     check_full_and_read_only(&storage, &root).await;
     assert_fails(open(port, "stranger.pub", "user").read_marker().await, Kind::Untrusted);
     assert_fails(open(port, "host.pub", "stranger").read_marker().await, Kind::WrongCredentials);
-    assert_fails(open(listen().1, "host.pub", "user").read_marker().await, Kind::Unreachable);
+    let closed_port = listen().1;
+    assert_fails(open(closed_port, "host.pub", "user").read_marker().await, Kind::Unreachable);
     let (_silent, silent_port) = listen();
     assert_fails(open(silent_port, "host.pub", "user").with_timeout(SHORT).read_marker().await, Kind::Slow);
     assert_eq!(fs::read_dir(&scratch).unwrap().count(), 0, "no key stays on disk");
