@@ -57,6 +57,7 @@ mod release_fixtures;
 mod removal;
 mod resource_limits;
 mod restore_cluster;
+mod restore_in_place;
 mod rewind;
 mod rolled_back;
 mod rolling_upgrade;

@@ -148,6 +148,12 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
             commands::cluster::run(cli, out).await
         }
         Command::Restore(flags) if flags.confirm_original_gone => commands::start_from::end_hold(cli, out).await,
+        Command::Restore(flags) if flags.cancel => {
+            commands::restore_in_place::cancel(cli, out).await.map(|()| ExitCode::SUCCESS)
+        }
+        Command::Restore(flags) if flags.in_place => {
+            commands::restore_in_place::run(cli, flags.at, flags.yes, out).await.map(|()| ExitCode::SUCCESS)
+        }
         Command::Restore(flags) => commands::restore::run(cli, flags, out).await,
         Command::Destroy { yes } => commands::destroy::run(cli, *yes, out).await,
         Command::Demo(args) => {

@@ -13,11 +13,13 @@ use crate::http::ui::timeline::ObservedTimeline;
 use crate::node::backup::keys::KeysFailure;
 use crate::node::backup::restored_cluster::RestoredCluster;
 use crate::node::cluster::address_hints::AddressHint;
+use crate::node::cluster::in_place::InPlaceRestore;
 use crate::node::cluster::membership::MembershipReports;
 use crate::node::control::held_role::HeldActiveRole;
 use crate::node::database::history::{ForkPoint, RebuildSource};
 use crate::node::database::manual_promotion::ForeignTimeline;
 use crate::node::database::password::ForwardedAdminRequest;
+use crate::node::database::restored_copy::{PreparedCopy, SwitchJournal};
 use crate::node::database::source::PersistedSource;
 use crate::node::database::user_slots::UserSlotsReport;
 use crate::node::links::interrupted_jobs::InterruptionMark;
@@ -58,6 +60,9 @@ fn formats_are_unchanged() {
         .json::<PendingStoreRepair>("pending store repair")
         .json::<UnreplicatedWrites>("unreplicated writes")
         .json::<AliveMarker>("alive marker")
+        .json::<InPlaceRestore>("in-place restore")
+        .json::<PreparedCopy>("prepared copy")
+        .json::<SwitchJournal>("switch journal")
         .json::<RestoreJournal>("restore journal")
         .json::<RestoredCluster>("restored cluster")
         .json::<KeysFailure>("keys failure")

@@ -29,6 +29,10 @@ pub enum BackupRequest {
         /// Whether the backup must be a full one.
         full: bool,
     },
+    /// Start rolling the whole database back. The response comes once the request has been checked.
+    RestoreInPlace(InPlaceRestoreBody),
+    /// Cancel the in-place restore that is being prepared.
+    CancelRestore,
     /// Archive all WAL that has been written so far.
     Flush,
     /// End the hold on a restored cluster, as its original is gone.
@@ -41,6 +45,8 @@ impl BackupRequest {
         match self {
             Self::Status | Self::Disable | Self::EndHold | Self::Now { .. } => Duration::from_secs(10),
             Self::RecoveryKeyShown { .. } => Duration::from_secs(10),
+            Self::RestoreInPlace(_) => Duration::from_secs(300),
+            Self::CancelRestore => Duration::from_secs(20),
             Self::List => Duration::from_secs(120),
             Self::Enable(_) | Self::Flush => Duration::from_secs(300),
         }
@@ -52,6 +58,7 @@ impl BackupRequest {
             Self::RecoveryKeyShown { .. } => false,
             Self::Status | Self::List => true,
             Self::Enable(_) | Self::Disable | Self::EndHold | Self::Now { .. } | Self::Flush => false,
+            Self::RestoreInPlace(_) | Self::CancelRestore => false,
         }
     }
 }
@@ -123,8 +130,53 @@ pub struct BackupStatus {
     pub is_archiving: Option<bool>,
     /// The periods to any moment of which the database can be restored, oldest first.
     pub restorable: Vec<TimeRange>,
+    /// The latest in-place restore, if there has been one.
+    pub in_place_restore: Option<InPlaceRestoreStatus>,
     /// The problems of the backups that need an operator's attention.
     pub warnings: Vec<String>,
+}
+
+/// The body of a request to roll the whole database back.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct InPlaceRestoreBody {
+    /// The time to go back to, in Unix milliseconds.
+    pub at_ms: u64,
+    /// Whether to check the request only.
+    #[serde(default)]
+    pub dry_run: bool,
+}
+
+/// The progress or the outcome of an in-place restore.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct InPlaceRestoreStatus {
+    /// A number that increases with each restore.
+    pub id: u64,
+    /// The time that the database goes back to, in Unix milliseconds.
+    pub at_ms: u64,
+    pub state: InPlaceRestoreState,
+    /// The current step, or the reason why the restore was abandoned.
+    pub detail: String,
+}
+
+/// The phases of an in-place restore.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum InPlaceRestoreState {
+    /// The nodes prepare copies while the cluster serves. The restore can be cancelled.
+    Preparing,
+    /// The restore is committed, and the nodes switch to their copies.
+    Switching,
+    Done,
+    /// The restore failed or was cancelled, and nothing was changed.
+    Abandoned,
+}
+
+impl InPlaceRestoreStatus {
+    /// Returns whether the restore has neither finished nor been abandoned.
+    pub fn is_running(&self) -> bool {
+        matches!(self.state, InPlaceRestoreState::Preparing | InPlaceRestoreState::Switching)
+    }
 }
 
 /// A completed backup run.

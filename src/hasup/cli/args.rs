@@ -413,7 +413,8 @@ pub enum Command {
     },
     /// Look at an earlier state of the database, or bring it back
     ///
-    /// Restores a temporary copy from the backups, on this node. The cluster's tables and databases stay as they are.
+    /// Restores a temporary copy from the backups, on this node. The cluster's tables and databases stay as they are,
+    /// unless --in-place rolls all of them back.
     ///
     /// Example: hasup restore --at "10 minutes ago" --database shop --table public.orders
     Restore(RestoreFlags),

@@ -27,6 +27,7 @@ pub(crate) mod repair;
 pub(crate) mod replace;
 pub(crate) mod restore;
 pub(crate) mod restore_files;
+pub(crate) mod restore_in_place;
 pub(crate) mod salvage;
 pub(crate) mod services;
 pub(crate) mod start_from;

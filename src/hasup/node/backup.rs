@@ -9,6 +9,7 @@ pub(crate) mod catalog;
 pub(crate) mod enable;
 pub(crate) mod files;
 pub(crate) mod health;
+mod in_place;
 pub(crate) mod keys;
 pub(crate) mod peer;
 pub(crate) mod probe;
@@ -96,6 +97,8 @@ impl BackupParts {
         if self.cluster.local_node.has_database {
             let slot = retention::maintain_archive_slot(Arc::clone(&self.cluster), Arc::clone(&self.database));
             tasks.spawn("archive slot", slot);
+            tasks.spawn("in-place restore", in_place::coordinate(Arc::clone(self)));
+            tasks.spawn("restored copy", in_place::preparation::take_part(Arc::clone(self)));
         }
     }
 
@@ -131,6 +134,12 @@ impl BackupParts {
                 () = ended => {}
             }
         }
+    }
+
+    /// Returns the generation under which this node serves as the active node, if it does.
+    fn served_generation(&self) -> Option<Generation> {
+        let role = self.role.current();
+        role.is_active_at(boot_now()).then_some(role.generation)
     }
 
     /// Returns the generation of this node's promotion and the version of the settings, if it holds the lease.

@@ -8,6 +8,7 @@ pub(crate) mod address_hints;
 pub(crate) mod ca;
 pub(crate) mod certificate;
 pub(crate) mod errors;
+pub(crate) mod in_place;
 pub mod kv;
 pub(crate) mod leader;
 pub(crate) mod leader_link;

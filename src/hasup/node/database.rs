@@ -27,6 +27,7 @@ pub(crate) mod reachability;
 mod replay;
 pub(crate) mod replay_blockers;
 mod requirements;
+pub(crate) mod restored_copy;
 mod role;
 mod server_log;
 mod settings;
@@ -63,6 +64,7 @@ use self::measurements::PostgresMeasurements;
 use self::observation::{streaming_standbys, wal_end};
 use self::offline_wal_end::OfflineWalEndReader;
 use self::requirements::RequirementsChecker;
+use self::restored_copy::SwitchJournalFile;
 use self::server_log::ServerLog;
 use self::settings::PostgresStartSettingsValidator;
 use self::source::Upstream;
@@ -110,6 +112,7 @@ pub(crate) struct LocalDatabase {
     pub(crate) offline_wal_reader: Arc<OfflineWalEndReader>,
     pub(crate) measurements: Arc<PostgresMeasurements>,
     pub(crate) warnings: Arc<PostgresWarnings>,
+    pub(crate) switch_journal: SwitchJournalFile,
     /// Whether the next clean shutdown of this primary should apply lowered settings.
     lowers_settings_at_stop: AtomicBool,
 }
@@ -147,6 +150,7 @@ impl LocalDatabase {
             Arc::clone(&maintenance),
         ));
         let database = Self {
+            switch_journal: SwitchJournalFile::load(Arc::clone(&postgres)),
             postgres,
             began_at: boot_now(),
             tracker,
@@ -406,6 +410,14 @@ impl LocalDatabase {
     pub(crate) fn record_clean_stop(&self, generation: Generation, position: WalPosition, standbys: usize) {
         let stop = CleanStop { generation, at: boot_now(), standbys };
         self.tracker.lock().role.record_clean_stop(stop, position);
+    }
+
+    /// Discards all knowledge of the former database, after an in-place restore has replaced it.
+    pub(crate) fn forget_replaced_data(&self) -> Result<(), PgError> {
+        self.tracker.update_and_invalidate_observations(|tracked| tracked.role = role::PostgresRole::default());
+        self.history.store_fork_point(None)?;
+        // No primary was promoted under generation 0, so the next one's history is compared afresh.
+        self.history.record_rebuild_source(RebuildSource { promoted: Generation(0), timeline: None })
     }
 
     // Requests from peers.

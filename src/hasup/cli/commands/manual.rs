@@ -49,6 +49,7 @@ pages! {
     "backup": "How do I back up and restore the database?",
     "backup-targets": "Where can backups go, and what is the recovery key?",
     "restore-cluster": "How do I restore a lost cluster on new machines?",
+    "restore-in-place": "How do I roll the whole database back?",
     "failures": "What happens when something fails? What can be lost?",
     "recovery": "What do I do after losing quorum or a Raft log?",
     "salvage": "How do I get back rows that only one node had?",

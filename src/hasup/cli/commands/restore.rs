@@ -17,7 +17,8 @@ pub struct RestoreFlags {
     ///
     /// A time without a zone is this machine's local time.
     #[arg(long, value_name = "TIME", value_parser = parse_past_time, required = false)]
-    #[arg(required_unless_present = "confirm_original_gone", default_value_if("confirm_original_gone", "true", "now"))]
+    #[arg(required_unless_present_any = ["confirm_original_gone", "cancel"])]
+    #[arg(default_value_ifs([("confirm_original_gone", "true", "now"), ("cancel", "true", "now")]))]
     pub(crate) at: u64,
     /// Open psql on a read-only copy
     #[arg(long, group = "action", conflicts_with_all = ["table", "new_name"])]
@@ -32,8 +33,17 @@ pub struct RestoreFlags {
     #[arg(long = "as", value_name = "NAME", requires = "database")]
     pub(crate) new_name: Option<String>,
     /// End the hold after `hasup start --from`: start services, addresses, subscriptions and archiving
-    #[arg(long, group = "action", conflicts_with_all = ["at", "shell", "database"])]
+    #[arg(long, group = "action", conflicts_with_all = ["at", "shell", "database", "in_place", "cancel"])]
     pub(crate) confirm_original_gone: bool,
+    /// Roll the whole database of the cluster back; see `hasup manual restore-in-place`
+    #[arg(long, group = "action", conflicts_with_all = ["shell", "database"])]
+    pub(crate) in_place: bool,
+    /// With --in-place, do not ask for confirmation
+    #[arg(long, requires = "in_place", conflicts_with_all = ["shell", "database"])]
+    pub(crate) yes: bool,
+    /// Cancel the in-place restore that is being prepared
+    #[arg(long, group = "action", conflicts_with_all = ["at", "shell", "database", "in_place"])]
+    pub(crate) cancel: bool,
     /// Further arguments for psql, after `--`
     #[arg(last = true, value_name = "ARGS", requires = "shell")]
     pub(crate) arguments: Vec<String>,

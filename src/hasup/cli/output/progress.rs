@@ -16,6 +16,8 @@ pub(crate) struct ProgressLine {
     shown: String,
     /// The operation and the 10 % step that were last printed.
     tenth: Option<(ProgressKind, u64)>,
+    /// The step that was last printed.
+    step: Option<String>,
 }
 
 impl ProgressLine {
@@ -25,6 +27,21 @@ impl ProgressLine {
         let text = if stderr.is_terminal() { self.in_place(progress) } else { self.as_line(progress) };
         write!(stderr, "{}", text.unwrap_or_default()).context("write to standard error")?;
         stderr.flush().context("write to standard error")?;
+        Ok(())
+    }
+
+    /// Prints the description of a step that has no percentage, unless it was the last one printed.
+    pub(crate) fn show_step(&mut self, text: &str) -> Result<(), CliError> {
+        if self.step.replace(text.to_owned()).as_deref() == Some(text) {
+            return Ok(());
+        }
+        let (mut stderr, line) = (std::io::stderr(), escape::escape_line(text));
+        if stderr.is_terminal() {
+            text.clone_into(&mut self.shown);
+            write!(stderr, "\r  {line}\x1b[K").context("write to standard error")?;
+        } else {
+            writeln!(stderr, "  {line}").context("write to standard error")?;
+        }
         Ok(())
     }
 

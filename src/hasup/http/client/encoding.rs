@@ -145,6 +145,8 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
             }
             BackupRequest::List => call(Method::GET, "/v1/backup/list", None),
             BackupRequest::Enable(body) => call(Method::PUT, "/v1/backup", Some(json!(body))),
+            BackupRequest::RestoreInPlace(body) => call(Method::POST, "/v1/backup/in-place", Some(json!(body))),
+            BackupRequest::CancelRestore => call(Method::DELETE, "/v1/backup/in-place", None),
             BackupRequest::Disable => call(Method::DELETE, "/v1/backup", None),
             BackupRequest::Now { full } => call(Method::POST, "/v1/backup/now", Some(json!({"full": full}))),
             BackupRequest::EndHold => call(Method::DELETE, "/v1/restore/hold", None),
@@ -252,9 +254,11 @@ pub(in crate::http) fn decode_response(request: &ApiRequest, body: &[u8]) -> ser
             BackupRequest::Enable(_) | BackupRequest::Now { .. } => {
                 ApiResponse::BackupRequested(serde_json::from_slice(body)?)
             }
-            BackupRequest::Disable | BackupRequest::EndHold | BackupRequest::Flush => {
-                ApiResponse::Done(serde_json::from_slice(body)?)
-            }
+            BackupRequest::RestoreInPlace(_)
+            | BackupRequest::CancelRestore
+            | BackupRequest::Disable
+            | BackupRequest::EndHold
+            | BackupRequest::Flush => ApiResponse::Done(serde_json::from_slice(body)?),
         },
         NodeRequest::ExchangeEpoch { .. } => ApiResponse::Life(serde_json::from_slice(body)?),
     })

@@ -3,6 +3,7 @@
 use axum::response::Response;
 use utoipa_axum::routes;
 
+use crate::api::backup::InPlaceRestoreBody;
 use crate::api::backup::RecoveryKeyBody;
 use crate::api::backup::{BackupEnableBody, BackupList, BackupNowBody, BackupRequest, BackupRequested, BackupStatus};
 use crate::api::request::NodeRequest;
@@ -19,6 +20,8 @@ pub(super) fn register(table: &mut RouteTable) {
     table.add(routes!(start_backup));
     table.add(routes!(flush_wal_archive));
     table.add(routes!(end_restore_hold));
+    table.add(routes!(restore_in_place));
+    table.add(routes!(cancel_restore));
 }
 
 /// Returns the state of the backups, with the progress of a running one.
@@ -77,4 +80,21 @@ async fn flush_wal_archive(node: NodeClient) -> Response {
 #[utoipa::path(delete, path = "/v1/restore/hold", responses((status = OK, body = ActionResponse)))]
 async fn end_restore_hold(node: NodeClient) -> Response {
     node.respond(NodeRequest::Backup(BackupRequest::EndHold)).await
+}
+
+/// Starts rolling the whole database back to an earlier time. `GET /v1/backup` shows the progress.
+#[utoipa::path(
+    post,
+    path = "/v1/backup/in-place",
+    request_body = InPlaceRestoreBody,
+    responses((status = OK, body = ActionResponse))
+)]
+async fn restore_in_place(node: NodeClient, JsonBody(body): JsonBody<InPlaceRestoreBody>) -> Response {
+    node.respond(NodeRequest::Backup(BackupRequest::RestoreInPlace(body))).await
+}
+
+/// Cancels the in-place restore that is being prepared.
+#[utoipa::path(delete, path = "/v1/backup/in-place", responses((status = OK, body = ActionResponse)))]
+async fn cancel_restore(node: NodeClient) -> Response {
+    node.respond(NodeRequest::Backup(BackupRequest::CancelRestore)).await
 }

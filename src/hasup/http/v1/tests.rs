@@ -11,6 +11,7 @@ use hasup_base::types::{ClusterEpoch, NodeMode};
 use hasup_consul::AclMode;
 use utoipa_axum::routes;
 
+use crate::api::backup::InPlaceRestoreBody;
 use crate::api::backup::{BackupEnableBody, BackupRequest};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::kv::KeyRequest;
@@ -69,6 +70,8 @@ fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::Backup(BackupRequest::Disable),
         NodeRequest::Backup(BackupRequest::Now { full: true }),
         NodeRequest::Backup(BackupRequest::Flush),
+        NodeRequest::Backup(BackupRequest::RestoreInPlace(InPlaceRestoreBody { at_ms: 7, dry_run: true })),
+        NodeRequest::Backup(BackupRequest::CancelRestore),
         NodeRequest::History { limit: 7 },
         NodeRequest::Why { at: None },
         NodeRequest::Why { at: Some(1_800_000_000) },

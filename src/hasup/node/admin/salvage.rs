@@ -21,6 +21,7 @@ use crate::api::salvage::{FILES_ID_PREFIX, SalvageEntryInfo, SalvageFiles, Salva
 use crate::node::cluster::errors::{ApiResult, format_error_chain, refusal_error};
 use crate::node::cluster::{Cluster, with_member_names};
 use crate::node::database::LocalDatabase;
+use crate::node::database::restored_copy::SwitchJournalFile;
 use crate::node::links::files::MirrorProcessLink;
 use crate::node::recovery::preservation::Preservation;
 use crate::node::recovery::store_repair::list_salvaged_stores;
@@ -238,6 +239,7 @@ fn remove_salvage_files(layout: &PostgresLayout, listed: &SalvageEntryInfo) -> R
         return storage::drop_former_database(pgdata);
     }
     if Preservation::is_salvage_entry_in_use(layout, id)?
+        || SwitchJournalFile::is_salvage_entry_in_use(layout, id)?
         || preserved::find_preserved_pgdata(layout, id)? != listed.database
     {
         return Err(PgError::Refused("hasup is still saving it. Nothing was deleted. Try again later".to_owned()));

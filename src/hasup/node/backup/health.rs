@@ -87,6 +87,7 @@ impl BackupHealth {
             }),
             next_backup_at: settings.is_enabled.then_some(next_ms / 1000),
             answered: results.runs.answered,
+            in_place_restore: super::in_place::status(state),
             archived_until: facts.archived_until_ms().map(|until_ms| until_ms / 1000),
             is_archiving: has_database.then(|| settings.is_enabled && facts.archive_warning().is_none()),
             restorable: catalog.map(restorable_ranges).unwrap_or_default(),

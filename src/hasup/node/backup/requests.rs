@@ -6,6 +6,7 @@ use std::time::Duration;
 use hasup_backup::catalog::{DatabaseBackup, format_utc};
 use hasup_ha::record::{EventKind, HistoryEvent, MemberKind};
 
+use super::in_place;
 use super::peer::{self, BackupPeerRequest};
 use super::records::{BackupResults, BackupSettings};
 use super::target::no_target_error;
@@ -30,6 +31,8 @@ pub(crate) async fn handle(parts: &BackupParts, request: BackupRequest) -> ApiRe
         BackupRequest::List => Ok(ApiResponse::BackupList(list(parts, limit).await?)),
         BackupRequest::Enable(body) => Ok(ApiResponse::BackupRequested(enable::enable(parts, *body).await?)),
         BackupRequest::EndHold => super::restored_cluster::end_hold(&parts.cluster).await,
+        BackupRequest::RestoreInPlace(body) => in_place::start(parts, body, limit).await,
+        BackupRequest::CancelRestore => in_place::cancel(&parts.cluster).await,
         BackupRequest::Disable => disable(&parts.cluster).await,
         BackupRequest::Now { full } => Ok(ApiResponse::BackupRequested(back_up_now(&parts.cluster, full).await?)),
         BackupRequest::Flush if !parts.cluster.local_node.has_database => {

@@ -18,6 +18,7 @@ use hasup_ha::state::NodeState;
 use hasup_store::raft::{LogReverted, RaftStatus};
 use hasup_store::tables::{Command, CommandReply, Proposal, ReplicatedState, releases};
 
+use super::in_place::{InPlaceRestore, RestorePhase};
 use super::lost_raft_log::readmit_members_with_lost_log;
 use super::pause::end_expired_pause;
 use super::removal::finish_interrupted_removals;
@@ -108,8 +109,23 @@ pub(crate) async fn run_raft_leader_loop<F: Future<Output = ()>>(
                 .filter(|node| cluster.consensus.is_caught_up(*node) && !may_be_in_repair(node))
                 .collect(),
         });
+        let restore = InPlaceRestore::of(&applied.state).filter(|restore| restore.phase == RestorePhase::Switching);
+        let is_replaced =
+            |restore: &InPlaceRestore| view.record.as_ref().is_some_and(|it| restore.replaces(&it.assignment));
+        if let Some(restore) = restore.clone().filter(|restore| !is_replaced(restore)) {
+            // This comes before any other change, or a later assignment could be taken for a replaced one (L33).
+            let promoting = InPlaceRestore { phase: RestorePhase::Promoting, ..restore };
+            if let Err(error) = propose(&cluster, Command::set_record(&applied.state, Some(&promoting)), None).await {
+                tracing::info!(error, "could not record that the restored database is assigned, retrying");
+            }
+            look_within = BUSY_ROUND_INTERVAL;
+            continue;
+        }
         // The history records the names that the members have now.
-        let mut assigned = with_member_names(&applied.state, || assign(&view));
+        let mut assigned = with_member_names(&applied.state, || match &restore {
+            Some(restore) => restore.assign_restored_data(&view),
+            None => assign(&view),
+        });
         if let Some(AssignmentChange::TransferLeadership(_)) = assigned.change {
             if view.now < transfer_after {
                 assigned.change = None;

@@ -25,6 +25,7 @@ use hasup_store::tables::Command;
 use parking_lot::Mutex;
 
 use super::events::{manual_promotion_event, resignation_event, wal_fetch_event};
+use super::in_place::RestoreSwitch;
 use super::minority_writes::{extend_minority_writes, start_minority_writes};
 use super::mutation;
 use super::rebuild::DatabaseRebuilder;
@@ -75,6 +76,7 @@ pub(crate) struct StepExecutor {
     root: RootClient,
     rebuilder: Arc<DatabaseRebuilder>,
     pub(crate) service_role: ServiceRole,
+    pub(super) restore_switch: Arc<RestoreSwitch>,
     /// The highest generation under which this node may have run a primary.
     pub(crate) highest_primary_generation: Mutex<Generation>,
 }
@@ -96,6 +98,7 @@ impl StepExecutor {
             minority_writes: Arc::clone(&database.minority_writes),
             root: links.root.clone(),
             rebuilder: Arc::clone(rebuilder),
+            restore_switch: Arc::new(RestoreSwitch::new(cluster, database, rebuilder)),
             service_role: ServiceRole::new(cluster, &links.root, &database.minority_writes),
             highest_primary_generation: Mutex::new(cluster.persistent_state.get().acknowledged),
         }
@@ -426,11 +429,16 @@ impl StepExecutor {
             self.guard.client()?.promote(generation).await?;
             Ok(())
         };
-        let left = self.user_slots.fetch_drained_slots_and_block_writes().await;
+        // The slots of the former database have no meaning in a restored one.
+        let is_restored = self.restore_switch.is_being_applied();
+        let left = if is_restored { Vec::new() } else { self.user_slots.fetch_drained_slots_and_block_writes().await };
         let has_left = !left.is_empty();
         match self.database.postgres.promote(timeline, limit, trigger).await {
             Ok(()) => {
                 self.database.record_promotion(process, timeline);
+                if is_restored {
+                    self.restore_switch.adapt_after_promotion().await;
+                }
                 self.user_slots.recreate_logical_slots(left).await;
                 if let Err(error) =
                     sync_standby_names::admit_standbys(&self.database.postgres, SHORT_QUERY_TIMEOUT).await
@@ -452,6 +460,11 @@ impl StepExecutor {
     async fn probe_synchronous_write(self: Arc<Self>, place: RunningJob) {
         let probed = async {
             self.provision_database().await?;
+            if self.restore_switch.is_being_applied() {
+                // The daemon may have been restarted since the promotion.
+                self.restore_switch.adapt_after_promotion().await;
+                self.restore_switch.adapt_before_serving().await;
+            }
             // Use a short timeout: the write may be waiting for the standby names that the next job sets.
             observe::probe_quorum_write(&self.database.postgres, FIRST_WRITE_TIMEOUT).await
         };

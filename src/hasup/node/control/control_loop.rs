@@ -278,9 +278,13 @@ impl ControlLoop {
                 self.database.startup.detect_stalled_startup(record.value.promoted);
             }
         }
-        let view = self.build_node_view(&state);
+        // Read the journal first, so that a switch that ends meanwhile does not make former data look restored.
+        let switch_progress = self.database.switch_journal.progress();
+        let mut view = self.build_node_view(&state);
+        let switch_rules = self.executor.restore_switch.advance(&state, switch_progress, &mut view);
         self.cluster.role.quorum.lock().observe(&view);
         let mut plan = with_member_names(&state, || decide(&view));
+        switch_rules.restrict_plan(&mut plan);
         if publish::has_stale_assignment(&view) {
             plan.replace_stale_wait_reasons();
         }

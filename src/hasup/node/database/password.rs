@@ -303,6 +303,20 @@ impl AppPasswordSync {
         )))
     }
 
+    /// Gives the application's role in a restored primary the password that clients have now.
+    pub(crate) async fn apply_password_to_restored_database(&self) -> Result<(), PasswordSyncError> {
+        if !self.manages_application_role() {
+            return Ok(());
+        }
+        let derived = || derive_initial_password(&self.cluster.local_node.cluster_secret);
+        let (postgres, current) =
+            (&self.database.postgres, self.stored_application_password()?.unwrap_or_else(derived));
+        if password::role_login(postgres, APPLICATION_ROLE, PASSWORD_WRITE_TIMEOUT).await?.is_some() {
+            password::set(postgres, APPLICATION_ROLE, &current, PASSWORD_WRITE_TIMEOUT).await?;
+        }
+        Ok(())
+    }
+
     /// On the active node, executes a password change that another node has forwarded.
     pub(crate) async fn handle_forwarded_password_change(&self, request: &[u8]) -> Result<(), PeerRefusal> {
         let ForwardedAdminRequest::SetPassword(password) =
@@ -425,7 +439,9 @@ impl PasswordFiles {
 
 /// An error while synchronizing the application's password between the files, the store and PostgreSQL.
 #[derive(Debug, thiserror::Error)]
-enum PasswordSyncError {
+pub(crate) enum PasswordSyncError {
+    #[error(transparent)]
+    Postgres(#[from] hasup_postgres::PgError),
     #[error("read or write the files with the application's password")]
     Files(#[from] io::Error),
     #[error("open or seal the application's password")]

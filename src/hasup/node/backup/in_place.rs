@@ -1,0 +1,353 @@
+//! In-place restores up to their commit (L33): the operator's requests, the status, and the active node's decision.
+//!
+//! All progress is in the [record](InPlaceRestore), so a restart or a failover only delays a restore.
+
+pub(super) mod preparation;
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hasup_backup::catalog::format_utc;
+use hasup_base::types::{NodeId, WalPosition};
+use hasup_ha::record::{DecisionExplanation, EventKind, HistoryEvent, MemberKind};
+use hasup_store::tables::ReplicatedState;
+use tokio::time::{Instant, sleep};
+
+use super::records::{BackupSettings, CatalogRecord};
+use super::target::no_target_error;
+use super::{BackupParts, now_ms};
+use crate::api::backup::{InPlaceRestoreBody, InPlaceRestoreState, InPlaceRestoreStatus};
+use crate::api::error::ApiError;
+use crate::api::response::ActionResponse;
+use crate::node::cluster::errors::{ApiResult, refusal_error};
+use crate::node::cluster::in_place::{CopyState, IN_PLACE_RULE, InPlaceRestore, RestorePhase};
+use crate::node::cluster::{Cluster, member_name};
+
+/// The interval at which a running restore is looked at.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a node may be unreachable before the restore stops waiting for its copy. It allows for a daemon restart.
+const ABSENCE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for archiving the WAL that was written while the copies were prepared.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
+/// The number of failed attempts to archive that WAL after which the restore is abandoned.
+const FLUSH_ATTEMPTS: u32 = 3;
+/// The delay after such an attempt, which may have failed only because the active role was ending.
+const FLUSH_RETRY_DELAY: Duration = Duration::from_secs(3);
+
+fn refusal(why: impl std::fmt::Display) -> ApiError {
+    refusal_error(format!("Nothing was restored: {why}"))
+}
+
+fn restore_event(cluster: &Cluster, step: String, fact: String) -> HistoryEvent {
+    let why = DecisionExplanation { facts: vec![fact], rule: IN_PLACE_RULE.to_owned(), step };
+    cluster.new_history_event(EventKind::Restored, cluster.current_generation(), why)
+}
+
+fn data_nodes(state: &ReplicatedState) -> Vec<NodeId> {
+    state.members.values().filter(|member| member.kind == MemberKind::Data).map(|member| member.id).collect()
+}
+
+/// Returns whether `copies` restored copies suffice to continue a cluster with `data_nodes` data nodes.
+fn are_enough(copies: usize, data_nodes: usize) -> bool {
+    copies > 0 && copies * 2 >= data_nodes
+}
+
+/// Checks a request for an in-place restore, and starts it unless it is a dry run. Repeating the request of a running
+/// restore changes nothing.
+pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: Duration) -> ApiResult {
+    let (cluster, at_ms) = (&parts.cluster, body.at_ms);
+    if !cluster.local_node.has_database {
+        return Err(refusal("this cluster has no database"));
+    }
+    let state = cluster.store.read().await?;
+    let settings = state.record::<BackupSettings>().map_err(refusal)?.ok_or_else(no_target_error)?;
+    let (time, running) = (format_utc(at_ms), InPlaceRestore::of(&state).filter(InPlaceRestore::is_running));
+    let is_busy = |other: &InPlaceRestore| {
+        refusal(format!("the database is being restored to {}. See `hasup status`", format_utc(other.at_ms)))
+    };
+    match running {
+        Some(same) if same.at_ms == at_ms => {
+            return Ok(ActionResponse::response(format!("The database is already being restored to {time}")));
+        }
+        Some(other) => return Err(is_busy(&other)),
+        None if state.goals.pause.is_some() => return Err(refusal("the cluster is paused. Run `hasup resume` first")),
+        None if !settings.is_enabled => {
+            return Err(refusal(
+                "backups are disabled, so the current WAL cannot be archived. Run `hasup backup enable`",
+            ));
+        }
+        None => {}
+    }
+    parts
+        .archiver
+        .flush(limit)
+        .await
+        .map_err(|error| ApiError { message: refusal(&error.message).message, ..error })?;
+    let state = cluster.store.state();
+    let catalog = CatalogRecord::of(&state, &settings).ok_or_else(|| refusal("the target has no backup yet"))?;
+    let plan = catalog.plan_restore(Some(at_ms)).map_err(refusal)?;
+
+    let has_data = |node: &NodeId| {
+        cluster.current_heartbeat_report(*node).and_then(|report| report.data).is_some_and(|data| data.is_intact)
+    };
+    let (present, absent): (Vec<NodeId>, Vec<NodeId>) = data_nodes(&state).into_iter().partition(has_data);
+    let names = |nodes: &[NodeId]| nodes.iter().map(|node| member_name(*node, &state)).collect::<Vec<_>>().join(", ");
+    if !are_enough(present.len(), present.len() + absent.len()) {
+        return Err(refusal(format!("more than half of the data nodes are down or being rebuilt: {}", names(&absent))));
+    }
+    let mut message = format!("Backup {} and the archived WAL are restored on {}.", plan.backup.label, names(&present));
+    if !absent.is_empty() {
+        message += &format!(" Down or being rebuilt, and so due for a new base backup: {}.", names(&absent));
+    }
+    if body.dry_run {
+        return Ok(ActionResponse::response(message));
+    }
+    let begin = |old: Option<InPlaceRestore>| match old {
+        Some(other) if other.is_running() => Err(is_busy(&other)),
+        old => Ok(Some(InPlaceRestore {
+            id: (now_ms() / 1000).max(old.as_ref().map_or(0, |old| old.id + 1)),
+            at_ms,
+            plan: plan.clone(),
+            phase: RestorePhase::Preparing,
+            copies: present.iter().map(|node| (*node, CopyState::Copying(0))).collect(),
+            switched: BTreeMap::new(),
+            committed: old.map_or(0, |old| old.committed),
+        })),
+    };
+    let step = format!("an in-place restore to {time} is prepared");
+    let event = restore_event(cluster, step, format!("an operator requested it on {}", cluster.local_node.name));
+    cluster.update_record(begin, Some(event)).await?;
+    Ok(ActionResponse::response(message))
+}
+
+/// Cancels the in-place restore that is being prepared.
+pub(super) async fn cancel(cluster: &Cluster) -> ApiResult {
+    let Some(restore) = InPlaceRestore::of(&*cluster.store.read().await?).filter(InPlaceRestore::is_running) else {
+        return Err(refusal_error("No in-place restore is running. `hasup history` shows how the last one ended"));
+    };
+    abandon(cluster, restore.id, format!("an operator cancelled it on {}", cluster.local_node.name)).await?;
+    Ok(ActionResponse::response("The restore is cancelled. The database was not changed"))
+}
+
+/// Applies `change` to the restore `id`, unless it has left `phase`.
+async fn update(
+    cluster: &Cluster,
+    (id, phase): (u64, &RestorePhase),
+    event: Option<HistoryEvent>,
+    change: impl Fn(&mut InPlaceRestore),
+) -> Result<(), ApiError> {
+    let checked = |stored: Option<InPlaceRestore>| match stored {
+        Some(mut restore) if restore.id == id && restore.phase == *phase => {
+            change(&mut restore);
+            Ok(Some(restore))
+        }
+        Some(restore) if restore.committed == id => {
+            Err(refusal_error("The restore is already committed, and continues. `hasup status` shows its progress"))
+        }
+        Some(_) | None => Err(refusal_error("The restore has already been abandoned. The database was not changed")),
+    };
+    cluster.update_record(checked, event).await
+}
+
+/// Ends the restore `id` without a change, unless it is committed.
+async fn abandon(cluster: &Cluster, id: u64, why: String) -> Result<(), ApiError> {
+    let event =
+        restore_event(cluster, "the in-place restore is abandoned; nothing was changed".to_owned(), why.clone());
+    let change = |restore: &mut InPlaceRestore| restore.phase = RestorePhase::Abandoned(why.clone());
+    update(cluster, (id, &RestorePhase::Preparing), Some(event), change).await
+}
+
+/// Returns the status of the latest in-place restore, if there has been one.
+pub(super) fn status(state: &ReplicatedState) -> Option<InPlaceRestoreStatus> {
+    let restore = InPlaceRestore::of(state)?;
+    let describe = |(node, copy): (&NodeId, &CopyState)| match (member_name(*node, state), copy) {
+        (name, CopyState::Copying(percent)) => format!("{name} has copied {percent} % of the backup"),
+        (name, CopyState::Replaying(segments)) => format!("{name} replays WAL segment {}", segments.max(&1)),
+        (name, CopyState::Ready(_)) => format!("{name} is ready"),
+    };
+    let (state, detail) = match &restore.phase {
+        RestorePhase::Preparing => {
+            (InPlaceRestoreState::Preparing, restore.copies.iter().map(describe).collect::<Vec<_>>().join("; "))
+        }
+        RestorePhase::Abandoned(why) => (InPlaceRestoreState::Abandoned, why.clone()),
+        RestorePhase::Switching => (InPlaceRestoreState::Switching, "the nodes switch to their copies".to_owned()),
+        RestorePhase::Promoting => (InPlaceRestoreState::Switching, "the restored database is promoted".to_owned()),
+        RestorePhase::Done => (InPlaceRestoreState::Done, "the restored database accepts writes".to_owned()),
+    };
+    Some(InPlaceRestoreStatus { id: restore.id, at_ms: restore.at_ms, state, detail })
+}
+
+/// The active node's decision about a restore that is being prepared.
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Verdict {
+    Wait,
+    Commit,
+    Abandon(&'static str),
+}
+
+/// Decides whether the `copies` allow a commit. `absence` returns for how long a node has been unreachable.
+fn judge_copies(
+    copies: &BTreeMap<NodeId, CopyState>,
+    data_nodes: usize,
+    absence: impl Fn(NodeId) -> Option<Duration>,
+) -> Verdict {
+    let end = |copy: &CopyState| match copy {
+        CopyState::Ready(end) => Some(*end),
+        CopyState::Copying(_) | CopyState::Replaying(_) => None,
+    };
+    let ends: Vec<WalPosition> = copies.values().filter_map(end).collect();
+    let awaited = || copies.iter().filter(|(node, _)| absence(**node).is_none_or(|time| time < ABSENCE_TIMEOUT));
+    let reachable = copies.keys().filter(|node| absence(**node).is_none()).count();
+    if ends.iter().any(|other| Some(other) != ends.first()) {
+        Verdict::Abandon("the nodes' copies end at different WAL positions. Check that all nodes see the same target")
+    } else if !are_enough(awaited().count(), data_nodes) {
+        Verdict::Abandon("more than half of the data nodes are down")
+    } else if awaited().all(|(_, copy)| end(copy).is_some()) && are_enough(reachable, data_nodes) {
+        Verdict::Commit
+    } else {
+        Verdict::Wait
+    }
+}
+
+/// Commits, abandons or completes in-place restores whenever this node is active. Runs until the node stops.
+pub(super) async fn coordinate(parts: Arc<BackupParts>) {
+    let mut records = parts.cluster.store.records();
+    let (mut coordinator, mut known) = (None::<Coordinator>, 0);
+    loop {
+        let state = parts.cluster.store.state();
+        let Some(restore) = InPlaceRestore::of(&state).filter(InPlaceRestore::is_running) else {
+            known = known.max(state.record_index::<InPlaceRestore>());
+            if records.wait_for(|applied| applied.state.record_index::<InPlaceRestore>() > known).await.is_err() {
+                return;
+            }
+            continue;
+        };
+        coordinator = coordinator.filter(|it| it.id == restore.id && parts.served_generation().is_some());
+        if parts.served_generation().is_some() {
+            let coordinator =
+                coordinator.get_or_insert_with(|| Coordinator { id: restore.id, ..Coordinator::default() });
+            if let Err(error) = coordinator.advance(&parts, &state, &restore).await {
+                tracing::info!(error = error.message, "could not advance the in-place restore yet");
+            }
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The active node's memory of one restore.
+#[derive(Debug, Default)]
+struct Coordinator {
+    id: u64,
+    unreachable_since: BTreeMap<NodeId, Instant>,
+    failed_flushes: u32,
+}
+
+impl Coordinator {
+    async fn advance(
+        &mut self,
+        parts: &BackupParts,
+        state: &ReplicatedState,
+        restore: &InPlaceRestore,
+    ) -> Result<(), ApiError> {
+        let cluster = &parts.cluster;
+        match restore.phase {
+            RestorePhase::Preparing => match self.judge(cluster, state, restore) {
+                Verdict::Wait => Ok(()),
+                Verdict::Abandon(why) => abandon(cluster, self.id, why.to_owned()).await,
+                Verdict::Commit => self.commit(parts).await,
+            },
+            // The lease must be that of the restored database, and not the end of the former one's.
+            RestorePhase::Promoting
+                if state.assignment.as_ref().map(|it| it.generation) == parts.served_generation() =>
+            {
+                let step = format!("the database is restored to {}", format_utc(restore.at_ms));
+                let event = restore_event(cluster, step, "keys and mirrored files are unchanged".to_owned());
+                update(cluster, (self.id, &restore.phase), Some(event), |it| it.phase = RestorePhase::Done).await
+            }
+            RestorePhase::Promoting | RestorePhase::Switching | RestorePhase::Abandoned(_) | RestorePhase::Done => {
+                Ok(())
+            }
+        }
+    }
+
+    fn judge(&mut self, cluster: &Cluster, state: &ReplicatedState, restore: &InPlaceRestore) -> Verdict {
+        if state.goals.pause.is_some() {
+            return Verdict::Abandon("the cluster was paused");
+        }
+        for node in restore.copies.keys() {
+            match cluster.current_heartbeat_report(*node) {
+                Some(_) => drop(self.unreachable_since.remove(node)),
+                None => drop(self.unreachable_since.entry(*node).or_insert_with(Instant::now)),
+            }
+        }
+        let absence = |node| self.unreachable_since.get(&node).map(Instant::elapsed);
+        judge_copies(&restore.copies, data_nodes(state).len(), absence)
+    }
+
+    /// Archives the WAL written so far, and then commits the restore.
+    async fn commit(&mut self, parts: &BackupParts) -> Result<(), ApiError> {
+        let (cluster, archived_ms) = (&parts.cluster, now_ms());
+        let role_ended = async {
+            while parts.served_generation().is_some() {
+                sleep(POLL_INTERVAL).await;
+            }
+        };
+        let flushed = tokio::select! {
+            flushed = parts.archiver.flush(FLUSH_TIMEOUT) => flushed,
+            () = role_ended => return Ok(()),
+        };
+        if let Err(error) = flushed {
+            self.failed_flushes += 1;
+            if self.failed_flushes >= FLUSH_ATTEMPTS {
+                return abandon(cluster, self.id, error.message).await;
+            }
+            sleep(FLUSH_RETRY_DELAY).await;
+            return Ok(());
+        }
+        // Archiving may have taken minutes.
+        let state = cluster.store.state();
+        if InPlaceRestore::of(&state).is_none_or(|restore| self.judge(cluster, &state, &restore) != Verdict::Commit) {
+            return Ok(());
+        }
+        let fact =
+            format!("the copies are ready, and the former database is archived up to {}", format_utc(archived_ms));
+        let event = restore_event(cluster, "the in-place restore is committed".to_owned(), fact);
+        let commit = |restore: &mut InPlaceRestore| {
+            (restore.phase, restore.committed) = (RestorePhase::Switching, restore.id);
+        };
+        update(cluster, (self.id, &RestorePhase::Preparing), Some(event), commit).await?;
+        tracing::warn!("the in-place restore is committed");
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hasup_base::types::{Lsn, Timeline};
+
+    use super::*;
+
+    #[test]
+    fn restore_is_committed_only_with_enough_equal_copies_on_reachable_nodes() {
+        let ready = |lsn| CopyState::Ready(WalPosition { timeline: Timeline(2), lsn: Lsn(lsn) });
+        let (busy, brief, long) = (CopyState::Replaying(1), Some(Duration::from_secs(1)), Some(ABSENCE_TIMEOUT));
+        for (copies, absences, expected) in [
+            ([ready(1); 3], [None; 3], "commit"),
+            ([ready(1), ready(1), busy], [None; 3], "wait"),
+            ([ready(1), ready(1), busy], [None, None, brief], "wait"),
+            ([ready(1), ready(1), busy], [None, None, long], "commit"),
+            ([ready(1); 3], [None, brief, brief], "wait"),
+            ([ready(1); 3], [None, long, long], "abandon"),
+            ([ready(1), ready(2), busy], [None; 3], "abandon"),
+        ] {
+            let absence = |node: NodeId| absences[usize::try_from(node.0).unwrap()];
+            let verdict = match judge_copies(&(0..).map(NodeId).zip(copies).collect(), 3, absence) {
+                Verdict::Wait => "wait",
+                Verdict::Commit => "commit",
+                Verdict::Abandon(_) => "abandon",
+            };
+            assert_eq!(verdict, expected, "{copies:?} {absences:?}");
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! A data node's part in an in-place restore, except for the switch itself: it prepares its copy beside the running
+//! database, reports to the record, and deletes what is not needed any more.
+
+use std::convert::Infallible;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hasup_backup::engine::{EngineError, RestoreOptions};
+use hasup_base::types::ByteSize;
+use hasup_postgres::controldata::system_identifier;
+use hasup_postgres::layout::free_bytes;
+use hasup_postgres::offline_recovery::OfflineRecovery;
+use hasup_postgres::salvage::preserved::DatabaseRelocation;
+use hasup_postgres::{PgError, PostgresLayout, restored};
+use parking_lot::Mutex;
+use tokio::time::sleep;
+
+use super::{POLL_INTERVAL, abandon, update};
+use crate::api::error::ApiError;
+use crate::node::backup::{BackupParts, now_ms};
+use crate::node::cluster::errors::{format_error_chain, refusal_error};
+use crate::node::cluster::in_place::{CopyState, InPlaceRestore, RestorePhase};
+use crate::node::database::restored_copy::PreparedCopy;
+
+/// The free space that a node needs beyond the database and a tenth of it, for the WAL of both copies.
+const SPARE_BYTES: u64 = 256 << 20;
+/// The free space at which a preparation is given up, before the running database and the Raft log run out of it.
+const FREE_BYTES_MIN: u64 = 128 << 20;
+/// The interval at which progress is written to the store.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which the free space is checked. A fast disk writes less than [`FREE_BYTES_MIN`] in it.
+const SPACE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+/// The delay after a failed round, which usually means that the node has no quorum.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The reason why a node has no copy of the restored database.
+#[derive(Debug, thiserror::Error)]
+enum PreparationError {
+    #[error(
+        "the disk of {path} needs {} more for the restored database beside the current one. Free some space; `hasup \
+         salvage` lists data that may be deleted",
+        ByteSize(*.missing)
+    )]
+    NoSpace { path: String, missing: u64 },
+    #[error(
+        "the {0} database has a tablespace outside its data directory, so two copies cannot exist on one machine. \
+         Restore on new machines with `hasup start --from`"
+    )]
+    Tablespace(&'static str),
+    #[error("the backup is of another database")]
+    OtherDatabase,
+    #[error("{}", .0.message)]
+    Target(ApiError),
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    #[error(transparent)]
+    Postgres(#[from] PgError),
+}
+
+/// Does this node's work for each in-place restore. Runs until the node stops.
+pub(in crate::node::backup) async fn take_part(parts: Arc<BackupParts>) {
+    let (mut records, mut settled) = (parts.cluster.store.records(), 0);
+    while records.wait_for(|applied| applied.state.record_index::<InPlaceRestore>() > settled).await.is_ok() {
+        match advance(&parts).await {
+            Ok(Some(index)) => settled = index,
+            Ok(None) => sleep(POLL_INTERVAL).await,
+            Err(error) => {
+                tracing::debug!(error = error.message, "could not take part in the in-place restore yet");
+                sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+/// Takes this node's next step. Returns the record's index if nothing is left to do until the record changes.
+async fn advance(parts: &BackupParts) -> Result<Option<u64>, ApiError> {
+    let (cluster, database, me) = (&parts.cluster, &parts.database, parts.cluster.local_node.me);
+    let local_error = |error: PgError| refusal_error(format_error_chain(&error));
+    // An outdated record must not make this node delete a copy that the switch needs.
+    let state = cluster.store.read().await?;
+    let index = Some(state.record_index::<InPlaceRestore>());
+    let Some(restore) = InPlaceRestore::of(&state) else { return Ok(index) };
+    let (id, (completed, has_begun)) = (restore.id, database.switch_journal.progress());
+    if has_begun || restore.committed > completed {
+        return Ok(None);
+    }
+    if restore.phase == RestorePhase::Preparing && restore.copies.contains_key(&me) {
+        let found = database.postgres.run_blocking(move |layout| PreparedCopy::load(layout, id)).await;
+        let prepared = match found {
+            Ok(Some(copy)) => Ok(copy),
+            Ok(None) | Err(_) => match prepare_unless_ended(parts, &restore).await {
+                Some(prepared) => prepared,
+                None => return Ok(None),
+            },
+        };
+        match prepared.map(|copy| CopyState::Ready(copy.end)) {
+            Ok(ready) if restore.copies.get(&me) == Some(&ready) => return Ok(index),
+            Ok(ready) => report(parts, id, ready).await?,
+            Err(error) => {
+                let why = format!("{}: {}", cluster.local_node.name, format_error_chain(&error));
+                tracing::warn!(error = why, "could not prepare the in-place restore");
+                // The disk may be too full for the store's write.
+                let discarded = database.postgres.run_blocking(PreparedCopy::discard).await;
+                abandon(cluster, id, why).await?;
+                discarded.map_err(local_error)?;
+            }
+        }
+        return Ok(None);
+    }
+    let unreported = restore.phase == RestorePhase::Switching && !restore.switched.contains_key(&me);
+    if let Some(journal) = database.switch_journal.get().filter(|_| unreported) {
+        let add = |restore: &mut InPlaceRestore| _ = restore.switched.insert(me, journal.incarnation);
+        update(cluster, (id, &RestorePhase::Switching), None, add).await?;
+    }
+    database.postgres.run_blocking(PreparedCopy::discard).await.map_err(local_error)?;
+    Ok(index)
+}
+
+async fn report(parts: &BackupParts, id: u64, copy: CopyState) -> Result<(), ApiError> {
+    let set = |restore: &mut InPlaceRestore| _ = restore.copies.insert(parts.cluster.local_node.me, copy);
+    update(&parts.cluster, (id, &RestorePhase::Preparing), None, set).await
+}
+
+/// Prepares this node's copy and reports the progress. Returns `None` if the restore has moved on without the copy.
+async fn prepare_unless_ended(
+    parts: &BackupParts,
+    restore: &InPlaceRestore,
+) -> Option<Result<PreparedCopy, PreparationError>> {
+    let (progress, mut records) = (Mutex::new(CopyState::Copying(0)), parts.cluster.store.records());
+    let is_wanted = |now: InPlaceRestore| now.id == restore.id && now.phase == RestorePhase::Preparing;
+    let ended =
+        async { drop(records.wait_for(|applied| !InPlaceRestore::of(&applied.state).is_some_and(is_wanted)).await) };
+    let reports = async {
+        let mut reported = restore.copies.get(&parts.cluster.local_node.me).copied();
+        loop {
+            let current = *progress.lock();
+            if reported != Some(current) && report(parts, restore.id, current).await.is_ok() {
+                reported = Some(current);
+            }
+            sleep(REPORT_INTERVAL).await;
+        }
+    };
+    tokio::select! {
+        prepared = prepare(parts, restore, &progress) => Some(prepared),
+        () = ended => None,
+        () = reports => None,
+    }
+}
+
+async fn prepare(
+    parts: &BackupParts,
+    restore: &InPlaceRestore,
+    progress: &Mutex<CopyState>,
+) -> Result<PreparedCopy, PreparationError> {
+    let (postgres, plan) = (&parts.database.postgres, &restore.plan);
+    let bytes = plan.backup.database_bytes.saturating_add(plan.backup.database_bytes / 10);
+    let staging = postgres.run_blocking(move |layout| Ok(create_staging_dir(layout, bytes))).await??;
+    // A copy that a killed daemon left running must not write into this one.
+    let pgdata = staging.join(format!("data-{}", now_ms()));
+    let work = async {
+        let target = parts.target.require().await.map_err(PreparationError::Target)?;
+        let options = RestoreOptions { tablespaces: Some(staging.join("tablespaces")), is_low_priority: false };
+        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is a percentage")]
+        let on_percent = |percent: f64| *progress.lock() = CopyState::Copying(percent as u8);
+        target.engine.restore(plan, &pgdata, &options, on_percent).await?;
+        let recovery = OfflineRecovery {
+            programs: postgres.programs().clone(),
+            pgdata: pgdata.clone(),
+            scratch_dir: postgres.layout().config_dir().join("restore"),
+            settings: target.engine.recovery_settings(plan, &pgdata)?,
+        };
+        Ok::<_, PreparationError>(
+            recovery.replay_to_standby(|read| *progress.lock() = CopyState::Replaying(read)).await?,
+        )
+    };
+    let end = tokio::select! {
+        end = work => end?,
+        Err(error) = watch_free_space(parts, &staging) => return Err(error),
+    };
+    let own = parts.cluster.store.state().identity.as_ref().and_then(|identity| identity.system_identifier);
+    let copy = PreparedCopy { id: restore.id, pgdata, end };
+    postgres.run_blocking(move |layout| Ok(accept_copy(layout, &copy, own).map(|()| copy))).await?
+}
+
+/// Checks that a copy of `bytes` is possible on this node, and returns the empty directory for it.
+fn create_staging_dir(layout: &PostgresLayout, bytes: u64) -> Result<PathBuf, PreparationError> {
+    PreparedCopy::discard(layout)?;
+    // Replaying the creation of a tablespace would write into the running database's.
+    if restored::has_external_tablespace(&layout.pgdata)? {
+        return Err(PreparationError::Tablespace("current"));
+    }
+    let staging = layout.restore_staging_dir();
+    staging.create(layout)?;
+    require_free_space(staging.path(), bytes.saturating_add(SPARE_BYTES))?;
+    require_space_for_salvage(layout)?;
+    Ok(staging.path().to_owned())
+}
+
+/// Checks that the switch can use `copy`, and marks it as complete. `own` is the cluster's system identifier.
+fn accept_copy(layout: &PostgresLayout, copy: &PreparedCopy, own: Option<u64>) -> Result<(), PreparationError> {
+    if restored::has_external_tablespace(&copy.pgdata)? {
+        return Err(PreparationError::Tablespace("restored"));
+    }
+    let found = system_identifier(&copy.pgdata).map_err(hasup_postgres::file_error("read", &copy.pgdata))?;
+    if own.is_some_and(|own| own != found) {
+        return Err(PreparationError::OtherDatabase);
+    }
+    require_space_for_salvage(layout)?;
+    Ok(copy.save(layout)?)
+}
+
+fn require_free_space(path: &Path, bytes: u64) -> Result<(), PreparationError> {
+    match bytes.saturating_sub(free_bytes(path)?) {
+        0 => Ok(()),
+        missing => Err(PreparationError::NoSpace { path: path.display().to_string(), missing }),
+    }
+}
+
+/// Checks that the current database can be kept, which takes space if it must be copied to another file system.
+fn require_space_for_salvage(layout: &PostgresLayout) -> Result<(), PreparationError> {
+    layout.make_dir(&layout.salvage_dir())?;
+    match DatabaseRelocation::plan(layout, ".")?.shortfall(0)? {
+        None => Ok(()),
+        Some(lack) => Err(PreparationError::NoSpace { path: lack.path.display().to_string(), missing: lack.bytes }),
+    }
+}
+
+/// Fails once the disk of `staging` is nearly full. The database may have grown a lot since its backup.
+async fn watch_free_space(parts: &BackupParts, staging: &Path) -> Result<Infallible, PreparationError> {
+    loop {
+        sleep(SPACE_CHECK_INTERVAL).await;
+        let path = staging.to_owned();
+        parts.database.postgres.run_blocking(move |_| Ok(require_free_space(&path, FREE_BYTES_MIN))).await??;
+    }
+}
