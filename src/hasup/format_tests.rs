@@ -79,6 +79,7 @@ fn texts_that_other_releases_depend_on_are_unchanged() {
         "application password app",
         "hasup api token",
         "hasup metrics token",
+        "hasup web UI session",
     ];
     assert_literals_unchanged(env!("CARGO_MANIFEST_DIR"), &literals);
 }

@@ -27,8 +27,10 @@ pub(crate) async fn run(cli: &Cli, out: OutputWriter) -> Result<ExitCode, CliErr
 
 #[cfg(test)]
 mod tests {
+    use hasup_ha::state::NodeState;
+
     use super::*;
-    use crate::api::status::{CheckStatus, NodeProblemStatus};
+    use crate::api::status::{CONSENSUS_CHECK, CheckStatus, NodeProblemStatus};
     use crate::cli::output::responses::tests::example_status;
 
     #[test]
