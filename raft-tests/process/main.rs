@@ -56,6 +56,7 @@ mod recover;
 mod release_fixtures;
 mod removal;
 mod resource_limits;
+mod restore;
 mod restore_cluster;
 mod restore_in_place;
 mod rewind;

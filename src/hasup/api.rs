@@ -14,6 +14,7 @@ pub mod progress;
 pub mod recovery;
 pub mod request;
 pub mod response;
+pub mod restore_copy;
 pub mod restored;
 pub mod salvage;
 pub mod schemas;

@@ -12,6 +12,8 @@ use crate::http::client::member_cache::MemberCache;
 use crate::http::ui::timeline::ObservedTimeline;
 use crate::node::backup::keys::KeysFailure;
 use crate::node::backup::restored_cluster::RestoredCluster;
+use crate::node::backup::sql_sessions::SqlRequest;
+use crate::node::backup::verify::RestoreTests;
 use crate::node::cluster::address_hints::AddressHint;
 use crate::node::cluster::in_place::InPlaceRestore;
 use crate::node::cluster::membership::MembershipReports;
@@ -41,6 +43,8 @@ fn formats_are_unchanged() {
         .json::<InitRequest>("init request")
         .json::<InitFailure>("init failure")
         .json::<LastExit>("last exit")
+        .json::<RestoreTests>("test restores")
+        .json::<SqlRequest>("statements of a restore")
         .json::<MemberCache>("member cache")
         .json::<ObservedTimeline>("plots")
         .json::<AddressHint>("address hint")

@@ -10,6 +10,8 @@
 pub mod api;
 pub mod telemetry;
 
+mod restore;
+
 pub mod node;
 
 pub mod http;

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::progress::ProgressStatus;
+use crate::api::restore_copy::{CopyPlanBody, CopyPollBody, CopyStartBody, RestoreTestStatus};
 
 /// A request about backups.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -33,6 +34,14 @@ pub enum BackupRequest {
     RestoreInPlace(InPlaceRestoreBody),
     /// Cancel the in-place restore that is being prepared.
     CancelRestore,
+    /// Start a test restore. The response comes at once.
+    Verify,
+    /// Choose the backup from which a copy of the database is restored.
+    CopyPlan(CopyPlanBody),
+    /// Start to restore a table or a database under a new name. The response comes at once.
+    CopyStart(Box<CopyStartBody>),
+    /// Return the state of the restore of a table or a database, or cancel it.
+    CopyPoll(CopyPollBody),
     /// Archive all WAL that has been written so far.
     Flush,
     /// End the hold on a restored cluster, as its original is gone.
@@ -47,6 +56,8 @@ impl BackupRequest {
             Self::RecoveryKeyShown { .. } => Duration::from_secs(10),
             Self::RestoreInPlace(_) => Duration::from_secs(300),
             Self::CancelRestore => Duration::from_secs(20),
+            Self::Verify | Self::CopyStart(_) | Self::CopyPoll(_) => Duration::from_secs(10),
+            Self::CopyPlan(_) => Duration::from_secs(300),
             Self::List => Duration::from_secs(120),
             Self::Enable(_) | Self::Flush => Duration::from_secs(300),
         }
@@ -56,6 +67,8 @@ impl BackupRequest {
     pub fn is_read_only(&self) -> bool {
         match self {
             Self::RecoveryKeyShown { .. } => false,
+            Self::CopyPlan(_) | Self::CopyPoll(_) => true,
+            Self::Verify | Self::CopyStart(_) => false,
             Self::Status | Self::List => true,
             Self::Enable(_) | Self::Disable | Self::EndHold | Self::Now { .. } | Self::Flush => false,
             Self::RestoreInPlace(_) | Self::CancelRestore => false,
@@ -132,6 +145,8 @@ pub struct BackupStatus {
     pub restorable: Vec<TimeRange>,
     /// The latest in-place restore, if there has been one.
     pub in_place_restore: Option<InPlaceRestoreStatus>,
+    /// The test restores.
+    pub test: RestoreTestStatus,
     /// The problems of the backups that need an operator's attention.
     pub warnings: Vec<String>,
 }

@@ -15,6 +15,7 @@ use crate::api::kv::{KvChanged, KvEntries};
 use crate::api::members::UnreachableMembers;
 use crate::api::postgres::{Dsn, PostgresConfigInfo};
 use crate::api::recovery::{AuthenticatedEpochNotice, RecoveryPreviewInfo, RejoinResponse};
+use crate::api::restore_copy::{CopyPlan, CopyState};
 use crate::api::salvage::{SalvageList, SalvageRows};
 
 /// The response to an API request. The request determines the variant.
@@ -74,6 +75,10 @@ pub enum ApiResponse {
     BackupList(BackupList),
     /// The response to a request that starts a backup.
     BackupRequested(BackupRequested),
+    /// The response to a request for the plan of a restore.
+    CopyPlan(CopyPlan),
+    /// The response to a request about the restore of a table or a database.
+    CopyState(CopyState),
 }
 
 /// The response to an API request that performed an action.

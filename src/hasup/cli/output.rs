@@ -4,3 +4,4 @@ pub(crate) mod diff;
 pub(crate) mod drivers;
 pub(crate) mod progress;
 pub(crate) mod responses;
+pub(crate) mod steps;

@@ -6,6 +6,7 @@ use base64::engine::general_purpose::STANDARD;
 use hasup_base::config::Secret;
 use subtle::ConstantTimeEq;
 
+use crate::api::backup::BackupRequest;
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::request::NodeRequest;
 
@@ -107,6 +108,10 @@ pub(super) fn authorize_node_request(caller: CallerOrigin, request: &NodeRequest
         return Ok(());
     }
     let refusal = match request {
+        // An API token must not give access to the database.
+        NodeRequest::Backup(BackupRequest::CopyPlan(_) | BackupRequest::CopyStart(_) | BackupRequest::CopyPoll(_)) => {
+            "A copy is restored only on a data node itself. Nothing was done. Run `hasup restore` there"
+        }
         NodeRequest::Acl { mode: None, makes_token: false }
         | NodeRequest::Agents { enabled: None }
         | NodeRequest::Switchover { .. }

@@ -125,6 +125,16 @@ fn render_metrics(status: &Status, now: BootTime) -> Result<String, std::fmt::Er
         page.gauge("backup_failing", "Whether the last backup failed", truth(backup.failure.is_some()));
         let last = signed(backup.last_backup.as_ref().map_or(0, |last| last.finished_at));
         page.gauge("backup_last_success_timestamp_seconds", "End of the last complete backup, or 0", Some(last));
+        let test = &backup.test;
+        let is_tested = truth(test.failure.is_none() && !test.is_overdue);
+        page.gauge("backup_test_ok", "Whether test restores neither fail nor are overdue", is_tested);
+        let passed = Some(signed(test.last_passed_at.unwrap_or(0)));
+        page.gauge("backup_test_last_success_timestamp_seconds", "End of the last passed test restore, or 0", passed);
+        page.gauge(
+            "backup_restore_seconds",
+            "Time that the last passed test took to restore",
+            test.restore_seconds.map(signed),
+        );
         page.gauge("backup_archiving", "Whether WAL is archived within its delay", backup.is_archiving.and_then(truth));
         let until = backup.is_archiving.map(|_| signed(backup.restorable.last().map_or(0, |range| range.until)));
         page.gauge("backup_restorable_until_timestamp_seconds", "Latest time that can be restored, or 0", until);

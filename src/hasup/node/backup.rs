@@ -6,6 +6,7 @@
 
 pub(crate) mod archiver;
 pub(crate) mod catalog;
+mod copies;
 pub(crate) mod enable;
 pub(crate) mod files;
 pub(crate) mod health;
@@ -18,7 +19,9 @@ pub(crate) mod requests;
 pub(crate) mod restored_cluster;
 mod retention;
 pub(crate) mod runner;
+pub(crate) mod sql_sessions;
 pub(crate) mod target;
+pub(crate) mod verify;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,9 +36,11 @@ use tokio::time::sleep;
 
 use self::archiver::WalArchiver;
 use self::catalog::CatalogWriter;
+use self::copies::CopyJobs;
 use self::health::BackupHealth;
 use self::records::BackupSettings;
 use self::runner::BackupRunner;
+use self::sql_sessions::SqlSessions;
 use self::target::TargetHandle;
 use super::cluster::Cluster;
 use super::database::LocalDatabase;
@@ -61,6 +66,8 @@ pub(crate) struct BackupParts {
     pub(crate) archiver: Arc<WalArchiver>,
     pub(crate) runner: Arc<BackupRunner>,
     pub(crate) health: BackupHealth,
+    copies: CopyJobs,
+    sql_sessions: SqlSessions,
     role: Role,
 }
 
@@ -79,6 +86,8 @@ impl BackupParts {
             target,
             archiver,
             runner,
+            copies: CopyJobs::default(),
+            sql_sessions: SqlSessions::new(&database.local),
             role: role.clone(),
         })
     }
@@ -94,11 +103,14 @@ impl BackupParts {
             "restored cluster",
             restored_cluster::finish_restore(Arc::clone(&self.cluster), Arc::clone(&self.database)),
         );
+        tasks.spawn("test restores", verify::run_tests(Arc::clone(self)));
         if self.cluster.local_node.has_database {
             let slot = retention::maintain_archive_slot(Arc::clone(&self.cluster), Arc::clone(&self.database));
             tasks.spawn("archive slot", slot);
             tasks.spawn("in-place restore", in_place::coordinate(Arc::clone(self)));
             tasks.spawn("restored copy", in_place::preparation::take_part(Arc::clone(self)));
+            tasks.spawn("restored copies", copies::run_jobs(Arc::clone(self)));
+            tasks.spawn("cleanup of copies", copies::clean_up_continuously(Arc::clone(self)));
         }
     }
 

@@ -9,6 +9,7 @@ use hasup_base::types::units::{format_seconds, parse_duration_or_seconds};
 use tokio::time::{Instant, sleep};
 
 use super::backup_target::TargetFlags;
+use super::backup_verify;
 use super::cluster::format_response;
 use super::recovery_key;
 use crate::api::backup::{BackupEnableBody, BackupList, BackupRequest, BackupRequested, BackupStatus, TimeRange};
@@ -62,6 +63,14 @@ enum BackupCommand {
     List,
     /// Show the schedule, the last results and any problems
     Status,
+    /// Test that the newest backup can be restored, and wait for the result
+    ///
+    /// A standby restores it to a temporary copy, replays the archive and reads every row. This also happens weekly.
+    Verify {
+        /// Return as soon as the test is requested
+        #[arg(long)]
+        no_wait: bool,
+    },
     /// Stop backing up; the target keeps its backups
     Disable,
 }
@@ -127,8 +136,13 @@ pub(crate) async fn run(cli: &Cli, flags: &BackupFlags, out: OutputWriter) -> Re
         Some(BackupCommand::Disable) => (BackupRequest::Disable, false),
         Some(BackupCommand::Now { full, no_wait }) => (BackupRequest::Now { full: *full }, !no_wait),
         Some(BackupCommand::Enable(flags)) => return enable(cli, &client, flags, out).await,
+        Some(BackupCommand::Verify { no_wait }) => (BackupRequest::Verify, !no_wait),
     };
+    let is_test = request == BackupRequest::Verify;
     match client.request(&NodeRequest::Backup(request)).await? {
+        ApiResponse::BackupRequested(BackupRequested { request: Some(number), .. }) if waits && is_test => {
+            backup_verify::wait_for_test(&client, number, out).await
+        }
         ApiResponse::BackupRequested(BackupRequested { request: Some(number), .. }) if waits => {
             wait_for_backup(&client, number, out).await
         }
@@ -211,6 +225,7 @@ pub(crate) fn format_summary(status: &BackupStatus) -> String {
     }];
     parts.extend(status.running.as_ref().map(|running| format!("one is running on {}", running.node)));
     parts.extend(status.restorable.last().map(|range| format!("restorable until {}", format_time(range.until))));
+    parts.extend(status.last_backup.as_ref().map(|_| backup_verify::describe(&status.test)));
     format!("Backups: {}\n", parts.join("; "))
 }
 
@@ -241,6 +256,7 @@ pub(crate) fn format_status(status: &BackupStatus) -> String {
         None => lines.extend(status.next_backup_at.map(|at| ("next backup", format_time(at)))),
     }
     lines.extend(status.restorable.iter().map(|range| ("restorable", format_range(range))));
+    lines.push(("test restore", backup_verify::describe(&status.test)));
     format_lines("", lines.iter().map(|(name, value)| format!("{name:<13}{value}"))) + &warnings
 }
 

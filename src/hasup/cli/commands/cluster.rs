@@ -231,6 +231,8 @@ pub(crate) fn format_response(answer: &ApiResponse) -> String {
         ApiResponse::Done(done) => done.message.clone(),
         ApiResponse::BackupStatus(status) => backup::format_status(status),
         ApiResponse::BackupList(list) => backup::format_list(list),
+        ApiResponse::CopyPlan(planned) => planned.plan.backup.label.clone(),
+        ApiResponse::CopyState(state) => state.progress.to_string(),
         ApiResponse::BackupRequested(requested) => requested.message.clone(),
         ApiResponse::Terminated(found) => terminated::format_unreachable_members(found),
         ApiResponse::Options(options) => options_text(options),

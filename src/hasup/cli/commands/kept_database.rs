@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io::{self, IsTerminal, Write};
 use std::os::fd::AsFd;
 use std::os::unix::process::ExitStatusExt;
+use std::path::PathBuf;
 use std::process::{ExitCode, Stdio};
 use std::thread::{Builder, JoinHandle};
 use std::time::Duration;
@@ -95,7 +96,7 @@ fn into_cli_error(error: SalvageServerError) -> CliError {
 }
 
 /// Returns the exit code that shells use for a program that a signal has ended.
-fn signal_exit_code(signal: i32) -> ExitCode {
+pub(super) fn signal_exit_code(signal: i32) -> ExitCode {
     ExitCode::from(u8::try_from(128 + signal).unwrap_or(1))
 }
 
@@ -122,52 +123,71 @@ async fn run_client(
         SalvageClient::Dump if args.database.is_none() && args.arguments.is_empty() => ("pg_dumpall", &[][..]),
         SalvageClient::Dump => ("pg_dump", &[][..]),
     };
-    // util-linux's setsid detaches the client from the operator's terminal, and can attach it to the pseudo-terminal.
-    let mut command = Command::new("/usr/bin/setsid");
-    let is_interactive = io::stdin().is_terminal();
-    command.args(is_interactive.then_some("--ctty")).arg(server.program(program)).args(options).args(&args.arguments);
-    let inherited = std::env::vars_os().filter(|(name, _)| {
-        name.to_str().is_some_and(|name| INHERITED_ENV_VARS.contains(&name) || name.starts_with("LC_"))
-    });
-    command.env_clear().envs(inherited).envs(server.client_environment()).env("PGDATABASE", database);
-    if std::env::current_dir().and_then(std::fs::read_dir).is_err() {
-        command.current_dir("/");
-    }
-    let terminal = TerminalProxy::attach(&mut command).context("set up a terminal for the client")?;
-    let mut child = command.spawn().with_context(|| format!("run {program}"))?;
-    // The command holds copies of the client's side of the pseudo-terminal.
-    drop(command);
-    let group = child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
-    let mut resizes = unix::signal(SignalKind::window_change()).context("listen for signals")?;
-    let code = loop {
-        tokio::select! {
-            status = child.wait() => {
-                let status = status.with_context(|| format!("wait for {program}"))?;
-                let code = status.code().and_then(|code| u8::try_from(code).ok());
-                break code.map_or_else(|| signal_exit_code(status.signal().unwrap_or_default()), ExitCode::from);
-            }
-            _ = resizes.recv() => terminal.iter().for_each(TerminalProxy::resize),
-            // Ctrl-C in an interactive psql travels through the pseudo-terminal, and never arrives here.
-            signal = interruptions.next() => {
-                if let Some(group) = group {
-                    let _gone = kill_process_group(group, Signal::KILL);
-                }
-                let _gone = child.kill().await;
-                break signal_exit_code(signal.as_raw());
-            }
+    let arguments = options.iter().map(|option| (*option).to_owned()).chain(args.arguments.iter().cloned()).collect();
+    let (path, environment) = (server.program(program), server.client_environment());
+    ClientProgram { path, arguments, environment, database }.run(interruptions).await
+}
+
+/// A PostgreSQL client for a temporary server.
+pub(super) struct ClientProgram {
+    pub(super) path: PathBuf,
+    pub(super) arguments: Vec<String>,
+    /// The variables that direct the client to the server.
+    pub(super) environment: [(&'static str, String); 4],
+    pub(super) database: String,
+}
+
+impl ClientProgram {
+    /// Runs the client with this process's input and output, and returns its exit code.
+    pub(super) async fn run(self, interruptions: &mut TerminationSignals) -> Result<ExitCode, CliError> {
+        let program = self.path.display();
+        // util-linux's setsid detaches the client from the operator's terminal, and can attach it to the pseudo-terminal.
+        let mut command = Command::new("/usr/bin/setsid");
+        let is_interactive = io::stdin().is_terminal();
+        command.args(is_interactive.then_some("--ctty")).arg(&self.path).args(&self.arguments);
+        let inherited = std::env::vars_os().filter(|(name, _)| {
+            name.to_str().is_some_and(|name| INHERITED_ENV_VARS.contains(&name) || name.starts_with("LC_"))
+        });
+        command.env_clear().envs(inherited).envs(self.environment).env("PGDATABASE", &self.database);
+        if std::env::current_dir().and_then(std::fs::read_dir).is_err() {
+            command.current_dir("/");
         }
-    };
-    if let Some(terminal) = terminal {
-        terminal.drain().await;
+        let terminal = TerminalProxy::attach(&mut command).context("set up a terminal for the client")?;
+        let mut child = command.spawn().with_context(|| format!("run {program}"))?;
+        // The command holds copies of the client's side of the pseudo-terminal.
+        drop(command);
+        let group = child.id().and_then(|pid| Pid::from_raw(i32::try_from(pid).ok()?));
+        let mut resizes = unix::signal(SignalKind::window_change()).context("listen for signals")?;
+        let code = loop {
+            tokio::select! {
+                status = child.wait() => {
+                    let status = status.with_context(|| format!("wait for {program}"))?;
+                    let code = status.code().and_then(|code| u8::try_from(code).ok());
+                    break code.map_or_else(|| signal_exit_code(status.signal().unwrap_or_default()), ExitCode::from);
+                }
+                _ = resizes.recv() => terminal.iter().for_each(TerminalProxy::resize),
+                // Ctrl-C in an interactive psql travels through the pseudo-terminal, and never arrives here.
+                signal = interruptions.next() => {
+                    if let Some(group) = group {
+                        let _gone = kill_process_group(group, Signal::KILL);
+                    }
+                    let _gone = child.kill().await;
+                    break signal_exit_code(signal.as_raw());
+                }
+            }
+        };
+        if let Some(terminal) = terminal {
+            terminal.drain().await;
+        }
+        Ok(code)
     }
-    Ok(code)
 }
 
 /// The signals that ask this process to end. Catching them lets it stop the server and delete its directory first.
-struct TerminationSignals([unix::Signal; 4]);
+pub(super) struct TerminationSignals([unix::Signal; 4]);
 
 impl TerminationSignals {
-    fn listen() -> io::Result<Self> {
+    pub(super) fn listen() -> io::Result<Self> {
         Ok(Self([
             unix::signal(SignalKind::interrupt())?,
             unix::signal(SignalKind::terminate())?,
@@ -176,7 +196,7 @@ impl TerminationSignals {
         ]))
     }
 
-    async fn next(&mut self) -> Signal {
+    pub(super) async fn next(&mut self) -> Signal {
         let [interrupt, terminate, hangup, quit] = &mut self.0;
         tokio::select! {
             _ = interrupt.recv() => Signal::INT,

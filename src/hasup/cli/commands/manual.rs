@@ -48,6 +48,7 @@ pages! {
     "postgres": "How do I change PostgreSQL's settings and access rules?",
     "backup": "How do I back up and restore the database?",
     "backup-targets": "Where can backups go, and what is the recovery key?",
+    "restore": "How do I bring back a table, and test the backups?",
     "restore-cluster": "How do I restore a lost cluster on new machines?",
     "restore-in-place": "How do I roll the whole database back?",
     "failures": "What happens when something fails? What can be lost?",

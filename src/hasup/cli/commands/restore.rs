@@ -7,7 +7,7 @@ use clap::{ArgGroup, Args};
 use crate::cli::CliError;
 use crate::cli::args::Cli;
 use crate::cli::output::responses::OutputWriter;
-use crate::cli::past_time::{format_utc_and_local, parse_past_time};
+use crate::cli::past_time::parse_past_time;
 
 /// The flags of `hasup restore`.
 #[derive(Debug, Args)]
@@ -44,12 +44,15 @@ pub struct RestoreFlags {
     /// Cancel the in-place restore that is being prepared
     #[arg(long, group = "action", conflicts_with_all = ["at", "shell", "database", "in_place"])]
     pub(crate) cancel: bool,
+    /// Let this role's functions run with the rights of the owners of the tables that use them
+    #[arg(long, value_name = "ROLE", requires = "database", conflicts_with = "shell")]
+    pub(crate) trust: Vec<String>,
     /// Further arguments for psql, after `--`
     #[arg(last = true, value_name = "ARGS", requires = "shell")]
     pub(crate) arguments: Vec<String>,
 }
 
 /// Runs `hasup restore`.
-pub(crate) async fn run(_cli: &Cli, flags: &RestoreFlags, _out: OutputWriter) -> Result<ExitCode, CliError> {
-    Err(CliError::Refused(format!("this build cannot restore a copy as of {}", format_utc_and_local(flags.at))))
+pub(crate) async fn run(cli: &Cli, flags: &RestoreFlags, out: OutputWriter) -> Result<ExitCode, CliError> {
+    super::restore_copy::run(cli, flags, flags.at, out).await
 }

@@ -144,6 +144,10 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
                 call(Method::PUT, "/v1/backup/recovery-key", Some(json!({"id": id})))
             }
             BackupRequest::List => call(Method::GET, "/v1/backup/list", None),
+            BackupRequest::Verify => call(Method::POST, "/v1/backup/verify", None),
+            BackupRequest::CopyPlan(body) => call(Method::POST, "/v1/backup/copy/plan", Some(json!(body))),
+            BackupRequest::CopyStart(body) => call(Method::POST, "/v1/backup/copy", Some(json!(body))),
+            BackupRequest::CopyPoll(body) => call(Method::POST, "/v1/backup/copy/poll", Some(json!(body))),
             BackupRequest::Enable(body) => call(Method::PUT, "/v1/backup", Some(json!(body))),
             BackupRequest::RestoreInPlace(body) => call(Method::POST, "/v1/backup/in-place", Some(json!(body))),
             BackupRequest::CancelRestore => call(Method::DELETE, "/v1/backup/in-place", None),
@@ -251,6 +255,11 @@ pub(in crate::http) fn decode_response(request: &ApiRequest, body: &[u8]) -> ser
             BackupRequest::Status => ApiResponse::BackupStatus(serde_json::from_slice(body)?),
             BackupRequest::RecoveryKeyShown { .. } => ApiResponse::Done(serde_json::from_slice(body)?),
             BackupRequest::List => ApiResponse::BackupList(serde_json::from_slice(body)?),
+            BackupRequest::Verify => ApiResponse::BackupRequested(serde_json::from_slice(body)?),
+            BackupRequest::CopyPlan(_) => ApiResponse::CopyPlan(serde_json::from_slice(body)?),
+            BackupRequest::CopyStart(_) | BackupRequest::CopyPoll(_) => {
+                ApiResponse::CopyState(serde_json::from_slice(body)?)
+            }
             BackupRequest::Enable(_) | BackupRequest::Now { .. } => {
                 ApiResponse::BackupRequested(serde_json::from_slice(body)?)
             }

@@ -8,6 +8,7 @@ use crate::api::backup::RecoveryKeyBody;
 use crate::api::backup::{BackupEnableBody, BackupList, BackupNowBody, BackupRequest, BackupRequested, BackupStatus};
 use crate::api::request::NodeRequest;
 use crate::api::response::ActionResponse;
+use crate::api::restore_copy::{CopyPlan, CopyPlanBody, CopyPollBody, CopyStartBody, CopyState};
 use crate::http::extract::{JsonBody, NodeClient, OptionalJsonBody};
 use crate::http::route_table::RouteTable;
 
@@ -18,6 +19,10 @@ pub(super) fn register(table: &mut RouteTable) {
     table.add(routes!(record_recovery_key));
     table.add(routes!(list_backups));
     table.add(routes!(start_backup));
+    table.add(routes!(start_test_restore));
+    table.add(routes!(plan_copy));
+    table.add(routes!(start_copy));
+    table.add(routes!(poll_copy));
     table.add(routes!(flush_wal_archive));
     table.add(routes!(end_restore_hold));
     table.add(routes!(restore_in_place));
@@ -97,4 +102,28 @@ async fn restore_in_place(node: NodeClient, JsonBody(body): JsonBody<InPlaceRest
 #[utoipa::path(delete, path = "/v1/backup/in-place", responses((status = OK, body = ActionResponse)))]
 async fn cancel_restore(node: NodeClient) -> Response {
     node.respond(NodeRequest::Backup(BackupRequest::CancelRestore)).await
+}
+
+/// Starts a test restore, and responds at once. It has ended once `test.answered` in the status has reached `request`.
+#[utoipa::path(post, path = "/v1/backup/verify", responses((status = OK, body = BackupRequested)))]
+async fn start_test_restore(node: NodeClient) -> Response {
+    node.respond(NodeRequest::Backup(BackupRequest::Verify)).await
+}
+
+/// Chooses the backup for a time, and archives the latest WAL if that is needed. Only on the admin socket.
+#[utoipa::path(post, path = "/v1/backup/copy/plan", request_body = CopyPlanBody, responses((status = OK, body = CopyPlan)))]
+async fn plan_copy(node: NodeClient, JsonBody(body): JsonBody<CopyPlanBody>) -> Response {
+    node.respond(NodeRequest::Backup(BackupRequest::CopyPlan(body))).await
+}
+
+/// Starts to restore a table or a database under a new name. Only on the admin socket.
+#[utoipa::path(post, path = "/v1/backup/copy", request_body = CopyStartBody, responses((status = OK, body = CopyState)))]
+async fn start_copy(node: NodeClient, JsonBody(body): JsonBody<CopyStartBody>) -> Response {
+    node.respond(NodeRequest::Backup(BackupRequest::CopyStart(Box::new(body)))).await
+}
+
+/// Returns the state of the restore of a table or a database, or cancels it. Only on the admin socket.
+#[utoipa::path(post, path = "/v1/backup/copy/poll", request_body = CopyPollBody, responses((status = OK, body = CopyState)))]
+async fn poll_copy(node: NodeClient, JsonBody(body): JsonBody<CopyPollBody>) -> Response {
+    node.respond(NodeRequest::Backup(BackupRequest::CopyPoll(body))).await
 }

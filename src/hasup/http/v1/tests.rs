@@ -18,6 +18,7 @@ use crate::api::kv::KeyRequest;
 use crate::api::recovery::AuthenticatedEpochNotice;
 use crate::api::request::{ApiRequest, NodeRequest};
 use crate::api::response::ApiResponse;
+use crate::api::restore_copy::{CopyPlanBody, CopyPollBody, CopyStartBody};
 use crate::http::client::encoding::{decode_response, encode_request};
 use crate::http::fixture::{ADMIN, Caller, LOCAL_USER, MONITOR, OPERATOR, STRANGER, TestRouter, described_operations};
 use crate::http::openapi::{ADMIN_SOCKET_TAG, BALANCER_TAG};
@@ -62,6 +63,16 @@ fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::Backup(BackupRequest::Status),
         NodeRequest::Backup(BackupRequest::List),
         NodeRequest::Backup(BackupRequest::RecoveryKeyShown { id: "0123abcd".to_owned() }),
+        NodeRequest::Backup(BackupRequest::Verify),
+        NodeRequest::Backup(BackupRequest::CopyPlan(CopyPlanBody { at_ms: 1 })),
+        NodeRequest::Backup(BackupRequest::CopyStart(Box::new(CopyStartBody {
+            at_ms: 1,
+            database: text("shop"),
+            table: Some(text("orders")),
+            new_name: None,
+            trusted_roles: vec![text("app")],
+        }))),
+        NodeRequest::Backup(BackupRequest::CopyPoll(CopyPollBody { id: text("17"), cancel: true })),
         NodeRequest::Backup(BackupRequest::Enable(Box::new(BackupEnableBody {
             retention_days: Some(3),
             ..Default::default()

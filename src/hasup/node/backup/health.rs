@@ -11,6 +11,7 @@ use jiff::tz::TimeZone;
 use super::now_ms;
 use super::records::{BackupResults, BackupSettings, CatalogRecord, RecordCache};
 use super::runner::{BackupRunner, full_backup_state};
+use super::verify::{self, RestoreTests};
 use crate::api::backup::{BackupRunInfo, BackupStatus, RunningBackup, TimeRange};
 use crate::node::cluster::Cluster;
 
@@ -24,6 +25,7 @@ pub(crate) struct BackupHealth {
     settings: RecordCache<BackupSettings>,
     results: RecordCache<BackupResults>,
     catalog: RecordCache<CatalogRecord>,
+    tests: RecordCache<RestoreTests>,
     /// The system's time zone when the daemon started. Looking it up may read files.
     zone: TimeZone,
 }
@@ -36,6 +38,7 @@ impl BackupHealth {
             settings: RecordCache::default(),
             results: RecordCache::default(),
             catalog: RecordCache::default(),
+            tests: RecordCache::default(),
             zone: TimeZone::system(),
         }
     }
@@ -69,6 +72,8 @@ impl BackupHealth {
             );
         }
         warnings.extend(settings.is_enabled.then(|| super::files::unsaved_key_warning(state)).flatten());
+        let (test, test_warning) = verify::status(&self.cluster, self.tests.get(state), &settings);
+        warnings.extend(test_warning);
         Some(BackupStatus {
             enabled: settings.is_enabled,
             target: Some(settings.location.to_string()),
@@ -91,6 +96,7 @@ impl BackupHealth {
             archived_until: facts.archived_until_ms().map(|until_ms| until_ms / 1000),
             is_archiving: has_database.then(|| settings.is_enabled && facts.archive_warning().is_none()),
             restorable: catalog.map(restorable_ranges).unwrap_or_default(),
+            test,
             warnings,
         })
     }

@@ -9,6 +9,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::records::BackupSettings;
+use super::sql_sessions::SqlRequest;
 use super::{BackupParts, enable, probe};
 use crate::api::backup::BackupEnableBody;
 use crate::api::error::{ApiError, ErrorCode};
@@ -29,6 +30,8 @@ pub(crate) enum BackupPeerRequest {
     Flush { limit: Duration },
     /// To the active node: report the progress of its backup. Answered with `Option<ProgressStatus>`.
     Progress,
+    /// To the active node: run statements of a restore. Answered with `Option<TextRows>`.
+    Sql(SqlRequest),
     /// List the target's backups for a witness. Answered with `BackupList`.
     List,
 }
@@ -68,6 +71,7 @@ pub(crate) async fn respond(parts: &BackupParts, request: &[u8]) -> Vec<u8> {
         }
         Ok(BackupPeerRequest::Flush { limit }) => encode(parts.archiver.flush_here(limit).await),
         Ok(BackupPeerRequest::Progress) => encode(Ok(parts.runner.progress())),
+        Ok(BackupPeerRequest::Sql(request)) => encode(parts.sql_sessions.handle(request).await),
         Ok(BackupPeerRequest::List) => encode(super::requests::list_here(parts).await),
         Err(error) => {
             let text = format!(

@@ -11,9 +11,11 @@ use super::peer::{self, BackupPeerRequest};
 use super::records::{BackupResults, BackupSettings};
 use super::target::no_target_error;
 use super::{BackupParts, catalog, enable, health, now_ms, probe};
+use super::{copies, verify};
 use crate::api::backup::{BackupList, BackupRequest, BackupRequested, BackupStatus, StoredBackup};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::response::{ActionResponse, ApiResponse};
+use crate::api::restore_copy::CopyPlan;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 
@@ -33,6 +35,12 @@ pub(crate) async fn handle(parts: &BackupParts, request: BackupRequest) -> ApiRe
         BackupRequest::EndHold => super::restored_cluster::end_hold(&parts.cluster).await,
         BackupRequest::RestoreInPlace(body) => in_place::start(parts, body, limit).await,
         BackupRequest::CancelRestore => in_place::cancel(&parts.cluster).await,
+        BackupRequest::Verify => Ok(ApiResponse::BackupRequested(verify::request(&parts.cluster).await?)),
+        BackupRequest::CopyPlan(body) => {
+            Ok(ApiResponse::CopyPlan(CopyPlan { plan: copies::plan(parts, body.at_ms).await? }))
+        }
+        BackupRequest::CopyStart(body) => Ok(ApiResponse::CopyState(copies::start(parts, *body)?)),
+        BackupRequest::CopyPoll(body) => Ok(ApiResponse::CopyState(parts.copies.poll(&body)?)),
         BackupRequest::Disable => disable(&parts.cluster).await,
         BackupRequest::Now { full } => Ok(ApiResponse::BackupRequested(back_up_now(&parts.cluster, full).await?)),
         BackupRequest::Flush if !parts.cluster.local_node.has_database => {

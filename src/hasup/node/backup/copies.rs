@@ -1,0 +1,247 @@
+//! Restores a table or a database beside the current one: the job on this node, and the cleanup after interrupted ones.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hasup_backup::catalog::{PlanError, RestorePlan, format_utc};
+use hasup_base::sys::clock::boot_now;
+use hasup_ha::record::MemberKind;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
+
+use super::records::{BackupSettings, CatalogRecord};
+use super::sql_sessions::ActiveNodeSql;
+use super::{BackupParts, now_ms};
+use crate::api::error::{ApiError, ErrorCode};
+use crate::api::restore_copy::{CopyPollBody, CopyStartBody, CopyState, RestoreStep, RestoredObject};
+use crate::node::cluster::errors::refusal_error;
+use crate::restore::copy::RestoredCopy;
+use crate::restore::load::{LoadRequest, Loaded};
+use crate::restore::{RestoreError, copy_dir, database, table};
+
+pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(90);
+/// The number of flushes for one plan. One is enough unless the active node's clock is behind.
+const FLUSHES_MAX: usize = 3;
+/// The time without a poll after which a job is cancelled, as its command must have been killed.
+const POLL_TIMEOUT: Duration = Duration::from_secs(30);
+const CANCEL_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+const CLEANUP_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of cleanups after which the active node also looks for unfinished databases.
+const CLEANUPS_PER_DATABASE_CHECK: u32 = 12;
+
+/// The current or last restore on this node.
+struct Job {
+    state: CopyState,
+    /// The request, until the job has taken it.
+    request: Option<CopyStartBody>,
+    failure: Option<ApiError>,
+    is_running: bool,
+    is_cancelled: bool,
+    polled_at: Instant,
+}
+
+/// The restores of tables and databases on this node, of which one runs at a time.
+#[derive(Default)]
+pub(crate) struct CopyJobs {
+    job: Mutex<Option<Job>>,
+    started: Notify,
+}
+
+impl CopyJobs {
+    /// Returns the state of a job, or its error.
+    pub(super) fn poll(&self, body: &CopyPollBody) -> Result<CopyState, ApiError> {
+        let mut job = self.job.lock();
+        let job = job.as_mut().filter(|job| job.state.id == body.id).ok_or_else(|| {
+            let text = "This node no longer knows the restore, as it has restarted. The table or database is either \
+                        complete or absent. If it is absent, run the command again";
+            ApiError::new(ErrorCode::Unknown, text)
+        })?;
+        job.polled_at = Instant::now();
+        job.is_cancelled |= body.cancel;
+        job.failure.clone().map_or_else(|| Ok(job.state.clone()), Err)
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Job)) {
+        if let Some(job) = &mut *self.job.lock() {
+            change(job);
+        }
+    }
+
+    fn is_cancelled(&self) -> bool {
+        self.job.lock().as_ref().is_none_or(|job| job.is_cancelled || job.polled_at.elapsed() > POLL_TIMEOUT)
+    }
+}
+
+fn require_data_node(parts: &BackupParts) -> Result<(), ApiError> {
+    let node = &parts.cluster.local_node;
+    match (node.has_database, node.kind == MemberKind::Data) {
+        (false, _) => Err(refusal_error("This cluster has no database. Nothing was done")),
+        (true, false) => {
+            Err(refusal_error("A witness cannot restore a copy. Nothing was done. Run this on a data node"))
+        }
+        (true, true) => Ok(()),
+    }
+}
+
+/// Chooses the backup for `at_ms`. Has the latest WAL archived first, if the archive does not reach that time yet.
+pub(super) async fn plan(parts: &BackupParts, at_ms: u64) -> Result<RestorePlan, ApiError> {
+    require_data_node(parts)?;
+    let target = parts.target.require().await?;
+    let mut flushes = 0;
+    loop {
+        let state = parts.cluster.store.state();
+        let planned = CatalogRecord::of(&state, &target.settings).ok_or(PlanError::NoBackup);
+        let error = match planned.and_then(|catalog| catalog.plan_restore(Some(at_ms))) {
+            Ok(plan) => return Ok(plan),
+            Err(error) => error,
+        };
+        let refusal = format!("{} cannot be restored: {error}", format_utc(at_ms));
+        let may_help = matches!(error, PlanError::NotArchived { .. }) && at_ms <= now_ms() && flushes < FLUSHES_MAX;
+        if !may_help || BackupSettings::enabled_in(&state).is_none() {
+            return Err(refusal_error(refusal));
+        }
+        sleep(Duration::from_secs(flushes as u64)).await;
+        let flushed = parts.archiver.flush(FLUSH_TIMEOUT).await;
+        flushed.map_err(|failure| refusal_error(format!("{refusal}.\n{}", failure.message)))?;
+        flushes += 1;
+    }
+}
+
+/// Starts a job, and returns its state at once.
+pub(super) fn start(parts: &BackupParts, request: CopyStartBody) -> Result<CopyState, ApiError> {
+    require_data_node(parts)?;
+    let mut job = parts.copies.job.lock();
+    if job.as_ref().is_some_and(|job| job.is_running) {
+        return Err(refusal_error(
+            "Another restore is running on this node. Nothing was done. Wait for it, or use another node",
+        ));
+    }
+    let id = uuid::Uuid::new_v4().simple().to_string();
+    let state = CopyState { id, progress: RestoreStep::new("choosing a backup", None), restored: None };
+    *job = Some(Job {
+        state: state.clone(),
+        request: Some(request),
+        failure: None,
+        is_running: true,
+        is_cancelled: false,
+        polled_at: Instant::now(),
+    });
+    parts.copies.started.notify_one();
+    Ok(state)
+}
+
+/// Runs the jobs.
+pub(super) async fn run_jobs(parts: Arc<BackupParts>) {
+    loop {
+        parts.copies.started.notified().await;
+        let Some(request) = parts.copies.job.lock().as_mut().and_then(|job| job.request.take()) else { continue };
+        let (sql, mut copy) = (ActiveNodeSql::new(&parts.cluster, &parts.sql_sessions), None);
+        let cancelled = async {
+            while !parts.copies.is_cancelled() || sql.has_sent_commit() {
+                sleep(CANCEL_CHECK_INTERVAL).await;
+            }
+        };
+        let result = tokio::select! {
+            result = restore(&parts, &sql, &mut copy, &request) => result,
+            () = cancelled => Err(refusal_error("The restore was cancelled. Nothing was changed")),
+        };
+        sql.close_all().await;
+        if let Some(copy) = copy {
+            copy.remove().await;
+        }
+        if let Ok(loaded) = &result {
+            tracing::info!(name = loaded.name, database = request.database, "restored a copy from the backups");
+        }
+        parts.copies.update(|job| {
+            job.is_running = false;
+            match result {
+                Ok(Loaded { name, rows, advice }) => {
+                    job.state.restored = Some(RestoredObject { name, at_ms: request.at_ms, rows, advice });
+                }
+                Err(error) => job.failure = Some(error),
+            }
+        });
+    }
+}
+
+async fn restore(
+    parts: &BackupParts,
+    sql: &ActiveNodeSql<'_>,
+    copy: &mut Option<RestoredCopy>,
+    body: &CopyStartBody,
+) -> Result<Loaded, ApiError> {
+    let CopyStartBody { at_ms, database, table, new_name, trusted_roles } = body.clone();
+    let request = LoadRequest { at_ms, database, new_name, trusted_roles };
+    let progress =
+        |step: &str, percent| parts.copies.update(|job| job.state.progress = RestoreStep::new(step, percent));
+    let (plan, target) = (plan(parts, at_ms).await?, parts.target.require().await?);
+    sql.follow_active_node()?;
+    match table {
+        Some(_) => table::check(sql, &request).await?,
+        None => database::check(sql, &request).await?,
+    }
+    let copy = copy.insert(prepare_copy(parts, &plan, parts.role.current().is_active_at(boot_now())).await?);
+    copy.restore(&target.engine, &plan, &progress).await?;
+    copy.start().await?;
+    copy.require_database(&request.database).await?;
+    sql.follow_active_node()?;
+    Ok(match &table {
+        Some(table) => table::restore(sql, copy, &request, table, &progress).await?,
+        None => database::restore(sql, copy, &request, &progress).await?,
+    })
+}
+
+pub(super) async fn prepare_copy(
+    parts: &BackupParts,
+    plan: &RestorePlan,
+    is_low_priority: bool,
+) -> Result<RestoredCopy, RestoreError> {
+    let postgres = &parts.database.postgres;
+    RestoredCopy::prepare(postgres.layout(), postgres.programs().clone(), plan, is_low_priority).await
+}
+
+/// Removes what killed restores have left on this node and, while it is active, in the cluster's database.
+pub(super) async fn clean_up_continuously(parts: Arc<BackupParts>) {
+    let mut reported = None;
+    for round in (0..CLEANUPS_PER_DATABASE_CHECK).cycle() {
+        parts.sql_sessions.close_abandoned();
+        let data_dir = parts.cluster.local_node.data_dir.clone();
+        let removed = tokio::task::spawn_blocking(move || copy_dir::remove_abandoned(&data_dir)).await;
+        let failure = removed.ok().and_then(Result::err).map(|error| error.to_string());
+        if let Some(error) = failure.as_ref().filter(|_| failure != reported) {
+            tracing::warn!(error, "an abandoned copy of the database could not be removed");
+        }
+        reported = failure;
+        let has_target = parts.cluster.store.state().record_index::<BackupSettings>() != 0;
+        if round == 0 && has_target && parts.role.current().is_active_at(boot_now()) {
+            // PostgreSQL's failures are reported elsewhere, and the next round tries again.
+            let _retried = parts.sql_sessions.drop_abandoned_databases().await;
+        }
+        sleep(CLEANUP_INTERVAL).await;
+    }
+}
+
+impl From<RestoreError> for ApiError {
+    fn from(error: RestoreError) -> Self {
+        match &error {
+            RestoreError::UnknownOutcome(_) => Self::new(ErrorCode::Unknown, error.to_string()),
+            RestoreError::Refused(_) | RestoreError::NoSpace { .. } => {
+                refusal_error(format!("Nothing was restored: {error}"))
+            }
+            RestoreError::Rejected(_) => Self::new(
+                ErrorCode::Internal,
+                format!(
+                    "Nothing was restored: {error}.\nIf a role is missing, create it. If a type or function is missing, \
+                     restore the whole database. --shell shows the data in any case"
+                ),
+            ),
+            RestoreError::Engine(_)
+            | RestoreError::Recovery(_)
+            | RestoreError::Read { .. }
+            | RestoreError::Disconnected(_)
+            | RestoreError::Postgres(_)
+            | RestoreError::File { .. } => Self::new(ErrorCode::Internal, format!("Nothing was restored: {error}")),
+        }
+    }
+}

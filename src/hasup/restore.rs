@@ -1,0 +1,80 @@
+//! Temporary copies of the database, restored from backups, and the ways to use them.
+//!
+//! ```text
+//! copy.rs               restores a backup to a time, and serves it read-only
+//! copy_dir.rs           the directory of a copy, its disk space, and the removal of abandoned copies
+//! tablespace_record.rs  keeps a replayed CREATE TABLESPACE away from the live tablespace
+//! dump.rs               reads the output of pg_dump
+//! sql_text.rs           quoting, and renaming in SQL text
+//! sandbox.rs            runs statements in the cluster with only the rights of an object's owner
+//! load.rs               turns a dump into such statements
+//! table.rs              restores one table under a new name
+//! database.rs           restores one database under a new name
+//! ```
+//!
+//! The store and the other nodes are deliberately absent: callers supply the plan and the connection to the cluster.
+
+pub(crate) mod copy;
+pub(crate) mod copy_dir;
+pub(crate) mod database;
+mod dump;
+pub(crate) mod load;
+pub(crate) mod sandbox;
+mod sql_text;
+pub(crate) mod table;
+mod tablespace_record;
+
+use std::io;
+use std::path::{Path, PathBuf};
+
+use hasup_backup::engine::EngineError;
+use hasup_postgres::PgError;
+
+/// A failure to restore a copy, or a table or database from it.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RestoreError {
+    /// The request cannot be carried out as it is.
+    #[error("{0}")]
+    Refused(String),
+    #[error(
+        "{} has {} MiB free, but a copy of the database needs {} MiB. Use another node, or make that directory a \
+         symbolic link to a larger disk",
+        .path.display(), .free >> 20, .needed >> 20
+    )]
+    NoSpace { path: PathBuf, free: u64, needed: u64 },
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    #[error(
+        "PostgreSQL could not recover the backup. A WAL segment may be missing or damaged. Its log ends with:\n{0}"
+    )]
+    Recovery(String),
+    /// The copy could not be read.
+    #[error("{program} could not read the restored copy: {message}")]
+    Read { program: &'static str, message: String },
+    /// The active node rejected a statement, and its transaction is rolled back.
+    #[error("{0}")]
+    Rejected(String),
+    /// The connection to the active node failed before anything was committed.
+    #[error("the connection to the active node's PostgreSQL failed: {0}")]
+    Disconnected(String),
+    /// The connection to the active node failed during the final commit.
+    #[error("the connection to the active node failed during the commit, so `{0}` may exist or not. Look for it")]
+    UnknownOutcome(String),
+    #[error("{}", describe_postgres_error(.0))]
+    Postgres(#[from] PgError),
+    #[error("could not {action} {}: {error}", .path.display())]
+    File { action: &'static str, path: PathBuf, error: io::Error },
+}
+
+fn file_error(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RestoreError {
+    move |error| RestoreError::File { action, path: path.to_owned(), error }
+}
+
+/// Returns the message of `error` followed by its causes.
+fn describe_postgres_error(error: &PgError) -> String {
+    let chain = std::iter::successors(Some(error as &dyn std::error::Error), |error| error.source());
+    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
+/// A receiver of progress: the current step, as a phrase like "replaying WAL", and its percentage if that is known.
+pub(crate) type ProgressSink<'a> = &'a (dyn Fn(&str, Option<u64>) + Sync);
