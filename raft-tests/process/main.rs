@@ -6,6 +6,8 @@ mod adopt;
 mod agent_config;
 mod backup;
 mod backup_files;
+mod backup_archive;
+mod backup_faults;
 mod blocked_writes;
 mod browser;
 mod certificate_renewal;

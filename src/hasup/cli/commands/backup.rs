@@ -41,8 +41,8 @@ pub struct BackupFlags {
 enum BackupCommand {
     /// Check a target from every node, and back up to it from now on
     ///
-    /// Waits for the first backup. Run it again to change the target, its credentials or the schedule; what you leave
-    /// out stays as it is.
+    /// Waits for the first backup. Run it again to change the schedule, the target or its credentials. Without TARGET,
+    /// the current one stays.
     ///
     /// Example: hasup backup enable /mnt/backups/shop --keep 30d
     Enable(Box<EnableFlags>),
@@ -151,6 +151,9 @@ pub(crate) async fn run(cli: &Cli, flags: &BackupFlags, out: OutputWriter) -> Re
 }
 
 async fn enable(cli: &Cli, client: &ApiClient, flags: &EnableFlags, out: OutputWriter) -> Result<(), CliError> {
+    if flags.location.is_none() && flags.access != TargetFlags::default() {
+        return Err(CliError::Usage("name the TARGET too, with all of its flags. Nothing was changed".to_owned()));
+    }
     let body = BackupEnableBody {
         target: flags.location.as_deref().map(|location| flags.access.resolve(location)).transpose()?,
         retention_days: flags.keep,

@@ -27,7 +27,7 @@ pub enum UriStyle {
 }
 
 /// The flags for an `s3://` or `sftp://` target.
-#[derive(Debug, Clone, Default, Args)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub struct TargetFlags {
     /// Use this S3 service instead of Amazon's, over HTTPS
     #[arg(long, value_name = "HOST[:PORT]", help_heading = "Backup target")]
