@@ -277,7 +277,7 @@ fn restore_completes_whichever_node_is_killed_at_whichever_step() {
         (RestoreStep::Switched, &[0], true),
         (RestoreStep::Promoted, &[0], true),
     ] {
-        eprintln!("killing {victims:?} after the active node at {step:?}");
+        println!("killing {victims:?}, counted from the active node, at {step:?}");
         let moment = bench.moment_between_rows();
         bench.assert_rows(&[0, 1, 2]);
         let (former, active) = (format_rows(&bench.rows), bench.active());

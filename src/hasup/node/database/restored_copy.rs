@@ -80,7 +80,7 @@ impl SwitchJournalFile {
         layout.config_dir().join("in-place.json")
     }
 
-    /// Loads the journal. Without a readable one, the database counts as older than any restore, and is kept as salvage.
+    /// Loads the journal. Without a readable one, the database counts as older than any restore.
     pub(super) fn load(postgres: Arc<Postgres>) -> Self {
         let journal = read_json(&Self::path(postgres.layout())).unwrap_or_else(|error| {
             let error = format_error_chain(&error);

@@ -234,3 +234,20 @@ async fn watch_free_space(parts: &BackupParts, staging: &Path) -> Result<Infalli
         parts.database.postgres.run_blocking(move |_| Ok(require_free_space(&path, FREE_BYTES_MIN))).await??;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copy_is_refused_without_disk_space_or_beside_a_tablespace() {
+        let directory = tempfile::tempdir().unwrap();
+        let layout = PostgresLayout::new(directory.path());
+        std::fs::create_dir_all(layout.pgdata.join("pg_tblspc")).unwrap();
+        create_staging_dir(&layout, 1).unwrap();
+        let disk_bytes = hasup_postgres::layout::file_system_bytes(directory.path()).unwrap();
+        assert!(matches!(create_staging_dir(&layout, disk_bytes), Err(PreparationError::NoSpace { .. })));
+        std::os::unix::fs::symlink(directory.path(), layout.pgdata.join("pg_tblspc/16400")).unwrap();
+        assert!(matches!(create_staging_dir(&layout, 1), Err(PreparationError::Tablespace(_))));
+    }
+}
