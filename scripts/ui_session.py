@@ -34,7 +34,7 @@ def ask(hasup: str, config: Path, *words: str) -> Any:
 
 @contextlib.contextmanager
 def cluster(hasup: str, *words: str) -> Iterator[tuple[Path, "subprocess.Popen[bytes]"]]:
-    """Runs `hasup demo` or `hasup chaos bench`, which prints to `out` beside its directory, and yields that directory."""
+    """Runs `hasup demo` or `hasup chaos bench`, which prints to `out` beside its directory, and yields it."""
     with tempfile.TemporaryDirectory(prefix="hasup-ui-") as parent, open(f"{parent}/out", "wb") as out:
         os.chmod(parent, 0o755)
         folder = Path(parent, "demo")
@@ -81,7 +81,8 @@ class Browser:
         wait_for(url, lambda: self.run("return !!document.querySelector('h1')"))
 
     def emulate(self, width: int, height: int, scheme: str) -> None:
-        self.devtools("Emulation.setDeviceMetricsOverride", width=width, height=height, deviceScaleFactor=1, mobile=False)
+        metrics = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": False}
+        self.devtools("Emulation.setDeviceMetricsOverride", **metrics)
         self.devtools("Emulation.setEmulatedMedia", features=[{"name": "prefers-color-scheme", "value": scheme}])
 
 
@@ -91,7 +92,8 @@ def browser() -> Iterator[Browser]:
     with tempfile.TemporaryDirectory(ignore_cleanup_errors=True) as folder, open(f"{folder}/log", "wb") as log:
         with subprocess.Popen(["chromedriver", "--port=0"], stdout=log, start_new_session=True) as driver:
             try:
-                port = wait_for("chromedriver", lambda: re.search(r"successfully on port (\d+)\.", Path(log.name).read_text()))
+                started = re.compile(r"successfully on port (\d+)\.")
+                port = wait_for("chromedriver", lambda: started.search(Path(log.name).read_text()))
                 yield Browser(port[1], f"{folder}/profile")
             finally:
                 os.killpg(driver.pid, 9)

@@ -389,8 +389,8 @@ pub enum Command {
     },
     /// Print a one-time link to the web UI
     ///
-    /// The link signs one browser in, on all nodes. It needs the admin socket or the API token, but no quorum. See `hasup
-    /// manual ui`.
+    /// The link signs one browser in, on all nodes. It needs the admin socket or the API token, but no quorum. See
+    /// `hasup manual ui`.
     Ui(super::commands::ui::UiFlags),
     /// Show the cluster's events and their causes
     History {

@@ -168,7 +168,9 @@ fn switchover(status: &Status) -> Confirmation {
 }
 
 fn promote(status: &Status, node: &NodeStatus) -> Confirmation {
-    let fields = html! { (hidden_field("from", status.active.as_deref().unwrap_or_default())) (hidden_field("node", &node.name)) };
+    let fields = html! {
+        (hidden_field("from", status.active.as_deref().unwrap_or_default())) (hidden_field("node", &node.name))
+    };
     Confirmation {
         title: format!("Promote {}", node.name),
         effects: role_change_effects(status),
@@ -181,7 +183,10 @@ fn priority(node: &NodeStatus) -> Confirmation {
     let fields = html! {
         (hidden_field("node", &node.name))
         label { "Priority" input type="number" name="priority" min="0" max=(u32::MAX) required value=(node.priority); }
-        label.check { input type="checkbox" name="nofailover" checked[node.nofailover]; "Never make this node active automatically" }
+        label.check {
+            input type="checkbox" name="nofailover" checked[node.nofailover];
+            "Never make this node active automatically"
+        }
     };
     let effects = effects(&[
         (Tone::Good, "Nothing now: the active role stays where it is."),
@@ -240,7 +245,9 @@ async fn remove(visit: &Visit<'_>) -> Result<Confirmation, ApiError> {
             }
         }
         @for node in &members.terminated {
-            label.check { input type="checkbox" name="node" value=(node.name) checked; (node.name) ": " (node.describe_downtime()) }
+            label.check {
+                input type="checkbox" name="node" value=(node.name) checked; (node.name) ": " (node.describe_downtime())
+            }
         }
         @for node in &members.kept { p { (node.name) " stays: " (prose(&node.because)) "." } }
         @if members.terminated.is_empty() { p.muted { "No node can be removed." } }

@@ -31,7 +31,9 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
     };
     let tools = html! {
         a.button href="/ui/backups/list" { "List the backups" }
-        @if backup.enabled && !visit.session.is_read_only { a.button.primary href="/ui/actions/backup" { "Back up now" } }
+        @if backup.enabled && !visit.session.is_read_only {
+            a.button.primary href="/ui/actions/backup" { "Back up now" }
+        }
     };
     let failure = backup.failure.iter().filter(|failure| !backup.warnings.iter().any(|it| it.contains(*failure)));
     let problems: Vec<_> = failure.chain(&backup.warnings).map(|problem| (Tone::Warning, problem.as_str())).collect();
@@ -72,7 +74,9 @@ fn state(backup: &BackupStatus) -> Markup {
             (
                 Tone::Info,
                 "Running",
-                html! { "A backup (" (run.kind) ") began on " (run.node) " at " (unix_time(run.started_at)) "." (progress) },
+                html! {
+                    "A backup (" (run.kind) ") began on " (run.node) " at " (unix_time(run.started_at)) "." (progress)
+                },
             )
         }
         None if !backup.enabled => (Tone::Warning, "Disabled", text("The target keeps the earlier backups.")),

@@ -55,7 +55,9 @@ impl<T> Reading<T> {
     /// Creates a page that shows this reading.
     fn page(&self, title: &str, tools: Markup, body: Markup) -> Page {
         let body = html! {
-            @if self.is_stale { (banner(Tone::Warning, "No leader answered.", text("This copy of the data may be outdated."))) }
+            @if self.is_stale {
+                (banner(Tone::Warning, "No leader answered.", text("This copy of the data may be outdated.")))
+            }
             (body)
         };
         Page::new(title, (self.response_bytes <= REFRESH.1).then_some(REFRESH.0), tools, body)
@@ -153,7 +155,9 @@ async fn token(visitor: &ConsulVisitor<'_>) -> Page {
             Err(error) => (banner(Tone::Warning, "The token is not accepted.", text(error.message))),
         }
         form data-token {
-            label { "Secret ID" input type="password" name="token" autocomplete="off" required pattern="\\s*[!-~]+\\s*"; }
+            label {
+                "Secret ID" input type="password" name="token" autocomplete="off" required pattern="\\s*[!-~]+\\s*";
+            }
             p.muted { "This browser keeps the token, and sends it only to this address." }
             div.buttons {
                 button.primary { "Use this token" }

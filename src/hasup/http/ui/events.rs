@@ -74,7 +74,9 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
         let reasons = html! {
             span.name { (prose(&why.step)) }
             ul.reasons {
-                @for fact in why.facts.iter().take(FACTS_MAX.0) { li { (prose(&shorten_to(&mask_message(fact), FACTS_MAX.1))) } }
+                @for fact in why.facts.iter().take(FACTS_MAX.0) {
+                    li { (prose(&shorten_to(&mask_message(fact), FACTS_MAX.1))) }
+                }
                 @if why.facts.len() > FACTS_MAX.0 { li { (prose("`hasup history` has more")) } }
             }
             small {
@@ -104,7 +106,12 @@ pub(super) async fn render_explanation(visit: &Visit<'_>) -> Result<Page, ApiErr
     };
     let change = why.active.as_ref().zip(why.since_ms).map(|(active, since_ms)| {
         let before = why.before.as_ref().filter(|before| *before != active);
-        ("Change", html! { (active) " became active at " (time(since_ms)) @if let Some(before) = before { ", after " (before) } })
+        (
+            "Change",
+            html! {
+                (active) " became active at " (time(since_ms)) @if let Some(before) = before { ", after " (before) }
+            },
+        )
     });
     let parts = [("Cause", &why.cause), ("Rule", &why.rule), ("Result", &why.step), ("Setting", &why.setting)];
     let parts = parts.into_iter().filter(|(_, part)| !part.is_empty()).map(|(label, part)| (label, prose(part)));

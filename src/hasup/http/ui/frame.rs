@@ -57,7 +57,9 @@ pub(super) fn response(frame: Frame, page: Option<Result<Page, ApiError>>) -> Re
         div #alerts { (frame.alerts) }
         div #offline { (frame.offline) }
         @if let Some(page) = page {
-            main #main data-title=(page.title) data-refresh=[page.refresh.map(|every| every.as_millis())] { (page.body) }
+            main #main data-title=(page.title) data-refresh=[page.refresh.map(|every| every.as_millis())] {
+                (page.body)
+            }
         }
     };
     protocol::response(status, HTML, content.into_string())
@@ -150,7 +152,9 @@ fn alerts(status: &Status) -> Markup {
     let active = status.active.as_deref().and_then(|name| status.node(name));
     let other_active = active.filter(|node| node.name != *me && node.is_reachable && status.not_a_member.is_none());
     let blocked = html! {
-        @if let Some(blocked) = &status.writes_blocked { (prose(&blocked.summary)) p { "Next: " (prose(&blocked.next)) } }
+        @if let Some(blocked) = &status.writes_blocked {
+            (prose(&blocked.summary)) p { "Next: " (prose(&blocked.next)) }
+        }
     };
     html! {
         @if let Some(age_ms) = status.stale_ms {
@@ -184,8 +188,9 @@ fn alerts(status: &Status) -> Markup {
         }
         @if let Some(active) = other_active {
             @let is_witness = status.node(me).is_some_and(|node| node.kind == MemberKind::Witness);
+            @let role = if is_witness { "a witness" } else { "not the active node" };
             div #standby {
-                (banner(Tone::Info, &format!("{me} is {}.", if is_witness { "a witness" } else { "not the active node" }), html! {
+                (banner(Tone::Info, &format!("{me} is {role}."), html! {
                     (active.name) " has the active role. " (peer_link(active))
                 }))
             }

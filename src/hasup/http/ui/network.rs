@@ -77,7 +77,8 @@ pub(super) fn diagram(status: &Status) -> Markup {
             @for (one, other, (class, label)) in links {
                 @let (from, to) = (box_edge(centres[one], centres[other]), box_edge(centres[other], centres[one]));
                 g.link.(class) {
-                    line x1=(from.0) y1=(from.1) x2=(to.0) y2=(to.1) marker-end=[(class == "stream").then_some("url(#arrow)")] {}
+                    line x1=(from.0) y1=(from.1) x2=(to.0) y2=(to.1)
+                        marker-end=[(class == "stream").then_some("url(#arrow)")] {}
                     text x=((from.0 + to.0) / 2.0) y=((from.1 + to.1) / 2.0 + 4.0) { (label) }
                 }
             }
@@ -122,7 +123,9 @@ pub(super) fn matrix(status: &Status) -> Markup {
         }
         p.muted {
             "Each row is that node's own report of its heartbeats."
-            @if !status.links.one_way.is_empty() { " One way: heartbeats arrive here, but the replies do not arrive there." }
+            @if !status.links.one_way.is_empty() {
+                " One way: heartbeats arrive here, but the replies do not arrive there."
+            }
         }
     }
 }

@@ -86,7 +86,9 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
             (card("Who reaches whom", network::matrix(status)))
         }
         @if !notes.is_empty() { (card("Notes", messages(notes.iter().map(|note| (Tone::Info, note.as_str()))))) }
-        (card("Recent events", html! { (events::recent(visit, RECENT_EVENTS)) p { a href="/ui/events" { "All events" } } }))
+        (card("Recent events", html! {
+            (events::recent(visit, RECENT_EVENTS)) p { a href="/ui/events" { "All events" } }
+        }))
     };
     Page::new("Overview", LIVE, tools, body)
 }
@@ -160,7 +162,9 @@ fn nodes(status: &Status, can_act: bool) -> Markup {
             html! {
                 (badge(tone, &state))
                 @if can_act && node.state == Some(NodeState::Standby) {
-                    " " a.button.small href=(action("actions/promote")) aria-label={ "Promote " (node.name) } { "Promote" }
+                    " " a.button.small href=(action("actions/promote")) aria-label={ "Promote " (node.name) } {
+                        "Promote"
+                    }
                 }
             },
             lag_of(status, node).map_or_else(dash, |lag| text(ByteSize(lag))),

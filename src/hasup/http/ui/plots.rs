@@ -109,7 +109,8 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
     let tools = html! {
         nav.segments aria-label="Time range" {
             @for (choice, _) in RANGES {
-                a href=(url("plots", &[("hours", &choice.to_string())])) aria-current=[(choice == hours).then_some("true")] {
+                a href=(url("plots", &[("hours", &choice.to_string())]))
+                    aria-current=[(choice == hours).then_some("true")] {
                     (choice) " h"
                 }
             }
@@ -117,8 +118,12 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
     };
     let body = html! {
         p.lead { "As " (visit.status.me) " observed it. A plot is blank while hasup was not running there." }
-        @if let Some(error) = &history.load_error { (banner(Tone::Warning, "The earlier history could not be read.", text(error))) }
-        @if let Some(error) = &history.save_error { (banner(Tone::Warning, "The history could not be saved.", text(error))) }
+        @if let Some(error) = &history.load_error {
+            (banner(Tone::Warning, "The earlier history could not be read.", text(error)))
+        }
+        @if let Some(error) = &history.save_error {
+            (banner(Tone::Warning, "The history could not be saved.", text(error)))
+        }
         (card("Active node", active_node(window, &periods)))
         section.card #gaps { h2 { "Write gaps" } (write_gaps(window, &periods)) }
         @if !visit.status.cluster.no_database { (card("Replication lag", lag(window, &history.timeline.lag))) }
@@ -135,7 +140,9 @@ fn active_node(window: Window, periods: &[&Period]) -> Markup {
     window.plot(html! {
         @for (_, name, class) in rows {
             @let own: Vec<_> = periods.iter().filter(|period| describe(&period.availability).0 == name).collect();
-            @let total = format_length(own.iter().map(|period| period.to_ms.saturating_sub(period.from_ms.max(window.from_ms))).sum());
+            @let total = format_length(
+                own.iter().map(|period| period.to_ms.saturating_sub(period.from_ms.max(window.from_ms))).sum()
+            );
             (window.row(html! { (name) small { (total) } }, class, &format!("{name}: {total} in total"), html! {
                 @for period in own { (window.bar(period, 100.0)) }
             }))
@@ -169,7 +176,12 @@ fn write_gaps(window: Window, periods: &[&Period]) -> Markup {
     });
     html! {
         @if !gaps.is_empty() {
-            (window.plot(window.row(html! { "Length" small { "up to " (longest) } }, "tall critical", "The gaps of the table below", bars)))
+            (window.plot(
+                window.row(
+                    html! { "Length" small { "up to " (longest) } }, "tall critical", "The gaps of the table below",
+                    bars
+                )
+            ))
         }
         (table(["Start", "State", "Length", "Afterwards"], rows, "No write gap was observed in this range."))
         p.muted { "Gaps are estimated from heartbeats. Clients also need time to reconnect." }
@@ -199,7 +211,8 @@ fn lag(window: Window, standbys: &BTreeMap<String, BTreeMap<u64, u64>>) -> Marku
                 let top = 97.0 - 95.0 * *bytes as f64 / scale.max(1) as f64;
                 format!("M{:.1} 100V{top:.0}H{:.1}V100", window.percent(*at_ms), window.percent(at_ms + step_ms))
             }).collect();
-            (window.row(html! { (name) small { "up to " (highest) } }, "tall info", &format!("Lag of {name}: up to {highest}"), html! {
+            (window.row(html! { (name) small { "up to " (highest) } }, "tall info",
+                &format!("Lag of {name}: up to {highest}"), html! {
                 svg viewBox="0 0 100 100" preserveAspectRatio="none" { path d=(path) {} }
             }))
         }

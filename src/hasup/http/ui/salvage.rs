@@ -22,13 +22,18 @@ pub(super) async fn render(visit: &Visit<'_>) -> Result<Page, ApiError> {
         .iter()
         .map(|entry| [text(&entry.id), text(&entry.node), text(entry.path.display()), text(entry.count)]);
     let body = html! {
-        p.lead { (prose("Data that only one node had when the cluster went on without it. `hasup salvage` shows and exports it.")) }
+        p.lead {
+            (prose("Data that only one node had when the cluster went on without it. `hasup salvage` shows and \
+                exports it."))
+        }
         @for missing in &list.missing { (banner(Tone::Warning, "The list may be incomplete.", prose(missing))) }
         @for entry in &list.found { (database_entry(entry)) }
         @if !list.files.is_empty() { (card("Files", table(["Entry", "Node", "Directory", "Files"], files, ""))) }
         @if list.found.is_empty() && list.files.is_empty() {
             section.card {
-                (empty(if list.missing.is_empty() { "No node has salvaged data." } else { "The nodes that answered have no salvaged data." }))
+                (empty(if list.missing.is_empty() { "No node has salvaged data." } else {
+                    "The nodes that answered have no salvaged data."
+                }))
             }
         }
     };

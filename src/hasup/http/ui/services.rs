@@ -17,7 +17,9 @@ pub(super) fn render(status: &Status) -> Page {
     let problems: Vec<String> = status.mistakes.iter().cloned().chain(hindrances).collect();
     let me = &status.me;
     let body = html! {
-        @if !problems.is_empty() { (card("Problems", messages(problems.iter().map(|it| (Tone::Warning, it.as_str()))))) }
+        @if !problems.is_empty() {
+            (card("Problems", messages(problems.iter().map(|it| (Tone::Warning, it.as_str())))))
+        }
         @if !status.declared.is_empty() { (card("On all nodes", all_nodes(status))) }
         (card(&format!("Services on {me}"), services(status)))
         (card(&format!("Virtual addresses on {me}"), addresses(status)))

@@ -34,18 +34,27 @@ pub(super) async fn render(visit: &Visit<'_>) -> Result<Page, ApiError> {
     let shared = state.postgres.settings.iter().map(|(name, value)| [code(name), code(&mask_setting(name, value))]);
     let rules = state.postgres.access.iter().enumerate().map(|(at, rule)| [text(at + 1), code(&mask_message(rule))]);
     let body = html! {
-        p.lead { (prose("Read-only. Change them with `hasup options`, `hasup postgres` and the node file. Values that may hold secrets are hidden.")) }
+        p.lead { (prose("Read-only. Change them with `hasup options`, `hasup postgres` and the node file. Values \
+            that may hold secrets are hidden.")) }
         div.columns.top {
             (card("Cluster options", table(["Option", "Value"], options, "")))
             (card(&format!("Node settings of {}", visit.status.me), table(["Setting", "Value"], own, "")))
         }
         @if has_database {
-            (card("PostgreSQL settings", table(["Setting", "Value"], shared, "No cluster-wide settings have been made.")))
+            (card(
+                "PostgreSQL settings", table(["Setting", "Value"], shared, "No cluster-wide settings have been made.")
+            ))
             (card("PostgreSQL access rules", table(["Number", "Rule"], rules, "No rules have been added.")))
             @match &reports {
                 Some(Ok(info)) => (card("PostgreSQL settings on single nodes", differences(info))),
-                Some(Err(error)) => (banner(Tone::Warning, "The nodes did not report their own settings.", prose(&error.message))),
-                None => (banner(Tone::Warning, "The nodes' own PostgreSQL settings are not known without a quorum.", html! {})),
+                Some(Err(error)) => (
+                    banner(Tone::Warning, "The nodes did not report their own settings.", prose(&error.message))
+                ),
+                None => (
+                    banner(
+                        Tone::Warning, "The nodes' own PostgreSQL settings are not known without a quorum.", html! {}
+                    )
+                ),
             }
         }
     };

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{Request, Response};
@@ -9,7 +10,9 @@ use hasup_base::config::{Address, UiConfig};
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::types::NodeId;
 use hasup_consul::{Consul, ConsulSettings};
+use hasup_ha::record::Member;
 use hasup_ha::state::NodeState;
+use hasup_store::tables::Command;
 use http_body_util::BodyExt;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
@@ -23,6 +26,7 @@ use crate::api::request::NodeRequest;
 use crate::api::status::{PauseStatus, Status};
 use crate::http::access::CallerOrigin;
 use crate::http::fixture::{LOCAL_USER, MONITOR, OPERATOR, TestRouter};
+use crate::node::cluster::tests::member;
 
 const HOST: &str = "ui.example.org:7401";
 const ORIGIN: &str = "https://ui.example.org:7401";
@@ -53,6 +57,9 @@ impl Site {
     async fn start() -> Self {
         let mut node = TestRouter::start().await;
         node.status.send_replace(Arc::new(cluster_status("n2", "n1")));
+        // Consul's tables are writable only if all members know them.
+        let member = Member { version: env!("CARGO_PKG_VERSION").to_owned(), ..member(1, false) };
+        node.api.store.write(Command::AddMember { member, token: None }, None, Duration::from_secs(10)).await.unwrap();
         let consul = Consul::new(ConsulSettings::default(), node.api.store.clone(), Arc::new(BTreeMap::new));
         node.api = node.api.clone().with_ui(WebUi::new(WebUiSetup {
             session_key: Zeroizing::new([7; 32]),
@@ -232,7 +239,7 @@ async fn own_certificate_is_presented_only_for_its_name() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(std::time::Duration::from_secs(10), loaded).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(10), loaded).await.unwrap();
     assert!(verifies("db2", &node.cert).await && verifies("10.0.0.2", &node.cert).await);
     tasks.drain().await;
 }

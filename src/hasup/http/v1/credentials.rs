@@ -128,8 +128,8 @@ async fn create_ui_link(
     JsonBody(body): JsonBody<UiLinkBody>,
 ) -> Result<Json<UiLink>, ApiError> {
     let ui = api.ui.as_ref().ok_or_else(|| {
-        let text = "A server of `hasup agent` has no API port, so no link was created. Set `ui_config.enabled`, and open \
-                    /ui/ on its HTTP port";
+        let text = "A server of `hasup agent` has no API port, so no link was created. Set `ui_config.enabled`, and \
+                    open /ui/ on its HTTP port";
         ApiError::new(ErrorCode::Refused, text)
     })?;
     ui.create_link(&body).map(Json)

@@ -120,8 +120,13 @@ fn check_list<'a>(checks: impl IntoIterator<Item = &'a Check>, count_max: usize,
         @if checks.is_empty() { span.muted { "no checks" } }
         ul.checks {
             @for check in checks.iter().take(count_max) {
-                @let tone = match check.status.as_str() { "passing" => Tone::Good, "warning" => Tone::Warning, _ => Tone::Critical };
-                li { (badge(tone, &check.status)) " " (shorten_to(&check.name, 80)) @if let Some(shown) = output(check) { (shown) } }
+                @let tone = match check.status.as_str() {
+                    "passing" => Tone::Good, "warning" => Tone::Warning, _ => Tone::Critical
+                };
+                li {
+                    (badge(tone, &check.status)) " " (shorten_to(&check.name, 80))
+                    @if let Some(shown) = output(check) { (shown) }
+                }
             }
             @if checks.len() > count_max { li.muted { "and " (checks.len() - count_max) " more" } }
         }

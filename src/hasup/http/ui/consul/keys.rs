@@ -75,7 +75,9 @@ pub(super) async fn list(visitor: &ConsulVisitor<'_>) -> Result<Page, ApiError> 
     let content =
         table(["Name", "Kind"], rows, listing.if_empty("There are no keys here, or the ACL token allows none."));
     let tools = html! {
-        @if !visitor.is_read_only { a.button.primary href=(url("consul/keys/new", &[("prefix", prefix)])) { "New key" } }
+        @if !visitor.is_read_only {
+            a.button.primary href=(url("consul/keys/new", &[("prefix", prefix)])) { "New key" }
+        }
     };
     let body = html! {
         @if !prefix.is_empty() { (breadcrumbs(prefix)) }
@@ -110,11 +112,16 @@ pub(super) async fn show(visitor: &ConsulVisitor<'_>) -> Result<Page, ApiError> 
         Some(value) if visitor.is_read_only => html! { pre.value { "\n" (value) } },
         Some(value) => form(
             "consul/keys/show",
-            html! { (hidden_field("key", key)) (hidden_field("cas", &index)) (hidden_field("flags", entry.flags)) (editor(value)) },
+            html! {
+                (hidden_field("key", key)) (hidden_field("cas", &index)) (hidden_field("flags", entry.flags))
+                (editor(value))
+            },
             html! { button.primary { "Save" } a.button href=(folder_url(folder_of(key))) { "Cancel" } },
         ),
         None => html! {
-            p.muted { (prose("This value is binary or large, or has carriage returns. Edit it with `hasup consul kv`.")) }
+            p.muted {
+                (prose("This value is binary or large, or has carriage returns. Edit it with `hasup consul kv`."))
+            }
             pre.value { (shorten_to(str::from_utf8(&value).unwrap_or(encoded), PREVIEW_CHARS)) }
             @if str::from_utf8(&value).is_err() { p.muted { "Shown in Base64." } }
         },
@@ -126,7 +133,9 @@ pub(super) async fn show(visitor: &ConsulVisitor<'_>) -> Result<Page, ApiError> 
         .map(|id| ("Locked by", html! { a href=(url("consul/sessions", &[("q", id)])) { (id) } }));
     let details = [("Modify index", text(&index)), ("Flags", text(entry.flags))].into_iter().chain(size).chain(lock);
     let tools = html! {
-        @if !visitor.is_read_only { a.button href=(url("consul/keys/delete", &[("key", key), ("cas", &index)])) { "Delete" } }
+        @if !visitor.is_read_only {
+            a.button href=(url("consul/keys/delete", &[("key", key), ("cas", &index)])) { "Delete" }
+        }
     };
     let mut page =
         reading.page(key, tools, html! { (breadcrumbs(folder_of(key))) section.card { (facts(details)) (content) } });
@@ -183,7 +192,8 @@ async fn compare_and_set(
         _ if response.trim_ascii() == b"true" => return Ok(key),
         0 => "This key already exists. Nothing was changed",
         _ => {
-            "The key has changed since this page was loaded. Nothing was changed. Copy your text, and open the key again"
+            "The key has changed since this page was loaded. Nothing was changed. Copy your text, and open the key \
+                again"
         }
     };
     Err(ApiError::new(ErrorCode::Conflict, conflict))

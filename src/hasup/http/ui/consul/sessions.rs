@@ -48,7 +48,9 @@ pub(super) async fn list(visitor: &ConsulVisitor<'_>) -> Result<Page, ApiError> 
     let rows = listing.rows.iter().map(|session| {
         let keys = keys_of(session);
         [
-            html! { (shorten(if session.name.is_empty() { "(no name)" } else { &session.name })) small { (session.id) } },
+            html! {
+                (shorten(if session.name.is_empty() { "(no name)" } else { &session.name })) small { (session.id) }
+            },
             node_link(&session.node),
             html! {
                 @for key in keys.iter().take(LOCKS_MAX) { div { (key_link(key, key)) } }
