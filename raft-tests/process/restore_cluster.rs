@@ -17,6 +17,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::consul::{get, put};
+use crate::files::{declare_uploads, write_upload};
 use crate::node::{TestNode, find_active, is_healthy_cluster, start_cluster, wait_for_check};
 use crate::services::RootProcess;
 
@@ -243,7 +244,8 @@ fn lost_cluster_returns_and_stays_on_hold_through_joins_restarts_and_failovers()
     let mut publisher = TestNode::new(166);
     publisher.start(&LONG_LEASE);
     succeed(&publisher, &["postgres", "set", "wal_level=logical"]);
-    succeed(&publisher, &["postgres", "restart"]);
+    publisher.stop();
+    publisher.run();
     find_active(&[&publisher]);
     let original = start_cluster(167, &LONG_LEASE);
     let (target, outside) = (TestTarget::owned_by("postgres"), TestTarget::owned_by("postgres"));
@@ -312,7 +314,8 @@ fn lost_cluster_returns_and_stays_on_hold_through_joins_restarts_and_failovers()
 
     wait_for_check(active, "the password", |it| it.out.contains("does not accept the password"));
     fs::write(active.data_dir().join("postgres/app.password"), password).unwrap();
-    wait_for_check(&nodes[0], "only the hold", |it| it.code == Some(1) && it.out.matches("; ").count() == 1);
+    let check = wait_for_check(&nodes[0], "a warning", |it| it.code == Some(1) && !it.out.contains("password"));
+    assert!(check.out.contains(HOLD_WARNING) && !check.out.contains("service "), "{check:?}");
 
     succeed(&nodes[0], &["restore", HOLD_WARNING]);
     wait_for_sql(active, "app", "select count(*) from feed", "2");
@@ -322,6 +325,47 @@ fn lost_cluster_returns_and_stays_on_hold_through_joins_restarts_and_failovers()
         wait_until(TIMEOUT, || require!(Path::new(&outside.path).join(name).exists(), "{name} has not run"));
     }
     assert_eq!(target.listing(), untouched);
+}
+
+#[test]
+fn declarations_and_files_return_with_the_recovery_key() {
+    if let Some(why) = skip_reason().or_else(slow_test_skip_reason) {
+        return skip("declarations_and_files_return_with_the_recovery_key", &why);
+    }
+    let _slot = acquire_test_slot();
+    let mut original = TestNode::new(178);
+    original.start(&[&["--no-postgres"][..], &LONG_LEASE].concat());
+    declare_uploads(&original);
+    write_upload(&original, "invoice");
+    let root = RootProcess::start(&original);
+    let [uploads, seen] = ["uploads", "seen"].map(|name| original.folder.path().join(name));
+    let has_started = || require!(seen.join("found").exists(), "the service has not started");
+    wait_until(TIMEOUT, has_started);
+    let (target, [flag, dir]) = (TestTarget::owned_by("hasup"), declared_dir(&original));
+    succeed(&original, &["backup", "enable", &target.path, &flag, &dir]);
+    succeed(&original, &["backup", "now"]);
+    let recovery_key = succeed(&original, &["backup", "key", &flag, &dir]);
+    fs::write(original.folder.path().join("root.key"), "6b".repeat(32)).unwrap();
+    let wrong_key = succeed(&original, &["backup", "key", &flag, &dir]);
+    original.kill();
+    drop(root);
+    fs::remove_dir_all(&uploads).unwrap();
+    fs::read_dir(&seen).unwrap().for_each(|entry| fs::remove_file(entry.unwrap().path()).unwrap());
+
+    let restored = &mut TestNode::new(179);
+    let ([flag, dir], file) = (declared_dir(restored), restored.folder.path().join("recovery.key"));
+    let start = ["start", "--from", &target.path, "--recovery-key-file", file.to_str().unwrap(), &flag, &dir];
+    fs::write(&file, wrong_key).unwrap();
+    restored.try_start(&start).assert_fails(3, &["wrong recovery key", "Nothing was changed"]);
+    assert!(!restored.data_dir().exists());
+    fs::write(&file, recovery_key).unwrap();
+    assert!(restored.start(&start[1..])["restored"]["origin"]["files_at_ms"].is_u64());
+    assert_eq!(fs::read_to_string(uploads.join("invoice")).unwrap(), "invoice");
+    let _root = RootProcess::start(restored);
+    restored.wait_for_status("mirroring", |status| status["files"][0]["files"] == 1);
+    assert_eq!(fs::read_dir(&seen).unwrap().count(), 0, "a service or on_change ran during the hold");
+    succeed(restored, &["restore", HOLD_WARNING]);
+    wait_until(TIMEOUT, has_started);
 }
 
 /// Starts a node with a database, and backs it up. The last row and key are only in the archive and the newest backup.

@@ -9,7 +9,7 @@ use hasup_store::tables::{Command, ReplicatedState, RestoredRecord, TransactionS
 use super::export::write_snapshot;
 use super::import::read_snapshot;
 use super::install::next_part;
-use super::report::SnapshotError;
+use super::report::{SnapshotError, SnapshotLosses};
 use crate::AclMode;
 use crate::acl::records::{MODE_SETTING, SETTING};
 use crate::limits::TableSizeLimits;
@@ -28,19 +28,25 @@ pub fn export_tables(state: &ReplicatedState, datacenter: &str) -> io::Result<Ve
     Ok(snapshot)
 }
 
+/// The commands that restore a backup of Consul's tables.
+#[derive(Debug)]
+pub struct RestoreCommands {
+    pub commands: Vec<Command>,
+    /// The records that this release cannot hold. They are no reason to refuse all others after a disaster.
+    pub losses: SnapshotLosses,
+}
+
 /// Returns the commands that install `snapshot` in a new cluster and set its ACL mode. Only the last one has a visible
 /// effect. This blocks.
 ///
 /// The snapshot's sessions end: their locks are free at once, and the keys that they would delete are left out.
 ///
 /// # Errors
-/// The snapshot is damaged, or has records that this release cannot hold.
-pub fn restore_commands(snapshot: &[u8], acl_mode: AclMode) -> Result<Vec<Command>, SnapshotError> {
+/// The snapshot is damaged.
+pub fn restore_commands(snapshot: &[u8], acl_mode: AclMode) -> Result<RestoreCommands, SnapshotError> {
     let room = TableSizeLimits { keys_bytes: TABLE_BYTES_MAX, catalog_bytes: TABLE_BYTES_MAX };
     let contents = read_snapshot(snapshot, room, true)?;
-    if !contents.report.losses.is_empty() {
-        return Err(SnapshotError::Loss(contents.report.losses));
-    }
+
     let begin = TransactionStep::BeginRestore { last_index: contents.report.last_index };
     let installs = without_sessions(contents.records).map(|record| TransactionStep::Install { record });
     let mode =
@@ -50,7 +56,7 @@ pub fn restore_commands(snapshot: &[u8], acl_mode: AclMode) -> Result<Vec<Comman
     let mut commands: Vec<_> =
         std::iter::from_fn(|| next_part(&mut steps)).map(|part| Command::Stage { id, part }).collect();
     commands.push(Command::Unstage { id, parts: commands.len() as u64 });
-    Ok(commands)
+    Ok(RestoreCommands { commands, losses: contents.report.losses })
 }
 
 fn without_sessions(records: Vec<RestoredRecord>) -> impl Iterator<Item = RestoredRecord> {

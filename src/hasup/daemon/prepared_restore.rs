@@ -103,7 +103,7 @@ impl PreparedRestore {
         if shared != *state.postgres.value {
             commands.push(Command::SetSharedPostgres { expected: state.postgres.index, shared });
         }
-        commands.extend(restore_commands(&self.keys)?);
+        commands.extend(restore_commands(&self.keys)?.commands);
         Ok(commands)
     }
 }

@@ -165,10 +165,14 @@ impl<'a> RestoreSource<'a> {
         })
         .map_err(refusal)?;
         let release = &keys.header.release;
-        options::apply_option_changes(&ClusterOptions::for_new_cluster(), &keys.header.options)
+        let losses = options::apply_option_changes(&ClusterOptions::for_new_cluster(), &keys.header.options)
             .map_err(|error| anyhow::anyhow!(error.to_string()))
             .and_then(|_| Ok(restore_commands(&keys)?))
-            .map_err(|error| refusal(format!("the backup that hasup {release} wrote cannot be restored: {error:#}")))?;
+            .map_err(|error| refusal(format!("the backup that hasup {release} wrote cannot be restored: {error:#}")))?
+            .losses;
+        if !losses.is_empty() {
+            print_escaped_to_stderr(&format!("warning: these records of Consul's tables are not restored: {losses}"))?;
+        }
         let declared_dir = declared::declarations_dir(&cli.reach, config).filter(|_| geteuid().is_root());
         let files = match &self.flags.recovery_key_file {
             Some(key_file) => FilesRestore::check(&self.target, key_file, self.at_ms, &cli.reach, config),

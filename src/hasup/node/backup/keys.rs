@@ -9,7 +9,7 @@ use hasup_backup::storage::Storage;
 use hasup_consul::snapshot::{SnapshotError, backup};
 use hasup_consul::{AclMode, Consul};
 use hasup_ha::options::list_applicable_options;
-use hasup_store::tables::{Command, ReplicatedState, StoredRecord};
+use hasup_store::tables::{ReplicatedState, StoredRecord};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
@@ -144,7 +144,7 @@ fn acl_mode_name(mode: AclMode) -> &'static str {
 }
 
 /// Returns the commands that install the keys, the catalog and the ACLs of `backup` in a new cluster. This blocks.
-pub(crate) fn restore_commands(backup: &KeysBackup) -> Result<Vec<Command>, KeysBackupError> {
+pub(crate) fn restore_commands(backup: &KeysBackup) -> Result<backup::RestoreCommands, KeysBackupError> {
     let name = &backup.header.acl_mode;
     let mode = [AclMode::Off, AclMode::Allow, AclMode::Deny].into_iter().find(|mode| acl_mode_name(*mode) == name);
     Ok(backup::restore_commands(&backup.snapshot, mode.ok_or_else(|| KeysBackupError::AclMode(name.clone()))?)?)
@@ -178,4 +178,33 @@ pub(super) async fn list_daily(storage: &Storage) -> Result<Vec<StoredBackup>, K
 pub(super) fn failure_warning(state: &ReplicatedState, settings: &BackupSettings) -> Option<String> {
     let failure = state.record::<KeysFailure>().ok().flatten().filter(|it| it.target_id == settings.target_id)?;
     Some(format!("changes of keys and settings are not backed up: {}. The active node keeps trying", failure.message))
+}
+
+#[cfg(test)]
+mod tests {
+    use hasup_ha::options::apply_option_changes;
+    use hasup_ha::record::ClusterOptions;
+    use hasup_store::tables::Proposal;
+
+    use super::*;
+
+    /// The file is an object from a target of that release. It must never be rewritten.
+    #[test]
+    fn backup_of_release_0_14_0_is_restored() {
+        let backup = KeysBackup::decode(include_bytes!("testdata/0.14.0.keys").to_vec().into()).unwrap();
+        let (restore, mut state) = (restore_commands(&backup).unwrap(), ReplicatedState::new());
+        assert!(restore.losses.is_empty());
+        for (index, command) in (1u64..).zip(restore.commands) {
+            state.apply(index, &Proposal::new(index.into(), 0, command));
+        }
+        assert_eq!(&*state.table.get(b"color").unwrap().value, b"green");
+        let access = &state.catalog.access;
+        assert_eq!(&*access.get("setting", "mode").unwrap().body, b"\"deny\"");
+        let secret = "903ecab9-91a6-4b2c-9ec4-77b880ac5f90";
+        assert!(access.all("token").any(|(_, token)| String::from_utf8_lossy(&token.body).contains(secret)));
+        let options = apply_option_changes(&ClusterOptions::for_new_cluster(), &backup.header.options).unwrap();
+        assert_eq!(options.check_ttl_multiplier.thousandths, 4000);
+        assert_eq!(backup.header.postgres.settings["work_mem"], "9MB");
+        assert_eq!(backup.header.postgres.access, ["hostssl app nobody 192.0.2.0/24 reject"]);
+    }
 }
