@@ -105,6 +105,8 @@ impl<'a> RestoreSource<'a> {
         let Some(text) = &flags.from else { return Ok(None) };
         let config = LocalSettings::load_for_start_or_join(&cli.reach, node)?.config;
         if daemon::is_member(&config.data_dir) {
+            // The flags are saved again.
+            node.no_postgres |= !config.has_database;
             return Ok(None);
         }
         let at_ms = flags.at.as_deref().map(parse_past_time).transpose();
