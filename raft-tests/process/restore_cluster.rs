@@ -221,7 +221,10 @@ fn subscribe(subscriber: &TestNode, publisher: &TestNode) {
     publisher.sql("create table feed (id int primary key); grant select on feed to reader");
     publisher.sql("create publication feed for table feed");
     subscriber.sql_in("app", "create table feed (id int primary key)");
-    let source = format!("host={} port={} user=reader password=p dbname=postgres", publisher.host, publisher.ports[2]);
+    let source = format!(
+        "host={} port={} user=reader password=p dbname=postgres sslcert=/dev/null/none",
+        publisher.host, publisher.ports[2]
+    );
     for (name, options) in [("\"Feed 1\"", "copy_data = false"), ("idle", "enabled = false")] {
         let create = format!("create subscription {name} connection '{source}' publication feed with ({options})");
         subscriber.sql_in("app", &create);
