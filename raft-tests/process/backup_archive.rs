@@ -36,7 +36,7 @@ fn try_insert(connection: &[String], row: u64) -> bool {
 /// Restores the database as of `at_ms` with `hasup restore`, and returns its rows.
 fn restore_rows(node: &TestNode, at_ms: u64) -> BTreeSet<u64> {
     let mut shell = node.command(&["restore", "--at", &format_time(at_ms), "--shell"]);
-    let output = shell.args(["--", "-Atc", "select n from rows"]).output().unwrap();
+    let output = shell.args(["--database", "postgres", "--", "-Atc", "select n from rows"]).output().unwrap();
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).unwrap().lines().map(|row| row.parse().unwrap()).collect()
 }

@@ -1,6 +1,9 @@
 //! Pins the formats of the files in the data directory and of the payloads that daemons exchange.
 
 use format_pins::{FormatPins, assert_literals_unchanged};
+use hasup_backup::schedule::BackupPolicy;
+use hasup_backup::target::{Credentials, Location, TargetMarker};
+use hasup_base::config::Secret;
 
 use crate::api::recovery::AuthenticatedEpochNotice;
 use crate::api::salvage::SalvageEntryInfo;
@@ -11,6 +14,7 @@ use crate::daemon::prepared_restore::RestoreJournal;
 use crate::http::client::member_cache::MemberCache;
 use crate::http::ui::timeline::ObservedTimeline;
 use crate::node::backup::keys::KeysFailure;
+use crate::node::backup::records::{BackupResults, BackupSettings, CatalogRecord};
 use crate::node::backup::restored_cluster::RestoredCluster;
 use crate::node::backup::sql_sessions::SqlRequest;
 use crate::node::backup::verify::RestoreTests;
@@ -32,6 +36,34 @@ use crate::node::recovery::single_node::{EpochStart, PendingRecovery};
 use crate::node::recovery::store_repair::PendingStoreRepair;
 use crate::node::recovery::unreplicated::UnreplicatedWrites;
 use crate::node::status::host_events::AliveMarker;
+
+/// Returns settings and credentials for each kind of target. Their enums are tagged internally, and cannot be sampled.
+fn backup_settings() -> [(BackupSettings, Credentials); 3] {
+    let text = || "a".to_owned();
+    let s3 = Location::S3 {
+        bucket: text(),
+        prefix: text(),
+        endpoint: text(),
+        port: 1,
+        region: text(),
+        is_path_style: true,
+        ca_pem: Some(text()),
+    };
+    let sftp = Location::Sftp { user: text(), host: text(), port: 1, path: text(), host_keys: vec![text()] };
+    let settings = |location| BackupSettings {
+        is_enabled: true,
+        target_id: text(),
+        location,
+        encrypted_credentials: text(),
+        policy: BackupPolicy::default(),
+        enabled_at_ms: 1,
+    };
+    [
+        (settings(Location::Directory { path: "/a".into() }), Credentials::None),
+        (settings(s3), Credentials::AccessKey { id: text(), secret: Secret::new("a") }),
+        (settings(sftp), Credentials::SshKey { private_key: Secret::new("a") }),
+    ]
+}
 
 #[test]
 fn formats_are_unchanged() {
@@ -69,6 +101,10 @@ fn formats_are_unchanged() {
         .json::<SwitchJournal>("switch journal")
         .json::<RestoreJournal>("restore journal")
         .json::<RestoredCluster>("restored cluster")
+        .json::<BackupResults>("backup results")
+        .json::<CatalogRecord>("backup catalog")
+        .json::<TargetMarker>("backup target marker")
+        .value("backup settings", &backup_settings())
         .json::<KeysFailure>("keys failure")
         .assert_unchanged();
 }
@@ -84,6 +120,10 @@ fn texts_that_other_releases_depend_on_are_unchanged() {
         "hasup api token",
         "hasup metrics token",
         "hasup web UI session",
+        "hasup 2026 credentials of the backup target",
+        "backup.settings",
+        "backup.results",
+        "backup.catalog",
     ];
     assert_literals_unchanged(env!("CARGO_MANIFEST_DIR"), &literals);
 }

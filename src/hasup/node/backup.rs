@@ -78,7 +78,7 @@ impl BackupParts {
         let archiver = Arc::new(WalArchiver::new(cluster, &database.local));
         let files = files::FilesBackupWriter::new(cluster, links, role);
         let keys = keys::KeysBackupWriter::new(cluster, &links.consul);
-        let runner = Arc::new(BackupRunner::new(cluster, &archiver, keys, files));
+        let runner = Arc::new(BackupRunner::new(cluster, &database.local, &archiver, keys, files));
         Arc::new(Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(&database.local),

@@ -27,7 +27,7 @@ use super::catalog::CatalogWriter;
 use super::peer::{self, BackupPeerRequest};
 use super::records::BackupResults;
 use super::target::OpenTarget;
-use super::{now_ms, retention};
+use super::{now_ms, probe, retention};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
@@ -115,7 +115,11 @@ impl WalArchiver {
         loop {
             let number = *requests.borrow_and_update();
             let is_flush = number > self.flushed.borrow().requests;
-            let result = session.archive_round(is_flush).await;
+            let mut result = session.archive_round(is_flush).await;
+            if result.is_err() {
+                // For an unmounted or unreachable target, this error is clearer than the engine's.
+                result = probe::check_marker(&self.cluster, target).await.and(result);
+            }
             failures = if result.is_ok() { 0 } else { failures + 1 };
             if failures == 0 || failures >= FAILURES_REPORTED {
                 self.report(target, result.as_ref().err()).await;

@@ -60,7 +60,7 @@ impl BackupHealth {
         let full = full_backup_state(has_database, catalog);
         let (next_ms, _) = schedule::next_run(&settings.policy, &results.runs, full, facts.now_ms, &self.zone);
         let mut warnings = facts.warnings();
-        if settings.is_enabled && results.runs.failure.is_none() {
+        if settings.is_enabled && results.runs.failure.is_none() && results.archive_failure.is_none() {
             warnings.extend(super::keys::failure_warning(state, &settings));
         }
         for (node, problem) in results.node_problems.iter().filter(|_| settings.is_enabled) {
@@ -121,7 +121,7 @@ impl Facts<'_> {
             return Vec::new();
         }
         let newest = self.catalog.and_then(|catalog| catalog.current_backups().last());
-        let gap = self.results.gap.as_ref().filter(|_| newest.is_none()).map(|gap| {
+        let gap = self.results.gap.as_ref().filter(|gap| newest.is_none_or(|it| it.finished_at_ms < gap.at_ms)).map(|gap| {
             format!(
                 "{}. No later time can be restored until the next full backup is complete. To allow for longer outages \
                  of the target, raise max_slot_wal_keep_size",

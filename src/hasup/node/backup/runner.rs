@@ -20,6 +20,8 @@ use super::records::{BackupResults, CatalogRecord, StartedRun};
 use super::target::OpenTarget;
 use crate::api::progress::{ProgressKind, ProgressStatus};
 use crate::node::cluster::Cluster;
+use crate::node::cluster::errors::format_error_chain;
+use crate::node::database::LocalDatabase;
 
 /// The longest time between two looks at the schedule. The wall clock may jump.
 const SCHEDULE_POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -50,6 +52,7 @@ struct Step {
 /// Runs this node's backups.
 pub(crate) struct BackupRunner {
     cluster: Arc<Cluster>,
+    database: Arc<LocalDatabase>,
     archiver: Arc<WalArchiver>,
     pub(super) keys: KeysBackupWriter,
     files: FilesBackupWriter,
@@ -59,11 +62,19 @@ pub(crate) struct BackupRunner {
 impl BackupRunner {
     pub(super) fn new(
         cluster: &Arc<Cluster>,
+        database: &Arc<LocalDatabase>,
         archiver: &Arc<WalArchiver>,
         keys: KeysBackupWriter,
         files: FilesBackupWriter,
     ) -> Self {
-        Self { cluster: Arc::clone(cluster), archiver: Arc::clone(archiver), keys, files, step: Mutex::default() }
+        Self {
+            cluster: Arc::clone(cluster),
+            database: Arc::clone(database),
+            archiver: Arc::clone(archiver),
+            keys,
+            files,
+            step: Mutex::default(),
+        }
     }
 
     /// Returns the progress of the backup that this node runs or has run last.
@@ -194,6 +205,8 @@ impl BackupRunner {
         self.begin_step("archiving WAL");
         flush().await?;
         self.begin_step("backing up the database");
+        // The engine reads the timeline from the last checkpoint, which after a promotion still has the former one.
+        self.database.checkpoint().await.map_err(|error| format_error_chain(&error))?;
         let record_percent = |percent| {
             if let Some(step) = self.step.lock().as_mut() {
                 step.percent = Some((percent, Instant::now()));

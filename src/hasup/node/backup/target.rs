@@ -24,7 +24,7 @@ const ENCRYPTION_CONTEXT: &str = "hasup 2026 credentials of the backup target";
 /// A backup target that is ready for use on this node.
 pub(crate) struct OpenTarget {
     pub(crate) settings: BackupSettings,
-    pub(crate) target: Target,
+
     pub(crate) storage: Storage,
     /// The engine. It is configured only in a cluster with a database.
     pub(crate) engine: Engine,
@@ -82,7 +82,7 @@ impl TargetHandle {
                 engine.configure(&target, source.as_ref()).map_err(|error| error.to_string())?;
             }
             let storage = Storage::open(&target, &dir).map_err(|error| format_error_chain(&error))?;
-            Ok::<_, String>(OpenTarget { settings, target, storage, engine })
+            Ok::<_, String>(OpenTarget { settings, storage, engine })
         };
         let opened = tokio::task::spawn_blocking(open).await.unwrap_or_else(|error| Err(error.to_string()));
         opened.map_err(refusal_error)
