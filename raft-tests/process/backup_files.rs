@@ -110,7 +110,8 @@ fn next_active_node_continues_the_backups_and_refuses_vanished_files() {
     ["one", "two", "three"].iter().for_each(|name| write_upload(&nodes[0], name));
     nodes[0].wait_for_status("its directory", |status| status["files"][0]["role"] == "source");
     succeed(&nodes[0], &["files", "wait", &path(&nodes[0], "uploads")]);
-    let target = TestTarget::owned_by("hasup");
+    let (former, target) = (TestTarget::owned_by("hasup"), TestTarget::owned_by("hasup"));
+    succeed(&nodes[1], &["backup", "enable", &former.path]);
     succeed(&nodes[1], &["backup", "enable", &target.path]);
     wait_for_check(&nodes[2], "the unsaved key", |check| check.out.contains("hasup backup key"));
     let key_file = save_recovery_key(&nodes[0]);

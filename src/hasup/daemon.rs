@@ -816,13 +816,17 @@ pub async fn run_root_files(declared: &Path, services_dir: &Path, state_dir: &Pa
 /// Runs `hasup root-backup`, which writes an encrypted backup of root's data to its standard output.
 ///
 /// # Errors
-/// The reader has gone.
+/// The output cannot be written.
 pub fn run_root_backup(declared: &Path) -> anyhow::Result<()> {
     // `hasup root` must survive the OOM killer and get the CPU, but this process need not. Failures are harmless.
     let _ = hasup_base::sys::fs::write_volatile(Path::new("/proc/self/oom_score_adj"), b"0");
     let _ = rustix::process::setpriority_process(None, 10);
     let mut output = std::fs::File::from(std::io::stdout().as_fd().try_clone_to_owned()?);
-    hasup_services::write_root_backup(declared, &mut output).context("send a backup of the files to the daemon")
+    match hasup_services::write_root_backup(declared, &mut output) {
+        // The daemon has cancelled the backup, and reports that itself.
+        Err(error) if error.kind() == std::io::ErrorKind::BrokenPipe => Ok(()),
+        sent => sent.context("send a backup of the files to the daemon"),
+    }
 }
 
 /// Replaces this process with PostgreSQL, which is killed if the guard dies. Returns only on failure.

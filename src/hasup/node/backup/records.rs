@@ -12,7 +12,7 @@ use hasup_store::tables::{ReplicatedState, StoredRecord};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::api::error::ApiError;
+use crate::api::error::{ApiError, ErrorCode};
 use crate::node::cluster::Cluster;
 
 /// The target and the policy that an operator has chosen.
@@ -79,6 +79,11 @@ impl BackupResults {
         change: impl Fn(&mut Self),
     ) -> Result<(), ApiError> {
         let change = |stored| {
+            // Work on a former target goes on for a moment, and must not erase the requests for the current one.
+            let current = cluster.store.state().record::<BackupSettings>().ok().flatten();
+            if current.is_some_and(|current| current.target_id != settings.target_id) {
+                return Err(ApiError::new(ErrorCode::Conflict, "The backup target has changed meanwhile. Try again"));
+            }
             let mut results = Self::for_target(stored, &settings.target_id);
             change(&mut results);
             Ok(Some(results))
