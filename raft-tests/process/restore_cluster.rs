@@ -225,7 +225,7 @@ fn subscribe(subscriber: &TestNode, publisher: &TestNode) {
         "host={} port={} user=reader password=p dbname=postgres sslcert=/dev/null/none",
         publisher.host, publisher.ports[2]
     );
-    for (name, options) in [("\"Feed 1\"", "copy_data = false"), ("idle", "enabled = false")] {
+    for (name, options) in [("\"Feed 1\"", "slot_name = feed1"), ("idle", "enabled = false")] {
         let create = format!("create subscription {name} connection '{source}' publication feed with ({options})");
         subscriber.sql_in("app", &create);
     }
