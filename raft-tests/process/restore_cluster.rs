@@ -288,12 +288,14 @@ fn lost_cluster_returns_and_stays_on_hold_through_joins_restarts_and_failovers()
     let declared = [service("everywhere"), service("active"), service("standby"), hook].concat();
     fs::write(one.folder.path().join("declared.toml"), &declared).unwrap();
     let [flag, dir] = declared_dir(one);
-    let started = one.start(&["--from", &target.path, &flag, &dir]);
+    one.start(&["--from", &target.path, &flag, &dir]);
+    // Only a token that root has made vouches for the declarations.
+    let token = one.json(&["token", "create", &flag, &dir]);
     assert_eq!(one.sql("select current_setting('work_mem'), current_setting('max_connections')"), "9MB|123");
     assert_eq!(one.sql("select count(*) from pg_hba_file_rules where address = '192.0.2.0'"), "1");
     for node in [two, three] {
         let [flag, dir] = declared_dir(node);
-        node.join_with(one, started["join_token"].as_str().unwrap(), &[&flag, &dir]);
+        node.join_with(one, token["join_token"].as_str().unwrap(), &[&flag, &dir]);
         let pulled = node.folder.path().join("declared.toml");
         wait_until(TIMEOUT, || require!(pulled.exists(), "{} has no declarations", node.name));
     }
