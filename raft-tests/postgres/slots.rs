@@ -8,7 +8,7 @@ use hasup_ha::record::SyncStandbySet;
 use hasup_postgres::config::sync_standby_names;
 use hasup_postgres::guard::procs::send_signal;
 use hasup_postgres::slots::WalRetentionTarget;
-use hasup_postgres::{PostgresPrograms, SyncStandbyNamesSetting, slots};
+use hasup_postgres::{PostgresPrograms, SyncStandbyNamesSetting, observe, slots};
 use rustix::process::Signal;
 
 use crate::fixture::{TEST_TIMEOUT, TestCluster, TestNode, eventually, member, should_run, should_run_in_full};
@@ -45,6 +45,27 @@ async fn write_wal_segments(primary: &TestNode, standby: &TestNode, files: u32) 
     primary.sql("checkpoint").await;
     standby.wait_for_replay_of(primary).await;
     standby.sql("checkpoint").await;
+}
+
+/// A starting postmaster has read its configuration before its pid file appears. A rewound standby that missed its
+/// `primary_conninfo` in this way never became consistent.
+#[tokio::test(flavor = "multi_thread")]
+async fn setting_that_changes_while_the_pid_file_is_missing_takes_effect() {
+    if !should_run() {
+        return;
+    }
+    let cluster = TestCluster::new();
+    let node = cluster.primary(1).await;
+    let file = node.postgres.layout().pgdata.join("postmaster.pid");
+    std::fs::rename(&file, file.with_extension("hidden")).unwrap();
+    slots::set_primary_slot(&node.postgres, Some(NodeId(7))).unwrap();
+    std::fs::rename(file.with_extension("hidden"), &file).unwrap();
+    eventually("the setting is loaded", async || {
+        observe::condition(&node.postgres, TEST_TIMEOUT).await;
+        let value = node.sql("show primary_slot_name").await;
+        if value == "hasup_s7" { Ok(()) } else { Err(value) }
+    })
+    .await;
 }
 
 /// PostgreSQL does not invalidate the idle slot of an absent node, even if `postgresql.conf` sets

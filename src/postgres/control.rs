@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::future::Future;
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hasup_base::types::{Generation, Lsn, NodeName, Timeline, WalPosition};
@@ -57,6 +58,8 @@ pub struct Postgres {
     pub(crate) hba_validation_lock: tokio::sync::Mutex<()>,
     /// The cached result of checking, at the latest start, which settings are lower than the data requires.
     pub(crate) settings_check: Mutex<Option<SettingsCheckCache>>,
+    /// Whether a reload found no postmaster since the files for the last start were written.
+    is_reload_missed: AtomicBool,
 }
 
 /// The end of a primary's WAL after a clean shutdown.
@@ -102,6 +105,7 @@ impl Postgres {
             members: Mutex::default(),
             hba_validation_lock: tokio::sync::Mutex::default(),
             settings_check: Mutex::new(None),
+            is_reload_missed: AtomicBool::new(false),
         }
     }
 
@@ -180,6 +184,7 @@ impl Postgres {
                 "PostgreSQL is running; its files can only be prepared while it is stopped".to_owned(),
             ));
         }
+        self.is_reload_missed.store(false, Ordering::SeqCst);
         layout.prepare()?;
         layout.put_standby_signal()?;
         for leftover in ["recovery.signal", "promote", "backup_label.old"] {
@@ -342,11 +347,19 @@ impl Postgres {
         self.setup.layout.write_settings(&path, &render_dynamic(&dynamic))
     }
 
-    /// Makes a running PostgreSQL reload its configuration. Needs no connection, and does nothing if PostgreSQL is not
-    /// running.
+    /// Makes a running PostgreSQL reload its configuration. Needs no connection. If no postmaster is found, the next
+    /// observation tries again: a starting one reads its configuration before it writes `postmaster.pid`.
     pub fn reload(&self) {
-        if let Some(postmaster) = self.postmaster() {
-            send_signal(postmaster, Signal::HUP);
+        match self.postmaster() {
+            Some(postmaster) => send_signal(postmaster, Signal::HUP),
+            None => self.is_reload_missed.store(true, Ordering::SeqCst),
+        }
+    }
+
+    /// Repeats a reload that found no postmaster.
+    pub(crate) fn repeat_missed_reload(&self) {
+        if self.is_reload_missed.swap(false, Ordering::SeqCst) {
+            self.reload();
         }
     }
 

@@ -213,6 +213,7 @@ pub(crate) async fn observe_with(
 /// Observes PostgreSQL over the persistent connection, reconnecting if needed. Never fails: an error is returned as
 /// an observation too.
 pub async fn condition(postgres: &Postgres, limit: Duration) -> PostgresCondition {
+    postgres.repeat_missed_reload();
     if postgres.is_disconnected() && postgres.accepts_no_connections() {
         return PostgresCondition::NotReady;
     }
