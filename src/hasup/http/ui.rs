@@ -66,8 +66,11 @@ use crate::api::error::{ApiError, ErrorCode};
 use crate::api::status::{Status, duration_millis};
 use crate::api::ui::{UiLink, UiLinkBody};
 
-/// Maximum number of pages that are rendered or wait for data at the same time.
+/// Maximum number of pages that are rendered at the same time, and separately of those that wait for other nodes. Slow
+/// pages must not delay the frame, which shows that this node answers, or an operator's forms.
 const CONCURRENT_VIEWS_MAX: usize = 32;
+/// The pages that wait for other nodes or for the backup target, besides Consul's.
+const SLOW_PAGES: [&str; 4] = ["events/why", "backups/list", "salvage", "settings"];
 /// Maximum number of concurrent actions. They have their own limit, so that viewers cannot lock out an operator.
 const CONCURRENT_ACTIONS_MAX: usize = 8;
 /// Timeout for a request to get its turn, and for its body to arrive.
@@ -94,6 +97,7 @@ pub struct WebUi {
     setup: WebUiSetup,
     sessions: SessionAuthority,
     views: Semaphore,
+slow_views: Semaphore,
     actions: Semaphore,
     consul_pages: ConsulPageLimits,
     /// Limits rendering, which runs on the threads that also renew the node's lease.
@@ -113,6 +117,7 @@ impl WebUi {
             sessions: SessionAuthority::new(setup.session_key.clone()),
             setup,
             views: Semaphore::new(CONCURRENT_VIEWS_MAX),
+slow_views: Semaphore::new(CONCURRENT_VIEWS_MAX),
             actions: Semaphore::new(CONCURRENT_ACTIONS_MAX),
             cpu: CpuThrottle::default(),
             consul_pages: ConsulPageLimits::default(),
@@ -192,7 +197,12 @@ async fn respond(api: &Api, ui: &WebUi, head: &Parts, body: Body) -> Result<Resp
     }
     let busy =
         || ApiError::new(ErrorCode::Unavailable, "The node is busy with other pages. Nothing was done. Try again");
-    let turns = if is_action { &ui.actions } else { &ui.views };
+    let is_slow = !protocol::wants_frame_only(head) && (name.starts_with(consul::PREFIX) || SLOW_PAGES.contains(&name));
+    let turns = match (is_action, is_slow) {
+        (true, _) => &ui.actions,
+        (false, true) => &ui.slow_views,
+        (false, false) => &ui.views,
+    };
     let _turn = timeout(ADMISSION_TIMEOUT, turns.acquire()).await.map_err(|_| busy())?;
     // Connections without a session must not evict a request in progress.
     let _released = head.extensions.get::<ConnectionSlot>().map(ConnectionSlot::release_while_waiting);

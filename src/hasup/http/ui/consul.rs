@@ -28,8 +28,11 @@ use crate::http::query::QueryParams;
 pub(super) const PREFIX: &str = "consul/";
 /// Timeout for a consistent read, after which a page shows this server's own copy.
 const CONSISTENT_READ_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The refresh interval of a list, and the size of the API's response above which it is too expensive to refresh.
-const REFRESH: (Duration, usize) = (Duration::from_secs(3), 32 << 10);
+/// The refresh interval of a list for each [`REFRESH_STEP_BYTES`] of the API's response, as long lists are expensive.
+const REFRESH_STEP: Duration = Duration::from_secs(3);
+const REFRESH_STEP_BYTES: usize = 32 << 10;
+/// The most steps in a refresh interval, which make a minute.
+const REFRESH_STEPS_MAX: usize = 20;
 /// Maximum number of pages that are rendered at the same time. Each may hold a whole listing in memory.
 const CONCURRENT_PAGES_MAX: usize = 4;
 const ANONYMOUS_ACCESSOR: &str = "00000000-0000-0000-0000-000000000002";
@@ -54,13 +57,16 @@ struct Reading<T> {
 impl<T> Reading<T> {
     /// Creates a page that shows this reading.
     fn page(&self, title: &str, tools: Markup, body: Markup) -> Page {
+        let steps = self.response_bytes.div_ceil(REFRESH_STEP_BYTES).clamp(1, REFRESH_STEPS_MAX);
+        let refresh = REFRESH_STEP * steps as u32;
         let body = html! {
+            @if steps > 1 { p.muted { "This list is long, so it is updated only every " (refresh.as_secs()) " seconds." } }
             @if self.is_stale {
                 (banner(Tone::Warning, "No leader answered.", text("This copy of the data may be outdated.")))
             }
             (body)
         };
-        Page::new(title, (self.response_bytes <= REFRESH.1).then_some(REFRESH.0), tools, body)
+        Page::new(title, Some(refresh), tools, body)
     }
 }
 

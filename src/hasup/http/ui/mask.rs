@@ -22,7 +22,7 @@ static ASSIGNMENT: LazyLock<Regex> = LazyLock::new(|| pattern(r#"([\w.]+)(?:\s*=
 static USER_INFO: LazyLock<Regex> = LazyLock::new(|| pattern(r"://\S*@"));
 /// A switch or a small quantity, which is no secret whatever an extension uses it for.
 static PLAIN_VALUE: LazyLock<Regex> =
-    LazyLock::new(|| pattern(r"^(?:on|off|true|false|all|top|none|-?\d{1,6}(?:\.\d+)? ?[a-zA-Z]{0,3})$"));
+    LazyLock::new(|| pattern(r"^(?:on|off|true|false|all|top|none|-?\d{1,3}(?:\.\d+)?|\d{1,6} ?(?:[kMGT]?B|[mu]?s|min|h|d))$"));
 
 fn is_sensitive(name: &str) -> bool {
     let name = name.to_ascii_lowercase();
@@ -79,6 +79,7 @@ mod tests {
                 assert!(!mask_message(&message).contains("hunter2"), "{message}");
             }
         }
+        assert_eq!(mask_setting("app.pin", "4829"), HIDDEN);
         let rule = "host all all ::/0 ldap ldapserver=a ldapbindpasswd=\"a hunter2\"";
         assert_eq!(mask_message(rule), "host all all ::/0 ldap ldapserver=a ldapbindpasswd=(hidden)");
     }

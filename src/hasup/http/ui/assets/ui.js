@@ -3,6 +3,8 @@
 
 /** With the time of a request, a change appears within a second. */
 const POLL_MS = 750;
+/** A hidden tab shows only its title. */
+const HIDDEN_POLL_MS = 10000;
 /** The time after which a node that has not sent the frame counts as not answering. */
 const FRAME_TIMEOUT_MS = 2500;
 /** Some pages wait for other nodes. */
@@ -23,6 +25,8 @@ const peers = new Map();
 let pageDueAt = 0;
 let isPageLoading = false;
 let isSignedOut = false;
+/** Whether the message at the top is about a page that could not be loaded. */
+let hasLoadError = false;
 let title = "";
 /**
  * The alert for a node that does not answer.
@@ -79,6 +83,17 @@ function morph(target, source) {
   while (target.childNodes.length > source.childNodes.length) target.childNodes[source.childNodes.length].remove();
 }
 
+/** A session that another node's page has passed on lasts only as long as this tab. */
+function session() {
+  return sessionStorage.getItem(SESSION) || localStorage.getItem(SESSION) || "";
+}
+
+/** Forgets the session, and the ACL token that was entered during it. */
+function forgetSession() {
+  if (session()) localStorage.removeItem(ACL_TOKEN);
+  [localStorage, sessionStorage].forEach((storage) => storage.removeItem(SESSION));
+}
+
 /**
  * Returns the headers of a request to the daemon.
  * @param {string} kind
@@ -87,7 +102,7 @@ function morph(target, source) {
 function headers(kind) {
   return {
     "Hasup-Ui": kind,
-    "Hasup-Session": localStorage.getItem(SESSION) || "",
+    "Hasup-Session": session(),
     "X-Consul-Token": localStorage.getItem(ACL_TOKEN) || "",
   };
 }
@@ -97,6 +112,14 @@ function showOffline(isOffline) {
   document.body.classList.toggle("offline", isOffline);
   morph(element("offline"), isOffline ? offlineAlert : document.createElement("div"));
   document.title = isOffline ? "Not answering · hasup" : `${title} · ${element("top").dataset.site}`;
+}
+
+/** @param {string} message */
+function showLoadError(message) {
+  const wanted = document.createElement("div");
+  wanted.append(banner("critical", message));
+  morph(element("flash"), wanted);
+  hasLoadError = true;
 }
 
 /** @param {Document} received */
@@ -128,19 +151,30 @@ async function load(kind, timeoutMs) {
   const controller = new AbortController();
   const timer = setTimeout(() => controller.abort(), timeoutMs);
   try {
+    const sent = session();
     const response = await fetch(`/ui/data/${location.pathname.slice("/ui/".length)}${location.search}`, {
       headers: Object.assign(headers(kind), { "If-None-Match": tags[kind] }),
       signal: controller.signal,
     });
+    if (response.status === 401 && sent === session()) forgetSession();
+    const editor = document.querySelector("textarea");
+    if (response.status === 401 && editor && editor.value !== editor.defaultValue) {
+      showLoadError("The session has ended. Sign in again in another tab with `hasup ui`, and then save your change");
+      return;
+    }
     if (response.status !== 304) {
       const text = await response.text();
       if (response.headers.get("Content-Type") === "application/json") {
-        element("flash").replaceChildren(banner("critical", JSON.parse(text).message));
+        showLoadError(JSON.parse(text).message);
         return;
       }
       show(new DOMParser().parseFromString(text, "text/html"));
       tags.page = tags.frame = "";
       tags[kind] = response.headers.get("ETag") || "";
+    }
+    if (hasLoadError && (kind === "page" || editor)) {
+      element("flash").replaceChildren();
+      hasLoadError = false;
     }
     if (kind === "page") {
       pageDueAt = performance.now() + (response.status >= 500 ? 5000 : Number(element("main").dataset.refresh));
@@ -170,8 +204,11 @@ async function update() {
 }
 
 async function poll() {
-  for (let isFirst = true; ; isFirst = false) {
-    if (isFirst || !document.hidden) await update();
+  for (let updatedAt = -Infinity; ; ) {
+    if (!document.hidden || performance.now() - updatedAt >= HIDDEN_POLL_MS) {
+      updatedAt = performance.now();
+      await update();
+    }
     await new Promise((resolve) => setTimeout(resolve, POLL_MS));
   }
 }
@@ -184,7 +221,11 @@ async function signIn() {
   try {
     const response = await fetch("/ui/login", { method: "POST", headers: { "Hasup-Ui": "login", "Hasup-Code": code } });
     const result = await response.json();
-    if (response.ok) localStorage.setItem(SESSION, result.session);
+    if (response.ok) {
+      forgetSession();
+      localStorage.removeItem(ACL_TOKEN);
+      localStorage.setItem(SESSION, result.session);
+    }
     element("flash").replaceChildren(...(response.ok ? [] : [banner("critical", result.message)]));
     pageDueAt = 0;
   } catch (error) {
@@ -245,7 +286,7 @@ document.addEventListener("click", (event) => {
     if (opened) peers.set(opened, link.origin);
   } else if (target.closest("[data-sign-out], [data-forget-token]")) {
     localStorage.removeItem(ACL_TOKEN);
-    if (target.closest("[data-sign-out]")) localStorage.removeItem(SESSION);
+    if (target.closest("[data-sign-out]")) forgetSession();
     location.reload();
   }
 });
@@ -253,10 +294,10 @@ document.addEventListener("click", (event) => {
 // A session passes to another node's page directly, so it appears in no URL and needs no answer from this node.
 window.addEventListener("message", (event) => {
   if (event.data === SESSION_REQUEST && peers.get(event.source) === event.origin) {
-    /** @type {Window} */ (event.source).postMessage({ session: localStorage.getItem(SESSION) }, event.origin);
+    /** @type {Window} */ (event.source).postMessage({ session: session() }, event.origin);
     peers.delete(event.source);
   } else if (isSignedOut && event.source === window.opener && event.data && /^[\w.]+$/.test(event.data.session || "")) {
-    localStorage.setItem(SESSION, event.data.session);
+    sessionStorage.setItem(SESSION, event.data.session);
     window.opener = null;
     update();
   }

@@ -11,6 +11,8 @@ use crate::api::error::{ApiError, ErrorCode};
 
 /// Maximum number of tags that a row shows.
 const TAGS_MAX: usize = 5;
+/// The longest name that gets a link. A link has the whole name, and a page must stay small.
+const LINKED_NAME_BYTES_MAX: usize = 512;
 /// Maximum number of checks in a list of instances, shared equally by its rows. This bounds the size of a page.
 const LISTED_CHECKS_MAX: usize = 200;
 /// Maximum bytes of check output on one page.
@@ -74,12 +76,19 @@ fn path_segment(name: &str) -> String {
     percent::encode(&percent::encode(name).replace('/', "%2F").replace('.', "%2E"))
 }
 
+fn name_link(page: &str, name: &str) -> Markup {
+    match name.len() <= LINKED_NAME_BYTES_MAX {
+        true => html! { a href=(url(page, &[("name", name)])) { (shorten(name)) } },
+        false => html! { (shorten(name)) },
+    }
+}
+
 fn service_link(name: &str) -> Markup {
-    html! { a href=(url("consul/services/show", &[("name", name)])) { (shorten(name)) } }
+    name_link("consul/services/show", name)
 }
 
 pub(super) fn node_link(name: &str) -> Markup {
-    html! { a href=(url("consul/nodes/show", &[("name", name)])) { (shorten(name)) } }
+    name_link("consul/nodes/show", name)
 }
 
 fn tags(all: Option<&[String]>) -> Markup {
