@@ -17,6 +17,8 @@ use tempfile::TempDir;
 use crate::node::{TestNode, find_active, postgres_bin_dir, run_as_postgres, start_cluster, wait_for_check};
 
 pub(crate) const BACKUP_TIMEOUT: Duration = Duration::from_secs(120);
+/// The flags of a cluster whose nodes compress and restore backups on the same few cores.
+pub(crate) const LONG_LEASE: [&str; 2] = ["--options", "check_ttl_multiplier=1.5"];
 
 /// Returns the reason for which this machine cannot test backups of a database, or `None` if it can.
 pub(crate) fn backup_skip_reason() -> Option<String> {

@@ -8,7 +8,7 @@ use raft_tests::program::{acquire_test_slot, namespace_skip_reason, skip, slow_t
 use raft_tests::wait::wait_for_true;
 
 use crate::backup::{
-    BACKUP_TIMEOUT, Unmounted, backup_skip_reason, enable_backups, format_time, now_ms, restore_rows_by_hand,
+    BACKUP_TIMEOUT, LONG_LEASE, Unmounted, backup_skip_reason, enable_backups, format_time, now_ms, restore_rows_by_hand,
     wait_until_restorable,
 };
 use crate::network::TestNetwork;
@@ -56,7 +56,7 @@ fn a_time_inside_each_of_twenty_failovers_restores_exactly_the_rows_before_it() 
         return skip("a_time_inside_each_of_twenty_failovers_restores_exactly_the_rows_before_it", &why);
     }
     let _slot = acquire_test_slot();
-    let mut nodes = start_cluster(34, &[]);
+    let mut nodes = start_cluster(34, &LONG_LEASE);
     nodes[0].sql("create table rows (n int)");
     let target = enable_backups(&nodes[0], &[]);
     let (connection, is_done) = (connection(&nodes), AtomicBool::new(false));
@@ -166,7 +166,7 @@ fn standby_keeps_unarchived_wal_up_to_its_limit_and_a_gap_is_reported() {
         return skip("standby_keeps_unarchived_wal_up_to_its_limit_and_a_gap_is_reported", &why);
     }
     let _slot = acquire_test_slot();
-    let nodes = start_cluster(40, &[]);
+    let nodes = start_cluster(40, &LONG_LEASE);
     nodes[0].sql("create table rows (n int)");
     let target = enable_backups(&nodes[0], &["--wal-within", "2s"]);
     // Writes more WAL than `wal_keep_size` keeps, and has every node remove what it may.

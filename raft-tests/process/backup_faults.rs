@@ -11,7 +11,7 @@ use raft_tests::wait::{wait_for, wait_for_true};
 use tempfile::TempDir;
 
 use crate::backup::{
-    BACKUP_TIMEOUT, backup_skip_reason, enable_backups, metric, now_ms, postgres_dir, restore_rows_by_hand,
+    BACKUP_TIMEOUT, LONG_LEASE, backup_skip_reason, enable_backups, metric, now_ms, postgres_dir, restore_rows_by_hand,
     wait_until_restorable,
 };
 use crate::node::{TestNode, find_active, is_healthy_cluster, read_tree, start_cluster, wait_for_check};
@@ -101,7 +101,7 @@ fn full_or_hanging_target_is_reported_and_delays_nothing() {
         return skip("full_or_hanging_target_is_reported_and_delays_nothing", &why);
     }
     let _slot = acquire_test_slot();
-    let (disk, nodes) = (SmallDisk::new(), start_cluster(46, &[]));
+    let (disk, nodes) = (SmallDisk::new(), start_cluster(46, &LONG_LEASE));
     nodes[0].sql("create table rows (n int)");
     nodes[0].json(&["postgres", "set", "archive_command=true # the operator's"]);
     nodes[0].json(&["backup", "enable", disk.0.path().to_str().unwrap(), "--wal-within", "2s"]);
@@ -136,7 +136,7 @@ fn backup_is_completed_although_the_active_node_dies_in_each_step() {
         return skip("backup_is_completed_although_the_active_node_dies_in_each_step", &why);
     }
     let _slot = acquire_test_slot();
-    let mut nodes = start_cluster(49, &[]);
+    let mut nodes = start_cluster(49, &LONG_LEASE);
     nodes[0].sql("create table rows (n int)");
     nodes[0].sql("create table ballast as select md5(n::text) from generate_series(1, 1000000) n");
     let target = enable_backups(&nodes[0], &[]);

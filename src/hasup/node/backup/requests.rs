@@ -3,6 +3,7 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use hasup_store::UnconfirmedRead;
 use hasup_backup::catalog::{DatabaseBackup, format_utc};
 use hasup_ha::record::{EventKind, HistoryEvent, MemberKind};
 
@@ -26,6 +27,14 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(10);
 
 /// Handles an API request about backups.
 pub(crate) async fn handle(parts: &BackupParts, request: BackupRequest) -> ApiResult {
+    dispatch(parts, request).await.map_err(|error| match error == ApiError::from(UnconfirmedRead) {
+        // The general message advises a flag that only commands for keys have.
+        true => ApiError::new(error.code, "No Raft leader answered. Nothing was done. Check `hasup status`, then try again"),
+        false => error,
+    })
+}
+
+async fn dispatch(parts: &BackupParts, request: BackupRequest) -> ApiResult {
     let limit = request.response_timeout().saturating_sub(RESPONSE_MARGIN);
     match request {
         BackupRequest::RecoveryKeyShown { id } => super::files::record_shown_key(&parts.cluster, &id).await,
