@@ -97,7 +97,7 @@ pub struct WebUi {
     setup: WebUiSetup,
     sessions: SessionAuthority,
     views: Semaphore,
-slow_views: Semaphore,
+    slow_views: Semaphore,
     actions: Semaphore,
     consul_pages: ConsulPageLimits,
     /// Limits rendering, which runs on the threads that also renew the node's lease.
@@ -117,7 +117,7 @@ impl WebUi {
             sessions: SessionAuthority::new(setup.session_key.clone()),
             setup,
             views: Semaphore::new(CONCURRENT_VIEWS_MAX),
-slow_views: Semaphore::new(CONCURRENT_VIEWS_MAX),
+            slow_views: Semaphore::new(CONCURRENT_VIEWS_MAX),
             actions: Semaphore::new(CONCURRENT_ACTIONS_MAX),
             cpu: CpuThrottle::default(),
             consul_pages: ConsulPageLimits::default(),

@@ -119,6 +119,11 @@ fn api_error(error: &ApiCallError) -> ApiError {
     let (code, hint) = match error.status {
         StatusCode::FORBIDDEN => (ErrorCode::Forbidden, ". Check the page \"ACL token\""),
         StatusCode::PAYLOAD_TOO_LARGE => (ErrorCode::TooLarge, ""),
+        StatusCode::BAD_REQUEST if error.message.is_empty() => {
+            let text =
+                "Consul's API cannot address a name with an unprintable character, such as a tab or a no-break space";
+            return ApiError::new(ErrorCode::Refused, text);
+        }
         status if status.is_redirection() => {
             return ApiError::new(ErrorCode::Refused, "Consul's API cannot address a name with `//`, `/./` or `/../`");
         }

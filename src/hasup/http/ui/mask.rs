@@ -21,8 +21,9 @@ static ASSIGNMENT: LazyLock<Regex> = LazyLock::new(|| pattern(r#"([\w.]+)(?:\s*=
 /// The user and password of a URL.
 static USER_INFO: LazyLock<Regex> = LazyLock::new(|| pattern(r"://\S*@"));
 /// A switch or a small quantity, which is no secret whatever an extension uses it for.
-static PLAIN_VALUE: LazyLock<Regex> =
-    LazyLock::new(|| pattern(r"^(?:on|off|true|false|all|top|none|-?\d{1,3}(?:\.\d+)?|\d{1,6} ?(?:[kMGT]?B|[mu]?s|min|h|d))$"));
+static PLAIN_VALUE: LazyLock<Regex> = LazyLock::new(|| {
+    pattern(r"^(?:on|off|true|false|all|top|none|-?\d{1,3}(?:\.\d+)?|\d{1,6} ?(?:[kMGT]?B|[mu]?s|min|h|d))$")
+});
 
 fn is_sensitive(name: &str) -> bool {
     let name = name.to_ascii_lowercase();

@@ -78,7 +78,10 @@ pub(super) fn route(head: &Parts) -> Result<Route<'_>, ApiError> {
         _ => return Err(not_found()),
     };
     let is_own_origin = match header(head, "origin").split_once("://") {
-        Some((_, authority)) => authority.eq_ignore_ascii_case(header(head, "host")),
+        Some((scheme, authority)) => {
+            let (host, default_port) = (header(head, "host"), if scheme == "https" { ":443" } else { ":80" });
+            authority.eq_ignore_ascii_case(host.strip_suffix(default_port).unwrap_or(host))
+        }
         // A browser omits the header only from a GET within one origin.
         None => head.method == Method::GET && !head.headers.contains_key(header::ORIGIN),
     };

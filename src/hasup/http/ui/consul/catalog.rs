@@ -19,6 +19,8 @@ const LISTED_CHECKS_MAX: usize = 200;
 const OUTPUT_BUDGET: usize = 15_000;
 /// Maximum number of characters of a check's output.
 const OUTPUT_CHARS_MAX: usize = 400;
+/// Maximum number of characters of a failing check's output.
+const FAILURE_CHARS_MAX: usize = 2000;
 /// Maximum number of checks on the page of a node.
 const NODE_CHECKS_MAX: usize = 30;
 
@@ -39,6 +41,8 @@ struct Check {
     name: String,
     status: String,
     output: String,
+    /// The reason, in a check that stands for maintenance.
+    notes: String,
     #[serde(rename = "ServiceID")]
     service_id: String,
 }
@@ -120,8 +124,12 @@ fn check_list<'a>(checks: impl IntoIterator<Item = &'a Check>, count_max: usize,
     let mut checks: Vec<&Check> = checks.into_iter().collect();
     checks.sort_by_key(|check| (check.status != "critical", check.status != "warning"));
     let mut output = |check: &Check| {
-        let shown = html! { pre { (shorten_to(check.output.trim(), OUTPUT_CHARS_MAX)) } };
-        let left = output_budget.checked_sub(shown.0.len()).filter(|_| !check.output.trim().is_empty())?;
+        let output = [&check.output, &check.notes].into_iter().map(|text| text.trim()).find(|text| !text.is_empty())?;
+        let chars_max = if check.status == "passing" { OUTPUT_CHARS_MAX } else { FAILURE_CHARS_MAX };
+        let shown = html! { pre { (shorten_to(output, chars_max)) } };
+        let Some(left) = output_budget.checked_sub(shown.0.len()) else {
+            return Some(html! { small { "Search for this row to see the output" } });
+        };
         *output_budget = left;
         Some(shown)
     };
@@ -170,7 +178,10 @@ pub(super) async fn services(visitor: &ConsulVisitor<'_>) -> Result<Page, ApiErr
 
 pub(super) async fn service(visitor: &ConsulVisitor<'_>) -> Result<Page, ApiError> {
     let name = visitor.parameter("name");
-    let reading = visitor.read::<Vec<InstanceHealth>>(&format!("health/service/{}", path_segment(name))).await?;
+    let mut reading = visitor.read::<Vec<InstanceHealth>>(&format!("health/service/{}", path_segment(name))).await?;
+    reading
+        .value
+        .sort_by_key(|it| ["critical", "warning"].map(|status| it.checks.iter().all(|check| check.status != status)));
     let listing = Listing::new(visitor.query, &reading.value, |it| {
         format!("{} {} {}", it.service.id, it.node.node, searched_tags(it.service.tags.as_deref()))
     });

@@ -165,7 +165,8 @@ pub(super) fn confirm_deletion(visitor: &ConsulVisitor<'_>) -> Result<Page, ApiE
         @if !visitor.is_read_only { button.danger { "Delete" } }
         a.button href=(url("consul/keys/show", &[("key", key)])) { "Cancel" }
     };
-    let effect = "The key disappears at once, with any lock on it, and watches of it fire. This cannot be undone.";
+    let effect = "The key disappears at once, with any lock on it, and watches of it fire. Keys below it stay. This cannot \
+                  be undone.";
     let content = html! { (messages([(Tone::Warning, effect)])) (form("consul/keys/delete", fields, buttons)) };
     Ok(Page::new(
         &format!("Delete {key}"),
@@ -192,8 +193,8 @@ async fn compare_and_set(
         _ if response.trim_ascii() == b"true" => return Ok(key),
         0 => "This key already exists. Nothing was changed",
         _ => {
-            "The key has changed since this page was loaded. Nothing was changed. Copy your text, and open the key \
-                again"
+            "The key has changed since this page was loaded. Nothing was changed. Copy any text that you need, \
+             and open the key again"
         }
     };
     Err(ApiError::new(ErrorCode::Conflict, conflict))
