@@ -8,8 +8,8 @@ use raft_tests::program::{acquire_test_slot, namespace_skip_reason, skip, slow_t
 use raft_tests::wait::wait_for_true;
 
 use crate::backup::{
-    BACKUP_TIMEOUT, LONG_LEASE, Unmounted, backup_skip_reason, enable_backups, format_time, now_ms, restore_rows_by_hand,
-    wait_until_restorable,
+    BACKUP_TIMEOUT, LONG_LEASE, Unmounted, backup_skip_reason, enable_backups, format_time, now_ms,
+    restore_rows_by_hand, wait_until_restorable,
 };
 use crate::network::TestNetwork;
 use crate::node::{TestNode, find_active, is_healthy_cluster, poll_delay, start_cluster, wait_for_check};

@@ -187,6 +187,34 @@ fn refused_and_failed_restores_leave_nothing_behind() {
 }
 
 #[test]
+fn code_that_was_replaced_since_the_backup_does_not_run_with_the_owners_rights() {
+    let name = "code_that_was_replaced_since_the_backup_does_not_run_with_the_owners_rights";
+    let Some(_slot) = begin(name, true) else { return };
+    let node = start_single_node(64);
+    let sql = |statement: &str| node.sql_in("app", statement);
+    sql("create function ok(int) returns bool language sql immutable return true;
+         create domain amount as int; create table parent (n int);
+         create table folded (n bool generated always as (ok(1)) stored);
+         create table typed (n amount); insert into typed values (1);
+         create table child () inherits (parent); insert into child values (1)");
+    let _target = enable_backups(&node, &[]);
+    let at = moment();
+    restore_table_of_app(&node, &at, "folded").json();
+    // The application's role owns the schema, so it can replace what the superuser has created there.
+    sql("set role app; drop table folded, typed, parent cascade; drop function ok cascade; drop domain amount;
+         create function ok(int) returns bool language plpgsql immutable as $$ begin raise 'ran as %', current_user; end $$;
+         create domain amount as int check (ok(value)); create table parent (n int check (ok(n)))");
+    for table in ["folded", "typed", "child"] {
+        let refused = restore_table_of_app(&node, &at, table);
+        assert!(refused.err.contains("--trust app") && !refused.err.contains("ran as"), "{table}: {refused:?}");
+    }
+}
+
+fn restore_table_of_app(node: &TestNode, at: &str, table: &str) -> CommandOutput {
+    restore(node, at, &["--json", "--database", "app", "--table", table, "--as", &format!("copy_{}", now_ms())])
+}
+
+#[test]
 fn shell_leaves_live_tablespaces_alone_and_is_removed_after_a_kill() {
     let Some(_slot) = begin("shell_leaves_live_tablespaces_alone_and_is_removed_after_a_kill", true) else { return };
     let (mut node, old, new) = (start_single_node(57), postgres_dir(), postgres_dir());

@@ -439,6 +439,40 @@ fn restore_can_be_killed_in_every_step_and_never_serves_half_of_it() {
 }
 
 #[test]
+fn drill_replays_new_tablespaces_and_prepared_transactions_without_touching_the_original() {
+    let name = "drill_replays_new_tablespaces_and_prepared_transactions_without_touching_the_original";
+    if let Some(why) = skip_reason().or_else(slow_test_skip_reason) {
+        return skip(name, &why);
+    }
+    let _slot = acquire_test_slot();
+    let [target, kept, dropped] = ["postgres"; 3].map(TestTarget::owned_by);
+    let [mut original, mut drill] = [65, 66].map(TestNode::new);
+    original.start(&LONG_LEASE);
+    succeed(&original, &["backup", "enable", &target.path, "--wal-within", "2s"]);
+    succeed(&original, &["postgres", "set", "max_prepared_transactions=10"]);
+    original.stop();
+    original.run();
+    find_active(&[&original]);
+    original.sql("create table plain (n int)");
+    original.sql("begin; insert into plain values (1); prepare transaction 'pending'");
+    original.sql(&format!("create tablespace dropped location '{}'", dropped.path));
+    original.sql("drop tablespace dropped");
+    original.sql(&format!("create tablespace kept location '{}'", kept.path));
+    original.sql("create table rows (n int) tablespace kept; insert into rows values (1)");
+    let at = now();
+    original.sql("insert into rows select generate_series(2, 40)");
+    crate::backup::wait_until_restorable(&original, crate::backup::now_ms());
+    original.stop();
+
+    let before = kept.listing();
+    drill.start(&["--from", &target.path, "--at", &at]);
+    assert_eq!(drill.sql("select count(*), (select gid from pg_prepared_xacts) from rows"), "1|pending");
+    assert_eq!(kept.listing(), before);
+    // The engine refuses a database with a stray link or directory in `pg_tblspc`.
+    succeed(&drill, &["backup", "enable", &TestTarget::owned_by("postgres").path]);
+}
+
+#[test]
 fn damaged_or_unsuitable_backup_starts_no_cluster() {
     if let Some(why) = skip_reason().or_else(slow_test_skip_reason) {
         return skip("damaged_or_unsuitable_backup_starts_no_cluster", &why);

@@ -5,6 +5,8 @@
 //! the database continues from an earlier point than the archive's end, as after an in-place restore. The earlier span
 //! then stays restorable on its own timeline.
 
+use std::collections::HashSet;
+
 use hasup_base::types::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
@@ -102,6 +104,9 @@ pub struct ArchiveSpan {
     pub from_ms: u64,
     /// The latest time after which the span is known to have a commit, in Unix milliseconds.
     pub until_ms: u64,
+    /// The start and the end of each run of segments that have vanished from the target, in order.
+    #[serde(default)]
+    pub holes: Vec<(Lsn, Lsn)>,
 }
 
 impl ArchiveSpan {
@@ -110,6 +115,7 @@ impl ArchiveSpan {
         self.start <= backup.start_lsn
             && backup.stop_lsn <= self.end
             && self.history.timeline_before(backup.stop_lsn) == backup.timeline
+            && self.holes.iter().all(|(start, end)| *end <= backup.start_lsn || backup.stop_lsn <= *start)
     }
 
     /// Returns the LSN up to which the span has the WAL of `history`, if it has any.
@@ -186,13 +192,18 @@ impl DatabaseCatalog {
 
     /// Makes the last span follow `history`, and starts a new one if the archive has left that history. Returns `false`
     /// if the archive has nothing of it, so that [`Self::start_span`] is needed.
-    pub fn follow(&mut self, history: &WalHistory) -> bool {
+    ///
+    /// After a failover, the new history has every acknowledged commit, so it covers the time since the archive's end.
+    /// After a rollback it does not, and `rolled_back_until_ms` must be a time at which it was in effect.
+    pub fn follow(&mut self, history: &WalHistory, rolled_back_until_ms: Option<u64>) -> bool {
         let ends = self.spans.iter().enumerate().filter_map(|(index, span)| Some((span.end_on(history)?, index)));
         let Some((end, index)) = ends.max() else { return false };
         if index + 1 < self.spans.len() || end < self.spans[index].end {
-            let from_ms = self.spans.iter().map(|span| span.until_ms).max().unwrap_or_default();
+            let from_ms =
+                self.spans.iter().map(|span| span.until_ms).chain(rolled_back_until_ms).max().unwrap_or_default();
             let (start, end) = (self.spans[index].start, self.segment_start(end));
-            self.spans.push(ArchiveSpan { history: history.clone(), start, end, from_ms, until_ms: from_ms });
+            let holes = self.spans[index].holes.iter().copied().filter(|(hole, _)| *hole < end).collect();
+            self.spans.push(ArchiveSpan { history: history.clone(), start, end, from_ms, until_ms: from_ms, holes });
         }
         let last = self.spans.last_mut().expect("a span with this history was found");
         last.history = history.clone();
@@ -207,7 +218,14 @@ impl DatabaseCatalog {
             self.spans.pop();
         }
         let start = self.segment_start(lsn);
-        let mut span = ArchiveSpan { history: history.clone(), start, end: start, from_ms: now_ms, until_ms: now_ms };
+        let mut span = ArchiveSpan {
+            history: history.clone(),
+            start,
+            end: start,
+            from_ms: now_ms,
+            until_ms: now_ms,
+            holes: Vec::new(),
+        };
         span.trim_history();
         self.spans.push(span);
     }
@@ -240,10 +258,41 @@ impl DatabaseCatalog {
         (range.from_ms <= range.until_ms).then_some(range)
     }
 
+    /// Returns the runs of segments of `span` that are not among `archived`, which has their timelines and starts.
+    pub fn find_holes(&self, span: &ArchiveSpan, archived: &HashSet<(Timeline, Lsn)>) -> Vec<(Lsn, Lsn)> {
+        let mut holes: Vec<(Lsn, Lsn)> = Vec::new();
+        for start in (span.start.0..span.end.0).step_by(self.segment_bytes.max(1) as usize) {
+            let (start, end) = (Lsn(start), Lsn(start + self.segment_bytes));
+            match holes.last_mut() {
+                _ if archived.contains(&(span.history.timeline_before(end), start)) => {}
+                Some(last) if last.1 == start => last.1 = end,
+                _ => holes.push((start, end)),
+            }
+        }
+        holes
+    }
+
+    /// Returns the parts of the span's range that no hole affects. The time of a hole is not known, so everything
+    /// between the backups around it is left out, although a restore to a time before it still works.
+    fn intact_ranges_of(&self, span: &ArchiveSpan) -> Vec<RestorableRange> {
+        let Some(RestorableRange { mut from_ms, until_ms }) = self.range_of(span) else { return Vec::new() };
+        let backups = || self.backups.iter().filter(|backup| span.continues(backup));
+        let mut ranges = Vec::new();
+        for (start, end) in &span.holes {
+            let before = backups().filter(|backup| backup.stop_lsn <= *start).map(|it| it.started_at_ms).max();
+            ranges.extend(before.map(|before| RestorableRange { from_ms, until_ms: before.min(until_ms) }));
+            let after = backups().filter(|backup| *end <= backup.start_lsn).map(|it| it.finished_at_ms).min();
+            from_ms = from_ms.max(after.unwrap_or(u64::MAX));
+        }
+        ranges.push(RestorableRange { from_ms, until_ms });
+        ranges.retain(|range| range.from_ms <= range.until_ms);
+        ranges
+    }
+
     /// Returns the periods that can be restored, oldest first. Adjoining ones are merged.
     pub fn ranges(&self) -> Vec<RestorableRange> {
         let mut ranges: Vec<RestorableRange> = Vec::new();
-        for range in self.spans.iter().filter_map(|span| self.range_of(span)) {
+        for range in self.spans.iter().flat_map(|span| self.intact_ranges_of(span)) {
             match ranges.last_mut() {
                 Some(last) if (last.from_ms..=last.until_ms).contains(&range.from_ms) => {
                     last.until_ms = last.until_ms.max(range.until_ms);

@@ -13,6 +13,7 @@ use std::{fmt, fs, io};
 
 use hasup_base::sys::exec::{ExecError, ExternalCommand, OperationLock};
 use hasup_base::sys::fs::{remove_durably, write_durably};
+use hasup_base::types::{Lsn, Timeline};
 
 pub use self::config::LocalPostgres;
 use crate::catalog::{BackupKind, DatabaseBackup, RestorePlan};
@@ -301,6 +302,16 @@ impl Engine {
             }
         })
     }
+}
+
+/// The prefix of the keys of archived WAL in a target.
+pub const ARCHIVE_PREFIX: &str = "database/archive/";
+
+/// Returns the timeline and the start of the WAL segment that the object `key` below [`ARCHIVE_PREFIX`] holds, if any.
+pub fn archived_segment(key: &str, segment_bytes: u64) -> Option<(Timeline, Lsn)> {
+    let (name, _checksum) = key.rsplit('/').next().filter(|file| !file.ends_with(".tmp"))?.split_once('-')?;
+    let part = |at: usize| u32::from_str_radix(name.get(at..at + 8).filter(|_| name.len() == 24)?, 16).ok();
+    Some((Timeline(part(0)?), Lsn((u64::from(part(8)?) << 32) + u64::from(part(16)?) * segment_bytes)))
 }
 
 /// The choices of a restore.

@@ -13,6 +13,7 @@ use crate::daemon::last_exit::LastExit;
 use crate::daemon::prepared_restore::RestoreJournal;
 use crate::http::client::member_cache::MemberCache;
 use crate::http::ui::timeline::ObservedTimeline;
+use crate::node::backup::files::RecoveryKeyIds;
 use crate::node::backup::keys::KeysFailure;
 use crate::node::backup::records::{BackupResults, BackupSettings, CatalogRecord};
 use crate::node::backup::restored_cluster::RestoredCluster;
@@ -101,6 +102,7 @@ fn formats_are_unchanged() {
         .json::<SwitchJournal>("switch journal")
         .json::<RestoreJournal>("restore journal")
         .json::<RestoredCluster>("restored cluster")
+        .json::<RecoveryKeyIds>("recovery key ids")
         .json::<BackupResults>("backup results")
         .json::<CatalogRecord>("backup catalog")
         .json::<TargetMarker>("backup target marker")

@@ -3,7 +3,6 @@
 //! ```text
 //! copy.rs               restores a backup to a time, and serves it read-only
 //! copy_dir.rs           the directory of a copy, its disk space, and the removal of abandoned copies
-//! tablespace_record.rs  keeps a replayed CREATE TABLESPACE away from the live tablespace
 //! dump.rs               reads the output of pg_dump
 //! sql_text.rs           quoting, and renaming in SQL text
 //! sandbox.rs            runs statements in the cluster with only the rights of an object's owner
@@ -22,7 +21,6 @@ pub(crate) mod load;
 pub(crate) mod sandbox;
 mod sql_text;
 pub(crate) mod table;
-mod tablespace_record;
 
 use std::io;
 use std::path::{Path, PathBuf};

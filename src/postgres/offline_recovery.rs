@@ -1,20 +1,22 @@
 //! Archive recovery of a restored backup, by a PostgreSQL that accepts no connections.
 //!
 //! It uses none of the node's configuration, archives nothing and starts no subscription, so it has no effect outside
-//! the restored data directory. The exception is a tablespace that is created in the replayed WAL, which PostgreSQL
-//! puts at its original location.
+//! the restored data directory. A tablespace that is created in the replayed WAL is
+//! [redirected](crate::wal::tablespace_record), as its original location may belong to a running database.
 
 use std::collections::BTreeMap;
-use std::fs::{self, OpenOptions};
+use std::fs::{self, OpenOptions, Permissions};
+use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hasup_base::sys::exec::{ExecError, ExternalCommand, OperationLock};
-use hasup_base::types::{Timeline, WalPosition};
+use hasup_base::types::{Lsn, Timeline, WalPosition};
 
-use crate::layout::{PostgresLayout, put_standby_signal, remove_file, sync_dir};
+use crate::layout::{PostgresLayout, put_standby_signal, remove_dir, remove_file, sync_dir};
 use crate::node_local_files::list_entries;
 use crate::wal::position::{parse_segment_name, segment_name};
+use crate::wal::tablespace_record::{CopyWal, failed_record};
 use crate::wal::timeline_history::{self, history_file_name};
 use crate::{ControlData, ControlState, PgError, PostgresPrograms, file_error};
 
@@ -25,6 +27,9 @@ const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of prepared transactions that replay can hold beyond the backup's own limit, which may have been raised
 /// since.
 const EXTRA_PREPARED_TRANSACTIONS: u64 = 1000;
+/// The directory in the data directory with the WAL segments in which a tablespace was redirected.
+const EDITED_WAL_DIR: &str = "hasup_edited_wal";
+const PREPARED_SETTING: &str = "max_prepared_transactions";
 /// The settings of the recovery. They are passed on the command line to override `postgresql.auto.conf`.
 const SETTINGS: [(&str, &str); 22] = [
     ("listen_addresses", ""),
@@ -61,6 +66,8 @@ pub struct OfflineRecovery {
     pub pgdata: PathBuf,
     /// A private directory outside `pgdata` for configuration and lock files. It is created if necessary.
     pub scratch_dir: PathBuf,
+    /// The directory for the tablespaces that the replayed WAL creates.
+    pub tablespaces_dir: PathBuf,
     /// `restore_command`, the recovery target and any other setting that replay needs, with unquoted values.
     pub settings: Vec<(&'static str, String)>,
 }
@@ -77,12 +84,20 @@ impl OfflineRecovery {
     pub async fn replay_and_end_recovery(&self, mut on_segment: impl FnMut(u64)) -> Result<WalPosition, PgError> {
         let layout = self.prepare()?;
         let control = ControlData::read(&self.programs, &layout).await?;
-        // The limits are written to the control file, and standbys must match them, so they stay as they were.
-        let limits = control.required.iter().map(|(name, value)| (*name, value.to_string()));
-        let settings = self.arguments(&layout, limits.chain([("recovery_target_action", "promote".to_owned())]));
-        // A single-user backend starts no background process, and exits at the end of its empty input.
-        let args = ["--single".to_owned()].into_iter().chain(settings).chain(["template1".to_owned()]);
-        self.run(args.collect(), None, &mut on_segment).await?;
+        // The limits are written to the control file, and standbys must match them. So a second run takes back the room
+        // that replay gets for prepared transactions.
+        let with_prepared = |prepared: u64| {
+            let limits = control.required.iter().map(|(name, value)| (*name, value.to_string()));
+            let own = [("recovery_target_action", "promote".to_owned()), (PREPARED_SETTING, prepared.to_string())];
+            // A single-user backend starts no background process, and exits at the end of its empty input.
+            let settings = self.arguments(&layout, limits.chain(own));
+            ["--single".to_owned()].into_iter().chain(settings).chain(["template1".to_owned()]).collect::<Vec<_>>()
+        };
+        let prepared = control.required.get(PREPARED_SETTING).copied().unwrap_or_default();
+        self.replay(&with_prepared(prepared + EXTRA_PREPARED_TRANSACTIONS), None, &control, &mut on_segment).await?;
+        let pending = list_entries(&self.pgdata.join("pg_twophase"))?.len() as u64;
+        self.replay(&with_prepared(prepared.max(pending)), None, &control, &mut |_| {}).await?;
+        self.finish_tablespaces()?;
         let control = self.read_control_data(&layout, ControlState::ShutDown).await?;
         Ok(WalPosition { timeline: control.timeline, lsn: control.checkpoint })
     }
@@ -102,16 +117,17 @@ impl OfflineRecovery {
         let layout = self.prepare()?;
         let lock = OperationLock::acquire(&self.scratch_dir.join("recovery.lock"), "recovery", LOCK_TIMEOUT).await?;
         let control = ControlData::read(&self.programs, &layout).await?;
-        let prepared = control.required.get("max_prepared_transactions").copied().unwrap_or_default();
+        let prepared = control.required.get(PREPARED_SETTING).copied().unwrap_or_default();
         let own = [
             ("recovery_target_action", "shutdown".to_owned()),
-            ("max_prepared_transactions", (prepared + EXTRA_PREPARED_TRANSACTIONS).to_string()),
+            (PREPARED_SETTING, (prepared + EXTRA_PREPARED_TRANSACTIONS).to_string()),
         ];
         let args = self.arguments(&layout, own.into_iter());
-        self.run(args.clone(), Some(&lock), &mut on_segment).await?;
+        self.replay(&args, Some(&lock), &control, &mut on_segment).await?;
         // A shutdown sets the minimum recovery point to the end of replay only if it has no restartpoint to make. The
         // second run starts at the last checkpoint before the target, and so has none.
-        self.run(args, Some(&lock), &mut |_| {}).await?;
+        self.replay(&args, Some(&lock), &control, &mut |_| {}).await?;
+        self.finish_tablespaces()?;
         let control = self.read_control_data(&layout, ControlState::ShutDownInRecovery).await?;
         let history = timeline_history::newest_real_history(&timeline_history::read_all_histories(&layout.wal_dir())?);
         let lsn = control.min_recovery_end;
@@ -135,6 +151,8 @@ impl OfflineRecovery {
             remove_file(&self.pgdata.join(name))?;
         }
         layout.write(&self.pgdata.join("recovery.signal"), b"")?;
+        remove_dir(&self.edited_wal_dir())?;
+        self.allow_new_tablespaces(false)?;
         Ok(layout)
     }
 
@@ -148,18 +166,85 @@ impl OfflineRecovery {
         ];
         settings.extend(paths.map(|(name, path)| (name, path.display().to_string())));
         settings.extend(own.chain(self.settings.iter().cloned()));
+        if let Some(command) = settings.get_mut("restore_command") {
+            // The command runs in the data directory.
+            *command = format!("test -f {EDITED_WAL_DIR}/%f && exec cp {EDITED_WAL_DIR}/%f \"%p\"; {command}");
+        }
         let settings = settings.into_iter().flat_map(|(name, value)| ["-c".to_owned(), format!("{name}={value}")]);
         ["-D".to_owned(), layout.pgdata.display().to_string()].into_iter().chain(settings).collect()
     }
 
+    fn edited_wal_dir(&self) -> PathBuf {
+        self.pgdata.join(EDITED_WAL_DIR)
+    }
+
+    fn allow_new_tablespaces(&self, is_allowed: bool) -> Result<(), PgError> {
+        let (links, mode) = (self.pgdata.join("pg_tblspc"), if is_allowed { 0o700 } else { 0o500 });
+        fs::set_permissions(&links, Permissions::from_mode(mode)).map_err(file_error("protect", &links))
+    }
+
+    /// Runs PostgreSQL until it succeeds, and redirects each new tablespace at which it stops.
+    async fn replay(
+        &self,
+        args: &[String],
+        lock: Option<&OperationLock>,
+        control: &ControlData,
+        on_segment: &mut impl FnMut(u64),
+    ) -> Result<(), PgError> {
+        loop {
+            let mut failure = String::new();
+            let Err(error) = self.run(args, lock, on_segment, &mut failure).await else { return Ok(()) };
+            // The caller must be able to delete the directory.
+            self.allow_new_tablespaces(true)?;
+            self.redirect_tablespace(failed_record(&failure).ok_or(error)?, control)?;
+            self.allow_new_tablespaces(false)?;
+        }
+    }
+
+    /// Makes the `CREATE TABLESPACE` record at `lsn` use a new directory below `tablespaces_dir`.
+    fn redirect_tablespace(&self, lsn: Lsn, control: &ControlData) -> Result<(), PgError> {
+        let (fetched, edited) = (self.pgdata.join("pg_wal"), self.edited_wal_dir());
+        let (segment_bytes, page_bytes) = (control.wal_segment_bytes, control.wal_block_bytes);
+        let wal = CopyWal { fetched: &fetched, edited: &edited, segment_bytes, page_bytes };
+        let oid = wal.empty_location(lsn).map_err(file_error("redirect a new tablespace in", &fetched))?.to_string();
+        // PostgreSQL takes an existing link for the directory of a tablespace without a location.
+        let (location, link) = (self.tablespaces_dir.join(&oid), self.pgdata.join("pg_tblspc").join(&oid));
+        for dir in [&self.tablespaces_dir, &location] {
+            hasup_base::sys::fs::ensure_dir(dir, 0o700).map_err(file_error("create", dir))?;
+        }
+        // The backup has the tablespace already if it was created while the backup ran.
+        if !link.is_symlink() {
+            symlink(&location, &link).map_err(file_error("create", &link))?;
+        }
+        Ok(())
+    }
+
+    /// Removes the edited WAL, and the links of dropped tablespaces, which replay could not.
+    fn finish_tablespaces(&self) -> Result<(), PgError> {
+        self.allow_new_tablespaces(true)?;
+        let links = self.pgdata.join("pg_tblspc");
+        for (_, link) in list_entries(&links)? {
+            if link.is_symlink() && list_entries(&link)?.is_empty() {
+                remove_file(&link)?;
+            }
+        }
+        remove_dir(&self.edited_wal_dir())?;
+        sync_dir(&links)
+    }
+
+    /// Runs PostgreSQL once. `failure` gets its log from the first fatal error on.
     async fn run(
         &self,
-        args: Vec<String>,
+        args: &[String],
         lock: Option<&OperationLock>,
         on_segment: &mut impl FnMut(u64),
+        failure: &mut String,
     ) -> Result<(), PgError> {
         let (mut segments, mut errors) = (0, Vec::new());
         let on_line = |line: &str| {
+            if !failure.is_empty() || line.contains("FATAL:") {
+                failure.extend([line, "\n"]);
+            }
             if line.contains("restored log file") && !line.contains(".history") {
                 segments += 1;
                 on_segment(segments);

@@ -6,4 +6,5 @@ pub mod end;
 pub mod partial_segment;
 pub mod position;
 pub mod sparse_segment;
+pub mod tablespace_record;
 pub mod timeline_history;

@@ -89,7 +89,7 @@ impl Model {
         self.history.ancestors.push((parent, fork));
         self.history.timeline = Timeline(self.history.timeline.0 + 1);
         self.histories.insert(self.history.timeline, self.history.clone());
-        if !self.catalog.follow(&self.history) {
+        if !self.catalog.follow(&self.history, None) {
             self.catalog.start_span(&self.history, self.end(), self.now);
         }
         assert_eq!(self.catalog.next_segment(&self.history), self.catalog.spans.last().map(|span| span.end));
@@ -173,4 +173,45 @@ fn failovers_leave_one_range_and_lost_wal_leaves_two() {
     assert_eq!(error(first.from_ms - 1), PlanError::TooEarly { earliest_ms: first.from_ms });
     assert_eq!(error(after.from_ms - 1), PlanError::InGap { before_ms: before.until_ms, after_ms: after.from_ms });
     assert_eq!(error(after.until_ms + 1), PlanError::NotArchived { latest_ms: after.until_ms });
+}
+
+/// Returns a model with three backups, and archived commits after each.
+fn with_three_backups() -> Model {
+    let mut model = Model::new();
+    for _ in 0..3 {
+        model.back_up();
+        (0..15).for_each(|_| model.commit());
+    }
+    model.archive();
+    model
+}
+
+#[test]
+fn times_during_the_switch_of_a_rollback_are_a_gap() {
+    let mut model = with_three_backups();
+    let before_ms = model.catalog.spans[0].until_ms;
+    let history = WalHistory { timeline: Timeline(2), ancestors: vec![(Timeline(1), Lsn(10))] };
+    assert!(model.catalog.follow(&history, Some(before_ms + 50)));
+    assert_eq!(model.catalog.plan_restore(Some(before_ms)).unwrap().timeline, Timeline(1));
+    assert_eq!(
+        model.catalog.plan_restore(Some(before_ms + 1)),
+        Err(PlanError::InGap { before_ms, after_ms: before_ms + 50 })
+    );
+}
+
+#[test]
+fn no_listed_time_needs_a_segment_that_has_vanished() {
+    for number in 0..12 {
+        let mut model = with_three_backups();
+        model.archive.remove(&(Timeline(1), number));
+        let archived = model.archive.keys().map(|(timeline, number)| (*timeline, Lsn(number * SEGMENT))).collect();
+        model.catalog.spans[0].holes = model.catalog.find_holes(&model.catalog.spans[0], &archived);
+        assert_eq!(model.catalog.spans[0].holes, [(Lsn(number * SEGMENT), Lsn((number + 1) * SEGMENT))]);
+        let times: Vec<u64> = model.catalog.ranges().iter().flat_map(|range| range.from_ms..range.until_ms).collect();
+        assert!(times.len() > 20, "segment {number}");
+        for at in times {
+            let restored = model.restore(&model.catalog.plan_restore(Some(at)).unwrap(), at);
+            assert_eq!(restored.last(), model.wal.iter().rfind(|commit| **commit <= at));
+        }
+    }
 }

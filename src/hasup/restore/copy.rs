@@ -19,6 +19,7 @@ use std::time::Duration;
 
 use hasup_backup::catalog::RestorePlan;
 use hasup_backup::engine::{Engine, RestoreOptions};
+use hasup_postgres::wal::tablespace_record::{CopyWal, failed_record};
 
 use hasup_base::sys::current_exe;
 use hasup_base::sys::exec::ExternalCommand;
@@ -31,7 +32,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::copy_dir::CopyDir;
-use super::tablespace_record::{CopyWal, failed_record};
+
 use super::{ProgressSink, RestoreError, file_error};
 
 /// The port number, which only appears in the socket's name.
@@ -180,7 +181,7 @@ impl RestoredCopy {
         if is_done { Ok(()) } else { Err(self.recovery_error()) }
     }
 
-    /// See [`super::tablespace_record`].
+    /// See [`hasup_postgres::wal::tablespace_record`].
     fn allow_new_tablespaces(&self, is_allowed: bool) -> Result<(), RestoreError> {
         let (links, mode) = (self.layout.pgdata.join("pg_tblspc"), if is_allowed { 0o700 } else { 0o500 });
         fs::set_permissions(&links, Permissions::from_mode(mode)).map_err(file_error("protect", &links))

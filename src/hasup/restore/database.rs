@@ -124,7 +124,7 @@ async fn fill(
     };
     let event_triggers: Vec<_> = entries.extract_if(.., is_event_trigger).collect();
     let mut sandbox = Sandbox::create(session).await?;
-    let rows = load(&with_early_privileges(entries), dump, &mut sandbox, progress).await?;
+    let rows = load(&with_early_privileges(entries), None, dump, &mut sandbox, progress).await?;
     sandbox.finish().await?;
     let script: String = event_triggers.iter().map(|entry| statement_for(entry, &BTreeMap::new()).sql + ";").collect();
     session.run(&script).await?;

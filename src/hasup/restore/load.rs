@@ -6,7 +6,7 @@ use std::io;
 
 use super::copy::RestoredCopy;
 use super::dump::{Dump, Entry};
-use super::sandbox::{Loan, Rights, Sandbox, Statement};
+use super::sandbox::{ClusterSession, Loan, Rights, Sandbox, Statement};
 use super::sql_text::{NAME_BYTES_MAX, push_copy_row, quote_name, quote_text, with_suffix};
 use super::{ProgressSink, RestoreError};
 
@@ -59,11 +59,15 @@ const SCHEMA_OBJECTS: [&str; 11] = [
     "VIEW",
 ];
 
-/// Finds the tables whose rows or indexes are computed by code of a role that lacks the rights of the table's owner.
-/// `used` follows what a table depends on, and the parts of the table and of its types and views.
-const FOREIGN_CODE_QUERY: &str = "\
-with recursive used(root, classid, objid) as (
-    select oid, tableoid, oid from pg_class where relkind in ('r', 'p', 'm') and oid >= 16384 and ({filter})
+/// Follows what the `{seeds}` depend on, and the parts of a table and of its types and views. `objects` has what an
+/// expression can name.
+const USED_OBJECTS: &str = "\
+with recursive objects(classid, objid, namespace, name) as not materialized (
+    select tableoid, oid, pronamespace, proname from pg_proc
+    union all select tableoid, oid, typnamespace, typname from pg_type
+    union all select tableoid, oid, oprnamespace, oprname from pg_operator
+), used(root, classid, objid) as (
+    {seeds}
   union
     select root, next.* from used, lateral (
         select refclassid, refobjid from pg_depend d where (d.classid, d.objid) = (used.classid, used.objid)
@@ -77,7 +81,11 @@ with recursive used(root, classid, objid) as (
                 exists (select from pg_class where oid = d.objid and relkind in ('i', 'I', 'c'))
             else exists (select from pg_constraint where (tableoid, oid) = (d.classid, d.objid) and contype <> 'f')
         end) next
-), code(classid, objid, author) as (
+)";
+
+/// Continues [`USED_OBJECTS`], and describes the code of each role that lacks the rights of the owner that runs it.
+const FOREIGN_CODE: &str = ", \
+code(classid, objid, author) as (
     select tableoid, oid, proowner from pg_proc
     where not prosecdef and prolang not in (select oid from pg_language where lanname in ('c', 'internal'))
   union all
@@ -86,10 +94,26 @@ with recursive used(root, classid, objid) as (
   union all
     select tableoid, oid, relowner from pg_class where relkind = 'v'
 )
-select distinct on (1) pg_get_userbyid(author), pg_describe_object(classid, objid, 0), root::regclass,
-    pg_get_userbyid(relowner)
-from used join code using (classid, objid) join pg_class on pg_class.oid = root
-where not pg_has_role(author, relowner, 'member') and pg_get_userbyid(author) <> all (array[{trusted}]::name[])";
+select distinct on (author) format('restoring %s would run %s, which belongs to %3$s, with the rights of %s. If you '
+    'trust that role, add `--trust %3$s`', label, pg_describe_object(classid, objid, 0), pg_get_userbyid(author),
+    pg_get_userbyid(owner)) as refusal
+from used join code using (classid, objid) join ({roots}) roots(root, label, owner) using (root)
+where not pg_has_role(author, owner, 'member') and pg_get_userbyid(author) <> all (array[{trusted}]::name[])";
+
+/// Continues [`USED_OBJECTS`], and lists the names that each table's owner uses, as rows of a `VALUES` list.
+const USED_NAMES: &str = "
+select distinct format('(%L, %L, %L)', pg_get_userbyid(relowner), nspname, name)
+from used join objects using (classid, objid) join pg_class c on c.oid = root join pg_namespace n on n.oid = namespace
+where objid >= 16384";
+
+/// Returns the seeds for [`USED_OBJECTS`] that are the tables which satisfy `filter`.
+fn table_seeds(filter: &str) -> String {
+    format!("select oid, tableoid, oid from pg_class where relkind in ('r', 'p', 'm') and oid >= 16384 and ({filter})")
+}
+
+fn refuse_if_any(refusals: &[String]) -> Result<(), RestoreError> {
+    if refusals.is_empty() { Ok(()) } else { Err(RestoreError::Refused(refusals.join(".\n"))) }
+}
 
 /// A request to restore a table or a database.
 #[derive(Debug, Clone)]
@@ -118,20 +142,63 @@ impl LoadRequest {
         Ok(name)
     }
 
+    fn foreign_code_query(&self, seeds: &str, roots: &str) -> String {
+        let trusted = self.trusted_roles.iter().map(|role| quote_text(role)).collect::<Vec<_>>().join(",");
+        // Users' text goes in last, so that it is not searched for placeholders.
+        USED_OBJECTS.replace("{seeds}", seeds) + &FOREIGN_CODE.replace("{roots}", roots).replace("{trusted}", &trusted)
+    }
+
+    fn foreign_code_query_for_tables(&self, filter: &str) -> String {
+        self.foreign_code_query(&table_seeds(filter), "select oid, oid::regclass::text, relowner from pg_class")
+    }
+
     /// Refuses if loading a table that satisfies `filter` would give one role's code the rights of another.
     pub(super) async fn refuse_foreign_code(&self, copy: &RestoredCopy, filter: &str) -> Result<(), RestoreError> {
-        let trusted = self.trusted_roles.iter().map(|role| quote_text(role)).collect::<Vec<_>>().join(",");
-        let sql = FOREIGN_CODE_QUERY.replace("{filter}", filter).replace("{trusted}", &trusted);
-        let describe = |row: &Vec<Option<String>>| {
-            let [author, code, table, owner] =
-                [0, 1, 2, 3].map(|at| row.get(at).cloned().flatten().unwrap_or_default());
+        let rows = copy.query(&self.database, &self.foreign_code_query_for_tables(filter)).await?;
+        refuse_if_any(&rows.into_iter().flatten().flatten().collect::<Vec<_>>())
+    }
+
+    /// Like [`Self::refuse_foreign_code`], for what the names that those tables use stand for in the live database,
+    /// where another role may have replaced them. Keeps them from being replaced until the transaction ends.
+    pub(super) async fn refuse_replaced_code(
+        &self,
+        copy: &RestoredCopy,
+        filter: &str,
+        session: &ClusterSession<'_>,
+    ) -> Result<(), RestoreError> {
+        let query = USED_OBJECTS.replace("{seeds}", &table_seeds(filter)) + USED_NAMES;
+        let names: Vec<String> = copy.query(&self.database, &query).await?.into_iter().flatten().flatten().collect();
+        if names.is_empty() {
+            return Ok(());
+        }
+        let seeds = format!(
+            "select r.oid, classid, objid from (values {}) names(owner, schema, name) join pg_roles r on rolname = owner
+             join pg_namespace n on nspname = schema join objects o on (namespace, o.name::text) = (n.oid, names.name)",
+            names.join(",")
+        );
+        let used = USED_OBJECTS.replace("{seeds}", &seeds);
+        let lock = |catalog: &str| {
             format!(
-                "restoring {table} would run {code}, which belongs to {author}, with the rights of {owner}. If you \
-                 trust that role, add `--trust {author}`"
+                "{used} select from {catalog} c where (tableoid, oid) in (select classid, objid from used) for share of c;"
             )
         };
-        let found: Vec<_> = copy.query(&self.database, &sql).await?.iter().map(describe).collect();
-        if found.is_empty() { Ok(()) } else { Err(RestoreError::Refused(found.join(".\n"))) }
+        session.run(&["pg_proc", "pg_type", "pg_operator", "pg_namespace"].map(lock).concat()).await?;
+        refuse_if_any(
+            &session.values(&self.foreign_code_query(&seeds, "select oid, 'the table', oid from pg_roles")).await?,
+        )
+    }
+
+    /// Returns a statement that fails like [`Self::refuse_foreign_code`], for tables that have been created in the live
+    /// database. They may have inherited constraints there.
+    pub(super) fn foreign_code_guard(&self, filter: &str) -> Statement {
+        let block = format!(
+            "declare message text; begin
+                 for message in {} loop raise exception '%', message; end loop;
+             end",
+            self.foreign_code_query_for_tables(filter)
+        );
+        let (label, sql) = ("the table".to_owned(), format!("do {}", quote_text(&block)));
+        Statement { label, sql, rights: Rights::Superuser, adds_object: false }
     }
 }
 
@@ -219,9 +286,11 @@ impl From<io::Error> for DataError {
     }
 }
 
-/// Creates `entries` in their order, with their data from `dump`. Returns the number of rows.
+/// Creates `entries` in their order, with their data from `dump`. Runs `guard` before the first row. Returns the number
+/// of rows.
 pub(super) async fn load(
     entries: &[Entry],
+    mut guard: Option<Statement>,
     dump: &mut Dump,
     sandbox: &mut Sandbox<'_>,
     progress: ProgressSink<'_>,
@@ -230,6 +299,9 @@ pub(super) async fn load(
     let mut rows = 0;
     for entry in entries {
         let statement = statement_for(entry, &by_id);
+        if let Some(guard) = guard.take_if(|_| entry.has_data) {
+            sandbox.push(guard).await?;
+        }
         let loaded = if !entry.has_data {
             progress(if rows == 0 { "creating tables" } else { "creating indexes and constraints" }, None);
             sandbox.push(statement).await.map_err(DataError::Load)

@@ -89,13 +89,17 @@ pub(crate) async fn restore(
     progress: ProgressSink<'_>,
 ) -> Result<Loaded, RestoreError> {
     let relations = find_relations(copy, &request.database, table).await?;
-    let oids: Vec<_> = relations.iter().map(|relation| relation.oid.as_str()).collect();
-    request.refuse_foreign_code(copy, &format!("oid in ({})", oids.join(","))).await?;
+    request.refuse_foreign_code(copy, &filter_for(&relations)).await?;
     cluster.require_space(relations.iter().map(|relation| relation.bytes).sum()).await?;
     let session = ClusterSession::open(cluster, &request.database).await?;
     let loaded = restore_in(&session, copy, request, &relations, progress).await;
     session.close().await;
     loaded
+}
+
+/// Returns the condition on the copy's `pg_class` that selects `relations`.
+fn filter_for(relations: &[Relation]) -> String {
+    format!("oid in ({})", relations.iter().map(|relation| relation.oid.as_str()).collect::<Vec<_>>().join(","))
 }
 
 /// Returns the relations to restore. The first is the table itself.
@@ -155,6 +159,7 @@ async fn restore_in(
     let printed = select_entries(&mut entries, relations);
 
     session.run("begin").await?;
+    request.refuse_replaced_code(copy, &filter_for(relations), session).await?;
     let enable_event_triggers = disable_event_triggers(session).await?;
     let mut sandbox = Sandbox::create(session).await?;
     let schemas: BTreeMap<_, _> = relations.iter().map(|it| (&it.name.schema, &it.schema_owner)).collect();
@@ -176,9 +181,10 @@ async fn restore_in(
     }
     let privileges = entries.extract_if(.., |entry| entry.kind == "ACL").map(|entry| entry.definition);
     let privileges: String = privileges.collect();
-    let rows = load(&entries, &mut dump, &mut sandbox, progress).await?;
-
     let staging_list = staging.values().map(|schema| format!("'{schema}'::regnamespace")).collect::<Vec<_>>().join(",");
+    let guard = request.foreign_code_guard(&format!("relnamespace in ({staging_list})"));
+    let rows = load(&entries, Some(guard), &mut dump, &mut sandbox, progress).await?;
+
     leave_live_parents(session, &mut sandbox, &staging_list).await?;
     sandbox.finish().await?;
     // The owner's default privileges have applied to the new relations, but the dump's grants start from none.

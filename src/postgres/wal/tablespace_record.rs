@@ -22,24 +22,24 @@ const SEGMENT_HEADER_BYTES: u64 = 40;
 const PAGE_HEADER_BYTES: u64 = 24;
 
 /// Returns the LSN of the `CREATE TABLESPACE` record at which recovery failed, according to the server's log.
-pub(super) fn failed_record(log: &str) -> Option<Lsn> {
+pub fn failed_record(log: &str) -> Option<Lsn> {
     let mut failure = log.lines().skip_while(|line| !line.contains("FATAL:"));
     failure.find_map(|line| line.split_once("WAL redo at ")?.1.split_once(" for Tablespace/CREATE")?.0.parse().ok())
 }
 
 /// The WAL of a copy.
-pub(super) struct CopyWal<'a> {
+pub struct CopyWal<'a> {
     /// The segments that recovery has fetched.
-    pub(super) fetched: &'a Path,
+    pub fetched: &'a Path,
     /// The edited segments, which recovery takes instead of those in the archive.
-    pub(super) edited: &'a Path,
-    pub(super) segment_bytes: u64,
-    pub(super) page_bytes: u64,
+    pub edited: &'a Path,
+    pub segment_bytes: u64,
+    pub page_bytes: u64,
 }
 
 impl CopyWal<'_> {
     /// Empties the location in the record at `lsn`, and returns the tablespace's OID. Blocks on the disk.
-    pub(super) fn empty_location(&self, lsn: Lsn) -> io::Result<u32> {
+    pub fn empty_location(&self, lsn: Lsn) -> io::Result<u32> {
         let invalid = || io::Error::new(io::ErrorKind::InvalidData, format!("unexpected WAL record at {lsn}"));
         let length = self.read(lsn, 4)?.try_into().map(u32::from_ne_bytes).map_err(|_| invalid())? as usize;
         let mut record = self.read(lsn, length.min(RECORD_BYTES_MAX))?;

@@ -31,6 +31,7 @@ use super::{now_ms, probe, retention};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
+use crate::node::cluster::in_place::InPlaceRestore;
 use crate::node::database::LocalDatabase;
 
 /// The interval at which complete segments are looked for.
@@ -209,8 +210,12 @@ impl ArchiveSession<'_> {
         let (history, major) = (retention::read_history(postgres, wal.timeline)?, postgres.programs().major);
         self.catalog.load(DatabaseCatalog::new(major, wal.segment_bytes)).await?;
         self.archive_history_files(&history, major).await.map_err(|error| error.to_string())?;
+        // The id of an in-place restore is the time of its request, in seconds.
+        let restored_at =
+            InPlaceRestore::of(&self.archiver.cluster.store.state()).map_or(0, |restore| restore.committed);
         let follow = |catalog: &mut DatabaseCatalog| {
-            if !catalog.follow(&history) {
+            let is_rollback = catalog.spans.last().is_some_and(|span| restored_at >= span.from_ms / 1000);
+            if !catalog.follow(&history, is_rollback.then(now_ms)) {
                 catalog.start_span(&history, wal.flushed, now_ms());
             }
         };

@@ -263,6 +263,10 @@ impl Coordinator {
             {
                 let step = format!("the database is restored to {}", format_utc(restore.at_ms));
                 let event = restore_event(cluster, step, "keys and mirrored files are unchanged".to_owned());
+                // The new timeline must not depend on a full backup that expires with the former one's.
+                if let Some(settings) = super::records::BackupSettings::enabled_in(state) {
+                    super::requests::request_run(cluster, &settings, true, None).await?;
+                }
                 update(cluster, (self.id, &restore.phase), Some(event), |it| it.phase = RestorePhase::Done).await
             }
             RestorePhase::Promoting | RestorePhase::Switching | RestorePhase::Abandoned(_) | RestorePhase::Done => {

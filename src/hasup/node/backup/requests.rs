@@ -3,9 +3,9 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use hasup_store::UnconfirmedRead;
 use hasup_backup::catalog::{DatabaseBackup, format_utc};
 use hasup_ha::record::{EventKind, HistoryEvent, MemberKind};
+use hasup_store::UnconfirmedRead;
 
 use super::in_place;
 use super::peer::{self, BackupPeerRequest};
@@ -29,7 +29,9 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(10);
 pub(crate) async fn handle(parts: &BackupParts, request: BackupRequest) -> ApiResult {
     dispatch(parts, request).await.map_err(|error| match error == ApiError::from(UnconfirmedRead) {
         // The general message advises a flag that only commands for keys have.
-        true => ApiError::new(error.code, "No Raft leader answered. Nothing was done. Check `hasup status`, then try again"),
+        true => {
+            ApiError::new(error.code, "No Raft leader answered. Nothing was done. Check `hasup status`, then try again")
+        }
         false => error,
     })
 }

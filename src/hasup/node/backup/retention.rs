@@ -18,6 +18,9 @@ use crate::node::database::{LocalDatabase, SHORT_QUERY_TIMEOUT};
 /// The interval for updating the slot. `wal_keep_size` covers the time until a new slot exists.
 const SLOT_UPDATE_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The number of failed updates in a row that a busy or restarting PostgreSQL does not explain.
+const FAILURES_LOGGED: u32 = 15;
+
 /// Reads the history of `timeline` from this node's `pg_wal`.
 pub(super) fn read_history(postgres: &Postgres, timeline: Timeline) -> Result<WalHistory, String> {
     let history = postgres.history(timeline).map_err(|error| format_error_chain(&error))?;
@@ -29,7 +32,7 @@ pub(super) fn read_history(postgres: &Postgres, timeline: Timeline) -> Result<Wa
 pub(super) async fn maintain_archive_slot(cluster: Arc<Cluster>, database: Arc<LocalDatabase>) {
     let mut records = cluster.store.records();
     // The version of the settings for which the slot is known to be absent. Without settings, it never existed.
-    let mut dropped_for = 0;
+    let (mut dropped_for, mut failures) = (0, 0_u32);
     loop {
         if records.wait_for(|applied| applied.state.record_index::<BackupSettings>() != dropped_for).await.is_err() {
             return;
@@ -37,9 +40,18 @@ pub(super) async fn maintain_archive_slot(cluster: Arc<Cluster>, database: Arc<L
         let state = cluster.store.state();
         if let Some(timeline) = database.last_observation().live_facts().map(|live| live.timeline) {
             let wanted = wanted_retention(&state, &database.postgres, timeline);
-            match archive::reconcile(&database.postgres, wanted, SHORT_QUERY_TIMEOUT).await {
+            let reconciled = archive::reconcile(&database.postgres, wanted, SHORT_QUERY_TIMEOUT).await;
+            failures = if reconciled.is_ok() { 0 } else { failures.saturating_add(1) };
+            match reconciled {
                 Ok(()) if wanted == ArchiveRetention::Off => dropped_for = state.record_index::<BackupSettings>(),
                 Ok(()) => {}
+                Err(error) if failures == FAILURES_LOGGED => {
+                    let error = format_error_chain(&error);
+                    tracing::warn!(
+                        error,
+                        "the slot hasup_archive cannot be updated, so a failover may leave a gap in the WAL archive"
+                    );
+                }
                 Err(error) => {
                     tracing::debug!(error = %format_error_chain(&error), "could not update the archive's slot yet");
                 }

@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_backup::catalog::{BackupKind, DatabaseCatalog};
+use hasup_backup::engine::{ARCHIVE_PREFIX, archived_segment};
 use hasup_backup::schedule::{self, CompletedRun, Failure, FullBackup};
 use hasup_base::types::Generation;
 use hasup_base::types::units::format_seconds;
+use hasup_ha::record::{DecisionExplanation, EventKind};
 use jiff::tz::TimeZone;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
@@ -193,6 +195,38 @@ impl BackupRunner {
         if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
     }
 
+    /// Compares the archive with the catalog, and records the WAL segments that have vanished from the target.
+    async fn record_holes(&self, target: &OpenTarget, catalog: &CatalogWriter) -> Result<(), String> {
+        let Some(known) = catalog.get().await else { return Ok(()) };
+        let objects = target.storage.list(ARCHIVE_PREFIX).await.map_err(|error| format_error_chain(&error))?;
+        let compare = move || {
+            let archived = objects.iter().filter_map(|it| archived_segment(&it.key, known.segment_bytes)).collect();
+            let spans = known.spans.iter().map(|span| (span, known.find_holes(span, &archived)));
+            spans.filter(|(span, holes)| span.holes != *holes).map(|(span, holes)| (span.clone(), holes)).collect()
+        };
+        let changed: Vec<_> = tokio::task::spawn_blocking(compare).await.map_err(|error| error.to_string())?;
+        for (span, holes) in changed {
+            let new = holes.iter().filter(|hole| !span.holes.contains(hole));
+            let facts: Vec<_> =
+                new.map(|(start, end)| format!("the WAL from {start} to {end} is missing in the target")).collect();
+            let record = |catalog: &mut DatabaseCatalog| {
+                if let Some(same) =
+                    catalog.spans.iter_mut().find(|it| (it.start, it.from_ms) == (span.start, span.from_ms))
+                {
+                    same.holes = holes;
+                }
+            };
+            catalog.update(record).await?;
+            if !facts.is_empty() {
+                let step = "`hasup backup list` leaves out the times that may need it".to_owned();
+                let why = DecisionExplanation { facts, rule: "a gap in the archive".to_owned(), step };
+                let event = self.cluster.new_history_event(EventKind::Backup, self.cluster.current_generation(), why);
+                self.cluster.record_event(event, true);
+            }
+        }
+        Ok(())
+    }
+
     /// Backs up the database. Succeeds only if the backup and its WAL are in the target and in the catalog.
     async fn back_up_database(
         &self,
@@ -225,6 +259,8 @@ impl BackupRunner {
         // The backup is restorable from the full second after its end.
         tokio::time::sleep(Duration::from_millis((newest.finished_at_ms + 2).saturating_sub(now_ms()).min(1002))).await;
         flush().await?;
+        self.begin_step("checking the archive");
+        self.record_holes(target, catalog).await?;
         match catalog.get().await.is_some_and(|catalog| catalog.current_backups().any(|backup| *backup == newest)) {
             true => Ok(()),
             false => Err("WAL that the backup needs was removed before it could be archived".to_owned()),

@@ -134,6 +134,7 @@ impl DatabaseRestore {
             programs: self.programs.clone(),
             pgdata: staged.pgdata.clone(),
             scratch_dir: staged.data_dir.join("recovery"),
+            tablespaces_dir: tablespaces.to_owned(),
             settings: engine.recovery_settings(&self.plan, &staged.pgdata)?,
         };
         let total = self.wal_bytes().div_ceil(self.segment_bytes).max(1);

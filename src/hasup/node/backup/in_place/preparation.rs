@@ -168,6 +168,7 @@ async fn prepare(
             programs: postgres.programs().clone(),
             pgdata: pgdata.clone(),
             scratch_dir: postgres.layout().config_dir().join("restore"),
+            tablespaces_dir: staging.join("tablespaces"),
             settings: target.engine.recovery_settings(plan, &pgdata)?,
         };
         Ok::<_, PreparationError>(
@@ -186,7 +187,7 @@ async fn prepare(
 /// Checks that a copy of `bytes` is possible on this node, and returns the empty directory for it.
 fn create_staging_dir(layout: &PostgresLayout, bytes: u64) -> Result<PathBuf, PreparationError> {
     PreparedCopy::discard(layout)?;
-    // Replaying the creation of a tablespace would write into the running database's.
+    // The switch moves only the data directory.
     if restored::has_external_tablespace(&layout.pgdata)? {
         return Err(PreparationError::Tablespace("current"));
     }
