@@ -55,7 +55,14 @@ fn effects(all: &[(Tone, &str)]) -> Vec<(Tone, String)> {
     all.iter().map(|(tone, effect)| (*tone, (*effect).to_owned())).collect()
 }
 
+/// Refuses an action on a node without quorum, where it would wait and might take effect much later.
+fn require_quorum(status: &Status) -> Result<(), ApiError> {
+    let text = "This node has no quorum, so it can change nothing. Nothing was done. Use a node that has one";
+    if status.cluster.majority { Ok(()) } else { Err(ApiError::new(ErrorCode::Refused, text)) }
+}
+
 pub(super) async fn render(visit: &Visit<'_>, name: &str) -> Result<Page, ApiError> {
+    require_quorum(visit.status)?;
     let Confirmation { title, effects, fields, button } = match name {
         "switchover" => switchover(visit.status),
         "promote" => promote(visit.status, named_node(visit)?),
@@ -87,6 +94,7 @@ fn page_after(action: &str) -> &'static str {
 /// Carries out the action of the page at `path`.
 pub(super) async fn perform(visit: &Visit<'_>, path: &str) -> Result<Outcome, ApiError> {
     let (name, query) = (path.strip_prefix(PREFIX).ok_or_else(not_found)?, visit.query);
+    require_quorum(visit.status)?;
     // The page may have been open for long, or sent twice.
     if matches!(name, "switchover" | "promote")
         && query.get("from") != Some(visit.status.active.as_deref().unwrap_or_default())

@@ -41,7 +41,7 @@ static DOCUMENT: LazyLock<String> = LazyLock::new(|| {
                     div #offline role="alert" {}
                     div #alerts role="status" {}
                     div #flash role="status" {}
-                    main #main tabindex="-1" { noscript { "The web UI needs JavaScript." } }
+                    main #main tabindex="-1" { p.muted { "Loading…" } noscript { "The web UI needs JavaScript." } }
                 }
             }
         }

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hasup_base::types::ByteSize;
+use hasup_base::types::units::format_seconds;
 use maud::{Markup, html};
 use tokio::time::timeout;
 
@@ -50,6 +51,7 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
             (state(backup))
             (last_backup(backup, visit.now_ms))
             @if has_database { (archive(backup)) }
+            (test_restore(backup))
         }
         @if !problems.is_empty() { (card("Problems", messages(problems))) }
         @if has_database {
@@ -70,7 +72,8 @@ fn state(backup: &BackupStatus) -> Markup {
     let next = html! { @if let Some(at) = backup.next_backup_at { "The next one is due at " (unix_time(at)) "." } };
     let (tone, value, detail) = match &backup.running {
         Some(run) => {
-            let progress = html! { @if let Some(progress) = &run.progress { " " (progress.text) } };
+            let percent = run.progress.as_ref().map(|progress| progress.percent).filter(|percent| *percent > 0);
+            let progress = html! { @if let Some(percent) = percent { " It has copied " (percent) " %." } };
             (
                 Tone::Info,
                 "Running",
@@ -100,12 +103,30 @@ fn last_backup(backup: &BackupStatus, now_ms: u64) -> Markup {
 fn archive(backup: &BackupStatus) -> Markup {
     let (tone, value) = match backup.is_archiving {
         _ if !backup.enabled => (Tone::Neutral, "Stopped"),
+        Some(true) if backup.failure.is_some() => (Tone::Warning, "At risk"),
         Some(true) => (Tone::Good, "Current"),
         Some(false) => (Tone::Critical, "Behind"),
         None => (Tone::Neutral, "Unknown"),
     };
     let detail = html! { @if let Some(at) = backup.archived_until { "It has the commits up to " (unix_time(at)) "." } };
     answer("archive", "WAL archive", tone, value, detail)
+}
+
+fn test_restore(backup: &BackupStatus) -> Markup {
+    let test = &backup.test;
+    let (tone, value) = match (&test.failure, test.last_passed_at) {
+        (Some(_), _) => (Tone::Critical, "Failed"),
+        _ if test.is_overdue => (Tone::Warning, "Overdue"),
+        (None, Some(_)) => (Tone::Good, "Passed"),
+        (None, None) => (Tone::Neutral, "None yet"),
+    };
+    let detail = html! {
+        @if let Some((at, seconds)) = test.last_passed_at.zip(test.restore_seconds) {
+            "The last one passed at " (unix_time(at)) ", and restored in " (format_seconds(seconds)) ". "
+        }
+        @if let Some(running) = &test.running { "One is running on " (running.node) "." }
+    };
+    answer("test-restore", "Test restore", tone, value, detail)
 }
 
 pub(super) async fn render_list(visit: &Visit<'_>) -> Result<Page, ApiError> {

@@ -174,7 +174,8 @@ fn alerts(status: &Status) -> Markup {
         }
         @if let Some(writer) = minority_writer {
             (banner(Tone::Critical, "Minority writes.", html! {
-                (writer.name) " accepts writes that no other node has. They are lost if its disk is."
+                (writer.name) " accepts writes that no other node has. They are lost if its disk is. If another node has "
+                "become active, they will be removed, and kept only as salvage."
                 @if let Some(count) = status.written_alone { " Transactions so far: " (count) "." }
             }))
         }

@@ -4,7 +4,7 @@ use std::f64::consts::TAU;
 
 use maud::{Markup, html};
 
-use super::components::{Tone, badge, dash, empty, shorten_to};
+use super::components::{Tone, badge, dash, empty};
 use super::overview::describe_state;
 use crate::api::status::{NodeStatus, Status};
 
@@ -14,6 +14,14 @@ const BOX: (f64, f64) = (68.0, 25.0);
 const NAME_CHARS: usize = 12;
 
 type Point = (f64, f64);
+
+/// Shortens a long name in its middle, as names of nodes tend to differ at their end. A node's name is ASCII.
+fn short_name(name: &str) -> String {
+    match name.get(..NAME_CHARS / 2 - 1).zip(name.get(name.len().saturating_sub(NAME_CHARS / 2)..)) {
+        Some((start, end)) if name.len() > NAME_CHARS => format!("{start}…{end}"),
+        _ => name.to_owned(),
+    }
+}
 
 /// Returns whether `from` reports that it exchanges heartbeats with `to`, or `None` without a current report.
 fn reaches(status: &Status, from: &NodeStatus, to: &NodeStatus) -> Option<bool> {
@@ -87,7 +95,7 @@ pub(super) fn diagram(status: &Status) -> Markup {
                 g.node.(tone.class()) {
                     title { (node.name) }
                     rect x=(x - BOX.0) y=(y - BOX.1) width=(2.0 * BOX.0) height=(2.0 * BOX.1) rx="9" {}
-                    text.name x=(x) y=(y - 3.0) { (shorten_to(&node.name, NAME_CHARS)) }
+                    text.name x=(x) y=(y - 3.0) { (short_name(&node.name)) }
                     text x=(x) y=(y + 14.0) { (state) }
                 }
             }
@@ -111,11 +119,11 @@ pub(super) fn matrix(status: &Status) -> Markup {
             table.matrix {
                 thead { tr {
                     td { "from ↓ to →" }
-                    @for to in &status.nodes { th scope="col" title=(to.name) { (shorten_to(&to.name, NAME_CHARS)) } }
+                    @for to in &status.nodes { th scope="col" title=(to.name) aria-label=(to.name) { (short_name(&to.name)) } }
                 } }
                 tbody {
                     @for from in &status.nodes { tr {
-                        th scope="row" title=(from.name) { (shorten_to(&from.name, NAME_CHARS)) }
+                        th scope="row" title=(from.name) aria-label=(from.name) { (short_name(&from.name)) }
                         @for to in &status.nodes { td { (cell(from, to)) } }
                     } }
                 }

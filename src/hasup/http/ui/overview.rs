@@ -51,7 +51,8 @@ pub(super) fn lag_of(status: &Status, node: &NodeStatus) -> Option<u64> {
 }
 
 pub(super) fn render(visit: &Visit<'_>) -> Page {
-    let (status, can_act) = (visit.status, !visit.session.is_read_only);
+    let status = visit.status;
+    let can_act = !visit.session.is_read_only && status.cluster.majority;
     let (level, reasons) = evaluate_status(status);
     let (tone, verdict) = describe_level(level);
     let problems = if level == MonitoringLevel::Ok { &[][..] } else { &reasons[..] };
@@ -78,7 +79,7 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
             (tolerance(status))
         }
         @if !problems.is_empty() {
-            (card("Problems", messages(problems.iter().map(|problem| (Tone::Warning, problem.as_str())))))
+            (card("Problems", messages(problems.iter().map(|problem| (tone, problem.as_str())))))
         }
         section.card #nodes { h2 { "Nodes" } (nodes(status, can_act)) }
         div.columns {
@@ -175,7 +176,7 @@ fn nodes(status: &Status, can_act: bool) -> Markup {
                 } @else { (node.priority) }
                 @if node.nofailover { " " span.tag { "no failover" } }
             },
-            text(node.raft.as_str()),
+            if node.is_reachable { text(node.raft.as_str()) } else { dash() },
             text(&node.version),
         ]
     });

@@ -99,11 +99,14 @@ fn describe(availability: &Availability) -> (&str, Tone) {
 
 pub(super) fn render(visit: &Visit<'_>) -> Page {
     let asked = visit.query.get("hours").and_then(|hours| hours.parse().ok());
-    let (hours, tick_minutes) = RANGES.into_iter().find(|(hours, _)| Some(*hours) == asked).unwrap_or(RANGES[2]);
+    let history = visit.ui.setup.recorder.history();
+    let recorded_ms = history.timeline.periods.iter().map(|it| visit.now_ms.saturating_sub(it.from_ms)).max();
+    let asked = RANGES.into_iter().find(|(hours, _)| Some(*hours) == asked);
+    let covering = RANGES.into_iter().find(|(hours, _)| Some(hours * 60 * MINUTE_MS) >= recorded_ms);
+    let (hours, tick_minutes) = asked.or(covering).unwrap_or(RANGES[2]);
     let length_ms = hours * 60 * MINUTE_MS;
     let window =
         Window { from_ms: visit.now_ms.saturating_sub(length_ms), length_ms, tick_ms: tick_minutes * MINUTE_MS };
-    let history = visit.ui.setup.recorder.history();
     let periods: Vec<&Period> =
         history.timeline.periods.iter().filter(|period| period.to_ms >= window.from_ms).collect();
     let tools = html! {

@@ -54,11 +54,18 @@ fn database_entry(entry: &SalvageEntryInfo) -> Markup {
     let if_empty = if entry.is_extracted { "No rows were found." } else { "The rows have not been extracted." };
     let waiting = entry.is_waiting.then_some("The node waits for disk space. `hasup salvage drop` lets it continue");
     let more = (entry.tables.len() > TABLES_MAX).then_some("`hasup salvage` lists more tables");
-    let remarks = entry.incomplete.iter().chain(&entry.besides).map(String::as_str).chain(waiting).chain(more);
+    // `besides` repeats `incomplete`, for earlier releases.
+    let lacking = entry.incomplete.iter().filter(|it| !entry.besides.contains(it)).chain(&entry.besides);
+    let lacking: Vec<_> = lacking.map(|what| format!("Not counted: {what}")).collect();
+    let (id, node) = (&entry.id, &entry.node);
+    let commands =
+        format!("On {node}, `hasup salvage shell {id}` opens the database, and `hasup salvage drop {id}` deletes it");
+    let commands = entry.database.is_some().then_some((Tone::Info, commands.as_str()));
+    let remarks = lacking.iter().map(String::as_str).chain(waiting).chain(more);
     let content = html! {
         (facts(commits.into_iter().chain(count).chain(kept)))
         (table(["Table", "Database", "Added", "Changed", "Deleted"], rows, if_empty))
-        (messages(remarks.map(|remark| (Tone::Warning, remark))))
+        (messages(remarks.map(|remark| (Tone::Warning, remark)).chain(commands)))
     };
     card(&format!("Entry {} on {}", entry.id, entry.node), content)
 }

@@ -35,11 +35,15 @@ fn failure(reason: Option<&str>) -> Markup {
 
 fn all_nodes(status: &Status) -> Markup {
     let items: BTreeSet<_> = status.declared.iter().map(|item| (&item.kind, &item.name)).collect();
+    let is_held = |name: &str| status.services.iter().any(|service| service.name == name && service.held);
     let rows = items.into_iter().map(|(kind, name)| {
         let reports = status.declared.iter().filter(|item| item.kind == *kind && item.name == *name);
         let states = html! {
             @for item in reports {
-                @if item.is_ok { (badge(Tone::Good, &format!("{}: as declared", item.node))) }
+                @if item.node == status.me && kind == "service" && is_held(name) {
+                    (badge(Tone::Warning, &format!("{}: stopped by an operator", item.node)))
+                }
+                @else if item.is_ok { (badge(Tone::Good, &format!("{}: no failure", item.node))) }
                 @else { (badge(Tone::Critical, &format!("{}: failing", item.node))) }
                 " "
             }

@@ -263,6 +263,8 @@ async function submit(form) {
     result.replaceChildren(banner("critical", message));
   }
   button.disabled = false;
+  // Disabling the button has taken the focus away.
+  button.focus();
 }
 
 document.addEventListener("submit", (event) => {
