@@ -14,7 +14,9 @@ use raft_tests::wait::wait_until;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::node::{TestNode, find_active, postgres_bin_dir, run_as_postgres, start_cluster, wait_for_check};
+use crate::node::{
+    TestNode, find_active, is_healthy_cluster, postgres_bin_dir, run_as_postgres, start_cluster, wait_for_check,
+};
 
 pub(crate) const BACKUP_TIMEOUT: Duration = Duration::from_secs(120);
 /// The flags of a cluster whose nodes compress and restore backups on the same few cores.
@@ -55,6 +57,14 @@ pub(crate) fn wait_until_restorable(node: &TestNode, at_ms: u64) {
         let covers = |range: &Value| range["until"].as_u64().unwrap() * 1000 >= at_ms;
         require!(status["restorable"].as_array().unwrap().iter().any(covers), "{status}")
     });
+}
+
+/// Waits until both standbys stream from `active`. A node that has just restarted is a standby before it does.
+#[track_caller]
+pub(crate) fn wait_for_both_standbys(active: &TestNode) {
+    let streaming = "select count(*) from pg_stat_replication where state = 'streaming' and sync_state = 'quorum'";
+    wait_until(BACKUP_TIMEOUT, || require!(active.sql(streaming) == "2", "a standby does not stream"));
+    active.wait_for_status("a healthy cluster", is_healthy_cluster);
 }
 
 /// Formats Unix milliseconds as PostgreSQL and `hasup restore --at` read them.

@@ -9,7 +9,7 @@ use raft_tests::wait::wait_for_true;
 
 use crate::backup::{
     BACKUP_TIMEOUT, LONG_LEASE, Unmounted, backup_skip_reason, enable_backups, format_time, now_ms,
-    restore_rows_by_hand, wait_until_restorable,
+    restore_rows_by_hand, wait_for_both_standbys, wait_until_restorable,
 };
 use crate::network::TestNetwork;
 use crate::node::{TestNode, find_active, is_healthy_cluster, poll_delay, start_cluster, wait_for_check};
@@ -86,7 +86,7 @@ fn a_time_inside_each_of_twenty_failovers_restores_exactly_the_rows_before_it() 
             if failover % 5 != 4 {
                 nodes[active].run();
             }
-            nodes[find_active(&nodes)].wait_for_status("a healthy cluster", is_healthy_cluster);
+            wait_for_both_standbys(&nodes[find_active(&nodes)]);
         }
         drop(stop);
         writer.join().unwrap()

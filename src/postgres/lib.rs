@@ -40,6 +40,7 @@ pub mod observe;
 pub mod offline_recovery;
 mod packages;
 pub mod password;
+pub mod prepared_transactions;
 mod programs;
 pub mod provision;
 mod remote_session;

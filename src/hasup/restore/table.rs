@@ -211,7 +211,8 @@ async fn restore_in(
     }
     script.extend(staging.values().map(|schema| format!("drop schema {schema};")));
     session.run(&(script + &enable_event_triggers)).await?;
-    let (name, mut advice) = advise(session, root, &new_names[0], &printed).await?;
+    let renames = rename_statements(session, &relations[1..], &new_names[1..]).await?;
+    let (name, mut advice) = advise(session, root, &new_names[0], &renames, &printed).await?;
     if relations.iter().any(|relation| relation.is_unlogged) {
         advice += "\nBackups hold no rows of unlogged tables.\n";
     }
@@ -303,11 +304,28 @@ async fn leave_live_parents(
     Ok(())
 }
 
+/// Returns the statements that give indexes, sequences and partitions their old names, as far as those are free.
+async fn rename_statements(
+    session: &ClusterSession<'_>,
+    relations: &[Relation],
+    new_names: &[String],
+) -> Result<String, RestoreError> {
+    let query = |(relation, new): (&Relation, &String)| {
+        let [schema, old, new] = [&relation.name.schema, &relation.name.name, new].map(|name| quote_text(name));
+        format!(
+            "select format(E'  ALTER TABLE %I.%I RENAME TO %I;\\n', {schema}, {new}, {old})
+             where to_regclass(format('%I.%I', {schema}, {old})) is null;"
+        )
+    };
+    Ok(session.values(&relations.iter().zip(new_names).map(query).collect::<String>()).await?.concat())
+}
+
 /// Returns the copy's name as SQL, and the instructions for putting its rows back.
 async fn advise(
     session: &ClusterSession<'_>,
     root: &Relation,
     new_name: &str,
+    renames: &str,
     printed: &str,
 ) -> Result<(String, String), RestoreError> {
     let QualifiedName { schema, name } = &root.name;
@@ -341,7 +359,7 @@ async fn advise(
              BEGIN; ALTER TABLE {live} RENAME TO {aside}; {rename} COMMIT;\n"
         )
     } else {
-        format!("To put the table back, run:\n  {rename}\n")
+        format!("To put the table back, run:\n  {rename}\n{renames}")
     };
     if !printed.is_empty() {
         advice +=

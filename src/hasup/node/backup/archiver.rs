@@ -181,6 +181,10 @@ impl ArchiveSession<'_> {
         let primary_wal =
             async || archive::primary_wal(postgres, QUERY_TIMEOUT).await.map_err(|it| format_error_chain(&it));
         let mut wal = primary_wal().await?;
+        if is_flush {
+            // A backup follows, which is useless if a history file has vanished from the target.
+            self.followed = None;
+        }
         let history = self.follow(&wal).await?;
         // The backlog comes first, so that no mostly empty segments are added to it while the target is down.
         self.archive_segments(&history, &wal).await?;
@@ -220,7 +224,6 @@ impl ArchiveSession<'_> {
             }
         };
         self.catalog.update(follow).await?;
-        self.marks.clear();
         Ok(self.followed.insert(history).clone())
     }
 

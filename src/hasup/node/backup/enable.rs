@@ -25,6 +25,9 @@ const NODE_CHECK_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for the active node's whole work. Shorter than the client's, so that its error arrives.
 const ENABLE_TIMEOUT: Duration = Duration::from_secs(280);
 
+/// Timeout for archiving the last WAL to the former target.
+const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(15);
+
 /// Enables backups through the active node, whose PostgreSQL the engine needs to prepare the target.
 pub(super) async fn enable(parts: &BackupParts, body: BackupEnableBody) -> Result<BackupRequested, ApiError> {
     let state = parts.cluster.store.read().await?;
@@ -72,6 +75,9 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
     if let Some(old) = same_target {
         settings.target_id.clone_from(&old.target_id);
         settings.enabled_at_ms = if old.is_enabled { old.enabled_at_ms } else { settings.enabled_at_ms };
+    }
+    if same_target.is_none() {
+        requests::archive_before_stopping(parts, FINAL_FLUSH_TIMEOUT).await;
     }
     let schedule = health::describe_schedule(&settings.policy, cluster.local_node.has_database);
     let event =

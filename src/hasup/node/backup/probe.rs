@@ -1,11 +1,12 @@
 //! Checks that this node can use a backup target: before it is enabled, and periodically afterwards. A standby that
 //! cannot would stop the backups when it becomes active.
 
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_backup::engine::Engine;
-use hasup_backup::target::TargetMarker;
+use hasup_backup::target::{Location, TargetMarker};
 use hasup_store::tables::ReplicatedState;
 use tempfile::TempDir;
 use tokio::time::timeout;
@@ -52,7 +53,11 @@ async fn check_access(cluster: &Cluster, target: &OpenTarget, postgres_major: Op
     target.storage.put(&key, "probe".into()).await.map_err(|error| format_error_chain(&error))?;
     target.storage.delete(&key).await.map_err(|error| format_error_chain(&error))?;
     if postgres_major.is_some() {
-        target.engine.check_target().await.map_err(|error| error.to_string())?;
+        let is_address =
+            matches!(&target.settings.location, Location::S3 { endpoint, .. } if endpoint.parse::<IpAddr>().is_ok());
+        let hint =
+            if is_address { ". Debian 12's version needs a host name as the endpoint, not an IP address" } else { "" };
+        target.engine.check_target().await.map_err(|error| format!("{error}{hint}"))?;
     }
     Ok(())
 }

@@ -22,6 +22,8 @@ use crate::node::cluster::errors::{ApiResult, refusal_error};
 
 /// Timeout for asking the active node for its progress.
 const PROGRESS_TIMEOUT: Duration = Duration::from_millis(500);
+/// Timeout for archiving the last WAL when backups are disabled. It leaves time for the change itself.
+const DISABLE_FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time by which the work for a request ends before the client's timeout, so that its error arrives.
 const RESPONSE_MARGIN: Duration = Duration::from_secs(10);
 
@@ -52,7 +54,10 @@ async fn dispatch(parts: &BackupParts, request: BackupRequest) -> ApiResult {
         }
         BackupRequest::CopyStart(body) => Ok(ApiResponse::CopyState(copies::start(parts, *body)?)),
         BackupRequest::CopyPoll(body) => Ok(ApiResponse::CopyState(parts.copies.poll(&body)?)),
-        BackupRequest::Disable => disable(&parts.cluster).await,
+        BackupRequest::Disable => {
+            archive_before_stopping(parts, DISABLE_FLUSH_TIMEOUT).await;
+            disable(&parts.cluster).await
+        }
         BackupRequest::Now { full } => Ok(ApiResponse::BackupRequested(back_up_now(&parts.cluster, full).await?)),
         BackupRequest::Flush if !parts.cluster.local_node.has_database => {
             Err(refusal_error("This cluster has no database, and so no WAL. Nothing was done"))
@@ -113,6 +118,18 @@ fn stored_backup(backup: &DatabaseBackup) -> StoredBackup {
         finished_at: backup.finished_at_ms / 1000,
         size_bytes: Some(backup.database_bytes),
         stored_bytes: Some(backup.stored_bytes),
+    }
+}
+
+/// Archives the WAL written so far to a target that is about to get no more. That target may be broken, so a failure
+/// does not keep the operator from leaving it.
+pub(super) async fn archive_before_stopping(parts: &BackupParts, limit: Duration) {
+    let is_archiving = BackupSettings::enabled_in(&parts.cluster.store.state()).is_some();
+    if is_archiving
+        && parts.cluster.local_node.has_database
+        && let Err(error) = parts.archiver.flush(limit).await
+    {
+        tracing::warn!(error = error.message, "the former backup target lacks the latest WAL");
     }
 }
 

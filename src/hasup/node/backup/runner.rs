@@ -20,6 +20,7 @@ use super::keys::KeysBackupWriter;
 use super::now_ms;
 use super::records::{BackupResults, CatalogRecord, StartedRun};
 use super::target::OpenTarget;
+use super::verify::RestoreTests;
 use crate::api::progress::{ProgressKind, ProgressStatus};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::format_error_chain;
@@ -123,6 +124,10 @@ impl BackupRunner {
             let full = full_backup_state(catalog.is_some(), CatalogRecord::of(&state, settings).as_ref());
             let (now, zone) = (now_ms(), TimeZone::system());
             let (due, kind) = schedule::next_run(&settings.policy, &results.runs, full, now, &zone);
+            // An incremental backup would depend on the files that a test may have found damaged.
+            let failed_at = RestoreTests::failed_at_ms(&state, settings);
+            let is_suspect = matches!(full, FullBackup::StartedAt(started) if failed_at.is_some_and(|at| at > started));
+            let kind = if is_suspect { BackupKind::Full } else { kind };
             // A run that was interrupted on this or another node is repeated.
             let is_due = due <= now || results.running.is_some();
             let kind = results.running.map_or(kind, |interrupted| kind.max(interrupted.kind));

@@ -95,6 +95,11 @@ impl RestoreTests {
         stored.filter(|tests| tests.target_id == settings.target_id).unwrap_or_else(empty)
     }
 
+    /// Returns the time at which the last test of the target of `settings` failed, if it did.
+    pub(super) fn failed_at_ms(state: &ReplicatedState, settings: &BackupSettings) -> Option<u64> {
+        Self::for_target(state.record().ok().flatten(), settings).failure.map(|(at_ms, _)| at_ms)
+    }
+
     async fn update(
         cluster: &Cluster,
         settings: &BackupSettings,

@@ -220,7 +220,7 @@ impl AppPasswordSync {
         (self.rejections.load(Ordering::Relaxed) >= REJECTIONS_BEFORE_WARNING).then(|| {
             format!(
                 "PostgreSQL does not accept the password in {} for the role {APPLICATION_ROLE}: the password was changed in the \
-                 database, or has expired. Set a new one on all nodes with `hasup password`, or write the present one into \
+                 database, has expired, or came with a restored backup. Set a new one on all nodes with `hasup password`, or write the present one into \
                  that file",
                 self.password_file.display()
             )

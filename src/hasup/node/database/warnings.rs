@@ -133,6 +133,7 @@ impl PostgresWarnings {
         warnings.extend(untold);
         warnings.extend(tablespaces::external_warnings(&self.postgres, SQL_TIMEOUT).await?);
         warnings.extend(archive::failure_warning(&self.postgres, SQL_TIMEOUT).await?);
+        warnings.extend(hasup_postgres::prepared_transactions::warning(&self.postgres, SQL_TIMEOUT).await?);
         warnings.extend(self.postgres.tls_warning());
         warnings.extend(read_only::warnings(&self.postgres, SQL_TIMEOUT).await?);
         warnings.extend(cluster_settings::ineffective_setting_warnings(&self.postgres));
