@@ -5,6 +5,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use raft_tests::program::{TestSlot, acquire_test_slot, skip, slow_test_skip_reason};
 use raft_tests::require;
 use raft_tests::wait::{wait_for, wait_for_true, wait_until};
@@ -330,4 +332,34 @@ fn test_restore_without_a_database_reads_the_keys() {
     }
     node.hasup(&["backup", "verify"]).assert_fails(1, &["test restore failed", "keys"]);
     restore(&node, "now", &["--shell"]).assert_fails(3, &["no database"]);
+}
+
+#[test]
+fn interrupted_restores_leave_no_table_or_database() {
+    let Some(_slot) = begin("interrupted_restores_leave_no_table_or_database", true) else { return };
+    let mut node = start_single_node(63);
+    node.sql("create database shop");
+    let stall = "pg_sleep(case current_setting('test.setup', true) when 'on' then 0 else 600 end)";
+    let table = format!("{AS_ADMIN} create table slow (n int check ({stall}::text = '')); insert into slow values (1)");
+    node.sql_in("shop", &table);
+    let _target = enable_backups(&node, &[]);
+    let (before, at) = (dump(&node, "shop", &[]), moment());
+    let is_loading =
+        |node: &TestNode| node.sql("select count(*) from pg_stat_activity where wait_event = 'PgSleep'") == "1";
+
+    let child = spawn(&node, &["restore", "--at", &at, "--database", "shop", "--table", "slow"]);
+    wait_for_true("the load", BACKUP_TIMEOUT, || is_loading(&node));
+    kill(Pid::from_raw(child.id().try_into().unwrap()), Signal::SIGINT).unwrap();
+    finish(child).assert_fails(3, &["cancelled"]);
+    wait_for_true("the rollback", BACKUP_TIMEOUT, || !is_loading(&node));
+    assert_same_text(&dump(&node, "shop", &[]), &before);
+
+    let child = spawn(&node, &["restore", "--at", &at, "--database", "shop"]);
+    wait_for_true("the load", BACKUP_TIMEOUT, || is_loading(&node));
+    node.kill_daemon();
+    node.run();
+    finish(child).assert_fails(4, &["complete or absent"]);
+    let databases = || node.sql("select count(*) from pg_database where datname ~ 'shop|hasup'");
+    assert_eq!(databases(), "2");
+    wait_for_true("the cleanup", 3 * BACKUP_TIMEOUT, || databases() == "1" && copies(&node) == 0);
 }
