@@ -13,6 +13,7 @@ use hasup_consul::{Consul, ConsulSettings};
 use hasup_ha::record::Member;
 use hasup_ha::state::NodeState;
 use hasup_store::tables::Command;
+use hasup_store::tables::NewMember;
 use http_body_util::BodyExt;
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
@@ -58,7 +59,31 @@ impl Site {
         let mut node = TestRouter::start().await;
         node.status.send_replace(Arc::new(cluster_status("n2", "n1")));
         // Consul's tables are writable only if all members know them.
-        let member = Member { version: env!("CARGO_PKG_VERSION").to_owned(), ..member(1, false) };
+        let Member {
+            name,
+            kind,
+            peer_addresses,
+            api_address,
+            postgres_host,
+            postgres_port,
+            pulse_key,
+            priority,
+            nofailover,
+            ..
+        } = member(1, false);
+        let version = env!("CARGO_PKG_VERSION").to_owned();
+        let member = NewMember {
+            name,
+            kind,
+            peer_addresses,
+            api_address,
+            postgres_host,
+            postgres_port,
+            pulse_key,
+            priority,
+            nofailover,
+            version,
+        };
         node.api.store.write(Command::AddMember { member, token: None }, None, Duration::from_secs(10)).await.unwrap();
         let consul = Consul::new(ConsulSettings::default(), node.api.store.clone(), Arc::new(BTreeMap::new));
         node.api = node.api.clone().with_ui(WebUi::new(WebUiSetup {
