@@ -74,8 +74,8 @@ pub(crate) fn format_time(at_ms: u64) -> String {
     String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
-/// Restores the directory `target` to `at_ms` with pgBackRest and PostgreSQL alone, as the manual describes, and returns
-/// the numbers in the table `rows`.
+/// Restores the directory `target` to `at_ms` with pgBackRest and PostgreSQL alone, as the manual describes, and
+/// returns the numbers in the table `rows`.
 pub(crate) fn restore_rows_by_hand(target: &Path, at_ms: u64) -> BTreeSet<u64> {
     let work = postgres_dir();
     let (data, time) = (work.path().join("data"), format_time(at_ms));

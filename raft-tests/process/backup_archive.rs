@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use raft_tests::program::{acquire_test_slot, namespace_skip_reason, skip, slow_test_skip_reason};
 use raft_tests::wait::wait_for_true;
@@ -60,16 +60,26 @@ fn a_time_inside_each_of_twenty_failovers_restores_exactly_the_rows_before_it() 
     nodes[0].sql("create table rows (n int)");
     let target = enable_backups(&nodes[0], &[]);
     let (connection, is_done) = (connection(&nodes), AtomicBool::new(false));
-    let mut times = Vec::new();
+    let (mut times, acknowledged) = (Vec::new(), AtomicU64::new(0));
+    let wait_for_rows = || {
+        let enough = acknowledged.load(Ordering::Relaxed) + 3;
+        wait_for_true("the writer", BACKUP_TIMEOUT, || acknowledged.load(Ordering::Relaxed) >= enough);
+    };
     // For each row, when its insert began and when it was acknowledged.
     let rows: BTreeMap<u64, (u64, Option<u64>)> = std::thread::scope(|scope| {
         let writer = scope.spawn(|| {
             let rows = (0..).take_while(|_| !is_done.load(Ordering::Relaxed));
-            let insert = |row| (row, (now_ms(), try_insert(&connection, row).then(|| now_ms() + 1)));
-            rows.map(insert).inspect(|_| poll_delay()).collect()
+            let insert = |row| {
+                let (began, done) = (now_ms(), try_insert(&connection, row).then(|| now_ms() + 1));
+                acknowledged.fetch_add(done.is_some().into(), Ordering::Relaxed);
+                poll_delay();
+                (row, (began, done))
+            };
+            rows.map(insert).collect()
         });
         let stop = StopOnDrop(&is_done);
         for failover in 0..FAILOVERS {
+            wait_for_rows();
             let active = find_active(&nodes);
             if failover % 6 == 3 {
                 nodes[active].json(&["backup", "now", "--no-wait"]);
@@ -88,6 +98,7 @@ fn a_time_inside_each_of_twenty_failovers_restores_exactly_the_rows_before_it() 
             }
             wait_for_both_standbys(&nodes[find_active(&nodes)]);
         }
+        wait_for_rows();
         drop(stop);
         writer.join().unwrap()
     });

@@ -156,14 +156,20 @@ pub struct RestorePlan {
 pub enum PlanError {
     #[error("the target has no complete database backup yet. `hasup backup status` shows why")]
     NoBackup,
-    #[error("that time is before the oldest backup. The earliest time that can be restored is {}", format_utc(.earliest_ms.div_ceil(1000) * 1000))]
+    #[error(
+        "that time is before the oldest backup. The earliest time that can be restored is {}",
+        format_utc(.earliest_ms.div_ceil(1000) * 1000)
+    )]
     TooEarly { earliest_ms: u64 },
     #[error(
         "the archive has a gap at that time. The nearest times that can be restored are {} and {}",
         format_utc(*.before_ms), format_utc(.after_ms.div_ceil(1000) * 1000)
     )]
     InGap { before_ms: u64, after_ms: u64 },
-    #[error("the archive does not reach that time. The latest time that can be restored is {}", format_utc(*.latest_ms))]
+    #[error(
+        "the archive does not reach that time. The latest time that can be restored is {}",
+        format_utc(*.latest_ms)
+    )]
     NotArchived { latest_ms: u64 },
 }
 
@@ -255,7 +261,8 @@ impl DatabaseCatalog {
     fn range_of(&self, span: &ArchiveSpan) -> Option<RestorableRange> {
         let first = self.backups.iter().filter(|backup| span.continues(backup)).map(|it| it.finished_at_ms).min()?;
         let range = RestorableRange { from_ms: first.max(span.from_ms), until_ms: span.until_ms };
-        (range.from_ms <= range.until_ms).then_some(range)
+        // A new span has no commit at which recovery could stop until it has been extended in time.
+        (range.from_ms <= range.until_ms && span.from_ms < span.until_ms).then_some(range)
     }
 
     /// Returns the runs of segments of `span` that are not among `archived`, which has their timelines and starts.

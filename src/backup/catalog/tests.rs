@@ -101,7 +101,9 @@ impl Model {
         loop {
             let (next, history) = (wal.len() as u64, &self.histories[&plan.timeline]);
             let number = next / SEGMENT;
-            let segment = &self.archive[&(history.timeline_before(Lsn((number + 1) * SEGMENT)), number)];
+            let segment = self.archive.get(&(history.timeline_before(Lsn((number + 1) * SEGMENT)), number));
+            let segment =
+                segment.unwrap_or_else(|| panic!("segment {number} is missing for {plan:?}: {:?}", self.catalog));
             match segment[(next % SEGMENT) as usize] {
                 commit if commit > at => return wal,
                 commit => wal.push(commit),
@@ -192,6 +194,7 @@ fn times_during_the_switch_of_a_rollback_are_a_gap() {
     let before_ms = model.catalog.spans[0].until_ms;
     let history = WalHistory { timeline: Timeline(2), ancestors: vec![(Timeline(1), Lsn(10))] };
     assert!(model.catalog.follow(&history, Some(before_ms + 50)));
+    model.catalog.spans[1].until_ms += 10;
     assert_eq!(model.catalog.plan_restore(Some(before_ms)).unwrap().timeline, Timeline(1));
     assert_eq!(
         model.catalog.plan_restore(Some(before_ms + 1)),

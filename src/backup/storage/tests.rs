@@ -1,4 +1,5 @@
 //! Every kind of target stores objects in the same way, and names the cause of each fault. All servers run on loopback.
+#![allow(clippy::disallowed_methods, reason = "the files and threads of a test need no durability or supervision")]
 
 use std::fs;
 use std::io::{Read, Write};

@@ -56,8 +56,8 @@ pub struct TargetFlags {
     pub ssh_key_file: Option<PathBuf>,
     /// Trust this public key of the SFTP server
     ///
-    /// Give it as "ssh-ed25519 AAAA…", as its fingerprint "SHA256:…", or as a file. May be repeated. Without it, the key
-    /// is taken from known_hosts, or else shown for confirmation.
+    /// Give it as "ssh-ed25519 AAAA…", as its fingerprint "SHA256:…", or as a file. May be repeated. Without it, the
+    /// key is taken from known_hosts, or else shown for confirmation.
     #[arg(long, value_name = "KEY", help_heading = "Backup target")]
     pub ssh_host_key: Vec<String>,
 }

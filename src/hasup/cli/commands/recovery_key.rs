@@ -43,8 +43,8 @@ pub(crate) async fn print(cli: &Cli, client: &ApiClient, out: OutputWriter) -> R
     report_shown(client, &key).await
 }
 
-/// Prints the key for `hasup backup enable`, if this process can read it. If not, `hasup check` asks for it as soon as a
-/// backup needs it.
+/// Prints the key for `hasup backup enable`, if this process can read it. If not, `hasup check` asks for it as soon as
+/// a backup needs it.
 pub(crate) async fn print_if_readable(cli: &Cli, client: &ApiClient) -> Result<(), CliError> {
     let Ok(key) = load(cli) else { return Ok(()) };
     print_escaped_to_stderr(&format!("{ADVICE}:\n\n  {}\n", key.to_text().as_str()))?;

@@ -60,7 +60,9 @@ impl<T> Reading<T> {
         let steps = self.response_bytes.div_ceil(REFRESH_STEP_BYTES).clamp(1, REFRESH_STEPS_MAX);
         let refresh = REFRESH_STEP * steps as u32;
         let body = html! {
-            @if steps > 1 { p.muted { "This list is long, so it is updated only every " (refresh.as_secs()) " seconds." } }
+            @if steps > 1 {
+                p.muted { "This list is long, so it is updated only every " (refresh.as_secs()) " seconds." }
+            }
             @if self.is_stale {
                 (banner(Tone::Warning, "No leader answered.", text("This copy of the data may be outdated.")))
             }

@@ -10,6 +10,7 @@ use crate::api::request::NodeRequest;
 use crate::api::response::ActionResponse;
 use crate::api::restore_copy::{CopyPlan, CopyPlanBody, CopyPollBody, CopyStartBody, CopyState};
 use crate::http::extract::{JsonBody, NodeClient, OptionalJsonBody};
+use crate::http::openapi::ADMIN_SOCKET_TAG;
 use crate::http::route_table::RouteTable;
 
 pub(super) fn register(table: &mut RouteTable) {
@@ -36,7 +37,12 @@ async fn get_backup_status(node: NodeClient) -> Response {
 }
 
 /// Checks a target from every node and starts backing up to it, or changes the schedule.
-#[utoipa::path(put, path = "/v1/backup", request_body = BackupEnableBody, responses((status = OK, body = BackupRequested)))]
+#[utoipa::path(
+    put,
+    path = "/v1/backup",
+    request_body = BackupEnableBody,
+    responses((status = OK, body = BackupRequested))
+)]
 async fn enable_backups(node: NodeClient, JsonBody(body): JsonBody<BackupEnableBody>) -> Response {
     node.respond(NodeRequest::Backup(BackupRequest::Enable(Box::new(body)))).await
 }
@@ -110,20 +116,38 @@ async fn start_test_restore(node: NodeClient) -> Response {
     node.respond(NodeRequest::Backup(BackupRequest::Verify)).await
 }
 
-/// Chooses the backup for a time, and archives the latest WAL if that is needed. Only on the admin socket.
-#[utoipa::path(post, path = "/v1/backup/copy/plan", request_body = CopyPlanBody, responses((status = OK, body = CopyPlan)))]
+/// Chooses the backup for a time, and archives the latest WAL if that is needed.
+#[utoipa::path(
+    post,
+    path = "/v1/backup/copy/plan",
+    tag = ADMIN_SOCKET_TAG,
+    request_body = CopyPlanBody,
+    responses((status = OK, body = CopyPlan))
+)]
 async fn plan_copy(node: NodeClient, JsonBody(body): JsonBody<CopyPlanBody>) -> Response {
     node.respond(NodeRequest::Backup(BackupRequest::CopyPlan(body))).await
 }
 
-/// Starts to restore a table or a database under a new name. Only on the admin socket.
-#[utoipa::path(post, path = "/v1/backup/copy", request_body = CopyStartBody, responses((status = OK, body = CopyState)))]
+/// Starts to restore a table or a database under a new name.
+#[utoipa::path(
+    post,
+    path = "/v1/backup/copy",
+    tag = ADMIN_SOCKET_TAG,
+    request_body = CopyStartBody,
+    responses((status = OK, body = CopyState))
+)]
 async fn start_copy(node: NodeClient, JsonBody(body): JsonBody<CopyStartBody>) -> Response {
     node.respond(NodeRequest::Backup(BackupRequest::CopyStart(Box::new(body)))).await
 }
 
-/// Returns the state of the restore of a table or a database, or cancels it. Only on the admin socket.
-#[utoipa::path(post, path = "/v1/backup/copy/poll", request_body = CopyPollBody, responses((status = OK, body = CopyState)))]
+/// Returns the state of the restore of a table or a database, or cancels it.
+#[utoipa::path(
+    post,
+    path = "/v1/backup/copy/poll",
+    tag = ADMIN_SOCKET_TAG,
+    request_body = CopyPollBody,
+    responses((status = OK, body = CopyState))
+)]
 async fn poll_copy(node: NodeClient, JsonBody(body): JsonBody<CopyPollBody>) -> Response {
     node.respond(NodeRequest::Backup(BackupRequest::CopyPoll(body))).await
 }

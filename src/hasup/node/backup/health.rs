@@ -121,7 +121,8 @@ impl Facts<'_> {
             return Vec::new();
         }
         let newest = self.catalog.and_then(|catalog| catalog.current_backups().last());
-        let gap = self.results.gap.as_ref().filter(|gap| newest.is_none_or(|it| it.finished_at_ms < gap.at_ms)).map(|gap| {
+        let gap = self.results.gap.as_ref().filter(|gap| newest.is_none_or(|it| it.finished_at_ms < gap.at_ms));
+        let gap = gap.map(|gap| {
             format!(
                 "{}. No later time can be restored until the next full backup is complete. To allow for longer outages \
                  of the target, raise max_slot_wal_keep_size",
@@ -130,8 +131,8 @@ impl Facts<'_> {
         });
         let damage = newest.filter(|backup| backup.has_page_errors).map(|backup| {
             format!(
-                "backup {} found data pages with a wrong checksum, so the database was damaged on the node that made it. \
-                 Check the active node with `pg_amcheck`",
+                "backup {} found data pages with a wrong checksum, so the database was damaged on the node that made \
+                 it. Check the active node with `pg_amcheck`",
                 backup.label
             )
         });
@@ -153,7 +154,10 @@ impl Facts<'_> {
         let lag_max_ms = u64::from(self.settings.policy.wal_delay_seconds) * 1000 + ARCHIVE_LAG_TOLERANCE_MS;
         (self.has_database && lag_ms > lag_max_ms).then(|| {
             let (since, location) = (format_utc(reached), &self.settings.location);
-            format!("the WAL archive ends at {since}: {location} is too slow or does not respond, or no node is active. {consequence}")
+            format!(
+                "the WAL archive ends at {since}: {location} is too slow or does not respond, or no node is \
+                 active. {consequence}"
+            )
         })
     }
 

@@ -1,4 +1,4 @@
-//! The life of a cluster after `hasup start --from`: the hold until the original is gone, and the reminder to back it up.
+//! A cluster after `hasup start --from`: the hold until the original is gone, and the reminder to back it up.
 //!
 //! The components that obey the hold read it themselves, see [`hasup_store::tables::restore_hold`]. Subscriptions and
 //! WAL archiving were turned off during the restore, and the active node turns them on again when the hold has ended.

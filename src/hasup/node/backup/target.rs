@@ -43,8 +43,8 @@ impl TargetHandle {
         Self { cluster: Arc::clone(cluster), database: Arc::clone(database), opened: Mutex::default() }
     }
 
-    /// Returns the cluster's target, also if backups to it are disabled, or `None` if it never had one. Does not contact
-    /// the target.
+    /// Returns the cluster's target, also if backups to it are disabled, or `None` if it never had one. Does not
+    /// contact the target.
     pub(crate) async fn current(&self) -> Result<Option<Arc<OpenTarget>>, ApiError> {
         let mut opened = self.opened.lock().await;
         let state = self.cluster.store.state();

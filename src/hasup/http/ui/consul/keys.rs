@@ -165,8 +165,8 @@ pub(super) fn confirm_deletion(visitor: &ConsulVisitor<'_>) -> Result<Page, ApiE
         @if !visitor.is_read_only { button.danger { "Delete" } }
         a.button href=(url("consul/keys/show", &[("key", key)])) { "Cancel" }
     };
-    let effect = "The key disappears at once, with any lock on it, and watches of it fire. Keys below it stay. This cannot \
-                  be undone.";
+    let effect = "The key disappears at once, with any lock on it, and watches of it fire. Keys below it stay. This \
+                  cannot be undone.";
     let content = html! { (messages([(Tone::Warning, effect)])) (form("consul/keys/delete", fields, buttons)) };
     Ok(Page::new(
         &format!("Delete {key}"),
