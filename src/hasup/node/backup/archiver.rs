@@ -214,12 +214,15 @@ impl ArchiveSession<'_> {
         let (history, major) = (retention::read_history(postgres, wal.timeline)?, postgres.programs().major);
         self.catalog.load(DatabaseCatalog::new(major, wal.segment_bytes)).await?;
         self.archive_history_files(&history, major).await.map_err(|error| error.to_string())?;
+        let state = self.archiver.cluster.store.state();
+        // The first event of a generation is its assignment, by which time the former database has stopped.
+        let promoted = state.assignment.as_ref().map(|assignment| assignment.promoted);
+        let assigned_at = state.events.iter().find(|it| Some(it.event.generation) == promoted).map(|it| it.event.at_ms);
         // The id of an in-place restore is the time of its request, in seconds.
-        let restored_at =
-            InPlaceRestore::of(&self.archiver.cluster.store.state()).map_or(0, |restore| restore.committed);
+        let restored_at = InPlaceRestore::of(&state).map_or(0, |restore| restore.committed);
         let follow = |catalog: &mut DatabaseCatalog| {
             let is_rollback = catalog.spans.last().is_some_and(|span| restored_at >= span.from_ms / 1000);
-            if !catalog.follow(&history, is_rollback.then(now_ms)) {
+            if !catalog.follow(&history, is_rollback.then(|| assigned_at.unwrap_or_else(now_ms))) {
                 catalog.start_span(&history, wal.flushed, now_ms());
             }
         };
