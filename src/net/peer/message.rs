@@ -137,8 +137,6 @@ pub enum PeerRequest {
     IsFileSource,
     /// A request about backups, as JSON; answered like `Admin`. Since 0.14.0.
     Backup(#[serde(with = "bytes")] Vec<u8>),
-    /// A request about the web UI, as JSON; answered like `Admin`. Since 0.14.0.
-    Ui(#[serde(with = "bytes")] Vec<u8>),
 }
 
 /// The epoch, Raft log position and database of a node that was excluded by a recovery. It runs neither PostgreSQL nor

@@ -192,7 +192,6 @@ impl PeerDispatcher {
             | PeerRequest::Moved(_)
             | PeerRequest::DaemonStart
             | PeerRequest::Pulse(_)
-            | PeerRequest::Ui(_)
             | PeerRequest::Verdict => Err(PeerRefusal::Unsupported),
         }
     }

@@ -127,7 +127,6 @@ impl PeerRequestHandler {
             | PeerRequest::Log { .. }
             | PeerRequest::Salvage
             | PeerRequest::Backup(_)
-            | PeerRequest::Ui(_)
             | PeerRequest::Admin(_) => self.extension.handle(from, request).await,
         }
     }
