@@ -542,7 +542,7 @@ fn point_in_time_restore_from_the_manual_serves_the_application() {
         )
     });
 
-    let (_, section) = include_str!("../../src/manual/backup.md").split_once("### To a point in time").unwrap();
+    let (_, section) = include_str!("../../src/manual/backup-tools.md").split_once("### To a point in time").unwrap();
     let commands = section.split("```").nth(1).unwrap().trim_start_matches("sh");
     let commands = commands
         .replace("/srv/", &format!("{}/", place.display()))
