@@ -455,7 +455,7 @@ fn run_scenarios(first_node: u8, is_slow: bool) {
 
 #[test]
 fn advice_for_common_blocked_states_restores_writes() {
-    match postgres_skip_reason() {
+    match postgres_skip_reason().or_else(slow_test_skip_reason) {
         Some(why) => skip("advice_for_common_blocked_states_restores_writes", &why),
         None => run_scenarios(166, false),
     }

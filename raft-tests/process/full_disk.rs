@@ -160,7 +160,7 @@ fn full_disk_is_reported_everywhere_causes_failover_and_recovers_when_freed() {
 #[test]
 fn node_with_a_nearly_full_disk_is_not_promoted_but_keeps_running() {
     let name = "node_with_a_nearly_full_disk_is_not_promoted_but_keeps_running";
-    if let Some(why) = postgres_skip_reason() {
+    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

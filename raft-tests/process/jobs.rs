@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason, uses_ipv6};
 use raft_tests::wait::wait_for;
 use serde_json::{Value, json};
 
@@ -55,7 +55,7 @@ fn import_steps(node: &TestNode) -> Vec<u64> {
 #[test]
 fn jobs_interrupted_by_a_failover_are_resumed_or_marked_failed() {
     let name = "jobs_interrupted_by_a_failover_are_resumed_or_marked_failed";
-    if let Some(why) = postgres_skip_reason() {
+    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
         return skip(name, &why);
     }
     if uses_ipv6() {

@@ -246,7 +246,7 @@ fn seeds() -> Range<u64> {
 #[test]
 fn salvage_export_or_preserved_database_has_every_minority_write() {
     let name = "salvage_export_or_preserved_database_has_every_minority_write";
-    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason) {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

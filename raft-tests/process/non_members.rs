@@ -1,7 +1,9 @@
 //! Tests that a clone, a removed node or a node excluded by a recovery never stops a healthy cluster, and does not keep
 //! writing alongside it.
 
-use raft_tests::program::{acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip};
+use raft_tests::program::{
+    acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip, slow_test_skip_reason,
+};
 use serde_json::Value;
 
 use crate::network::TestNetwork;
@@ -200,7 +202,7 @@ fn removed_node_stops_permanently_and_its_recovery_is_overruled() {
 #[test]
 fn node_excluded_by_a_recovery_is_listed_and_can_be_removed() {
     let name = "node_excluded_by_a_recovery_is_listed_and_can_be_removed";
-    if let Some(why) = postgres_skip_reason() {
+    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
         return skip(name, &why);
     }
     let [mut one, mut two, mut last] = start_cluster(11, &[]);

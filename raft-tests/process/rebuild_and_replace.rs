@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
 use serde_json::Value;
 
 use crate::node::{TestNode, is_healthy_cluster, poll_delay, start_cluster, wait_for_check};
@@ -25,7 +25,7 @@ fn count_voters(node: &TestNode) -> usize {
 #[test]
 fn rebuild_removes_undetected_corruption_without_stalling_writes() {
     let name = "rebuild_removes_undetected_corruption_without_stalling_writes";
-    if let Some(why) = postgres_skip_reason() {
+    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
@@ -89,7 +89,7 @@ fn rebuild_removes_undetected_corruption_without_stalling_writes() {
 #[test]
 fn replacing_a_lost_node_keeps_its_name_priority_and_redundancy() {
     let name = "replacing_a_lost_node_keeps_its_name_priority_and_redundancy";
-    if let Some(why) = postgres_skip_reason() {
+    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

@@ -223,7 +223,7 @@ fn after_recovery_excluded_nodes_with_extra_data_never_serve_until_rejoined() {
 #[test]
 fn separately_recovered_nodes_stop_on_contact_until_an_operator_chooses_one() {
     let name = "separately_recovered_nodes_stop_on_contact_until_an_operator_chooses_one";
-    if let Some(why) = postgres_skip_reason() {
+    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
         return skip(name, &why);
     }
     let [mut one, mut two, mut last] = start_cluster(214, &[]);

@@ -1,6 +1,6 @@
 //! Tests of machines that are rolled back to snapshots from different times, so that their replicated states diverge.
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
 
 use crate::node::{TestNode, find_active, is_healthy_cluster, start_cluster, wait_for_check};
 
@@ -83,7 +83,7 @@ fn assert_repaired(nodes: &[TestNode; 3]) {
 #[test]
 fn diverged_node_is_repaired_and_salvaged_once_a_majority_agrees() {
     let name = "diverged_node_is_repaired_and_salvaged_once_a_majority_agrees";
-    if let Some(why) = postgres_skip_reason() {
+    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
