@@ -51,7 +51,7 @@ use hasup_postgres::{
     data_dir_major_version,
 };
 use hasup_services::RootOptions;
-use hasup_store::raft::Consensus;
+use hasup_store::raft::{Consensus, RaftTiming, set_timeout_multiplier};
 pub use init_request::InitRequest;
 use nix::unistd::{User, geteuid};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -276,15 +276,12 @@ async fn start_node(
     }));
     let transport = Node::raft_transport(peers.clone());
     let raft_folder = config.data_dir.join("raft");
-    let consensus =
-        Consensus::open(&raft_folder, identity.node_id, raft_timing::load_cached_raft_timing(&raft_folder), transport)
-            .await
-            .context("open the replicated store")?;
+    set_timeout_multiplier(raft_timing::load_cached_raft_multiplier(&raft_folder));
+    let consensus = Consensus::open(&raft_folder, identity.node_id, RaftTiming::default(), transport)
+        .await
+        .context("open the replicated store")?;
     tasks.spawn("peer client", links.run(consensus.runtime()));
-    tasks.spawn(
-        "raft_multiplier",
-        raft_timing::keep_raft_multiplier_cache_updated(consensus.clone(), raft_folder.clone()),
-    );
+    tasks.spawn("raft_multiplier", raft_timing::follow_raft_multiplier(consensus.clone(), raft_folder.clone()));
     tasks.spawn(
         "stand-ins",
         peer_api_cache::keep_peer_api_cache_updated(consensus.clone(), config.data_dir.clone(), identity.node_id),

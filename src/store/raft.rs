@@ -30,6 +30,7 @@
 
 mod audit;
 mod capture;
+mod clock;
 pub mod consensus;
 mod election_block;
 mod log_error;
@@ -49,6 +50,7 @@ mod ticks;
 pub mod types;
 
 pub use audit::{AuditFindings, AuditVerdict, RaftParticipation};
+pub use clock::set_timeout_multiplier;
 pub use consensus::{
     CompactionPolicy, Consensus, ProposeError, RaftLogHandle, RaftLogMark, RaftOpenError, RaftParts, RaftReadError,
     RaftStatus, RaftTiming,

@@ -24,6 +24,7 @@ use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::audit::{AuditFindings, RaftParticipation, StateAuditor};
+use super::clock;
 use super::election_block::{ElectionBlock, ElectionBlocks};
 use super::log_reversion::{LogReversionDetector, LogReverted};
 use super::log_store::{LogStore, RaftLogError};
@@ -60,7 +61,7 @@ pub struct RaftTiming {
 }
 
 impl RaftTiming {
-    /// Returns Raft's timers scaled by the cluster's `raft_multiplier`.
+    /// Returns Raft's default timers multiplied by `multiplier`.
     pub fn scaled(multiplier: u32) -> Self {
         let multiplier = multiplier.max(1);
         Self {
@@ -372,9 +373,10 @@ impl Consensus {
         self.inner.runtime.clone()
     }
 
-    /// Returns the timers that Raft is running with.
+    /// Returns the timers that Raft is running with, in real time.
     pub fn timing(&self) -> RaftTiming {
-        self.inner.timing
+        let RaftTiming { heartbeat, election_min, election_max } = self.inner.timing;
+        RaftTiming { heartbeat, election_min: clock::to_real(election_min), election_max: clock::to_real(election_max) }
     }
 
     /// Updates [`leadership`](Self::leadership), compacts the log and suppresses needless openraft ticks
@@ -438,7 +440,7 @@ impl Consensus {
     pub fn time_since_quorum_ack(&self) -> Option<Duration> {
         let seen = self.inner.raft.metrics();
         let confirmed = seen.borrow_watched().last_quorum_acked;
-        confirmed.map(|at| at.elapsed())
+        confirmed.map(|at| clock::to_real(at.elapsed()))
     }
 
     /// Returns the time since this node last accepted a message from a Raft leader, or `None` if it never has.
@@ -462,7 +464,7 @@ impl Consensus {
     async fn write_marker(&self) -> bool {
         let at_ms = self.inner.applied.borrow().state.clock_ms;
         let marker = Proposal::new(uuid::Uuid::new_v4().as_u128(), at_ms, Command::AppendEvents);
-        self.propose(marker, self.inner.timing.election_max).await.is_ok()
+        self.propose(marker, self.timing().election_max).await.is_ok()
     }
 
     /// Returns a receiver for the results of [`audit`](Self::audit), which is notified when they change.

@@ -20,6 +20,7 @@ use openraft::{EmptyNode, RPCTypes, StorageError};
 use serde::{Deserialize, Serialize};
 
 use super::audit::{AuditRequest, AuditResponse};
+use super::clock;
 use super::log_reversion::LogReversionDetector;
 use super::runtime::run_blocking;
 use super::state_machine::SnapshotFile;
@@ -193,6 +194,8 @@ impl RaftClient {
         request: &RaftRequest,
         deadline: Duration,
     ) -> Result<RaftResponse, RPCError<TypeConfig>> {
+        // The timeout of a snapshot chunk follows from its size.
+        let deadline = if matches!(action, RPCTypes::InstallSnapshot) { deadline } else { clock::to_real(deadline) };
         let rpc = RaftRpc { lane, bytes: encode(request) };
         let late = || RPCError::Timeout(Timeout { action, id: self.me.0, target: self.target.0, timeout: deadline });
         match tokio::time::timeout(deadline, self.transport.call(self.target, rpc, deadline)).await {

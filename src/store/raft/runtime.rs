@@ -1,12 +1,15 @@
-//! The async runtime for openraft, which is tokio. A simulation can seed its random numbers, so that a schedule replays
-//! identically.
+//! The async runtime for openraft: tokio, with the adjustable clock of `clock`. A simulation can seed its random
+//! numbers, so that a schedule replays identically.
 
 use std::io;
+use std::time::Duration;
 
-#[cfg(not(feature = "mutations"))]
-pub use openraft::impls::TokioRuntime as Runtime;
+use openraft::impls::TokioRuntime;
+use openraft::{AsyncRuntime, OptionalSend};
 #[cfg(feature = "mutations")]
-pub use seeded::{SeededRuntime as Runtime, seed};
+pub use seeded::seed;
+
+use super::clock::{RaftInstant, to_real};
 
 #[cfg(feature = "mutations")]
 mod ordered_watch;
@@ -21,14 +24,80 @@ pub async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T
     tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
 }
 
+/// The tokio runtime for openraft, on Raft's clock.
+#[derive(Debug)]
+pub struct Runtime(TokioRuntime);
+
+impl AsyncRuntime for Runtime {
+    type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
+    type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
+    type Sleep = tokio::time::Sleep;
+    type Instant = RaftInstant;
+    type TimeoutError = tokio::time::error::Elapsed;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = tokio::time::Timeout<T>;
+    #[cfg(feature = "mutations")]
+    type ThreadLocalRng = rand::rngs::SmallRng;
+    #[cfg(not(feature = "mutations"))]
+    type ThreadLocalRng = <TokioRuntime as AsyncRuntime>::ThreadLocalRng;
+    type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
+    #[cfg(feature = "mutations")]
+    type Watch = ordered_watch::OrderedWatch;
+    #[cfg(not(feature = "mutations"))]
+    type Watch = <TokioRuntime as AsyncRuntime>::Watch;
+    type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
+    type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
+
+    fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
+    where
+        T: Future + OptionalSend + 'static,
+        T::Output: OptionalSend + 'static,
+    {
+        TokioRuntime::spawn(future)
+    }
+
+    fn sleep(duration: Duration) -> Self::Sleep {
+        tokio::time::sleep(to_real(duration))
+    }
+
+    fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
+        tokio::time::sleep_until(deadline.to_real())
+    }
+
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
+        tokio::time::timeout(to_real(duration), future)
+    }
+
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
+        tokio::time::timeout_at(deadline.to_real(), future)
+    }
+
+    fn is_panic(join_error: &Self::JoinError) -> bool {
+        TokioRuntime::is_panic(join_error)
+    }
+
+    fn thread_rng() -> Self::ThreadLocalRng {
+        #[cfg(feature = "mutations")]
+        return seeded::thread_rng();
+        #[cfg(not(feature = "mutations"))]
+        TokioRuntime::thread_rng()
+    }
+
+    fn new(threads: usize) -> Self {
+        Self(TokioRuntime::new(threads))
+    }
+
+    fn block_on<F, T>(&mut self, future: F) -> T
+    where
+        F: Future<Output = T>,
+    {
+        self.0.block_on(future)
+    }
+}
+
 #[cfg(feature = "mutations")]
 mod seeded {
     use std::cell::Cell;
-    use std::future::Future;
-    use std::time::Duration;
 
-    use openraft::impls::TokioRuntime;
-    use openraft::{AsyncRuntime, OptionalSend};
     use rand::rngs::SmallRng;
     use rand::{RngExt, SeedableRng};
 
@@ -46,74 +115,15 @@ mod seeded {
         CHANCE.get().is_some()
     }
 
-    /// The tokio runtime for openraft, with random numbers from [`seed`] if this thread has been seeded.
-    #[derive(Debug)]
-    pub struct SeededRuntime(TokioRuntime);
-
-    impl AsyncRuntime for SeededRuntime {
-        type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
-        type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
-        type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
-        type Instant = <TokioRuntime as AsyncRuntime>::Instant;
-        type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
-        type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
-        type ThreadLocalRng = SmallRng;
-        type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
-        type Watch = super::ordered_watch::OrderedWatch;
-        type Oneshot = <TokioRuntime as AsyncRuntime>::Oneshot;
-        type Mutex<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::Mutex<T>;
-
-        fn spawn<T>(future: T) -> Self::JoinHandle<T::Output>
-        where
-            T: Future + OptionalSend + 'static,
-            T::Output: OptionalSend + 'static,
-        {
-            TokioRuntime::spawn(future)
-        }
-
-        fn sleep(duration: Duration) -> Self::Sleep {
-            TokioRuntime::sleep(duration)
-        }
-
-        fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-            TokioRuntime::sleep_until(deadline)
-        }
-
-        fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-            TokioRuntime::timeout(duration, future)
-        }
-
-        fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
-            deadline: Self::Instant,
-            future: F,
-        ) -> Self::Timeout<R, F> {
-            TokioRuntime::timeout_at(deadline, future)
-        }
-
-        fn is_panic(join_error: &Self::JoinError) -> bool {
-            TokioRuntime::is_panic(join_error)
-        }
-
-        fn thread_rng() -> SmallRng {
-            match CHANCE.get() {
-                None => SmallRng::seed_from_u64(rand::random()),
-                Some(seed) => {
-                    let mut chance = SmallRng::seed_from_u64(seed);
-                    CHANCE.set(Some(chance.random()));
-                    chance
-                }
+    /// Returns a generator of random numbers, which derive from [`seed`] if this thread has been seeded.
+    pub(super) fn thread_rng() -> SmallRng {
+        match CHANCE.get() {
+            None => SmallRng::seed_from_u64(rand::random()),
+            Some(seed) => {
+                let mut chance = SmallRng::seed_from_u64(seed);
+                CHANCE.set(Some(chance.random()));
+                chance
             }
-        }
-
-        fn new(threads: usize) -> Self {
-            Self(TokioRuntime::new(threads))
-        }
-
-        fn block_on<F, T>(&mut self, future: F) -> T
-        where
-            F: Future<Output = T>,
-        {
-            self.0.block_on(future)
         }
     }
 }

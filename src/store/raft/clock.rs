@@ -1,0 +1,121 @@
+//! The clock that openraft reads. Slowing it down stretches all of Raft's timeouts while Raft runs, which openraft's
+//! own configuration does not allow.
+//!
+//! The clock is global, because openraft reads it through functions without a receiver. A node has one Raft group.
+//! Raft's safety does not depend on this clock, as reads are confirmed by a majority and not by a lease.
+
+use std::ops::{Add, AddAssign, Sub, SubAssign};
+use std::time::Duration;
+
+use parking_lot::RwLock;
+use tokio::time::Instant;
+
+/// The pace of Raft's clock since its last change. Until the first change, Raft's clock is tokio's.
+static PACE: RwLock<Option<Pace>> = RwLock::new(None);
+
+/// A mapping from real time to Raft's time.
+#[derive(Debug, Clone, Copy)]
+struct Pace {
+    real_start: Instant,
+    raft_start: Instant,
+    /// The real time that one second of Raft's time takes, in seconds.
+    multiplier: u32,
+}
+
+impl Pace {
+    /// Returns the pace that follows `previous` at the real time `now`, without a jump of Raft's time.
+    fn following(previous: Option<Self>, now: Instant, multiplier: u32) -> Self {
+        let raft_start = previous.map_or(now, |pace| pace.raft_time(now));
+        Self { real_start: now, raft_start, multiplier: multiplier.max(1) }
+    }
+
+    fn raft_time(self, real: Instant) -> Instant {
+        self.raft_start + real.saturating_duration_since(self.real_start) / self.multiplier
+    }
+}
+
+/// Multiplies Raft's timeouts in this process by `multiplier` from now on. A sleep in progress keeps its length.
+pub fn set_timeout_multiplier(multiplier: u32) {
+    let mut pace = PACE.write();
+    if pace.map_or(1, |pace| pace.multiplier) != multiplier {
+        *pace = Some(Pace::following(*pace, Instant::now(), multiplier));
+    }
+}
+
+/// Returns the real time that `span` of Raft's time takes.
+pub(super) fn to_real(span: Duration) -> Duration {
+    span.saturating_mul(PACE.read().map_or(1, |pace| pace.multiplier))
+}
+
+/// An instant on Raft's clock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct RaftInstant(Instant);
+
+impl RaftInstant {
+    /// Returns the real time at which Raft's clock reaches this instant, at its present pace.
+    pub(super) fn to_real(self) -> Instant {
+        match *PACE.read() {
+            None => self.0,
+            Some(pace) => pace.real_start + self.0.saturating_duration_since(pace.raft_start) * pace.multiplier,
+        }
+    }
+}
+
+impl openraft::Instant for RaftInstant {
+    fn now() -> Self {
+        // Read the time under the lock, so that a concurrent change of pace cannot make the clock go back.
+        let pace = PACE.read();
+        let now = Instant::now();
+        Self(pace.map_or(now, |pace| pace.raft_time(now)))
+    }
+}
+
+impl Add<Duration> for RaftInstant {
+    type Output = Self;
+
+    fn add(self, span: Duration) -> Self {
+        Self(self.0 + span)
+    }
+}
+
+impl AddAssign<Duration> for RaftInstant {
+    fn add_assign(&mut self, span: Duration) {
+        self.0 += span;
+    }
+}
+
+impl Sub<Duration> for RaftInstant {
+    type Output = Self;
+
+    fn sub(self, span: Duration) -> Self {
+        Self(self.0 - span)
+    }
+}
+
+impl SubAssign<Duration> for RaftInstant {
+    fn sub_assign(&mut self, span: Duration) {
+        self.0 -= span;
+    }
+}
+
+impl Sub for RaftInstant {
+    type Output = Duration;
+
+    fn sub(self, earlier: Self) -> Duration {
+        self.0 - earlier.0
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn clock_changes_its_pace_without_a_jump() {
+        let (start, second) = (Instant::now(), Duration::from_secs(1));
+        let slow = Pace::following(None, start, 10);
+        let fast = Pace::following(Some(slow), start + second * 30, 1);
+        let read = |pace: Pace, seconds| (pace.raft_time(start + second * seconds) - start).as_secs();
+        assert_eq!([read(slow, 0), read(slow, 30), read(fast, 30), read(fast, 32)], [0, 3, 3, 5]);
+    }
+}
