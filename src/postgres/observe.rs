@@ -145,8 +145,9 @@ select json_build_object(
 from (select pg_is_in_recovery() as r) as role";
 
 /// The query of a write probe. It commits a WAL message that nothing reads, so it touches no table that another session
-/// could lock.
-const WRITE_PROBE_QUERY: &str = "select case when pg_is_in_recovery() then false else pg_logical_emit_message(true, 'hasup', ''::text) is not null end";
+/// could lock. During minority writes, the message uses no transaction, which would count as one of the clients'.
+const WRITE_PROBE_QUERY: &str = "select case when pg_is_in_recovery() then false else pg_logical_emit_message(\
+    current_setting('hasup.minority', true) is distinct from 'on', 'hasup', ''::text) is not null end";
 
 /// Time to wait for the database `postgres` before the fallback database is queried too, and again after that has
 /// responded.
