@@ -18,7 +18,7 @@ use hasup_net::tls::config::MemberProtocol;
 use hasup_postgres::PostgresCondition;
 use hasup_services::{AddressState, RootClient};
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::LocalDatabase;
 use super::guard_link::GuardLink;
@@ -30,8 +30,9 @@ use crate::node::cluster::Cluster;
 const REMOTE_PROBE_INTERVAL: Duration = Duration::from_secs(30);
 /// The delay before the next probe after no node could connect.
 const REMOTE_PROBE_RETRY_DELAY: Duration = Duration::from_secs(5);
-/// The interval at which this node checks that its own PostgreSQL is listening.
-pub(crate) const LISTEN_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval at which this node checks that its own PostgreSQL is listening. With the second check, a closed port is
+/// reported within the 5 s that the manual promises.
+pub(crate) const LISTEN_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// The delay before a second check confirms that PostgreSQL is not listening.
 const LISTEN_CHECK_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for a probe's TCP connection. The peer's response may take one second more.
@@ -99,7 +100,7 @@ impl PostgresReachability {
     /// Runs until the node stops.
     pub(crate) async fn monitor_postgres_listening(self: Arc<Self>) {
         loop {
-            sleep_at_least(LISTEN_CHECK_INTERVAL).await;
+            sleep(LISTEN_CHECK_INTERVAL).await;
             let own = self.cluster.store.state().members.get(&self.cluster.local_node.me).cloned();
             if let Some(own) = own.filter(|_| self.guard.postgres_process().is_some()) {
                 let has_addresses = self.root.status().is_some_and(|status| !status.addresses.is_empty());
@@ -112,7 +113,7 @@ impl PostgresReachability {
                 let mut listens = self.postgres_listens_on_all_addresses(&own).await;
                 if !listens {
                     // PostgreSQL may just be starting.
-                    sleep_at_least(LISTEN_CHECK_RETRY_DELAY).await;
+                    sleep(LISTEN_CHECK_RETRY_DELAY).await;
                     listens = self.postgres_listens_on_all_addresses(&own).await;
                 }
                 self.is_not_listening.store(!listens, Ordering::Relaxed);

@@ -26,6 +26,8 @@ const CONTROL_LOOP_INTERVAL: Duration = Duration::from_millis(250);
 /// The TTL of the heartbeat check: the time without heartbeats from a majority after which it fails. It matches
 /// Cloudify's heartbeat, which is sent every 15 s.
 const HEARTBEAT_TTL: Duration = Duration::from_secs(15);
+/// The TTL of the check that PostgreSQL is listening: three times the 5 s within which it notices a closed port.
+const LISTENING_TTL: Duration = Duration::from_secs(15);
 
 /// The time at which each of the node's health checks last passed.
 #[derive(Debug, Default)]
@@ -219,7 +221,7 @@ impl HealthChecks {
                 (true, true) => "it takes no connections at the address that clients use",
                 (true, false) => "it listens at the address that clients use",
             };
-            let listening = multiplier.scale(LISTEN_CHECK_INTERVAL * 3);
+            let listening = multiplier.scale(LISTENING_TTL);
             let listening = every(LISTEN_CHECK_INTERVAL, listening, is_running && !is_deaf, told.to_owned(), false);
             checks.insert("postgres_listening".to_owned(), listening);
             checks.insert("postgres_running".to_owned(), check(is_running, answer.clone(), true));
