@@ -37,6 +37,7 @@ mod disk;
 mod entry;
 mod events;
 mod excluded;
+mod existing;
 mod feature_level;
 mod handover;
 mod index;
@@ -73,6 +74,7 @@ pub use control_protocol::{
     LocalMirrorRequest, LocalMirrorResponse, MirrorConfig, MirrorReport, MirroredDirectory, NOT_DECLARED,
     ReplicationConfirmation,
 };
+pub use existing::find_mirrored_file;
 pub use mux::{MuxConnection, MuxHandler, start_mux};
 pub use process::{MirrorProcessOptions, mirror_socket_path, run};
 

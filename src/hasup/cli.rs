@@ -366,6 +366,7 @@ mod tests {
             "chaos replay /tmp/r --json",
             "ca export",
             "ca import /f",
+            "ca rotate --overlap 0",
             "kv get a --stale",
             "kv put a b --cas 1",
             "kv delete a --recurse",

@@ -20,6 +20,7 @@ use crate::node::backup::restored_cluster::RestoredCluster;
 use crate::node::backup::sql_sessions::SqlRequest;
 use crate::node::backup::verify::RestoreTests;
 use crate::node::cluster::address_hints::AddressHint;
+use crate::node::cluster::ca_rotation::CaRotation;
 use crate::node::cluster::in_place::InPlaceRestore;
 use crate::node::cluster::membership::MembershipReports;
 use crate::node::control::held_role::HeldActiveRole;
@@ -108,6 +109,7 @@ fn formats_are_unchanged() {
         .json::<TargetMarker>("backup target marker")
         .value("backup settings", &backup_settings())
         .json::<KeysFailure>("keys failure")
+        .json::<CaRotation>("CA rotation")
         .assert_unchanged();
 }
 
@@ -126,6 +128,7 @@ fn texts_that_other_releases_depend_on_are_unchanged() {
         "backup.settings",
         "backup.results",
         "backup.catalog",
+        "ca.rotation",
     ];
     assert_literals_unchanged(env!("CARGO_MANIFEST_DIR"), &literals);
 }

@@ -452,6 +452,7 @@ impl Node {
         tasks.spawn("store audit", cluster.consensus.clone().audit());
         tasks.spawn("store repair", Arc::clone(&recovery.store_repair).run_store_repair());
         tasks.spawn("log mark", cluster::persistent_state::persist_raft_log_mark_periodically(Arc::clone(&cluster)));
+        tasks.spawn("CA rotation", cluster::ca_rotation::run_ca_rotation(Arc::clone(&cluster)));
         let local = Arc::clone(&database.local);
         let reload_postgres = Arc::new(move || local.postgres.reload());
         tasks.spawn(

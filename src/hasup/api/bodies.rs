@@ -137,6 +137,15 @@ pub struct BundleBody {
     pub bundle: Secret,
 }
 
+/// A request to rotate the cluster's CA.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RotationBody {
+    /// The time from now for which clients that trust only the old CA keep working; 30 days for a new rotation.
+    #[serde(default)]
+    pub overlap_seconds: Option<u64>,
+}
+
 /// A new password for the application's role.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

@@ -179,6 +179,11 @@ pub enum NodeRequest {
         /// The bundle that `CaExport` returned.
         bundle: Secret,
     },
+    /// Start a rotation of the cluster's CA, or change the end of its overlap.
+    CaRotate {
+        /// The time from now for which clients that trust only the old CA keep working.
+        overlap: Option<Duration>,
+    },
     /// Return the connection strings for PostgreSQL clients.
     Dsn,
     /// Set a new password for the application's role, on all nodes.
@@ -309,6 +314,7 @@ impl NodeRequest {
             | Self::Acl { .. }
             | Self::Agents { .. }
             | Self::CaImport { .. }
+            | Self::CaRotate { .. }
             | Self::PasswordSet { .. }
             | Self::SalvageDrop { .. }
             | Self::Recover { .. }

@@ -185,6 +185,9 @@ pub enum Command {
         /// File that holds the join token
         #[arg(long, value_name = "FILE")]
         token_file: Option<PathBuf>,
+        /// Join even if a mirrored directory holds files; those that differ from the active node's are set aside
+        #[arg(long)]
+        set_aside_files: bool,
         /// Settings of this node.
         #[command(flatten)]
         node: NodeFlags,
@@ -472,7 +475,7 @@ pub enum Command {
     Demo(hasup_chaos::demo::DemoArgs),
     /// Test a cluster by injecting faults
     Chaos(hasup_chaos::ChaosArgs),
-    /// Export or import the cluster's certificate authority
+    /// Export, import or rotate the cluster's certificate authority
     Ca {
         /// The subcommand.
         #[command(subcommand)]
@@ -773,6 +776,15 @@ pub enum CaCommand {
     Import {
         /// File with the output of `hasup ca export`
         file: PathBuf,
+    },
+    /// Replace the CA with a new one, after an overlap
+    ///
+    /// During the overlap, clients that trust only the old CA keep working; give them the new tls/ca.crt, which holds
+    /// both. Afterwards the old CA is no longer trusted. Run the command again to change the end of the overlap.
+    Rotate {
+        /// Length of the overlap from now, or 0 to end it at once; default: 30d
+        #[arg(long, value_name = "DURATION", value_parser = time_args::parse_duration_flag_or_zero)]
+        overlap: Option<Duration>,
     },
 }
 

@@ -13,6 +13,7 @@ pub(crate) mod declared;
 pub(crate) mod destroy;
 pub(crate) mod dsn;
 pub(crate) mod files;
+mod join_files;
 pub(crate) mod kept_database;
 pub(crate) mod kv;
 pub(crate) mod leave;

@@ -159,6 +159,9 @@ pub(super) fn authorize_node_request(caller: CallerOrigin, request: &NodeRequest
         NodeRequest::CaExport | NodeRequest::CaImport { .. } => {
             "The CA key can be exported and imported only on a member itself. Nothing was done. Run `hasup ca` there"
         }
+        NodeRequest::CaRotate { .. } => {
+            "The CA can be rotated only on a member itself. Nothing was done. Run `hasup ca rotate` there"
+        }
         // An API token must not give access to the database or to the data of Consul's clients either.
         NodeRequest::PasswordSet { .. } => {
             "The application's password can be set only on a member itself. Nothing was done. Run `hasup password` \

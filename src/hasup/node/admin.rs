@@ -68,6 +68,7 @@ use crate::api::error::{ApiError, ErrorCode};
 use crate::api::history::EventInfo;
 use crate::api::request::NodeRequest;
 use crate::api::response::{ActionResponse, ApiResponse};
+use crate::node::cluster::ca_rotation::rotate_ca;
 
 /// The maximum time for which the response to an API request is held back until the node's status shows the change.
 const STATUS_UPDATE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -317,6 +318,7 @@ impl ApiRequestDispatcher {
                 Ok(ApiResponse::Ca(CaBundle { bundle: Secret::new(authority.export().to_string()) }))
             }
             NodeRequest::CaImport { bundle } => import_ca(&self.cluster, &bundle).await,
+            NodeRequest::CaRotate { overlap } => rotate_ca(&self.cluster, overlap).await,
             NodeRequest::Dsn => {
                 let warning = self.app_password.recheck_password_and_get_warning().await;
                 Ok(ApiResponse::Dsn(build_dsn(

@@ -6,6 +6,7 @@
 pub(crate) mod address_change;
 pub(crate) mod address_hints;
 pub(crate) mod ca;
+pub(crate) mod ca_rotation;
 pub(crate) mod certificate;
 pub(crate) mod errors;
 pub(crate) mod in_place;

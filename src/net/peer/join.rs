@@ -15,12 +15,15 @@
 
 mod client;
 mod message;
+mod preview;
 mod probe;
 mod root_suffix;
 mod token;
 
 pub use client::{JoinError, join};
 pub use message::{JoinGrant, JoinRefusal, JoinRequest, OptionMismatch, Transport, UnreachableAddress};
+pub(super) use preview::{PREVIEW_FRAME_ID, PreviewRequest};
+pub use preview::{PreviewResponse, preview_join};
 pub use probe::{ProbeKey, probe_joiner_addresses, serve_dial_back_probes};
 pub use root_suffix::{RootTokenSuffix, declarations_hash};
 pub use token::{JoinTokenText, ParseJoinTokenError, TokenProof};

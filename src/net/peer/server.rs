@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use hasup_base::codec;
-use hasup_base::types::NodeId;
+use hasup_base::types::{NodeId, NodeName};
 use parking_lot::Mutex;
 use rustls::pki_types::CertificateDer;
 use rustls::server::Acceptor;
@@ -24,7 +24,7 @@ use tokio_rustls::server::TlsStream;
 
 use super::admission::{HandshakeLimiter, JoinThrottle};
 use super::frame::{Frame, NON_MEMBER_PAYLOAD_MAX, PAYLOAD_MAX, append_frame, read_frame};
-use super::join::{JoinGrant, JoinRefusal, JoinRequest};
+use super::join::{JoinGrant, JoinRefusal, JoinRequest, PREVIEW_FRAME_ID, PreviewRequest, PreviewResponse, TokenProof};
 use super::message::{PeerRefusal, PeerRequest, PeerResponse, PeerVerdict, PeerWelcome, RequestEnvelope};
 use super::prepare_socket;
 use crate::tls::{CertificateInfo, NodeIdentity, PeerProtocol, TlsContext};
@@ -64,6 +64,9 @@ pub trait PeerService: Send + Sync + 'static {
 
     /// Grants or refuses a join request. Rate limits are applied before this call; the token is not yet verified.
     fn join(&self, request: JoinRequest, remote: SocketAddr) -> BoxFuture<'_, Result<JoinGrant, JoinRefusal>>;
+
+    /// Returns what the node `name` would receive by joining. Rate limits and the token are as for a join.
+    fn preview_join(&self, token: TokenProof, name: NodeName) -> BoxFuture<'_, PreviewResponse>;
 }
 
 /// The state shared by all connections of one peer server.
@@ -165,8 +168,10 @@ async fn handle_connection(stream: TcpStream, remote: SocketAddr, shared: Arc<Se
                 asked = read_join_request(&mut stream, remote) => asked,
             };
             shared.handshakes.lock().release(number);
-            if let Some(frame) = asked {
-                handle_join(stream, remote, &shared, frame).await;
+            match asked {
+                Some(frame) if frame.id == PREVIEW_FRAME_ID => handle_preview(stream, remote, &shared, frame).await,
+                Some(frame) => handle_join(stream, remote, &shared, frame).await,
+                None => {}
             }
         }
         // Debug level, because unauthenticated clients can cause these at will.
@@ -371,6 +376,20 @@ async fn handle_join(mut stream: TlsStream<TcpStream>, remote: SocketAddr, share
     let payload = zeroize::Zeroizing::new(codec::encode_for_non_member(&answer));
     let mut bytes = zeroize::Zeroizing::new(Vec::new());
     append_frame(&mut bytes, frame.id, &payload);
+    if write_with_timeout(&mut stream, &bytes).await.is_ok() {
+        let _ = timeout(WRITE_TIMEOUT, stream.shutdown()).await;
+    }
+}
+
+async fn handle_preview(mut stream: TlsStream<TcpStream>, remote: SocketAddr, shared: &ServerState, frame: Frame) {
+    let attempt = shared.throttle.lock().attempt(remote.ip(), Instant::now());
+    let answer: PreviewResponse = match (attempt, codec::decode_from_non_member::<PreviewRequest>(&frame.payload)) {
+        (Err(wait), _) => Err(JoinRefusal::TooManyAttempts { retry_after_s: wait.as_secs() + 1 }),
+        (Ok(()), Ok(((token, name), _))) => shared.service.preview_join(token, name).await,
+        (Ok(()), Err(error)) => Err(JoinRefusal::BadRequest { because: error.to_string() }),
+    };
+    let mut bytes = Vec::new();
+    append_frame(&mut bytes, frame.id, &codec::encode_for_non_member(&answer));
     if write_with_timeout(&mut stream, &bytes).await.is_ok() {
         let _ = timeout(WRITE_TIMEOUT, stream.shutdown()).await;
     }

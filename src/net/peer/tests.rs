@@ -75,6 +75,14 @@ struct TestService {
 }
 
 impl PeerService for TestService {
+    fn preview_join(
+        &self,
+        _: super::join::TokenProof,
+        _: hasup_base::types::NodeName,
+    ) -> BoxFuture<'_, super::join::PreviewResponse> {
+        Box::pin(std::future::ready(Ok(None)))
+    }
+
     fn verdict(&self, _node: NodeId) -> super::PeerVerdict {
         super::PeerVerdict { epoch: hasup_base::types::ClusterEpoch(1), has_stopped: false, is_asker_removed: true }
     }

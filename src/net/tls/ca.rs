@@ -144,6 +144,12 @@ impl CertificateAuthority {
         fingerprint_of_pem(&self.certificates[0])
     }
 
+    /// Returns the time since the Unix epoch at which the newest CA certificate expires.
+    pub fn expires_at(&self) -> Duration {
+        let seconds = issue::certificate_expiry(&self.certificates[0]).map_or(0, OffsetDateTime::unix_timestamp);
+        Duration::from_secs(u64::try_from(seconds).unwrap_or(0))
+    }
+
     /// Returns the CA's signing key.
     pub(super) fn key(&self) -> &KeyPair {
         &self.key

@@ -121,7 +121,7 @@ fn subject_names(request: &NodeCertificateRequest) -> Result<Vec<SanType>, TlsEr
     Ok(params.subject_alt_names)
 }
 
-fn certificate_expiry(certificate_pem: &str) -> Option<time::OffsetDateTime> {
+pub(super) fn certificate_expiry(certificate_pem: &str) -> Option<time::OffsetDateTime> {
     let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes()).ok()?;
     let (_, parsed) = x509_parser::parse_x509_certificate(&der).ok()?;
     time::OffsetDateTime::from_unix_timestamp(parsed.validity().not_after.timestamp()).ok()

@@ -129,6 +129,7 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
             NodeRequest::PasswordSet { password: dsn::prompt_new_password_unless_generated(*generate)? }
         }
         Command::Ca { command: CaCommand::Export } => NodeRequest::CaExport,
+        Command::Ca { command: CaCommand::Rotate { overlap } } => NodeRequest::CaRotate { overlap: *overlap },
         Command::Ca { command: CaCommand::Import { file } } => {
             let bundle = hasup_base::sys::input::read_text(file)
                 .map_err(|error| usage(format!("could not read {} ({error}). Nothing was changed", file.display())))?;

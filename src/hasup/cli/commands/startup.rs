@@ -19,6 +19,7 @@ use tokio::time::sleep;
 
 use super::adoption::{AdoptionConsent, check_adoption};
 use super::declared::{self, RootJoinTask};
+use super::join_files::require_empty_mirrored_directories;
 use super::readiness::{STATUS_POLL_INTERVAL, wait_for_node_and_print_next_steps};
 use super::start_from::{self, RestoreSource};
 use crate::api::error::{ApiError, ErrorCode};
@@ -115,7 +116,7 @@ pub fn prepare_daemon(cli: &Cli) -> Result<Option<Daemon>, CliError> {
             let allowed = AdoptionConsent { stop_running: *stop_running, empty_unlogged: *empty_unlogged };
             prepare_start_or_join(cli, &node, begin, allowed, source, ask).map(Some)
         }
-        Command::Join { members, token, token_file, node, begin } => {
+        Command::Join { members, token, token_file, node, begin, .. } => {
             let options =
                 options::parse_option_changes(&begin.options).map_err(|error| CliError::Usage(error.to_string()))?;
             let mut targets = Vec::new();
@@ -263,6 +264,14 @@ fn prepare_start_or_join(
         }
         InitRequest::Join { .. } | InitRequest::Run | InitRequest::Anew => None,
     };
+    if let (InitRequest::Join { targets, token, .. }, Command::Join { set_aside_files: false, .. }) =
+        (&begin, &cli.command)
+        && !config.is_witness
+        && !daemon::is_member(&config.data_dir)
+        && let Some(declared_dir) = declared::declarations_dir(&cli.reach, &config)
+    {
+        require_empty_mirrored_directories(&runtime()?, &config, &declared_dir, targets, token.expose())?;
+    }
     settings_check::require_valid_postgres_settings(&local, adoption.as_ref())?;
     let restore = source.map(|source| source.check(cli, &config)).transpose()?;
     let mut remembered = format!(

@@ -110,6 +110,9 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
         NodeRequest::SalvageRows { id } => call(Method::GET, &format!("/v1/salvage/{}", percent::encode(id)), None),
         NodeRequest::SalvageDrop { id } => call(Method::DELETE, &format!("/v1/salvage/{}", percent::encode(id)), None),
         NodeRequest::CaExport => call(Method::GET, "/v1/ca/bundle", None),
+        NodeRequest::CaRotate { overlap } => {
+            call(Method::POST, "/v1/ca/rotation", Some(json!({"overlap_seconds": overlap.map(|span| span.as_secs())})))
+        }
         NodeRequest::CaImport { bundle } => {
             call(Method::PUT, "/v1/ca/bundle", Some(json!({"bundle": bundle.expose()})))
         }
@@ -220,6 +223,7 @@ pub(in crate::http) fn decode_response(request: &ApiRequest, body: &[u8]) -> ser
         | NodeRequest::Leave
         | NodeRequest::TokenRevoke { .. }
         | NodeRequest::CaImport { .. }
+        | NodeRequest::CaRotate { .. }
         | NodeRequest::PostgresRestart { .. }
         | NodeRequest::PasswordSet { .. }
         | NodeRequest::SalvageDrop { .. }

@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::response::Response;
 use utoipa_axum::routes;
 
-use crate::api::bodies::{AclBody, AgentsBody, BundleBody, PasswordBody, TokenBody};
+use crate::api::bodies::{AclBody, AgentsBody, BundleBody, PasswordBody, RotationBody, TokenBody};
 use crate::api::credentials::{AclInfo, AgentsInfo, CaBundle, JoinTokenInfo, NewJoinToken};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::request::NodeRequest;
@@ -28,6 +28,7 @@ pub(super) fn register(table: &mut RouteTable) {
     table.add(routes!(set_agents));
     table.add(routes!(export_ca));
     table.add(routes!(import_ca));
+    table.add(routes!(rotate_ca));
     table.add(routes!(set_password));
     table.add(routes!(create_ui_link));
 }
@@ -107,6 +108,18 @@ async fn export_ca(node: NodeClient) -> Response {
 )]
 async fn import_ca(node: NodeClient, JsonBody(body): JsonBody<BundleBody>) -> Response {
     node.respond(NodeRequest::CaImport { bundle: body.bundle }).await
+}
+
+/// Starts a rotation of the cluster's CA, or changes the end of its overlap.
+#[utoipa::path(
+    post,
+    path = "/v1/ca/rotation",
+    tag = ADMIN_SOCKET_TAG,
+    request_body = RotationBody,
+    responses((status = OK, body = ActionResponse))
+)]
+async fn rotate_ca(node: NodeClient, JsonBody(body): JsonBody<RotationBody>) -> Response {
+    node.respond(NodeRequest::CaRotate { overlap: body.overlap_seconds.map(Duration::from_secs) }).await
 }
 
 /// Sets a new password for the application's role, on all nodes.

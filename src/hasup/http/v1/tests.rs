@@ -92,6 +92,8 @@ fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::SalvageDrop { id: text("17-copy") },
         NodeRequest::CaExport,
         NodeRequest::CaImport { bundle: Secret::new("pem") },
+        NodeRequest::CaRotate { overlap: None },
+        NodeRequest::CaRotate { overlap: Some(Duration::ZERO) },
         NodeRequest::Dsn,
         NodeRequest::Declared { from: None },
         NodeRequest::Declared { from: Some(text("n2")) },
@@ -279,7 +281,7 @@ async fn exactly_the_operations_tagged_for_the_admin_socket_refuse_the_token() {
     let mut tagged = described_operations();
     tagged.retain(|_, operation| operation["tags"][0] == ADMIN_SOCKET_TAG);
     assert_eq!(refused, tagged.into_keys().collect());
-    assert_eq!(refused.len(), 13);
+    assert_eq!(refused.len(), 14);
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ use hasup_store::tables::{Command, ReplicatedState};
 
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::response::ActionResponse;
+use crate::node::cluster::ca_rotation::is_rotating;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT};
 
@@ -18,6 +19,11 @@ use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT};
 pub(super) async fn import_ca(cluster: &Cluster, bundle: &Secret) -> ApiResult {
     let bad = |error: hasup_net::tls::TlsError| ApiError::new(ErrorCode::BadRequest, error.to_string());
     let command = |state: &ReplicatedState| {
+        if is_rotating(state) {
+            return Err(refusal_error(
+                "The CA is being rotated. Nothing was changed. End the rotation with `hasup ca rotate --overlap 0` first",
+            ));
+        }
         let (pulses, now) = (cluster.heartbeats.view(), boot_now());
         let has_stopped = |trouble: &NodeCondition| {
             matches!(trouble, NodeCondition::RaftStopped | NodeCondition::RaftStoppedDiskFull)

@@ -16,6 +16,7 @@ use hasup_store::tables::ReplicatedState;
 
 use super::postgres::PostgresAdmin;
 use super::salvage::list_local_salvage;
+use crate::api::response::ApiResponse;
 use crate::node::backup::{self, BackupParts};
 use crate::node::cluster::peer_service::{PeerServiceExtension, peer_refusal_because};
 use crate::node::cluster::{Cluster, member_name};
@@ -241,6 +242,16 @@ impl PeerDispatcher {
 }
 
 impl PeerServiceExtension for PeerDispatcher {
+    fn declarations_for_joiner(&self) -> BoxFuture<'_, Result<String, JoinRefusal>> {
+        async move {
+            match self.declarations.fetch_declarations(None).await {
+                Ok(ApiResponse::Declared(found)) => Ok(found.text),
+                _ => Err(JoinRefusal::NotNow { because: "the active node did not send its declared.toml".to_owned() }),
+            }
+        }
+        .boxed()
+    }
+
     fn handle(&self, from: NodeId, request: PeerRequest) -> BoxFuture<'_, Result<PeerResponse, PeerRefusal>> {
         self.dispatch_upper_request(from, request).boxed()
     }

@@ -11,10 +11,12 @@ use futures_util::future::BoxFuture;
 use hasup_base::codec;
 use hasup_base::sys::clock::wall_now;
 use hasup_base::types::NodeId;
+use hasup_base::types::NodeName;
 use hasup_ha::options;
 use hasup_ha::record::{ClusterOptions, EventKind, Member, MemberKind};
 use hasup_ha::view::MembershipStatus;
 use hasup_net::peer::join::{JoinGrant, JoinRefusal, JoinRequest, OptionMismatch, Transport, probe_joiner_addresses};
+use hasup_net::peer::join::{PreviewResponse, TokenProof};
 use hasup_net::peer::{PeerRefusal, PeerRequest, PeerResponse, PeerService, PeerVerdict};
 use hasup_store::WriteError;
 use hasup_store::raft::ProposeError;
@@ -35,6 +37,9 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The part of the peer service that the groups above the cluster group provide.
 pub(crate) trait PeerServiceExtension: Send + Sync {
+    /// Returns the text of the active node's `declared.toml`, for a node that is about to join.
+    fn declarations_for_joiner(&self) -> BoxFuture<'_, Result<String, JoinRefusal>>;
+
     /// Handles a request that [`PeerRequestHandler`] does not handle itself.
     fn handle(&self, from: NodeId, request: PeerRequest) -> BoxFuture<'_, Result<PeerResponse, PeerRefusal>>;
 
@@ -292,6 +297,18 @@ impl PeerService for PeerRequestHandler {
             return std::future::ready(PeerResponse::Refused(PeerRefusal::Unable { because })).boxed();
         }
         async move { self.dispatch_request(from, request).await.unwrap_or_else(PeerResponse::Refused) }.boxed()
+    }
+
+    fn preview_join(&self, token: TokenProof, name: NodeName) -> BoxFuture<'_, PreviewResponse> {
+        async move {
+            let state = self.cluster.store.state();
+            token.verify(state.tokens.values().map(AsRef::as_ref), wall_now())?;
+            if state.member_named(name.as_str()).is_some() {
+                return Ok(None);
+            }
+            self.extension.declarations_for_joiner().await.map(Some)
+        }
+        .boxed()
     }
 
     fn member(&self, name: &str) -> Option<NodeId> {

@@ -38,6 +38,7 @@ use crate::api::status::{
 };
 use crate::node::backup::BackupParts;
 use crate::node::backup::restored_cluster;
+use crate::node::cluster::ca_rotation::ca_rotation_warning;
 use crate::node::cluster::{Cluster, member_name, pause_status, planned_switchover_info, with_member_names};
 use crate::node::database::LocalDatabase;
 use crate::node::database::cluster_settings::ClusterSettingsSync;
@@ -259,6 +260,7 @@ impl StatusPublisher {
             self.ready = Some(taken);
         }
         cluster.warnings.extend(self.declarations.declarations_mismatch_warning(state));
+        cluster.warnings.extend(ca_rotation_warning(state));
         cluster.warnings.extend(self.mirror_status.stale_replica_warnings());
         cluster.warnings.extend(self.cluster.network.clones.recent_clone_warnings());
         cluster.warnings.extend(self.cluster.network.hints.warnings(state));
