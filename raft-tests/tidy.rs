@@ -13,7 +13,8 @@ use std::path::{Path, PathBuf};
 const LAYERS: &[&str] = &["telemetry", "api", "restore", "node", "http", "daemon", "cli", "main", "format_tests"];
 
 /// The groups of `src/hasup/node`, from the lowest to the highest.
-const NODE_GROUPS: &[&str] = &["cluster", "database", "links", "backup", "recovery", "status", "control", "admin"];
+const NODE_GROUPS: &[&str] =
+    &["cluster", "database", "links", "backup", "recovery", "status", "notify", "control", "admin"];
 
 /// Path prefixes of the pure code: no I/O, clock, waiting or logging.
 const PURE_PATHS: &[&str] = &[

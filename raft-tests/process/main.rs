@@ -43,6 +43,7 @@ mod network;
 mod no_postgres;
 mod node;
 mod non_members;
+mod notify;
 mod old_data_formats;
 mod partition_salvage;
 mod pause;

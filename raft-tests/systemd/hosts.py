@@ -306,6 +306,9 @@ class Network:
         with contextlib.ExitStack() as cleanup:
             self.directory = Path(cleanup.enter_context(tempfile.TemporaryDirectory(dir=CACHE, prefix="network-")))
             self.directory.chmod(0o755)
+            # Every host mounts this directory at /srv/share.
+            self.share = self.directory / "share"
+            self.share.mkdir()
             cgroups = execute(["findmnt", "-nro", "TARGET", "-t", "cgroup2"]).stdout.split()[0]
             self.cgroup = Path(cgroups) / f"hasup-test-{self.directory.name}"
             self.cgroup.mkdir()

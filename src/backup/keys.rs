@@ -46,6 +46,9 @@ pub struct KeysHeader {
     pub acl_mode: String,
     /// Whether the nodes log in to each other's PostgreSQL with a password, as the database has its own TLS settings.
     pub nodes_use_password: bool,
+    /// The receivers of notifications, as in the store. Since 0.15.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub receivers: Option<serde_json::Value>,
 }
 
 /// The contents of one backup of the store.

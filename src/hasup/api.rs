@@ -9,6 +9,7 @@ pub mod error;
 pub mod history;
 pub mod kv;
 pub mod members;
+pub mod notify;
 pub mod postgres;
 pub mod progress;
 pub mod recovery;

@@ -106,6 +106,7 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
     let out = output::responses::OutputWriter::new(cli.reach.json);
     match &cli.command {
         Command::Kv { command } => commands::kv::run(cli, command, out).await,
+        Command::Notify(flags) => commands::notify::run(cli, flags, out).await.map(|()| ExitCode::SUCCESS),
         Command::Backup(flags) => commands::backup::run(cli, flags, out).await.map(|()| ExitCode::SUCCESS),
         Command::Check => commands::check::run(cli, out).await,
         Command::Ui(flags) => commands::ui::run(cli, flags, out).await,
@@ -358,6 +359,12 @@ mod tests {
             "backup now --full",
             "backup list --json",
             "backup disable",
+            "notify",
+            "notify add mail a@b --smtp c:587 --smtp-user d --tls starttls --group 1m",
+            "notify add webhook --url-file f --format teams --name chat --replace",
+            "notify add heartbeat --every 5m --no-test",
+            "notify test chat",
+            "notify remove chat",
             "demo --smoke --json",
             "chaos run --schedule f --allow-skip loss --json",
             "agent -dev -node=n1 -http-port 18500",

@@ -4,6 +4,7 @@ use format_pins::{FormatPins, assert_literals_unchanged};
 use hasup_backup::schedule::BackupPolicy;
 use hasup_backup::target::{Credentials, Location, TargetMarker};
 use hasup_base::config::Secret;
+use hasup_notify::receiver::{Channel, MailChannel, MailTls, Receiver, WebhookFormat};
 
 use crate::api::recovery::AuthenticatedEpochNotice;
 use crate::api::salvage::SalvageEntryInfo;
@@ -23,6 +24,7 @@ use crate::node::cluster::address_hints::AddressHint;
 use crate::node::cluster::ca_rotation::CaRotation;
 use crate::node::cluster::in_place::InPlaceRestore;
 use crate::node::cluster::membership::MembershipReports;
+use crate::node::cluster::receivers::{DeliveryFailures, Receivers};
 use crate::node::control::held_role::HeldActiveRole;
 use crate::node::database::history::{ForkPoint, RebuildSource};
 use crate::node::database::manual_promotion::ForeignTimeline;
@@ -31,6 +33,7 @@ use crate::node::database::restored_copy::{PreparedCopy, SwitchJournal};
 use crate::node::database::source::PersistedSource;
 use crate::node::database::user_slots::UserSlotsReport;
 use crate::node::links::interrupted_jobs::InterruptionMark;
+use crate::node::notify::queue::SharedQueue;
 use crate::node::recovery::auto_rejoin::FailedRejoin;
 use crate::node::recovery::preservation::PreservationJournal;
 use crate::node::recovery::rejoin::PendingRejoin;
@@ -109,8 +112,32 @@ fn formats_are_unchanged() {
         .json::<TargetMarker>("backup target marker")
         .value("backup settings", &backup_settings())
         .json::<KeysFailure>("keys failure")
+        .value("receivers", &receivers())
+        .json::<DeliveryFailures>("delivery failures")
+        .json::<SharedQueue>("notification queue")
         .json::<CaRotation>("CA rotation")
         .assert_unchanged();
+}
+
+/// Returns a receiver of each kind, which the generated samples cannot cover, as the channel has an internal tag.
+fn receivers() -> Receivers {
+    let (text, secret) = (|text: &str| text.to_owned(), || Secret::new("secret"));
+    let mail = MailChannel {
+        to: text("a@b"),
+        from: text("c@d"),
+        host: text("e"),
+        port: 25,
+        tls: MailTls::Starttls,
+        user: Some(text("f")),
+        password: Some(secret()),
+    };
+    let channels = [
+        Channel::Mail(mail),
+        Channel::Webhook { url: secret(), format: WebhookFormat::Slack, token: Some(secret()) },
+        Channel::Heartbeat { url: secret() },
+    ];
+    let receiver = |channel| Receiver { name: text("g"), channel, period_seconds: Some(1), ca_pem: Some(text("h")) };
+    Receivers { by_id: channels.into_iter().map(|channel| (text(channel.kind()), receiver(channel))).collect() }
 }
 
 #[test]
@@ -128,6 +155,9 @@ fn texts_that_other_releases_depend_on_are_unchanged() {
         "backup.settings",
         "backup.results",
         "backup.catalog",
+        "notify.receivers",
+        "notify.failures",
+        "notify.queue",
         "ca.rotation",
     ];
     assert_literals_unchanged(env!("CARGO_MANIFEST_DIR"), &literals);

@@ -13,7 +13,7 @@
 //! An event only wakes the control loop, which then observes everything again. Long-running work on PostgreSQL is a
 //! single background job, so that heartbeats, revocations and fences never wait for a base backup or a checkpoint.
 //!
-//! The node consists of eight groups. Each imports only from the groups listed before it.
+//! The node consists of nine groups. Each imports only from the groups listed before it.
 //!
 //! | Group | Contents |
 //! |---|---|
@@ -23,6 +23,7 @@
 //! | `backup` | the backup target, the WAL archive, backup runs and restores |
 //! | [`recovery`] | recovery after quorum loss, epochs, rejoin, salvage, store repair |
 //! | [`status`] | monitoring of the machine, health checks, the published status |
+//! | `notify` | notifications by mail and webhook |
 //! | [`control`] | the control loop and the execution of its steps |
 //! | `admin` | the handlers for API requests, and for the peer requests that `cluster` does not handle |
 //!
@@ -36,6 +37,7 @@ pub mod cluster;
 pub mod control;
 pub(crate) mod database;
 pub(crate) mod links;
+pub(crate) mod notify;
 pub mod recovery;
 pub mod status;
 
@@ -382,7 +384,7 @@ impl Node {
         ));
         let extension = Box::new(PeerDispatcher::new(&cluster, &database, &links, &backup, &postgres_admin));
         let peer_service = Arc::new(PeerRequestHandler { cluster: Arc::clone(&cluster), extension });
-        let (handle, requests) = NodeHandle::new(status, 1024);
+        let (handle, requests) = NodeHandle::new(status.clone(), 1024);
 
         let tasks = &parts.tasks;
         // This must happen before the control loop's first decision.
@@ -415,6 +417,7 @@ impl Node {
         links.consul_ports.spawn_consul_listeners(parts.consul, tasks);
 
         backup.spawn_tasks(tasks);
+        tasks.spawn("notifications", notify::run(Arc::clone(&cluster), status));
         tasks.spawn("control loop", control_loop.run());
         let advance_planned_switchover = move |state: Arc<ReplicatedState>| {
             let planner = Arc::clone(&planner);

@@ -10,6 +10,7 @@ use hasup_consul::AclMode;
 
 use crate::api::backup::BackupRequest;
 use crate::api::kv::KeyRequest;
+use crate::api::notify::NotifyRequest;
 use crate::api::recovery::AuthenticatedEpochNotice;
 
 /// The default time for which a member must be unreachable to count as terminated. Restarts and repairs usually take
@@ -233,6 +234,8 @@ pub enum NodeRequest {
     },
     /// Inspect, configure or start backups.
     Backup(BackupRequest),
+    /// List, add, remove or test the receivers of notifications.
+    Notify(NotifyRequest),
     /// Shut the daemon down cleanly.
     Shutdown {
         /// Whether to hand over the active role first. Otherwise PostgreSQL keeps running under the guard.
@@ -261,6 +264,7 @@ impl NodeRequest {
             // Up to a million rows, or a whole database.
             Self::SalvageRows { .. } | Self::SalvageDrop { .. } => Duration::from_secs(300),
             Self::Backup(request) => request.response_timeout(),
+            Self::Notify(request) => request.response_timeout(),
             Self::FilesWait { within, .. } => *within + Duration::from_secs(10),
             _ => Duration::from_secs(10),
         }
@@ -270,6 +274,7 @@ impl NodeRequest {
     pub fn is_read_only(&self) -> bool {
         match self {
             Self::Backup(request) => request.is_read_only(),
+            Self::Notify(request) => *request == NotifyRequest::List,
             Self::TerminatedList { .. }
             | Self::Acl { mode: None, makes_token: false }
             | Self::Agents { enabled: None }

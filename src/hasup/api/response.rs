@@ -13,6 +13,7 @@ use crate::api::declared::{MirroredFilesInfo, NodeDeclarations};
 use crate::api::history::{ClusterLogs, EventInfo};
 use crate::api::kv::{KvChanged, KvEntries};
 use crate::api::members::UnreachableMembers;
+use crate::api::notify::{NotifyTestReport, ReceiverList};
 use crate::api::postgres::{Dsn, PostgresConfigInfo};
 use crate::api::recovery::{AuthenticatedEpochNotice, RecoveryPreviewInfo, RejoinResponse};
 use crate::api::restore_copy::{CopyPlan, CopyState};
@@ -79,6 +80,10 @@ pub enum ApiResponse {
     CopyPlan(CopyPlan),
     /// The response to a request about the restore of a table or a database.
     CopyState(CopyState),
+    /// The response to a request for the receivers of notifications.
+    Receivers(ReceiverList),
+    /// The response to a test of receivers.
+    NotifyTest(NotifyTestReport),
 }
 
 /// The response to an API request that performed an action.

@@ -136,6 +136,9 @@ pub struct Status {
     /// The state of the backups. `None` if they were never enabled. Since 0.14.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backup: Option<BackupStatus>,
+    /// Whether deliveries to a receiver of notifications fail. Served at `/metrics`.
+    #[serde(skip)]
+    pub is_receiver_failing: bool,
     /// The contacts and replication streams between the members. Shown in the web UI.
     #[serde(skip)]
     pub links: MemberLinks,
@@ -510,6 +513,7 @@ impl Status {
             cluster: ClusterStatus::default(),
             me: me.into(),
             backup: None,
+            is_receiver_failing: false,
             published_at: BootTime::default(),
             stale_ms: None,
             not_a_member: None,

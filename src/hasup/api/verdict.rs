@@ -28,8 +28,8 @@ impl MonitoringLevel {
     }
 }
 
-/// Evaluates the cluster status for monitoring. Returns the worst level and all reasons, worst first.
-pub(crate) fn evaluate_status(status: &Status) -> (MonitoringLevel, Vec<String>) {
+/// Returns the problems in the cluster status with their levels, worst first.
+pub(crate) fn status_findings(status: &Status) -> Vec<(MonitoringLevel, String)> {
     let mut found = Vec::new();
     let mut note = |verdict, reason: String| found.push((verdict, reason));
     if let Some(age_ms) = status.stale_ms {
@@ -38,7 +38,7 @@ pub(crate) fn evaluate_status(status: &Status) -> (MonitoringLevel, Vec<String>)
     if let Some(not_a_member) = &status.not_a_member {
         // The rest of the status is stale.
         let blocked = status.writes_blocked.iter().map(|blocked| blocked.summary.clone());
-        return (MonitoringLevel::Critical, [not_a_member.clone()].into_iter().chain(blocked).collect());
+        return [not_a_member.clone()].into_iter().chain(blocked).map(|it| (MonitoringLevel::Critical, it)).collect();
     }
     if let Some(blocked) = &status.writes_blocked {
         note(MonitoringLevel::Critical, format!("{} Next: {}", blocked.summary, blocked.next.trim_end_matches('.')));
@@ -94,6 +94,12 @@ pub(crate) fn evaluate_status(status: &Status) -> (MonitoringLevel, Vec<String>)
     // A critical reason also appears among the warnings.
     let mut told = std::collections::BTreeSet::new();
     found.retain(|(_, reason)| told.insert(reason.clone()));
+    found
+}
+
+/// Evaluates the cluster status for monitoring. Returns the worst level and all reasons, worst first.
+pub(crate) fn evaluate_status(status: &Status) -> (MonitoringLevel, Vec<String>) {
+    let found = status_findings(status);
     match found.first() {
         None => {
             let active = status.active.as_deref().unwrap_or_default();

@@ -12,6 +12,7 @@ use super::commands::agents::AgentsFlags;
 use super::commands::backup::BackupFlags;
 use super::commands::manual;
 use super::commands::migrate::MigrateCommand;
+use super::commands::notify::NotifyFlags;
 use super::commands::restore::RestoreFlags;
 use super::commands::salvage::SalvageCommand;
 use super::commands::start_from::FromFlags;
@@ -459,6 +460,8 @@ pub enum Command {
     },
     /// Enable, start and list backups
     Backup(BackupFlags),
+    /// Send failovers and problems by mail, chat or webhook
+    Notify(NotifyFlags),
     /// Show or change whether Consul clients need ACL tokens
     Acl(AclFlags),
     /// List Consul client agents, or let them attach to this cluster

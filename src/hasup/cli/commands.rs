@@ -20,6 +20,7 @@ pub(crate) mod leave;
 pub(crate) mod manual;
 pub(crate) mod migrate;
 pub(crate) mod moved;
+pub(crate) mod notify;
 pub(crate) mod readiness;
 pub(crate) mod rebuild;
 pub(crate) mod recover;

@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use crate::api::restored::RestoreOrigin;
 use crate::node::backup::keys::restore_commands;
 use crate::node::backup::restored_cluster::RestoredCluster;
+use crate::node::cluster::receivers::Receivers;
 
 /// Returns the directory that exists from the start of a restore until the new cluster has been created.
 pub(crate) fn work_dir(data_dir: &Path) -> PathBuf {
@@ -99,6 +100,10 @@ impl PreparedRestore {
             RestoredCluster { origin: self.journal.origin.clone(), paused_archiving, ..RestoredCluster::default() };
         let mut commands =
             vec![Command::set_record(state, Some(&RestoreHold {})), Command::set_record(state, Some(&record))];
+        if let Some(json) = self.keys.header.receivers.clone() {
+            let receivers: Receivers = serde_json::from_value(json).context("read the receivers of notifications")?;
+            commands.push(Command::set_record(state, Some(&receivers)));
+        }
         let shared = self.postgres_config();
         if shared != *state.postgres.value {
             commands.push(Command::SetSharedPostgres { expected: state.postgres.index, shared });

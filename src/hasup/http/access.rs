@@ -153,6 +153,7 @@ pub(super) fn authorize_node_request(caller: CallerOrigin, request: &NodeRequest
         | NodeRequest::RecoverAcknowledge
         | NodeRequest::ExchangeEpoch { .. }
         | NodeRequest::Backup(_)
+        | NodeRequest::Notify(_)
         | NodeRequest::Shutdown { .. } => return Ok(()),
         // A retained API token, such as a removed node's, must not give access to the CA key and thus the whole
         // cluster.

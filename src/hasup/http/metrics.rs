@@ -118,6 +118,11 @@ fn render_metrics(status: &Status, now: BootTime) -> Result<String, std::fmt::Er
         "Number of warnings that need an operator's attention",
         i64::try_from(status.cluster.warnings.len()).ok(),
     );
+    page.gauge(
+        "notify_failing",
+        "Whether deliveries to a receiver of notifications fail",
+        truth(status.is_receiver_failing),
+    );
     let backup = status.backup.as_ref();
     page.gauge("backup_enabled", "Whether backups are enabled", truth(backup.is_some_and(|backup| backup.enabled)));
     if let Some(backup) = backup.filter(|backup| backup.enabled) {

@@ -8,6 +8,7 @@ mod failover;
 mod history;
 mod kv;
 mod nodes;
+mod notify;
 mod recovery;
 mod settings;
 mod status;
@@ -29,6 +30,7 @@ pub(super) fn register(table: &mut RouteTable) {
     history::register(table);
     kv::register(table);
     nodes::register(table);
+    notify::register(table);
     recovery::register(table);
     settings::register(table);
     status::register(table);

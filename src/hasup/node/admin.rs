@@ -11,7 +11,6 @@ pub(crate) mod postgres;
 mod rebuild;
 mod salvage;
 mod terminated;
-mod why;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +35,6 @@ use self::postgres::PostgresAdmin;
 use self::rebuild::request_standby_rebuild;
 use self::salvage::{delete_salvage_entry, list_cluster_salvage, read_salvaged_rows};
 use self::terminated::{find_terminated_members, remove_terminated_members};
-use self::why::{explain_active_role, fetch_and_merge_node_logs};
 use super::admin::handle::QueuedApiRequest;
 use super::backup::{self, BackupParts};
 use super::cluster::ca::{create_join_token, decrypt_cluster_ca};
@@ -56,6 +54,7 @@ use super::links::files::MirrorProcessLink;
 use super::links::relay::LocalRelayPorts;
 use super::links::servers::ServerGroup;
 use super::links::switchover::SwitchoverCoordinator;
+use super::notify;
 use super::recovery::RecoveryParts;
 use super::recovery::auto_rejoin::AutoRejoinBlocker;
 use super::recovery::epoch::respond_to_epoch_notice;
@@ -63,6 +62,7 @@ use super::recovery::overrule::EpochOverruler;
 use super::recovery::rejoin::{FormerDatabaseAction, rejoin_recovered_cluster};
 use super::recovery::single_node::{preview_recovery, request_single_node_recovery};
 use super::recovery::store_repair::{self, StoreRepair};
+use super::status::why::{explain_active_role, fetch_and_merge_node_logs};
 use crate::api::credentials::{AclInfo, AgentInfo, AgentsInfo, CaBundle, JoinTokenInfo};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::history::EventInfo;
@@ -363,6 +363,7 @@ impl ApiRequestDispatcher {
                 Ok(ApiResponse::Life(respond_to_epoch_notice(&self.cluster, word.as_ref())))
             }
             NodeRequest::Backup(request) => backup::requests::handle(&self.backup, request).await,
+            NodeRequest::Notify(request) => notify::requests::handle(&self.cluster, request).await,
             NodeRequest::Shutdown { handover } => {
                 self.cluster.role.shutdown.send_replace(Some(handover));
                 Ok(ActionResponse::response("The node is stopping"))

@@ -18,6 +18,7 @@ pub(crate) mod membership;
 pub(crate) mod pause;
 pub(crate) mod peer_service;
 pub mod persistent_state;
+pub(crate) mod receivers;
 pub(crate) mod removal;
 pub(crate) mod replacement;
 pub(crate) mod resolver;

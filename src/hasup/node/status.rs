@@ -5,4 +5,5 @@ pub(crate) mod disk;
 pub(crate) mod host_events;
 pub(crate) mod publish;
 pub mod takeover;
+pub(crate) mod why;
 pub mod writes_blocked;

@@ -137,6 +137,8 @@ pub enum PeerRequest {
     IsFileSource,
     /// A request about backups, as JSON; answered like `Admin`. Since 0.14.0.
     Backup(#[serde(with = "bytes")] Vec<u8>),
+    /// A request about notifications, as JSON; answered like `Admin`. Since 0.15.0.
+    Notify(#[serde(with = "bytes")] Vec<u8>),
 }
 
 /// The epoch, Raft log position and database of a node that was excluded by a recovery. It runs neither PostgreSQL nor

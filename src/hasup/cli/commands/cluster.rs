@@ -8,6 +8,7 @@ use hasup_ha::options;
 use hasup_net::tls::Fingerprint;
 use serde_json::json;
 
+use super::notify;
 use super::token::TokenCommand;
 use super::{acl, agents, backup, declared, dsn, moved, rebuild, replace, salvage, services, terminated, why};
 use crate::api::postgres::PostgresConfigInfo;
@@ -170,6 +171,7 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
         | Command::Config { .. }
         | Command::Demo(_)
         | Command::Backup(_)
+        | Command::Notify(_)
         | Command::Chaos(_)
         | Command::Kv { .. }
         | Command::Manual { .. }
@@ -230,6 +232,8 @@ fn nodes_set_request(node: &str, changes: &[String]) -> Result<NodeRequest, CliE
 pub(crate) fn format_response(answer: &ApiResponse) -> String {
     match answer {
         ApiResponse::Done(done) => done.message.clone(),
+        ApiResponse::Receivers(list) => notify::format_list(list),
+        ApiResponse::NotifyTest(report) => notify::format_test(report),
         ApiResponse::BackupStatus(status) => backup::format_status(status),
         ApiResponse::BackupList(list) => backup::format_list(list),
         ApiResponse::CopyPlan(planned) => planned.plan.backup.label.clone(),

@@ -45,6 +45,7 @@ pages! {
     "operate": "How do I switch over, pause, or add and replace nodes?",
     "ui": "How do I see and operate the cluster in a browser?",
     "monitoring": "What should I alert on? Why did the active role move?",
+    "notify": "How do I get a mail or a chat message when something happens?",
     "postgres": "How do I change PostgreSQL's settings and access rules?",
     "backup": "How do I back up the cluster, and get data back?",
     "backup-targets": "Where can backups go, and what is the recovery key?",

@@ -8,6 +8,7 @@ use serde_json::json;
 
 use crate::api::backup::BackupRequest;
 use crate::api::kv::KeyRequest;
+use crate::api::notify::NotifyRequest;
 use crate::api::request::{ApiRequest, NodeRequest};
 use crate::api::response::ApiResponse;
 
@@ -141,6 +142,14 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
         NodeRequest::Rejoin { drops_data } => call(Method::POST, "/v1/rejoin", Some(json!({"drops_data": drops_data}))),
         NodeRequest::ExchangeEpoch { word: None } => call(Method::GET, "/v1/life", None),
         NodeRequest::ExchangeEpoch { word: Some(word) } => call(Method::POST, "/v1/life", Some(json!(word))),
+        NodeRequest::Notify(request) => match request {
+            NotifyRequest::List => call(Method::GET, "/v1/notify/receivers", None),
+            NotifyRequest::Add(body) => call(Method::POST, "/v1/notify/receivers", Some(json!(body))),
+            NotifyRequest::Remove { name } => {
+                call(Method::DELETE, &format!("/v1/notify/receivers/{}", percent::encode(name)), None)
+            }
+            NotifyRequest::Test(body) => call(Method::POST, "/v1/notify/test", Some(json!(body))),
+        },
         NodeRequest::Backup(request) => match request {
             BackupRequest::Status => call(Method::GET, "/v1/backup", None),
             BackupRequest::RecoveryKeyShown { id } => {
@@ -255,6 +264,11 @@ pub(in crate::http) fn decode_response(request: &ApiRequest, body: &[u8]) -> ser
         NodeRequest::FilesWait { .. } => ApiResponse::Safe(serde_json::from_slice(body)?),
         NodeRequest::RecoveryPreview { .. } => ApiResponse::Recovery(serde_json::from_slice(body)?),
         NodeRequest::Rejoin { .. } => ApiResponse::Rejoining(serde_json::from_slice(body)?),
+        NodeRequest::Notify(request) => match request {
+            NotifyRequest::List => ApiResponse::Receivers(serde_json::from_slice(body)?),
+            NotifyRequest::Add(_) | NotifyRequest::Remove { .. } => ApiResponse::Done(serde_json::from_slice(body)?),
+            NotifyRequest::Test(_) => ApiResponse::NotifyTest(serde_json::from_slice(body)?),
+        },
         NodeRequest::Backup(request) => match request {
             BackupRequest::Status => ApiResponse::BackupStatus(serde_json::from_slice(body)?),
             BackupRequest::RecoveryKeyShown { .. } => ApiResponse::Done(serde_json::from_slice(body)?),

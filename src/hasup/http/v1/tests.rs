@@ -9,12 +9,14 @@ use axum::body::{Body, Bytes};
 use hasup_base::config::Secret;
 use hasup_base::types::{ClusterEpoch, NodeMode};
 use hasup_consul::AclMode;
+use hasup_notify::receiver::{Channel, Receiver};
 use utoipa_axum::routes;
 
 use crate::api::backup::InPlaceRestoreBody;
 use crate::api::backup::{BackupEnableBody, BackupRequest};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::kv::KeyRequest;
+use crate::api::notify::{AddReceiverBody, NotifyRequest, NotifyTestBody};
 use crate::api::recovery::AuthenticatedEpochNotice;
 use crate::api::request::{ApiRequest, NodeRequest};
 use crate::api::response::ApiResponse;
@@ -83,6 +85,19 @@ fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::Backup(BackupRequest::Flush),
         NodeRequest::Backup(BackupRequest::RestoreInPlace(InPlaceRestoreBody { at_ms: 7, dry_run: true })),
         NodeRequest::Backup(BackupRequest::CancelRestore),
+        NodeRequest::Notify(NotifyRequest::List),
+        NodeRequest::Notify(NotifyRequest::Add(Box::new(AddReceiverBody {
+            receiver: Receiver {
+                name: text("a"),
+                channel: Channel::Heartbeat { url: hasup_base::config::Secret::new("http://b") },
+                period_seconds: Some(5),
+                ca_pem: None,
+            },
+            replace: true,
+            skip_test: true,
+        }))),
+        NodeRequest::Notify(NotifyRequest::Remove { name: text("a+b@c") }),
+        NodeRequest::Notify(NotifyRequest::Test(NotifyTestBody { name: Some(text("a")) })),
         NodeRequest::History { limit: 7 },
         NodeRequest::Why { at: None },
         NodeRequest::Why { at: Some(1_800_000_000) },

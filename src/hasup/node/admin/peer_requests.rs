@@ -31,6 +31,7 @@ use crate::node::links::declared::DeclaredTomlComparer;
 use crate::node::links::declared_health::DeclaredItemHealthMonitor;
 use crate::node::links::files::MirrorProcessLink;
 use crate::node::links::timers::read_local_timer_stamps;
+use crate::node::notify;
 use crate::node::recovery::auto_rejoin::check_cluster_has_excluded_nodes_data;
 use crate::node::recovery::epoch::check_may_rejoin;
 use crate::node::recovery::rejoin::grant_rejoin_token;
@@ -179,6 +180,7 @@ impl PeerDispatcher {
                 Ok(PeerResponse::Admin(Vec::new()))
             }
             PeerRequest::Backup(json) => Ok(PeerResponse::Admin(backup::peer::respond(&self.backup, &json).await)),
+            PeerRequest::Notify(json) => Ok(PeerResponse::Admin(notify::requests::respond(&self.cluster, &json).await)),
             PeerRequest::Admin(bytes) => {
                 self.app_password.handle_forwarded_password_change(&bytes).await?;
                 Ok(PeerResponse::Admin(Vec::new()))

@@ -22,6 +22,7 @@ use crate::api::backup::StoredBackup;
 use crate::api::error::ApiError;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::format_error_chain;
+use crate::node::cluster::receivers::Receivers;
 
 /// The interval for looking for changes.
 const CHANGE_POLL_INTERVAL: Duration = Duration::from_secs(30);
@@ -44,11 +45,18 @@ impl StoredRecord for KeysFailure {
 }
 
 /// The indexes of the last changes to everything that a backup of the keys holds.
-type ChangeIndexes = [u64; 5];
+type ChangeIndexes = [u64; 6];
 
 fn change_indexes(state: &ReplicatedState) -> ChangeIndexes {
     let catalog = &state.catalog;
-    [state.table.index(), catalog.indexes.any, catalog.access.index(), state.options.index, state.postgres.index]
+    [
+        state.table.index(),
+        catalog.indexes.any,
+        catalog.access.index(),
+        state.options.index,
+        state.postgres.index,
+        state.record_index::<Receivers>(),
+    ]
 }
 
 /// A failure to back up or to read the keys.
@@ -125,6 +133,7 @@ impl KeysBackupWriter {
             postgres,
             acl_mode: acl_mode_name(self.consul.current_acl_mode()).to_owned(),
             nodes_use_password: state.trust.as_ref().is_some_and(|trust| trust.nodes_use_password),
+            receivers: serde_json::to_value(Receivers::of(&state)).ok(),
         };
         let (indexes, datacenter) = (change_indexes(&state), self.consul.datacenter().to_owned());
         let snapshot = spawn_blocking(move || backup::export_tables(&state, &datacenter)).await;

@@ -63,7 +63,7 @@ pub(crate) fn status(state: &ReplicatedState) -> Option<RestoredStatus> {
 pub(crate) fn warnings(state: &ReplicatedState) -> Vec<String> {
     let hold = is_on_hold(state).then(|| {
         "this cluster was restored from a backup and is on hold: its services, hooks, virtual addresses, Consul checks, \
-         subscriptions and archive_command are off. Once the original cluster is gone for good, run \
+         notifications, subscriptions and archive_command are off. Once the original cluster is gone for good, run \
          `hasup restore --confirm-original-gone`"
             .to_owned()
     });
@@ -100,8 +100,8 @@ pub(crate) async fn end_hold(cluster: &Cluster) -> Result<ApiResponse, ApiError>
     let event = cluster.setting_change_event(EventKind::Restored, facts, "the hold ends".to_owned());
     cluster.update_record::<RestoreHold>(|_| Ok(None), event).await?;
     Ok(ActionResponse::response(
-        "The hold has ended. Services, hooks, virtual addresses, Consul checks, subscriptions and archive_command start \
-         now. `hasup status` shows them"
+        "The hold has ended. Services, hooks, virtual addresses, Consul checks, notifications, subscriptions and \
+         archive_command start now. `hasup status` shows them"
             .to_owned(),
     ))
 }

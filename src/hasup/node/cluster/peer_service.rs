@@ -132,6 +132,7 @@ impl PeerRequestHandler {
             | PeerRequest::Log { .. }
             | PeerRequest::Salvage
             | PeerRequest::Backup(_)
+            | PeerRequest::Notify(_)
             | PeerRequest::Admin(_) => self.extension.handle(from, request).await,
         }
     }

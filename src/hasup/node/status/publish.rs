@@ -39,6 +39,7 @@ use crate::api::status::{
 use crate::node::backup::BackupParts;
 use crate::node::backup::restored_cluster;
 use crate::node::cluster::ca_rotation::ca_rotation_warning;
+use crate::node::cluster::receivers;
 use crate::node::cluster::{Cluster, member_name, pause_status, planned_switchover_info, with_member_names};
 use crate::node::database::LocalDatabase;
 use crate::node::database::cluster_settings::ClusterSettingsSync;
@@ -267,6 +268,9 @@ impl StatusPublisher {
         cluster.warnings.extend(self.startup_probe.virtual_address_held_elsewhere_warning());
         let backup = self.backup.health.status(state);
         cluster.warnings.extend(backup.iter().flat_map(|backup| backup.warnings.clone()));
+        let failing_receivers = receivers::failure_warnings(state);
+        let is_receiver_failing = !failing_receivers.is_empty();
+        cluster.warnings.extend(failing_receivers);
         cluster.overruled = overruled_epoch_warnings(state);
         cluster.warnings.extend(cluster.overruled.clone());
         cluster.warnings.extend(self.minority_writes.minority_writes_warning(
@@ -370,6 +374,7 @@ impl StatusPublisher {
             files,
             mirrored: self.mirror_status.directory_statuses(),
             backup,
+            is_receiver_failing,
             hindrances,
             mistakes,
             declared: declared.items,

@@ -6,9 +6,12 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_ha::state::NodeState;
-use hasup_ha::why::{HostEvent, NodeClockOffsets, NodeLogReport, Observation, RecordedEvent, explain_last_role_change};
+use hasup_ha::why::{
+    HostEvent, NodeClockOffsets, NodeLogReport, Observation, RecordedEvent, RoleExplanation, explain_last_role_change,
+};
 use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
+use hasup_store::tables::EventId;
 
 use crate::api::history::{ClusterLogs, NodeLogLine};
 use crate::api::response::ApiResponse;
@@ -28,7 +31,7 @@ const LOG_WINDOW_BEFORE_MS: u64 = 3_600_000;
 const LOG_WINDOW_AFTER_MS: u64 = 7 * 24 * 3_600_000;
 
 /// Explains why the active role is on its current node, or where it was at `at` (Unix seconds).
-pub(super) async fn explain_active_role(cluster: &Cluster, at: Option<u64>) -> ApiResult {
+pub(crate) async fn explain_active_role(cluster: &Cluster, at: Option<u64>) -> ApiResult {
     let (state, now_ms) = (cluster.store.state(), duration_millis(wall_now()));
     let at_ms = at.map_or(now_ms, |at| at.saturating_mul(1000).saturating_add(999));
     let known = state.events.iter().map(|stored| &stored.event).filter(|event| event.at_ms <= at_ms);
@@ -41,14 +44,7 @@ pub(super) async fn explain_active_role(cluster: &Cluster, at: Option<u64>) -> A
     let state_ms = at.map_or(u64::MAX, |_| at_ms);
     let (accounts, missing) =
         fetch_node_logs(cluster, changed_ms.saturating_sub(LOG_WINDOW_BEFORE_MS), until_ms, state_ms).await;
-    let notes = accounts
-        .iter()
-        .flat_map(|(node, account)| account.lines.iter().filter_map(|line| HostEvent::from_log_line(node, line)));
-    let notes: Vec<HostEvent> = notes.collect();
-    let told = accounts.iter().filter(|(_, account)| account.now_ms > 0);
-    let here_ms = duration_millis(wall_now());
-    let ahead = told.map(|(node, account)| (node.clone(), account.now_ms.cast_signed() - here_ms.cast_signed()));
-    let mut why = explain_last_role_change(&events, &notes, &ahead.collect(), has_database);
+    let mut why = explain_with_logs(&events, &accounts, has_database);
     why.later.retain(|fact| at.is_none() || fact.at_ms <= at_ms);
     why.missing.extend(missing);
     for (node, account) in accounts {
@@ -64,8 +60,33 @@ pub(super) async fn explain_active_role(cluster: &Cluster, at: Option<u64>) -> A
     Ok(ApiResponse::Why(Box::new(why)))
 }
 
+/// Explains the last change of the active node before the history event `end`, or the last of all.
+pub(crate) async fn explain_role_change_before(cluster: &Cluster, end: Option<EventId>) -> RoleExplanation {
+    let (state, has_database) = (cluster.store.state(), cluster.local_node.has_database);
+    let known = state.events.iter().take_while(|stored| Some(stored.id) != end).map(|stored| &stored.event);
+    let events: Vec<RecordedEvent<'_>> = known.map(|event| (member_name(event.by, &state), event)).collect();
+    let changed_ms = explain_with_logs(&events, &BTreeMap::new(), has_database).since_ms.unwrap_or_default();
+    let (logs, _) = fetch_node_logs(cluster, changed_ms.saturating_sub(LOG_WINDOW_BEFORE_MS), u64::MAX, u64::MAX).await;
+    explain_with_logs(&events, &logs, has_database)
+}
+
+fn explain_with_logs(
+    events: &[RecordedEvent<'_>],
+    accounts: &BTreeMap<String, NodeLogReport>,
+    has_database: bool,
+) -> RoleExplanation {
+    let notes = accounts
+        .iter()
+        .flat_map(|(node, account)| account.lines.iter().filter_map(|line| HostEvent::from_log_line(node, line)));
+    let notes: Vec<HostEvent> = notes.collect();
+    let told = accounts.iter().filter(|(_, account)| account.now_ms > 0);
+    let here_ms = duration_millis(wall_now());
+    let ahead = told.map(|(node, account)| (node.clone(), account.now_ms.cast_signed() - here_ms.cast_signed()));
+    explain_last_role_change(events, &notes, &ahead.collect(), has_database)
+}
+
 /// Returns the merged logs of all nodes from `since` (Unix seconds) on.
-pub(super) async fn fetch_and_merge_node_logs(cluster: &Cluster, since: u64) -> ApiResult {
+pub(crate) async fn fetch_and_merge_node_logs(cluster: &Cluster, since: u64) -> ApiResult {
     let now_ms = duration_millis(wall_now());
     // No upper bound, so that the newest lines of a node whose clock is ahead are included.
     let (accounts, missing) = fetch_node_logs(cluster, since.saturating_mul(1000), u64::MAX, now_ms).await;

@@ -1,0 +1,56 @@
+//! The operations on the receivers of notifications.
+
+use axum::response::Response;
+use utoipa_axum::routes;
+
+use crate::api::notify::{AddReceiverBody, NotifyRequest, NotifyTestBody, NotifyTestReport, ReceiverList};
+use crate::api::request::NodeRequest;
+use crate::api::response::ActionResponse;
+use crate::http::extract::{JsonBody, NodeClient, OptionalJsonBody, ResourceName};
+use crate::http::route_table::RouteTable;
+
+pub(super) fn register(table: &mut RouteTable) {
+    table.add(routes!(list_receivers));
+    table.add(routes!(add_receiver));
+    table.add(routes!(remove_receiver));
+    table.add(routes!(test_receivers));
+}
+
+/// Lists the receivers of notifications, without their secrets.
+#[utoipa::path(get, path = "/v1/notify/receivers", responses((status = OK, body = ReceiverList)))]
+async fn list_receivers(node: NodeClient) -> Response {
+    node.respond(NodeRequest::Notify(NotifyRequest::List)).await
+}
+
+/// Tests a receiver from every node, and adds it.
+#[utoipa::path(
+    post,
+    path = "/v1/notify/receivers",
+    request_body = AddReceiverBody,
+    responses((status = OK, body = ActionResponse))
+)]
+async fn add_receiver(node: NodeClient, JsonBody(body): JsonBody<AddReceiverBody>) -> Response {
+    node.respond(NodeRequest::Notify(NotifyRequest::Add(Box::new(body)))).await
+}
+
+/// Removes a receiver, and drops what is queued for it.
+#[utoipa::path(
+    delete,
+    path = "/v1/notify/receivers/{name}",
+    params(("name" = String, Path, description = "The receiver's name.")),
+    responses((status = OK, body = ActionResponse))
+)]
+async fn remove_receiver(node: NodeClient, ResourceName(name): ResourceName) -> Response {
+    node.respond(NodeRequest::Notify(NotifyRequest::Remove { name })).await
+}
+
+/// Sends a test from every node, and returns each result.
+#[utoipa::path(
+    post,
+    path = "/v1/notify/test",
+    request_body = Option<NotifyTestBody>,
+    responses((status = OK, body = NotifyTestReport))
+)]
+async fn test_receivers(node: NodeClient, OptionalJsonBody(body): OptionalJsonBody<NotifyTestBody>) -> Response {
+    node.respond(NodeRequest::Notify(NotifyRequest::Test(body))).await
+}

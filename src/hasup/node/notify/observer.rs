@@ -1,0 +1,125 @@
+//! Reports the lasting findings of this node's `hasup check`, or that the node cannot write to the store.
+
+use std::sync::Arc;
+
+use hasup_base::sys::clock::boot_now;
+use hasup_base::sys::coalesced_sleep::sleep_at_least;
+use hasup_base::types::BootTime;
+use hasup_ha::state::NodeState;
+use hasup_notify::outbox::{Outbox, Reporter};
+use hasup_notify::tracker::{Finding, Severity, Tracker};
+use tokio::sync::watch;
+
+use super::queue::{LocalQueue, SharedQueue};
+use super::{POLL_INTERVAL, now_ms};
+use crate::api::error::ApiError;
+use crate::api::status::Status;
+use crate::api::verdict::{MonitoringLevel, status_findings};
+use crate::api::writes_blocked::WritesBlockedReason;
+use crate::node::cluster::Cluster;
+use crate::node::cluster::receivers::Receivers;
+
+/// Returns a text that makes the ids of this cluster's notifications unique.
+pub(super) fn id_salt(cluster: &Cluster) -> String {
+    format!("{} {}", cluster.local_node.cluster_id, cluster.local_node.cluster_generation)
+}
+
+/// Reports in each poll interval, until the future is dropped. Publishes whether the node must send by itself.
+pub(super) async fn report_findings(
+    cluster: &Cluster,
+    status: &watch::Receiver<Arc<Status>>,
+    local: &LocalQueue,
+    is_isolated: &watch::Sender<bool>,
+) {
+    let (mut problems, mut isolation, mut write_error) = (Tracker::default(), Tracker::default(), None);
+    loop {
+        sleep_at_least(POLL_INTERVAL).await;
+        let (published, now) = (Arc::clone(&status.borrow()), boot_now());
+        let status = published.with_staleness_at(now);
+        if !speaks_for_the_cluster(&status) || cluster.is_shutting_down() {
+            is_isolated.send_replace(false);
+            continue;
+        }
+        let members = status.nodes.iter().map(|node| (node.id, node.is_reachable)).collect();
+        let reporter = Reporter { node: cluster.local_node.me, id_salt: id_salt(cluster), now_ms: now_ms(), members };
+
+        let findings = isolation_findings(&status, write_error.as_ref());
+        let has_findings = !findings.is_empty();
+        let seen = isolation.observe(now, findings);
+        is_isolated.send_replace(has_findings && !seen.lasting.is_empty());
+        if !seen.lasting.is_empty() || local.outbox() != Outbox::default() {
+            let ids = Receivers::of(&cluster.store.state()).message_receiver_ids();
+            let report = |outbox: &mut Outbox| {
+                outbox.set_receivers(&ids);
+                outbox.report(&reporter, &seen);
+            };
+            local.update(report).await;
+        }
+
+        // Without a majority, the other findings are only symptoms.
+        if !status.cluster.majority || status.not_a_member.is_some() {
+            if *is_isolated.borrow() {
+                problems = Tracker::default();
+            }
+            write_error = None;
+            continue;
+        }
+        let seen = problems.observe(now, check_findings(&status));
+        if status.raft_leader.is_none() {
+            continue;
+        }
+        // Once the isolation is over, the Raft leader's node sends whatever this node has not delivered.
+        let own = Some(local.outbox()).filter(|own| own.open_problems().next().is_none());
+        let report = |queue: &mut SharedQueue| {
+            own.iter().flat_map(Outbox::queued).for_each(|notification| queue.outbox.push(notification.clone()));
+            queue.outbox.report(&reporter, &seen);
+        };
+        write_error = SharedQueue::update(cluster, report).await.err();
+        if write_error.is_none() && own.is_some() {
+            local.update(|outbox| *outbox = Outbox::default()).await;
+        }
+    }
+}
+
+/// Returns whether the node has a status, and is neither removed, excluded nor a clone. In a conflict between two
+/// recoveries, both sides have stopped and nobody else would report it.
+fn speaks_for_the_cluster(status: &Status) -> bool {
+    let is_in_conflict =
+        status.writes_blocked.as_ref().is_some_and(|it| it.reason == WritesBlockedReason::EpochConflict);
+    status.published_at != BootTime::default() && (status.not_a_member.is_none() || is_in_conflict)
+}
+
+fn check_findings(status: &Status) -> Vec<Finding> {
+    let finding = |(level, text): (MonitoringLevel, String)| {
+        Finding::new(if level == MonitoringLevel::Warning { Severity::Warning } else { Severity::Critical }, &text)
+    };
+    status_findings(status).into_iter().map(finding).collect()
+}
+
+/// Returns the findings that this node must send itself, because it cannot queue them in the store.
+fn isolation_findings(status: &Status, write_error: Option<&ApiError>) -> Vec<Finding> {
+    let me = &status.me;
+    let problem = if !status.cluster.majority || status.not_a_member.is_some() {
+        format!("{me} has no quorum")
+    } else if status.raft_leader.is_none() {
+        format!("{me} knows no Raft leader")
+    } else if let Some(error) = write_error {
+        format!("{me} cannot write to the store: {}", error.message.trim_end_matches('.'))
+    } else {
+        return Vec::new();
+    };
+    let reasons: Vec<String> = status_findings(status).into_iter().map(|(_, text)| text).collect();
+    let details = match &status.writes_blocked {
+        Some(blocked) => format!("{} Next: {}", blocked.summary, blocked.next),
+        None if reasons.is_empty() => "Look at `hasup status` there".to_owned(),
+        None => format!("`hasup check` there says: {}", reasons.join("; ")),
+    };
+    let mut texts = vec![format!("{problem}. {details}")];
+    if status.state == NodeState::ActiveMinority {
+        texts.push(format!(
+            "{me} accepts minority writes, which no other node has. If the majority accepts writes too, these are later \
+             set aside for `hasup salvage`"
+        ));
+    }
+    texts.iter().map(|text| Finding::new(Severity::Critical, text)).collect()
+}

@@ -1,0 +1,120 @@
+//! Tests of the outbox, with random problems, senders that die and receivers that fail.
+
+use rand_xoshiro::Xoshiro256PlusPlus;
+use rand_xoshiro::rand_core::{RngCore, SeedableRng};
+
+use super::NotificationKind::{Escalated, Problem, Resolved};
+use super::*;
+
+fn outbox(receivers: &[&str]) -> Outbox {
+    let mut outbox = Outbox::default();
+    outbox.set_receivers(&receivers.iter().map(|id| (*id).to_owned()).collect());
+    outbox
+}
+
+fn reporter(node: u64, unreachable: &[u64]) -> Reporter {
+    let members = (1..=3).map(|id| (NodeId(id), !unreachable.contains(&id))).collect();
+    Reporter { node: NodeId(node), id_salt: "salt".to_owned(), now_ms: 1, members }
+}
+
+fn seen<T: ToString>(problems: impl IntoIterator<Item = T>) -> Observation {
+    let finding = |key: T| (key.to_string(), Finding::new(Severity::Warning, &key.to_string()));
+    Observation { lasting: problems.into_iter().map(finding).collect(), pending: Vec::new(), is_complete: true }
+}
+
+const NOTHING: [&str; 0] = [];
+
+fn kinds(outbox: &Outbox) -> Vec<NotificationKind> {
+    outbox.queued().map(|notification| notification.kind).collect()
+}
+
+#[test]
+fn problem_that_all_nodes_see_is_reported_and_resolved_once() {
+    let mut outbox = outbox(&["a"]);
+    (1..=3).for_each(|node| outbox.report(&reporter(node, &[]), &seen(["x"])));
+    let mut critical = seen(["x"]);
+    critical.lasting.insert("x".to_owned(), Finding::new(Severity::Critical, "x"));
+    (1..=3).for_each(|node| outbox.report(&reporter(node, &[]), &critical));
+    (1..=2).for_each(|node| outbox.report(&reporter(node, &[]), &seen(NOTHING)));
+    assert_eq!(kinds(&outbox), [Problem, Escalated]);
+    outbox.report(&reporter(3, &[]), &seen(NOTHING));
+    assert_eq!(kinds(&outbox), [Problem, Escalated, Resolved]);
+}
+
+#[test]
+fn dead_or_restarted_reporter_resolves_nothing() {
+    let mut outbox = outbox(&["a"]);
+    outbox.report(&reporter(3, &[]), &seen(["x"]));
+    outbox.report(&reporter(1, &[3]), &seen(NOTHING));
+    outbox.report(&reporter(3, &[]), &Observation::default());
+    assert_eq!(kinds(&outbox), [Problem]);
+    let mut after_removal = reporter(1, &[]);
+    after_removal.members.remove(&NodeId(3));
+    outbox.report(&after_removal, &seen(NOTHING));
+    assert_eq!(kinds(&outbox), [Problem, Resolved]);
+}
+
+#[test]
+fn dead_reporter_does_not_keep_a_shared_problem_open() {
+    let mut outbox = outbox(&["a"]);
+    (1..=3).for_each(|node| outbox.report(&reporter(node, &[]), &seen(["x"])));
+    (1..=2).for_each(|node| outbox.report(&reporter(node, &[3]), &seen(NOTHING)));
+    assert_eq!(kinds(&outbox), [Problem, Resolved]);
+}
+
+#[test]
+fn full_outbox_fits_into_a_record_and_counts_its_losses() {
+    let mut outbox = outbox(&["a"]);
+    let long = |number: usize| format!("{number} {}", "\"".repeat(2000));
+    for round in 0..3 {
+        let mut problems = seen(NOTHING);
+        for number in round * 100..round * 100 + 60 {
+            let finding = Finding::new(Severity::Warning, &long(number));
+            problems.lasting.insert(long(number)[..160].to_owned(), finding);
+        }
+        (0..2).for_each(|_| outbox.report(&reporter(1, &[]), &problems));
+    }
+    assert_eq!((outbox.queue.len(), outbox.open.len()), (QUEUE_MAX, OPEN_MAX));
+    assert!(serde_json::to_vec(&outbox).unwrap().len() < 450 << 10);
+    outbox.seal("a");
+    assert_eq!(outbox.sealed_message("a", "shop").unwrap().lost, 5 * OPEN_MAX as u64 - QUEUE_MAX as u64);
+}
+
+#[test]
+fn every_notification_arrives_in_order_and_repetitions_share_their_id() {
+    for seed in 0..40 {
+        let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
+        let mut outbox = outbox(&["a", "b"]);
+        let mut all: Vec<Notification> = Vec::new();
+        let mut received: BTreeMap<&str, Vec<Message>> = BTreeMap::new();
+        for step in 0..360 {
+            let is_calm = step >= 300;
+            let node = if is_calm { step % 3 + 1 } else { random.next_u64() % 3 + 1 };
+            outbox.report(&reporter(node, &[]), &seen((0..3).filter(|_| !is_calm && random.next_u32() % 4 == 0)));
+            all.extend(outbox.queued().filter(|it| !all.contains(it)).cloned().collect::<Vec<_>>());
+
+            let receiver = ["a", "b"][random.next_u32() as usize % 2];
+            outbox.seal(receiver);
+            let Some(message) = outbox.sealed_message(receiver, "shop") else { continue };
+            // The receiver is down, or the sender dies before it acknowledges, or all goes well.
+            let outcome = if is_calm { 2 } else { random.next_u32() % 3 };
+            let messages = received.entry(receiver).or_default();
+            if outcome > 0 {
+                messages.push(message.clone());
+            }
+            if outcome > 1 {
+                outbox.acknowledge(receiver, &message, Some(step));
+            } else if let Some(late) = messages.iter().find(|earlier| earlier.id != message.id) {
+                outbox.acknowledge(receiver, late, Some(step));
+            }
+        }
+        for messages in received.values_mut() {
+            messages.dedup_by(|later, earlier| later.id == earlier.id);
+            let got: Vec<_> = messages.iter().flat_map(|message| message.notifications.clone()).collect();
+            assert_eq!(got, all, "seed {seed}");
+        }
+        let problems = |kind| all.iter().filter(|it| it.kind == kind).map(|it| &it.problem).collect::<BTreeSet<_>>();
+        assert!(all.len() > 20 && problems(Problem) == problems(Resolved), "seed {seed}");
+        assert!(outbox.queue.is_empty() && outbox.open.is_empty(), "seed {seed}");
+    }
+}
