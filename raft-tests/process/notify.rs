@@ -40,7 +40,7 @@ fn receiver_is_tested_before_it_is_added_and_its_secret_is_never_shown() {
         return skip("receiver_is_tested_before_it_is_added_and_its_secret_is_never_shown", &why);
     }
     let _slot = acquire_test_slot();
-    let (mut node, (port, received)) = (TestNode::new(253), listen());
+    let (mut node, (port, received)) = (TestNode::new(250), listen());
     node.start(&["--no-postgres"]);
     let dir = tempfile::tempdir().unwrap();
     let add = |path: &str, more: &[&str]| {
