@@ -22,5 +22,6 @@ pub mod schemas;
 pub mod status;
 pub mod takeover;
 pub mod ui;
+pub mod updates;
 pub(crate) mod verdict;
 pub mod writes_blocked;

@@ -25,6 +25,7 @@ use crate::node::cluster::ca_rotation::CaRotation;
 use crate::node::cluster::in_place::InPlaceRestore;
 use crate::node::cluster::membership::MembershipReports;
 use crate::node::cluster::receivers::{DeliveryFailures, Receivers};
+use crate::node::cluster::update_lock::UpdateRecord;
 use crate::node::control::held_role::HeldActiveRole;
 use crate::node::database::history::{ForkPoint, RebuildSource};
 use crate::node::database::manual_promotion::ForeignTimeline;
@@ -101,6 +102,7 @@ fn formats_are_unchanged() {
         .json::<PendingStoreRepair>("pending store repair")
         .json::<UnreplicatedWrites>("unreplicated writes")
         .json::<AliveMarker>("alive marker")
+        .json::<UpdateRecord>("update lock")
         .json::<InPlaceRestore>("in-place restore")
         .json::<PreparedCopy>("prepared copy")
         .json::<SwitchJournal>("switch journal")

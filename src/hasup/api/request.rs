@@ -12,6 +12,7 @@ use crate::api::backup::BackupRequest;
 use crate::api::kv::KeyRequest;
 use crate::api::notify::NotifyRequest;
 use crate::api::recovery::AuthenticatedEpochNotice;
+use crate::api::updates::UpdatesRequest;
 
 /// The default time for which a member must be unreachable to count as terminated. Restarts and repairs usually take
 /// less.
@@ -236,6 +237,8 @@ pub enum NodeRequest {
     Backup(BackupRequest),
     /// List, add, remove or test the receivers of notifications.
     Notify(NotifyRequest),
+    /// Use the lock for system updates and reboots.
+    Updates(UpdatesRequest),
     /// Shut the daemon down cleanly.
     Shutdown {
         /// Whether to hand over the active role first. Otherwise PostgreSQL keeps running under the guard.
@@ -326,6 +329,7 @@ impl NodeRequest {
             | Self::ConsulRetire
             | Self::RecoverAcknowledge
             | Self::Rejoin { .. }
+            | Self::Updates(_)
             | Self::Shutdown { .. } => false,
         }
     }

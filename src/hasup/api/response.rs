@@ -18,6 +18,7 @@ use crate::api::postgres::{Dsn, PostgresConfigInfo};
 use crate::api::recovery::{AuthenticatedEpochNotice, RecoveryPreviewInfo, RejoinResponse};
 use crate::api::restore_copy::{CopyPlan, CopyState};
 use crate::api::salvage::{SalvageList, SalvageRows};
+use crate::api::updates::UpdateLockProgress;
 
 /// The response to an API request. The request determines the variant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -66,6 +67,8 @@ pub enum ApiResponse {
     Safe(ReplicationConfirmation),
     /// The response to `RecoveryPreview`.
     Recovery(RecoveryPreviewInfo),
+    /// The response to a request for the update lock.
+    UpdateLock(UpdateLockProgress),
     /// The response to `ExchangeEpoch`.
     Life(AuthenticatedEpochNotice),
     /// The response to `Rejoin`.

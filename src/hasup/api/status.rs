@@ -21,6 +21,7 @@ use crate::api::backup::BackupStatus;
 use crate::api::progress::ProgressStatus;
 use crate::api::schemas;
 use crate::api::takeover::TakeoverTimings;
+use crate::api::updates::UpdatesStatus;
 use crate::api::writes_blocked::WritesBlocked;
 
 /// The age at which a status is marked as stale. The control loop normally publishes several times a second.
@@ -139,6 +140,12 @@ pub struct Status {
     /// Whether deliveries to a receiver of notifications fail. Served at `/metrics`.
     #[serde(skip)]
     pub is_receiver_failing: bool,
+    /// The state of the lock for system updates and reboots. `None` if nothing uses it. Since 0.15.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub updates: Option<UpdatesStatus>,
+    /// The space on this node's disks. Served at `/metrics`.
+    #[serde(skip)]
+    pub disks: Vec<DiskUsage>,
     /// The contacts and replication streams between the members. Shown in the web UI.
     #[serde(skip)]
     pub links: MemberLinks,
@@ -210,6 +217,15 @@ pub struct MemberLinks {
     pub one_way: BTreeSet<NodeId>,
     /// The standbys that stream from the active node, according to a fresh report from it.
     pub streaming: BTreeSet<NodeId>,
+}
+
+/// The space on the file system of one of a node's directories.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DiskUsage {
+    pub path: String,
+    pub size_bytes: u64,
+    /// The space that hasup's user can still use.
+    pub free_bytes: u64,
 }
 
 /// A former member that a recovery excluded.
@@ -544,6 +560,8 @@ impl Status {
             services_ready: true,
             written_alone: None,
             takeover: None,
+            updates: None,
+            disks: Vec::new(),
             links: MemberLinks::default(),
             ca_pem: String::new(),
         }

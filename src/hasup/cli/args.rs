@@ -17,6 +17,7 @@ use super::commands::restore::RestoreFlags;
 use super::commands::salvage::SalvageCommand;
 use super::commands::start_from::FromFlags;
 use super::commands::token::TokenCommand;
+use super::commands::updates::{RebootFlags, UpdatesFlags};
 use super::commands::why::{LogsFlags, WhyFlags};
 use super::output::drivers::Driver;
 use super::time_args;
@@ -341,6 +342,15 @@ pub enum Command {
         #[arg(long, requires = "drop")]
         yes: bool,
     },
+    /// Install system updates on one node at a time
+    ///
+    /// Before Debian's unattended upgrade installs anything, the node takes a cluster-wide lock and hands over the
+    /// active role. It keeps the lock until it is healthy again.
+    Updates(UpdatesFlags),
+    /// Reboot this machine when the cluster can spare it; needs root
+    ///
+    /// Takes the update lock and hands over the active role first. At a terminal, the command asks for confirmation.
+    Reboot(RebootFlags),
     /// Remove this node from the cluster
     ///
     /// At a terminal, the command asks for confirmation.

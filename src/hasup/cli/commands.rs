@@ -39,4 +39,5 @@ pub(crate) mod startup;
 pub(crate) mod terminated;
 pub(crate) mod token;
 pub(crate) mod ui;
+pub(crate) mod updates;
 pub(crate) mod why;

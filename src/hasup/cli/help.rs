@@ -19,6 +19,8 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "postgres",
             "services",
             "backup",
+            "updates",
+            "reboot",
             "leave",
             "destroy",
             "run",

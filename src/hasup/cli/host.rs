@@ -1,6 +1,7 @@
 //! The local machine as commands see it: configuration files, privileges, systemd and the terminal.
 
 pub(crate) mod agent_dir;
+pub(crate) mod apt;
 pub(crate) mod config_access;
 pub(crate) mod local;
 pub(crate) mod local_status;

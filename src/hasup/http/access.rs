@@ -168,6 +168,9 @@ pub(super) fn authorize_node_request(caller: CallerOrigin, request: &NodeRequest
             "The application's password can be set only on a member itself. Nothing was done. Run `hasup password` \
              there"
         }
+        NodeRequest::Updates(_) => {
+            "The update lock can be used only on a member itself. Nothing was done. Run `hasup updates` there"
+        }
         NodeRequest::Acl { .. } => {
             "Access control for Consul's clients can be changed only on a member itself. Nothing was done. Run \
              `hasup acl` there"

@@ -19,7 +19,7 @@ use super::access::Access;
 use super::route_table::RouteTable;
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::progress::ProgressStatus;
-use crate::api::status::Status;
+use crate::api::status::{DiskUsage, Status};
 
 pub(super) fn register(table: &mut RouteTable) {
     table.add_plain(routes!(get_metrics)).allow(Access::Read);
@@ -73,6 +73,23 @@ fn render_metrics(status: &Status, now: BootTime) -> Result<String, std::fmt::Er
     page.gauge("majority", "Whether this node can reach a majority of the voters", truth(status.cluster.majority));
     let survived = i64::try_from(status.cluster.losses_survived).ok();
     page.gauge("losses_survived", "Number of further node failures that writes are guaranteed to survive", survived);
+    let is_blocked = truth(status.writes_blocked.is_some());
+    page.gauge("writes_blocked", "Whether this node has evidence that no node accepts writes", is_blocked);
+    page.gauge("paused", "Whether automatic failover is paused", truth(status.cluster.paused.is_some()));
+    let disks = |bytes: fn(&DiskUsage) -> u64| {
+        status.disks.iter().map(move |disk| (vec![("path", disk.path.clone())], signed(bytes(disk))))
+    };
+    page.family("disk_size_bytes", "Size of the file system of a data directory", disks(|disk| disk.size_bytes));
+    page.family(
+        "disk_free_bytes",
+        "Usable space on the file system of a data directory",
+        disks(|disk| disk.free_bytes),
+    );
+    let are_updates_ok = status.updates.as_ref().and_then(|updates| truth(updates.warnings.is_empty()));
+    page.gauge("updates_ok", "Whether there is no warning about system updates", are_updates_ok);
+    let holder = status.updates.as_ref().and_then(|updates| updates.lock.as_ref());
+    let is_updating = truth(holder.is_some_and(|lock| lock.node == status.me));
+    page.gauge("updating", "Whether this node holds the lock for a system update or a reboot", is_updating);
     let alone = status.written_alone.map(signed);
     page.gauge(
         "minority_transactions",

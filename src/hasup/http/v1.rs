@@ -14,6 +14,7 @@ mod settings;
 mod status;
 #[cfg(test)]
 mod tests;
+mod updates;
 
 use std::time::Duration;
 
@@ -34,4 +35,5 @@ pub(super) fn register(table: &mut RouteTable) {
     recovery::register(table);
     settings::register(table);
     status::register(table);
+    updates::register(table);
 }

@@ -11,6 +11,7 @@ pub(crate) mod postgres;
 mod rebuild;
 mod salvage;
 mod terminated;
+pub(crate) mod updates;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -35,6 +36,7 @@ use self::postgres::PostgresAdmin;
 use self::rebuild::request_standby_rebuild;
 use self::salvage::{delete_salvage_entry, list_cluster_salvage, read_salvaged_rows};
 use self::terminated::{find_terminated_members, remove_terminated_members};
+use self::updates::UpdateCoordinator;
 use super::admin::handle::QueuedApiRequest;
 use super::backup::{self, BackupParts};
 use super::cluster::ca::{create_join_token, decrypt_cluster_ca};
@@ -124,6 +126,7 @@ pub(crate) struct ApiRequestDispatcher {
     auto_rejoin_blocker: Arc<AutoRejoinBlocker>,
     planner: Arc<SwitchoverScheduler>,
     postgres_admin: Arc<PostgresAdmin>,
+    updates: Arc<UpdateCoordinator>,
 }
 
 impl ApiRequestDispatcher {
@@ -134,7 +137,7 @@ impl ApiRequestDispatcher {
         backup: &Arc<BackupParts>,
         recovery: &RecoveryParts,
         planner: &Arc<SwitchoverScheduler>,
-        postgres_admin: &Arc<PostgresAdmin>,
+        (postgres_admin, updates): (&Arc<PostgresAdmin>, &Arc<UpdateCoordinator>),
     ) -> Self {
         Self {
             cluster: Arc::clone(cluster),
@@ -153,6 +156,7 @@ impl ApiRequestDispatcher {
             auto_rejoin_blocker: Arc::clone(&recovery.auto_rejoin_blocker),
             planner: Arc::clone(planner),
             postgres_admin: Arc::clone(postgres_admin),
+            updates: Arc::clone(updates),
         }
     }
 
@@ -359,6 +363,7 @@ impl ApiRequestDispatcher {
                 )
                 .await
             }
+            NodeRequest::Updates(request) => self.updates.handle(request).await,
             NodeRequest::ExchangeEpoch { word } => {
                 Ok(ApiResponse::Life(respond_to_epoch_notice(&self.cluster, word.as_ref())))
             }

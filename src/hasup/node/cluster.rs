@@ -25,6 +25,7 @@ pub(crate) mod resolver;
 pub(crate) mod sched_priority;
 pub(crate) mod silence;
 pub(crate) mod tcp_heartbeat;
+pub(crate) mod update_lock;
 pub(crate) mod version;
 pub(crate) mod views;
 

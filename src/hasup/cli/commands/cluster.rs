@@ -160,6 +160,8 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
         | Command::Guard { .. }
         | Command::Relay { .. }
         | Command::Leave { .. }
+        | Command::Updates(_)
+        | Command::Reboot(_)
         | Command::Recover { .. }
         | Command::Rejoin { .. }
         | Command::Repair { .. }
@@ -239,6 +241,7 @@ pub(crate) fn format_response(answer: &ApiResponse) -> String {
         ApiResponse::CopyPlan(planned) => planned.plan.backup.label.clone(),
         ApiResponse::CopyState(state) => state.progress.to_string(),
         ApiResponse::BackupRequested(requested) => requested.message.clone(),
+        ApiResponse::UpdateLock(progress) => progress.waiting_for.clone().unwrap_or_default(),
         ApiResponse::Terminated(found) => terminated::format_unreachable_members(found),
         ApiResponse::Options(options) => options_text(options),
         ApiResponse::Postgres(info) => postgres_text(info),

@@ -56,6 +56,7 @@ pages! {
     "failures": "What happens when something fails? What can be lost?",
     "recovery": "What do I do after losing quorum or a Raft log?",
     "salvage": "How do I get back rows that only one node had?",
+    "updates": "How do I install system updates and reboot, one node at a time?",
     "upgrade": "How do I upgrade hasup and PostgreSQL?",
     "upgrade-postgres": "How do I move to a new major version of PostgreSQL?",
     "network": "How do I change addresses, or use host names or NAT?",

@@ -195,7 +195,8 @@ fn unusable_program_message(program: &Path, user: &str, closed: Option<&Path>, b
     )
 }
 
-fn program_path_for_unit() -> Result<PathBuf, CliError> {
+/// Returns the path of this program, if a unit or a shell script can contain it without quotes.
+pub(crate) fn program_path_for_unit() -> Result<PathBuf, CliError> {
     let program = std::env::current_exe().context("find hasup's own program")?;
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/._-+".contains(c);
     if program.to_str().is_none_or(|text| !text.chars().all(is_plain)) {
@@ -323,6 +324,7 @@ pub(crate) fn stop_and_uninstall_units() -> Result<(), CliError> {
     }
     unmask_postgres()?;
     let mut is_gone = hasup_services::remove_declared_unit_drop_ins();
+    is_gone |= super::apt::remove_hook()?;
     for (name, _) in UNITS {
         let path = Path::new(ADMIN_UNIT_DIR).join(name);
         if fs::read_to_string(&path).is_ok_and(|text| text.starts_with(GENERATED_UNIT_MARKER)) {
@@ -346,6 +348,34 @@ pub(crate) fn manages_data_dir(data_dir: &Path) -> bool {
 /// Returns whether the daemon's systemd unit exists. It is removed when the node is destroyed or leaves its cluster.
 pub(crate) fn has_unit() -> bool {
     is_available() && unit_property(DAEMON_UNIT, "FragmentPath").is_ok_and(|path| path.is_some())
+}
+
+/// Makes systemd read its units again.
+pub(crate) fn reload_units() -> Result<(), CliError> {
+    systemctl(&["daemon-reload"])
+}
+
+/// Orders a reboot, and returns before it happens.
+pub(crate) fn reboot() -> Result<(), CliError> {
+    systemctl(&["reboot"])
+}
+
+/// Restarts the guard, and PostgreSQL with it.
+pub(crate) fn restart_guard() -> Result<(), CliError> {
+    systemctl(&["restart", GUARD_UNIT])
+}
+
+pub(crate) fn is_unit_active(unit: &str) -> Result<bool, CliError> {
+    Ok(unit_property(unit, "ActiveState")?.as_deref() == Some("active"))
+}
+
+/// Returns whether the guard runs a PostgreSQL whose program file has been replaced since it started.
+pub(crate) fn runs_replaced_postgres() -> Result<bool, CliError> {
+    let Some(group) = unit_property(GUARD_UNIT, "ControlGroup")? else { return Ok(false) };
+    let list = format!("/sys/fs/cgroup{group}/cgroup.procs");
+    let processes = fs::read_to_string(&list).with_context(|| format!("read {list}"))?;
+    let mut programs = processes.lines().filter_map(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok());
+    Ok(programs.any(|program| program.ends_with("postgres (deleted)")))
 }
 
 /// Returns the last error that the daemon or the guard logged within the last minute.

@@ -11,6 +11,7 @@ use crate::api::kv::KeyRequest;
 use crate::api::notify::NotifyRequest;
 use crate::api::request::{ApiRequest, NodeRequest};
 use crate::api::response::ApiResponse;
+use crate::api::updates::UpdatesRequest;
 
 /// An API request encoded as HTTP method, target and body.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -140,6 +141,12 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
         NodeRequest::ConsulRetire => call(Method::POST, "/v1/consul/retire", None),
         NodeRequest::RecoverAcknowledge => call(Method::POST, "/v1/recovery/acknowledge", None),
         NodeRequest::Rejoin { drops_data } => call(Method::POST, "/v1/rejoin", Some(json!({"drops_data": drops_data}))),
+        NodeRequest::Updates(request) => match request {
+            UpdatesRequest::Set(body) => call(Method::PUT, "/v1/updates", Some(json!(body))),
+            UpdatesRequest::Acquire(body) => call(Method::POST, "/v1/updates/lock", Some(json!(body))),
+            UpdatesRequest::Finish(body) => call(Method::POST, "/v1/updates/finish", Some(json!(body))),
+            UpdatesRequest::Release => call(Method::DELETE, "/v1/updates/lock", None),
+        },
         NodeRequest::ExchangeEpoch { word: None } => call(Method::GET, "/v1/life", None),
         NodeRequest::ExchangeEpoch { word: Some(word) } => call(Method::POST, "/v1/life", Some(json!(word))),
         NodeRequest::Notify(request) => match request {
@@ -263,6 +270,8 @@ pub(in crate::http) fn decode_response(request: &ApiRequest, body: &[u8]) -> ser
         NodeRequest::Files => ApiResponse::Files(serde_json::from_slice(body)?),
         NodeRequest::FilesWait { .. } => ApiResponse::Safe(serde_json::from_slice(body)?),
         NodeRequest::RecoveryPreview { .. } => ApiResponse::Recovery(serde_json::from_slice(body)?),
+        NodeRequest::Updates(UpdatesRequest::Acquire(_)) => ApiResponse::UpdateLock(serde_json::from_slice(body)?),
+        NodeRequest::Updates(_) => ApiResponse::Done(serde_json::from_slice(body)?),
         NodeRequest::Rejoin { .. } => ApiResponse::Rejoining(serde_json::from_slice(body)?),
         NodeRequest::Notify(request) => match request {
             NotifyRequest::List => ApiResponse::Receivers(serde_json::from_slice(body)?),

@@ -21,6 +21,7 @@ use crate::api::recovery::AuthenticatedEpochNotice;
 use crate::api::request::{ApiRequest, NodeRequest};
 use crate::api::response::ApiResponse;
 use crate::api::restore_copy::{CopyPlanBody, CopyPollBody, CopyStartBody};
+use crate::api::updates::{UpdateFinishBody, UpdateLockBody, UpdatePurpose, UpdatesEnabledBody, UpdatesRequest};
 use crate::http::client::encoding::{decode_response, encode_request};
 use crate::http::fixture::{ADMIN, Caller, LOCAL_USER, MONITOR, OPERATOR, STRANGER, TestRouter, described_operations};
 use crate::http::openapi::{ADMIN_SOCKET_TAG, BALANCER_TAG};
@@ -122,6 +123,14 @@ fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::Recover { off: Vec::new(), force: true },
         NodeRequest::RecoverAcknowledge,
         NodeRequest::ConsulRetire,
+        NodeRequest::Updates(UpdatesRequest::Set(UpdatesEnabledBody { enabled: true })),
+        NodeRequest::Updates(UpdatesRequest::Acquire(UpdateLockBody { purpose: UpdatePurpose::Reboot })),
+        NodeRequest::Updates(UpdatesRequest::Finish(UpdateFinishBody {
+            purpose: UpdatePurpose::Upgrade,
+            failure: Some(text("a")),
+            is_postponed: true,
+        })),
+        NodeRequest::Updates(UpdatesRequest::Release),
         NodeRequest::Rejoin { drops_data: true },
         NodeRequest::NodesMoved { addresses: [("n2".to_owned(), "[fd00::2]:7400".to_owned())].into() },
         NodeRequest::ExchangeEpoch { word: None },
@@ -296,7 +305,7 @@ async fn exactly_the_operations_tagged_for_the_admin_socket_refuse_the_token() {
     let mut tagged = described_operations();
     tagged.retain(|_, operation| operation["tags"][0] == ADMIN_SOCKET_TAG);
     assert_eq!(refused, tagged.into_keys().collect());
-    assert_eq!(refused.len(), 14);
+    assert_eq!(refused.len(), 18);
 }
 
 #[tokio::test]

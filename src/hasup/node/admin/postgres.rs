@@ -22,6 +22,7 @@ use crate::api::postgres::PostgresConfigInfo;
 use crate::api::response::{ActionResponse, ApiResponse};
 use crate::node::cluster::errors::{ApiResult, format_error_chain, refusal_error};
 use crate::node::cluster::pause::require_not_paused;
+use crate::node::cluster::update_lock::{updating_node, updating_node_refusal};
 use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT, member_name};
 use crate::node::database::LocalDatabase;
 use crate::node::database::cluster_settings::{
@@ -310,6 +311,9 @@ impl PostgresAdmin {
             return Err(refusal_error("The cluster has no active node yet. Nothing was done"));
         };
         require_not_paused(&state)?;
+        if let Some(node) = updating_node(&state) {
+            return Err(updating_node_refusal(&state, node));
+        }
         let reports = self.cluster_settings.collect_settings_reports(state.postgres.index).await;
         if let [first, ..] = nodes_without_report(&state, &reports).as_slice() {
             return Err(refusal_error(format!(

@@ -17,6 +17,7 @@ use hasup_store::tables::agent_cluster;
 use hasup_store::tables::{ReplicatedState, StoredEvent};
 
 use super::replacement::fully_replaced_members;
+use super::update_lock;
 
 const HOUR_MS: u64 = 3_600_000;
 /// Maximum number of events scanned when counting those of the last hour. Only an unhealthy cluster records more in an
@@ -202,13 +203,28 @@ impl LeaderViewState {
     }
 }
 
-/// Returns the members that are deprioritized because they lack software that a database uses, if another member can
-/// take over.
+/// Returns the members that are deprioritized, according to the leader's view of them.
 fn deprioritized_members(state: &ReplicatedState, members: &BTreeMap<NodeId, MemberView>) -> BTreeSet<NodeId> {
     let Some(record) = &state.assignment else { return BTreeSet::new() };
     let fresh = members.iter().filter(|(_, member)| member.is_reachable);
     let reports: Vec<_> = fresh.filter_map(|(node, member)| Some((*node, member.report.as_ref()?))).collect();
-    deprioritized_nodes(record.value.node, &nofailover_members(state), &reports)
+    deprioritized_among(state, record.value.node, &reports)
+}
+
+/// Returns the nodes that lack software or hold the update lock, as far as a node other than `active` can take over in
+/// their place. `reports` must contain only fresh reports.
+pub(crate) fn deprioritized_among(
+    state: &ReplicatedState,
+    active: NodeId,
+    reports: &[(NodeId, &NodeReport)],
+) -> BTreeSet<NodeId> {
+    let mut excluded = nofailover_members(state);
+    let mut nodes = deprioritized_nodes(active, &excluded, reports);
+    if let Some(updating) = update_lock::updating_node(state) {
+        excluded.extend(nodes.iter().copied().chain([active, updating]));
+        nodes.extend(update_lock::can_another_take_over(&excluded, reports).then_some(updating));
+    }
+    nodes
 }
 
 /// Returns the members that an operator marked `nofailover`.

@@ -11,7 +11,6 @@ use hasup_base::sys::coalesced_sleep::sleep_at_most;
 use hasup_base::types::{BootTime, NodeId, NodeName};
 use hasup_consul::Consul;
 use hasup_ha::decide::decide;
-use hasup_ha::deprioritized::deprioritized_nodes;
 use hasup_ha::heartbeat::NodeReport;
 use hasup_ha::persistent_state::DataState;
 use hasup_ha::plan::{NodePlan, NodeWaitReason, Step};
@@ -29,7 +28,7 @@ use super::act::StepExecutor;
 use super::held_role::ActiveRoleFileWriter;
 use crate::api::status::Status;
 use crate::node::cluster::errors::format_error_chain;
-use crate::node::cluster::views::{AssignmentAndDivergenceTimes, nofailover_members};
+use crate::node::cluster::views::{AssignmentAndDivergenceTimes, deprioritized_among, nofailover_members};
 use crate::node::cluster::{Cluster, member_name, with_member_names};
 use crate::node::database::LocalDatabase;
 use crate::node::database::guard_link::GuardLink;
@@ -420,8 +419,8 @@ impl ControlLoop {
         }
     }
 
-    /// Returns the members that should not become active, because they are marked `nofailover` or lack software that a
-    /// database uses.
+    /// Returns the members that should not become active, because they are marked `nofailover`, lack software that a
+    /// database uses, or hold the update lock.
     fn deprioritized_nodes(&self, state: &ReplicatedState, now: BootTime) -> BTreeSet<NodeId> {
         let mut nodes = nofailover_members(state);
         if let Some(record) = &state.assignment {
@@ -430,7 +429,7 @@ impl ControlLoop {
             let peers = pulses.peers.iter().filter(|(_, peer)| peer.is_fresh(now, &timing));
             let mut reports: Vec<_> = peers.map(|(node, peer)| (*node, &peer.report)).collect();
             reports.push((self.cluster.local_node.me, &own.lease_intent.report));
-            nodes.extend(deprioritized_nodes(record.value.node, &nodes, &reports));
+            nodes.extend(deprioritized_among(state, record.value.node, &reports));
         }
         nodes
     }

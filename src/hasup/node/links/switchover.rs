@@ -22,6 +22,7 @@ use crate::api::error::{ApiError, ErrorCode};
 use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 use crate::node::cluster::pause::require_not_paused;
+use crate::node::cluster::update_lock::{updating_node, updating_node_refusal};
 use crate::node::cluster::{Cluster, find_member, member_name};
 
 /// Timeout for a requested switchover, after which the response advises checking the status.
@@ -154,7 +155,7 @@ impl SwitchoverCoordinator {
         // No node is active. The request selects the next one, and after too many resignations it is all that the
         // cluster waits for.
         let is_free = heard(record.node).is_some_and(|report| report.resigned >= record.generation);
-        let candidates = switchover_candidates(&state, (!is_free).then_some(record.node), target)?;
+        let mut candidates = switchover_candidates(&state, (!is_free).then_some(record.node), target)?;
         if is_free {
             let unfit = target.filter(|member| !heard(member.id).is_some_and(|report| report.is_fit));
             if let Some(Member { name, .. }) = unfit {
@@ -169,6 +170,13 @@ impl SwitchoverCoordinator {
         }
         if let Some(Member { name, .. }) = target.filter(|member| member.id == record.node) {
             return Ok(SwitchoverReadiness::AlreadyActive(name.to_string()));
+        }
+        if let Some(updating) = updating_node(&state).filter(|node| candidates.iter().any(|it| it.id == *node)) {
+            if candidates.len() > 1 {
+                candidates.retain(|member| member.id != updating);
+            } else if target.is_some() || matches!(demand, SwitchoverRequirement::All) {
+                return Err(updating_node_refusal(&state, updating));
+            }
         }
         if !record.opened {
             return Ok(SwitchoverReadiness::NotYet(

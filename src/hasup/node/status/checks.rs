@@ -90,7 +90,7 @@ pub(crate) struct HealthChecks {
     database: Arc<LocalDatabase>,
     reachability: Arc<PostgresReachability>,
     root: RootClient,
-    machine: Arc<MachineMonitor>,
+    pub(super) machine: Arc<MachineMonitor>,
 }
 
 impl HealthChecks {

@@ -16,6 +16,7 @@ use hasup_ha::persistent_state::DataState;
 use tokio::sync::watch;
 
 use super::host_events::log_if_disk_stalled;
+use crate::api::status::DiskUsage;
 use crate::node::cluster::Cluster;
 use crate::node::database::LocalDatabase;
 use crate::node::database::parts::holds_other_clusters_database;
@@ -143,6 +144,8 @@ pub(crate) struct MachineMonitor {
     /// The current problem with this node's disks or data directory, if any: low space, full, read-only, or a missing
     /// or foreign database.
     pub(crate) disk_condition: watch::Sender<Option<NodeCondition>>,
+    /// The space on the disks at the last check.
+    pub(crate) disk_usage: watch::Sender<Vec<DiskUsage>>,
 }
 
 impl MachineMonitor {
@@ -156,6 +159,7 @@ impl MachineMonitor {
             database: Arc::clone(database),
             reachability: Arc::clone(reachability),
             disk_condition: watch::Sender::new(None),
+            disk_usage: watch::Sender::default(),
         }
     }
 
@@ -170,6 +174,7 @@ impl MachineMonitor {
         loop {
             let (began, generation) = (boot_now(), self.cluster.current_generation());
             let seen = check_disks(folders.clone()).await;
+            self.disk_usage.send_replace(measure_disks(folders.clone()).await);
             log_if_disk_stalled(began, generation).await;
             let known = *self.disk_condition.borrow();
             let is_missing = has_database
@@ -224,6 +229,16 @@ async fn check_disks(folders: Vec<PathBuf>) -> Option<DiskSpace> {
     let looked =
         tokio::task::spawn_blocking(move || folders.iter().map(|folder| DiskSpace::check_directory(folder)).max());
     looked.await.ok().flatten()
+}
+
+/// Returns the space on the disk of each folder that exists.
+async fn measure_disks(folders: Vec<PathBuf>) -> Vec<DiskUsage> {
+    let measure = |folder: &PathBuf| {
+        let stat = rustix::fs::statvfs(folder).ok()?;
+        let (size_bytes, free_bytes) = (stat.f_blocks * stat.f_frsize, stat.f_bavail * stat.f_frsize);
+        Some(DiskUsage { path: folder.display().to_string(), size_bytes, free_bytes })
+    };
+    tokio::task::spawn_blocking(move || folders.iter().filter_map(measure).collect()).await.unwrap_or_default()
 }
 
 /// Returns whether `file` definitely does not exist.

@@ -3,6 +3,7 @@
 mod failover_readiness;
 mod failure_cost;
 mod frequent_failovers;
+mod updates;
 mod warnings;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -271,6 +272,9 @@ impl StatusPublisher {
         let failing_receivers = receivers::failure_warnings(state);
         let is_receiver_failing = !failing_receivers.is_empty();
         cluster.warnings.extend(failing_receivers);
+        let updates = updates::updates_status(state, wall_now().as_secs());
+        cluster.warnings.extend(updates.iter().flat_map(|updates| updates.warnings.clone()));
+        cluster.notes.extend(updates.iter().filter_map(|updates| Some(updates.lock.as_ref()?.to_string())));
         cluster.overruled = overruled_epoch_warnings(state);
         cluster.warnings.extend(cluster.overruled.clone());
         cluster.warnings.extend(self.minority_writes.minority_writes_warning(
@@ -375,6 +379,8 @@ impl StatusPublisher {
             mirrored: self.mirror_status.directory_statuses(),
             backup,
             is_receiver_failing,
+            updates,
+            disks: self.health_checks.machine.disk_usage.borrow().clone(),
             hindrances,
             mistakes,
             declared: declared.items,

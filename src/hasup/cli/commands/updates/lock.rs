@@ -1,0 +1,157 @@
+//! Root's side of the update lock: waits for the local daemon to grant it, and reports the end of the work.
+
+use std::fs::{File, OpenOptions, TryLockError};
+use std::os::unix::fs::OpenOptionsExt;
+use std::time::Duration;
+
+use anyhow::Context;
+use nix::unistd::geteuid;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::{Instant, sleep};
+
+use crate::api::error::ErrorCode;
+use crate::api::request::NodeRequest;
+use crate::api::response::ApiResponse;
+use crate::api::updates::{UpdateFinishBody, UpdateLockBody, UpdatePurpose, UpdatesRequest};
+use crate::cli::CliError;
+use crate::cli::args::{Cli, NodeFlags};
+use crate::cli::host::apt;
+use crate::cli::host::local::LocalSettings;
+use crate::cli::output::responses::print_escaped_to_stderr;
+use crate::http::client::{ApiClient, ApiTarget};
+
+/// The file that lets only one process of this machine use the node's update lock. Only root can open it.
+const MACHINE_LOCK_FILE: &str = "/run/hasup-updates.lock";
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The minimum time that the holder of the lock gets to hand over the active role.
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for reporting the end of the work. The upgrade may have restarted the daemon or the network.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(600);
+/// Timeout for reporting that the work was not started. An operator may be waiting for the command to end.
+const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns a client for the local daemon alone, if root runs `command` for the node of this machine.
+pub(super) fn local_root_client(cli: &Cli, command: &str) -> Result<ApiClient, CliError> {
+    if !geteuid().is_root() || !cli.reach.target.is_empty() {
+        return Err(CliError::Refused(format!(
+            "Only root on the node itself can run `hasup {command}`. Nothing was done. Use sudo there, without --target"
+        )));
+    }
+    let config = LocalSettings::load(&cli.reach, &NodeFlags::default())?.config;
+    Ok(ApiClient::new(vec![ApiTarget::Admin(config.admin_socket())], None, None).map_err(anyhow::Error::new)?)
+}
+
+/// The way in which a command waits for the update lock.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Patience {
+    pub(super) timeout: Duration,
+    /// Whether no operator sees the result, so that `hasup check` has to report postponed work.
+    pub(super) is_unattended: bool,
+}
+
+/// The exclusive right of this process to use the update lock of the local node.
+pub(super) struct LockSession {
+    client: ApiClient,
+    _machine_lock: File,
+}
+
+impl LockSession {
+    /// Waits until no other process of this machine uses the update lock.
+    pub(super) async fn open(client: ApiClient, timeout: Duration) -> Result<Self, CliError> {
+        let file = OpenOptions::new().write(true).create(true).truncate(false).mode(0o600).open(MACHINE_LOCK_FILE);
+        let file = file.with_context(|| format!("open {MACHINE_LOCK_FILE}"))?;
+        let (deadline, reason) = (Instant::now() + timeout, "a system update or reboot is under way on this machine");
+        let mut shown = String::new();
+        loop {
+            match file.try_lock() {
+                Ok(()) => return Ok(Self { client, _machine_lock: file }),
+                Err(TryLockError::WouldBlock) if Instant::now() < deadline => show_wait(&mut shown, reason),
+                Err(TryLockError::WouldBlock) => return Err(CliError::Refused(format!("Nothing was done: {reason}"))),
+                Err(TryLockError::Error(error)) => Err(error).with_context(|| format!("lock {MACHINE_LOCK_FILE}"))?,
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Waits until the node holds the lock and the cluster can spare it. Gives the lock up after a timeout or a signal.
+    pub(super) async fn acquire(&self, purpose: UpdatePurpose, patience: Patience) -> Result<(), CliError> {
+        let listen = |kind| signal(kind).context("listen for signals");
+        let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+        let mut hangup = listen(SignalKind::hangup())?;
+        let request = NodeRequest::Updates(UpdatesRequest::Acquire(UpdateLockBody { purpose }));
+        let (mut deadline, mut was_holder, mut shown) = (Instant::now() + patience.timeout, false, String::new());
+        let reason = loop {
+            let reason = match self.client.request(&request).await {
+                Ok(ApiResponse::UpdateLock(progress)) => {
+                    let Some(reason) = progress.waiting_for else { return Ok(()) };
+                    if progress.is_holder && !std::mem::replace(&mut was_holder, true) {
+                        deadline = deadline.max(Instant::now() + HANDOVER_TIMEOUT);
+                    }
+                    reason
+                }
+                Ok(_) => "the node sent an unexpected response".to_owned(),
+                Err(error) if error.code == ErrorCode::Unreachable => "hasup does not run on this machine".to_owned(),
+                Err(error) => error.message,
+            };
+            if Instant::now() >= deadline {
+                break reason;
+            }
+            show_wait(&mut shown, &reason);
+            tokio::select! {
+                () = sleep(POLL_INTERVAL) => continue,
+                _ = interrupt.recv() => {}
+                _ = terminate.recv() => {}
+                _ = hangup.recv() => {}
+            }
+            break "the command was interrupted".to_owned();
+        };
+        self.withdraw(purpose, patience).await;
+        Err(CliError::Refused(format!("The {} was not started: {reason}", purpose.noun())))
+    }
+
+    /// Reports that the work was not done.
+    pub(super) async fn withdraw(&self, purpose: UpdatePurpose, patience: Patience) {
+        // The report about an upgrade replaces the recorded failure, so it has to repeat one that persists.
+        let failure = (purpose == UpdatePurpose::Upgrade).then(current_damage).flatten();
+        let report = UpdateFinishBody { purpose, failure, is_postponed: patience.is_unattended };
+        // If the node holds the lock and this fails, `hasup check` reports the lock.
+        let _ = self.report(report, WITHDRAW_TIMEOUT).await;
+    }
+
+    /// Reports the end of an upgrade job, which need not have taken the lock.
+    pub(super) async fn finish_upgrade(&self, failure: Option<String>, is_holder: bool) -> Result<(), CliError> {
+        let report = UpdateFinishBody { purpose: UpdatePurpose::Upgrade, failure, is_postponed: false };
+        let reported = self.report(report, if is_holder { FINISH_TIMEOUT } else { WITHDRAW_TIMEOUT }).await;
+        // Without the lock, the report only ends warnings about earlier jobs, which the next job can do too.
+        if is_holder { reported } else { Ok(()) }
+    }
+
+    async fn report(&self, report: UpdateFinishBody, timeout: Duration) -> Result<(), CliError> {
+        let (request, deadline) = (NodeRequest::Updates(UpdatesRequest::Finish(report)), Instant::now() + timeout);
+        let mut terminate = signal(SignalKind::terminate()).context("listen for signals")?;
+        loop {
+            match self.client.request(&request).await {
+                Err(error) if Instant::now() < deadline => tokio::select! {
+                    () = sleep(POLL_INTERVAL) => {}
+                    _ = terminate.recv() => return Err(error.into()),
+                },
+                result => return Ok(result.map(drop)?),
+            }
+        }
+    }
+}
+
+/// Returns the damage to this machine's packages. A package database that cannot be read counts as damage.
+pub(super) fn current_damage() -> Option<String> {
+    let unreadable = |_| Some("`dpkg-query` cannot list the packages".to_owned());
+    apt::describe_broken_packages().unwrap_or_else(unreadable)
+}
+
+/// Prints `reason` unless it is the one that was `shown` last.
+fn show_wait(shown: &mut String, reason: &str) {
+    if shown != reason {
+        reason.clone_into(shown);
+        // A closed terminal must not end the command while the node may hold the lock.
+        let _ = print_escaped_to_stderr(&format!("waiting: {reason}"));
+    }
+}

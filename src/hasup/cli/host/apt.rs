@@ -1,0 +1,181 @@
+//! The hook in Debian's daily upgrade job, and the programs of apt that the hook runs.
+//!
+//! `apt-daily-upgrade.service` decides from its settings and stamp files whether an upgrade is due, and then runs
+//! `unattended-upgrade` from its `PATH`. A drop-in puts a script of that name first, which runs `hasup updates run`. It
+//! also gives the job an apt configuration that forbids every run of dpkg, so that nothing is installed if the script is
+//! bypassed. No other use of apt reads any of this.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+use std::process::{Command, ExitStatus, Stdio};
+use std::time::SystemTime;
+
+use anyhow::{Context, bail};
+use hasup_base::sys::fs::{ensure_dir, remove_durably, write_durably};
+use hasup_base::sys::trusted;
+
+/// Debian's program that installs the upgrades.
+pub(crate) const UNATTENDED_UPGRADE: &str = "/usr/bin/unattended-upgrade";
+/// The directory of the script and the job's apt configuration. The package's `postrm` knows this path and the next.
+const HOOK_DIR: &str = "/etc/hasup/updates";
+const DROP_IN: &str = "/etc/systemd/system/apt-daily-upgrade.service.d/hasup-updates.conf";
+const MAIN_CONFIG: &str = "/etc/apt/apt.conf";
+/// The `PATH` that systemd gives to services.
+const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+const HEADER: &str = "Written by `hasup updates enable`; `hasup updates disable` removes it.";
+/// The apt setting that makes every run of dpkg fail before it starts.
+const FORBID_DPKG: &str = "DPkg::Pre-Invoke { \"echo hasup: this job has no update lock >&2; false\"; };\n";
+/// Root's directory for the files of one run.
+const RUN_DIR: &str = "/run/hasup-updates";
+/// The file that a dry run creates if it would run dpkg.
+const WORK_MARKER: &str = "/run/hasup-updates/pending";
+/// The file that `unattended-upgrade` touches at the point at which it considers a reboot.
+const RUN_STAMP: &str = "/var/lib/apt/periodic/unattended-upgrades-stamp";
+/// The maximum number of packages that a message names.
+const NAMED_PACKAGES_MAX: usize = 5;
+
+/// The ways in which the hook runs `unattended-upgrade`. Each has its own apt configuration.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RunMode {
+    /// Downloads the packages, and finds out whether dpkg would run.
+    DryRun,
+    /// Does everything but run dpkg, such as sending the daily report.
+    WithoutLock,
+    WithLock,
+}
+
+impl RunMode {
+    /// Returns the settings that override those of the machine.
+    fn overrides(self) -> String {
+        let no_hooks = "#clear DPkg::Pre-Invoke;\n#clear DPkg::Post-Invoke;\n#clear DPkg::Pre-Install-Pkgs;\n\
+            Unattended-Upgrade::AutoFixInterruptedDpkg \"false\";\n";
+        let own = match self {
+            Self::DryRun => format!(
+                "{no_hooks}DPkg::Pre-Invoke {{ \"touch {WORK_MARKER}\"; }};\n\
+                 Unattended-Upgrade::MinimalSteps \"false\";\n"
+            ),
+            Self::WithoutLock => format!("{no_hooks}{FORBID_DPKG}"),
+            Self::WithLock => String::new(),
+        };
+        // These settings take the place of the machine's main file. apt fails to include one that is missing.
+        let main =
+            if Path::new(MAIN_CONFIG).exists() { format!("#include \"{MAIN_CONFIG}\";\n") } else { String::new() };
+        format!("{main}Unattended-Upgrade::Automatic-Reboot \"false\";\n{own}")
+    }
+}
+
+fn write(path: &str, text: &str, mode: u32) -> anyhow::Result<()> {
+    let written = Path::new(path).parent().map_or(Ok(()), |parent| ensure_dir(parent, 0o755));
+    written
+        .and_then(|()| write_durably(Path::new(path), text.as_bytes(), mode))
+        .with_context(|| format!("write {path}"))
+}
+
+/// Installs the hook, which runs `program`. The drop-in comes last, as it needs the other files.
+pub(crate) fn install_hook(program: &Path) -> anyhow::Result<()> {
+    for path in [program, Path::new("/etc/hasup")] {
+        trusted::check(path).map_err(anyhow::Error::msg).context("root cannot run the hook safely")?;
+    }
+    let guard = format!("{HOOK_DIR}/apt.conf");
+    write(&guard, &format!("// {HEADER}\n{FORBID_DPKG}"), 0o644)?;
+    let program = program.display();
+    let script = format!(
+        "#!/bin/sh\n# {HEADER}\nunset APT_CONFIG\nexport PATH={SYSTEM_PATH}\n\
+         [ -x {UNATTENDED_UPGRADE} ] || exit 0\n\
+         [ -x {program} ] || exec {UNATTENDED_UPGRADE} \"$@\"\n\
+         exec {program} updates run -- \"$@\"\n"
+    );
+    write(&format!("{HOOK_DIR}/unattended-upgrade"), &script, 0o755)?;
+    write(
+        DROP_IN,
+        &format!("# {HEADER}\n[Service]\nEnvironment=PATH={HOOK_DIR}:{SYSTEM_PATH} APT_CONFIG={guard}\n"),
+        0o644,
+    )
+}
+
+/// Removes the hook. Returns whether systemd must reload its units.
+pub(crate) fn remove_hook() -> anyhow::Result<bool> {
+    let was_installed = Path::new(DROP_IN).exists();
+    if was_installed {
+        remove_durably(Path::new(DROP_IN)).with_context(|| format!("remove {DROP_IN}"))?;
+        // The directory may hold an operator's drop-ins.
+        let _ = Path::new(DROP_IN).parent().map(fs::remove_dir);
+    }
+    match fs::remove_dir_all(HOOK_DIR) {
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error).with_context(|| format!("remove {HOOK_DIR}")),
+        _ => Ok(was_installed),
+    }
+}
+
+/// Runs `unattended-upgrade` with `arguments`.
+pub(crate) fn run_unattended_upgrade(mode: RunMode, arguments: &[String]) -> anyhow::Result<ExitStatus> {
+    let mut command = Command::new(UNATTENDED_UPGRADE);
+    // apt reads APT_CONFIG before the machine's settings, which would override it, but the main file after them.
+    let (first, last) = (format!("{RUN_DIR}/first.conf"), format!("{RUN_DIR}/last.conf"));
+    write(&last, &mode.overrides(), 0o644)?;
+    write(&first, &format!("Dir::Etc::main \"{last}\";\n"), 0o644)?;
+    command.args(arguments).env("APT_CONFIG", first).stdin(Stdio::null());
+    if mode == RunMode::DryRun {
+        // A dry run prints the commands that it would run. The real run reports any error again.
+        command.arg("--dry-run").stdout(Stdio::null()).stderr(Stdio::null());
+    }
+    command.status().with_context(|| format!("run {UNATTENDED_UPGRADE}"))
+}
+
+/// Returns whether `unattended-upgrade` would install, remove or configure a package.
+pub(crate) fn has_work() -> anyhow::Result<bool> {
+    let take_marker = || remove_durably(Path::new(WORK_MARKER)).with_context(|| format!("remove {WORK_MARKER}"));
+    ensure_dir(Path::new(RUN_DIR), 0o755).with_context(|| format!("create {RUN_DIR}"))?;
+    take_marker()?;
+    let is_dry_run_clean = run_unattended_upgrade(RunMode::DryRun, &[])?.success();
+    // A dry run cannot get past the journal of an interrupted dpkg, which the real run completes first.
+    let is_interrupted = || fs::read_dir("/var/lib/dpkg/updates").is_ok_and(|mut entries| entries.next().is_some());
+    Ok(take_marker()? || !is_dry_run_clean && is_interrupted())
+}
+
+/// Returns the time at which `unattended-upgrade` last got far enough to consider a reboot.
+pub(crate) fn last_complete_run() -> Option<SystemTime> {
+    fs::metadata(RUN_STAMP).and_then(|stamp| stamp.modified()).ok()
+}
+
+/// Returns the standard output of a program that must succeed.
+pub(crate) fn output_of(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
+    let output = Command::new(program).args(arguments).stdin(Stdio::null()).output();
+    let output = output.with_context(|| format!("run {program}"))?;
+    if !output.status.success() {
+        bail!("{program} failed ({}): {}", output.status, String::from_utf8_lossy(&output.stderr).trim());
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+}
+
+/// Returns the machine's apt setting `name`, if it is set. The suffix `/b` turns it into `true` or `false`.
+pub(crate) fn setting(name: &str) -> anyhow::Result<Option<String>> {
+    let line = output_of("apt-config", &["shell", "value", name])?;
+    Ok(line.trim().strip_prefix("value=").map(|value| value.trim_matches('\'').to_owned()))
+}
+
+/// Returns a description of the packages whose installation is incomplete, if there are any.
+pub(crate) fn describe_broken_packages() -> anyhow::Result<Option<String>> {
+    Ok(broken_packages(&output_of("dpkg-query", &["--show", "--showformat=${db:Status-Status} ${Package}\n"])?))
+}
+
+fn broken_packages(listing: &str) -> Option<String> {
+    let packages = listing.lines().filter_map(|line| line.split_once(' '));
+    let broken = packages.filter(|(state, _)| !matches!(*state, "installed" | "config-files" | "not-installed"));
+    let named: Vec<String> =
+        broken.take(NAMED_PACKAGES_MAX).map(|(state, name)| format!("{name} is {state}")).collect();
+    (!named.is_empty()).then(|| named.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_packages_in_an_intermediate_state_are_broken() {
+        assert_eq!(broken_packages("installed a\nconfig-files b\nnot-installed c\n"), None);
+        let found = broken_packages("installed a\nhalf-configured b\nunpacked c\n");
+        assert_eq!(found.as_deref(), Some("b is half-configured, c is unpacked"));
+    }
+}

@@ -1,0 +1,239 @@
+//! The store's record of the update lock, its transitions, and its effect on the choice of the active node.
+//!
+//! The lock belongs to a node, not to a process or a session, so it survives restarts and a repeated request does no
+//! harm. It has no timeout.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use hasup_base::types::{BootId, NodeId};
+use hasup_ha::heartbeat::NodeReport;
+use hasup_store::tables::{ReplicatedState, StoredRecord};
+use serde::{Deserialize, Serialize};
+
+use super::errors::refusal_error;
+use super::member_name;
+use crate::api::error::ApiError;
+use crate::api::updates::{UpdateFinishBody, UpdatePurpose};
+
+/// The update lock, and the nodes that use it or wait for it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct UpdateRecord {
+    /// The nodes whose unattended upgrades take the lock.
+    pub(crate) enabled: BTreeSet<NodeId>,
+    pub(crate) lock: Option<UpdateLock>,
+    pub(crate) waiting: BTreeMap<NodeId, WaitingUpdate>,
+}
+
+impl StoredRecord for UpdateRecord {
+    const NAME: &'static str = "updates";
+}
+
+/// The update lock while a node holds it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct UpdateLock {
+    pub(crate) node: NodeId,
+    pub(crate) purpose: UpdatePurpose,
+    /// The time at which the node took the lock, in Unix seconds.
+    pub(crate) since: u64,
+    /// The boot of the node's machine in which the work began.
+    pub(crate) boot: BootId,
+    /// Whether the work has ended.
+    pub(crate) is_finished: bool,
+    /// The damage that an upgrade has left. It keeps the lock, so that the same packages do not damage the next node.
+    pub(crate) failure: Option<String>,
+}
+
+/// A node's work that has not started yet.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WaitingUpdate {
+    pub(crate) purpose: UpdatePurpose,
+    /// The start of the wait, in Unix seconds.
+    pub(crate) since: u64,
+    /// The boot of the node's machine in which the wait began.
+    pub(crate) boot: BootId,
+    pub(crate) obstacle: Obstacle,
+}
+
+/// A reason why a node cannot be updated now.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Obstacle {
+    pub(crate) reason: String,
+    /// Whether the obstacle is part of normal operation and ends by itself, like another node's update.
+    pub(crate) is_routine: bool,
+}
+
+impl Obstacle {
+    pub(crate) fn routine(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), is_routine: true }
+    }
+
+    pub(crate) fn problem(reason: impl Into<String>) -> Self {
+        Self { reason: reason.into(), is_routine: false }
+    }
+}
+
+/// The node that changes the record, with its current boot and time.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Requester {
+    pub(crate) node: NodeId,
+    pub(crate) boot: BootId,
+    /// The time in Unix seconds.
+    pub(crate) now: u64,
+}
+
+impl UpdateRecord {
+    pub(crate) fn lock_of(&self, node: NodeId) -> Option<&UpdateLock> {
+        self.lock.as_ref().filter(|lock| lock.node == node)
+    }
+
+    /// Takes the lock unless another node holds it. A holder that starts new work keeps it.
+    pub(crate) fn take(&mut self, by: Requester, purpose: UpdatePurpose) {
+        if self.lock.as_ref().is_some_and(|lock| lock.node != by.node) {
+            return;
+        }
+        let held = self.lock.take();
+        let since = held.as_ref().map_or(by.now, |lock| lock.since);
+        // Only another upgrade can repair the damage.
+        let failure = held.and_then(|lock| lock.failure).filter(|_| purpose == UpdatePurpose::Reboot);
+        self.lock = Some(UpdateLock { node: by.node, purpose, since, boot: by.boot, is_finished: false, failure });
+    }
+
+    /// Records the reason for which a node waits.
+    pub(crate) fn wait(&mut self, by: Requester, purpose: UpdatePurpose, obstacle: Obstacle) {
+        // The time in the queue must not count towards the much shorter patience with a problem.
+        let earlier = self.waiting.get(&by.node).filter(|it| obstacle.is_routine || !it.obstacle.is_routine);
+        let since = earlier.map_or(by.now, |earlier| earlier.since);
+        self.waiting.insert(by.node, WaitingUpdate { purpose, since, boot: by.boot, obstacle });
+    }
+
+    /// Ends the work or the wait of `node`.
+    pub(crate) fn finish(&mut self, node: NodeId, report: &UpdateFinishBody) {
+        if !report.is_postponed {
+            self.waiting.retain(|of, waiting| *of != node || waiting.purpose != report.purpose);
+        }
+        let Some(lock) = self.lock.as_mut().filter(|lock| lock.node == node) else { return };
+        match report.purpose {
+            UpdatePurpose::Upgrade => {
+                lock.failure.clone_from(&report.failure);
+                // A reboot that was already ordered is still to come.
+                lock.is_finished |= lock.purpose == UpdatePurpose::Upgrade;
+            }
+            UpdatePurpose::Reboot => lock.is_finished |= lock.purpose == UpdatePurpose::Reboot,
+        }
+    }
+
+    /// Ends the work that a node began before its machine's current boot.
+    pub(crate) fn note_boot(&mut self, by: Requester) {
+        self.waiting.retain(|of, it| *of != by.node || it.purpose != UpdatePurpose::Reboot || it.boot == by.boot);
+        let is_ended = |lock: &&mut UpdateLock| lock.node == by.node && lock.boot != by.boot && !lock.is_finished;
+        if let Some(lock) = self.lock.as_mut().filter(is_ended) {
+            lock.is_finished = true;
+            if lock.purpose == UpdatePurpose::Upgrade {
+                lock.failure = Some("the machine restarted during the installation".to_owned());
+            }
+        }
+    }
+
+    /// Forgets the nodes that are no members any more.
+    pub(crate) fn retain_members(&mut self, is_member: impl Fn(NodeId) -> bool) {
+        self.enabled.retain(|node| is_member(*node));
+        self.waiting.retain(|node, _| is_member(*node));
+        self.lock.take_if(|lock| !is_member(lock.node));
+    }
+}
+
+/// Returns the member that holds the update lock. The status reports a record that cannot be read.
+pub(crate) fn updating_node(state: &ReplicatedState) -> Option<NodeId> {
+    let lock = state.record::<UpdateRecord>().ok()??.lock?;
+    state.members.contains_key(&lock.node).then_some(lock.node)
+}
+
+/// Returns the refusal of a request that needs `node`, which holds the update lock.
+pub(crate) fn updating_node_refusal(state: &ReplicatedState, node: NodeId) -> ApiError {
+    refusal_error(format!(
+        "{} holds the update lock, and may restart at any time. Nothing was done. Wait until `hasup updates` shows \
+         that the lock is free",
+        member_name(node, state)
+    ))
+}
+
+/// Returns whether a node other than `excluded` could become active. `reports` must contain only fresh reports.
+pub(crate) fn can_another_take_over(excluded: &BTreeSet<NodeId>, reports: &[(NodeId, &NodeReport)]) -> bool {
+    reports.iter().any(|(node, report)| !excluded.contains(node) && report.is_fit && report.could_take_writes())
+}
+
+#[cfg(test)]
+mod tests {
+    use UpdatePurpose::{Reboot, Upgrade};
+
+    use super::*;
+
+    fn by(node: u64, boot: u8, now: u64) -> Requester {
+        Requester { node: NodeId(node), boot: BootId([boot; 16]), now }
+    }
+
+    fn report(purpose: UpdatePurpose, failure: Option<&str>) -> UpdateFinishBody {
+        UpdateFinishBody { purpose, failure: failure.map(str::to_owned), is_postponed: false }
+    }
+
+    fn is_releasable(record: &UpdateRecord) -> bool {
+        record.lock.as_ref().is_some_and(|lock| lock.is_finished && lock.failure.is_none())
+    }
+
+    #[test]
+    fn repeated_request_and_requests_of_other_nodes_leave_the_lock_unchanged() {
+        let mut record = UpdateRecord::default();
+        record.take(by(1, 1, 10), Upgrade);
+        let taken = record.clone();
+        record.take(by(1, 1, 20), Upgrade);
+        record.take(by(2, 2, 30), Reboot);
+        record.finish(NodeId(2), &report(Upgrade, None));
+        record.note_boot(by(2, 3, 40));
+        record.note_boot(by(1, 1, 50));
+        assert_eq!(record, taken);
+    }
+
+    #[test]
+    fn reboot_ends_with_the_next_boot_but_an_upgrade_fails_by_it() {
+        for (purpose, is_released) in [(Reboot, true), (Upgrade, false)] {
+            let mut record = UpdateRecord::default();
+            record.take(by(1, 1, 10), purpose);
+            record.note_boot(by(1, 2, 20));
+            assert_eq!(is_releasable(&record), is_released, "{record:?}");
+        }
+    }
+
+    #[test]
+    fn upgrade_job_without_work_does_not_end_an_ordered_reboot() {
+        let mut record = UpdateRecord::default();
+        record.take(by(1, 1, 10), Reboot);
+        record.finish(NodeId(1), &report(Upgrade, None));
+        assert!(!is_releasable(&record));
+    }
+
+    #[test]
+    fn failure_outlasts_a_reboot_and_ends_with_a_clean_run() {
+        let mut record = UpdateRecord::default();
+        record.take(by(1, 1, 10), Upgrade);
+        record.finish(NodeId(1), &report(Upgrade, Some("broken")));
+        record.take(by(1, 1, 20), Reboot);
+        record.note_boot(by(1, 2, 30));
+        assert!(!is_releasable(&record));
+        record.finish(NodeId(1), &report(Upgrade, None));
+        assert!(is_releasable(&record));
+    }
+
+    #[test]
+    fn time_in_the_queue_does_not_count_as_time_with_a_problem() {
+        let mut record = UpdateRecord::default();
+        let mut since = |now, obstacle| {
+            record.wait(by(1, 1, now), Upgrade, obstacle);
+            record.waiting[&NodeId(1)].since
+        };
+        assert_eq!(since(10, Obstacle::routine("a")), 10);
+        assert_eq!(since(20, Obstacle::routine("b")), 10);
+        assert_eq!(since(30, Obstacle::problem("c")), 30);
+        assert_eq!(since(40, Obstacle::problem("d")), 30);
+    }
+}

@@ -1,0 +1,104 @@
+//! Derives the status and the warnings of system updates from the store's record, so that all nodes show the same.
+
+use hasup_base::types::NodeId;
+use hasup_store::tables::ReplicatedState;
+
+use crate::api::updates::{UpdateLockInfo, UpdatePurpose, UpdatesStatus, WaitingUpdateInfo};
+use crate::node::cluster::member_name;
+use crate::node::cluster::update_lock::UpdateRecord;
+
+/// The seconds after which a held lock causes a warning. An upgrade with the reboot of a large machine takes less.
+const LOCK_WARNING_SECONDS: u64 = 3600;
+/// The seconds after which a problem that postpones an update causes a warning. A failover is over before that.
+const PROBLEM_WARNING_SECONDS: u64 = 30;
+/// The seconds after which a wait for other nodes or for a backup causes a warning. The upgrade job gives up then.
+const QUEUE_WARNING_SECONDS: u64 = 2 * 3600;
+
+/// Returns the state of the update lock at the Unix time `now`, or `None` if nothing uses it.
+pub(super) fn updates_status(state: &ReplicatedState, now: u64) -> Option<UpdatesStatus> {
+    match state.record::<UpdateRecord>() {
+        Ok(record) => describe_record(record?, state, now),
+        Err(error) => Some(UpdatesStatus { warnings: vec![error.to_string()], ..UpdatesStatus::default() }),
+    }
+}
+
+fn describe_record(mut record: UpdateRecord, state: &ReplicatedState, now: u64) -> Option<UpdatesStatus> {
+    record.retain_members(|node| state.members.contains_key(&node));
+    if record == UpdateRecord::default() {
+        return None;
+    }
+    let name = |node: &NodeId| member_name(*node, state);
+    let lock = record.lock.map(|lock| UpdateLockInfo {
+        node: name(&lock.node),
+        purpose: lock.purpose,
+        since: lock.since,
+        is_finished: lock.is_finished,
+        failure: lock.failure,
+    });
+    let mut warnings: Vec<String> = lock.iter().filter_map(|lock| lock_warning(lock, now)).collect();
+    let mut waiting = Vec::new();
+    for (node, wait) in record.waiting {
+        let patience = if wait.obstacle.is_routine { QUEUE_WARNING_SECONDS } else { PROBLEM_WARNING_SECONDS };
+        let (purpose, since) = (wait.purpose, wait.since);
+        let info = WaitingUpdateInfo { node: name(&node), purpose, since, reason: wait.obstacle.reason };
+        if now.saturating_sub(since) >= patience {
+            let command = match purpose {
+                UpdatePurpose::Upgrade => "systemctl start apt-daily-upgrade",
+                UpdatePurpose::Reboot => "hasup reboot",
+            };
+            warnings.push(format!("{info}. When that is over, wait for the daily job or run `{command}` there"));
+        }
+        waiting.push(info);
+    }
+    let others: Vec<String> = state.members.keys().filter(|node| !record.enabled.contains(node)).map(name).collect();
+    if !record.enabled.is_empty() && !others.is_empty() {
+        warnings.push(format!(
+            "system updates on {} do not take the update lock, so they can coincide with those of another node. Run \
+             `hasup updates enable` there",
+            others.join(", ")
+        ));
+    }
+    Some(UpdatesStatus { enabled: record.enabled.iter().map(name).collect(), lock, waiting, warnings })
+}
+
+fn lock_warning(lock: &UpdateLockInfo, now: u64) -> Option<String> {
+    let node = &lock.node;
+    if let Some(failure) = &lock.failure {
+        return Some(format!(
+            "the system update of {node} failed: {failure}. {node} keeps the update lock, so no other node is updated. \
+             Repair the packages there (`dpkg --configure -a`), then run `hasup updates release`"
+        ));
+    }
+    (now.saturating_sub(lock.since) >= LOCK_WARNING_SECONDS).then(|| {
+        format!(
+            "{lock}, so no other node is updated. The lock is released once {node} has finished and is healthy. If \
+             nothing runs there any more, run `hasup updates release`"
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use hasup_base::types::BootId;
+
+    use super::*;
+    use crate::node::cluster::tests::member;
+    use crate::node::cluster::update_lock::{Obstacle, Requester};
+
+    #[test]
+    fn lock_and_waits_cause_warnings_only_once_they_last() {
+        let mut state = ReplicatedState::default();
+        state.members.extend((1..=3).map(|id| (NodeId(id), Arc::new(member(id, false)))));
+        let by = |node| Requester { node: NodeId(node), boot: BootId::default(), now: 0 };
+        let mut record = UpdateRecord::default();
+        record.take(by(1), UpdatePurpose::Upgrade);
+        record.wait(by(2), UpdatePurpose::Upgrade, Obstacle::routine("n1 holds the update lock"));
+        record.wait(by(3), UpdatePurpose::Reboot, Obstacle::problem("n1 is unreachable"));
+        record.wait(by(4), UpdatePurpose::Reboot, Obstacle::problem("a removed node is not reported"));
+        let warnings = |now| describe_record(record.clone(), &state, now).unwrap().warnings;
+        assert_eq!([29, 30, 3599, 3600, 7199, 7200].map(|now| warnings(now).len()), [0, 1, 1, 2, 2, 3]);
+        assert!(warnings(3600)[0].starts_with("n1 has held the update lock for a system update since 1970"));
+    }
+}
