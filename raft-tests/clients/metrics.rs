@@ -1,5 +1,5 @@
-//! Tests service discovery with `consul_sd_configs` in Prometheus's configuration format. Uses VictoriaMetrics, because
-//! Debian's Prometheus is built without Consul support.
+//! Tests the example alert rules, and service discovery with `consul_sd_configs` in Prometheus's configuration format.
+//! The latter uses VictoriaMetrics, because Debian's Prometheus is built without Consul support.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -9,6 +9,26 @@ use serde_json::{Value, json};
 
 use crate::agent::{DevAgent, KillOnDrop, free_port, poll_until};
 use crate::install;
+
+#[test]
+fn promtool_accepts_the_alert_rules_and_their_tests() {
+    // Debian 13 has a package for promtool, which in Debian 12 is part of the server's.
+    let promtool_of = |package| install::unpack_debian_package(package).map(|folder| folder.join("usr/bin/promtool"));
+    let found = promtool_of("prometheus").and_then(|it| if it.exists() { Ok(it) } else { promtool_of("promtool") });
+    let promtool = match found {
+        Ok(promtool) => promtool,
+        Err(why) => return skip("promtool_accepts_the_alert_rules_and_their_tests", &why),
+    };
+    for words in [
+        "check rules ../examples/monitoring/hasup.rules.yml",
+        "test rules clients/alert_rules.yml",
+        "check config --syntax-only ../examples/monitoring/prometheus.yml",
+    ] {
+        let words = words.split(' ');
+        let output = Command::new(&promtool).args(words).current_dir(env!("CARGO_MANIFEST_DIR")).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    }
+}
 
 /// VictoriaMetrics discovers a service, scrapes it, and notices its deregistration. The service is the agent itself,
 /// which exposes metrics.

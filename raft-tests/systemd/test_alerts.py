@@ -1,0 +1,243 @@
+"""Tests the alert rules, the scrape configuration and the dashboard with Debian's Prometheus and broken clusters."""
+
+import contextlib
+import json
+import re
+import time
+import unittest
+import urllib.parse
+import urllib.request
+from concurrent.futures import ThreadPoolExecutor
+
+from hosts import REPOSITORY, CommandFailed, Network, active_host, wait_for, wait_until_healthy
+
+EXAMPLES = REPOSITORY / "examples/monitoring"
+RULES = (EXAMPLES / "hasup.rules.yml").read_text()
+# raft-tests/clients/alert_rules.yml tests these.
+TESTED_WITH_PROMTOOL = {"PoolFailed", "NotificationsFailing"}
+DATA_DIR = "/var/lib/hasup"
+DECLARED = """
+[[service]]
+name = "worker"
+command = ["/bin/sh", "-c", "while [ ! -e /run/break-service ]; do sleep 1; done; exit 1"]
+user = "nobody"
+runs = "everywhere"
+
+[[hook]]
+name = "announce"
+on = "active"
+command = ["/usr/bin/test", "!", "-e", "/run/break-hook"]
+user = "nobody"
+
+[[files]]
+name = "uploads"
+path = "/srv/uploads"
+"""
+# Signs the node's certificate again, with a validity of some days.
+REISSUE_CERTIFICATE = """
+    cd /var/lib/hasup/tls
+    (umask 077; hasup ca export >/run/ca.pem)
+    openssl x509 -in node.crt -CA /run/ca.pem -days {days} -out /run/node.crt
+    cat /run/node.crt >node.crt
+    systemctl reload hasup
+"""
+
+
+class Prometheus:
+    """Debian's Prometheus with the example configuration, in which only the targets and the durations differ."""
+
+    def __init__(self, host, clusters):
+        self.host = host
+        host.install("prometheus")
+        head, job = (EXAMPLES / "prometheus.yml").read_text().replace(": 10s", ": 1s").split("scrape_configs:\n")
+        jobs = ""
+        for name, nodes in clusters.items():
+            targets = json.dumps([f"{node.address}:7401" for node in nodes])
+            jobs += re.sub(r"\[.*\]", targets, re.sub(r"(?<=: )hasup", name, job))
+            host.write(f"/etc/prometheus/{name}.token", nodes[0].output(f"cat {DATA_DIR}/metrics.token"))
+            host.write(f"/etc/prometheus/{name}-ca.crt", nodes[0].output(f"cat {DATA_DIR}/tls/ca.crt"))
+        host.write("/etc/prometheus/prometheus.yml", f"{head}scrape_configs:\n{jobs}")
+        rules = re.sub(r"for: \w+", "for: 6s", RULES).replace("[10m]", "[10s]")
+        host.write("/etc/prometheus/hasup.rules.yml", rules)
+        # A test host cannot provide all of the unit's sandbox.
+        host.run("""
+            promtool check config /etc/prometheus/prometheus.yml
+            systemctl stop prometheus
+            systemd-run --uid=prometheus prometheus
+        """)
+
+    def get(self, path, **parameters):
+        url = f"http://{self.host.address}:9090/api/v1/{path}?{urllib.parse.urlencode(parameters)}"
+        try:
+            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(url, timeout=20) as response:
+                return json.load(response)["data"]
+        except OSError as error:
+            raise CommandFailed(f"{url}: {error}") from None
+
+    def query(self, expression):
+        return self.get("query", query=expression)["result"]
+
+    def alerts(self, expression):
+        """Returns the alerts that `expression` selects, each with its kind and node if it has them."""
+        labels = [sample["metric"] for sample in self.query(expression)]
+        words = [[one["alertname"].removeprefix("Hasup"), one.get("kind"), one.get("node")] for one in labels]
+        return {" ".join(filter(None, alert)) for alert in words}
+
+    def firing(self):
+        return self.alerts('ALERTS{alertstate="firing"}')
+
+    def fired_since(self, began):
+        return self.alerts(f'last_over_time(ALERTS{{alertstate="firing"}}[{int(time.monotonic() - began)}s])')
+
+
+class Alerts(unittest.TestCase):
+    def wait_for_alerts(self, expected, tolerated=frozenset()):
+        try:
+            wait_for("the alerts", lambda: self.prometheus.firing() - tolerated == expected, 150)
+        except AssertionError:
+            checks = [host.run("hasup check", check=False).stdout for host in self.nodes]
+            self.fail(f"expected {expected}, but {self.prometheus.firing()} fire:\n{''.join(checks)}")
+
+    @contextlib.contextmanager
+    def fault(self, *expected, on_the_way=()):
+        """Yields a function that waits for the `expected` alerts. After the repair, they must end, and no others may
+        have fired, except those that a cluster passes through `on_the_way`."""
+        # Every fault causes warnings, which can come before its own alert or outlast it.
+        began, tolerated = time.monotonic(), {"OtherWarning", *on_the_way} - set(expected)
+        yield lambda: self.wait_for_alerts(set(expected), tolerated)
+        self.wait_for_alerts(set(), {"OtherWarning"} - set(expected))
+        self.assertEqual(self.prometheus.fired_since(began) - tolerated, set(expected))
+        self.seen |= {alert.split()[0] for alert in expected}
+        print(f"{', '.join(expected)}: {time.monotonic() - began:.0f} s", flush=True)
+
+    def fault_by_commands(self, host, damage, repair, *expected, **options):
+        with self.fault(*expected, **options) as wait:
+            host.run(damage)
+            wait()
+            host.run(repair)
+
+    def start_clusters(self, net):
+        """Starts a cluster of three nodes with declarations, one of a single node with backups, and Prometheus."""
+        *self.nodes, monitor = [net.boot(name) for name in ("db1", "db2", "db3", "solo", "monitor")]
+        db1, db2, db3, solo = self.nodes
+
+        def prepare(host):
+            host.install_hasup()
+            host.run(f"mkdir -p {DATA_DIR} && mount -t tmpfs -o size=720m,mode=700 tmpfs {DATA_DIR}")
+            host.run(f"chown postgres: {DATA_DIR}; install -d -o nobody /srv/uploads")
+            host.install(*{db1: ["unattended-upgrades"], solo: ["pgbackrest"]}.get(host, []))
+
+        with ThreadPoolExecutor() as pool:
+            list(pool.map(prepare, self.nodes))
+        db1.write("/etc/hasup/declared.toml", DECLARED)
+        for first in (db1, solo):
+            first.run(f"hasup start --host-ip {first.address} --options check_ttl_multiplier=1.5")
+        token = db1.output("hasup token create")
+        for host in (db2, db3):
+            host.write("/run/token", token, "600")
+            host.run(f"hasup join {db1.address} --host-ip {host.address} --token-file /run/token")
+        solo.run("install -d -o postgres -g postgres -m 700 /srv/backups && hasup backup enable /srv/backups")
+        wait_until_healthy([db1, db2, db3])
+        self.prometheus = Prometheus(monitor, {"hasup": [db1, db2, db3], "hasup-solo": [solo]})
+        wait_for("four targets", lambda: len(self.prometheus.query("count_over_time(hasup_build[1m]) > 10")) == 4)
+        self.wait_for_alerts(set())
+
+    def check_dashboard(self):
+        dashboard = json.loads((EXAMPLES / "grafana-dashboard.json").read_text())
+        self.assertEqual(self.prometheus.get("label/job/values", **{"match[]": "hasup_build"}), ["hasup", "hasup-solo"])
+        for panel in dashboard["panels"]:
+            job = "hasup-solo" if "backups" in panel["title"] else "hasup"
+            for target in panel["targets"]:
+                found = self.prometheus.query(target["expr"].replace("$job", job).replace("$__range", "6h"))
+                self.assertTrue(found, target["expr"])
+                for label in re.findall(r"{{(\w+)}}", target["legendFormat"]):
+                    self.assertIn(label, found[0]["metric"], target["expr"])
+
+    def break_machines(self, db1, db2, db3):
+        edit = "echo '{}' >/etc/hasup/declared.toml; systemctl reload hasup-root"
+        different = DECLARED.replace("sleep 1", "sleep 2")
+        self.fault_by_commands(db3, edit.format(different), edit.format(DECLARED), "OtherWarning")
+        short, long = (REISSUE_CERTIFICATE.format(days=days) for days in (10, 90))
+        self.fault_by_commands(db2, short, long, "CertificateExpires")
+        fill = f"fallocate -l $(($(df -B1 --output=avail {DATA_DIR} | tail -1) - ({{}} << 20))) {DATA_DIR}/filler"
+        self.fault_by_commands(db3, fill.format(68), f"rm {DATA_DIR}/filler", "DiskLow")
+        self.fault_by_commands(db3, fill.format(40), f"rm {DATA_DIR}/filler", "DiskFull db3")
+        self.fault_by_commands(db1, "hasup updates enable", "hasup updates disable", "UpdatesNeedAttention")
+        self.fault_by_commands(db2, "touch /run/break-service", "rm /run/break-service", "DeclaredItemFailed service db2")
+        with self.fault("DeclaredItemFailed files db3") as wait:
+            db3.run("mount --bind -o ro /srv/uploads /srv/uploads && systemctl restart hasup-root")
+            db1.run("runuser -u nobody touch /srv/uploads/new")
+            wait()
+            db3.run("umount --lazy /srv/uploads && systemctl restart hasup-root")
+        with self.fault("DeclaredItemFailed hook db2", "ActiveNodeChanged"):
+            db2.run("touch /run/break-hook && hasup switchover db2")
+            self.wait_for_alerts({"DeclaredItemFailed hook db2"})
+            db2.run("rm /run/break-hook && hasup switchover db1 && hasup switchover db2 && hasup switchover db1")
+
+    def break_availability(self, db1, db2, db3):
+        with self.fault("ReplicationLag db3") as wait:
+            replay = db3.sql("select pid from pg_stat_activity where backend_type = 'startup'")
+            db3.run(f"kill -STOP {replay}")
+            db1.sql("select pg_logical_emit_message(true, 'test', ''); select pg_switch_wal();" * 6)
+            wait()
+            db3.run(f"kill -CONT {replay}")
+        with self.fault("NodeNotScraped", "NodeUnreachable db3", "NoRedundancy") as wait:
+            db3.unplug()
+            wait()
+            db3.plug()
+        with self.fault("Paused", "NoRedundancy", "WritesBlocked"):
+            db1.run("hasup pause")
+            self.wait_for_alerts({"Paused"})
+            for standby in (db2, db3):
+                standby.run(f"kill -INT $(head -1 $(find {DATA_DIR} -name postmaster.pid))")
+            self.wait_for_alerts({"Paused", "NoRedundancy", "WritesBlocked"})
+            db1.run("hasup resume")
+
+        def isolate(host):
+            """Cuts the host off from the other nodes, but not from Prometheus."""
+            peers = ", ".join(node.address for node in (db1, db2, db3) if node is not host)
+            rules = f"chain in {{ type filter hook input priority 0; ip saddr {{ {peers} }} drop; }}"
+            host.run("nft -f -", input=f"table ip cut {{\n{rules}\n}}\n")
+
+        with self.fault("NoQuorum", on_the_way=["ActiveNodeChanged", "NoRedundancy", "WritesBlocked"]) as wait:
+            for host in (db1, db2, db3):
+                isolate(host)
+            wait()
+            for host in (db1, db2, db3):
+                host.run("nft delete table ip cut")
+        wait_until_healthy([db1, db2, db3])
+        active = active_host([db1, db2, db3])
+        active.run("hasup options set minority=active minority_budget=10m")
+        expected = ("TwoActiveNodes", "MinorityWrites", f"NodeUnreachable {active.name}", "NoRedundancy")
+        with self.fault(*expected, on_the_way=["ActiveNodeChanged", "WritesBlocked"]) as wait:
+            isolate(active)
+            wait()
+            active.run("nft delete table ip cut")
+
+    def break_backups(self, solo):
+        backups, archive = (f"$(find /srv/backups -type d -path '*/{name}/*' -prune)" for name in ("backup", "archive"))
+        damage, repair = f"chmod 500 {backups}; ! hasup backup now", f"chmod 750 {backups}; hasup backup now"
+        self.fault_by_commands(solo, damage, repair, "BackupFailed")
+        files = f"$(find {backups} -path '*/bundle/*' -type f -o -name 'pg_control*')"
+        damage, repair = f"chmod 0 {files}; ! hasup backup verify", f"chmod 640 {files}; hasup backup verify"
+        self.fault_by_commands(solo, damage, repair, "RestoreTestFailed")
+        with self.fault("ArchivingFailed") as wait:
+            solo.run(f"chmod -R a-w {archive}")
+            solo.sql("select pg_logical_emit_message(true, 'test', ''); select pg_switch_wal();")
+            wait()
+            solo.run(f"chmod -R u+w {archive}")
+        with self.fault("ClusterNotScraped") as wait:
+            solo.unplug()
+            wait()
+            solo.plug()
+
+    def test_each_alert_fires_for_its_cause_and_no_other(self):
+        self.seen = set()
+        with Network() as net:
+            self.start_clusters(net)
+            *cluster, solo = self.nodes
+            self.check_dashboard()
+            self.break_machines(*cluster)
+            self.break_backups(solo)
+            self.break_availability(*cluster)
+        self.assertEqual(self.seen | TESTED_WITH_PROMTOOL, set(re.findall(r"alert: Hasup(\w+)", RULES)))
