@@ -8,6 +8,7 @@ use raft_tests::program::{acquire_test_slot, skip};
 use crate::agent::{assert_succeeds, poll_until, spawn_logged};
 use crate::cluster::ConsulCluster;
 use crate::install;
+use crate::node::TestNode;
 
 /// Command lines that build on each other, each with a part of its output. `@` stands for the directory of the files.
 const COMMANDS: &[(&str, &str)] = &[
@@ -66,4 +67,39 @@ fn consul_command_works_and_keeps_its_lock_when_the_leader_dies() {
     let status = poll_until("the end of consul lock", || holder.0.try_wait().unwrap());
     assert!(status.success() && folder.join("finished").exists(), "{}", fs::read_to_string(log).unwrap());
     assert_succeeds(&consul("lock jobs/one true"));
+}
+
+#[test]
+fn consul_command_logs_in_with_a_client_certificate() {
+    let bin = match ConsulCluster::skip_reason().map_or_else(|| install::conda_package("consul", "consul=1.7.3"), Err) {
+        Ok(bin) => bin,
+        Err(why) => return skip("consul_command_logs_in_with_a_client_certificate", &why),
+    };
+    let _slot = acquire_test_slot();
+    let [mut node, ..] = TestNode::three_in_subnet(133);
+    let folder = node.folder.path().to_owned();
+    let consul = |line: &str| {
+        let mut command = Command::new(bin.join("consul"));
+        command.args(line.split(' ')).current_dir(&folder);
+        command.env("CONSUL_HTTP_ADDR", "https://127.0.133.1:8501").env("CONSUL_CACERT", "d/tls/ca.crt");
+        command
+    };
+    // The clients have a CA of their own.
+    for line in ["tls ca create", "tls cert create -cli"] {
+        assert!(consul(line).output().unwrap().status.success(), "{line}");
+    }
+    let settings =
+        format!("[consul]\nverify_incoming = true\nca_file = \"{}/consul-agent-ca.pem\"\n", folder.display());
+    fs::write(folder.join("node.toml"), settings).unwrap();
+    node.start(&["--no-postgres"]);
+    let run = |line: &str, certificate: &str, key: &str| {
+        let ended = consul(line).env("CONSUL_CLIENT_CERT", certificate).env("CONSUL_CLIENT_KEY", key).output().unwrap();
+        ended.status.success().then(|| String::from_utf8(ended.stdout).unwrap())
+    };
+    let as_client = |line| run(line, "dc1-cli-consul-0.pem", "dc1-cli-consul-0-key.pem");
+    poll_until("a write", || as_client("kv put color blue"));
+    assert_eq!(as_client("kv get color").as_deref(), Some("blue\n"));
+    assert!(as_client("members").unwrap().contains(&node.name));
+    assert_eq!(run("kv get color", "", ""), None, "a client without a certificate is refused");
+    assert_eq!(run("kv get color", "d/tls/node.crt", "d/tls/node.key"), None, "so is one from another CA");
 }

@@ -467,3 +467,24 @@ fn diverged_node_rejoins_automatically() {
     script.run_leader(3, &[1, 2, 3]);
     script.assert_matches_golden();
 }
+
+/// A node that is off stays a voter however long that lasts. Only an operator removes it.
+#[test]
+fn node_that_is_down_for_a_day_stays_a_voter() {
+    let mut script = Script::new("down_for_a_day", 3);
+    let voters = script.raft_voters.clone();
+    script.tick(&[1, 2, 3]);
+    script.narrate("node 3 is switched off");
+    script.not_streaming_since.insert(NodeId(3), script.time());
+    script.node(1).postgres.standbys.remove(&data_member(3, 1));
+    for hours in [6, 12, 18, 24] {
+        script.wait(6 * 3_600_000);
+        script.renew_lease();
+        script.narrate(&format!("{hours} hours have passed"));
+        script.tick(&[1, 2]);
+        script.run_leader(2, &[1, 2]);
+    }
+    assert_eq!(script.raft_voters, voters);
+    assert_eq!(script.assignment.0.voter_sets, voters);
+    script.assert_matches_golden();
+}

@@ -57,7 +57,7 @@ impl Haproxy {
 }
 
 /// Returns the text that the server at `address` sends unprompted, or an empty string if there is none.
-fn read_greeting(address: &str) -> String {
+pub(crate) fn read_greeting(address: &str) -> String {
     let mut answer = String::new();
     if let Ok(mut stream) = TcpStream::connect(address) {
         stream.set_read_timeout(Some(Duration::from_secs(2))).unwrap();

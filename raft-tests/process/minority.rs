@@ -6,13 +6,16 @@ use std::fs;
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
+use raft_tests::http::HttpRequest;
 use raft_tests::program::{
     acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip, slow_test_skip_reason,
 };
 use serde_json::Value;
 
 use crate::network::TestNetwork;
-use crate::node::{TestNode, find_active, is_healthy_cluster, poll_delay, start_cluster};
+use crate::node::{
+    TestNode, find_active, form_cluster, is_healthy_cluster, poll_delay, slow_ipv4_skip_reason, start_cluster,
+};
 use crate::services::{RootProcess, WORKER_SCRIPT, declare_services, worker_timestamps};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -145,6 +148,35 @@ fn minority_writes_stay_if_no_other_node_took_over() {
     let next = [&one, &two, &last][find_active(&[&one, &two, &last])];
     assert!(acknowledged.is_subset(&row_ids(next)), "an acknowledged row is missing");
     assert!(!next.hasup(&["salvage"]).out.contains("kept"));
+}
+
+#[test]
+fn transactions_at_risk_are_those_that_clients_committed() {
+    /// Longer than two intervals of hasup's own write probe.
+    const OBSERVATION: Duration = Duration::from_secs(11);
+    if let Some(why) = slow_ipv4_skip_reason() {
+        return skip("transactions_at_risk_are_those_that_clients_committed", &why);
+    }
+    let _place = acquire_test_slot();
+    let nodes = TestNode::three_in_subnet(132);
+    fs::write(nodes[0].folder.path().join("node.toml"), "[postgres]\nsettings = { autovacuum = \"off\" }\n").unwrap();
+    let [one, mut two, mut last] =
+        form_cluster(nodes, &["--options", "minority=active,minority_budget=10m,check_ttl_multiplier=2"]);
+    one.sql("create table kept (n bigint primary key, what text)");
+    two.kill();
+    last.kill();
+    one.wait_for_status("minority writes", |status| status["state"] == "active_minority" && one.accepts_connections());
+    let (began, mut committed) = (Instant::now(), 0);
+    while began.elapsed() < OBSERVATION {
+        assert!(try_insert(&one, committed));
+        committed += 1;
+        let status = one.wait_for_status("the count", |status| status["written_alone"].as_u64() >= Some(committed));
+        assert_eq!(status["written_alone"], committed);
+    }
+    assert_eq!(row_ids(&one).len() as u64, committed);
+    assert!(one.hasup(&["status"]).out.contains(&format!("its last {committed} transactions")));
+    let metrics = HttpRequest::new(&one.api_address(), "GET /metrics").send().unwrap().text();
+    assert!(metrics.contains(&format!("\nhasup_minority_transactions {committed}\n")), "{metrics}");
 }
 
 /// The cluster waits for the node with minority writes if all links return at the same moment, as when a network switch

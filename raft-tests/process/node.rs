@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use hasup_chaos::process;
 use nix::sys::signal::Signal;
-use raft_tests::program::{hasup_binary, uses_ipv6};
+use raft_tests::program::{hasup_binary, postgres_skip_reason, slow_test_skip_reason, uses_ipv6};
 use raft_tests::require;
 use raft_tests::wait::{POLL_INTERVAL, wait_until};
 use serde_json::Value;
@@ -96,6 +96,16 @@ impl TestNode {
             daemon: None,
             uses_config_file: false,
         }
+    }
+
+    /// Creates three stopped nodes at 127.0.`subnet`.1 to 3, where no other test has nodes. They need IPv4.
+    pub(crate) fn three_in_subnet(subnet: u8) -> [Self; 3] {
+        [1, 2, 3].map(|number| {
+            let mut node = Self::new(number);
+            node.host = format!("127.0.{subnet}.{number}");
+            node.ports = free_ports(&node.host);
+            node
+        })
     }
 
     /// Returns a clone of this node and all its files, at 127.0.0.`number`. This node must be stopped, and the clone is
@@ -539,11 +549,16 @@ pub(crate) fn start_cluster(number: u8, more: &[&str]) -> [TestNode; 3] {
 
 /// Starts a healthy three-node cluster that runs the hasup binary `program`. The first node is active.
 pub(crate) fn start_cluster_with_binary(program: &Path, number: u8, more: &[&str]) -> [TestNode; 3] {
-    let [mut one, mut two, mut three] = [0, 1, 2].map(|index| {
+    let nodes = [0, 1, 2].map(|index| {
         let mut node = TestNode::new(number + index);
         node.program = program.to_owned();
         node
     });
+    form_cluster(nodes, more)
+}
+
+/// Makes a healthy cluster of three stopped nodes, passing `more` to `hasup start`. The first node is active.
+pub(crate) fn form_cluster([mut one, mut two, mut three]: [TestNode; 3], more: &[&str]) -> [TestNode; 3] {
     let started = one.start(more);
     let token = started["join_token"].as_str().unwrap();
     two.join(&one, token);
@@ -579,4 +594,30 @@ pub(crate) fn is_healthy_cluster(status: &Value) -> bool {
         has_role && has_vote && node["is_reachable"] == true && node["troubles"] == serde_json::json!([])
     };
     nodes.len() == 3 && nodes.iter().all(is_well)
+}
+
+/// Kills the active node, waits for its successor and calls `then` with it. Then restarts the killed node, and waits
+/// until the cluster is healthy.
+pub(crate) fn fail_over(nodes: &mut [TestNode; 3], then: impl FnOnce(&TestNode)) {
+    let old = find_active(nodes);
+    nodes[old].kill();
+    let others = [&nodes[(old + 1) % 3], &nodes[(old + 2) % 3]];
+    then(others[find_active(&others)]);
+    nodes[old].run();
+    wait_until_all_are_healthy(nodes);
+}
+
+/// Waits until every node reports a healthy cluster.
+pub(crate) fn wait_until_all_are_healthy(nodes: &[TestNode; 3]) {
+    for node in nodes {
+        node.wait_for_status("a healthy cluster", |status| {
+            status["me"] == node.name.as_str() && is_healthy_cluster(status)
+        });
+    }
+}
+
+/// Returns why a slow test with nodes from [`TestNode::three_in_subnet`] cannot run now, or `None` if it can.
+pub(crate) fn slow_ipv4_skip_reason() -> Option<String> {
+    let ipv6 = || uses_ipv6().then(|| "it needs several loopback addresses".to_owned());
+    postgres_skip_reason().or_else(slow_test_skip_reason).or_else(ipv6)
 }

@@ -104,6 +104,9 @@ fn operator_sees_the_cluster_and_moves_the_active_role() {
     assert_overview_matches_status(&browser, &two);
     assert_streams(&browser, &one, 2);
 
+    let origins = "return [...new Set(performance.getEntriesByType('resource').map(it => new URL(it.name).host))]";
+    assert_eq!(browser.run(origins), json!([two.api_address()]), "the page loads nothing from elsewhere");
+
     // The banner leads to the active node, without another sign-in.
     browser.follow("Open n174");
     browser.move_to_new_tab(|| browser.wait_for_text(".session", "Served by n174"));

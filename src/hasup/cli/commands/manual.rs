@@ -43,6 +43,7 @@ pages! {
     "clients": "How do applications connect, and survive a failover?",
     "load-balancers": "How does a load balancer find the primary?",
     "operate": "How do I switch over, pause, or add and replace nodes?",
+    "certificates": "How do I rotate or back up the CA, or use my own certificates?",
     "ui": "How do I see and operate the cluster in a browser?",
     "monitoring": "What should I alert on? Why did the active role move?",
     "notify": "How do I get a mail or a chat message when something happens?",

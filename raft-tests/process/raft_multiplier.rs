@@ -1,0 +1,51 @@
+//! Test that `consul_raft_multiplier` changes Raft's election timeout on running nodes.
+
+use std::time::{Duration, Instant};
+
+use raft_tests::program::{acquire_test_slot, skip};
+use raft_tests::wait::wait_for;
+
+use crate::consul::get;
+use crate::node::{TestNode, find_active, form_cluster, slow_ipv4_skip_reason, wait_until_all_are_healthy};
+
+/// The shortest election timeout at a multiplier of 10.
+const SLOW_ELECTION: Duration = Duration::from_secs(3);
+
+/// Waits until `observer` names a Raft leader for which `fits` holds, and returns its index.
+fn wait_for_leader(nodes: &[TestNode; 3], observer: usize, fits: impl Fn(usize) -> bool) -> usize {
+    wait_for("a Raft leader", Duration::from_secs(90), || {
+        let leader = get(&nodes[observer], "status/leader").text();
+        nodes.iter().position(|node| leader.contains(&format!("{}:", node.host))).filter(|index| fits(*index))
+    })
+}
+
+#[test]
+fn raft_multiplier_applies_without_a_restart_or_a_failover() {
+    if let Some(why) = slow_ipv4_skip_reason() {
+        return skip("raft_multiplier_applies_without_a_restart_or_a_failover", &why);
+    }
+    let _slot = acquire_test_slot();
+    let mut nodes = form_cluster(TestNode::three_in_subnet(130), &["--options", "check_ttl_multiplier=3"]);
+    let active = find_active(&nodes);
+    let cluster = |node: &TestNode, field: &str| node.json(&["status"])["cluster"][field].clone();
+    let (generation, fast_limit) =
+        (cluster(&nodes[active], "generation"), cluster(&nodes[active], "failover_limit_ms"));
+    for multiplier in [10, 1] {
+        let leader = wait_for_leader(&nodes, active, |leader| leader != active);
+        nodes[active].json(&["options", "set", &format!("consul_raft_multiplier={multiplier}")]);
+        for node in &nodes {
+            node.wait_for_status("the new timeout", |status| {
+                let limit = status["cluster"]["failover_limit_ms"].as_u64();
+                if multiplier == 1 { limit == fast_limit.as_u64() } else { limit > fast_limit.as_u64() }
+            });
+        }
+        let began = Instant::now();
+        nodes[leader].kill();
+        wait_for_leader(&nodes, active, |next| next != leader);
+        let election = began.elapsed();
+        assert_eq!(election >= SLOW_ELECTION, multiplier == 10, "{election:?} at a multiplier of {multiplier}");
+        nodes[leader].run();
+        wait_until_all_are_healthy(&nodes);
+    }
+    assert_eq!(cluster(&nodes[active], "generation"), generation);
+}

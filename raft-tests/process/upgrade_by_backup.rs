@@ -1,0 +1,52 @@
+//! Test of the upgrade by backup and restore, on new machines and on the same one.
+
+use raft_tests::program::{acquire_test_slot, hasup_binary, skip};
+
+use crate::backup::backup_skip_reason;
+use crate::consul::{get, put};
+use crate::node::{TestNode, slow_ipv4_skip_reason};
+use crate::restore_cluster::{LONG_LEASE, TestTarget, succeed};
+
+/// `HASUP_TEST_PREVIOUS` names the release that makes the backup. Without it, this release does.
+#[test]
+fn backup_of_a_cluster_starts_a_new_one_elsewhere_or_on_the_same_machine() {
+    if let Some(why) = slow_ipv4_skip_reason().or_else(backup_skip_reason) {
+        return skip("backup_of_a_cluster_starts_a_new_one_elsewhere_or_on_the_same_machine", &why);
+    }
+    let _slot = acquire_test_slot();
+    let [mut one, mut two, mut elsewhere] = TestNode::three_in_subnet(131);
+    if let Some(previous) = std::env::var_os("HASUP_TEST_PREVIOUS") {
+        (one.program, two.program) = (previous.clone().into(), previous.into());
+    }
+    let started = one.start(&LONG_LEASE);
+    two.join(&one, started["join_token"].as_str().unwrap());
+    let (target, old_id) = (TestTarget::owned_by("postgres"), one.json(&["status"])["cluster"]["id"].clone());
+    succeed(&one, &["backup", "enable", &target.path]);
+    one.sql("create table orders as select 7 as id");
+    put(&one, "kv/color", "green");
+    succeed(&one, &["backup", "now"]);
+    for node in [&mut two, &mut one] {
+        node.stop();
+        node.program = hasup_binary().to_owned();
+    }
+
+    let restore = |node: &mut TestNode| {
+        let restored = node.start(&["--from", &target.path]);
+        assert_eq!(node.sql("select id from orders"), "7");
+        assert_eq!(get(node, "kv/color?raw").text(), "green");
+        let status = node.json(&["status"]);
+        assert_ne!(status["cluster"]["id"], old_id);
+        assert_eq!(status["nodes"].as_array().unwrap().len(), 1, "no member is restored: {status}");
+        succeed(node, &["restore", "--confirm-original-gone"]);
+        restored["join_token"].as_str().unwrap().to_owned()
+    };
+    restore(&mut elsewhere);
+    drop(elsewhere);
+
+    for node in [&one, &two] {
+        succeed(node, &["destroy", "--yes"]);
+    }
+    let token = restore(&mut one);
+    two.join(&one, &token);
+    assert_eq!(two.sql("select id from orders"), "7");
+}
