@@ -7,6 +7,7 @@ pub mod identity;
 pub mod init_request;
 mod join;
 pub mod last_exit;
+mod journal;
 pub mod lock;
 pub mod peer_api_cache;
 pub mod ports;
@@ -90,6 +91,7 @@ pub async fn run(config: NodeConfig, begin: InitRequest, declared: Option<PathBu
     let mut signals = Signals::install()?;
     raise_open_file_limit();
     let mut begin = begin;
+    let _journal = journal::JournalForwarder::start(&config);
     let ended = loop {
         let tasks = Tasks::new();
         let ended = run_node(&config, begin, declared.clone(), &tasks, &mut signals).await;

@@ -99,6 +99,7 @@ fn run(cli: &mut Cli) -> Result<ExitCode, CliError> {
         }
         Some(files @ Daemon::RootFiles(_)) => {
             telemetry::init(&LogConfig { level: "info".to_owned(), format: LogFormat::Text }).context("set up logs")?;
+            hasup_services::keep_only_file_capabilities().context("drop capabilities")?;
             let runtime = Builder::new_multi_thread().worker_threads(WORKER_THREADS).enable_all().build();
             let runtime = runtime.context("start the runtime")?;
             let ended = runtime.block_on(cli::run_daemon(files));
@@ -106,6 +107,7 @@ fn run(cli: &mut Cli) -> Result<ExitCode, CliError> {
             ended.map(|()| ExitCode::SUCCESS)
         }
         Some(Daemon::RootBackup(declared)) => {
+            hasup_services::keep_only_file_capabilities().context("drop capabilities")?;
             daemon::run_root_backup(&declared)?;
             Ok(ExitCode::SUCCESS)
         }

@@ -22,6 +22,7 @@
 //!   original cluster, which may still be running. The same applies to a backup recovered to a point in time outside
 //!   hasup.
 
+mod patroni;
 mod previous_setup;
 mod restored_backup;
 mod retained_settings;
@@ -39,7 +40,7 @@ use hasup_base::sys::clock::boot_now;
 use hasup_base::types::Timeline;
 use previous_setup::{find_debian_conf, is_masked, is_socket_taken, start_options};
 use retained_settings::{
-    is_archiving, overridden_settings_note, portable_config, render_adoption_marker, settings_to_retain,
+    is_archiving, is_same_setting_value, overridden_settings_note, portable_config, render_adoption_marker, settings_to_retain,
 };
 pub use running_server::RunningPostgres;
 use rustix::process::Signal;
@@ -240,7 +241,7 @@ impl AdoptionInspector<'_> {
         if self.running.is_some() {
             running_server::query(self, &programs);
         }
-        let opts = start_options(&pgdata);
+        let mut opts = start_options(&pgdata);
         let conf_path = self.find_conf(major, opts.get("config_file"))?;
         let mut conf = match ConfFile::read(&conf_path) {
             Ok(conf) => conf,
@@ -250,6 +251,9 @@ impl AdoptionInspector<'_> {
             }
         };
         conf.settings.extend(ConfFile::read(&pgdata.join("postgresql.auto.conf")).unwrap_or_default().settings);
+        // A retained option takes precedence over `hasup postgres set`, so keep only those that the files lack. Patroni
+        // passes `max_connections` and other limits in both ways.
+        opts.retain(|name, value| conf.settings.get(name).is_none_or(|in_file| !is_same_setting_value(in_file, value)));
         conf.settings.extend(opts.clone());
         if let Some(built_in) = programs.socket_directories() {
             conf.settings.entry("unix_socket_directories".to_owned()).or_insert(built_in);
@@ -442,9 +446,7 @@ impl AdoptionInspector<'_> {
                 control.timeline
             ));
         }
-        if pgdata.join("patroni.dynamic.json").exists() {
-            self.add_problem("Patroni manages it. Disable Patroni on all its nodes, then remove patroni.dynamic.json");
-        }
+        self.problems.extend(patroni::find_problems(&pgdata, Path::new(SYSTEMD_UNIT_DIR)));
     }
 
     /// Returns the settings that an earlier adoption wrote to the marker file.

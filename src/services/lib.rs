@@ -41,6 +41,7 @@ mod protocol;
 mod restore_hold;
 mod role_state;
 mod root;
+mod sandbox;
 mod server;
 mod state;
 mod supervision;
@@ -64,10 +65,11 @@ pub use declared::{
 };
 pub use protocol::{
     ActivationReason, AddressState, AddressStatus, ClusterInfo, DeclarationKind, HookState, HookStatus, JobName,
-    PreflightFailure, RootRequest, RootStatus, ServiceState, ServiceStatus,
+    PreflightFailure, RootRequest, RootStatus, ServiceState, ServiceStatus, request_socket_path,
 };
 pub use restore_hold::mark_restore_hold;
 pub use root::delete_newest_generation_file;
+pub use sandbox::keep_only_file_capabilities;
 pub use server::{RootError, RootOptions, run};
 pub use systemd::Systemd;
 pub use timers::{TimerLastRuns, TimerStamps, read_timer_stamps};

@@ -484,7 +484,7 @@ pub(crate) enum RootMessage {
 }
 
 /// Returns the path of the socket on which `hasup root` accepts requests.
-pub(crate) fn request_socket_path(folder: &Path) -> PathBuf {
+pub fn request_socket_path(folder: &Path) -> PathBuf {
     folder.join("orders.sock")
 }
 

@@ -14,6 +14,7 @@ use hasup_base::types::Generation;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
+use super::sandbox::Sandbox;
 use super::addresses::{remove_undeclared_addresses, supervise_virtual_ip};
 use super::command::HostContext;
 use super::declared::{
@@ -66,6 +67,10 @@ pub(crate) struct RootSupervisor {
     pub(crate) status: watch::Sender<RootStatus>,
     machine: HostContext,
     ends: mpsc::Sender<RetiredEntry>,
+    /// Whether this process runs in the sandbox of its unit, and has not failed to lift it.
+    pub(crate) can_lift_sandbox: bool,
+    /// Whether the declarations file is left to the next process, because it needs the sandbox lifted.
+    pub(crate) needs_sandbox_lifted: bool,
 }
 
 impl RootSupervisor {
@@ -102,6 +107,8 @@ impl RootSupervisor {
             machine,
             ends,
             options,
+            can_lift_sandbox: false,
+            needs_sandbox_lifted: false,
         };
         root.reload_declarations();
         remove_undeclared_addresses(&root.machine, &root.declared.addresses);
@@ -301,6 +308,10 @@ impl RootSupervisor {
             self.board.send_modify(|board| board.is_on_hold = true);
         }
         match read {
+            Ok(declared) if self.can_lift_sandbox && Sandbox::for_declarations(&declared) == Sandbox::Lifted => {
+                self.declaration_errors.clear();
+                self.needs_sandbox_lifted = true;
+            }
             Ok(declared) => (self.declared, self.declaration_errors) = (declared, Vec::new()),
             Err(wrong) => {
                 tracing::error!(

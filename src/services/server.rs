@@ -1,6 +1,7 @@
 //! The `hasup root` server: receives the node's role from the daemon and runs services accordingly. It kills them on
 //! its own when the lease expires.
 
+use std::pin::pin;
 use std::ffi::OsString;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::net::UnixDatagram;
@@ -19,6 +20,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::sleep;
 
+use super::sandbox::Sandbox;
 use super::backup::serve_backups;
 use super::fence::ServiceFence;
 use super::protocol::{LINE_BYTES_MAX, RootMessage, RootRequest, RootStatus, renewal_socket_path, request_socket_path};
@@ -74,8 +76,8 @@ fn os_error<E: Into<io::Error>>(action: impl Into<String>) -> impl FnOnce(E) -> 
 /// A request from the daemon, with the channel for its response.
 type PendingRequest = (RootRequest, oneshot::Sender<Result<RootStatus, String>>);
 
-/// Runs `hasup root` until SIGTERM or SIGINT. Must run on a single-threaded runtime on the main thread, because
-/// services die with the thread that started them.
+/// Runs `hasup root` until SIGTERM or SIGINT, or until systemd must restart it to change its sandbox. Must run on a
+/// single-threaded runtime on the main thread, because services die with the thread that started them.
 ///
 /// # Errors
 /// Fails if the sockets cannot be opened.
@@ -90,6 +92,14 @@ pub async fn run(options: RootOptions) -> Result<(), RootError> {
     fs::set_permissions(&options.folder, fs::Permissions::from_mode(0o755))
         .map_err(os_error("set the permissions of its directory"))?;
     trusted::check(&options.folder).map_err(RootError::UntrustedDirectory)?;
+    let systemd = options.systemd.clone();
+    let sandbox = Sandbox::of_this_process();
+    let needed = sandbox.and_then(|_| Sandbox::for_declarations_file(&options.declared));
+    if let Some(needed) = needed.filter(|_| needed != sandbox)
+        && needed.prepare_restart(&systemd).await
+    {
+        return Ok(());
+    }
     let (listener, deadlines) = open_sockets(&options)?;
     let (fence, watch) = ServiceFence::start(deadlines, read_newest_generation(&options.folder))
         .map_err(os_error("start the fence thread"))?;
@@ -107,6 +117,9 @@ pub async fn run(options: RootOptions) -> Result<(), RootError> {
     let folder = options.folder.clone();
     let mut root = RootSupervisor::start(options, fence.clone(), tasks.clone(), ends);
     let mut seen = root.board.subscribe();
+    root.can_lift_sandbox = sandbox == Some(Sandbox::On);
+    // Addresses must be renewed while systemd reloads, so this runs as a branch of the loop.
+    let mut lifting = pin!(Sandbox::Lifted.prepare_restart(&systemd));
     loop {
         tokio::select! {
             biased;
@@ -120,6 +133,13 @@ pub async fn run(options: RootOptions) -> Result<(), RootError> {
             accepted = listener.accept() => if let Ok((stream, _)) = accepted {
                 tasks.spawn("daemon", serve_daemon(stream, asks.clone(), root.status.subscribe()));
             },
+            is_lifted = &mut lifting, if root.needs_sandbox_lifted => {
+                if is_lifted {
+                    break;
+                }
+                (root.can_lift_sandbox, root.needs_sandbox_lifted) = (false, false);
+                root.reload_declarations();
+            }
             _ = hangup.recv() => root.reload_declarations(),
             _ = terminate.recv() => break,
             _ = interrupt.recv() => break,

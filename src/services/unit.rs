@@ -17,7 +17,7 @@ use super::systemd::{QUERY_TIMEOUT, Systemd};
 use super::timers::{TimerLastRuns, advance_timer_stamp};
 
 /// The file name of hasup's systemd drop-in.
-const DROP_IN_FILE_NAME: &str = "50-hasup.conf";
+pub(crate) const DROP_IN_FILE_NAME: &str = "50-hasup.conf";
 /// Interval at which a unit's processes are checked through the kernel, which is cheap.
 const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which systemd is polled about a unit without a main process.
@@ -34,7 +34,7 @@ const UNIT_START_TIMEOUT: Duration = Duration::from_secs(600);
 const EXEC_PROPERTIES: [&str; 7] =
     ["ExecCondition", "ExecStartPre", "ExecStart", "ExecStartPost", "ExecReload", "ExecStop", "ExecStopPost"];
 /// The prefix by which hasup recognizes its own drop-ins. It must not change, since existing files carry it.
-const DROP_IN_MARKER: &str = "# Written by hasup";
+pub(crate) const DROP_IN_MARKER: &str = "# Written by hasup";
 
 /// Removes the systemd drop-ins that `hasup root` wrote for declared units, returning control of those units to
 /// systemd. Returns whether there were any.

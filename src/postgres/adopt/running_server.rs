@@ -11,7 +11,7 @@ use serde::Deserialize;
 use serde::de::DeserializeOwned;
 
 use super::previous_setup::systemd_unit_of;
-use super::{AdoptionInspector, SUPERVISORS, find_postmaster};
+use super::{AdoptionInspector, SUPERVISORS, find_postmaster, patroni};
 use crate::PostgresPrograms;
 use crate::config::rejected_settings::REJECTED_SETTINGS_QUERY;
 use crate::config::settings;
@@ -126,6 +126,8 @@ pub(super) fn check(inspector: &mut AdoptionInspector<'_>) -> Option<RunningPost
         (_, name) if SUPERVISORS.contains(&name) => {
             Some(format!("Stop and disable {name}, which would start PostgreSQL again, and stop PostgreSQL"))
         }
+        // Stopping the unit again would not stop PostgreSQL, and a Patroni that still runs is reported as a problem.
+        (Some(unit), _) if patroni::is_patroni_unit(unit) => None,
         (Some(unit), _) => Some(format!("Stop PostgreSQL with `systemctl disable --now {unit}`")),
         (None, _) => None,
     };

@@ -12,7 +12,7 @@ use hasup_base::config::NodeConfig;
 use hasup_base::sys::fs::{is_mount_point, write_durably};
 use hasup_base::sys::{trusted, unprivileged};
 use hasup_postgres::{PostgresLayout, node_local_files};
-use nix::unistd::Uid;
+use nix::unistd::{Uid, geteuid};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -23,7 +23,7 @@ use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::host::local::{
     LocalSettings, NODE_FILE, SAVED_FLAGS_FILE, data_dir_from_node_file_text, ensure_owned_dir, is_generated_node_file,
 };
-use crate::cli::host::{local, local_status, privileges, systemd};
+use crate::cli::host::{leftovers, local, local_status, privileges, systemd};
 use crate::cli::output::responses::OutputWriter;
 use crate::daemon;
 use crate::http::client::{ApiClient, ApiTarget};
@@ -63,7 +63,8 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
     }
     let socket = config.admin_socket();
     refuse_if_running_member(&socket).await?;
-    if systemd::manages_data_dir(data_dir) {
+    let is_run_by_systemd = systemd::manages_data_dir(data_dir);
+    if is_run_by_systemd {
         // Stop the node through systemd, which would otherwise restart it.
         systemd::stop_and_uninstall_units()?;
     }
@@ -109,6 +110,9 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
         text += &format!(". {NODE_FILE} was kept; the next node that starts on this machine reads it");
     }
     unprivileged::run_unprivileged(|| local::remove_if_exists(&socket))?;
+    if is_run_by_systemd && geteuid().is_root() {
+        text.extend(leftovers::remove_leftovers(&config).iter().map(|kept| format!(". {kept}")));
+    }
     out.print(&json!({"deleted": data_dir}), &text)?;
     Ok(ExitCode::SUCCESS)
 }
@@ -226,7 +230,7 @@ async fn refuse_if_running_member(socket: &Path) -> Result<(), CliError> {
 /// Removes hasup's replication slots from a stopped database that is kept. They would retain WAL forever.
 fn drop_slots(pgdata: &Path) -> Result<(), CliError> {
     let Ok(slots) = fs::read_dir(pgdata.join("pg_replslot")) else { return Ok(()) };
-    let is_own = |name: &str| name.starts_with("hasup_n") || name.starts_with("hasup_s");
+    let is_own = |name: &str| name.starts_with("hasup_n") || name.starts_with("hasup_s") || name == "hasup_archive";
     for slot in slots.flatten().filter(|slot| is_own(&slot.file_name().to_string_lossy())) {
         fs::remove_dir_all(slot.path()).with_context(|| format!("delete {}", slot.path().display()))?;
     }
@@ -314,7 +318,7 @@ mod tests {
     fn kept_database_loses_only_hasup_slots() {
         let folder = tempfile::tempdir().unwrap();
         let slots = folder.path().join("pg_replslot");
-        for name in ["hasup_n2", "hasup_n3", "hasup_s3", "backup"] {
+        for name in ["hasup_n2", "hasup_n3", "hasup_s3", "hasup_archive", "backup"] {
             fs::create_dir_all(slots.join(name)).unwrap();
             fs::write(slots.join(name).join("state"), "x").unwrap();
         }

@@ -38,6 +38,8 @@ macro_rules! pages {
 pages! {
     "start": "How do I install hasup? How many nodes do I need?",
     "adopt": "How do I keep the PostgreSQL database that I have?",
+    "patroni": "How do I move from Patroni?",
+    "coming-from": "What replaces the commands that I know?",
     "no-postgres": "How do I keep an application available that has no PostgreSQL?",
     "how-it-works": "How is the active node chosen? What do the terms mean?",
     "clients": "How do applications connect, and survive a failover?",
