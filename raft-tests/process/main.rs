@@ -52,6 +52,7 @@ mod notify;
 mod old_data_formats;
 mod partition_salvage;
 mod pause;
+mod pool;
 mod privileges;
 mod process_failures;
 mod progress;

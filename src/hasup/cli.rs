@@ -108,6 +108,13 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
         Command::Kv { command } => commands::kv::run(cli, command, out).await,
         Command::Notify(flags) => commands::notify::run(cli, flags, out).await.map(|()| ExitCode::SUCCESS),
         Command::Backup(flags) => commands::backup::run(cli, flags, out).await.map(|()| ExitCode::SUCCESS),
+        Command::PoolWatchdog { directory } => {
+            hasup_base::sys::current_exe::set_process_name();
+            hasup_pool::watchdog::run(directory)
+                .await
+                .map_err(|error| anyhow::Error::new(error).context("resume the pool"))?;
+            Ok(ExitCode::SUCCESS)
+        }
         Command::Check => commands::check::run(cli, out).await,
         Command::Ui(flags) => commands::ui::run(cli, flags, out).await,
         Command::Updates(flags) => commands::updates::run(cli, flags, out).await,
@@ -127,11 +134,12 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
             commands::files::run(cli, command.as_ref(), out).await?;
             Ok(ExitCode::SUCCESS)
         }
-        Command::Dsn { local, driver, no_address, portable } => {
+        Command::Dsn { local, pool, driver, no_address, portable } => {
             commands::dsn::run(
                 cli,
                 commands::dsn::DsnOptions {
                     local: *local,
+                    pool: *pool,
                     driver: *driver,
                     no_address: *no_address,
                     portable: *portable,
@@ -371,6 +379,10 @@ mod tests {
             "notify add heartbeat --every 5m --no-test",
             "notify test chat",
             "notify remove chat",
+            "pool",
+            "pool enable --port 7000 --size 5 --force",
+            "pool disable",
+            "dsn --pool",
             "demo --smoke --json",
             "chaos run --schedule f --allow-skip loss --json",
             "agent -dev -node=n1 -http-port 18500",

@@ -35,6 +35,8 @@ use crate::node::database::source::PersistedSource;
 use crate::node::database::user_slots::UserSlotsReport;
 use crate::node::links::interrupted_jobs::InterruptionMark;
 use crate::node::notify::queue::SharedQueue;
+use crate::node::links::pool::peer::{PoolPeerRequest, Readiness};
+use crate::node::links::pool::records::{PoolReports, PoolSettings};
 use crate::node::recovery::auto_rejoin::FailedRejoin;
 use crate::node::recovery::preservation::PreservationJournal;
 use crate::node::recovery::rejoin::PendingRejoin;
@@ -103,6 +105,10 @@ fn formats_are_unchanged() {
         .json::<UnreplicatedWrites>("unreplicated writes")
         .json::<AliveMarker>("alive marker")
         .json::<UpdateRecord>("update lock")
+        .json::<PoolSettings>("pool settings")
+        .json::<PoolReports>("pool reports")
+        .json::<PoolPeerRequest>("pool request")
+        .json::<Readiness>("pool readiness")
         .json::<InPlaceRestore>("in-place restore")
         .json::<PreparedCopy>("prepared copy")
         .json::<SwitchJournal>("switch journal")

@@ -19,7 +19,7 @@
 //! |---|---|
 //! | [`cluster`] | identity, store, Raft, network, membership, leader work, peer service, certificates; no database |
 //! | `database` | the local PostgreSQL and its guard; settings, passwords, replication slots, minority writes |
-//! | `links` | Consul's API, the relay, services, mirrored directories; switchovers and connection strings |
+//! | `links` | Consul's API, the relay, the pool, services, mirrored directories; switchovers, connection strings |
 //! | `backup` | the backup target, the WAL archive, backup runs and restores |
 //! | [`recovery`] | recovery after quorum loss, epochs, rejoin, salvage, store repair |
 //! | [`status`] | monitoring of the machine, health checks, the published status |
@@ -88,6 +88,7 @@ use self::control::held_role::{HeldActiveRole, StartupHeartbeatHandover};
 use self::control::rebuild::DatabaseRebuilder;
 use self::database::guard_link::{GuardLink, GuardLinkConfig};
 use self::database::parts::DatabaseParts;
+use self::links::pool::ConnectionPool;
 use self::links::relay::LocalRelayPorts;
 use self::links::servers::ServerGroup;
 use self::links::{LinkParts, LinkSettings};
@@ -216,6 +217,7 @@ pub struct Node {
     guard: GuardLink,
     root: RootClient,
     local_ports: Arc<LocalRelayPorts>,
+    pool: Arc<ConnectionPool>,
     startup_probe: Arc<StartupEpochProbe>,
     peer_service: Arc<dyn PeerService>,
     handle: NodeHandle,
@@ -404,6 +406,7 @@ impl Node {
             tasks.spawn("relay", relay_task);
             tasks.spawn("local ports", Arc::clone(&links.local_ports).update_relay_routes(early.wake_relay));
             spawn_database_tasks(&cluster, &database);
+            links.pool.spawn_tasks(tasks);
         }
         if parts.kind == MemberKind::Data {
             tasks.spawn("mirrored files", Arc::clone(&links.mirror_status).monitor_mirrored_directories());
@@ -472,6 +475,7 @@ impl Node {
             guard: database.guard,
             root: links.root,
             local_ports: links.local_ports,
+            pool: links.pool,
             startup_probe: recovery.startup_probe,
             peer_service,
             handle,
@@ -565,8 +569,9 @@ impl Node {
         self.guard.shut_down_guard().await;
     }
 
-    /// Stops the relay, which closes the local PostgreSQL ports and all their connections.
+    /// Stops the pool and the relay, which closes the local PostgreSQL ports and all their connections.
     pub async fn stop_relay(&self) {
+        self.pool.shut_down().await;
         self.local_ports.stop_relay().await;
     }
 

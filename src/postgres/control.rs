@@ -15,7 +15,7 @@ use tokio::time::{Instant, sleep};
 
 use super::client::{PgSession, TextRows};
 use super::config::adopted_tls::AdoptedTls;
-use super::config::hba::{render_adopted_hba, render_hba, render_ident};
+use super::config::hba::{POOL_ROLE_RULES, render_adopted_hba, render_hba, render_ident};
 use super::config::hba_includes::FlattenedAuthFile;
 use super::config::required_settings::SettingsCheckCache;
 use super::config::settings::{
@@ -309,9 +309,31 @@ impl Postgres {
         if known.is_empty() { Ok(()) } else { self.write_auth_files(&known) }
     }
 
+    /// Adds the rules for the connection pool's role to `hba.conf`, or removes them, and reloads PostgreSQL if that is a
+    /// change.
+    pub fn admit_pool_role(&self, is_admitted: bool) -> Result<(), PgError> {
+        let (layout, marker) = (&self.setup.layout, self.setup.layout.pool_marker_file());
+        let has_rules = |hba: String| hba.contains(POOL_ROLE_RULES);
+        // A node without a database has no rules yet.
+        let Ok(is_written) = fs::read_to_string(layout.hba_file()).map(has_rules) else { return Ok(()) };
+        if is_written == is_admitted && marker.exists() == is_admitted {
+            return Ok(());
+        }
+        if is_admitted {
+            layout.write(&marker, b"")?
+        } else {
+            crate::layout::remove_file(&marker)?
+        }
+        self.rewrite_access_rules()?;
+        self.reload();
+        Ok(())
+    }
+
     /// Renders `hba.conf` with the cluster-wide rules in `shared`.
     pub(crate) fn render_access_rules(&self, shared: &str) -> Result<String, PgError> {
         let layout = &self.setup.layout;
+        let pool = if layout.pool_marker_file().exists() { POOL_ROLE_RULES } else { "" };
+        let shared = &format!("{pool}{shared}");
         if !layout.is_adopted() {
             return Ok(render_hba(shared));
         }

@@ -76,6 +76,11 @@ impl PostgresLayout {
         self.config_dir().join("hba.conf")
     }
 
+    /// Returns the marker file whose presence makes `hba.conf` admit the connection pool's role.
+    pub(crate) fn pool_marker_file(&self) -> PathBuf {
+        self.config_dir().join("pool-enabled")
+    }
+
     /// Returns the path of the `pg_ident.conf` file that hasup generates, which maps certificates to roles.
     pub fn ident_file(&self) -> PathBuf {
         self.config_dir().join("ident.conf")

@@ -69,7 +69,11 @@ pub(crate) async fn reconcile_ports(
     let mut open: BTreeMap<RelayPort, AbortHandle> = BTreeMap::new();
     loop {
         let now = Arc::clone(&orders.borrow_and_update());
-        let wanted: Vec<RelayPort> = if now.leaves { Vec::new() } else { now.ports.clone() };
+        let mut wanted: Vec<RelayPort> = if now.leaves { Vec::new() } else { now.ports.clone() };
+        // A port that is already open stays open when another program that may want it is installed or removed.
+        for port in wanted.iter_mut().filter(|port| doors.open().contains(&port.address)) {
+            port.yields ^= open.contains_key(&RelayPort { yields: !port.yields, ..port.clone() });
+        }
         let closed: Vec<RelayPort> = open.keys().filter(|port| !wanted.contains(port)).cloned().collect();
         for port in closed {
             if let Some(task) = open.remove(&port) {

@@ -40,6 +40,9 @@ pub struct Dsn {
     /// node has no such port.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub local_uri: Option<String>,
+    /// The URI of the responding node's connection pool. `None` if it is not enabled. Since 0.15.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool_uri: Option<String>,
     /// The user name. Empty in an adopted cluster, which has its own users.
     pub user: String,
     /// The database name. Empty in an adopted cluster.
@@ -58,7 +61,7 @@ impl Dsn {
     /// `passfile`, clients prompt for the password.
     pub fn replace_file_paths(&mut self, ca_file: &Path, passfile: Option<&Path>) {
         let named = |name: &str, path: &Path| format!("{name}={}", percent::encode(&path.to_string_lossy()));
-        for uri in [Some(&mut self.uri), self.local_uri.as_mut()].into_iter().flatten() {
+        for uri in [Some(&mut self.uri), self.local_uri.as_mut(), self.pool_uri.as_mut()].into_iter().flatten() {
             let Some((place, parameters)) = uri.split_once('?') else { continue };
             let parameters = parameters.split('&').filter_map(|parameter| match parameter.split_once('=') {
                 Some(("sslrootcert", _)) => Some(named("sslrootcert", ca_file)),

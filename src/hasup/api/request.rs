@@ -11,6 +11,7 @@ use hasup_consul::AclMode;
 use crate::api::backup::BackupRequest;
 use crate::api::kv::KeyRequest;
 use crate::api::notify::NotifyRequest;
+use crate::api::pool::PoolRequest;
 use crate::api::recovery::AuthenticatedEpochNotice;
 use crate::api::updates::UpdatesRequest;
 
@@ -239,6 +240,8 @@ pub enum NodeRequest {
     Notify(NotifyRequest),
     /// Use the lock for system updates and reboots.
     Updates(UpdatesRequest),
+    /// Inspect, enable or disable the connection pool.
+    Pool(PoolRequest),
     /// Shut the daemon down cleanly.
     Shutdown {
         /// Whether to hand over the active role first. Otherwise PostgreSQL keeps running under the guard.
@@ -268,6 +271,7 @@ impl NodeRequest {
             Self::SalvageRows { .. } | Self::SalvageDrop { .. } => Duration::from_secs(300),
             Self::Backup(request) => request.response_timeout(),
             Self::Notify(request) => request.response_timeout(),
+            Self::Pool(request) => request.response_timeout(),
             Self::FilesWait { within, .. } => *within + Duration::from_secs(10),
             _ => Duration::from_secs(10),
         }
@@ -278,6 +282,7 @@ impl NodeRequest {
         match self {
             Self::Backup(request) => request.is_read_only(),
             Self::Notify(request) => *request == NotifyRequest::List,
+            Self::Pool(request) => *request == PoolRequest::Status,
             Self::TerminatedList { .. }
             | Self::Acl { mode: None, makes_token: false }
             | Self::Agents { enabled: None }

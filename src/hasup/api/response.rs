@@ -14,6 +14,7 @@ use crate::api::history::{ClusterLogs, EventInfo};
 use crate::api::kv::{KvChanged, KvEntries};
 use crate::api::members::UnreachableMembers;
 use crate::api::notify::{NotifyTestReport, ReceiverList};
+use crate::api::pool::PoolStatus;
 use crate::api::postgres::{Dsn, PostgresConfigInfo};
 use crate::api::recovery::{AuthenticatedEpochNotice, RecoveryPreviewInfo, RejoinResponse};
 use crate::api::restore_copy::{CopyPlan, CopyState};
@@ -77,6 +78,8 @@ pub enum ApiResponse {
     BackupStatus(Box<BackupStatus>),
     /// The response to a request for the list of backups.
     BackupList(BackupList),
+    /// The state of the connection pools.
+    Pool(PoolStatus),
     /// The response to a request that starts a backup.
     BackupRequested(BackupRequested),
     /// The response to a request for the plan of a restore.

@@ -18,6 +18,7 @@ use time::format_description::well_known::Rfc3339;
 use utoipa::ToSchema;
 
 use crate::api::backup::BackupStatus;
+use crate::api::pool::PoolStatus;
 use crate::api::progress::ProgressStatus;
 use crate::api::schemas;
 use crate::api::takeover::TakeoverTimings;
@@ -146,6 +147,9 @@ pub struct Status {
     /// The space on this node's disks. Served at `/metrics`.
     #[serde(skip)]
     pub disks: Vec<DiskUsage>,
+    /// The state of this node's connection pool. `None` if it is not enabled. Since 0.15.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool: Option<PoolStatus>,
     /// The contacts and replication streams between the members. Shown in the web UI.
     #[serde(skip)]
     pub links: MemberLinks,
@@ -530,6 +534,7 @@ impl Status {
             me: me.into(),
             backup: None,
             is_receiver_failing: false,
+            pool: None,
             published_at: BootTime::default(),
             stale_ms: None,
             not_a_member: None,

@@ -13,6 +13,7 @@ use super::commands::backup::BackupFlags;
 use super::commands::manual;
 use super::commands::migrate::MigrateCommand;
 use super::commands::notify::NotifyFlags;
+use super::commands::pool::PoolFlags;
 use super::commands::restore::RestoreFlags;
 use super::commands::salvage::SalvageCommand;
 use super::commands::start_from::FromFlags;
@@ -222,6 +223,12 @@ pub enum Command {
         /// Settings of this node.
         #[command(flatten)]
         node: NodeFlags,
+    },
+    /// Resume a paused connection pool if the daemon dies; started by `hasup run`
+    #[command(hide = true)]
+    PoolWatchdog {
+        /// The directory with PgBouncer's socket
+        directory: PathBuf,
     },
     /// Supervise the declared services (normally started by systemd)
     ///
@@ -449,6 +456,9 @@ pub enum Command {
         /// Print the connection string for programs on this node: one address that always forwards to the active node
         #[arg(long)]
         local: bool,
+        /// Print the connection string of this node's connection pool, whose clients see no errors in a switchover
+        #[arg(long, conflicts_with = "local")]
+        pool: bool,
         /// Use this driver's format instead of libpq's
         #[arg(long = "for", value_name = "DRIVER")]
         driver: Option<Driver>,
@@ -472,6 +482,8 @@ pub enum Command {
     Backup(BackupFlags),
     /// Send failovers and problems by mail, chat or webhook
     Notify(NotifyFlags),
+    /// Enable and show the connection pool
+    Pool(PoolFlags),
     /// Show or change whether Consul clients need ACL tokens
     Acl(AclFlags),
     /// List Consul client agents, or let them attach to this cluster

@@ -21,6 +21,7 @@ pub(crate) mod manual;
 pub(crate) mod migrate;
 pub(crate) mod moved;
 pub(crate) mod notify;
+pub(crate) mod pool;
 pub(crate) mod readiness;
 pub(crate) mod rebuild;
 pub(crate) mod recover;

@@ -21,6 +21,7 @@ const GROUPS: [(&str, &[&str]); 6] = [
             "backup",
             "updates",
             "reboot",
+            "pool",
             "leave",
             "destroy",
             "run",

@@ -154,6 +154,7 @@ pub(super) fn authorize_node_request(caller: CallerOrigin, request: &NodeRequest
         | NodeRequest::ExchangeEpoch { .. }
         | NodeRequest::Backup(_)
         | NodeRequest::Notify(_)
+        | NodeRequest::Pool(_)
         | NodeRequest::Shutdown { .. } => return Ok(()),
         // A retained API token, such as a removed node's, must not give access to the CA key and thus the whole
         // cluster.

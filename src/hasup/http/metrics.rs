@@ -18,6 +18,7 @@ use super::Api;
 use super::access::Access;
 use super::route_table::RouteTable;
 use crate::api::error::{ApiError, ErrorCode};
+use crate::api::pool::PoolState;
 use crate::api::progress::ProgressStatus;
 use crate::api::status::{DiskUsage, Status};
 
@@ -140,6 +141,18 @@ fn render_metrics(status: &Status, now: BootTime) -> Result<String, std::fmt::Er
         "Whether deliveries to a receiver of notifications fail",
         truth(status.is_receiver_failing),
     );
+    if let Some(pool) = status.pool.as_ref().filter(|pool| pool.enabled).and_then(|pool| pool.nodes.first()) {
+        let is_ok = truth(pool.state.is_working() && pool.problem.is_none());
+        page.gauge("pool_ok", "Whether this node's connection pool passes its test query and has no problem", is_ok);
+        page.gauge(
+            "pool_paused",
+            "Whether the pool is paused for a switchover",
+            truth(pool.state == PoolState::Paused),
+        );
+        page.gauge("pool_clients", "Client connections to the pool", Some(signed(pool.clients)));
+        page.gauge("pool_waiting_clients", "Clients that wait for a server connection", Some(signed(pool.waiting)));
+        page.gauge("pool_server_connections", "Connections from the pool to PostgreSQL", Some(signed(pool.servers)));
+    }
     let backup = status.backup.as_ref();
     page.gauge("backup_enabled", "Whether backups are enabled", truth(backup.is_some_and(|backup| backup.enabled)));
     if let Some(backup) = backup.filter(|backup| backup.enabled) {

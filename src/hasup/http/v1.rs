@@ -9,6 +9,7 @@ mod history;
 mod kv;
 mod nodes;
 mod notify;
+mod pool;
 mod recovery;
 mod settings;
 mod status;
@@ -32,6 +33,7 @@ pub(super) fn register(table: &mut RouteTable) {
     kv::register(table);
     nodes::register(table);
     notify::register(table);
+    pool::register(table);
     recovery::register(table);
     settings::register(table);
     status::register(table);

@@ -53,6 +53,7 @@ use super::links::declared::DeclaredTomlComparer;
 use super::links::declared_health::{DeclaredItemHealthMonitor, SwitchoverRequirement};
 use super::links::dsn::{build_dsn, probe_active_virtual_address};
 use super::links::files::MirrorProcessLink;
+use super::links::pool::{self, ConnectionPool};
 use super::links::relay::LocalRelayPorts;
 use super::links::servers::ServerGroup;
 use super::links::switchover::SwitchoverCoordinator;
@@ -121,6 +122,7 @@ pub(crate) struct ApiRequestDispatcher {
     mirror: Arc<MirrorProcessLink>,
     switchovers: Arc<SwitchoverCoordinator>,
     backup: Arc<BackupParts>,
+    pool: Arc<ConnectionPool>,
     store_repair: Arc<StoreRepair>,
     overruler: EpochOverruler,
     auto_rejoin_blocker: Arc<AutoRejoinBlocker>,
@@ -151,6 +153,7 @@ impl ApiRequestDispatcher {
             mirror: Arc::clone(&links.mirror),
             switchovers: Arc::clone(&links.switchovers),
             backup: Arc::clone(backup),
+            pool: Arc::clone(&links.pool),
             store_repair: Arc::clone(&recovery.store_repair),
             overruler: recovery.overruler.clone(),
             auto_rejoin_blocker: Arc::clone(&recovery.auto_rejoin_blocker),
@@ -367,6 +370,7 @@ impl ApiRequestDispatcher {
             NodeRequest::ExchangeEpoch { word } => {
                 Ok(ApiResponse::Life(respond_to_epoch_notice(&self.cluster, word.as_ref())))
             }
+            NodeRequest::Pool(request) => pool::requests::handle(&self.pool, request).await,
             NodeRequest::Backup(request) => backup::requests::handle(&self.backup, request).await,
             NodeRequest::Notify(request) => notify::requests::handle(&self.cluster, request).await,
             NodeRequest::Shutdown { handover } => {

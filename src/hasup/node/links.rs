@@ -9,6 +9,7 @@ pub(crate) mod dsn;
 pub(crate) mod files;
 pub(crate) mod interrupted_jobs;
 pub(crate) mod mirror_status;
+pub(crate) mod pool;
 pub(crate) mod relay;
 pub(crate) mod servers;
 pub(crate) mod services;
@@ -27,6 +28,7 @@ use self::declared::DeclaredTomlComparer;
 use self::declared_health::DeclaredItemHealthMonitor;
 use self::files::MirrorProcessLink;
 use self::mirror_status::MirrorStatusCache;
+use self::pool::ConnectionPool;
 use self::relay::LocalRelayPorts;
 use self::services::RootProcessRoleReporter;
 use self::switchover::SwitchoverCoordinator;
@@ -53,6 +55,7 @@ pub(crate) struct LinkParts {
     /// The link to `hasup root`, which runs the declared services.
     pub(crate) root: RootClient,
     pub(crate) local_ports: Arc<LocalRelayPorts>,
+    pub(crate) pool: Arc<ConnectionPool>,
     pub(crate) declared_health: Arc<DeclaredItemHealthMonitor>,
     pub(crate) declarations: Arc<DeclaredTomlComparer>,
     pub(crate) mirror: Arc<MirrorProcessLink>,
@@ -80,6 +83,7 @@ impl LinkParts {
         );
         let consul_ports = Arc::new(ConsulPorts::new(cluster, &consul, settings.consul));
         let local_ports = Arc::new(local_ports);
+        let pool = Arc::new(ConnectionPool::new(cluster, &database.local, &local_ports));
         let declared_health =
             Arc::new(DeclaredItemHealthMonitor::new(cluster, &database.local, &database.reachability, &root));
         let declarations = Arc::new(DeclaredTomlComparer::new(cluster, &root, &declared_health, settings.declared_dir));
@@ -99,6 +103,7 @@ impl LinkParts {
             consul_ports,
             root,
             local_ports,
+            pool,
             declared_health,
             declarations,
             mirror,

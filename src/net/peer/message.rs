@@ -139,6 +139,8 @@ pub enum PeerRequest {
     Backup(#[serde(with = "bytes")] Vec<u8>),
     /// A request about notifications, as JSON; answered like `Admin`. Since 0.15.0.
     Notify(#[serde(with = "bytes")] Vec<u8>),
+    /// A request about the connection pool, as JSON; answered like `Admin`. Since 0.15.0.
+    Pool(#[serde(with = "bytes")] Vec<u8>),
 }
 
 /// The epoch, Raft log position and database of a node that was excluded by a recovery. It runs neither PostgreSQL nor

@@ -7,6 +7,11 @@ use hasup_base::types::NodeName;
 
 use super::settings::{FETCH_ROLE, REPLICATION_ROLE, REWIND_ROLE, SUPERUSER};
 
+/// The rules that let the connection pool look up passwords, whatever the operator's rules say. An idle connection to
+/// `template1` would make `CREATE DATABASE` fail.
+pub(crate) const POOL_ROLE_RULES: &str = "host    template1    hasup_pool all reject\n\
+                                          hostssl all          hasup_pool all scram-sha-256\n";
+
 /// Renders `hba.conf`: peer authentication on the Unix socket, certificates for hasup's roles, and passwords over TLS
 /// for all others. Those may also take base backups if their role has the privilege.
 ///

@@ -122,6 +122,7 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
         Command::Token { command: Some(TokenCommand::Revoke { id }) } => NodeRequest::TokenRevoke { id: id.clone() },
         Command::Acl(flags) => flags.request(),
         Command::Agents(flags) => flags.request(),
+        Command::Pool(flags) => flags.request(),
         Command::Why(flags) => flags.request(),
         Command::Logs(flags) => flags.request(),
         Command::Salvage { command } => salvage::request(command.as_ref()),
@@ -141,6 +142,7 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
         | Command::Root(_)
         | Command::RootFiles(_)
         | Command::RootBackup { .. }
+        | Command::PoolWatchdog { .. }
         | Command::RootWatch
         | Command::Files { .. }
         | Command::Nodes {
@@ -237,6 +239,7 @@ pub(crate) fn format_response(answer: &ApiResponse) -> String {
         ApiResponse::Receivers(list) => notify::format_list(list),
         ApiResponse::NotifyTest(report) => notify::format_test(report),
         ApiResponse::BackupStatus(status) => backup::format_status(status),
+        ApiResponse::Pool(status) => super::pool::format_status(status),
         ApiResponse::BackupList(list) => backup::format_list(list),
         ApiResponse::CopyPlan(planned) => planned.plan.backup.label.clone(),
         ApiResponse::CopyState(state) => state.progress.to_string(),

@@ -77,9 +77,12 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
         wait_until_socket_closed(socket).await?;
     }
     wait_until_daemon_exited(data_dir).await?;
-    // Stop a relay that a killed daemon left running.
+    // Stop a relay and a pool that a killed daemon left running.
     privileges::block_on_unprivileged(async || {
         hasup_relay::stop_relays(&daemon::relay_paths(&config)).await;
+        hasup_pool::console::kill(&crate::node::links::pool::pool_directory(data_dir))
+            .await
+            .context("stop the pool")?;
         anyhow::Ok(())
     })?;
     // Read the node file before anything is deleted.

@@ -24,6 +24,8 @@ use crate::cli::output::responses::OutputWriter;
 pub(crate) struct DsnOptions {
     /// Whether the connection string names the local relay port, for programs that run on the node.
     pub(crate) local: bool,
+    /// Whether the connection string names the node's connection pool.
+    pub(crate) pool: bool,
     /// The PostgreSQL client driver to format the connection string for, or `None` for a libpq URI.
     pub(crate) driver: Option<Driver>,
     /// Whether to leave the declared virtual IP address out of the connection string.
@@ -35,10 +37,18 @@ pub(crate) struct DsnOptions {
 /// Runs `hasup dsn`. Prints only the connection string on standard output, so that scripts can capture it. Explanations
 /// go to standard error if both streams are terminals.
 pub(crate) async fn run(cli: &Cli, wanted: DsnOptions, out: OutputWriter) -> Result<ExitCode, CliError> {
-    let DsnOptions { local: is_local, driver, no_address, portable } = wanted;
+    let DsnOptions { local, pool, driver, no_address, portable } = wanted;
+    let is_local = local || pool;
     let ApiResponse::Dsn(mut dsn) = local::client(cli)?.request(&NodeRequest::Dsn).await? else {
         return Err(ApiError::new(ErrorCode::Internal, "The node sent an unexpected response").into());
     };
+    if pool {
+        let refusal = "this node has no connection pool. `hasup pool enable` starts one on every node";
+        dsn.local_uri = Some(dsn.pool_uri.take().ok_or_else(|| CliError::Refused(refusal.to_owned()))?);
+    }
+    if is_local || portable {
+        dsn.pool_uri = None;
+    }
     if is_local {
         let Some(uri) = dsn.local_uri.clone() else { return Err(no_local_port_error()) };
         (dsn.uri, dsn.address) = (uri, None);
@@ -188,6 +198,7 @@ mod tests {
                 uri: "postgresql://app@a/app?sslrootcert=/node&passfile=/node".to_owned(),
                 address: None,
                 local_uri: None,
+                pool_uri: None,
                 user: "app".to_owned(),
                 database: "app".to_owned(),
                 password_file: Some("/node".to_owned()),

@@ -43,6 +43,7 @@ pages! {
     "no-postgres": "How do I keep an application available that has no PostgreSQL?",
     "how-it-works": "How is the active node chosen? What do the terms mean?",
     "clients": "How do applications connect, and survive a failover?",
+    "pool": "How do I pool connections, and switch over without errors?",
     "load-balancers": "How does a load balancer find the primary?",
     "operate": "How do I switch over, pause, or add and replace nodes?",
     "certificates": "How do I rotate or back up the CA, or use my own certificates?",

@@ -41,6 +41,7 @@ pub fn init_unprivileged_user(cli: &Cli) -> Result<(), CliError> {
         | Command::RootWatch
         | Command::ExecPostgres(_)
         | Command::ExecApart(_)
+        | Command::PoolWatchdog { .. }
         | Command::Agent(_)
         | Command::Migrate { .. }
         | Command::Consul(_)

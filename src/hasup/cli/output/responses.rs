@@ -284,6 +284,7 @@ pub(crate) fn format_status(status: &Status, notice: Option<&str>) -> String {
     }
     text.extend(status.backup.as_ref().map(crate::cli::commands::backup::format_summary));
     text.extend(status.backup.as_ref().and_then(crate::cli::commands::restore_in_place::format_summary));
+    text.extend(status.pool.as_ref().map(|pool| pool.summary() + "\n"));
     if let Some(planned) = &cluster.planned_switchover {
         text += &format!("Planned: {planned}; `hasup switchover --cancel` cancels it\n");
     }

@@ -9,6 +9,7 @@ use serde_json::json;
 use crate::api::backup::BackupRequest;
 use crate::api::kv::KeyRequest;
 use crate::api::notify::NotifyRequest;
+use crate::api::pool::PoolRequest;
 use crate::api::request::{ApiRequest, NodeRequest};
 use crate::api::response::ApiResponse;
 use crate::api::updates::UpdatesRequest;
@@ -147,6 +148,9 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
             UpdatesRequest::Finish(body) => call(Method::POST, "/v1/updates/finish", Some(json!(body))),
             UpdatesRequest::Release => call(Method::DELETE, "/v1/updates/lock", None),
         },
+        NodeRequest::Pool(PoolRequest::Status) => call(Method::GET, "/v1/pool", None),
+        NodeRequest::Pool(PoolRequest::Enable(body)) => call(Method::PUT, "/v1/pool", Some(json!(body))),
+        NodeRequest::Pool(PoolRequest::Disable) => call(Method::DELETE, "/v1/pool", None),
         NodeRequest::ExchangeEpoch { word: None } => call(Method::GET, "/v1/life", None),
         NodeRequest::ExchangeEpoch { word: Some(word) } => call(Method::POST, "/v1/life", Some(json!(word))),
         NodeRequest::Notify(request) => match request {
@@ -296,6 +300,10 @@ pub(in crate::http) fn decode_response(request: &ApiRequest, body: &[u8]) -> ser
             | BackupRequest::EndHold
             | BackupRequest::Flush => ApiResponse::Done(serde_json::from_slice(body)?),
         },
+        NodeRequest::Pool(PoolRequest::Status) => ApiResponse::Pool(serde_json::from_slice(body)?),
+        NodeRequest::Pool(PoolRequest::Enable(_) | PoolRequest::Disable) => {
+            ApiResponse::Done(serde_json::from_slice(body)?)
+        }
         NodeRequest::ExchangeEpoch { .. } => ApiResponse::Life(serde_json::from_slice(body)?),
     })
 }

@@ -9,6 +9,7 @@ use super::components::{
     LIVE, Page, Tone, answer, badge, card, dash, messages, prose, rough_duration, table, text, time, url,
 };
 use super::{Visit, events, network};
+use crate::api::pool::PoolStatus;
 use crate::api::status::{NodeStatus, Status};
 use crate::api::verdict::{MonitoringLevel, evaluate_status};
 
@@ -142,6 +143,7 @@ fn tolerance(status: &Status) -> Markup {
 
 fn notes(status: &Status) -> Vec<String> {
     let mut notes = status.cluster.notes.clone();
+    notes.extend(status.pool.iter().map(PoolStatus::summary));
     notes.extend(status.cluster.planned_switchover.iter().map(|planned| format!("Planned: {planned}")));
     notes.extend(status.progress.iter().map(|progress| format!("{}: {}", status.me, progress.text)));
     notes.extend(status.waiting_on.iter().map(|wait| format!("{} waits for {wait}", status.me)));

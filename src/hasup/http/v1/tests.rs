@@ -17,6 +17,7 @@ use crate::api::backup::{BackupEnableBody, BackupRequest};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::kv::KeyRequest;
 use crate::api::notify::{AddReceiverBody, NotifyRequest, NotifyTestBody};
+use crate::api::pool::{PoolEnableBody, PoolRequest};
 use crate::api::recovery::AuthenticatedEpochNotice;
 use crate::api::request::{ApiRequest, NodeRequest};
 use crate::api::response::ApiResponse;
@@ -61,6 +62,9 @@ fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::TokenRevoke { id: text("abc") },
         NodeRequest::Acl { mode: None, makes_token: false },
         NodeRequest::Acl { mode: Some(AclMode::Deny), makes_token: true },
+        NodeRequest::Pool(PoolRequest::Status),
+        NodeRequest::Pool(PoolRequest::Enable(PoolEnableBody { port: Some(7000), size: Some(5), force: true })),
+        NodeRequest::Pool(PoolRequest::Disable),
         NodeRequest::Agents { enabled: None },
         NodeRequest::Agents { enabled: Some(true) },
         NodeRequest::Backup(BackupRequest::Status),

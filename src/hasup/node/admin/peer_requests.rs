@@ -30,6 +30,7 @@ use crate::node::links::LinkParts;
 use crate::node::links::declared::DeclaredTomlComparer;
 use crate::node::links::declared_health::DeclaredItemHealthMonitor;
 use crate::node::links::files::MirrorProcessLink;
+use crate::node::links::pool::{self, ConnectionPool};
 use crate::node::links::timers::read_local_timer_stamps;
 use crate::node::notify;
 use crate::node::recovery::auto_rejoin::check_cluster_has_excluded_nodes_data;
@@ -56,6 +57,7 @@ pub(crate) struct PeerDispatcher {
     declarations: Arc<DeclaredTomlComparer>,
     mirror: Arc<MirrorProcessLink>,
     backup: Arc<BackupParts>,
+    pool: Arc<ConnectionPool>,
     postgres_admin: Arc<PostgresAdmin>,
 }
 
@@ -80,6 +82,7 @@ impl PeerDispatcher {
             declarations: Arc::clone(&links.declarations),
             mirror: Arc::clone(&links.mirror),
             backup: Arc::clone(backup),
+            pool: Arc::clone(&links.pool),
             postgres_admin: Arc::clone(postgres_admin),
         }
     }
@@ -181,6 +184,7 @@ impl PeerDispatcher {
             }
             PeerRequest::Backup(json) => Ok(PeerResponse::Admin(backup::peer::respond(&self.backup, &json).await)),
             PeerRequest::Notify(json) => Ok(PeerResponse::Admin(notify::requests::respond(&self.cluster, &json).await)),
+            PeerRequest::Pool(json) => Ok(PeerResponse::Admin(pool::peer::respond(&self.pool, &json).await)),
             PeerRequest::Admin(bytes) => {
                 self.app_password.handle_forwarded_password_change(&bytes).await?;
                 Ok(PeerResponse::Admin(Vec::new()))

@@ -133,6 +133,7 @@ impl PeerRequestHandler {
             | PeerRequest::Salvage
             | PeerRequest::Backup(_)
             | PeerRequest::Notify(_)
+            | PeerRequest::Pool(_)
             | PeerRequest::Admin(_) => self.extension.handle(from, request).await,
         }
     }

@@ -47,6 +47,7 @@ use crate::node::database::{
     LocalDatabase, PostgresFailureKind, RunningJob, SHORT_QUERY_TIMEOUT, to_postgres_sync_names,
 };
 use crate::node::links::LinkParts;
+use crate::node::links::pool::ConnectionPool;
 use crate::node::links::services::{kill_active_services, stop_active_services, wait_for_active_services_to_stop};
 
 /// The delay between SIGQUIT and SIGKILL in an immediate stop of PostgreSQL: enough for its processes to handle
@@ -74,6 +75,7 @@ pub(crate) struct StepExecutor {
     user_slots: Arc<UserSlotSync>,
     minority_writes: Arc<MinorityWrites>,
     root: RootClient,
+    pool: Arc<ConnectionPool>,
     rebuilder: Arc<DatabaseRebuilder>,
     pub(crate) service_role: ServiceRole,
     pub(super) restore_switch: Arc<RestoreSwitch>,
@@ -97,6 +99,7 @@ impl StepExecutor {
             user_slots: Arc::clone(&database.user_slots),
             minority_writes: Arc::clone(&database.minority_writes),
             root: links.root.clone(),
+            pool: Arc::clone(&links.pool),
             rebuilder: Arc::clone(rebuilder),
             restore_switch: Arc::new(RestoreSwitch::new(cluster, database, rebuilder)),
             service_role: ServiceRole::new(cluster, &links.root, &database.minority_writes),
@@ -497,6 +500,7 @@ impl StepExecutor {
                 for error in join_all(asked).await.into_iter().filter_map(Result::err) {
                     tracing::info!(error = %format_error_chain(&error), "a standby made no checkpoint before the switchover, which may take longer");
                 }
+                self.pool.handover.prepare().await;
                 self.database.record_switchover_checkpoint(generation);
             }
             Err(error) => place.fail(
@@ -513,6 +517,7 @@ impl StepExecutor {
         limit: Duration,
         place: RunningJob,
     ) {
+        self.pool.handover.confirm().await;
         stop_active_services(&self.root, generation).await;
         let has_consumers = self.user_slots.drain_logical_consumers().await;
         let stopped = async {

@@ -2,6 +2,7 @@
 //! server quickly.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::declared_health::DeclaredItemHealthMonitor;
+use super::pool::records::PoolSettings;
 use super::relay::LocalRelayPorts;
 use crate::api::postgres::Dsn;
 use crate::api::status::{DeclaredItemStatus, format_unix_time};
@@ -71,6 +73,13 @@ pub(crate) async fn probe_active_virtual_address(
     None
 }
 
+/// Returns the file with the CA certificates that verify every node's PostgreSQL.
+pub(crate) fn ca_file_for_clients(cluster: &Cluster, database: &LocalDatabase) -> PathBuf {
+    // A server with its own TLS settings may present a certificate from another CA.
+    let of_servers = database.postgres.layout().servers_ca_file();
+    if of_servers.exists() { of_servers } else { cluster.local_node.ca_file.clone() }
+}
+
 /// Builds the connection strings from the current members and lease duration. `warning` explains why clients cannot
 /// connect, and `address` is a virtual address of the active node.
 pub(crate) fn build_dsn(
@@ -86,9 +95,7 @@ pub(crate) fn build_dsn(
     let data = state.members.values().filter(|member| member.kind == MemberKind::Data && !is_replaced(member));
     let of_nodes = data.map(|member| format!("{}:{}", bracket_ipv6_host(&member.postgres_host), member.postgres_port));
     let hosts: Vec<String> = address.iter().cloned().chain(of_nodes).collect();
-    // A server with its own TLS settings may present a certificate from another CA.
-    let of_servers = database.postgres.layout().servers_ca_file();
-    let ca_file = if of_servers.exists() { &of_servers } else { &cluster.local_node.ca_file };
+    let ca_file = ca_file_for_clients(cluster, database);
     // An adopted cluster has its own roles and databases.
     let is_adopted = database.postgres.layout().is_adopted();
     let (user, dbname) = if is_adopted { ("", "") } else { (APPLICATION_ROLE, APPLICATION_ROLE) };
@@ -109,10 +116,13 @@ pub(crate) fn build_dsn(
     let limits = format!("connect_timeout=2&{}", keepalive_params(ProtocolTiming::from_options(&state.options).lease));
     // The relay holds clients that connect during a failover, and disconnects them when a server is lost.
     let local = local_ports.address().map(|address| uri(&address.to_string(), LOCAL_PORT_TIMEOUT_PARAMS));
+    let loopback = local_ports.loopback_addresses().first().map(SocketAddr::ip);
+    let pool = loopback.zip(PoolSettings::of(&state)).map(|(ip, pool)| SocketAddr::new(ip, pool.port));
     Dsn {
         uri: uri(&hosts.join(","), &limits),
         address,
         local_uri: local,
+        pool_uri: pool.map(|address| uri(&address.to_string(), LOCAL_PORT_TIMEOUT_PARAMS)),
         user: user.to_owned(),
         database: dbname.to_owned(),
         password_file: (!is_adopted).then(|| app_password.password_file.display().to_string()),
@@ -155,6 +165,7 @@ mod tests {
                 .to_owned(),
             address: None,
             local_uri: Some("postgresql://app@l:1/app?connect_timeout=35&sslrootcert=/d/ca&passfile=/d/p".to_owned()),
+            pool_uri: None,
             user: String::new(),
             database: String::new(),
             password_file: None,

@@ -2,15 +2,15 @@
 //! the status.
 
 use std::collections::BTreeMap;
-use std::net::{Ipv6Addr, SocketAddr, UdpSocket};
-use std::path::Path;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_base::config::{Address, Host, LocalPortsConfig};
 use hasup_base::role::RoleSince;
 use hasup_base::sys::clock::boot_now;
-use hasup_base::types::{Lsn, NodeId};
+use hasup_base::types::{Generation, Lsn, NodeId};
 use hasup_ha::heartbeat;
 use hasup_ha::record::{Assignment, MemberKind};
 use hasup_ha::state::NodeState;
@@ -20,6 +20,7 @@ use hasup_relay::{RelayInstructions, RelayPort, RelayReport, RelaySpawnConfig, U
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
+use super::pool::records::PoolSettings;
 use crate::node::cluster::Cluster;
 use crate::node::database::LocalDatabase;
 
@@ -37,8 +38,7 @@ const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(3);
 /// Timeout for the relay to exit.
 const RELAY_STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// PgBouncer's default port.
-const PGBOUNCER_PORT: u16 = 6432;
-const PGBOUNCER_PATHS: [&str; 2] = ["/usr/sbin/pgbouncer", "/usr/bin/pgbouncer"];
+pub(super) const PGBOUNCER_PORT: u16 = 6432;
 
 /// This node's local ports for PostgreSQL, and the link to the relay process that serves them.
 pub(crate) struct LocalRelayPorts {
@@ -46,6 +46,7 @@ pub(crate) struct LocalRelayPorts {
     database: Arc<LocalDatabase>,
     config: LocalPortsConfig,
     ports: Vec<RelayPort>,
+    has_ipv6: bool,
     orders: watch::Sender<Arc<RelayInstructions>>,
     report: watch::Receiver<Result<RelayReport, String>>,
 }
@@ -58,8 +59,8 @@ impl LocalRelayPorts {
         config: LocalPortsConfig,
         program: RelaySpawnConfig,
     ) -> (Self, impl Future<Output = ()> + Send + use<>) {
-        let ports =
-            relay_listen_ports(&config, has_ipv6(), PGBOUNCER_PATHS.iter().any(|path| Path::new(path).exists()));
+        let has_ipv6 = has_ipv6();
+        let ports = relay_listen_ports(&config, has_ipv6, false);
         // Without any port, a relay from before the restart has nothing left to do.
         let orders =
             watch::Sender::new(Arc::new(RelayInstructions { ends: ports.is_empty(), ..RelayInstructions::default() }));
@@ -70,15 +71,50 @@ impl LocalRelayPorts {
                 hasup_relay::supervise_relay(program, told, reports).await;
             }
         };
-        (Self { cluster: Arc::clone(cluster), database: Arc::clone(database), config, ports, orders, report }, keeping)
+        (
+            Self {
+                cluster: Arc::clone(cluster),
+                database: Arc::clone(database),
+                config,
+                has_ipv6,
+                ports,
+                orders,
+                report,
+            },
+            keeping,
+        )
     }
 
     /// Returns the local address at which programs on this machine reach the active node's PostgreSQL.
     pub(crate) fn address(&self) -> Option<Address> {
         let LocalPortsConfig { listen, port, conflicts: taken, .. } = &self.config;
         let host = listen.first().filter(|_| !taken.contains_key(port))?;
-        let host = if host.is_wildcard() { Host::Ip(std::net::Ipv4Addr::LOCALHOST.into()) } else { host.clone() };
+        let host = if host.is_wildcard() { Host::Ip(Ipv4Addr::LOCALHOST.into()) } else { host.clone() };
         Some(Address { host, port: *port })
+    }
+
+    /// Returns the loopback addresses at which the relay should listen for connections to the active node.
+    pub(crate) fn loopback_addresses(&self) -> Vec<SocketAddr> {
+        let for_writes = self.ports.iter().filter(|port| !port.is_for_reads);
+        for_writes.filter_map(|port| loopback_address(&port.address)).collect()
+    }
+
+    /// Returns whether the relay listens on one of the [`loopback_addresses`](Self::loopback_addresses).
+    pub(crate) fn is_open(&self, address: SocketAddr) -> bool {
+        let report = self.report.borrow();
+        report.as_ref().is_ok_and(|report| report.open.iter().any(|open| loopback_address(open) == Some(address)))
+    }
+
+    /// Returns whether the relay has a route to a node that accepts writes.
+    pub(crate) fn has_primary(&self) -> bool {
+        self.orders.borrow().active.is_some()
+    }
+
+    /// Waits until the relay has a route to a primary that was promoted after `promoted`.
+    pub(crate) async fn wait_for_primary_after(&self, promoted: Generation) {
+        let is_newer = |server: &UpstreamServer| server.promoted > promoted.into();
+        let mut orders = self.orders.subscribe();
+        let _sender_is_alive = orders.wait_for(|orders| orders.active.as_ref().is_some_and(is_newer)).await;
     }
 
     /// Stops the relay, closing all its connections.
@@ -134,11 +170,18 @@ impl LocalRelayPorts {
         let mut rounds = self.cluster.signals.rounds.subscribe();
         let mut records = self.cluster.consensus.records();
         let began = Instant::now();
+        let (mut ports, mut checked_at) = (Vec::new(), None);
         loop {
+            if checked_at.is_none_or(|at: Instant| at.elapsed() >= ROUTE_UPDATE_INTERVAL) {
+                let has_pool = PoolSettings::of(&self.cluster.store.state()).is_some();
+                ports =
+                    relay_listen_ports(&self.config, self.has_ipv6, hasup_pool::program::may_start_elsewhere(has_pool));
+                checked_at = Some(Instant::now());
+            }
             let (active, standbys, promoted, silent) = self.relay_routes(began.elapsed());
             self.orders.send_if_modified(|orders| {
                 let is_known = active.is_some() || !orders.ports.is_empty() || began.elapsed() > STARTUP_GRACE_PERIOD;
-                let ports = self.ports.clone();
+                let ports = ports.clone();
                 let new =
                     RelayInstructions { ports, active, standbys, promoted, silent, ..RelayInstructions::clone(orders) };
                 let is_new = is_known && !orders.ends && **orders != new;
@@ -262,6 +305,16 @@ fn relay_listen_ports(config: &LocalPortsConfig, has_ipv6: bool, has_pgbouncer: 
     };
     let is_taken = |port: &RelayPort| config.conflicts.keys().any(|taken| port.address.ends_with(&format!(":{taken}")));
     hosts.flat_map(both).filter(|port| !is_taken(port)).collect()
+}
+
+/// Returns the loopback address that reaches a listener on `address`, if there is one.
+fn loopback_address(address: &str) -> Option<SocketAddr> {
+    let address: SocketAddr = address.replace("localhost:", "127.0.0.1:").parse().ok()?;
+    match address.ip() {
+        IpAddr::V4(Ipv4Addr::UNSPECIFIED) => Some((Ipv4Addr::LOCALHOST, address.port()).into()),
+        IpAddr::V6(Ipv6Addr::UNSPECIFIED) => Some((Ipv6Addr::LOCALHOST, address.port()).into()),
+        ip => ip.is_loopback().then_some(address),
+    }
 }
 
 fn has_ipv6() -> bool {

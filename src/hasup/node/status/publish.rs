@@ -53,6 +53,7 @@ use crate::node::links::declared::DeclaredTomlComparer;
 use crate::node::links::declared_health::DeclaredItemHealthMonitor;
 use crate::node::links::dsn::outdated_dsn_note;
 use crate::node::links::mirror_status::MirrorStatusCache;
+use crate::node::links::pool::ConnectionPool;
 use crate::node::links::relay::LocalRelayPorts;
 use crate::node::links::{LinkParts, services};
 use crate::node::recovery::RecoveryParts;
@@ -119,6 +120,7 @@ pub(crate) struct StatusPublisher {
     declarations: Arc<DeclaredTomlComparer>,
     mirror_status: Arc<MirrorStatusCache>,
     backup: Arc<BackupParts>,
+    pool: Arc<ConnectionPool>,
     store_repair: Arc<StoreRepair>,
     startup_probe: Arc<StartupEpochProbe>,
     auto_rejoin_blocker: Arc<AutoRejoinBlocker>,
@@ -158,6 +160,7 @@ impl StatusPublisher {
             declarations: Arc::clone(&links.declarations),
             mirror_status: Arc::clone(&links.mirror_status),
             backup: Arc::clone(backup),
+            pool: Arc::clone(&links.pool),
             store_repair: Arc::clone(&recovery.store_repair),
             startup_probe: Arc::clone(&recovery.startup_probe),
             auto_rejoin_blocker: Arc::clone(&recovery.auto_rejoin_blocker),
@@ -275,6 +278,8 @@ impl StatusPublisher {
         let updates = updates::updates_status(state, wall_now().as_secs());
         cluster.warnings.extend(updates.iter().flat_map(|updates| updates.warnings.clone()));
         cluster.notes.extend(updates.iter().filter_map(|updates| Some(updates.lock.as_ref()?.to_string())));
+        let pool = self.pool.status(state);
+        cluster.warnings.extend(pool.iter().flat_map(|pool| pool.warnings.clone()));
         cluster.overruled = overruled_epoch_warnings(state);
         cluster.warnings.extend(cluster.overruled.clone());
         cluster.warnings.extend(self.minority_writes.minority_writes_warning(
@@ -381,6 +386,7 @@ impl StatusPublisher {
             is_receiver_failing,
             updates,
             disks: self.health_checks.machine.disk_usage.borrow().clone(),
+            pool,
             hindrances,
             mistakes,
             declared: declared.items,

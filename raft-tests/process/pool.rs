@@ -1,0 +1,53 @@
+//! A quick test of the connection pool. `raft-tests/systemd/test_pool.py` has the others.
+
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
+
+use crate::node::TestNode;
+
+#[test]
+fn pooled_session_survives_a_switchover_and_a_daemon_restart() {
+    let name = "pooled_session_survives_a_switchover_and_a_daemon_restart";
+    if let Some(why) = postgres_skip_reason() {
+        return skip(name, &why);
+    }
+    if uses_ipv6() {
+        return skip(name, "all nodes have one address then, and so one port for their pools");
+    }
+    if !Path::new("/usr/sbin/pgbouncer").exists() && Command::new("pgbouncer").arg("--version").output().is_err() {
+        return skip(name, "pgbouncer is not installed");
+    }
+    let _place = acquire_test_slot();
+    let [mut one, mut two] = [246, 247].map(TestNode::new);
+    let started = one.start(&["--options", "check_ttl_multiplier=3"]);
+    two.join(&one, started["join_token"].as_str().unwrap());
+    assert!(!two.hasup(&["dsn", "--pool"]).out.contains("postgresql:"), "there is no pool yet");
+    two.json(&["pool", "enable"]);
+
+    let dsn = two.json(&["dsn", "--pool"]);
+    let mut psql = Command::new("psql");
+    psql.args(["-XAtqw", "-v", "ON_ERROR_STOP=1", "-d", dsn["uri"].as_str().unwrap()]);
+    psql.env_remove("PGPASSFILE").env_remove("PGPASSWORD");
+    let mut psql = psql.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let (mut input, mut output) = (psql.stdin.take().unwrap(), BufReader::new(psql.stdout.take().unwrap()).lines());
+    let mut server = || {
+        writeln!(input, "select host(inet_server_addr()), pg_is_in_recovery();").unwrap();
+        output.next().expect("psql has exited after an error").unwrap()
+    };
+    assert_eq!(server(), format!("{}|f", one.host));
+    one.json(&["switchover"]);
+    assert_eq!(server(), format!("{}|f", two.host));
+    two.kill_daemon();
+    two.run();
+    two.wait_for_status("a working pool", |status| status["pool"]["nodes"][0]["state"] == "running");
+    assert_eq!(server(), format!("{}|f", two.host));
+    assert_eq!(one.json(&["pool", "status"])["nodes"][1]["clients"], 1);
+
+    one.json(&["pool", "disable"]);
+    assert!(std::net::TcpStream::connect((two.host.as_str(), 6434)).is_err());
+    drop(input);
+    psql.wait().unwrap();
+}

@@ -1,0 +1,72 @@
+//! `hasup pool`: enables, disables and shows the connection pool.
+
+use clap::{Args, Subcommand, value_parser};
+use hasup_base::types::escape;
+
+use crate::api::pool::{NodePoolStatus, PoolEnableBody, PoolRequest, PoolStatus};
+use crate::api::request::NodeRequest;
+use crate::cli::output::responses::format_table;
+
+/// Arguments of `hasup pool`.
+#[derive(Debug, Args)]
+pub struct PoolFlags {
+    /// The subcommand. Without one, the status is shown.
+    #[command(subcommand)]
+    command: Option<PoolCommand>,
+}
+
+/// Subcommands of `hasup pool`.
+#[derive(Debug, Subcommand)]
+enum PoolCommand {
+    /// Show the pool of every node
+    Status,
+    /// Run PgBouncer on every node, so that switchovers cause no errors
+    ///
+    /// Install the package pgbouncer on every node first. Programs on the nodes connect with `hasup dsn --pool`. Running
+    /// this again replaces all settings.
+    ///
+    /// Example: hasup pool enable --size 10
+    Enable {
+        /// Loopback port of the pool; default: 6434
+        #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1024..))]
+        port: Option<u16>,
+        /// Server connections for each database on each node; default: as many as fit into max_connections
+        #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u32).range(1..=10_000))]
+        size: Option<u32>,
+        /// Accept a size at which the pools could exceed max_connections
+        #[arg(long, requires = "size")]
+        force: bool,
+    },
+    /// Stop the pools and disconnect their clients
+    Disable,
+}
+
+impl PoolFlags {
+    pub(crate) fn request(&self) -> NodeRequest {
+        NodeRequest::Pool(match self.command {
+            None | Some(PoolCommand::Status) => PoolRequest::Status,
+            Some(PoolCommand::Enable { port, size, force }) => {
+                PoolRequest::Enable(PoolEnableBody { port, size, force })
+            }
+            Some(PoolCommand::Disable) => PoolRequest::Disable,
+        })
+    }
+}
+
+/// Formats the state of all pools for the terminal.
+pub(crate) fn format_status(status: &PoolStatus) -> String {
+    let mut lines = vec![status.summary()];
+    if status.enabled {
+        let row = |node: &NodePoolStatus| {
+            let count = |count: u64| if node.version.is_some() { count.to_string() } else { "-".to_owned() };
+            let (name, state) = (node.name.clone(), node.state.name().to_owned());
+            let version = node.version.clone().unwrap_or_else(|| "-".to_owned());
+            vec![name, state, version, count(node.clients), count(node.waiting), count(node.servers)]
+        };
+        let rows: Vec<_> = status.nodes.iter().map(row).collect();
+        let table = format_table(&["NODE", "STATE", "PGBOUNCER", "CLIENTS", "WAITING", "SERVERS"], &rows);
+        lines.push(table.trim_end().to_owned());
+    }
+    lines.extend(status.warnings.iter().map(|warning| format!("warning: {}", escape::escape_line(warning))));
+    lines.join("\n")
+}

@@ -1,0 +1,108 @@
+//! The connection pool: PgBouncer on every node, in front of the local port.
+//!
+//! The operator's settings and the lasting problems are [records] in the store. Each node runs its own PgBouncer
+//! ([`supervisor`], [`pause`]). The active node prepares PostgreSQL for it ([`provision`]), and pauses all pools before
+//! it hands its role over ([`handover`]). A failover involves none of this: the relay moves the connections.
+
+mod handover;
+mod pause;
+pub(crate) mod peer;
+mod provision;
+pub(crate) mod records;
+pub(crate) mod requests;
+mod supervisor;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use hasup_base::sys::tasks::Tasks;
+use hasup_base::types::hex;
+use hasup_ha::record::MemberKind;
+use hasup_store::tables::ReplicatedState;
+use zeroize::Zeroizing;
+
+use self::handover::HandoverPause;
+use self::pause::PauseControl;
+use self::records::{PoolReports, PoolSettings};
+use self::supervisor::PoolSupervisor;
+use super::relay::LocalRelayPorts;
+use crate::api::pool::{NodePoolStatus, PoolStatus};
+use crate::node::cluster::Cluster;
+use crate::node::database::LocalDatabase;
+
+/// Returns the directory with the files and the socket of a node's PgBouncer.
+pub(crate) fn pool_directory(data_dir: &Path) -> PathBuf {
+    data_dir.join("pool")
+}
+
+/// Returns the password of the pool's role, which all nodes derive from the cluster secret.
+fn derive_password(cluster: &Cluster) -> Zeroizing<String> {
+    Zeroizing::new(hex::encode(&cluster.local_node.cluster_secret.derive("hasup 2026 password of the pool")[..]))
+}
+
+/// The parts of the connection pool on one node.
+pub(crate) struct ConnectionPool {
+    cluster: Arc<Cluster>,
+    database: Arc<LocalDatabase>,
+    supervisor: Arc<PoolSupervisor>,
+    pause: Arc<PauseControl>,
+    pub(crate) handover: Arc<HandoverPause>,
+}
+
+impl ConnectionPool {
+    /// Creates the parts. Starts no task.
+    pub(crate) fn new(cluster: &Arc<Cluster>, database: &Arc<LocalDatabase>, ports: &Arc<LocalRelayPorts>) -> Self {
+        let pause = Arc::new(PauseControl::new(cluster, ports));
+        Self {
+            cluster: Arc::clone(cluster),
+            database: Arc::clone(database),
+            supervisor: Arc::new(PoolSupervisor::new(cluster, database, ports, &pause)),
+            handover: Arc::new(HandoverPause::new(cluster, &pause)),
+            pause,
+        }
+    }
+
+    /// Spawns the pool's tasks. They are idle until the pool is enabled.
+    pub(crate) fn spawn_tasks(&self, tasks: &Tasks) {
+        tasks.spawn("pool", Arc::clone(&self.supervisor).run());
+        tasks.spawn("pool reports", Arc::clone(&self.supervisor).share_problems());
+        tasks.spawn("pool pauses", Arc::clone(&self.pause).run());
+        if self.cluster.local_node.kind == MemberKind::Data {
+            tasks.spawn("pool logins", provision::run(Arc::clone(&self.cluster), Arc::clone(&self.database)));
+        }
+    }
+
+    /// Stops this node's PgBouncer for good, after its running transactions.
+    pub(crate) async fn shut_down(&self) {
+        self.supervisor.shut_down().await;
+    }
+
+    /// Returns the state of this node's pool and the warnings about all, or `None` if there is nothing to report.
+    pub(crate) fn status(&self, state: &ReplicatedState) -> Option<PoolStatus> {
+        let has_records = state.record_index::<PoolSettings>() > 0 || state.record_index::<PoolReports>() > 0;
+        let status = has_records.then(|| build_status(state, vec![self.supervisor.status()]))?;
+        (status.enabled || !status.warnings.is_empty()).then_some(status)
+    }
+}
+
+/// Builds the status from the records, and from `nodes`, whose problems replace the recorded ones.
+fn build_status(state: &ReplicatedState, nodes: Vec<NodePoolStatus>) -> PoolStatus {
+    let reports = PoolReports::of(state);
+    let mut warnings: Vec<String> = reports.database_problem.iter().cloned().collect();
+    let settings = match state.record::<PoolSettings>() {
+        Ok(Some(settings)) => settings,
+        Ok(None) => return PoolStatus { warnings, ..PoolStatus::default() },
+        Err(error) => return PoolStatus { warnings: vec![error.to_string()], ..PoolStatus::default() },
+    };
+    let misfit = reports.capacity.and_then(|capacity| settings.describe_misfit(capacity, state));
+    warnings.extend(misfit.map(|misfit| format!("the pools {misfit}")));
+    for member in state.members.values() {
+        let problem = match nodes.iter().find(|node| node.name == member.name.as_str()) {
+            Some(node) => node.problem.as_ref(),
+            None => reports.node_problems.get(&member.id),
+        };
+        warnings.extend(problem.map(|problem| format!("the pool on {} has a problem: {problem}", member.name)));
+    }
+    let size = reports.capacity.map_or(0, |capacity| settings.effective_size(capacity, state));
+    PoolStatus { enabled: true, port: settings.port, size, nodes, warnings }
+}

@@ -1,0 +1,153 @@
+//! Pauses this node's pool for a switchover, and resumes it without needing a message from another node.
+
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hasup_base::sys::current_exe;
+use hasup_base::types::Generation;
+use hasup_pool::PoolError;
+use hasup_pool::console::Console;
+use hasup_pool::watchdog::{PAUSE_DURATION_MAX, Watchdog};
+use tokio::sync::{Mutex, watch};
+use tokio::time::sleep;
+
+use super::pool_directory;
+use crate::node::cluster::Cluster;
+use crate::node::links::relay::LocalRelayPorts;
+
+/// Timeout for running transactions to finish. The shutdown of PostgreSQL breaks those that take longer.
+pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A requested pause.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Pause {
+    /// A number that tells this pause from an earlier one for the same primary.
+    serial: u64,
+    /// The generation in which the primary that is about to stop was promoted.
+    promoted: Generation,
+    is_drained: bool,
+}
+
+/// The state of a running PgBouncer that pauses and the supervisor both change.
+#[derive(Debug, Default)]
+pub(super) struct ConsoleState {
+    /// The pool size to resume with, or `None` if no PgBouncer runs.
+    pub(super) size: Option<u32>,
+    /// Whether PgBouncer is known to be unpaused and to have that size. If not, the supervisor resumes it.
+    pub(super) is_resumed: bool,
+    watchdog: Option<Watchdog>,
+}
+
+impl ConsoleState {
+    /// Returns the watchdog for the PgBouncer in `directory`, and starts it if it is not running.
+    pub(super) fn watchdog(&mut self, directory: &std::path::Path) -> Result<&mut Watchdog, PoolError> {
+        let alive = self.watchdog.take().and_then(|mut watchdog| watchdog.is_alive().then_some(watchdog));
+        let start = || {
+            let program = current_exe::own_executable().map_err(PoolError::io("find hasup's executable"))?;
+            let mut command = current_exe::command(&program);
+            command.arg("pool-watchdog").arg(directory);
+            Watchdog::start(command)
+        };
+        Ok(self.watchdog.insert(alive.map_or_else(start, Ok)?))
+    }
+}
+
+/// Carries out the pauses of this node's pool.
+pub(super) struct PauseControl {
+    ports: Arc<LocalRelayPorts>,
+    directory: PathBuf,
+    /// The number of pauses so far, and the current one.
+    requested: watch::Sender<(u64, Option<Pause>)>,
+    /// Locked for the duration of a pause, so that the supervisor neither reloads nor resumes PgBouncer meanwhile.
+    pub(super) console: Mutex<ConsoleState>,
+}
+
+impl PauseControl {
+    pub(super) fn new(cluster: &Cluster, ports: &Arc<LocalRelayPorts>) -> Self {
+        Self {
+            ports: Arc::clone(ports),
+            directory: pool_directory(&cluster.local_node.data_dir),
+            requested: watch::Sender::default(),
+            console: Mutex::default(),
+        }
+    }
+
+    pub(super) fn is_paused(&self) -> bool {
+        self.requested.borrow().1.is_some()
+    }
+
+    /// Pauses the pool until the relay knows a primary that was promoted after `promoted`. Returns once the running
+    /// transactions have finished, their time is up, or the pool cannot be paused.
+    pub(super) async fn pause(&self, promoted: Generation) {
+        self.requested.send_modify(|(count, pause)| {
+            if pause.is_none_or(|pause| pause.promoted < promoted) {
+                *count += 1;
+                *pause = Some(Pause { serial: *count, promoted, is_drained: false });
+            }
+        });
+        let mut requested = self.requested.subscribe();
+        let _sender_is_alive = requested.wait_for(|(_, pause)| pause.is_none_or(|pause| pause.is_drained)).await;
+    }
+
+    /// Ends the pause for the primary of `promoted`.
+    pub(super) fn resume(&self, promoted: Generation) {
+        self.requested.send_if_modified(|(_, pause)| pause.take_if(|pause| pause.promoted == promoted).is_some());
+    }
+
+    /// Carries out each requested pause. Runs until the node stops.
+    pub(super) async fn run(self: Arc<Self>) {
+        let mut requested = self.requested.subscribe();
+        loop {
+            let Ok(Some(pause)) = requested.wait_for(|(_, pause)| pause.is_some()).await.map(|now| now.1) else {
+                return;
+            };
+            let is_this = |other: &Pause| other.serial == pause.serial;
+            let mut console = self.console.lock().await;
+            if let Some(size) = console.size {
+                let withdrawn = async { drop(requested.wait_for(|(_, now)| !now.as_ref().is_some_and(is_this)).await) };
+                tokio::select! {
+                    // A request that arrives after its switchover must not pause anything.
+                    biased;
+                    () = self.ports.wait_for_primary_after(pause.promoted) => {}
+                    () = withdrawn => {}
+                    () = sleep(PAUSE_DURATION_MAX) => tracing::warn!("the pool resumes, although no other node is active"),
+                    error = self.hold(&mut console, pause, size) => tracing::warn!(%error, "the pool could not be paused"),
+                }
+                // The requester need not wait for a hung PgBouncer once more.
+                self.requested.send_if_modified(|(_, now)| now.take_if(|now| is_this(now)).is_some());
+                match self.release(&mut console, size).await {
+                    Ok(()) => tracing::info!("the pool has resumed"),
+                    Err(error) => tracing::warn!(%error, "the pool could not be resumed. Trying again"),
+                }
+            }
+            self.requested.send_if_modified(|(_, now)| now.take_if(|now| is_this(now)).is_some());
+        }
+    }
+
+    /// Pauses PgBouncer, and reports when it has drained. Returns only on failure.
+    async fn hold(&self, state: &mut ConsoleState, pause: Pause, size: u32) -> PoolError {
+        state.is_resumed = false;
+        let drained = async {
+            state.watchdog(&self.directory)?.announce(Some(size)).await?;
+            Console::open(&self.directory).await?.pause(DRAIN_TIMEOUT).await
+        };
+        match drained.await {
+            Ok(true) => tracing::info!("the pool has paused for a switchover"),
+            Ok(false) => tracing::warn!("the pool has paused, but the switchover will break its open transactions"),
+            Err(error) => return error,
+        }
+        self.requested.send_modify(|(_, now)| {
+            if let Some(now) = now.as_mut().filter(|now| now.serial == pause.serial) {
+                now.is_drained = true;
+            }
+        });
+        std::future::pending().await
+    }
+
+    async fn release(&self, state: &mut ConsoleState, size: u32) -> Result<(), PoolError> {
+        Console::open(&self.directory).await?.resume(size).await?;
+        state.is_resumed = true;
+        state.watchdog(&self.directory)?.announce(None).await
+    }
+}

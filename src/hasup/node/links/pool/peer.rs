@@ -1,0 +1,87 @@
+//! The requests about the pool that nodes send to each other, as JSON.
+
+use std::time::Duration;
+
+use hasup_base::types::{Generation, NodeId};
+use hasup_net::peer::{PeerRequest, PeerResponse};
+use hasup_net::tls::config::MemberProtocol;
+use hasup_pool::program::Version;
+use hasup_pool::sizing::Capacity;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::{ConnectionPool, provision};
+use crate::api::error::{ApiError, ErrorCode};
+use crate::node::cluster::errors::{format_error_chain, refusal_error};
+use crate::node::cluster::{Cluster, with_member_names};
+
+/// A request about the pool from another node. The response is a `Result` of the stated type and an [`ApiError`].
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum PoolPeerRequest {
+    /// Check that the node could run a pool on `port`. Answered with [`Readiness`].
+    Check { port: u16 },
+    /// Report the pool's state, once it reflects the store's latest settings. Answered with `NodePoolStatus`.
+    Status,
+    /// Pause until a node that was promoted after `promoted` accepts writes. Answered with `()` once the running
+    /// transactions have finished, or their time is up.
+    Pause { promoted: Generation },
+    /// End that pause, as the handover did not begin. Answered with `()`.
+    Resume { promoted: Generation },
+}
+
+/// The facts from a node that could run a pool.
+#[derive(Debug, Serialize, Deserialize)]
+pub(crate) struct Readiness {
+    pub(super) version: Version,
+    /// The primary's limits. Only the active node reports them.
+    pub(super) capacity: Option<Capacity>,
+}
+
+/// Sends `request` to another node. Fails with [`ErrorCode::Unreachable`] if there is no response within `limit`.
+pub(super) async fn call<T: DeserializeOwned>(
+    cluster: &Cluster,
+    node: NodeId,
+    request: &PoolPeerRequest,
+    limit: Duration,
+) -> Result<T, ApiError> {
+    let failed = |why: String| ApiError::new(ErrorCode::Unreachable, why);
+    let request = PeerRequest::Pool(serde_json::to_vec(request).map_err(|error| failed(error.to_string()))?);
+    match cluster.network.peers.call(node, MemberProtocol::Bulk, request, limit).await {
+        Ok(PeerResponse::Admin(json)) => serde_json::from_slice(&json).map_err(|error| failed(error.to_string()))?,
+        Ok(other) => Err(failed(other.error_message())),
+        Err(error) => Err(failed(with_member_names(&cluster.store.state(), || error.to_string()))),
+    }
+}
+
+/// Handles a [`PoolPeerRequest`], and returns the encoded response.
+pub(crate) async fn respond(pool: &ConnectionPool, request: &[u8]) -> Vec<u8> {
+    match serde_json::from_slice(request) {
+        Ok(PoolPeerRequest::Check { port }) => encode(check_here(pool, port).await),
+        Ok(PoolPeerRequest::Status) => encode(Ok(pool.supervisor.fresh_status().await)),
+        Ok(PoolPeerRequest::Pause { promoted }) => {
+            pool.pause.pause(promoted).await;
+            encode(Ok(()))
+        }
+        Ok(PoolPeerRequest::Resume { promoted }) => {
+            pool.pause.resume(promoted);
+            encode(Ok(()))
+        }
+        Err(error) => encode::<()>(Err(refusal_error(format!("its release cannot read the request: {error}")))),
+    }
+}
+
+/// Checks that this node could run a pool on `port`.
+pub(super) async fn check_here(pool: &ConnectionPool, port: u16) -> Result<Readiness, ApiError> {
+    let version = pool.supervisor.check(port).await.map_err(|problem| refusal_error(problem.to_string()))?;
+    let mut capacity = None;
+    if provision::is_active(&pool.cluster) {
+        let surveyed = provision::survey(&pool.database.postgres).await;
+        capacity = Some(surveyed.map_err(|error| refusal_error(format_error_chain(&error)))?.capacity);
+    }
+    Ok(Readiness { version, capacity })
+}
+
+fn encode<T: Serialize>(response: Result<T, ApiError>) -> Vec<u8> {
+    serde_json::to_vec(&response).expect("a response is representable as JSON")
+}

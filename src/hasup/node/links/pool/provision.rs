@@ -1,0 +1,190 @@
+//! The active node's work for the pools: keeps their role and lookup functions in PostgreSQL, shares the primary's
+//! limits, and cleans up after the pool is disabled.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use hasup_base::types::Generation;
+use hasup_pool::sizing::Capacity;
+use hasup_pool::{POOL_ROLE, login};
+use hasup_postgres::client::PgSession;
+use hasup_postgres::password::{self, RoleLogin};
+use hasup_postgres::{PgError, Postgres, connection_usage};
+use hasup_store::tables::ReplicatedState;
+use tokio::time::sleep;
+
+use super::derive_password;
+use super::records::{PoolReports, PoolSettings};
+use crate::node::cluster::Cluster;
+use crate::node::cluster::errors::format_error_chain;
+use crate::node::database::{LocalDatabase, SHORT_QUERY_TIMEOUT};
+
+/// The interval of the checks, and so the delay until a database that was not copied from a prepared one can be used.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// Timeout for the statements that change the catalog.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of consecutive failures that are reported. One alone is normal if a database is being dropped.
+const FAILURES_TO_REPORT: u32 = 3;
+
+/// The primary's databases and limits.
+pub(super) struct Survey {
+    /// The OID and name of each database that accepts connections.
+    databases: Vec<(String, String)>,
+    pub(super) capacity: Capacity,
+}
+
+/// A failure to prepare or clean up PostgreSQL.
+#[derive(Debug, thiserror::Error)]
+enum ProvisionError {
+    #[error(transparent)]
+    Server(#[from] PgError),
+    #[error("in the database {name}")]
+    Database { name: String, source: PgError },
+}
+
+/// The parts of one primary that were found in order, and are not checked again.
+#[derive(Default)]
+struct Verified {
+    promoted: Generation,
+    /// The OIDs of the databases that have the lookup function.
+    databases: BTreeSet<String>,
+    login: Option<RoleLogin>,
+    failures: u32,
+}
+
+/// Returns whether this node accepts writes and is not handing over.
+pub(super) fn is_active(cluster: &Cluster) -> bool {
+    let plan = cluster.role.plan.borrow();
+    plan.serves_until.is_some() && !plan.is_handing_over
+}
+
+pub(super) async fn survey(postgres: &Postgres) -> Result<Survey, PgError> {
+    let rows = postgres.run_sql("list its databases", &login::list_databases_sql(), SHORT_QUERY_TIMEOUT).await?;
+    let (mut databases, mut count) = (Vec::new(), 0);
+    for row in rows {
+        if let [Some(oid), Some(name), Some(is_template)] = row.as_slice() {
+            databases.push((oid.clone(), name.clone()));
+            count += u32::from(is_template != "t");
+        }
+    }
+    let connections = connection_usage::query(postgres, SHORT_QUERY_TIMEOUT).await?.for_clients;
+    let connections = u32::try_from(connections).unwrap_or(u32::MAX);
+    Ok(Survey { databases, capacity: Capacity { connections, databases: count } })
+}
+
+/// Does the work whenever this node is active. Runs until the node stops.
+pub(super) async fn run(cluster: Arc<Cluster>, database: Arc<LocalDatabase>) {
+    let (mut records, mut verified) = (cluster.store.records(), Verified::default());
+    let has_work = |state: &ReplicatedState| {
+        PoolSettings::of(state).is_some() || state.record::<PoolReports>().is_ok_and(|reports| reports.is_some())
+    };
+    while records.wait_for(|applied| has_work(&applied.state)).await.is_ok() {
+        let state = cluster.store.state();
+        let promoted = state.assignment.as_ref().map(|assignment| assignment.promoted).unwrap_or_default();
+        if promoted != verified.promoted {
+            // Leave the first moments after a promotion to the clients.
+            verified = Verified { promoted, ..Verified::default() };
+        } else if is_active(&cluster) {
+            let (result, consequence) = match state.record::<PoolSettings>() {
+                Ok(Some(_)) => (
+                    prepare(&cluster, &database.postgres, &mut verified).await,
+                    "logins through the pool may fail, because its role or lookup function cannot be created",
+                ),
+                Ok(None) => {
+                    (verified.databases, verified.login) = Default::default();
+                    (clean_up(&cluster, &database.postgres).await, "the disabled pool's role or functions remain")
+                }
+                Err(_) => (Ok(()), ""),
+            };
+            verified.failures = if result.is_ok() { 0 } else { verified.failures + 1 };
+            if let Some(error) = result.err().filter(|_| verified.failures >= FAILURES_TO_REPORT) {
+                let problem = format!("{consequence}: {}. hasup keeps trying", format_error_chain(&error));
+                share(&cluster, |reports| reports.database_problem = Some(problem.clone())).await;
+            }
+        }
+        sleep(CHECK_INTERVAL).await;
+    }
+}
+
+async fn share(cluster: &Cluster, change: impl Fn(&mut PoolReports)) {
+    if let Err(error) = PoolReports::update(cluster, change).await {
+        tracing::debug!(%error, "could not store the report about the pool");
+    }
+}
+
+async fn prepare(cluster: &Cluster, postgres: &Postgres, verified: &mut Verified) -> Result<(), ProvisionError> {
+    // The record marks that there is something to clean up.
+    share(cluster, |_| ()).await;
+    let what = "create the pool's role";
+    let is_intact = postgres.run_sql(what, &login::is_role_intact_sql(), SHORT_QUERY_TIMEOUT).await?;
+    if is_intact.into_iter().flatten().flatten().next().as_deref() != Some("t") {
+        postgres.new_session(CHANGE_TIMEOUT).await?.query(what, &login::create_role_sql(), CHANGE_TIMEOUT).await?;
+    }
+    let login = password::role_login(postgres, POOL_ROLE, SHORT_QUERY_TIMEOUT).await?;
+    if login != verified.login {
+        let password = derive_password(cluster);
+        match login.filter(|login| login.accepts(&password)) {
+            Some(login) => verified.login = Some(login),
+            None => password::set(postgres, POOL_ROLE, &password, CHANGE_TIMEOUT).await?,
+        }
+    }
+    let Survey { databases, capacity } = survey(postgres).await?;
+    verified.databases.retain(|known| databases.iter().any(|(oid, _)| oid == known));
+    // One broken database must not keep the others from working.
+    let mut result = Ok(());
+    for (oid, name) in databases {
+        if !verified.databases.contains(&oid) {
+            match run_in(postgres, name, "create the pool's lookup function", &login::create_function_sql()).await {
+                Ok(()) => drop(verified.databases.insert(oid)),
+                Err(error) => result = Err(error),
+            }
+        }
+    }
+    let access_hash = hash_access_rules_in_effect(postgres).await?;
+    let change = |reports: &mut PoolReports| {
+        reports.capacity = Some(capacity);
+        if let Some(hash) = &access_hash {
+            reports.access_hash.clone_from(hash);
+        }
+        reports.database_problem.take_if(|_| result.is_ok());
+    };
+    share(cluster, change).await;
+    result
+}
+
+/// Returns a hash of `hba.conf`, or `None` if PostgreSQL has not loaded its current contents yet.
+async fn hash_access_rules_in_effect(postgres: &Postgres) -> Result<Option<String>, PgError> {
+    let path = postgres.layout().hba_file();
+    let read = || std::io::Result::Ok((fs::read(&path)?, fs::metadata(&path)?.modified()?));
+    let (rules, written_at) = read().map_err(hasup_postgres::file_error("read", &path))?;
+    let written_at = written_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
+    // A file from the future was written before the clock was set back.
+    let sql = format!("select to_timestamp({written_at}) not between pg_conf_load_time() and now()");
+    let is_loaded = postgres.run_sql("report when it loaded its rules", &sql, SHORT_QUERY_TIMEOUT).await?;
+    let is_loaded = is_loaded.into_iter().flatten().flatten().next().as_deref() == Some("t");
+    Ok(is_loaded.then(|| blake3::hash(&rules).to_hex().to_string()))
+}
+
+async fn clean_up(cluster: &Cluster, postgres: &Postgres) -> Result<(), ProvisionError> {
+    for (_, name) in survey(postgres).await?.databases {
+        run_in(postgres, name, "drop the pool's lookup function", login::DROP_FUNCTION_SQL).await?;
+    }
+    let mut session = postgres.new_session(CHANGE_TIMEOUT).await?;
+    session.query("drop the pool's role", &login::drop_role_sql(), CHANGE_TIMEOUT).await?;
+    if let Err(error) = cluster.update_record(|_: Option<PoolReports>| Ok(None), None).await {
+        tracing::debug!(%error, "could not delete the reports about the pool");
+    }
+    Ok(())
+}
+
+async fn run_in(postgres: &Postgres, name: String, what: &'static str, sql: &str) -> Result<(), ProvisionError> {
+    let (port, major) = (postgres.settings().port, postgres.programs().major);
+    let run = async {
+        let mut session = PgSession::open(postgres.layout(), port, major, &name, CHANGE_TIMEOUT).await?;
+        session.query(what, sql, CHANGE_TIMEOUT).await
+    };
+    let result = run.await;
+    result.map(drop).map_err(|source| ProvisionError::Database { name, source })
+}

@@ -1,0 +1,92 @@
+//! The store's records about the connection pool.
+
+use std::collections::BTreeMap;
+
+use hasup_base::types::NodeId;
+use hasup_pool::sizing::Capacity;
+use hasup_store::tables::{ReplicatedState, StoredRecord};
+use serde::{Deserialize, Serialize};
+
+use crate::api::error::ApiError;
+use crate::node::cluster::Cluster;
+
+/// The settings that an operator has chosen. The record exists while the pool is enabled.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PoolSettings {
+    pub(crate) port: u16,
+    /// The server connections for each database on each node, or `None` for as many as fit.
+    pub(crate) size: Option<u32>,
+    /// Whether the operator accepts that the pools could exceed `max_connections`.
+    pub(crate) is_forced: bool,
+}
+
+impl StoredRecord for PoolSettings {
+    const NAME: &'static str = "pool.settings";
+}
+
+impl PoolSettings {
+    /// Returns the settings if the pool is enabled. The status reports a record that cannot be read.
+    pub(crate) fn of(state: &ReplicatedState) -> Option<Self> {
+        state.record().ok().flatten()
+    }
+
+    /// Returns the number of server connections for each database on each node.
+    pub(super) fn effective_size(&self, capacity: Capacity, state: &ReplicatedState) -> u32 {
+        self.size.unwrap_or_else(|| capacity.automatic_size(node_count(state)))
+    }
+
+    /// Returns the predicate of a sentence about the pools, if they could open more connections than PostgreSQL has.
+    pub(super) fn describe_misfit(&self, capacity: Capacity, state: &ReplicatedState) -> Option<String> {
+        let (nodes, available) = (node_count(state), capacity.available());
+        let needed = capacity.needed(nodes, self.effective_size(capacity, state));
+        (needed > available && !self.is_forced).then(|| {
+            format!(
+                "could open {needed} connections for {} databases on {nodes} nodes, but max_connections leaves them \
+                 {available}, so PostgreSQL may refuse clients. Raise it with `hasup postgres set`, or choose a size \
+                 with `hasup pool enable --size`, adding --force if not all databases are busy at once",
+                capacity.databases
+            )
+        })
+    }
+}
+
+fn node_count(state: &ReplicatedState) -> u32 {
+    u32::try_from(state.members.len()).unwrap_or(u32::MAX)
+}
+
+/// The facts and problems that the nodes share. The record outlasts the settings until the active node has removed the
+/// pool's role and functions.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(crate) struct PoolReports {
+    /// The primary's limits, once the pool's role exists. No pool starts earlier.
+    pub(crate) capacity: Option<Capacity>,
+    /// A hash of the `pg_hba.conf` in effect on the primary. When it changes, the pools reconnect under the new rules.
+    pub(crate) access_hash: String,
+    /// The warning that the role or a function could not be created or removed.
+    pub(crate) database_problem: Option<String>,
+    pub(crate) node_problems: BTreeMap<NodeId, String>,
+}
+
+impl StoredRecord for PoolReports {
+    const NAME: &'static str = "pool.reports";
+}
+
+impl PoolReports {
+    pub(super) fn of(state: &ReplicatedState) -> Self {
+        state.record().ok().flatten().unwrap_or_default()
+    }
+
+    /// Applies `change`, unless it changes nothing.
+    pub(super) async fn update(cluster: &Cluster, change: impl Fn(&mut Self)) -> Result<(), ApiError> {
+        let changed = |mut reports: Self| {
+            change(&mut reports);
+            reports
+        };
+        let stored: Option<Self> = cluster.store.state().record().ok().flatten();
+        if stored.is_some_and(|stored| changed(stored.clone()) == stored) {
+            return Ok(());
+        }
+        cluster.update_record(|stored: Option<Self>| Ok(Some(changed(stored.unwrap_or_default()))), None).await
+    }
+}

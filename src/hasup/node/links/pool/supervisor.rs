@@ -1,0 +1,448 @@
+//! Keeps this node's PgBouncer running with the current settings, and tests it with a query.
+
+use std::fs;
+use std::net::{IpAddr, SocketAddr, TcpListener};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use hasup_base::sys::fs::{ensure_dir, write_durably};
+use hasup_base::sys::rotate::{LOG_BYTES_MAX, rotate};
+use hasup_ha::record::MemberKind;
+use hasup_pool::PoolError;
+use hasup_pool::config::{CONFIG_FILE, PoolConfig, USERS_FILE, render_users};
+use hasup_pool::console::{self, Console, Usage};
+use hasup_pool::program::{Program, Version, enabled_system_units};
+use rustix::process::{Resource, getrlimit};
+use tokio::sync::{Notify, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::pause::{ConsoleState, DRAIN_TIMEOUT, PauseControl};
+use super::records::{PoolReports, PoolSettings};
+use super::{derive_password, pool_directory};
+use crate::api::pool::{NodePoolStatus, PoolState};
+use crate::node::cluster::Cluster;
+use crate::node::cluster::errors::format_error_chain;
+use crate::node::database::LocalDatabase;
+use crate::node::links::dsn::ca_file_for_clients;
+use crate::node::links::relay::{LocalRelayPorts, PGBOUNCER_PORT};
+
+const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between test queries while they succeed. Otherwise there is one in each round.
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+/// The time for which a problem must last to be reported. A failover or a restart of the relay takes less.
+const PROBLEM_REPORT_DELAY: Duration = Duration::from_secs(3);
+/// The time without a response after which PgBouncer is killed and started again.
+const HANG_TIMEOUT: Duration = Duration::from_secs(15);
+/// Timeout for a new PgBouncer to open its admin console.
+const START_TIMEOUT: Duration = Duration::from_secs(3);
+const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Timeout for the round that a request for the status waits for.
+pub(super) const FRESH_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+/// The limit on client connections, unless there are too few file descriptors.
+const CLIENTS_MAX: u64 = 10_000;
+/// The file with a hash of everything that the running PgBouncer has loaded, so that a new daemon need not reload it.
+const LOADED_FILE: &str = "loaded";
+
+/// A reason why this node's pool does not work, or will not after the next boot.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PoolProblem {
+    #[error(transparent)]
+    PgBouncer(#[from] PoolError),
+    #[error(
+        "Debian's own PgBouncer is enabled, and would take the local port 6432 at boot. Run `systemctl disable --now \
+         {0}`"
+    )]
+    SystemUnit(String),
+    #[error("the pool needs the local port on a loopback address. Add 127.0.0.1 to `local.listen`")]
+    NoLocalPort,
+    #[error("the local port {0}, through which the pool connects, is not open. `hasup status` there shows why")]
+    LocalPortClosed(SocketAddr),
+    #[error("cannot listen on {0}: {1}. Free that port, or choose another with `hasup pool enable --port`")]
+    Port(SocketAddr, std::io::Error),
+    #[error("PgBouncer does not start. See {}", .0.display())]
+    Start(PathBuf),
+    #[error("a test query through the pool fails. See {}", .0.display())]
+    Probe(PathBuf, #[source] PoolError),
+    #[error("cannot admit the pool's role in pg_hba.conf: {}", format_error_chain(.0))]
+    Access(hasup_postgres::PgError),
+}
+
+/// The supervising task's memory between rounds.
+#[derive(Default)]
+struct Supervision {
+    console: Option<(Console, Version)>,
+    /// The time of the latest successful test query, unless one has failed since.
+    probed_at: Option<Instant>,
+    failing_since: Option<Instant>,
+    unresponsive_since: Option<Instant>,
+    usage: Usage,
+}
+
+/// Runs this node's PgBouncer while the pool is enabled.
+pub(super) struct PoolSupervisor {
+    cluster: Arc<Cluster>,
+    database: Arc<LocalDatabase>,
+    ports: Arc<LocalRelayPorts>,
+    pause: Arc<PauseControl>,
+    directory: PathBuf,
+    log: PathBuf,
+    /// The pool's state, and the time at which the round that found it began.
+    status: watch::Sender<(NodePoolStatus, Option<Instant>)>,
+    wake: Notify,
+    is_shutting_down: AtomicBool,
+}
+
+impl PoolSupervisor {
+    pub(super) fn new(
+        cluster: &Arc<Cluster>,
+        database: &Arc<LocalDatabase>,
+        ports: &Arc<LocalRelayPorts>,
+        pause: &Arc<PauseControl>,
+    ) -> Self {
+        let name = cluster.local_node.name.to_string();
+        let starting = NodePoolStatus { name, state: PoolState::Starting, ..NodePoolStatus::default() };
+        Self {
+            cluster: Arc::clone(cluster),
+            database: Arc::clone(database),
+            ports: Arc::clone(ports),
+            pause: Arc::clone(pause),
+            directory: pool_directory(&cluster.local_node.data_dir),
+            log: cluster.local_node.data_dir.join("pool.log"),
+            status: watch::Sender::new((starting, None)),
+            wake: Notify::new(),
+            is_shutting_down: AtomicBool::new(false),
+        }
+    }
+
+    pub(super) fn status(&self) -> NodePoolStatus {
+        let mut status = self.status.borrow().0.clone();
+        if status.state == PoolState::Running && self.pause.is_paused() {
+            status.state = PoolState::Paused;
+        }
+        status
+    }
+
+    /// Returns the state from a round that begins after this call, or an older one if that takes too long.
+    pub(super) async fn fresh_status(&self) -> NodePoolStatus {
+        let fresh = async {
+            // Without a majority, the local copy of the settings has to do.
+            let _may_be_stale = timeout(FRESH_STATUS_TIMEOUT / 2, self.cluster.store.read()).await;
+            let asked_at = Instant::now();
+            self.wake.notify_one();
+            drop(self.status.subscribe().wait_for(|(_, began_at)| *began_at >= Some(asked_at)).await);
+        };
+        let _may_be_stale = timeout(FRESH_STATUS_TIMEOUT, fresh).await;
+        self.status()
+    }
+
+    /// Checks that a pool could run on `port`, and returns the version of the installed PgBouncer.
+    pub(super) async fn check(&self, port: u16) -> Result<Version, PoolProblem> {
+        let version = Program::find().await?.version;
+        let (listen, upstream) = self.addresses()?;
+        check_system_units(upstream)?;
+        if !self.ports.is_open(upstream) && TcpListener::bind(upstream).is_err() {
+            return Err(PoolProblem::LocalPortClosed(upstream));
+        }
+        let is_own_port = PoolSettings::of(&self.cluster.store.state()).is_some_and(|settings| settings.port == port);
+        if !is_own_port {
+            check_port_is_free(&listen, port)?;
+        }
+        Ok(version)
+    }
+
+    /// Stops PgBouncer after its running transactions, and keeps it from being started again.
+    pub(super) async fn shut_down(&self) {
+        self.is_shutting_down.store(true, Ordering::Relaxed);
+        if let Err(error) = self.stop().await {
+            tracing::warn!(%error, "could not stop the pool");
+        }
+    }
+
+    /// Applies the settings in rounds. Runs until the node stops.
+    pub(super) async fn run(self: Arc<Self>) {
+        let (mut records, mut supervision) = (self.cluster.store.records(), Supervision::default());
+        loop {
+            let (began_at, state) = (Instant::now(), self.cluster.store.state());
+            let (index, settings) = (state.record_index::<PoolSettings>(), PoolSettings::of(&state));
+            drop(state);
+            let result = match &settings {
+                Some(settings) => self.supervise(settings, &mut supervision).await,
+                None => {
+                    (supervision.console, supervision.probed_at) = (None, None);
+                    self.remove().await
+                }
+            };
+            let is_idle = settings.is_none() && result.is_ok();
+            self.publish(result, settings.is_some(), &mut supervision, began_at);
+            let changed = async {
+                drop(records.wait_for(|applied| applied.state.record_index::<PoolSettings>() != index).await);
+            };
+            tokio::select! {
+                () = changed => {}
+                () = self.wake.notified() => {}
+                () = sleep(ROUND_INTERVAL), if !is_idle => {}
+            }
+        }
+    }
+
+    /// Keeps this node's problem in the store, so that every node warns about it. Runs until the node stops.
+    pub(super) async fn share_problems(self: Arc<Self>) {
+        let (me, mut statuses) = (self.cluster.local_node.me, self.status.subscribe());
+        while statuses.changed().await.is_ok() {
+            let status = self.status();
+            if status.state == PoolState::Starting || PoolSettings::of(&self.cluster.store.state()).is_none() {
+                continue;
+            }
+            let change = |reports: &mut PoolReports| match &status.problem {
+                Some(problem) => drop(reports.node_problems.insert(me, problem.clone())),
+                None => drop(reports.node_problems.remove(&me)),
+            };
+            if let Err(error) = PoolReports::update(&self.cluster, change).await {
+                tracing::debug!(%error, "could not store the pool's problem");
+            }
+        }
+    }
+
+    fn publish(&self, result: Result<(), PoolProblem>, is_enabled: bool, known: &mut Supervision, began_at: Instant) {
+        known.failing_since = result.is_err().then(|| known.failing_since.unwrap_or(began_at));
+        let is_lasting = known.failing_since.is_some_and(|since| since.elapsed() >= PROBLEM_REPORT_DELAY);
+        let before = self.status.borrow().0.clone();
+        let state = match &result {
+            Ok(()) if !is_enabled => PoolState::Stopped,
+            Ok(()) | Err(PoolProblem::SystemUnit(_)) if known.probed_at.is_some() => PoolState::Running,
+            Err(_) if is_lasting => PoolState::Failed,
+            Ok(()) | Err(_) => PoolState::Starting,
+        };
+        let problem = result.err().filter(|_| is_lasting);
+        let text = problem.as_ref().map(ToString::to_string);
+        if let Some(problem) = problem.filter(|_| text != before.problem) {
+            tracing::warn!(problem = format_error_chain(&problem), "the pool has a problem");
+        }
+        let version = known.console.as_ref().map(|(_, version)| version.to_string());
+        let Usage { clients, waiting, servers } = if version.is_some() { known.usage } else { Usage::default() };
+        let status = NodePoolStatus { name: before.name, state, version, clients, waiting, servers, problem: text };
+        self.status.send_replace((status, Some(began_at)));
+    }
+
+    /// Returns the addresses to listen on, and the relay's address.
+    fn addresses(&self) -> Result<(Vec<IpAddr>, SocketAddr), PoolProblem> {
+        let local = self.ports.loopback_addresses();
+        let upstream = *local.first().ok_or(PoolProblem::NoLocalPort)?;
+        Ok((local.iter().map(SocketAddr::ip).collect(), upstream))
+    }
+
+    /// Runs one round for an enabled pool.
+    async fn supervise(&self, settings: &PoolSettings, known: &mut Supervision) -> Result<(), PoolProblem> {
+        self.admit_role(true)?;
+        let (listen, upstream) = self.addresses()?;
+        // If rotation fails, the log keeps growing.
+        let _ = rotate(&self.log, LOG_BYTES_MAX, || ());
+        let probed_at = known.probed_at.take();
+        let is_running = self.observe(known).await?;
+        // During a pause, nothing is changed, and a test query would wait.
+        let Ok(mut shared) = self.pause.console.try_lock() else {
+            known.probed_at = probed_at;
+            return self.check_surroundings(upstream);
+        };
+        let state = self.cluster.store.state();
+        let reports = PoolReports::of(&state);
+        let Some(capacity) = reports.capacity.filter(|_| !self.is_shutting_down.load(Ordering::Relaxed)) else {
+            return Ok(());
+        };
+        let (version, tls) = (known.console.as_ref().map(|(_, version)| *version), self.database.postgres.ssl());
+        let config = PoolConfig {
+            directory: self.directory.clone(),
+            listen,
+            port: settings.port,
+            upstream,
+            size: settings.effective_size(capacity, &state),
+            // The other half of the file descriptors is for server connections.
+            clients_max: getrlimit(Resource::Nofile).current.map_or(CLIENTS_MAX, |limit| CLIENTS_MAX.min(limit / 2)),
+            ca_file: ca_file_for_clients(&self.cluster, &self.database),
+            certificate_file: tls.certificate,
+            key_file: tls.key,
+            version: match version {
+                Some(version) => version,
+                None => Program::find().await?.version,
+            },
+        };
+        let applied = self.apply(&config, &reports.access_hash, &mut shared, known).await;
+        drop(shared);
+        let is_unchanged = !applied.inspect_err(|_| known.console = None)? && is_running;
+        let probed_at = probed_at.filter(|_| is_unchanged);
+        known.probed_at = probed_at.filter(|at| at.elapsed() < PROBE_INTERVAL || !self.ports.has_primary());
+        if known.probed_at.is_none() && self.ports.is_open(upstream) && self.ports.has_primary() {
+            let address = SocketAddr::new(upstream.ip(), settings.port);
+            match console::probe(address, &derive_password(&self.cluster)).await {
+                Ok(()) => known.probed_at = Some(Instant::now()),
+                Err(_) if self.pause.is_paused() || !self.ports.has_primary() => known.probed_at = probed_at,
+                Err(error) => return Err(PoolProblem::Probe(self.log.clone(), error)),
+            }
+        }
+        let is_usable = known.probed_at.is_some() && self.ports.has_primary() && known.usage.waiting > 0;
+        if let (true, Some((console, _)), Ok(_no_pause)) =
+            (is_usable, &mut known.console, self.pause.console.try_lock())
+        {
+            console.reject_hopeless_logins().await?;
+        }
+        self.check_surroundings(upstream)
+    }
+
+    fn check_surroundings(&self, upstream: SocketAddr) -> Result<(), PoolProblem> {
+        match self.ports.is_open(upstream) {
+            true => check_system_units(upstream),
+            false => Err(PoolProblem::LocalPortClosed(upstream)),
+        }
+    }
+
+    /// Connects to PgBouncer and counts its connections. Returns whether it is running, and kills it if it has hung.
+    async fn observe(&self, known: &mut Supervision) -> Result<bool, PoolError> {
+        if let Some((console, _)) = &mut known.console
+            && let Ok(usage) = console.usage().await
+        {
+            known.usage = usage;
+            return Ok(true);
+        }
+        known.console = None;
+        let opened = async {
+            let mut console = Console::open(&self.directory).await?;
+            let (usage, version) = (console.usage().await?, console.version().await?);
+            Ok((usage, Some((console, version))))
+        };
+        match opened.await {
+            Ok(found) => (known.usage, known.console) = found,
+            Err(PoolError::NotRunning) => {}
+            Err(error) if known.unresponsive_since.get_or_insert_with(Instant::now).elapsed() < HANG_TIMEOUT => {
+                return Err(error);
+            }
+            Err(error) => {
+                tracing::warn!(%error, "killing the pool's PgBouncer, which hangs");
+                console::kill(&self.directory).await?;
+            }
+        }
+        known.unresponsive_since = None;
+        Ok(known.console.is_some())
+    }
+
+    /// Starts, restarts or reloads PgBouncer, so that it runs unpaused with `config`. Returns whether it was started.
+    async fn apply(
+        &self,
+        config: &PoolConfig,
+        access_hash: &str,
+        shared: &mut ConsoleState,
+        known: &mut Supervision,
+    ) -> Result<bool, PoolProblem> {
+        let read = |name: &str| fs::read_to_string(self.directory.join(name)).unwrap_or_default();
+        if known.console.is_some() && !read(CONFIG_FILE).contains(&config.listen_settings()) {
+            known.console = None;
+            drain_and_kill(&self.directory).await?;
+        }
+        let users = zeroize::Zeroizing::new(render_users(&derive_password(&self.cluster)));
+        let mut hasher = blake3::Hasher::new();
+        // A new size needs no reload.
+        hasher.update(PoolConfig { size: 0, ..config.clone() }.render().as_bytes());
+        hasher.update(users.as_bytes()).update(access_hash.as_bytes());
+        for path in [&config.ca_file, &config.certificate_file] {
+            hasher.update(&fs::read(path).map_err(PoolError::io(format!("read {}", path.display())))?);
+        }
+        let loaded = hasher.finalize().to_hex();
+        let write = |name: &str, text: &str| {
+            let path = self.directory.join(name);
+            let write =
+                || ensure_dir(&self.directory, 0o700).and_then(|()| write_durably(&path, text.as_bytes(), 0o600));
+            if read(name) == text {
+                Ok(())
+            } else {
+                write().map_err(PoolError::io(format!("write {}", path.display())))
+            }
+        };
+        write(USERS_FILE, &users)?;
+        write(CONFIG_FILE, &config.render())?;
+        let is_started = known.console.is_none();
+        let (console, _) = match &mut known.console {
+            Some(running) => running,
+            none => none.insert((self.start(config).await?, config.version)),
+        };
+        if !is_started && read(LOADED_FILE) != loaded.as_str() {
+            shared.is_resumed = false;
+            console.reload().await?;
+        }
+        if is_started || !shared.is_resumed || shared.size != Some(config.size) {
+            console.resume(config.size).await?;
+            (shared.size, shared.is_resumed) = (Some(config.size), true);
+        }
+        shared.watchdog(&self.directory)?;
+        write(LOADED_FILE, &loaded)?;
+        Ok(is_started)
+    }
+
+    async fn start(&self, config: &PoolConfig) -> Result<Console, PoolProblem> {
+        // PgBouncer would run without an address that it cannot bind.
+        check_port_is_free(&config.listen, config.port)?;
+        let mut child = Program::find().await?.start(&self.directory, &self.log)?;
+        let deadline = Instant::now() + START_TIMEOUT;
+        while Instant::now() < deadline && matches!(child.try_wait(), Ok(None)) {
+            if let Ok(console) = Console::open(&self.directory).await {
+                tracing::info!(port = config.port, version = %config.version, "started PgBouncer");
+                return Ok(console);
+            }
+            sleep(START_POLL_INTERVAL).await;
+        }
+        let _has_exited = child.start_kill();
+        Err(PoolProblem::Start(self.log.clone()))
+    }
+
+    async fn stop(&self) -> Result<(), PoolError> {
+        if !self.directory.exists() {
+            return Ok(());
+        }
+        // Clients that a pause holds are about to be disconnected, so its end is not worth a long wait.
+        let shared = timeout(DRAIN_TIMEOUT, self.pause.console.lock()).await;
+        let stopped = drain_and_kill(&self.directory).await;
+        if let Ok(mut shared) = shared {
+            *shared = ConsoleState::default();
+        }
+        stopped
+    }
+
+    /// Stops PgBouncer, and removes its files and its rules in `pg_hba.conf`.
+    async fn remove(&self) -> Result<(), PoolProblem> {
+        self.stop().await?;
+        if self.directory.exists() {
+            fs::remove_dir_all(&self.directory).map_err(PoolError::io("remove the pool's files"))?;
+        }
+        self.admit_role(false)
+    }
+
+    fn admit_role(&self, is_admitted: bool) -> Result<(), PoolProblem> {
+        match self.cluster.local_node.kind {
+            MemberKind::Data => self.database.postgres.admit_pool_role(is_admitted).map_err(PoolProblem::Access),
+            MemberKind::Witness => Ok(()),
+        }
+    }
+}
+
+/// Lets the running transactions finish, so that no client is left with an unknown outcome, and then kills PgBouncer.
+async fn drain_and_kill(directory: &Path) -> Result<(), PoolError> {
+    if let Ok(console) = Console::open(directory).await {
+        let _may_be_paused_already = console.pause(DRAIN_TIMEOUT).await;
+    }
+    console::kill(directory).await
+}
+
+fn check_system_units(upstream: SocketAddr) -> Result<(), PoolProblem> {
+    let units = enabled_system_units();
+    if upstream.port() == PGBOUNCER_PORT && !units.is_empty() {
+        return Err(PoolProblem::SystemUnit(units.join(" ")));
+    }
+    Ok(())
+}
+
+fn check_port_is_free(listen: &[IpAddr], port: u16) -> Result<(), PoolProblem> {
+    for address in listen.iter().map(|ip| SocketAddr::new(*ip, port)) {
+        TcpListener::bind(address).map_err(|error| PoolProblem::Port(address, error))?;
+    }
+    Ok(())
+}

@@ -1,0 +1,267 @@
+//! Connections to a running PgBouncer: its admin console, and a probe that logs in like a client.
+
+use std::collections::BTreeMap;
+use std::fs;
+use std::io::ErrorKind;
+use std::net::SocketAddr;
+use std::path::Path;
+use std::pin::Pin;
+use std::time::Duration;
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpStream, UnixStream};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
+
+use crate::login::PROBE_QUERY;
+use crate::program::Version;
+use crate::sizing::LOGIN_CONNECTIONS;
+use crate::{POOL_ROLE, PoolError};
+
+/// Timeout for a console command, which normally takes under a millisecond. A hung PgBouncer delays a switchover by
+/// this long.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for the probe's login, and for its query.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for the logins to PostgreSQL that are in progress. One takes about 10 ms.
+const LOGIN_TIMEOUT: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// The seconds after which a login is given up if PgBouncer has no connection to its database.
+const HOPELESS_LOGIN_SECONDS: u64 = 2;
+/// The name of the admin console's database, and of the user that may open it without a password.
+const CONSOLE_NAME: &str = "pgbouncer";
+
+/// A result row, by column name.
+type Row = BTreeMap<String, String>;
+
+fn number(row: &Row, column: &str) -> u64 {
+    row.get(column).and_then(|text| text.parse().ok()).unwrap_or_default()
+}
+
+fn text<'a>(row: &'a Row, column: &str) -> &'a str {
+    row.get(column).map_or("", String::as_str)
+}
+
+fn server_count(pool: &Row) -> u64 {
+    ["sv_active", "sv_idle", "sv_used", "sv_tested"].iter().map(|column| number(pool, column)).sum()
+}
+
+/// A connection in PostgreSQL's protocol. It is driven only while a query runs, so it needs no task.
+struct Session {
+    client: Client,
+    connection: Pin<Box<dyn Future<Output = Result<(), tokio_postgres::Error>> + Send>>,
+}
+
+impl Session {
+    async fn open<S>(config: &Config, stream: S, limit: Duration) -> Result<Self, PoolError>
+    where
+        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    {
+        let opened = timeout(limit, config.connect_raw(stream, NoTls)).await;
+        let (client, connection) = opened.map_err(|_| PoolError::Timeout(limit))??;
+        Ok(Self { client, connection: Box::pin(connection) })
+    }
+
+    async fn query(&mut self, sql: &str, limit: Duration) -> Result<Vec<Row>, PoolError> {
+        let messages = tokio::select! {
+            biased;
+            messages = self.client.simple_query(sql) => messages?,
+            ended = &mut self.connection => {
+                // A finished future must not be polled again.
+                self.connection = Box::pin(std::future::pending());
+                ended?;
+                return Err(PoolError::Protocol("the connection was closed".to_owned()));
+            }
+            () = sleep(limit) => return Err(PoolError::Timeout(limit)),
+        };
+        let rows = messages.iter().filter_map(|message| {
+            let SimpleQueryMessage::Row(row) = message else { return None };
+            let value = |at| row.try_get(at).ok().flatten().unwrap_or_default().to_owned();
+            Some(row.columns().iter().enumerate().map(|(at, column)| (column.name().to_owned(), value(at))).collect())
+        });
+        Ok(rows.collect())
+    }
+}
+
+/// The connections of one PgBouncer, over all databases.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Usage {
+    /// The client connections, including those that wait.
+    pub clients: u64,
+    /// The clients that wait for a server connection.
+    pub waiting: u64,
+    /// The connections to PostgreSQL.
+    pub servers: u64,
+}
+
+/// A connection to the admin console of the PgBouncer that runs in a directory.
+pub struct Console(Session);
+
+impl std::fmt::Debug for Console {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Console").finish_non_exhaustive()
+    }
+}
+
+impl Console {
+    /// Connects to the PgBouncer whose socket is in `directory`.
+    ///
+    /// # Errors
+    /// Fails if none runs, or it does not respond. The same applies to all other methods.
+    pub async fn open(directory: &Path) -> Result<Self, PoolError> {
+        let stream = connect_to_socket(directory).await?;
+        Session::open(Config::new().user(CONSOLE_NAME).dbname(CONSOLE_NAME), stream, COMMAND_TIMEOUT).await.map(Self)
+    }
+
+    async fn run(&mut self, command: &str) -> Result<Vec<Row>, PoolError> {
+        self.0.query(command, COMMAND_TIMEOUT).await
+    }
+
+    /// Returns one row for each pair of database and role, without the console's own.
+    async fn pools(&mut self) -> Result<Vec<Row>, PoolError> {
+        Ok(self.run("SHOW POOLS").await?.into_iter().filter(|pool| text(pool, "database") != CONSOLE_NAME).collect())
+    }
+
+    /// Returns the version of the running process, which differs from the installed one after an upgrade.
+    pub async fn version(&mut self) -> Result<Version, PoolError> {
+        let rows = self.run("SHOW VERSION").await?;
+        let reported = rows.first().map_or("", |row| text(row, "version"));
+        Version::parse(reported).ok_or_else(|| PoolError::Unsupported(reported.to_owned()))
+    }
+
+    /// Counts the connections.
+    pub async fn usage(&mut self) -> Result<Usage, PoolError> {
+        let mut usage = Usage::default();
+        for pool in self.pools().await? {
+            usage.clients += number(&pool, "cl_active") + number(&pool, "cl_waiting");
+            usage.waiting += number(&pool, "cl_waiting");
+            usage.servers += server_count(&pool);
+        }
+        Ok(usage)
+    }
+
+    /// Stops the pools from growing, and waits for the logins to PostgreSQL that are in progress.
+    ///
+    /// `PAUSE`, `RELOAD` and `RECONNECT` abort such a login. PgBouncer counts that as a failed one, and then rejects
+    /// transactions instead of queueing them until another login has succeeded.
+    async fn finish_logins(&mut self) -> Result<(), PoolError> {
+        self.run("SET default_pool_size = 1").await?;
+        let deadline = Instant::now() + LOGIN_TIMEOUT;
+        while self.pools().await?.iter().any(|pool| number(pool, "sv_login") > 0) && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+
+    /// Queues new transactions until [`resume`](Self::resume), and waits up to `limit` for the running ones. Returns
+    /// whether all have finished.
+    pub async fn pause(mut self, limit: Duration) -> Result<bool, PoolError> {
+        self.finish_logins().await?;
+        match self.0.query("PAUSE", limit).await {
+            Ok(_) => Ok(true),
+            Err(PoolError::Timeout(_)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Sets the number of server connections for each database, and ends any pause.
+    pub async fn resume(&mut self, size: u32) -> Result<(), PoolError> {
+        self.run(&format!("SET default_pool_size = {size}")).await?;
+        self.run(&format!("SET max_db_connections = {}", size + LOGIN_CONNECTIONS)).await?;
+        // `RESUME` fails if there is no pause, which PgBouncer 1.18 cannot be asked about.
+        match self.run("RESUME").await {
+            Ok(_) | Err(PoolError::Protocol(_)) => {}
+            Err(error) => return Err(error),
+        }
+        for database in self.run("SHOW DATABASES").await?.iter().filter(|database| number(database, "paused") > 0) {
+            self.run(&format!("RESUME {}", quote(text(database, "name")))).await?;
+        }
+        Ok(())
+    }
+
+    /// Reads the configuration and the certificates again, and replaces each server connection after its transaction.
+    pub async fn reload(&mut self) -> Result<(), PoolError> {
+        self.finish_logins().await?;
+        self.run("RELOAD").await?;
+        self.run("RECONNECT").await.map(drop)
+    }
+
+    /// Disconnects the clients that wait to log in to a database that PostgreSQL refuses to open, typically a misspelled
+    /// one. PgBouncer 1.18 would retry for minutes. The caller must know that PostgreSQL accepts other logins.
+    pub async fn reject_hopeless_logins(&mut self) -> Result<(), PoolError> {
+        let pools = self.pools().await?;
+        let is_hopeless = |pool: &&Row| {
+            let is_in_use = |other: &Row| {
+                let clients = if other == *pool { 0 } else { number(other, "cl_active") + number(other, "cl_waiting") };
+                text(other, "database") == text(pool, "database") && clients + server_count(other) > 0
+            };
+            text(pool, "user") == POOL_ROLE
+                && number(pool, "maxwait") >= HOPELESS_LOGIN_SECONDS
+                && !pools.iter().any(is_in_use)
+        };
+        for database in pools.iter().filter(is_hopeless).map(|pool| quote(text(pool, "database"))) {
+            for command in ["KILL", "RESUME"] {
+                match self.run(&format!("{command} {database}")).await {
+                    // The console cannot parse every name that a client may send.
+                    Ok(_) | Err(PoolError::Protocol(_)) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(())
+    }
+}
+
+fn quote(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+/// Connects to the socket in `directory` on which a process listens. Its name contains the port, which may have changed.
+async fn connect_to_socket(directory: &Path) -> Result<UnixStream, PoolError> {
+    let entries = match fs::read_dir(directory) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Err(PoolError::NotRunning),
+        entries => entries.map_err(PoolError::io(format!("read {}", directory.display())))?,
+    };
+    for entry in entries.flatten().filter(|entry| entry.file_name().to_string_lossy().starts_with(".s.PGSQL.")) {
+        match UnixStream::connect(entry.path()).await {
+            Err(error) if matches!(error.kind(), ErrorKind::ConnectionRefused | ErrorKind::NotFound) => {}
+            connected => return connected.map_err(PoolError::io("connect to PgBouncer's admin console")),
+        }
+    }
+    Err(PoolError::NotRunning)
+}
+
+/// Kills the PgBouncer that runs in `directory`, even a hung one, and waits until its sockets are closed.
+///
+/// # Errors
+/// Fails if it is still there afterwards.
+pub async fn kill(directory: &Path) -> Result<(), PoolError> {
+    let deadline = Instant::now() + COMMAND_TIMEOUT;
+    while Instant::now() < deadline {
+        let stream = match connect_to_socket(directory).await {
+            Err(PoolError::NotRunning) => return Ok(()),
+            stream => stream?,
+        };
+        // The kernel names the process that listens, so no stale process id can be hit.
+        if let Some(process) = stream.peer_cred().ok().and_then(|peer| peer.pid()).and_then(Pid::from_raw) {
+            let _has_exited = kill_process(process, Signal::KILL);
+        }
+        sleep(POLL_INTERVAL * 10).await;
+    }
+    Err(PoolError::Timeout(COMMAND_TIMEOUT))
+}
+
+/// Logs in to the pool at `address` as [`POOL_ROLE`], and calls the lookup function on the active node.
+///
+/// # Errors
+/// Fails if any part of that path does not work.
+pub async fn probe(address: SocketAddr, password: &str) -> Result<(), PoolError> {
+    let stream = timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await;
+    let stream = stream.map_err(|_| PoolError::Timeout(PROBE_TIMEOUT))?;
+    let stream = stream.map_err(PoolError::io(format!("connect to {address}")))?;
+    let mut config = Config::new();
+    config.user(POOL_ROLE).password(password).dbname("postgres").application_name("hasup");
+    Session::open(&config, stream, PROBE_TIMEOUT).await?.query(PROBE_QUERY, PROBE_TIMEOUT).await.map(drop)
+}

@@ -1,0 +1,97 @@
+//! The SQL that lets PgBouncer check passwords: a role without privileges, and a lookup function in every database.
+//!
+//! PgBouncer 1.18 runs its `auth_query` in the client's database, whose owner is not trusted. The function is
+//! therefore in `pg_catalog`, where only a superuser can create, replace or drop anything, and which `pg_dump` leaves
+//! out. It checks its caller itself, because `pg_dump` would include a `GRANT` on it.
+
+use crate::POOL_ROLE;
+
+/// The query with which PgBouncer looks up a role. It has no name or operator that depends on `search_path`.
+pub const AUTH_QUERY: &str = "SELECT * FROM pg_catalog.hasup_pool_login($1)";
+/// A query that fails unless the lookup function can be called.
+pub(crate) const PROBE_QUERY: &str = "SELECT * FROM pg_catalog.hasup_pool_login('')";
+
+/// The databases that need the lookup function. A connection limit of -2 marks one that is being dropped.
+const OPEN_DATABASES: &str = "pg_database where datallowconn and datconnlimit <> -2";
+
+/// Returns a query for the OID and name of each database that needs the lookup function, and whether it is a template.
+pub fn list_databases_sql() -> String {
+    format!("select oid, datname, datistemplate from {OPEN_DATABASES}")
+}
+
+/// Returns a query for whether the role is as [`create_role_sql`] leaves it.
+pub fn is_role_intact_sql() -> String {
+    format!(
+        "select exists (select from pg_roles role where rolname = '{POOL_ROLE}'
+            and rolcanlogin and rolconnlimit = -1 and coalesce(rolvaliduntil, 'infinity') = 'infinity'
+            and not (rolsuper or rolcreaterole or rolcreatedb or rolreplication or rolbypassrls)
+            and not exists (select from pg_auth_members where role.oid in (roleid, member))
+            and not exists (select from {OPEN_DATABASES} and not datistemplate
+                and not has_database_privilege(role.oid, pg_database.oid, 'connect')))"
+    )
+}
+
+/// Returns the statements that create or repair the role, and let it connect to every database.
+pub fn create_role_sql() -> String {
+    // Since PostgreSQL 16, a member with the admin option could set the role's password.
+    format!(
+        "set synchronous_commit = local;
+        do $$ declare found record; begin
+            if to_regrole('{POOL_ROLE}') is null then create role {POOL_ROLE}; end if;
+            alter role {POOL_ROLE} login nosuperuser nocreaterole nocreatedb noreplication nobypassrls
+                connection limit -1 valid until 'infinity';
+            alter role {POOL_ROLE} set search_path = pg_catalog;
+            for found in select * from pg_auth_members where '{POOL_ROLE}'::regrole in (roleid, member) loop
+                execute format('revoke %s from %s granted by %s cascade',
+                    found.roleid::regrole, found.member::regrole, found.grantor::regrole);
+            end loop;
+            for found in select datname from {OPEN_DATABASES} and not datistemplate
+                and not has_database_privilege('{POOL_ROLE}', oid, 'connect') loop
+                execute format('grant connect on database %I to {POOL_ROLE}', found.datname);
+            end loop;
+        end $$"
+    )
+}
+
+/// Returns the statements that create the lookup function in the current database, unless it is up to date.
+pub fn create_function_sql() -> String {
+    // PgBouncer logs a client in without asking PostgreSQL if it has a server connection for that role. So the function
+    // must return no row for a role that PostgreSQL would refuse.
+    let body = format!(
+        "select rolname::text, rolpassword from pg_catalog.pg_authid \
+         where session_user = '{POOL_ROLE}' and rolname = $1::name and rolcanlogin and not rolsuper \
+         and rolname not in ('{POOL_ROLE}', 'hasup_replication', 'hasup_fetch', 'hasup_rewind') \
+         and rolpassword <> '' and coalesce(rolvaliduntil > now(), true) \
+         and has_database_privilege(oid, current_database(), 'connect')"
+    );
+    format!(
+        "set synchronous_commit = local;
+        do $do$ begin
+            if not exists (select from pg_proc where oid = to_regprocedure('pg_catalog.hasup_pool_login(text)')
+                and prosrc = $body${body}$body$) then
+                create or replace function pg_catalog.hasup_pool_login(text) returns table (name text, verifier text)
+                    language sql stable security definer set search_path = pg_catalog, pg_temp as $body${body}$body$;
+            end if;
+            if not has_function_privilege('public', 'pg_catalog.hasup_pool_login(text)', 'execute') then
+                grant execute on function pg_catalog.hasup_pool_login(text) to public;
+            end if;
+        end $do$"
+    )
+}
+
+/// The statement that removes the lookup function from the current database.
+pub const DROP_FUNCTION_SQL: &str = "drop function if exists pg_catalog.hasup_pool_login(text)";
+
+/// Returns the statements that remove the role. They fail if somebody has given it objects or other privileges.
+pub fn drop_role_sql() -> String {
+    format!(
+        "do $$ declare found record; begin
+            if to_regrole('{POOL_ROLE}') is null then return; end if;
+            for found in select distinct datname from pg_database, aclexplode(datacl)
+                where grantee = '{POOL_ROLE}'::regrole loop
+                execute format('revoke all on database %I from {POOL_ROLE}', found.datname);
+            end loop;
+            drop role {POOL_ROLE};
+        end $$"
+    )
+}

@@ -1,0 +1,59 @@
+//! Divides PostgreSQL's connections among the pools of all nodes.
+//!
+//! PgBouncer limits connections per database, not in total. So the total is bounded by giving each database on each
+//! node the same share.
+
+use serde::{Deserialize, Serialize};
+
+/// The server connections per database beyond the pool size, so that logins are checked while all others are busy.
+pub const LOGIN_CONNECTIONS: u32 = 1;
+/// The connections that are left to direct clients and to hasup itself, unless a tenth of all is more.
+const DIRECT_CONNECTIONS_MIN: u32 = 10;
+/// The largest size that is chosen automatically. More concurrent transactions rarely raise throughput.
+const AUTOMATIC_SIZE_MAX: u32 = 50;
+
+/// The facts about the primary that limit the pools.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Capacity {
+    /// `max_connections` minus the reserved connections.
+    pub connections: u32,
+    /// The number of databases that accept connections, without templates.
+    pub databases: u32,
+}
+
+impl Capacity {
+    /// Returns the number of connections that all pools together may open.
+    pub fn available(self) -> u32 {
+        self.connections.saturating_sub(DIRECT_CONNECTIONS_MIN.max(self.connections / 10))
+    }
+
+    /// Returns the most connections that pools of `size` on `nodes` nodes open.
+    pub fn needed(self, nodes: u32, size: u32) -> u32 {
+        nodes.saturating_mul(self.databases).saturating_mul(size.saturating_add(LOGIN_CONNECTIONS))
+    }
+
+    /// Returns the largest size that fits, or 1 if none does.
+    pub fn automatic_size(self, nodes: u32) -> u32 {
+        let share = self.available() / nodes.saturating_mul(self.databases).max(1);
+        share.saturating_sub(LOGIN_CONNECTIONS).clamp(1, AUTOMATIC_SIZE_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn automatic_size_is_the_largest_that_fits() {
+        assert_eq!(Capacity { connections: 97, databases: 2 }.automatic_size(3), 13);
+        for connections in [0, 5, 22, 97, 497, 5000] {
+            for (databases, nodes) in (1..40).flat_map(|databases| (1..8).map(move |nodes| (databases, nodes))) {
+                let capacity = Capacity { connections, databases };
+                let fits = |size| capacity.needed(nodes, size) <= capacity.available();
+                let size = capacity.automatic_size(nodes);
+                assert!(fits(size) || size == 1, "{capacity:?} on {nodes}");
+                assert!(!fits(size + 1) || size == AUTOMATIC_SIZE_MAX, "{capacity:?} on {nodes}");
+            }
+        }
+    }
+}
