@@ -24,6 +24,7 @@ use crate::node::cluster::address_hints::AddressHint;
 use crate::node::cluster::ca_rotation::CaRotation;
 use crate::node::cluster::in_place::InPlaceRestore;
 use crate::node::cluster::membership::MembershipReports;
+use crate::node::cluster::notice::PeerNotice;
 use crate::node::cluster::receivers::{DeliveryFailures, Receivers};
 use crate::node::cluster::update_lock::UpdateRecord;
 use crate::node::control::held_role::HeldActiveRole;
@@ -34,9 +35,9 @@ use crate::node::database::restored_copy::{PreparedCopy, SwitchJournal};
 use crate::node::database::source::PersistedSource;
 use crate::node::database::user_slots::UserSlotsReport;
 use crate::node::links::interrupted_jobs::InterruptionMark;
-use crate::node::notify::queue::SharedQueue;
 use crate::node::links::pool::peer::{PoolPeerRequest, Readiness};
 use crate::node::links::pool::records::{PoolReports, PoolSettings};
+use crate::node::notify::queue::SharedQueue;
 use crate::node::recovery::auto_rejoin::FailedRejoin;
 use crate::node::recovery::preservation::PreservationJournal;
 use crate::node::recovery::rejoin::PendingRejoin;
@@ -88,6 +89,7 @@ fn formats_are_unchanged() {
         .json::<MemberCache>("member cache")
         .json::<ObservedTimeline>("plots")
         .json::<AddressHint>("address hint")
+        .json::<PeerNotice>("peer notice")
         .json::<MembershipReports>("membership reports")
         .json::<ForkPoint>("fork point")
         .json::<RebuildSource>("rebuild source")

@@ -40,7 +40,8 @@ use hasup_base::sys::clock::boot_now;
 use hasup_base::types::Timeline;
 use previous_setup::{find_debian_conf, is_masked, is_socket_taken, start_options};
 use retained_settings::{
-    is_archiving, is_same_setting_value, overridden_settings_note, portable_config, render_adoption_marker, settings_to_retain,
+    is_archiving, is_same_setting_value, overridden_settings_note, portable_config, render_adoption_marker,
+    settings_to_retain,
 };
 pub use running_server::RunningPostgres;
 use rustix::process::Signal;

@@ -485,7 +485,7 @@ impl Postgres {
         })?;
         let Some(postmaster) = self.postmaster() else { return Ok(()) };
         send_signal(postmaster, Signal::HUP);
-        terminate_slot_sync_worker(postmaster);
+        terminate_slot_sync_worker(postmaster, self.programs().major);
         let what = "stop its WAL receiver";
         loop {
             let receivers = wal_receiver_pids(postmaster);

@@ -111,9 +111,16 @@ fn roles_sql() -> String {
 /// # Errors
 /// Fails if PostgreSQL does not respond in the database `postgres`.
 pub async fn is_provisioned(postgres: &Postgres, limit: Duration) -> Result<(bool, bool), PgError> {
+    let what = "look for hasup's schema";
     let there = format!("select {}, {}", is_provisioned_sql(), has_application_sql());
-    let rows =
-        postgres.session_in(DEFAULT_DATABASE, limit).await?.query("look for hasup's schema", &there, limit).await?;
+    // Clients of the local port wait for this after a promotion, and a new session takes ten times as long.
+    let if_default = format!("{there} where current_database() = '{DEFAULT_DATABASE}'");
+    let mut rows = postgres
+        .with_persistent_session(limit, async |session, limit| session.query(what, &if_default, limit).await)
+        .await?;
+    if rows.is_empty() {
+        rows = postgres.session_in(DEFAULT_DATABASE, limit).await?.query(what, &there, limit).await?;
+    }
     let mut is_there = rows.into_iter().flatten().map(|value| value.as_deref() == Some("t"));
     Ok((is_there.next() == Some(true), is_there.next() == Some(true)))
 }

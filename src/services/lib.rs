@@ -14,8 +14,8 @@
 //! it.
 //!
 //! The daemon runs as PostgreSQL's superuser, so root accepts only limited data from it: the role with its generation
-//! and deadline, the names and addresses of the nodes, the names of interrupted jobs, and the last run times of timers.
-//! Commands, paths and users come only from a file that only root can write.
+//! and deadline, the names and addresses of the nodes, the names of interrupted jobs, the last run times of timers, and
+//! the clients of virtual IP addresses. Commands, paths and users come only from a file that only root can write.
 //!
 //! At the lease deadline, the fence kills everything that may run only on the active node. It has its own thread that
 //! never blocks, whereas all other code here may wait for a disk. The watchdog process does the same if the fence hangs
@@ -27,6 +27,7 @@
 mod addresses;
 mod backup;
 mod client;
+mod client_reset;
 mod command;
 mod compat;
 mod declared;
@@ -58,6 +59,7 @@ mod format_tests;
 
 pub use backup::write_root_backup;
 pub use client::{LeaseDeadlineSender, RootClient};
+pub use client_reset::{ClientConnection, RESETS_PER_REQUEST_MAX, list_client_connections};
 pub use compat::build_root_role_request;
 pub use declared::{
     AddressDeclaration, DeclarationErrors, Declarations, FilesDeclaration, HookDeclaration, HookEvent, ProgramSpec,

@@ -9,6 +9,7 @@ use hasup_base::types::{BootTime, Generation, NodeName};
 use hasup_files::{DirectoryStatus, MirroredDirectory};
 use serde::{Deserialize, Serialize};
 
+use super::client_reset::ClientConnection;
 use super::declared::{Declarations, ServiceKind, ServicePlacement};
 use super::timers::TimerLastRuns;
 
@@ -89,6 +90,12 @@ pub enum RootRequest {
     /// This node was removed from its cluster: everything that follows a role stops, including what runs on standbys.
     /// Since 0.11.0.
     Retire {},
+    /// Resets the connections that clients had to virtual IP addresses before these moved to this machine. Connections
+    /// to any other address are ignored. Since 0.15.0.
+    ResetClients {
+        /// At most [`RESETS_PER_REQUEST_MAX`](crate::RESETS_PER_REQUEST_MAX) connections.
+        connections: Vec<ClientConnection>,
+    },
 }
 
 /// The cluster information that the daemon sends to `hasup root` for hooks, addresses and mirrored directories.

@@ -100,7 +100,10 @@ impl RoleTracker {
             | RootRequest::Standby { generation, .. }
             | RootRequest::Alone { generation, .. }
             | RootRequest::End { generation, .. } => *generation,
-            RootRequest::Reload {} | RootRequest::Hold { .. } | RootRequest::Release { .. } => return Ok(()),
+            RootRequest::Reload {}
+            | RootRequest::ResetClients { .. }
+            | RootRequest::Hold { .. }
+            | RootRequest::Release { .. } => return Ok(()),
             RootRequest::Retire {} => {
                 self.retire(now);
                 return Ok(());
@@ -183,6 +186,7 @@ impl RoleTracker {
                 }
             }
             RootRequest::Reload {}
+            | RootRequest::ResetClients { .. }
             | RootRequest::Hold { .. }
             | RootRequest::Release { .. }
             | RootRequest::Retire {} => {}

@@ -14,8 +14,8 @@ use hasup_base::types::Generation;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 
-use super::sandbox::Sandbox;
 use super::addresses::{remove_undeclared_addresses, supervise_virtual_ip};
+use super::client_reset::{ClientConnection, RESETS_PER_REQUEST_MAX, reset_clients};
 use super::command::HostContext;
 use super::declared::{
     AddressDeclaration, Declarations, FilesDeclaration, HookDeclaration, HookEvent, ServiceDeclaration,
@@ -27,9 +27,10 @@ use super::hooks;
 use super::network::NetworkSockets;
 use super::preflight::run_preflight_loop;
 use super::process_group::ServiceCgroups;
-use super::protocol::{HookState, PROTOCOL_VERSION, RootRequest, RootStatus, ServiceState};
+use super::protocol::{AddressState, HookState, PROTOCOL_VERSION, RootRequest, RootStatus, ServiceState};
 use super::restore_hold;
 use super::role_state::NewestGeneration;
+use super::sandbox::Sandbox;
 use super::server::RootOptions;
 use super::state::{AddressEntry, RootState, ServiceEntry};
 use super::supervisor::supervise_service;
@@ -137,6 +138,7 @@ impl RootSupervisor {
     pub(crate) fn handle_request(&mut self, order: &RootRequest) -> Result<RootStatus, String> {
         match order {
             RootRequest::Reload {} => self.reload_declarations(),
+            RootRequest::ResetClients { connections } => self.reset_clients(connections)?,
             RootRequest::Hold { service } => self.hold_service(service, true)?,
             RootRequest::Release { service } => self.hold_service(service, false)?,
             RootRequest::Active { .. }
@@ -173,6 +175,20 @@ impl RootSupervisor {
             is_new
         });
         Ok(self.publish())
+    }
+
+    /// Resets those of `connections` that lead to a declared address that is on this machine.
+    fn reset_clients(&self, connections: &[ClientConnection]) -> Result<(), String> {
+        if connections.len() > RESETS_PER_REQUEST_MAX {
+            return Err(format!("at most {RESETS_PER_REQUEST_MAX} connections can be reset at once"));
+        }
+        let board = self.board.borrow();
+        let is_here = |name: &String| board.addresses.get(name).is_some_and(|seen| seen.state == AddressState::Here);
+        for address in self.addresses.values().filter(|address| is_here(&address.name)) {
+            reset_clients(address.ip, connections)
+                .map_err(|error| format!("the clients of {} cannot be reset: {error}", address.ip))?;
+        }
+        Ok(())
     }
 
     /// Starts or ends the hold on a restored cluster, as the daemon reports it.

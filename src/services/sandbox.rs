@@ -67,7 +67,11 @@ impl Sandbox {
 
     pub(crate) fn for_declarations(declared: &Declarations) -> Self {
         let has_on_change = declared.files.iter().any(|files| files.on_change.is_some());
-        if declared.services.is_empty() && declared.hooks.is_empty() && !has_on_change { Self::On } else { Self::Lifted }
+        if declared.services.is_empty() && declared.hooks.is_empty() && !has_on_change {
+            Self::On
+        } else {
+            Self::Lifted
+        }
     }
 
     /// Returns the state that the declarations in the file `path` need, or `None` if they are invalid.
@@ -93,7 +97,9 @@ impl Sandbox {
         let outcome = self.configure_unit(systemd).await;
         match (self, &outcome) {
             (Self::On, Ok(())) => tracing::info!("restarting in the sandbox, as no service or hook is declared"),
-            (Self::Lifted, Ok(())) => tracing::info!("restarting without the sandbox, for the declared services and hooks"),
+            (Self::Lifted, Ok(())) => {
+                tracing::info!("restarting without the sandbox, for the declared services and hooks")
+            }
             (Self::On, Err(error)) => tracing::warn!("{ROOT_UNIT} stays without its sandbox, because {error}"),
             (Self::Lifted, Err(error)) => tracing::error!(
                 "{ROOT_UNIT} stays in its sandbox, because {error}. Declared programs lack privileges there, and cannot \
@@ -145,7 +151,10 @@ pub fn keep_only_file_capabilities() -> io::Result<()> {
     // Root would otherwise regain all capabilities by executing any program.
     set_no_new_privs(true)?;
     let kept = capabilities(None)?.permitted & needed;
-    Ok(set_capabilities(None, CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() })?)
+    Ok(set_capabilities(
+        None,
+        CapabilitySets { effective: kept, permitted: kept, inheritable: CapabilitySet::empty() },
+    )?)
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
 //! The `hasup root` server: receives the node's role from the daemon and runs services accordingly. It kills them on
 //! its own when the lease expires.
 
-use std::pin::pin;
 use std::ffi::OsString;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
+use std::pin::pin;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -20,11 +20,11 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::sleep;
 
-use super::sandbox::Sandbox;
 use super::backup::serve_backups;
 use super::fence::ServiceFence;
 use super::protocol::{LINE_BYTES_MAX, RootMessage, RootRequest, RootStatus, renewal_socket_path, request_socket_path};
 use super::root::{RootSupervisor, read_newest_generation};
+use super::sandbox::Sandbox;
 use super::systemd::Systemd;
 use super::watchdog::{WatchdogSender, WatchdogStdio};
 

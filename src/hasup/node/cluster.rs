@@ -15,6 +15,7 @@ pub(crate) mod leader;
 pub(crate) mod leader_link;
 pub(crate) mod lost_raft_log;
 pub(crate) mod membership;
+pub(crate) mod notice;
 pub(crate) mod pause;
 pub(crate) mod peer_service;
 pub mod persistent_state;

@@ -1,6 +1,7 @@
 //! The links group: adapters between the node and Consul's API, the relay, services and mirrored directories, and the
 //! switchovers and connection strings that depend on them.
 
+pub(crate) mod address_clients;
 mod client_agents;
 pub(crate) mod consul;
 pub(crate) mod declared;
@@ -23,6 +24,7 @@ use hasup_base::config::ConsulConfig;
 use hasup_consul::{Consul, ConsulSettings};
 use hasup_services::RootClient;
 
+use self::address_clients::AddressClients;
 use self::consul::ConsulPorts;
 use self::declared::DeclaredTomlComparer;
 use self::declared_health::DeclaredItemHealthMonitor;
@@ -54,6 +56,7 @@ pub(crate) struct LinkParts {
     pub(crate) consul_ports: Arc<ConsulPorts>,
     /// The link to `hasup root`, which runs the declared services.
     pub(crate) root: RootClient,
+    pub(crate) address_clients: Arc<AddressClients>,
     pub(crate) local_ports: Arc<LocalRelayPorts>,
     pub(crate) pool: Arc<ConnectionPool>,
     pub(crate) declared_health: Arc<DeclaredItemHealthMonitor>,
@@ -99,6 +102,7 @@ impl LinkParts {
             settings.divergence_id,
         ));
         Self {
+            address_clients: Arc::new(AddressClients::new(cluster, &root)),
             consul,
             consul_ports,
             root,

@@ -141,6 +141,8 @@ pub enum PeerRequest {
     Notify(#[serde(with = "bytes")] Vec<u8>),
     /// A request about the connection pool, as JSON; answered like `Admin`. Since 0.15.0.
     Pool(#[serde(with = "bytes")] Vec<u8>),
+    /// Information that shortens a wait but may be lost, as JSON; answered like `Admin`. Since 0.15.0.
+    Notice(#[serde(with = "bytes")] Vec<u8>),
 }
 
 /// The epoch, Raft log position and database of a node that was excluded by a recovery. It runs neither PostgreSQL nor

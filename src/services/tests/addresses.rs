@@ -1,13 +1,14 @@
 //! Tests of virtual IP addresses on real interfaces, using two network namespaces connected by a veth pair.
 
 use std::fs;
-use std::net::IpAddr;
+use std::io::{ErrorKind, Read, Write};
+use std::net::{IpAddr, TcpListener, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::Generation;
-use nix::sched::{CloneFlags, unshare};
+use nix::sched::{CloneFlags, setns, unshare};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::fence::{RootThread, ThreadedRoot};
@@ -226,6 +227,43 @@ async fn assert_minority_writer_yields_address(other: &PeerNamespace) {
     assert!(!has("10.9.0.102"), "a majority is heard");
 }
 
+/// Checks that an idle client of the previous owner of `ip` is reset on request, and that a working connection is not.
+async fn assert_clients_of_previous_owner_are_reset(ip: &str, other: &PeerNamespace) {
+    let ip: IpAddr = ip.parse().unwrap();
+    let machine = ThreadedRoot::start(&format!("[[address]]\nname = \"front\"\nip = \"{ip}\"\n"), None).await;
+    machine.activate(1, Duration::from_secs(50)).await;
+    machine.wait_for_status(|status| status.addresses[0].state == AddressState::Here).await;
+    let listener = TcpListener::bind((ip, 0)).unwrap();
+    let connect = || {
+        let (namespace, server) = (format!("/proc/{}/ns/net", other.0.id()), listener.local_addr().unwrap());
+        let connecting = std::thread::spawn(move || {
+            setns(fs::File::open(namespace).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
+            TcpStream::connect_timeout(&server, TEST_TIMEOUT).unwrap()
+        });
+        let client = connecting.join().unwrap();
+        client.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
+        (client, listener.accept().unwrap().0)
+    };
+    let ((mut orphan, forgotten), (mut working, mut served)) = (connect(), connect());
+    let connections = list_client_connections(&[ip]).unwrap();
+    assert_eq!(connections.len(), 2, "{connections:?}");
+    assert_eq!(list_client_connections(&["10.9.0.1".parse().unwrap()]).unwrap(), []);
+    // As in a power loss, the server's end disappears and its reset does not arrive.
+    let client_ip = orphan.local_addr().unwrap().ip();
+    sh(&format!("ip route add blackhole {client_ip}"));
+    rustix::net::sockopt::set_socket_linger(&forgotten, Some(Duration::ZERO)).unwrap();
+    drop(forgotten);
+    sh(&format!("ip route del blackhole {client_ip}"));
+    assert!(orphan.take_error().unwrap().is_none(), "the client knows nothing yet");
+
+    let too_many = vec![connections[0]; RESETS_PER_REQUEST_MAX + 1];
+    assert!(machine.link.request(RootRequest::ResetClients { connections: too_many }).await.is_err());
+    machine.link.request(RootRequest::ResetClients { connections }).await.unwrap();
+    assert_eq!(orphan.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    served.write_all(b"x").unwrap();
+    assert_eq!(working.read(&mut [0]).unwrap(), 1);
+}
+
 #[test]
 fn address_follows_the_role_and_is_never_taken_from_a_foreign_host() {
     if !rustix::process::geteuid().is_root() {
@@ -241,6 +279,8 @@ fn address_follows_the_role_and_is_never_taken_from_a_foreign_host() {
             assert_address_follows_role("10.9.0.100", &other).await;
             assert_address_removed_despite_stalled_disk().await;
             assert_minority_writer_yields_address(&other).await;
+            assert_clients_of_previous_owner_are_reset("10.9.0.104", &other).await;
+            assert_clients_of_previous_owner_are_reset("fd09::104", &other).await;
         });
     });
     played.join().unwrap();

@@ -1,8 +1,8 @@
 //! Removes what a destroyed node leaves outside its data directory, except for files that an operator may still need.
 
-use std::os::unix::net::UnixStream;
 use std::fs;
 use std::io;
+use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use hasup_base::config::NodeConfig;
@@ -60,7 +60,9 @@ fn remove_roots_files(runtime_dir: &Path, state_dir: &Path, declared: &Path) -> 
     // `remove_dir` keeps a directory that has anything in it.
     let aside = state_dir.join("aside");
     let of_directories = fs::read_dir(&aside).into_iter().flatten().flatten().map(|entry| entry.path());
-    for directory in of_directories.chain([aside.clone(), state_dir.to_owned()]).chain(declared.parent().map(Into::into)) {
+    for directory in
+        of_directories.chain([aside.clone(), state_dir.to_owned()]).chain(declared.parent().map(Into::into))
+    {
         let _is_not_empty = fs::remove_dir(directory);
     }
     if aside.exists() {

@@ -11,6 +11,7 @@ use hasup_base::types::{NodeId, Timeline};
 use hasup_consul::Consul;
 use hasup_net::peer::join::{JoinRefusal, JoinRequest, declarations_hash};
 use hasup_net::peer::{PeerRefusal, PeerRequest, PeerResponse};
+use hasup_postgres::replay_progress;
 use hasup_services::RootClient;
 use hasup_store::tables::ReplicatedState;
 
@@ -18,6 +19,7 @@ use super::postgres::PostgresAdmin;
 use super::salvage::list_local_salvage;
 use crate::api::response::ApiResponse;
 use crate::node::backup::{self, BackupParts};
+use crate::node::cluster::notice::PeerNotice;
 use crate::node::cluster::peer_service::{PeerServiceExtension, peer_refusal_because};
 use crate::node::cluster::{Cluster, member_name};
 use crate::node::database::LocalDatabase;
@@ -27,6 +29,7 @@ use crate::node::database::password::AppPasswordSync;
 use crate::node::database::reachability::PostgresReachability;
 use crate::node::database::user_slots::UserSlotSync;
 use crate::node::links::LinkParts;
+use crate::node::links::address_clients::AddressClients;
 use crate::node::links::declared::DeclaredTomlComparer;
 use crate::node::links::declared_health::DeclaredItemHealthMonitor;
 use crate::node::links::files::MirrorProcessLink;
@@ -56,6 +59,7 @@ pub(crate) struct PeerDispatcher {
     declared_health: Arc<DeclaredItemHealthMonitor>,
     declarations: Arc<DeclaredTomlComparer>,
     mirror: Arc<MirrorProcessLink>,
+    address_clients: Arc<AddressClients>,
     backup: Arc<BackupParts>,
     pool: Arc<ConnectionPool>,
     postgres_admin: Arc<PostgresAdmin>,
@@ -81,6 +85,7 @@ impl PeerDispatcher {
             declared_health: Arc::clone(&links.declared_health),
             declarations: Arc::clone(&links.declarations),
             mirror: Arc::clone(&links.mirror),
+            address_clients: Arc::clone(&links.address_clients),
             backup: Arc::clone(backup),
             pool: Arc::clone(&links.pool),
             postgres_admin: Arc::clone(postgres_admin),
@@ -185,6 +190,13 @@ impl PeerDispatcher {
             PeerRequest::Backup(json) => Ok(PeerResponse::Admin(backup::peer::respond(&self.backup, &json).await)),
             PeerRequest::Notify(json) => Ok(PeerResponse::Admin(notify::requests::respond(&self.cluster, &json).await)),
             PeerRequest::Pool(json) => Ok(PeerResponse::Admin(pool::peer::respond(&self.pool, &json).await)),
+            PeerRequest::Notice(json) => {
+                match serde_json::from_slice(&json).map_err(|error| peer_refusal_because(error.to_string()))? {
+                    PeerNotice::AddressClients(connections) => self.address_clients.record(connections),
+                    PeerNotice::StandbysAdmitted => replay_progress::retry_streaming(&self.database.postgres).await,
+                }
+                Ok(PeerResponse::Admin(Vec::new()))
+            }
             PeerRequest::Admin(bytes) => {
                 self.app_password.handle_forwarded_password_change(&bytes).await?;
                 Ok(PeerResponse::Admin(Vec::new()))

@@ -134,6 +134,7 @@ impl PeerRequestHandler {
             | PeerRequest::Backup(_)
             | PeerRequest::Notify(_)
             | PeerRequest::Pool(_)
+            | PeerRequest::Notice(_)
             | PeerRequest::Admin(_) => self.extension.handle(from, request).await,
         }
     }

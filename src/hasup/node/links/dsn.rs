@@ -29,6 +29,10 @@ const VIRTUAL_ADDRESS_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The connection timeout for clients of the local relay port, slightly longer than the time that the relay holds a
 /// waiting client.
 const LOCAL_PORT_TIMEOUT_PARAMS: &str = "connect_timeout=35";
+/// The time by which `tcp_user_timeout` exceeds the lease. With a lease of 1 s, a lost SYN is still repeated after 1 s,
+/// and lost data after 1.7 s, as Linux counts from 0.4 s after the first attempt. A margin of up to a second would add
+/// no further attempt, and a client spends the timeout twice: on its connection, and on the dead host in its list.
+const USER_TIMEOUT_MARGIN_MS: u128 = 300;
 
 /// Returns the status note that clients with an outdated connection string cannot write. It is not a warning, as hasup
 /// cannot know whether any exist.
@@ -134,16 +138,15 @@ pub(crate) fn build_dsn(
 /// Returns the libpq parameters with which a client detects that its server's machine has died. With the system
 /// defaults, it would wait a quarter of an hour, long after the failover.
 ///
-/// The client gives up one second after the lease would have expired; any earlier, it could drop a connection that is
-/// still usable. On an idle connection, keepalive probes cover the second half of that time, so that one lost probe is
-/// not decisive.
+/// A client never gives up before the lease has expired, as it could drop a connection that is still usable. On an idle
+/// connection, keepalive probes begin after half of that time, and the kernel checks the limit at whole seconds.
 fn keepalive_params(lease: Duration) -> String {
-    let limit = lease + Duration::from_secs(1);
-    let limit_s = limit.as_millis().div_ceil(1000);
+    let lease_s = lease.as_millis().div_ceil(1000);
+    let limit_ms = lease_s * 1000 + USER_TIMEOUT_MARGIN_MS;
     // `limit_s` is at least 2, as no lease is shorter than one second.
+    let limit_s = lease_s + 1;
     let idle_s = limit_s / 2;
     let count = limit_s - idle_s;
-    let limit_ms = limit.as_millis();
     format!("tcp_user_timeout={limit_ms}&keepalives_idle={idle_s}&keepalives_interval=1&keepalives_count={count}")
 }
 
@@ -182,12 +185,12 @@ mod tests {
     }
 
     #[test]
-    fn clients_detect_a_dead_machine_one_second_after_its_lease_expires() {
+    fn clients_detect_a_dead_machine_soon_after_its_lease_expires() {
         let cases = [
-            (1000, "tcp_user_timeout=2000&keepalives_idle=1&keepalives_interval=1&keepalives_count=1"),
-            (1500, "tcp_user_timeout=2500&keepalives_idle=1&keepalives_interval=1&keepalives_count=2"),
-            (2000, "tcp_user_timeout=3000&keepalives_idle=1&keepalives_interval=1&keepalives_count=2"),
-            (60_000, "tcp_user_timeout=61000&keepalives_idle=30&keepalives_interval=1&keepalives_count=31"),
+            (1000, "tcp_user_timeout=1300&keepalives_idle=1&keepalives_interval=1&keepalives_count=1"),
+            (1500, "tcp_user_timeout=2300&keepalives_idle=1&keepalives_interval=1&keepalives_count=2"),
+            (2000, "tcp_user_timeout=2300&keepalives_idle=1&keepalives_interval=1&keepalives_count=2"),
+            (60_000, "tcp_user_timeout=60300&keepalives_idle=30&keepalives_interval=1&keepalives_count=31"),
         ];
         for (lease_ms, expected) in cases {
             assert_eq!(keepalive_params(Duration::from_millis(lease_ms)), expected);

@@ -1,0 +1,43 @@
+//! Notices between daemons. A notice only shortens a wait, so nothing depends on its arrival and it is never retried.
+
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use hasup_ha::record::MemberKind;
+use hasup_net::peer::PeerRequest;
+use hasup_net::tls::config::MemberProtocol;
+use hasup_services::ClientConnection;
+use serde::{Deserialize, Serialize};
+
+use super::Cluster;
+
+/// The first release that understands [`PeerRequest::Notice`].
+const FIRST_RELEASE_WITH_NOTICES: [u32; 3] = [0, 15, 0];
+/// Timeout for delivering a notice. A later one would be of no use.
+const NOTICE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A notice from the active node to the other data nodes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum PeerNotice {
+    /// The TCP connections to the virtual IP addresses of the active role.
+    AddressClients(Vec<ClientConnection>),
+    /// The primary had disconnected its standbys to change the synchronous standby set (L18), and admits them again.
+    StandbysAdmitted,
+}
+
+/// Sends `notice` to every other data node that understands it.
+pub(crate) async fn send_notice_to_data_nodes(cluster: &Cluster, notice: &PeerNotice) {
+    let json = serde_json::to_vec(notice).expect("a notice has no map with keys that JSON cannot represent");
+    let state = cluster.store.state();
+    let others = state.members.values().filter(|member| {
+        member.id != cluster.local_node.me
+            && member.kind == MemberKind::Data
+            && member.runs_at_least(FIRST_RELEASE_WITH_NOTICES)
+    });
+    let calls = others.map(|member| {
+        cluster.network.peers.call(member.id, MemberProtocol::Bulk, PeerRequest::Notice(json.clone()), NOTICE_TIMEOUT)
+    });
+    // Heartbeats report a node that cannot be reached.
+    join_all(calls).await;
+}
