@@ -55,7 +55,7 @@ fn receiver_is_tested_before_it_is_added_and_its_secret_is_never_shown() {
     assert_eq!(received.try_recv().unwrap()["events"][0]["kind"], "test");
     add("good-secret", &["--json"]).json();
     assert!(received.try_recv().is_err(), "repeating the command changes and sends nothing");
-    add("other-secret", &["--no-test"]).assert_fails(1, &["--replace"]);
+    add("other-secret", &["--no-test"]).assert_fails(3, &["--replace"]);
     assert_eq!(node.json(&["notify", "test"])["results"][0]["failure"], Value::Null);
     add("other-secret", &["--no-test", "--replace", "--json"]).json();
     assert!(node.hasup(&["notify", "test"]).out.contains("failed: HTTP 404"));
