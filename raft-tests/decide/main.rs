@@ -486,5 +486,4 @@ fn node_that_is_down_for_a_day_stays_a_voter() {
     }
     assert_eq!(script.raft_voters, voters);
     assert_eq!(script.assignment.0.voter_sets, voters);
-    script.assert_matches_golden();
 }

@@ -41,8 +41,14 @@ fn cloudifys_haproxy_backend_follows_ten_failovers() {
     }
     let mut nodes = form_cluster(nodes, &["--options", "check_ttl_multiplier=2"]);
     let backend = &MANUAL[MANUAL.find("backend http_back").unwrap()..];
-    let backend = backend[..backend.find("```").unwrap()].replace("10.0.0.", "127.0.126.");
-    let (entry, file) = ("127.0.126.100:25481", nodes[0].folder.path().join("haproxy.cfg"));
+    let mut backend = backend[..backend.find("```").unwrap()].replace("10.0.0.", "127.0.126.");
+    // The manual tells users of newer releases than Debian 12's to shorten the line.
+    if !Command::new("haproxy").arg("-v").output().unwrap().stdout.starts_with(b"HAProxy version 2.6.") {
+        backend = backend.replace(r" HTTP/1.0\r\nAuthorization:\ Basic\ YWRtaW46YWRtaW4=", "");
+    }
+    // Killing a node kills every process that names its directory, so HAProxy needs a directory of its own.
+    let folder = tempfile::tempdir().unwrap();
+    let (entry, file) = ("127.0.126.100:25481", folder.path().join("haproxy.cfg"));
     let text = format!(
         "defaults\n  timeout connect 1s\n  timeout client 1m\n  timeout server 1m\n\
          frontend front\n  bind {entry}\n  default_backend http_back\n{}",
