@@ -1,4 +1,4 @@
-# Input for `promtool test rules`. raft-tests/systemd/test_alerts.py causes the other alerts in a real cluster.
+# Input for `promtool test rules`. raft-tests/systemd/test_alerts.py causes each alert in a real cluster.
 rule_files: [../../examples/monitoring/hasup.rules.yml]
 evaluation_interval: 10s
 tests:

@@ -3,18 +3,18 @@
 import contextlib
 import json
 import re
+import threading
 import time
 import unittest
 import urllib.parse
 import urllib.request
 from concurrent.futures import ThreadPoolExecutor
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
-from hosts import REPOSITORY, CommandFailed, Network, active_host, wait_for, wait_until_healthy
+from hosts import REPOSITORY, Client, CommandFailed, Network, active_host, wait_for, wait_until_healthy
 
 EXAMPLES = REPOSITORY / "examples/monitoring"
 RULES = (EXAMPLES / "hasup.rules.yml").read_text()
-# raft-tests/clients/alert_rules.yml tests these.
-TESTED_WITH_PROMTOOL = {"PoolFailed", "NotificationsFailing"}
 DATA_DIR = "/var/lib/hasup"
 DECLARED = """
 [[service]]
@@ -90,6 +90,17 @@ class Prometheus:
         return self.alerts(f'last_over_time(ALERTS{{alertstate="firing"}}[{int(time.monotonic() - began)}s])')
 
 
+class Receiver(BaseHTTPRequestHandler):
+    """Responds to heartbeats with the `status` of its server."""
+
+    def do_GET(self):
+        self.send_response(self.server.status)
+        self.end_headers()
+
+    def log_message(self, *_):
+        pass
+
+
 class Alerts(unittest.TestCase):
     def wait_for_alerts(self, expected, tolerated=frozenset()):
         try:
@@ -117,7 +128,7 @@ class Alerts(unittest.TestCase):
             host.run(repair)
 
     def start_clusters(self, net):
-        """Starts a cluster of three nodes with declarations, one of a single node with backups, and Prometheus."""
+        """Starts a cluster of three nodes with declarations, a single node with backups and a pool, and Prometheus."""
         *self.nodes, monitor = [net.boot(name) for name in ("db1", "db2", "db3", "solo", "monitor")]
         db1, db2, db3, solo = self.nodes
 
@@ -125,10 +136,13 @@ class Alerts(unittest.TestCase):
             host.install_hasup()
             host.run(f"mkdir -p {DATA_DIR} && mount -t tmpfs -o size=720m,mode=700 tmpfs {DATA_DIR}")
             host.run(f"chown postgres: {DATA_DIR}; install -d -o nobody /srv/uploads")
-            host.install(*{db1: ["unattended-upgrades"], solo: ["pgbackrest"]}.get(host, []))
 
         with ThreadPoolExecutor() as pool:
             list(pool.map(prepare, self.nodes))
+        db1.run("systemctl mask --now apt-daily.timer apt-daily-upgrade.timer")
+        db1.install("unattended-upgrades")
+        solo.install("pgbackrest", "pgbouncer")
+        solo.run("systemctl disable --now pgbouncer")
         db1.write("/etc/hasup/declared.toml", DECLARED)
         for first in (db1, solo):
             first.run(f"hasup start --host-ip {first.address} --options check_ttl_multiplier=1.5")
@@ -137,6 +151,7 @@ class Alerts(unittest.TestCase):
             host.write("/run/token", token, "600")
             host.run(f"hasup join {db1.address} --host-ip {host.address} --token-file /run/token")
         solo.run("install -d -o postgres -g postgres -m 700 /srv/backups && hasup backup enable /srv/backups")
+        solo.run("hasup pool enable")
         wait_until_healthy([db1, db2, db3])
         self.prometheus = Prometheus(monitor, {"hasup": [db1, db2, db3], "hasup-solo": [solo]})
         wait_for("four targets", lambda: len(self.prometheus.query("count_over_time(hasup_build[1m]) > 10")) == 4)
@@ -146,7 +161,7 @@ class Alerts(unittest.TestCase):
         dashboard = json.loads((EXAMPLES / "grafana-dashboard.json").read_text())
         self.assertEqual(self.prometheus.get("label/job/values", **{"match[]": "hasup_build"}), ["hasup", "hasup-solo"])
         for panel in dashboard["panels"]:
-            job = "hasup-solo" if "backups" in panel["title"] else "hasup"
+            job = "hasup-solo" if re.search("backups|pool", panel["title"]) else "hasup"
             for target in panel["targets"]:
                 found = self.prometheus.query(target["expr"].replace("$job", job).replace("$__range", "6h"))
                 self.assertTrue(found, target["expr"])
@@ -163,7 +178,8 @@ class Alerts(unittest.TestCase):
         self.fault_by_commands(db3, fill.format(68), f"rm {DATA_DIR}/filler", "DiskLow")
         self.fault_by_commands(db3, fill.format(40), f"rm {DATA_DIR}/filler", "DiskFull db3")
         self.fault_by_commands(db1, "hasup updates enable", "hasup updates disable", "UpdatesNeedAttention")
-        self.fault_by_commands(db2, "touch /run/break-service", "rm /run/break-service", "DeclaredItemFailed service db2")
+        flag = "/run/break-service"
+        self.fault_by_commands(db2, f"touch {flag}", f"rm {flag}", "DeclaredItemFailed service db2")
         with self.fault("DeclaredItemFailed files db3") as wait:
             db3.run("mount --bind -o ro /srv/uploads /srv/uploads && systemctl restart hasup-root")
             db1.run("runuser -u nobody touch /srv/uploads/new")
@@ -231,6 +247,20 @@ class Alerts(unittest.TestCase):
             wait()
             solo.plug()
 
+    def break_pool_and_notifications(self, solo):
+        damage = "mv /usr/sbin/pgbouncer /root; kill -KILL $(pgrep --exact pgbouncer)"
+        self.fault_by_commands(solo, damage, "mv /root/pgbouncer /usr/sbin", "PoolFailed")
+        with self.fault("NotificationsFailing") as wait, ThreadingHTTPServer((Client.address, 0), Receiver) as server:
+            server.status = 503
+            threading.Thread(target=server.serve_forever, daemon=True).start()
+            url = f"http://{Client.address}:{server.server_port}/"
+            solo.run("hasup notify add heartbeat --every 10s --no-test", input=url)
+            wait()
+            server.status = 200
+            self.wait_for_alerts(set(), {"OtherWarning"})
+            solo.run("hasup notify remove heartbeat")
+            server.shutdown()
+
     def test_each_alert_fires_for_its_cause_and_no_other(self):
         self.seen = set()
         with Network() as net:
@@ -238,6 +268,7 @@ class Alerts(unittest.TestCase):
             *cluster, solo = self.nodes
             self.check_dashboard()
             self.break_machines(*cluster)
+            self.break_pool_and_notifications(solo)
             self.break_backups(solo)
             self.break_availability(*cluster)
-        self.assertEqual(self.seen | TESTED_WITH_PROMTOOL, set(re.findall(r"alert: Hasup(\w+)", RULES)))
+        self.assertEqual(self.seen, set(re.findall(r"alert: Hasup(\w+)", RULES)))
