@@ -1,4 +1,4 @@
-# Prometheus alert rules for hasup. They treat each job as one cluster; see prometheus.yml and `hasup manual monitoring`.
+# Prometheus alert rules for hasup. They treat each job as one cluster; see prometheus.yml and `hasup manual alerts`.
 groups:
   - name: hasup-availability
     rules:
@@ -42,7 +42,10 @@ groups:
 
       # Nodes are scraped at different moments, so a switchover can look like this for one scrape interval.
       - alert: HasupTwoActiveNodes
-        expr: sum by (job) (hasup_write_ready) > 1
+        expr: |
+          count by (job) (
+            hasup_write_ready == 1 or on (job, instance) hasup_node_state{state="active_minority"} == 1
+          ) > 1
         for: 30s
         labels: { severity: critical }
         annotations:
@@ -91,11 +94,12 @@ groups:
           summary: "{{ $labels.node }} of {{ $labels.job }} is unreachable"
           description: "Another node gets no heartbeats from it. Check that it runs, and the network to it."
 
-      # A cluster of one or two nodes never has redundancy.
+      # A cluster of one or two nodes never has redundancy, and a paused one has its own alert.
       - alert: HasupNoRedundancy
         expr: |
           max by (job) (hasup_losses_survived and on (job, instance) hasup_majority == 1) == 0
           and max by (job) (count by (job, instance) (hasup_node_reachable)) >= 3
+          unless on (job) hasup_paused == 1
         for: 5m
         labels: { severity: warning }
         annotations:
@@ -146,9 +150,14 @@ groups:
           summary: "A disk of {{ $labels.node }} in {{ $labels.job }} is nearly full, full or read-only"
           description: "The node becomes active only if no other can. `hasup status` there shows the details."
 
-      # A service, an address, a hook, a mirrored directory, or declared.toml itself.
+      # A service, an address, a hook, a mirrored directory, or declared.toml itself. An unreachable node has its own
+      # alert, although it also counts as a problem of the active node's directories.
       - alert: HasupDeclaredItemFailed
-        expr: min by (job, node, kind, name) (hasup_declared_ok) == 0
+        expr: |
+          min by (job, node, kind, name) (
+            hasup_declared_ok{kind!="files"}
+            or (hasup_declared_ok unless on (job, instance) hasup_node_reachable == 0)
+          ) == 0
         for: 2m
         labels: { severity: warning }
         annotations:
@@ -156,12 +165,30 @@ groups:
           description: "`hasup status` shows the cause."
 
       - alert: HasupUpdatesNeedAttention
-        expr: min by (job) (hasup_updates_ok) == 0
+        expr: max by (job) (hasup_update_warnings) > 0
         for: 30m
         labels: { severity: warning }
         annotations:
           summary: "System updates of {{ $labels.job }} are postponed, have failed, or are not enabled on all nodes"
           description: "`hasup updates` shows which."
+
+  - name: hasup-postgres
+    rules:
+      - alert: HasupConnectionsExhausted
+        expr: hasup_postgres_connections >= hasup_postgres_connections_for_clients
+        for: 1m
+        labels: { severity: warning }
+        annotations:
+          summary: "PostgreSQL on {{ $labels.instance }} has no connection left for clients"
+          description: "End idle sessions, use the connection pool, or raise max_connections."
+
+      - alert: HasupWeakCommits
+        expr: max by (job) (hasup_weak_commit_settings) > 0
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "A failover of {{ $labels.job }} can lose commits"
+          description: "A role, database or subscription lowers synchronous_commit. `hasup status` shows which."
 
   - name: hasup-backups
     rules:
@@ -190,6 +217,16 @@ groups:
           summary: "The test restore of {{ $labels.job }} failed, or is overdue"
           description: "The backups may be unusable. `hasup backup verify` tests them again."
 
+      - alert: HasupBackupWarning
+        expr: |
+          min by (job) (hasup_backup_ok) == 0
+          unless on (job) (hasup_backup_failing == 1 or hasup_backup_archiving == 0 or hasup_backup_test_ok == 0)
+        for: 30m
+        labels: { severity: warning }
+        annotations:
+          summary: "The backups of {{ $labels.job }} need attention"
+          description: "A backup may be overdue, or a node cannot use the target. `hasup backup` shows the warning."
+
   - name: hasup-other
     rules:
       - alert: HasupNotificationsFailing
@@ -200,11 +237,25 @@ groups:
           summary: "{{ $labels.job }} cannot deliver its notifications"
           description: "`hasup notify list` shows the receiver and its error."
 
-      # Any warning of `hasup check`, while no alert above is pending or firing.
+      # Any critical result of `hasup check`, while no critical alert above is pending or firing.
+      - alert: HasupOtherCritical
+        expr: |
+          max by (job) (hasup_check_level and on (job, instance) hasup_majority == 1) >= 2
+          unless on (job) ALERTS{alertname=~"Hasup.+", alertname!="HasupOtherCritical", severity="critical"}
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "{{ $labels.job }} has a critical problem"
+          description: "`hasup check` shows it. Some problems appear only on the node that they concern."
+
+      # Any warning of `hasup check`, while no alert that could explain it is pending or firing.
       - alert: HasupOtherWarning
         expr: |
-          max by (job) (hasup_warnings) > 0
-          unless on (job) ALERTS{alertname=~"Hasup.+", alertname!="HasupOtherWarning", severity!="info"}
+          max by (job) (hasup_warnings - (hasup_update_warnings or 0 * hasup_warnings)) > 0
+          unless on (job) ALERTS{
+            alertname=~"Hasup.+",
+            alertname!~"Hasup(OtherWarning|ActiveNodeChanged|CertificateExpires|DiskLow|UpdatesNeedAttention)"
+          }
         for: 30m
         labels: { severity: warning }
         annotations:

@@ -1,4 +1,4 @@
-# Input for `promtool test rules`. raft-tests/systemd/test_alerts.py causes each alert in a real cluster.
+# Input for `promtool test rules`. raft-tests/systemd/test_alerts.py causes nearly every alert in a real cluster.
 rule_files: [../../examples/monitoring/hasup.rules.yml]
 evaluation_interval: 10s
 tests:
@@ -22,6 +22,27 @@ tests:
           - { labels: '{alertname="HasupPoolFailed", job="hasup-a", instance="a1"}', value: 1 }
           - { labels: '{alertname="HasupNotificationsFailing", job="hasup-b"}', value: 1 }
           - { labels: '{alertname="HasupOtherWarning", job="hasup-c"}', value: 1 }
+
+  - name: a problem without a rule of its own is reported beside unrelated alerts
+    interval: 1m
+    input_series:
+      - { series: 'hasup_warnings{job="hasup-a", instance="a1"}', values: "2x60" }
+      - { series: 'hasup_update_warnings{job="hasup-a", instance="a1"}', values: "1x60" }
+      - { series: 'hasup_warnings{job="hasup-b", instance="b1"}', values: "2x60" }
+      - { series: 'hasup_update_warnings{job="hasup-b", instance="b1"}', values: "2x60" }
+      - { series: 'hasup_check_level{job="hasup-c", instance="c1"}', values: "2x60" }
+      - { series: 'hasup_majority{job="hasup-c", instance="c1"}', values: "1x60" }
+      - { series: 'hasup_backup_ok{job="hasup-c", instance="c1"}', values: "0x60" }
+      - { series: 'hasup_backup_failing{job="hasup-c", instance="c1"}', values: "0x60" }
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 45m
+        exp_samples:
+          - { labels: '{alertname="HasupUpdatesNeedAttention", job="hasup-a"}', value: 1 }
+          - { labels: '{alertname="HasupOtherWarning", job="hasup-a"}', value: 1 }
+          - { labels: '{alertname="HasupUpdatesNeedAttention", job="hasup-b"}', value: 1 }
+          - { labels: '{alertname="HasupOtherCritical", job="hasup-c"}', value: 1 }
+          - { labels: '{alertname="HasupBackupWarning", job="hasup-c"}', value: 1 }
 
   - name: nodes that are scraped before and after a switchover are not two active nodes
     interval: 15s

@@ -11,10 +11,13 @@ import urllib.request
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
+import psycopg2
 from hosts import REPOSITORY, Client, CommandFailed, Network, active_host, wait_for, wait_until_healthy
 
 EXAMPLES = REPOSITORY / "examples/monitoring"
 RULES = (EXAMPLES / "hasup.rules.yml").read_text()
+# raft-tests/clients/alert_rules.yml tests these.
+TESTED_WITH_PROMTOOL = {"BackupWarning", "OtherCritical"}
 DATA_DIR = "/var/lib/hasup"
 DECLARED = """
 [[service]]
@@ -121,6 +124,13 @@ class Alerts(unittest.TestCase):
         self.seen |= {alert.split()[0] for alert in expected}
         print(f"{', '.join(expected)}: {time.monotonic() - began:.0f} s", flush=True)
 
+    def compare_check_level(self, host):
+        def agrees():
+            (sample,) = self.prometheus.query(f'hasup_check_level{{instance="{host.address}:7401"}}')
+            return int(sample["value"][1]) == host.run("hasup check", check=False).returncode
+
+        wait_for("the metric to agree with `hasup check`", agrees)
+
     def fault_by_commands(self, host, damage, repair, *expected, **options):
         with self.fault(*expected, **options) as wait:
             host.run(damage)
@@ -176,7 +186,12 @@ class Alerts(unittest.TestCase):
         self.fault_by_commands(db2, short, long, "CertificateExpires")
         fill = f"fallocate -l $(($(df -B1 --output=avail {DATA_DIR} | tail -1) - ({{}} << 20))) {DATA_DIR}/filler"
         self.fault_by_commands(db3, fill.format(68), f"rm {DATA_DIR}/filler", "DiskLow")
-        self.fault_by_commands(db3, fill.format(40), f"rm {DATA_DIR}/filler", "DiskFull db3")
+        with self.fault("DiskFull db3") as wait:
+            db3.run(fill.format(40))
+            wait()
+            self.compare_check_level(db3)
+            db3.run(f"rm {DATA_DIR}/filler")
+        self.compare_check_level(db3)
         self.fault_by_commands(db1, "hasup updates enable", "hasup updates disable", "UpdatesNeedAttention")
         flag = "/run/break-service"
         self.fault_by_commands(db2, f"touch {flag}", f"rm {flag}", "DeclaredItemFailed service db2")
@@ -194,19 +209,20 @@ class Alerts(unittest.TestCase):
         with self.fault("ReplicationLag db3") as wait:
             replay = db3.sql("select pid from pg_stat_activity where backend_type = 'startup'")
             db3.run(f"kill -STOP {replay}")
-            db1.sql("select pg_logical_emit_message(true, 'test', ''); select pg_switch_wal();" * 6)
+            db1.sql("select pg_logical_emit_message(true, 'test', ''); select pg_switch_wal();" * 20)
             wait()
             db3.run(f"kill -CONT {replay}")
         with self.fault("NodeNotScraped", "NodeUnreachable db3", "NoRedundancy") as wait:
             db3.unplug()
             wait()
             db3.plug()
-        with self.fault("Paused", "NoRedundancy", "WritesBlocked"):
+        self.fault_by_commands(db1, "hasup pause", "hasup resume", "Paused")
+        with self.fault("Paused", "WritesBlocked", on_the_way=["NoRedundancy"]):
             db1.run("hasup pause")
             self.wait_for_alerts({"Paused"})
             for standby in (db2, db3):
                 standby.run(f"kill -INT $(head -1 $(find {DATA_DIR} -name postmaster.pid))")
-            self.wait_for_alerts({"Paused", "NoRedundancy", "WritesBlocked"})
+            self.wait_for_alerts({"Paused", "WritesBlocked"})
             db1.run("hasup resume")
 
         def isolate(host):
@@ -247,19 +263,29 @@ class Alerts(unittest.TestCase):
             wait()
             solo.plug()
 
+    def break_postgres(self, db1, dsn):
+        with self.fault("WeakCommits") as wait:
+            db1.sql("alter role app set synchronous_commit = off")
+            wait()
+            db1.sql("alter role app reset synchronous_commit")
+        with self.fault("ConnectionsExhausted") as wait, contextlib.ExitStack() as sessions:
+            with self.assertRaisesRegex(psycopg2.OperationalError, "connection slots"):
+                while True:
+                    sessions.callback(psycopg2.connect(dsn).close)
+            wait()
+
     def break_pool_and_notifications(self, solo):
         damage = "mv /usr/sbin/pgbouncer /root; kill -KILL $(pgrep --exact pgbouncer)"
         self.fault_by_commands(solo, damage, "mv /root/pgbouncer /usr/sbin", "PoolFailed")
-        with self.fault("NotificationsFailing") as wait, ThreadingHTTPServer((Client.address, 0), Receiver) as server:
-            server.status = 503
-            threading.Thread(target=server.serve_forever, daemon=True).start()
+        server = self.enterContext(ThreadingHTTPServer((Client.address, 0), Receiver))
+        server.status = 503
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        self.addCleanup(server.shutdown)
+        with self.fault("NotificationsFailing") as wait:
             url = f"http://{Client.address}:{server.server_port}/"
             solo.run("hasup notify add heartbeat --every 10s --no-test", input=url)
             wait()
             server.status = 200
-            self.wait_for_alerts(set(), {"OtherWarning"})
-            solo.run("hasup notify remove heartbeat")
-            server.shutdown()
 
     def test_each_alert_fires_for_its_cause_and_no_other(self):
         self.seen = set()
@@ -268,7 +294,8 @@ class Alerts(unittest.TestCase):
             *cluster, solo = self.nodes
             self.check_dashboard()
             self.break_machines(*cluster)
+            self.break_postgres(cluster[0], net.dsn(cluster[0]))
             self.break_pool_and_notifications(solo)
             self.break_backups(solo)
             self.break_availability(*cluster)
-        self.assertEqual(self.seen, set(re.findall(r"alert: Hasup(\w+)", RULES)))
+        self.assertEqual(self.seen | TESTED_WITH_PROMTOOL, set(re.findall(r"alert: Hasup(\w+)", RULES)))

@@ -21,6 +21,7 @@ use crate::api::error::{ApiError, ErrorCode};
 use crate::api::pool::PoolState;
 use crate::api::progress::ProgressStatus;
 use crate::api::status::{DiskUsage, Status};
+use crate::api::verdict::evaluate_status;
 
 pub(super) fn register(table: &mut RouteTable) {
     table.add_plain(routes!(get_metrics)).allow(Access::Read);
@@ -86,8 +87,10 @@ fn render_metrics(status: &Status, now: BootTime) -> Result<String, std::fmt::Er
         "Usable space on the file system of a data directory",
         disks(|disk| disk.free_bytes),
     );
-    let are_updates_ok = status.updates.as_ref().and_then(|updates| truth(updates.warnings.is_empty()));
-    page.gauge("updates_ok", "Whether there is no warning about system updates", are_updates_ok);
+    let level = Some(evaluate_status(status).0 as i64);
+    page.gauge("check_level", "Exit status of `hasup check`: 0 ok, 1 warning, 2 critical", level);
+    let update_warnings = i64::try_from(status.updates.as_ref().map_or(0, |updates| updates.warnings.len())).ok();
+    page.gauge("update_warnings", "Number of warnings about system updates", update_warnings);
     let holder = status.updates.as_ref().and_then(|updates| updates.lock.as_ref());
     let is_updating = truth(holder.is_some_and(|lock| lock.node == status.me));
     page.gauge("updating", "Whether this node holds the lock for a system update or a reboot", is_updating);

@@ -49,6 +49,7 @@ pages! {
     "certificates": "How do I rotate or back up the CA, or use my own certificates?",
     "ui": "How do I see and operate the cluster in a browser?",
     "monitoring": "What should I alert on? Why did the active role move?",
+    "alerts": "How do I set up Prometheus and Grafana?",
     "notify": "How do I get a mail or a chat message when something happens?",
     "postgres": "How do I change PostgreSQL's settings and access rules?",
     "backup": "How do I back up the cluster, and get data back?",
