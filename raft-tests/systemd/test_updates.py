@@ -58,7 +58,6 @@ def prepare(host):
     host.install("unattended-upgrades")
     host.run("rm -f /etc/apt/sources.list.d/*")
     host.write("/etc/apt/sources.list", "deb [trusted=yes] copy:/srv/repository ./\n")
-    # The main file must still apply, although the hook takes its place.
     host.write("/etc/apt/apt.conf", 'Unattended-Upgrade::Origins-Pattern { "origin=test"; };\n')
     publish(host, 1)
     host.run("apt-get install -y -qq probe && hasup updates enable")
@@ -217,6 +216,62 @@ class Updates(unittest.TestCase):
             db2.power_off()
             db3.run("hasup nodes remove db2")
             wait_for("the release", lambda: "the update lock is released" in db3.output("hasup history"))
+
+    def test_job_that_is_stopped_fails_or_meets_other_work(self):
+        with Network() as net:
+            hosts = db1, db2, db3 = net.cluster(LONG_LEASE)
+            on_all(hosts, lambda host: host.install("pgbouncer"))
+            on_all(hosts, prepare)
+            on_all(hosts, lambda host: host.run("systemctl disable --now pgbouncer"))
+            db1.run("hasup pool enable")
+
+            def wait_for_log(host, text):
+                wait_for(text, lambda: text in host.output("journalctl -t apt.systemd.daily"), 120)
+
+            # A broken pool postpones the job, stopping the unit cancels it, and a reboot does not make up for it.
+            db3.run("mv /usr/sbin/pgbouncer /root; kill -KILL $(pgrep --exact pgbouncer)")
+            wait_for("the pool's warning", lambda: "the pool on db3" in check(db2))
+            publish(db2, 2)
+            start_job(db2)
+            wait_for_log(db2, "waiting: the pool on db3 has a problem")
+            db2.run("systemctl stop apt-daily-upgrade")
+            wait_for("the job to end", lambda: db2.run("! pgrep -f 'hasup update[s] run'"))
+            self.assertEqual(db2.run("hasup reboot --wait 0", check=False).returncode, 3)
+            self.assertEqual([work["purpose"] for work in updates(db1)["waiting"]], ["upgrade"])
+            db3.run("mv /root/pgbouncer /usr/sbin")
+
+            # The job waits for the operator's apt, and then restarts the PostgreSQL that apt has replaced.
+            started = db2.sql("select pg_postmaster_start_time()")
+            publish(db2, 3, f"{WAITS_FOR_TEST}\n{REPLACES_PROGRAMS}")
+            db2.run("systemd-run apt-get install -y -qq probe")
+            wait_for("the installation", lambda: db2.run("test -s /root/status-3"), 120)
+            start_job(db2)
+            wait_for_log(db2, "waiting: apt or dpkg is running")
+            db2.run("touch /run/proceed")
+            wait_for_job(db2)
+            wait_until_free(hosts)
+            self.assertNotEqual(db2.sql("select pg_postmaster_start_time()"), started)
+            self.assertEqual(lock_history(db1), [("db2", "takes"), ("db2", "releases")])
+            self.assertIn("HASUP OK", check(db2))
+
+            # A job that never reaches the daemon is reported.
+            db2.run("cp /etc/hasup/node.toml /root; echo '[typo' >>/etc/hasup/node.toml")
+            self.assertIn("The hook is removed", db2.run("hasup updates disable", check=False).stderr)
+            db2.run("cp /root/node.toml /etc/hasup; hasup updates enable; echo '[typo' >>/etc/hasup/node.toml")
+            run_job(db2)
+            db2.run("cp /root/node.toml /etc/hasup")
+            wait_for("the warning", lambda: "the last upgrade job on db2 did not complete" in check(db2))
+            run_job(db2)
+            wait_for("the end of the warning", lambda: "HASUP OK" in check(db2))
+
+            # A removed machine still gets its updates.
+            db3.unplug()
+            wait_for("the removal", lambda: db1.run("hasup nodes remove db3"))
+            db3.plug()
+            wait_for("db3 to learn of it", lambda: db3.status().get("writes_blocked", {}).get("reason") == "removed")
+            publish(db3, 2)
+            run_job(db3)
+            self.assertEqual(version(db3), 2)
 
     def test_planned_reboots_take_turns_without_postgres(self):
         with Network() as net:

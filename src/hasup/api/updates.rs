@@ -7,6 +7,9 @@ use utoipa::ToSchema;
 
 use crate::api::status::format_unix_time;
 
+/// The file that the hook leaves if hasup failed in the last upgrade job. The daemon may not have heard of that job.
+pub(crate) const JOB_FAILURE_FILE: &str = "/run/hasup-updates.failed";
+
 /// A request about the update lock. Each one can be repeated safely.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum UpdatesRequest {

@@ -11,8 +11,9 @@ use clap::{Args, Subcommand};
 use hasup_base::types::units::parse_duration_or_seconds;
 use serde_json::json;
 
-use self::lock::{LockSession, Patience, local_root_client};
+use self::lock::{LockSession, Patience, local_root_client, require_local_root};
 use super::cluster::format_response;
+use crate::api::error::ErrorCode;
 use crate::api::request::NodeRequest;
 use crate::api::updates::{UpdatePurpose, UpdatesEnabledBody, UpdatesRequest, UpdatesStatus};
 use crate::cli::CliError;
@@ -85,24 +86,37 @@ pub(crate) async fn run(cli: &Cli, flags: &UpdatesFlags, out: OutputWriter) -> R
         }
         Some(UpdatesCommand::Enable) => {
             let client = local_root_client(cli, "updates enable")?;
+            let was_installed = apt::is_hook_installed();
             install_hook(cli, &client).await?;
-            client.request(&set(true)).await.map_err(|error| {
-                anyhow::anyhow!("The hook is installed, but the cluster does not know it. Run this again. {error}")
-            })?
+            match client.request(&set(true)).await {
+                Ok(response) => response,
+                Err(error) if error.code == ErrorCode::Unknown => return Err(error.into()),
+                Err(error) => {
+                    // A hook that the cluster refuses or does not know would postpone every update unnoticed.
+                    if !was_installed {
+                        remove_hook()?;
+                    }
+                    return Err(error.into());
+                }
+            }
         }
         Some(UpdatesCommand::Disable) => {
-            // This must also work without the daemon, or a broken node could never be updated.
-            let client = local_root_client(cli, "updates disable")?;
-            if apt::remove_hook()? {
-                systemd::reload_units()?;
-            }
-            client.request(&set(false)).await.map_err(|error| {
+            // This must also work without the daemon and the node file, or a broken node could never be updated.
+            require_local_root(cli, "updates disable")?;
+            remove_hook()?;
+            let not_recorded = |error: &dyn std::fmt::Display| {
                 anyhow::anyhow!("The hook is removed, but the cluster does not know it. Run this again. {error}")
-            })?
+            };
+            let client = local_root_client(cli, "updates disable").map_err(|error| not_recorded(&error))?;
+            client.request(&set(false)).await.map_err(|error| not_recorded(&error))?
         }
     };
     out.print(&response, &format_response(&response))?;
     Ok(ExitCode::SUCCESS)
+}
+
+fn remove_hook() -> Result<(), CliError> {
+    if apt::remove_hook()? { systemd::reload_units() } else { Ok(()) }
 }
 
 async fn install_hook(cli: &Cli, client: &ApiClient) -> Result<(), CliError> {
@@ -164,8 +178,11 @@ pub(crate) async fn reboot(cli: &Cli, flags: &RebootFlags, out: OutputWriter) ->
             return Err(CliError::Refused("Nothing was done".to_owned()));
         }
     }
-    let patience =
-        if flags.unattended { job::UNATTENDED } else { Patience { timeout: flags.wait, is_unattended: false } };
+    let patience = if flags.unattended {
+        job::UNATTENDED
+    } else {
+        Patience { timeout: flags.wait, is_unattended: false, is_job: false }
+    };
     reboot_with_lock(&LockSession::open(client, patience.timeout).await?, patience).await?;
     out.print(&json!({"rebooting": true}), "This machine is rebooting. It keeps the update lock until it is healthy")?;
     Ok(ExitCode::SUCCESS)

@@ -14,13 +14,28 @@ use std::time::SystemTime;
 use anyhow::{Context, bail};
 use hasup_base::sys::fs::{ensure_dir, remove_durably, write_durably};
 use hasup_base::sys::trusted;
+use rustix::process::{Flock, FlockType, fcntl_getlk};
+
+use crate::api::updates::JOB_FAILURE_FILE;
 
 /// Debian's program that installs the upgrades.
 pub(crate) const UNATTENDED_UPGRADE: &str = "/usr/bin/unattended-upgrade";
 /// The directory of the script and the job's apt configuration. The package's `postrm` knows this path and the next.
 const HOOK_DIR: &str = "/etc/hasup/updates";
 const DROP_IN: &str = "/etc/systemd/system/apt-daily-upgrade.service.d/hasup-updates.conf";
-const MAIN_CONFIG: &str = "/etc/apt/apt.conf";
+/// Runs a Python program of apt, the second argument, with the settings of the file in the first argument. `APT_CONFIG`
+/// cannot override the machine's settings, because python-apt reads those again when it opens its cache.
+const WITH_OVERRIDES: &str = "\
+import runpy, sys, apt, apt_pkg
+overrides, read_directory = sys.argv[1], apt_pkg.read_config_dir
+def read_directory_and_overrides(config, directory):
+    read_directory(config, directory)
+    apt_pkg.read_config_file(config, overrides)
+apt_pkg.read_config_dir = read_directory_and_overrides
+apt_pkg.read_config_file(apt_pkg.config, overrides)
+del sys.argv[:2]
+runpy.run_path(sys.argv[0], run_name='__main__')
+";
 /// The `PATH` that systemd gives to services.
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 const HEADER: &str = "Written by `hasup updates enable`; `hasup updates disable` removes it.";
@@ -32,6 +47,13 @@ const RUN_DIR: &str = "/run/hasup-updates";
 const WORK_MARKER: &str = "/run/hasup-updates/pending";
 /// The file that `unattended-upgrade` touches at the point at which it considers a reboot.
 const RUN_STAMP: &str = "/var/lib/apt/periodic/unattended-upgrades-stamp";
+/// The directory in `/run` that systemd keeps for as long as the job's unit runs. Stopping the unit ends only its outer
+/// shell, so the hook gets no signal.
+const JOB_RUNTIME_DIR: &str = "hasup-updates-job";
+/// The file that apt and dpkg lock while they work.
+const FRONTEND_LOCK: &str = "/var/lib/dpkg/lock-frontend";
+/// The exit code of `hasup updates run` if only `unattended-upgrade` failed.
+pub(crate) const UPGRADE_FAILED_EXIT_CODE: u8 = 100;
 /// The maximum number of packages that a message names.
 const NAMED_PACKAGES_MAX: usize = 5;
 
@@ -58,10 +80,7 @@ impl RunMode {
             Self::WithoutLock => format!("{no_hooks}{FORBID_DPKG}"),
             Self::WithLock => String::new(),
         };
-        // These settings take the place of the machine's main file. apt fails to include one that is missing.
-        let main =
-            if Path::new(MAIN_CONFIG).exists() { format!("#include \"{MAIN_CONFIG}\";\n") } else { String::new() };
-        format!("{main}Unattended-Upgrade::Automatic-Reboot \"false\";\n{own}")
+        format!("Unattended-Upgrade::Automatic-Reboot \"false\";\n{own}")
     }
 }
 
@@ -83,21 +102,44 @@ pub(crate) fn install_hook(program: &Path) -> anyhow::Result<()> {
     let script = format!(
         "#!/bin/sh\n# {HEADER}\nunset APT_CONFIG\nexport PATH={SYSTEM_PATH}\n\
          [ -x {UNATTENDED_UPGRADE} ] || exit 0\n\
-         [ -x {program} ] || exec {UNATTENDED_UPGRADE} \"$@\"\n\
-         exec {program} updates run -- \"$@\"\n"
+         # hasup may have been removed or downgraded.\n\
+         {program} updates --help >/dev/null 2>&1 || exec {UNATTENDED_UPGRADE} \"$@\"\n\
+         rm -f {JOB_FAILURE_FILE}\n\
+         {program} updates run -- \"$@\" && exit 0\n\
+         [ $? = {UPGRADE_FAILED_EXIT_CODE} ] || touch {JOB_FAILURE_FILE}\n\
+         exit 1\n"
     );
     write(&format!("{HOOK_DIR}/unattended-upgrade"), &script, 0o755)?;
     write(
         DROP_IN,
-        &format!("# {HEADER}\n[Service]\nEnvironment=PATH={HOOK_DIR}:{SYSTEM_PATH} APT_CONFIG={guard}\n"),
+        &format!(
+            "# {HEADER}\n[Service]\nEnvironment=PATH={HOOK_DIR}:{SYSTEM_PATH} APT_CONFIG={guard}\n\
+             RuntimeDirectory={JOB_RUNTIME_DIR}\n"
+        ),
         0o644,
     )
 }
 
+pub(crate) fn is_hook_installed() -> bool {
+    Path::new(DROP_IN).exists()
+}
+
+/// Returns whether an operator has stopped the job's unit or removed the hook.
+pub(crate) fn is_job_cancelled() -> bool {
+    !is_hook_installed() || !Path::new("/run").join(JOB_RUNTIME_DIR).exists()
+}
+
+/// Returns whether another process is changing this machine's packages.
+pub(crate) fn is_busy() -> bool {
+    let is_locked = |file| matches!(fcntl_getlk(file, &Flock::from(FlockType::WriteLock)), Ok(Some(_)));
+    fs::File::open(FRONTEND_LOCK).is_ok_and(is_locked)
+}
+
 /// Removes the hook. Returns whether systemd must reload its units.
 pub(crate) fn remove_hook() -> anyhow::Result<bool> {
-    let was_installed = Path::new(DROP_IN).exists();
+    let was_installed = is_hook_installed();
     if was_installed {
+        remove_durably(Path::new(JOB_FAILURE_FILE)).with_context(|| format!("remove {JOB_FAILURE_FILE}"))?;
         remove_durably(Path::new(DROP_IN)).with_context(|| format!("remove {DROP_IN}"))?;
         // The directory may hold an operator's drop-ins.
         let _ = Path::new(DROP_IN).parent().map(fs::remove_dir);
@@ -110,17 +152,21 @@ pub(crate) fn remove_hook() -> anyhow::Result<bool> {
 
 /// Runs `unattended-upgrade` with `arguments`.
 pub(crate) fn run_unattended_upgrade(mode: RunMode, arguments: &[String]) -> anyhow::Result<ExitStatus> {
-    let mut command = Command::new(UNATTENDED_UPGRADE);
-    // apt reads APT_CONFIG before the machine's settings, which would override it, but the main file after them.
-    let (first, last) = (format!("{RUN_DIR}/first.conf"), format!("{RUN_DIR}/last.conf"));
-    write(&last, &mode.overrides(), 0o644)?;
-    write(&first, &format!("Dir::Etc::main \"{last}\";\n"), 0o644)?;
-    command.args(arguments).env("APT_CONFIG", first).stdin(Stdio::null());
+    let overrides = format!("{RUN_DIR}/overrides.conf");
+    write(&overrides, &mode.overrides(), 0o644)?;
+    let mut command = Command::new("/usr/bin/python3");
+    command.args(["-I", "-c", WITH_OVERRIDES, &overrides, UNATTENDED_UPGRADE]).args(arguments).stdin(Stdio::null());
     if mode == RunMode::DryRun {
         // A dry run prints the commands that it would run. The real run reports any error again.
         command.arg("--dry-run").stdout(Stdio::null()).stderr(Stdio::null());
     }
     command.status().with_context(|| format!("run {UNATTENDED_UPGRADE}"))
+}
+
+/// Runs `unattended-upgrade` with the machine's own settings, as if there were no hook.
+pub(crate) fn run_without_hook(arguments: &[String]) -> anyhow::Result<ExitStatus> {
+    let status = Command::new(UNATTENDED_UPGRADE).args(arguments).stdin(Stdio::null()).status();
+    status.with_context(|| format!("run {UNATTENDED_UPGRADE}"))
 }
 
 /// Returns whether `unattended-upgrade` would install, remove or configure a package.

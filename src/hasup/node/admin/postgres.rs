@@ -375,6 +375,7 @@ impl PostgresAdmin {
         } else if waiting.contains(&active) {
             let moved = async {
                 self.wait_until_all_standbys_stream().await?;
+                self.require_no_update().await?;
                 self.switchovers.perform_switchover(None, SwitchoverRequirement::All).await?;
                 self.wait_until_all_standbys_stream().await
             };
@@ -471,7 +472,15 @@ impl PostgresAdmin {
         data.filter(|member| !streams(member.id)).map(|member| member.name.to_string()).collect()
     }
 
+    /// Refuses the next step of a rolling restart if a node has taken the update lock since the last one.
+    async fn require_no_update(&self) -> Result<(), ApiError> {
+        let state = self.cluster.store.read().await?;
+        let Some(holder) = updating_node(&state).map(|node| member_name(node, &state)) else { return Ok(()) };
+        Err(refusal_error(format!("{holder} has taken the update lock. Wait until `hasup updates` shows it as free")))
+    }
+
     async fn restart_postgres_on_node(&self, node: NodeId, name: &str) -> Result<(), ApiError> {
+        self.require_no_update().await?;
         let restarted = if node == self.cluster.local_node.me {
             self.restart_local_postgres().await
         } else {

@@ -25,6 +25,7 @@ use crate::node::cluster::update_lock::{Obstacle, Requester, UpdateRecord};
 use crate::node::cluster::{Cluster, member_name};
 use crate::node::links::declared_health::SwitchoverRequirement;
 use crate::node::links::files::held_deletion_message;
+use crate::node::links::pool::records::PoolReports;
 use crate::node::links::switchover::{SwitchoverCoordinator, SwitchoverReadiness};
 
 /// The first release whose Raft leader keeps the active role away from the lock's holder.
@@ -33,7 +34,7 @@ const UPDATE_LOCK_RELEASE: [u32; 3] = [0, 15, 0];
 const RELEASE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The time for which the holder must be healthy. It exceeds the age of the reports from which health is judged.
 const SETTLE_TIME: Duration = Duration::from_secs(5);
-/// The same for a node with declared services, whose failure is reported only after 15 s.
+/// The settle time of a node with declared services or a pool, whose failures are reported only after up to 15 s.
 const SETTLE_TIME_WITH_SERVICES: Duration = Duration::from_secs(20);
 /// The maximum length of the description of a failure, which becomes part of a warning.
 const FAILURE_BYTES_MAX: usize = 1000;
@@ -84,7 +85,7 @@ impl UpdateCoordinator {
                         record.enabled.insert(me);
                     } else {
                         record.enabled.remove(&me);
-                        record.waiting.remove(&me);
+                        record.waiting.retain(|it| it.node != me);
                     }
                 };
                 self.change(&record, event, change).await?;
@@ -180,6 +181,7 @@ impl UpdateCoordinator {
         let status = self.member_status()?;
         let obstacle = store_obstacle(state, record, by.node)
             .or_else(|| cluster_obstacle(&status, needs_own_health))
+            .or_else(|| other_pools_obstacle(state, &status, by.node))
             .or_else(|| hands_over.then(|| self.switchover_obstacle()).flatten());
         if let Some(obstacle) = obstacle {
             self.change(record, None, |record| record.wait(by, purpose, obstacle.clone())).await?;
@@ -202,7 +204,7 @@ impl UpdateCoordinator {
         if state.assignment.as_ref().is_some_and(|it| it.generation != status.cluster.generation) {
             return wait("the active role is moving", true);
         }
-        self.change(record, None, |record| drop(record.waiting.remove(&by.node))).await?;
+        self.change(record, None, |record| record.end_wait(by.node, purpose)).await?;
         Ok(UpdateLockProgress { waiting_for: None, is_holder: true })
     }
 
@@ -253,7 +255,8 @@ impl UpdateCoordinator {
             return Ok(());
         }
         let now = boot_now();
-        let settle_time = if status.services.is_empty() { SETTLE_TIME } else { SETTLE_TIME_WITH_SERVICES };
+        let settle_time =
+            if status.services.is_empty() && status.pool.is_none() { SETTLE_TIME } else { SETTLE_TIME_WITH_SERVICES };
         if now.since(*healthy_since.insert(since.unwrap_or(now))) < settle_time {
             return Ok(());
         }
@@ -278,4 +281,12 @@ fn store_obstacle(state: &ReplicatedState, record: &UpdateRecord, me: NodeId) ->
     // In a cluster of two nodes, the only vote follows the active role a moment later.
     let holds_only_vote = assignment.node != me && assignment.voter_sets.iter().any(|set| set.iter().eq([&me]));
     (holds_only_vote || assignment.voter_sets.len() > 1).then(|| Obstacle::problem("the voters are changing"))
+}
+
+/// Returns the obstacle that the pool of a node other than `me` has a problem. The status has only this node's pool.
+fn other_pools_obstacle(state: &ReplicatedState, status: &Status, me: NodeId) -> Option<Obstacle> {
+    status.pool.as_ref().filter(|pool| pool.enabled)?;
+    let reports = state.record::<PoolReports>().ok()??;
+    let node = reports.node_problems.into_keys().find(|node| *node != me && state.members.contains_key(node))?;
+    Some(Obstacle::problem(format!("the pool on {} has a problem", member_name(node, state))))
 }

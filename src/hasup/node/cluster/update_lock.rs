@@ -3,7 +3,7 @@
 //! The lock belongs to a node, not to a process or a session, so it survives restarts and a repeated request does no
 //! harm. It has no timeout.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use hasup_base::types::{BootId, NodeId};
 use hasup_ha::heartbeat::NodeReport;
@@ -22,7 +22,8 @@ pub(crate) struct UpdateRecord {
     /// The nodes whose unattended upgrades take the lock.
     pub(crate) enabled: BTreeSet<NodeId>,
     pub(crate) lock: Option<UpdateLock>,
-    pub(crate) waiting: BTreeMap<NodeId, WaitingUpdate>,
+    /// At most one entry for each node and purpose.
+    pub(crate) waiting: Vec<WaitingUpdate>,
 }
 
 impl StoredRecord for UpdateRecord {
@@ -47,6 +48,7 @@ pub(crate) struct UpdateLock {
 /// A node's work that has not started yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct WaitingUpdate {
+    pub(crate) node: NodeId,
     pub(crate) purpose: UpdatePurpose,
     /// The start of the wait, in Unix seconds.
     pub(crate) since: u64,
@@ -101,16 +103,26 @@ impl UpdateRecord {
 
     /// Records the reason for which a node waits.
     pub(crate) fn wait(&mut self, by: Requester, purpose: UpdatePurpose, obstacle: Obstacle) {
+        let mut new = WaitingUpdate { node: by.node, purpose, since: by.now, boot: by.boot, obstacle };
+        let Some(earlier) = self.waiting.iter_mut().find(|it| it.node == by.node && it.purpose == purpose) else {
+            return self.waiting.push(new);
+        };
         // The time in the queue must not count towards the much shorter patience with a problem.
-        let earlier = self.waiting.get(&by.node).filter(|it| obstacle.is_routine || !it.obstacle.is_routine);
-        let since = earlier.map_or(by.now, |earlier| earlier.since);
-        self.waiting.insert(by.node, WaitingUpdate { purpose, since, boot: by.boot, obstacle });
+        if new.obstacle.is_routine || !earlier.obstacle.is_routine {
+            new.since = earlier.since;
+        }
+        *earlier = new;
+    }
+
+    /// Forgets that `node` waits for `purpose`.
+    pub(crate) fn end_wait(&mut self, node: NodeId, purpose: UpdatePurpose) {
+        self.waiting.retain(|it| it.node != node || it.purpose != purpose);
     }
 
     /// Ends the work or the wait of `node`.
     pub(crate) fn finish(&mut self, node: NodeId, report: &UpdateFinishBody) {
         if !report.is_postponed {
-            self.waiting.retain(|of, waiting| *of != node || waiting.purpose != report.purpose);
+            self.end_wait(node, report.purpose);
         }
         let Some(lock) = self.lock.as_mut().filter(|lock| lock.node == node) else { return };
         match report.purpose {
@@ -125,7 +137,7 @@ impl UpdateRecord {
 
     /// Ends the work that a node began before its machine's current boot.
     pub(crate) fn note_boot(&mut self, by: Requester) {
-        self.waiting.retain(|of, it| *of != by.node || it.purpose != UpdatePurpose::Reboot || it.boot == by.boot);
+        self.waiting.retain(|it| it.node != by.node || it.purpose != UpdatePurpose::Reboot || it.boot == by.boot);
         let is_ended = |lock: &&mut UpdateLock| lock.node == by.node && lock.boot != by.boot && !lock.is_finished;
         if let Some(lock) = self.lock.as_mut().filter(is_ended) {
             lock.is_finished = true;
@@ -138,7 +150,7 @@ impl UpdateRecord {
     /// Forgets the nodes that are no members any more.
     pub(crate) fn retain_members(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.enabled.retain(|node| is_member(*node));
-        self.waiting.retain(|node, _| is_member(*node));
+        self.waiting.retain(|it| is_member(it.node));
         self.lock.take_if(|lock| !is_member(lock.node));
     }
 }
@@ -225,11 +237,22 @@ mod tests {
     }
 
     #[test]
+    fn reboot_leaves_a_postponed_upgrade_on_record() {
+        let mut record = UpdateRecord::default();
+        record.wait(by(1, 1, 10), Upgrade, Obstacle::problem("a"));
+        let postponed = record.waiting.clone();
+        record.wait(by(1, 1, 20), Reboot, Obstacle::problem("b"));
+        record.end_wait(NodeId(1), Reboot);
+        record.note_boot(by(1, 2, 30));
+        assert_eq!(record.waiting, postponed);
+    }
+
+    #[test]
     fn time_in_the_queue_does_not_count_as_time_with_a_problem() {
         let mut record = UpdateRecord::default();
         let mut since = |now, obstacle| {
             record.wait(by(1, 1, now), Upgrade, obstacle);
-            record.waiting[&NodeId(1)].since
+            record.waiting[0].since
         };
         assert_eq!(since(10, Obstacle::routine("a")), 10);
         assert_eq!(since(20, Obstacle::routine("b")), 10);

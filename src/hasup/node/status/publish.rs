@@ -275,7 +275,7 @@ impl StatusPublisher {
         let failing_receivers = receivers::failure_warnings(state);
         let is_receiver_failing = !failing_receivers.is_empty();
         cluster.warnings.extend(failing_receivers);
-        let updates = updates::updates_status(state, wall_now().as_secs());
+        let updates = updates::updates_status(state, view.me, wall_now().as_secs());
         cluster.warnings.extend(updates.iter().flat_map(|updates| updates.warnings.clone()));
         cluster.notes.extend(updates.iter().filter_map(|updates| Some(updates.lock.as_ref()?.to_string())));
         let pool = self.pool.status(state);

@@ -1,11 +1,12 @@
 //! `hasup updates run`: takes the place of `unattended-upgrade` in Debian's daily job.
 
 use std::path::Path;
-use std::process::ExitCode;
+use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
-use super::lock::{LockSession, Patience, current_damage};
+use super::lock::{LockSession, Patience, current_damage, wait_for_apt};
 use crate::api::updates::UpdatePurpose;
+use crate::api::writes_blocked::WritesBlockedReason;
 use crate::cli::CliError;
 use crate::cli::host::apt::{self, RunMode};
 use crate::cli::host::systemd;
@@ -14,7 +15,9 @@ use crate::http::client::ApiClient;
 
 /// The wait of unattended work for the lock. It is long enough for the other nodes to have their turn, and short enough
 /// to keep the work near the hour that the operator chose. The next daily job tries again.
-pub(super) const UNATTENDED: Patience = Patience { timeout: Duration::from_secs(2 * 3600), is_unattended: true };
+pub(super) const UNATTENDED: Patience =
+    Patience { timeout: Duration::from_secs(2 * 3600), is_unattended: true, is_job: false };
+const JOB: Patience = Patience { is_job: true, ..UNATTENDED };
 /// The file by which packages ask for a reboot.
 const REBOOT_REQUIRED_FILE: &str = "/run/reboot-required";
 /// The transient unit that reboots at `Automatic-Reboot-Time`.
@@ -44,33 +47,48 @@ impl RebootTime {
 /// Runs `unattended-upgrade`, under the update lock if it has something to install. Returns its exit code, by which the
 /// job decides whether it is done for the day.
 pub(super) async fn run(client: ApiClient, arguments: &[String]) -> Result<ExitCode, CliError> {
-    let session = LockSession::open(client, UNATTENDED.timeout).await?;
+    let blocked = client.status().await.ok().and_then(|status| status.writes_blocked);
+    if blocked.is_some_and(|blocked| blocked.reason == WritesBlockedReason::Removed) {
+        print_escaped_to_stderr("this machine was removed from its cluster, so it is updated without the lock")?;
+        return Ok(exit_code(apt::run_without_hook(arguments)?));
+    }
+    let session = LockSession::open(client, JOB.timeout).await?;
     // The upgrade may replace this program, whose path the kernel then no longer reports.
     let program = systemd::program_path_for_unit()?;
+    wait_for_apt(JOB.timeout).await;
     let has_work = apt::has_work()?;
     if has_work {
-        session.acquire(UpdatePurpose::Upgrade, UNATTENDED).await?;
+        session.acquire(UpdatePurpose::Upgrade, JOB).await?;
     }
     let stamp = apt::last_complete_run();
     let ended = apt::run_unattended_upgrade(if has_work { RunMode::WithLock } else { RunMode::WithoutLock }, arguments);
+    // The packages that an operator is installing would look damaged.
+    wait_for_apt(JOB.timeout).await;
     // The exit code cannot tell damage from a harmless failure, such as a package that was held back.
     let damage = current_damage();
     let may_reboot = damage.is_none() && apt::last_complete_run() != stamp;
     let reboot = if may_reboot { automatic_reboot_time() } else { Ok(None) };
-    let next = match &reboot {
-        Ok(Some(RebootTime::Now)) => super::reboot_with_lock(&session, UNATTENDED).await,
-        _ if has_work && damage.is_none() => restart_replaced_postgres(&session).await,
-        _ => Ok(()),
-    };
-    // After an ordered reboot, the node keeps the lock until it has booted, and its daemon is already stopping.
-    if next.is_err() || !matches!(reboot, Ok(Some(RebootTime::Now))) {
-        session.finish_upgrade(damage, has_work).await?;
+    if matches!(reboot, Ok(Some(RebootTime::Now))) {
+        // After an ordered reboot, the node keeps the lock until it has booted, and its daemon is already stopping.
+        if let Err(error) = super::reboot_with_lock(&session, JOB).await {
+            session.finish_upgrade(damage, has_work, false).await?;
+            return Err(error);
+        }
+        return Ok(exit_code(ended?));
     }
-    next?;
+    // An earlier job or an operator may have replaced the program too.
+    let restarted = if damage.is_none() { restart_replaced_postgres(&session).await } else { Ok(false) };
+    let is_holder = has_work || !matches!(restarted, Ok(false));
+    session.finish_upgrade(damage, is_holder, restarted.is_err() && apt::is_hook_installed()).await?;
+    restarted?;
     if let Some(RebootTime::Timer(option)) = reboot? {
         schedule_reboot(&program, &option)?;
     }
-    Ok(if ended?.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(exit_code(ended?))
+}
+
+fn exit_code(upgrade: ExitStatus) -> ExitCode {
+    if upgrade.success() { ExitCode::SUCCESS } else { ExitCode::from(apt::UPGRADE_FAILED_EXIT_CODE) }
 }
 
 /// Returns the time at which `unattended-upgrade` would have rebooted the machine by its settings, if at all.
@@ -98,15 +116,16 @@ fn schedule_reboot(program: &Path, timer_option: &str) -> Result<(), CliError> {
     Ok(print_escaped_to_stderr(&format!("a reboot is planned; `systemctl stop {REBOOT_UNIT}.timer` cancels it"))?)
 }
 
-/// Restarts PostgreSQL if the upgrade has replaced its program. Its package restarts only Debian's units.
-async fn restart_replaced_postgres(session: &LockSession) -> Result<(), CliError> {
+/// Restarts PostgreSQL if its program was replaced, as its package restarts only Debian's units. Returns whether it did.
+async fn restart_replaced_postgres(session: &LockSession) -> Result<bool, CliError> {
     if !systemd::runs_replaced_postgres()? {
-        return Ok(());
+        return Ok(false);
     }
     // A failover may have made this node active again, or another node may have failed.
-    session.acquire(UpdatePurpose::Upgrade, UNATTENDED).await?;
+    session.acquire(UpdatePurpose::Upgrade, JOB).await?;
     systemd::restart_guard()?;
-    Ok(print_escaped_to_stderr("restarted PostgreSQL, whose program was upgraded")?)
+    print_escaped_to_stderr("restarted PostgreSQL, whose program was upgraded")?;
+    Ok(true)
 }
 
 #[cfg(test)]

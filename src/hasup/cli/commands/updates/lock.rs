@@ -7,7 +7,9 @@ use std::time::Duration;
 use anyhow::Context;
 use nix::unistd::geteuid;
 use tokio::signal::unix::{SignalKind, signal};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
+use tokio_util::sync::CancellationToken;
 
 use crate::api::error::ErrorCode;
 use crate::api::request::NodeRequest;
@@ -22,6 +24,7 @@ use crate::http::client::{ApiClient, ApiTarget};
 
 /// The file that lets only one process of this machine use the node's update lock. Only root can open it.
 const MACHINE_LOCK_FILE: &str = "/run/hasup-updates.lock";
+const APT_BUSY_REASON: &str = "apt or dpkg is running on this machine";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum time that the holder of the lock gets to hand over the active role.
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(120);
@@ -30,13 +33,19 @@ const FINISH_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for reporting that the work was not started. An operator may be waiting for the command to end.
 const WITHDRAW_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns a client for the local daemon alone, if root runs `command` for the node of this machine.
-pub(super) fn local_root_client(cli: &Cli, command: &str) -> Result<ApiClient, CliError> {
+/// Refuses `command` unless root runs it for the node of this machine.
+pub(super) fn require_local_root(cli: &Cli, command: &str) -> Result<(), CliError> {
     if !geteuid().is_root() || !cli.reach.target.is_empty() {
         return Err(CliError::Refused(format!(
             "Only root on the node itself can run `hasup {command}`. Nothing was done. Use sudo there, without --target"
         )));
     }
+    Ok(())
+}
+
+/// Returns a client for the local daemon alone, if root runs `command` for the node of this machine.
+pub(super) fn local_root_client(cli: &Cli, command: &str) -> Result<ApiClient, CliError> {
+    require_local_root(cli, command)?;
     let config = LocalSettings::load(&cli.reach, &NodeFlags::default())?.config;
     Ok(ApiClient::new(vec![ApiTarget::Admin(config.admin_socket())], None, None).map_err(anyhow::Error::new)?)
 }
@@ -47,11 +56,16 @@ pub(super) struct Patience {
     pub(super) timeout: Duration,
     /// Whether no operator sees the result, so that `hasup check` has to report postponed work.
     pub(super) is_unattended: bool,
+    /// Whether the command is part of apt's daily job, and ends its wait if an operator stops that.
+    pub(super) is_job: bool,
 }
 
 /// The exclusive right of this process to use the update lock of the local node.
 pub(super) struct LockSession {
     client: ApiClient,
+    /// Cancelled by the first signal that asks this process to end.
+    interrupted: CancellationToken,
+    _signal_listeners: JoinSet<()>,
     _machine_lock: File,
 }
 
@@ -64,7 +78,11 @@ impl LockSession {
         let mut shown = String::new();
         loop {
             match file.try_lock() {
-                Ok(()) => return Ok(Self { client, _machine_lock: file }),
+                Ok(()) => {
+                    let interrupted = CancellationToken::new();
+                    let listeners = listen_for_signals(&interrupted)?;
+                    return Ok(Self { client, interrupted, _signal_listeners: listeners, _machine_lock: file });
+                }
                 Err(TryLockError::WouldBlock) if Instant::now() < deadline => show_wait(&mut shown, reason),
                 Err(TryLockError::WouldBlock) => return Err(CliError::Refused(format!("Nothing was done: {reason}"))),
                 Err(TryLockError::Error(error)) => Err(error).with_context(|| format!("lock {MACHINE_LOCK_FILE}"))?,
@@ -75,35 +93,36 @@ impl LockSession {
 
     /// Waits until the node holds the lock and the cluster can spare it. Gives the lock up after a timeout or a signal.
     pub(super) async fn acquire(&self, purpose: UpdatePurpose, patience: Patience) -> Result<(), CliError> {
-        let listen = |kind| signal(kind).context("listen for signals");
-        let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
-        let mut hangup = listen(SignalKind::hangup())?;
         let request = NodeRequest::Updates(UpdatesRequest::Acquire(UpdateLockBody { purpose }));
         let (mut deadline, mut was_holder, mut shown) = (Instant::now() + patience.timeout, false, String::new());
         let reason = loop {
-            let reason = match self.client.request(&request).await {
-                Ok(ApiResponse::UpdateLock(progress)) => {
+            if self.interrupted.is_cancelled() {
+                break "the command was interrupted".to_owned();
+            }
+            if patience.is_job && apt::is_job_cancelled() {
+                break "the job was stopped".to_owned();
+            }
+            let response = if apt::is_busy() { None } else { Some(self.client.request(&request).await) };
+            let reason = match response {
+                None => APT_BUSY_REASON.to_owned(),
+                Some(Ok(ApiResponse::UpdateLock(progress))) => {
                     let Some(reason) = progress.waiting_for else { return Ok(()) };
                     if progress.is_holder && !std::mem::replace(&mut was_holder, true) {
                         deadline = deadline.max(Instant::now() + HANDOVER_TIMEOUT);
                     }
                     reason
                 }
-                Ok(_) => "the node sent an unexpected response".to_owned(),
-                Err(error) if error.code == ErrorCode::Unreachable => "hasup does not run on this machine".to_owned(),
-                Err(error) => error.message,
+                Some(Ok(_)) => "the node sent an unexpected response".to_owned(),
+                Some(Err(error)) if error.code == ErrorCode::Unreachable => {
+                    "hasup does not run on this machine".to_owned()
+                }
+                Some(Err(error)) => error.message,
             };
             if Instant::now() >= deadline {
                 break reason;
             }
             show_wait(&mut shown, &reason);
-            tokio::select! {
-                () = sleep(POLL_INTERVAL) => continue,
-                _ = interrupt.recv() => {}
-                _ = terminate.recv() => {}
-                _ = hangup.recv() => {}
-            }
-            break "the command was interrupted".to_owned();
+            self.interrupted.run_until_cancelled(sleep(POLL_INTERVAL)).await;
         };
         self.withdraw(purpose, patience).await;
         Err(CliError::Refused(format!("The {} was not started: {reason}", purpose.noun())))
@@ -113,14 +132,20 @@ impl LockSession {
     pub(super) async fn withdraw(&self, purpose: UpdatePurpose, patience: Patience) {
         // The report about an upgrade replaces the recorded failure, so it has to repeat one that persists.
         let failure = (purpose == UpdatePurpose::Upgrade).then(current_damage).flatten();
-        let report = UpdateFinishBody { purpose, failure, is_postponed: patience.is_unattended };
+        let is_postponed = patience.is_unattended && apt::is_hook_installed();
+        let report = UpdateFinishBody { purpose, failure, is_postponed };
         // If the node holds the lock and this fails, `hasup check` reports the lock.
         let _ = self.report(report, WITHDRAW_TIMEOUT).await;
     }
 
     /// Reports the end of an upgrade job, which need not have taken the lock.
-    pub(super) async fn finish_upgrade(&self, failure: Option<String>, is_holder: bool) -> Result<(), CliError> {
-        let report = UpdateFinishBody { purpose: UpdatePurpose::Upgrade, failure, is_postponed: false };
+    pub(super) async fn finish_upgrade(
+        &self,
+        failure: Option<String>,
+        is_holder: bool,
+        is_postponed: bool,
+    ) -> Result<(), CliError> {
+        let report = UpdateFinishBody { purpose: UpdatePurpose::Upgrade, failure, is_postponed };
         let reported = self.report(report, if is_holder { FINISH_TIMEOUT } else { WITHDRAW_TIMEOUT }).await;
         // Without the lock, the report only ends warnings about earlier jobs, which the next job can do too.
         if is_holder { reported } else { Ok(()) }
@@ -128,16 +153,37 @@ impl LockSession {
 
     async fn report(&self, report: UpdateFinishBody, timeout: Duration) -> Result<(), CliError> {
         let (request, deadline) = (NodeRequest::Updates(UpdatesRequest::Finish(report)), Instant::now() + timeout);
-        let mut terminate = signal(SignalKind::terminate()).context("listen for signals")?;
         loop {
             match self.client.request(&request).await {
                 Err(error) if Instant::now() < deadline => tokio::select! {
                     () = sleep(POLL_INTERVAL) => {}
-                    _ = terminate.recv() => return Err(error.into()),
+                    () = self.interrupted.cancelled() => return Err(error.into()),
                 },
                 result => return Ok(result.map(drop)?),
             }
         }
+    }
+}
+
+/// Makes a signal cancel `token` in place of ending the process, which may hold the update lock.
+fn listen_for_signals(token: &CancellationToken) -> anyhow::Result<JoinSet<()>> {
+    let mut listeners = JoinSet::new();
+    for kind in [SignalKind::interrupt(), SignalKind::terminate(), SignalKind::hangup()] {
+        let (mut signals, token) = (signal(kind).context("listen for signals")?, token.clone());
+        listeners.spawn(async move {
+            signals.recv().await;
+            token.cancel();
+        });
+    }
+    Ok(listeners)
+}
+
+/// Waits for up to `timeout` while another process changes this machine's packages.
+pub(super) async fn wait_for_apt(timeout: Duration) {
+    let (deadline, mut shown) = (Instant::now() + timeout, String::new());
+    while apt::is_busy() && !apt::is_job_cancelled() && Instant::now() < deadline {
+        show_wait(&mut shown, APT_BUSY_REASON);
+        sleep(POLL_INTERVAL).await;
     }
 }
 

@@ -7,7 +7,7 @@ use crate::api::backup::InPlaceRestoreState;
 use crate::api::status::{NodeStatus, Status};
 use crate::node::cluster::update_lock::Obstacle;
 
-/// The replication lag up to which a standby counts as caught up: four WAL segments, which a busy one can reach.
+/// The replication lag up to which a standby counts as caught up. A busy one is never without lag.
 const LAG_BYTES_MAX: u64 = 64 << 20;
 /// The time for which a replica of a mirrored directory may lag. One that is written steadily is never equal.
 const FILES_LAG_MS_MAX: u64 = 10_000;
@@ -50,6 +50,10 @@ pub(super) fn node_problem(status: &Status, node: &NodeStatus) -> Option<String>
     }
     if let Some(item) = status.declared.iter().find(|item| item.node == *name && !item.is_ok) {
         return Some(format!("the declared {} {} has a problem on {name}", item.kind, item.name));
+    }
+    let mut pools = status.pool.iter().flat_map(|pools| &pools.nodes).filter(|pool| pool.name == *name);
+    if pools.any(|pool| !pool.state.is_working() || pool.problem.is_some()) {
+        return Some(format!("the pool on {name} has a problem"));
     }
     if expected != NodeState::Standby {
         return None;

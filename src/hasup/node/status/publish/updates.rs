@@ -1,9 +1,12 @@
 //! Derives the status and the warnings of system updates from the store's record, so that all nodes show the same.
+//! Only the failure of a job that never reached the store is a local warning.
+
+use std::path::Path;
 
 use hasup_base::types::NodeId;
 use hasup_store::tables::ReplicatedState;
 
-use crate::api::updates::{UpdateLockInfo, UpdatePurpose, UpdatesStatus, WaitingUpdateInfo};
+use crate::api::updates::{JOB_FAILURE_FILE, UpdateLockInfo, UpdatePurpose, UpdatesStatus, WaitingUpdateInfo};
 use crate::node::cluster::member_name;
 use crate::node::cluster::update_lock::UpdateRecord;
 
@@ -15,9 +18,23 @@ const PROBLEM_WARNING_SECONDS: u64 = 30;
 const QUEUE_WARNING_SECONDS: u64 = 2 * 3600;
 
 /// Returns the state of the update lock at the Unix time `now`, or `None` if nothing uses it.
-pub(super) fn updates_status(state: &ReplicatedState, now: u64) -> Option<UpdatesStatus> {
+pub(super) fn updates_status(state: &ReplicatedState, me: NodeId, now: u64) -> Option<UpdatesStatus> {
     match state.record::<UpdateRecord>() {
-        Ok(record) => describe_record(record?, state, now),
+        Ok(record) => {
+            let record = record?;
+            let is_known = record.lock_of(me).is_some() || record.waiting.iter().any(|it| it.node == me);
+            // The file is in memory, so looking for it cannot block.
+            let has_failed = record.enabled.contains(&me) && !is_known && Path::new(JOB_FAILURE_FILE).exists();
+            let mut status = describe_record(record, state, now)?;
+            status.warnings.extend(has_failed.then(|| {
+                format!(
+                    "the last upgrade job on {} did not complete, so updates may be missing. `journalctl -u \
+                     apt-daily-upgrade` there shows why, and `systemctl start apt-daily-upgrade` tries again",
+                    member_name(me, state)
+                )
+            }));
+            Some(status)
+        }
         Err(error) => Some(UpdatesStatus { warnings: vec![error.to_string()], ..UpdatesStatus::default() }),
     }
 }
@@ -37,10 +54,10 @@ fn describe_record(mut record: UpdateRecord, state: &ReplicatedState, now: u64) 
     });
     let mut warnings: Vec<String> = lock.iter().filter_map(|lock| lock_warning(lock, now)).collect();
     let mut waiting = Vec::new();
-    for (node, wait) in record.waiting {
+    for wait in record.waiting {
         let patience = if wait.obstacle.is_routine { QUEUE_WARNING_SECONDS } else { PROBLEM_WARNING_SECONDS };
         let (purpose, since) = (wait.purpose, wait.since);
-        let info = WaitingUpdateInfo { node: name(&node), purpose, since, reason: wait.obstacle.reason };
+        let info = WaitingUpdateInfo { node: name(&wait.node), purpose, since, reason: wait.obstacle.reason };
         if now.saturating_sub(since) >= patience {
             let command = match purpose {
                 UpdatePurpose::Upgrade => "systemctl start apt-daily-upgrade",
