@@ -20,7 +20,7 @@ from aiosmtpd.smtp import AuthResult
 from hosts import Network, active_host, wait_for, wait_until_healthy
 
 PASSWORD = "correct horse"
-logging.getLogger("mail.log").setLevel(logging.ERROR)
+logging.getLogger("mail.log").setLevel(logging.CRITICAL)
 
 
 class Receivers:

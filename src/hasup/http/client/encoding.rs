@@ -154,10 +154,10 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
         NodeRequest::ExchangeEpoch { word: None } => call(Method::GET, "/v1/life", None),
         NodeRequest::ExchangeEpoch { word: Some(word) } => call(Method::POST, "/v1/life", Some(json!(word))),
         NodeRequest::Notify(request) => match request {
-            NotifyRequest::List => call(Method::GET, "/v1/notify/receivers", None),
-            NotifyRequest::Add(body) => call(Method::POST, "/v1/notify/receivers", Some(json!(body))),
+            NotifyRequest::List => call(Method::GET, "/v1/receivers", None),
+            NotifyRequest::Add(body) => call(Method::POST, "/v1/receivers", Some(json!(body))),
             NotifyRequest::Remove { name } => {
-                call(Method::DELETE, &format!("/v1/notify/receivers/{}", percent::encode(name)), None)
+                call(Method::DELETE, &format!("/v1/receivers/{}", percent::encode(name)), None)
             }
             NotifyRequest::Test(body) => call(Method::POST, "/v1/notify/test", Some(json!(body))),
         },

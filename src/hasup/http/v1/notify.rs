@@ -17,7 +17,7 @@ pub(super) fn register(table: &mut RouteTable) {
 }
 
 /// Lists the receivers of notifications, without their secrets.
-#[utoipa::path(get, path = "/v1/notify/receivers", responses((status = OK, body = ReceiverList)))]
+#[utoipa::path(get, path = "/v1/receivers", responses((status = OK, body = ReceiverList)))]
 async fn list_receivers(node: NodeClient) -> Response {
     node.respond(NodeRequest::Notify(NotifyRequest::List)).await
 }
@@ -25,7 +25,7 @@ async fn list_receivers(node: NodeClient) -> Response {
 /// Tests a receiver from every node, and adds it.
 #[utoipa::path(
     post,
-    path = "/v1/notify/receivers",
+    path = "/v1/receivers",
     request_body = AddReceiverBody,
     responses((status = OK, body = ActionResponse))
 )]
@@ -36,7 +36,7 @@ async fn add_receiver(node: NodeClient, JsonBody(body): JsonBody<AddReceiverBody
 /// Removes a receiver, and drops what is queued for it.
 #[utoipa::path(
     delete,
-    path = "/v1/notify/receivers/{name}",
+    path = "/v1/receivers/{name}",
     params(("name" = String, Path, description = "The receiver's name.")),
     responses((status = OK, body = ActionResponse))
 )]
