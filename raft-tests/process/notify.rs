@@ -59,7 +59,7 @@ fn receiver_is_tested_before_it_is_added_and_its_secret_is_never_shown() {
     assert_eq!(node.json(&["notify", "test"])["results"][0]["failure"], Value::Null);
     add("other-secret", &["--no-test", "--replace", "--json"]).json();
     assert!(node.hasup(&["notify", "test"]).out.contains("failed: HTTP 404"));
-    node.hasup(&["notify", "add", "webhook", "http://127.0.0.1/?key=1"]).assert_fails(2, &["is a secret"]);
+    node.hasup(&["notify", "add", "webhook", "http://127.0.0.1/?key=1"]).assert_fails(2, &["may be a secret"]);
 
     let shown = format!("{} {} {}", node.json(&["notify", "list"]), node.json(&["history"]), node.log());
     assert!(shown.contains(&format!("http://127.0.0.1:{port}/***")) && !shown.contains("-secret"), "{shown}");

@@ -33,6 +33,7 @@ class Receivers:
         self.confirming = threading.Event()
         self.confirming.set()
         self.webhook_status = 200
+        self.refused_text = None
         self.certificate, key = net.directory / "mail.crt", net.directory / "mail.key"
         net.client.run(
             f"openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=mail -keyout {key} -out {self.certificate} "
@@ -55,6 +56,8 @@ class Receivers:
         class Webhook(BaseHTTPRequestHandler):
             def do_POST(self):
                 body, status = json.loads(self.rfile.read(int(self.headers["content-length"]))), receivers.webhook_status
+                if receivers.refused_text and receivers.refused_text in json.dumps(body):
+                    status = 400
                 if status == 200:
                     receivers.posts.append(body)
                 receivers.confirming.wait()
@@ -163,9 +166,10 @@ class Notifications(unittest.TestCase):
             db2.run("systemctl start hasup")
             receivers.expect_resolution(problem)
 
-            db2.run("chmod 0 /usr/lib/postgresql/*/bin/postgres; pkill -QUIT -o -x postgres")
-            problem = receivers.expect("problem", "db2: .*PostgreSQL")
-            db2.run("chmod 755 /usr/lib/postgresql/*/bin/postgres")
+            needed = db2.output("find /var/lib/hasup /var/lib/postgresql -name pg_notify")
+            db2.run(f"chmod 0 {needed}; pkill -QUIT -o -x postgres")
+            problem = receivers.expect("problem", "db2: PostgreSQL .*pg_notify")
+            db2.run(f"chmod 700 {needed}")
             receivers.expect_resolution(problem)
 
             wait_until_healthy(hosts)
@@ -272,6 +276,22 @@ class Notifications(unittest.TestCase):
             receivers.expect_all_resolved(hosts)
             self.assertFalse(is_failing())
             wait_for("the end of the alert", lambda: problem not in alerts())
+
+            # Another node delivers if the Raft leader's node cannot.
+            leader = raft_leader(hosts)
+            rule = f"chain out {{ type filter hook output priority 0; ip daddr {receivers.address} reject; }}"
+            leader.run("nft -f -", input=f"table ip test {{\n{rule}\n}}\n")
+            db1.run("hasup switchover --to db3")
+            receivers.expect("active_node", "db3 has taken over from db2", timeout=60)
+            leader.run("nft delete table ip test")
+
+            # A message that is refused does not block the later ones.
+            receivers.refused_text = "db1 has taken over"
+            db1.run("hasup switchover --to db1")
+            wait_for("a replacement", lambda: any("has refused" in it["text"] for it in receivers.events()), 120)
+            db1.run("hasup switchover --to db3")
+            receivers.expect("active_node", "db3 has taken over from db1", timeout=60)
+            self.assertTrue(any(post["lost"] for post in receivers.posts))
 
             # Heartbeats outlast one node, and end with the quorum.
             leader = raft_leader(hosts)

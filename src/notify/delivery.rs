@@ -6,6 +6,7 @@ mod mail;
 use std::time::Duration;
 
 use hasup_base::types::escape::escape_line;
+use serde::{Deserialize, Serialize};
 
 use crate::message::Message;
 use crate::receiver::{Channel, Receiver};
@@ -17,12 +18,13 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_secs(2);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 /// The longest `Retry-After` that is obeyed, so that a wrong one does not silence a receiver for good.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(3600);
-/// The number of attempts after which a message whose contents are refused is given up, as it blocks all later ones.
+/// The number of attempts after which a message whose contents are refused is replaced, as it blocks all later ones.
 const REJECTED_ATTEMPTS_MAX: u32 = 5;
 const REASON_BYTES_MAX: usize = 400;
 
 /// The cause of a failed attempt, as far as it decides about the next one.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum FailureKind {
     /// The receiver is down, or refuses hasup's address or credentials.
     Unavailable,
@@ -33,7 +35,7 @@ pub enum FailureKind {
 }
 
 /// A failed attempt. The receiver may have got the message nevertheless.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{reason}")]
 pub struct DeliveryError {
     pub kind: FailureKind,
@@ -72,7 +74,7 @@ impl DeliveryError {
         }
     }
 
-    /// Returns whether a message is given up after it was rejected `rejections` times.
+    /// Returns whether a replacement is offered for a message that was rejected `rejections` times.
     pub fn is_final(&self, rejections: u32) -> bool {
         self.kind == FailureKind::Rejected && rejections >= REJECTED_ATTEMPTS_MAX
     }

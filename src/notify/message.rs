@@ -2,8 +2,9 @@
 
 use hasup_base::types::escape::escape_line;
 use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
 
-use crate::outbox::{Notification, NotificationKind};
+use crate::outbox::{Notification, NotificationKind, derive_id};
 use crate::tracker::{Severity, headline, truncate};
 
 /// The number of earlier problems that a message lists as still open.
@@ -11,7 +12,7 @@ const LISTED_OPEN_MAX: usize = 10;
 const SUBJECT_BYTES_MAX: usize = 200;
 
 /// The notifications that go to a receiver in one mail or request.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
     /// An id that is the same in all repetitions.
     pub id: String,
@@ -41,7 +42,17 @@ fn label(notification: &Notification) -> &'static str {
 }
 
 impl Message {
-    fn is_open(&self, notification: &Notification) -> bool {
+    /// Returns a short message that says only that this one was refused.
+    pub fn replacement(&self) -> Option<Self> {
+        let worst = self.notifications.iter().max_by_key(|it| it.severity)?;
+        let id = derive_id(&[&self.id, "refused"]);
+        let text = "this receiver has refused a message. See `hasup history` and `hasup check`".to_owned();
+        let (kind, problem) = (NotificationKind::Problem, Some(id.clone()));
+        let notifications = vec![Notification { id: id.clone(), kind, text, problem, ..worst.clone() }];
+        Some(Self { id, cluster: self.cluster.clone(), notifications, open: Vec::new(), lost: 0 })
+    }
+
+    pub(crate) fn is_open(&self, notification: &Notification) -> bool {
         self.open.iter().any(|open| open.problem == notification.problem)
     }
 

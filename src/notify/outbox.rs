@@ -15,6 +15,10 @@ use crate::tracker::{Finding, Observation, Severity};
 /// the store.
 pub const QUEUE_MAX: usize = 100;
 pub const OPEN_MAX: usize = 50;
+/// The number of open problems from which only critical ones are added.
+const OPEN_WARNINGS_MAX: usize = 40;
+/// The time after which a critical problem's changed text is sent. It doubles with each change.
+const FIRST_UPDATE_DELAY_MS: u64 = 60_000;
 /// The maximum size of a message's notifications as JSON. Teams has the lowest limit, 28 KB with its card's markup.
 const MESSAGE_BYTES_MAX: usize = 12_000;
 
@@ -26,7 +30,7 @@ pub enum NotificationKind {
     ActiveNode,
     /// A problem has lasted.
     Problem,
-    /// A problem has risen from a warning to critical.
+    /// A problem has risen from a warning to critical, or a critical one has another cause.
     Escalated,
     /// A problem is gone.
     Resolved,
@@ -55,6 +59,23 @@ pub struct OpenProblem {
     pub opened: Notification,
     /// The nodes that see the problem.
     reporters: BTreeSet<NodeId>,
+    /// How often the problem has been escalated.
+    escalations: u32,
+}
+
+impl OpenProblem {
+    /// Returns whether `finding` is worse, or is critical and has for some time had other words, such as new advice.
+    fn is_escalated_by(&self, finding: &Finding, reporter: &Reporter) -> bool {
+        let delay_ms = FIRST_UPDATE_DELAY_MS.saturating_mul(2u64.saturating_pow(self.escalations));
+        let letters = |text: &str| text.chars().filter(|it| it.is_alphabetic()).collect::<String>();
+        // Nodes word a problem differently, so only one may update it.
+        let speaker = self.reporters.iter().find(|node| reporter.members.get(node) == Some(&true));
+        finding.severity > self.opened.severity
+            || finding.severity == Severity::Critical
+                && speaker == Some(&reporter.node)
+                && reporter.now_ms.saturating_sub(self.opened.at_ms) >= delay_ms
+                && letters(&finding.text) != letters(&self.opened.text)
+    }
 }
 
 /// A receiver's position in the queue, as numbers of notifications since the outbox was created.
@@ -155,7 +176,7 @@ impl Outbox {
                 problem.reporters.insert(reporter.node);
             }
             let is_gone = problem.reporters.is_empty() || has_withdrawn && !problem.reporters.iter().any(is_reachable);
-            resolved.extend(is_gone.then(|| follow_up(&problem.opened, NotificationKind::Resolved, reporter)));
+            resolved.extend(is_gone.then(|| follow_up(problem, NotificationKind::Resolved, reporter)));
             !is_gone
         });
         resolved.into_iter().for_each(|notification| self.push(notification));
@@ -164,12 +185,13 @@ impl Outbox {
     fn report_problem(&mut self, reporter: &Reporter, key: &str, finding: &Finding) {
         if let Some(problem) = self.open.get_mut(key) {
             problem.reporters.insert(reporter.node);
-            if finding.severity > problem.opened.severity {
+            if problem.is_escalated_by(finding, reporter) {
+                problem.escalations += 1;
                 (problem.opened.severity, problem.opened.text) = (finding.severity, finding.text.clone());
-                let escalated = follow_up(&problem.opened, NotificationKind::Escalated, reporter);
+                let escalated = follow_up(problem, NotificationKind::Escalated, reporter);
                 self.push(escalated);
             }
-        } else if self.open.len() < OPEN_MAX {
+        } else if self.open.len() < if finding.severity == Severity::Critical { OPEN_MAX } else { OPEN_WARNINGS_MAX } {
             let id = derive_id(&[&reporter.id_salt, key, &self.end().to_string(), &reporter.now_ms.to_string()]);
             let opened = Notification {
                 id: id.clone(),
@@ -180,7 +202,7 @@ impl Outbox {
                 problem: Some(id),
             };
             self.push(opened.clone());
-            self.open.insert(key.to_owned(), OpenProblem { opened, reporters: [reporter.node].into() });
+            self.open.insert(key.to_owned(), OpenProblem { opened, reporters: [reporter.node].into(), escalations: 0 });
         }
     }
 
@@ -251,9 +273,10 @@ impl Outbox {
     }
 }
 
-fn follow_up(opened: &Notification, kind: NotificationKind, reporter: &Reporter) -> Notification {
-    let step = if kind == NotificationKind::Resolved { "resolved" } else { "escalated" };
-    Notification { id: derive_id(&[&opened.id, step]), kind, at_ms: reporter.now_ms, ..opened.clone() }
+fn follow_up(problem: &OpenProblem, kind: NotificationKind, reporter: &Reporter) -> Notification {
+    let OpenProblem { opened, escalations, .. } = problem;
+    let step = if kind == NotificationKind::Resolved { "resolved".to_owned() } else { escalations.to_string() };
+    Notification { id: derive_id(&[&opened.id, &step]), kind, at_ms: reporter.now_ms, ..opened.clone() }
 }
 
 #[cfg(test)]

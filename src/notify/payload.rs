@@ -86,10 +86,18 @@ fn alertmanager(message: &Message, now_ms: u64) -> Value {
                 alerts.push(alert("HasupActiveNodeChanged", it, it.severity, now_ms + EVENT_LIFETIME_MS));
             }
             NotificationKind::Test => alerts.push(alert("HasupTest", it, it.severity, now_ms + EVENT_LIFETIME_MS)),
-            // Its resolution follows, in this message or a later one.
-            NotificationKind::Problem => alerts.push(alert("HasupCheck", it, it.severity, now_ms + EVENT_LIFETIME_MS)),
+            // Alertmanager tells nobody about an alert that arrives already ended.
+            NotificationKind::Problem if !message.is_open(it) => {
+                alerts.push(alert("HasupPastProblem", it, it.severity, now_ms + EVENT_LIFETIME_MS));
+            }
+            NotificationKind::Problem => {}
             // The severity is a label, so the warning is another alert, which ends here.
-            NotificationKind::Escalated => alerts.push(alert("HasupCheck", it, Severity::Warning, now_ms)),
+            NotificationKind::Escalated => {
+                alerts.push(alert("HasupCheck", it, Severity::Warning, now_ms));
+                if !message.is_open(it) {
+                    alerts.push(alert("HasupPastProblem", it, it.severity, now_ms + EVENT_LIFETIME_MS));
+                }
+            }
             NotificationKind::Resolved => alerts.push(alert("HasupCheck", it, it.severity, now_ms)),
         }
     }
@@ -145,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn alertmanager_gets_the_last_state_of_each_problem_despite_a_wrong_clock() {
+    fn alertmanager_gets_a_firing_alert_for_each_problem_despite_a_wrong_clock() {
         let (gone, open) = ("the disk is full".to_owned(), "the node is down".to_owned());
         let message = message_after(&[&[gone, open.clone()], &[open]]);
         let alerts = render(WebhookFormat::Alertmanager, &message, 60_000);
@@ -154,6 +162,7 @@ mod tests {
         assert_eq!(
             alerts.as_array().unwrap().iter().map(span).collect::<Vec<_>>(),
             [
+                ["the disk is full", "1970-01-01T00:01:00Z", "1970-01-01T00:11:00Z"],
                 ["the disk is full", "1970-01-01T00:00:59Z", "1970-01-01T00:01:00Z"],
                 ["the node is down", "1970-01-01T00:01:00Z", "1970-01-01T06:01:00Z"]
             ]

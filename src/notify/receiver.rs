@@ -2,6 +2,8 @@
 
 use std::net::IpAddr;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use hasup_base::config::Secret;
 use lettre::Address;
 use reqwest::Url;
@@ -153,10 +155,12 @@ pub(crate) fn parse_url(text: &str) -> Result<Url, InvalidReceiver> {
     url.filter(|url| ["http", "https"].contains(&url.scheme()) && url.has_host()).ok_or(InvalidReceiver::Url)
 }
 
-/// Returns whether `url` has credentials or a query, or is one that is a secret by its provider's design.
+/// Returns whether `url` may hold a secret: it has credentials, a query, or a path other than Alertmanager's.
 pub fn looks_secret(url: &str) -> bool {
-    let has_credentials = parse_url(url).is_ok_and(|url| url.password().is_some() || url.query().is_some());
-    has_credentials || matches!(WebhookFormat::detect(url), WebhookFormat::Slack | WebhookFormat::Teams)
+    parse_url(url).is_ok_and(|url| {
+        let has_credentials = !url.username().is_empty() || url.password().is_some();
+        has_credentials || url.query().is_some() || !["", ALERTMANAGER_PATH].contains(&url.path().trim_end_matches('/'))
+    })
 }
 
 /// Splits `HOST`, `HOST:PORT`, an IPv6 address or `[ADDRESS]:PORT`.
@@ -278,7 +282,11 @@ impl Channel {
         };
         let mut secrets: Vec<String> = secret.iter().map(|it| it.expose().to_owned()).collect();
         if let Some(url) = url.and_then(|url| parse_url(url.expose()).ok()) {
-            secrets.extend(url.password().map(str::to_owned));
+            if !url.username().is_empty() {
+                secrets.push(STANDARD.encode(format!("{}:{}", url.username(), url.password().unwrap_or_default())));
+            }
+            // A user without a password is a token.
+            secrets.push(url.password().unwrap_or(url.username()).to_owned());
             let parts = url.path().split('/').chain(url.query().unwrap_or_default().split(['&', '=']));
             // A shorter part is no secret, but may be a word of the response.
             secrets.extend(parts.filter(|part| part.len() >= 8).map(str::to_owned));
@@ -302,6 +310,9 @@ mod tests {
         assert_eq!(channel.masked(), "https://example.com:8443/***");
         assert_eq!(channel.redact("no /T0123456789, abc/defghi, hunter2, tok"), "no /***, ***, ***, ***");
         assert!(!format!("{channel:?}").contains("example.com"));
+        assert_eq!(channel.redact("Basic bWU6aHVudGVyMg=="), "Basic ***");
+        let urls = ["http://a:9093", "http://a/api/v2/alerts/", "https://a/hooks/b", "https://b@a/", "https://a/?b"];
+        assert_eq!(urls.map(looks_secret), [false, false, true, true, true]);
     }
 
     #[test]

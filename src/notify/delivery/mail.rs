@@ -14,8 +14,8 @@ use super::{DeliveryError, FailureKind, Sender};
 use crate::message::Message;
 use crate::receiver::{MailChannel, MailTls, parse_address, parse_certificates};
 
-/// The reply with which a server refuses a message as too large. Other permanent errors concern the addresses or the
-/// login, and so every message.
+/// The reply with which a server refuses a message as too large, also for a full mailbox. Other permanent errors
+/// concern the addresses or the login, and so every message.
 const TOO_LARGE_CODE: u16 = 552;
 
 pub(super) async fn send(

@@ -63,13 +63,30 @@ fn dead_reporter_does_not_keep_a_shared_problem_open() {
 }
 
 #[test]
+fn warnings_leave_room_for_a_critical_problem_whose_new_cause_is_sent() {
+    let mut outbox = outbox(&["a"]);
+    let mut problems = seen(0..OPEN_MAX);
+    let mut report = |node, seconds: u64, text: &str| {
+        problems.lasting.insert("blocked".to_owned(), Finding::new(Severity::Critical, text));
+        outbox.report(&Reporter { now_ms: seconds * 1000, ..reporter(node, &[]) }, &problems);
+        outbox.queued().filter(|it| it.severity == Severity::Critical).map(|it| it.text.clone()).collect::<Vec<_>>()
+    };
+    report(1, 0, "wait 1 s");
+    assert_eq!(report(1, 59, "act"), ["wait 1 s"]);
+    assert_eq!(report(1, 60, "wait 2 s"), ["wait 1 s"]);
+    assert_eq!(report(2, 61, "other words"), ["wait 1 s"]);
+    assert_eq!(report(1, 62, "act"), ["wait 1 s", "act"]);
+    assert_eq!(report(1, 119, "wait"), ["wait 1 s", "act"]);
+}
+
+#[test]
 fn full_outbox_fits_into_a_record_and_counts_its_losses() {
     let mut outbox = outbox(&["a"]);
     let long = |number: usize| format!("{number} {}", "\"".repeat(2000));
     for round in 0..3 {
         let mut problems = seen(NOTHING);
         for number in round * 100..round * 100 + 60 {
-            let finding = Finding::new(Severity::Warning, &long(number));
+            let finding = Finding::new(Severity::Critical, &long(number));
             problems.lasting.insert(long(number)[..160].to_owned(), finding);
         }
         (0..2).for_each(|_| outbox.report(&reporter(1, &[]), &problems));

@@ -99,7 +99,7 @@ pub fn weak_commit_warning(found: &[String]) -> Option<String> {
         }
         None => format!("Run `ALTER {first} RESET synchronous_commit` to change that for new connections"),
     };
-    Some(format!("synchronous_commit is set below `on` for {names}, so a failover may lose their commits. {cure}"))
+    Some(format!("synchronous_commit is set below `on`, so a failover may lose commits, for {names}. {cure}"))
 }
 
 #[cfg(test)]

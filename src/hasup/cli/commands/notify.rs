@@ -262,7 +262,7 @@ fn webhook_channel(flags: &WebhookFlags) -> Result<Channel, CliError> {
 
 fn secret_url_error() -> CliError {
     CliError::Usage(
-        "this URL is a secret, and other users of the machine can see a command line. Nothing was added. Leave it out \
+        "this URL may be a secret, and other users of the machine can see a command line. Nothing was added. Leave it out \
          and paste it at the prompt, or use --url-file"
             .to_owned(),
     )

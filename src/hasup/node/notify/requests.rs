@@ -1,4 +1,4 @@
-//! Handles the API's requests about notifications, and other nodes' requests to test a receiver.
+//! Handles the API's requests about notifications, and other nodes' requests to send to a receiver.
 
 use std::time::Duration;
 
@@ -6,13 +6,14 @@ use futures_util::future::join_all;
 use hasup_ha::record::{EventKind, Member};
 use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
-use hasup_notify::delivery::ATTEMPT_TIMEOUT;
+use hasup_notify::delivery::{ATTEMPT_TIMEOUT, DeliveryError};
 use hasup_notify::message::Message;
 use hasup_notify::outbox::{Notification, NotificationKind};
 use hasup_notify::receiver::{RECEIVERS_MAX, Receiver};
 use hasup_notify::tracker::Severity;
 use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::restore_hold::is_on_hold;
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use uuid::Uuid;
@@ -43,6 +44,8 @@ const HOLD_NOTICE: &str = "This cluster was restored from a backup, and sends no
 enum NotifyPeerRequest {
     /// Send a test to the receiver. Answered with the reason of a failure, as `Option<String>`.
     Test(Receiver),
+    /// Send the message to the receiver. Answered with `Result<(), DeliveryError>`.
+    Deliver(Receiver, Message),
 }
 
 /// Handles an API request about notifications.
@@ -220,11 +223,29 @@ async fn test_from(cluster: &Cluster, member: &Member, receiver: &Receiver) -> R
     if member.id == cluster.local_node.me {
         return Ok(test_here(cluster, receiver).await);
     }
+    ask(cluster, member, &NotifyPeerRequest::Test(receiver.clone())).await
+}
+
+/// Has another member make one attempt to send `message`. Returns `None` if that member does not respond.
+pub(super) async fn deliver_from(
+    cluster: &Cluster,
+    member: &Member,
+    receiver: &Receiver,
+    message: &Message,
+) -> Option<Result<(), DeliveryError>> {
+    ask(cluster, member, &NotifyPeerRequest::Deliver(receiver.clone(), message.clone())).await.ok()
+}
+
+async fn ask<T: DeserializeOwned>(
+    cluster: &Cluster,
+    member: &Member,
+    request: &NotifyPeerRequest,
+) -> Result<T, ApiError> {
     let failed = |why: String| ApiError::new(ErrorCode::Unreachable, why);
     if cluster.current_heartbeat_report(member.id).is_none() {
         return Err(failed("the node is unreachable".to_owned()));
     }
-    let json = serde_json::to_vec(&NotifyPeerRequest::Test(receiver.clone())).map_err(|it| failed(it.to_string()))?;
+    let json = serde_json::to_vec(request).map_err(|it| failed(it.to_string()))?;
     let (request, limit) = (PeerRequest::Notify(json), ATTEMPT_TIMEOUT + TRANSIT_TIME);
     match cluster.network.peers.call(member.id, MemberProtocol::Bulk, request, limit).await {
         Ok(PeerResponse::Admin(json)) => serde_json::from_slice(&json).map_err(|error| failed(error.to_string())),
@@ -250,9 +271,12 @@ async fn test_here(cluster: &Cluster, receiver: &Receiver) -> Option<String> {
 
 /// Handles another node's request, and returns the encoded response.
 pub(crate) async fn respond(cluster: &Cluster, request: &[u8]) -> Vec<u8> {
-    let failure = match serde_json::from_slice(request) {
-        Ok(NotifyPeerRequest::Test(receiver)) => test_here(cluster, &receiver).await,
-        Err(_) => Some("the node runs an older release, which does not know this kind of receiver".to_owned()),
+    let response = match serde_json::from_slice(request) {
+        Ok(NotifyPeerRequest::Test(receiver)) => serde_json::to_vec(&test_here(cluster, &receiver).await),
+        Ok(NotifyPeerRequest::Deliver(receiver, message)) => {
+            serde_json::to_vec(&sender::attempt(cluster, &receiver, &message).await)
+        }
+        Err(_) => serde_json::to_vec("the node runs an older release, which does not know this kind of receiver"),
     };
-    serde_json::to_vec(&failure).expect("a text is representable as JSON")
+    response.expect("a text is representable as JSON")
 }

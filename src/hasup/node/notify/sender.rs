@@ -10,6 +10,7 @@ use hasup_notify::receiver::{Receiver, parse_server};
 use tokio::time::Instant;
 
 use super::queue::Queue;
+use super::requests::deliver_from;
 use super::{POLL_INTERVAL, now_ms};
 use crate::api::error::ApiError;
 use crate::node::cluster::Cluster;
@@ -99,6 +100,20 @@ impl ReceiverSender<'_> {
         Ok(is_due.then_some(Message { id, cluster: name, notifications: Vec::new(), open, lost: 0 }))
     }
 
+    /// Makes one attempt, after each failure from another member, as the fault may be this node's. An error names the
+    /// node.
+    async fn attempt_in_turn(&self, message: &Message) -> Result<(), (String, DeliveryError)> {
+        let (me, state) = (&self.cluster.local_node, self.cluster.store.state());
+        let others = state.members.values().filter(|member| member.id != me.me && matches!(self.queue, Queue::Shared));
+        let turns: Vec<_> = [None].into_iter().chain(others.map(Some)).collect();
+        if let Some(member) = turns[self.failures as usize % turns.len()]
+            && let Some(result) = deliver_from(self.cluster, member, self.receiver, message).await
+        {
+            return result.map_err(|error| (member.name.to_string(), error));
+        }
+        attempt(self.cluster, self.receiver, message).await.map_err(|error| (me.name.to_string(), error))
+    }
+
     async fn send_if_due(&mut self) -> Result<(), ApiError> {
         let Some(message) = self.due_message().await? else { return Ok(()) };
         if matches!(self.queue, Queue::Shared) {
@@ -106,7 +121,7 @@ impl ReceiverSender<'_> {
             self.cluster.store.read().await?;
         }
         let (id, name) = (self.id, &self.receiver.name);
-        let Err(error) = attempt(self.cluster, self.receiver, &message).await else {
+        let Err((node, error)) = self.attempt_in_turn(&message).await else {
             if !message.notifications.is_empty() {
                 tracing::info!(receiver = name, id = message.id, "sent {} notifications", message.notifications.len());
             }
@@ -119,14 +134,18 @@ impl ReceiverSender<'_> {
         if self.failures == 1 {
             tracing::warn!(receiver = name, %error, "a notification was not delivered, and is retried");
         }
-        if error.is_final(self.rejections) && !message.notifications.is_empty() {
+        // A receiver that also refuses the replacement refuses everything, and may get the message once it is repaired.
+        if error.is_final(self.rejections)
+            && let Some(replacement) = message.replacement()
+            && self.attempt_in_turn(&replacement).await.is_ok()
+        {
             tracing::error!(receiver = name, %error, id = message.id, "a message is given up, as it is refused");
             self.rejections = 0;
             self.acknowledge(&message, None).await;
         }
         if self.failures >= FAILURES_UNTIL_WARNING {
             // The next failure repeats it, and the delay must apply in any case.
-            let _unwritten = self.record_failure(Some(&error)).await;
+            let _unwritten = self.record_failure(Some((&node, &error))).await;
         }
         let mut delay = error.retry_delay(self.failures);
         if !self.receiver.gets_messages() && error.kind == FailureKind::Unavailable {
@@ -149,7 +168,7 @@ impl ReceiverSender<'_> {
         }
     }
 
-    async fn record_failure(&self, error: Option<&DeliveryError>) -> Result<(), ApiError> {
+    async fn record_failure(&self, error: Option<(&str, &DeliveryError)>) -> Result<(), ApiError> {
         match self.queue {
             Queue::Shared => set_failure(self.cluster, self.id, error).await,
             Queue::Local(_) => Ok(()),
@@ -157,14 +176,19 @@ impl ReceiverSender<'_> {
     }
 }
 
-/// Records or deletes the failure of the receiver with the given id, and deletes those of removed receivers.
-pub(super) async fn set_failure(cluster: &Cluster, id: &str, error: Option<&DeliveryError>) -> Result<(), ApiError> {
+/// Records a node's failure to reach the receiver with the given id, or deletes it. Deletes those of removed receivers.
+pub(super) async fn set_failure(
+    cluster: &Cluster,
+    id: &str,
+    error: Option<(&str, &DeliveryError)>,
+) -> Result<(), ApiError> {
     let changed = |mut failures: DeliveryFailures| {
         let since = failures.by_id.remove(id).map_or(now_ms() / 1000, |earlier| earlier.since);
-        let node = cluster.local_node.name.to_string();
-        failures
-            .by_id
-            .extend(error.map(|it| (id.to_owned(), DeliveryFailure { since, node, reason: it.reason.clone() })));
+        if let Some((node, DeliveryError { reason, .. })) = error {
+            failures
+                .by_id
+                .insert(id.to_owned(), DeliveryFailure { since, node: node.to_owned(), reason: reason.clone() });
+        }
         let receivers = Receivers::of(&cluster.store.state());
         failures.by_id.retain(|id, _| receivers.by_id.contains_key(id));
         failures
