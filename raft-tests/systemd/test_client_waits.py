@@ -1,11 +1,11 @@
-"""Tests that clients and standbys are told of a change, and do not depend on their own timeouts."""
+"""Tests that clients are told of a failover, and do not depend on their own timeouts."""
 
 import contextlib
 import select
 import socket
 import unittest
 
-from hosts import SUBNET, Network, Writer, active_host, wait_for, wait_until_healthy
+from hosts import SUBNET, Network, active_host, wait_for, wait_until_healthy
 
 VIRTUAL_IP = f"{SUBNET}.100"
 LOG_FILTER = "info,hasup::node::links::address_clients=debug"
@@ -22,6 +22,9 @@ class ClientWaits(unittest.TestCase):
                 wait_until_healthy(hosts)
             lost = active_host(hosts)
             wait_for("the address", lambda: VIRTUAL_IP in lost.output("ip address"))
+            wait_for("the address in the string", lambda: f"@{VIRTUAL_IP}:" in lost.output("hasup dsn"))
+            self.assertIn("tcp_user_timeout=2000&", lost.output("hasup dsn"))
+            self.assertIn("tcp_user_timeout=1300&", lost.output("hasup dsn --no-address"))
             # A listener that never accepts is enough: the kernel completes the handshake.
             listen = "socket S, 2, 1, 0; bind S, pack(q(Sna12), 2, 9000, q()); listen S, 9; sleep"
             lost.run(f"systemd-run perl -e '{listen}'")
@@ -35,22 +38,3 @@ class ClientWaits(unittest.TestCase):
             lost.power_off()
             with self.assertRaises(ConnectionResetError):
                 client.recv(1)
-
-    def test_standby_streams_again_as_soon_as_a_change_of_the_synchronous_set_is_in_effect(self):
-        with Network() as net:
-            hosts = net.cluster()
-            active = active_host(hosts)
-            kept, dropped = (host for host in hosts if host is not active)
-            # By itself, this standby would reconnect only long after the test has failed.
-            kept.run("echo \"wal_retrieve_retry_interval = '1h'\" >>/var/lib/hasup/postgres/hasup.conf")
-            kept.sql("select pg_reload_conf()")
-            wait_for("the setting", lambda: kept.sql("show wal_retrieve_retry_interval") == "1h")
-            receiver = "select pid from pg_stat_wal_receiver where status = 'streaming'"
-            before = wait_for("a WAL receiver", lambda: kept.sql(receiver))
-            with Writer(net.dsn(active)) as writer:
-                # A standby leaves the set before it is rebuilt, which disconnects the other one too.
-                active.run(f"hasup nodes rebuild {dropped.name} --no-wait")
-                wait_for("a new WAL receiver", lambda: kept.sql(receiver) not in ("", before), 30)
-                wait_until_healthy(hosts)
-                writer.wait_for_write()
-            writer.assert_nothing_lost()

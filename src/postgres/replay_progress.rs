@@ -3,19 +3,14 @@
 
 use std::fs;
 use std::path::PathBuf;
-use std::time::Duration;
 
 use hasup_base::types::Lsn;
-use rustix::process::Signal;
 
 use super::control::Postgres;
 use super::salvage::wal;
 use super::wal::position::parse_segment_name;
 use super::{ControlData, PgError};
-use crate::guard::procs::{children_of, send_signal};
-
-/// The time within which a refused WAL receiver has normally exited.
-const REFUSAL_DELAY_MAX: Duration = Duration::from_millis(15);
+use crate::guard::procs::children_of;
 
 /// The range of WAL that a running PostgreSQL has to replay since its start.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,18 +49,6 @@ pub fn is_waiting_for_wal(postgres: &Postgres) -> bool {
 fn startup_process_pid(postgres: &Postgres) -> Option<u32> {
     let children = children_of(postgres.postmaster()?);
     children.into_iter().find(|(_, title)| title.contains("startup")).map(|(pid, _)| pid)
-}
-
-/// Makes a standby that the primary has just refused connect again now, and not after `wal_retrieve_retry_interval`.
-/// Any signal ends that wait of the startup process, and SIGHUP only makes it read the configuration files.
-pub async fn retry_streaming(postgres: &Postgres) {
-    // The refusal may still be on its way, so that the wait begins only after the first signal.
-    for delay in [Duration::ZERO, REFUSAL_DELAY_MAX] {
-        tokio::time::sleep(delay).await;
-        if let Some(pid) = startup_process_pid(postgres) {
-            send_signal(pid, Signal::HUP);
-        }
-    }
 }
 
 /// Returns the CPU time that the startup process has used, in clock ticks. One record can take minutes to replay,

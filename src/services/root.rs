@@ -10,6 +10,7 @@ use hasup_base::sys::fs::{ensure_dir, write_volatile};
 use hasup_base::sys::input::read_text;
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::sys::trusted;
+use hasup_base::sys::clock::boot_now;
 use hasup_base::types::Generation;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
@@ -177,14 +178,18 @@ impl RootSupervisor {
         Ok(self.publish())
     }
 
-    /// Resets those of `connections` that lead to a declared address that is on this machine.
+    /// Resets those of `connections` that lead to an address of the active role that is on this machine.
     fn reset_clients(&self, connections: &[ClientConnection]) -> Result<(), String> {
         if connections.len() > RESETS_PER_REQUEST_MAX {
             return Err(format!("at most {RESETS_PER_REQUEST_MAX} connections can be reset at once"));
         }
+        // A segment from the address makes the kernel claim it by ARP, which would take it from the new active node.
+        if boot_now() >= self.machine.fence.lease_deadline() {
+            return Ok(());
+        }
         let board = self.board.borrow();
         let is_here = |name: &String| board.addresses.get(name).is_some_and(|seen| seen.state == AddressState::Here);
-        for address in self.addresses.values().filter(|address| is_here(&address.name)) {
+        for address in self.addresses.values().filter(|address| !address.is_for_reads && is_here(&address.name)) {
             reset_clients(address.ip, connections)
                 .map_err(|error| format!("the clients of {} cannot be reset: {error}", address.ip))?;
         }

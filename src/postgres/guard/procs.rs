@@ -20,12 +20,20 @@ pub struct ProcEntry {
 /// Lists all processes visible to this user, skipping any that exit during the scan.
 pub fn processes() -> Vec<ProcEntry> {
     let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
-    entries
-        .filter_map(|entry| {
-            let pid = entry.ok()?.file_name().to_str()?.parse().ok()?;
-            parse_stat(pid, &fs::read(format!("/proc/{pid}/stat")).ok()?)
-        })
-        .collect()
+    entries.filter_map(|entry| read_process(entry.ok()?.file_name().to_str()?.parse().ok()?)).collect()
+}
+
+fn read_process(pid: u32) -> Option<ProcEntry> {
+    parse_stat(pid, &fs::read(format!("/proc/{pid}/stat")).ok()?)
+}
+
+/// Returns the children of `parent` without a scan of all processes, which takes milliseconds while writes are down.
+/// Returns `None` if the kernel's lists are missing or may be incomplete.
+fn listed_children(parent: u32) -> Option<Vec<ProcEntry>> {
+    let process = parent.to_string();
+    // The kernel skips a child only if it reaps one that it has already listed, which the second list then lacks.
+    let (first, second) = (read_children_lists(&process)?, read_children_lists(&process)?);
+    (first == second).then(|| first.into_iter().filter_map(read_process).collect())
 }
 
 /// Returns the children of this process from the kernel's `children` lists, which is much faster than a full scan.
@@ -33,8 +41,13 @@ pub fn processes() -> Vec<ProcEntry> {
 ///
 /// A child can be missed while another one exits, so callers must check again.
 pub fn own_children() -> Option<BTreeSet<u32>> {
+    read_children_lists("self")
+}
+
+/// Reads the `children` lists of all threads of `process`, a directory name in `/proc`.
+fn read_children_lists(process: &str) -> Option<BTreeSet<u32>> {
     let mut children = BTreeSet::new();
-    for thread in fs::read_dir("/proc/self/task").ok()? {
+    for thread in fs::read_dir(format!("/proc/{process}/task")).ok()? {
         let listed = fs::read_to_string(thread.ok()?.path().join("children")).ok()?;
         children.extend(listed.split_ascii_whitespace().filter_map(|pid| pid.parse::<u32>().ok()));
     }
@@ -113,7 +126,8 @@ fn is_postgres_in_directory(pid: u32, pgdata: DirectoryId) -> bool {
 
 /// Returns the live children of `parent` with their command lines, with NUL replaced by spaces.
 pub fn children_of(parent: u32) -> Vec<(u32, String)> {
-    processes()
+    listed_children(parent)
+        .unwrap_or_else(processes)
         .into_iter()
         .filter(|entry| entry.parent == parent && !entry.is_zombie)
         .filter_map(|entry| {
@@ -179,6 +193,26 @@ mod tests {
         );
         child.kill().unwrap();
         child.wait().unwrap();
+    }
+
+    #[test]
+    fn no_child_is_missed_while_its_siblings_exit() {
+        // Each lasting child comes after ones that exit, in the kernel's list.
+        let script = "for i in 1 2 3 4 5 6 7 8; do sleep 0.0$i & sleep 0.1$i & sleep 60 & echo $!; done; wait";
+        let mut command = std::process::Command::new("sh");
+        let mut parent = command.args(["-c", script]).stdout(std::process::Stdio::piped()).spawn().unwrap();
+        let lines = std::io::BufRead::lines(std::io::BufReader::new(parent.stdout.take().unwrap()));
+        let lasting: BTreeSet<u32> = lines.take(8).map(|line| line.unwrap().parse().unwrap()).collect();
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
+        let found = loop {
+            let found: BTreeSet<u32> = children_of(parent.id()).into_iter().map(|(pid, _)| pid).collect();
+            if found == lasting || !found.is_superset(&lasting) || std::time::Instant::now() > deadline {
+                break found;
+            }
+        };
+        lasting.iter().for_each(|pid| send_signal(*pid, Signal::KILL));
+        parent.wait().unwrap();
+        assert_eq!(found, lasting);
     }
 
     #[test]

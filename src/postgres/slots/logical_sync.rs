@@ -37,7 +37,7 @@ const ACTIVE_STREAMING_SLOTS_QUERY: &str = "select slot_name from pg_replication
 /// Terminates the slot sync worker of `postmaster`, if any. A promotion waits for it, and it may be waiting for a dead
 /// node.
 pub(crate) fn terminate_slot_sync_worker(postmaster: u32, major: u32) {
-    // The search reads the status of every process of the machine, while writes are down.
+    // The search reads two files for each session, while writes are down.
     if major < SLOT_SYNC_MIN_MAJOR {
         return;
     }

@@ -53,7 +53,7 @@ pub(crate) async fn run(cli: &Cli, wanted: DsnOptions, out: OutputWriter) -> Res
         let Some(uri) = dsn.local_uri.clone() else { return Err(no_local_port_error()) };
         (dsn.uri, dsn.address) = (uri, None);
     } else if let Some(address) = dsn.address.take_if(|_| no_address) {
-        dsn.uri = parse_uri(&dsn.uri)?.without_host(&address).to_string();
+        dsn.uri = parse_uri(&dsn.uri)?.without_virtual_address(&address).to_string();
     }
     let advice = if portable {
         let told = file_copy_advice(&dsn);

@@ -6,6 +6,7 @@ use std::fmt;
 use clap::ValueEnum;
 use hasup_base::types::percent;
 
+use crate::api::postgres::user_timeout_ms_for_node_list;
 use crate::cli::CliError;
 
 /// A PostgreSQL client driver for which `hasup dsn` can format the connection string.
@@ -69,9 +70,15 @@ impl ConnectionUri {
         })
     }
 
-    /// Returns the URI without the host `place`, given as `host:port`.
-    pub(crate) fn without_host(mut self, place: &str) -> Self {
+    /// Returns the URI without the virtual IP address `place`, given as `host:port`, and with the timeout for a list of
+    /// nodes.
+    pub(crate) fn without_virtual_address(mut self, place: &str) -> Self {
         self.hosts.retain(|host| host != place);
+        for (_, value) in self.parameters.iter_mut().filter(|(name, _)| name == "tcp_user_timeout") {
+            if let Ok(by_address_ms) = value.parse() {
+                *value = user_timeout_ms_for_node_list(by_address_ms).to_string();
+            }
+        }
         self
     }
 
@@ -223,8 +230,9 @@ mod tests {
         for text in [FULL, adopted] {
             assert_eq!(ConnectionUri::parse(text).unwrap().to_string(), text);
         }
-        let left = ConnectionUri::parse(FULL).unwrap().without_host("10.0.0.1:5432").to_string();
+        let left = ConnectionUri::parse(FULL).unwrap().without_virtual_address("10.0.0.1:5432").to_string();
         assert!(left.starts_with("postgresql://app@[fd00::2]:5433/app?"), "{left}");
+        assert!(left.contains("&tcp_user_timeout=2300&"), "{left}");
     }
 
     #[test]

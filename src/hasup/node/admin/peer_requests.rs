@@ -11,7 +11,6 @@ use hasup_base::types::{NodeId, Timeline};
 use hasup_consul::Consul;
 use hasup_net::peer::join::{JoinRefusal, JoinRequest, declarations_hash};
 use hasup_net::peer::{PeerRefusal, PeerRequest, PeerResponse};
-use hasup_postgres::replay_progress;
 use hasup_services::RootClient;
 use hasup_store::tables::ReplicatedState;
 
@@ -191,10 +190,9 @@ impl PeerDispatcher {
             PeerRequest::Notify(json) => Ok(PeerResponse::Admin(notify::requests::respond(&self.cluster, &json).await)),
             PeerRequest::Pool(json) => Ok(PeerResponse::Admin(pool::peer::respond(&self.pool, &json).await)),
             PeerRequest::Notice(json) => {
-                match serde_json::from_slice(&json).map_err(|error| peer_refusal_because(error.to_string()))? {
-                    PeerNotice::AddressClients(connections) => self.address_clients.record(connections),
-                    PeerNotice::StandbysAdmitted => replay_progress::retry_streaming(&self.database.postgres).await,
-                }
+                let PeerNotice::AddressClients(connections) =
+                    serde_json::from_slice(&json).map_err(|error| peer_refusal_because(error.to_string()))?;
+                self.address_clients.record(from, connections);
                 Ok(PeerResponse::Admin(Vec::new()))
             }
             PeerRequest::Admin(bytes) => {

@@ -1,4 +1,4 @@
-//! Notices between daemons. A notice only shortens a wait, so nothing depends on its arrival and it is never retried.
+//! Notices between daemons. A notice only shortens a wait, so nothing depends on its arrival.
 
 use std::time::Duration;
 
@@ -22,8 +22,6 @@ const NOTICE_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) enum PeerNotice {
     /// The TCP connections to the virtual IP addresses of the active role.
     AddressClients(Vec<ClientConnection>),
-    /// The primary had disconnected its standbys to change the synchronous standby set (L18), and admits them again.
-    StandbysAdmitted,
 }
 
 /// Sends `notice` to every other data node that understands it.

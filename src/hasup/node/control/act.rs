@@ -36,7 +36,6 @@ use super::step::{
 };
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::format_error_chain;
-use crate::node::cluster::notice::{PeerNotice, send_notice_to_data_nodes};
 use crate::node::database::cluster_settings::ClusterSettingsSync;
 use crate::node::database::guard_link::GuardLink;
 use crate::node::database::manual_promotion::manually_promoted_timeline;
@@ -397,12 +396,6 @@ impl StepExecutor {
                 CHECKPOINT_TIMEOUT,
             )
             .await?;
-            if !may_mix {
-                let cluster = Arc::clone(&self.cluster);
-                self.cluster.tasks.spawn("standbys admitted", async move {
-                    send_notice_to_data_nodes(&cluster, &PeerNotice::StandbysAdmitted).await;
-                });
-            }
             let end = self
                 .database
                 .postgres

@@ -6,18 +6,21 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
+use hasup_base::types::NodeId;
 use hasup_services::{
     AddressState, ClientConnection, RESETS_PER_REQUEST_MAX, RootClient, RootRequest, RootStatus,
     list_client_connections,
 };
 use parking_lot::Mutex;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use crate::node::cluster::Cluster;
 use crate::node::cluster::notice::{PeerNotice, send_notice_to_data_nodes};
 
 /// The interval between two lists of connections. A connection that is younger at a failover may not be reset.
 const SHARE_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval at which an unchanged list is sent again, for a node that has missed it or has restarted.
+const RESEND_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum number of connections in a list, which then has less than 1 MB.
 const CONNECTIONS_MAX: usize = 5000;
 /// The delay before the resets are repeated, in case a client had not heard of the move yet. Linux answers one invalid
@@ -37,8 +40,11 @@ impl AddressClients {
         Self { cluster: Arc::clone(cluster), root: root.clone(), reported: Mutex::default() }
     }
 
-    /// Records the connections that the active node has reported.
-    pub(crate) fn record(&self, mut connections: Vec<ClientConnection>) {
+    /// Records the connections that the node `from` has reported, unless that node has lost the active role.
+    pub(crate) fn record(&self, from: NodeId, mut connections: Vec<ClientConnection>) {
+        if self.cluster.store.state().assignment.as_ref().is_none_or(|record| record.value.node != from) {
+            return;
+        }
         connections.truncate(CONNECTIONS_MAX);
         let count = connections.len();
         if std::mem::replace(&mut *self.reported.lock(), connections).len() != count {
@@ -75,19 +81,25 @@ impl AddressClients {
     }
 
     async fn share_connections(&self) {
+        let (mut sent, mut resend_at, mut has_warned) = (Vec::new(), Instant::now(), false);
         loop {
             let addresses = held_addresses(self.root.status().as_ref());
             let listed = tokio::task::spawn_blocking(move || list_client_connections(&addresses)).await;
             match listed.unwrap_or_else(|error| Err(error.into())) {
                 Ok(mut connections) => {
                     connections.truncate(CONNECTIONS_MAX);
-                    send_notice_to_data_nodes(&self.cluster, &PeerNotice::AddressClients(connections)).await;
+                    if connections != sent || Instant::now() >= resend_at {
+                        (sent, resend_at) = (connections.clone(), Instant::now() + RESEND_INTERVAL);
+                        send_notice_to_data_nodes(&self.cluster, &PeerNotice::AddressClients(connections)).await;
+                    }
+                    has_warned = false;
                 }
-                Err(error) => {
-                    tracing::warn!(%error, "could not list the clients of the virtual IP addresses. After a failover, \
-                        they will wait for their timeouts");
-                    return std::future::pending().await;
+                Err(error) if !has_warned => {
+                    tracing::warn!(%error, "could not list the clients of the virtual IP addresses, retrying. After a \
+                        failover, they would wait for their timeouts");
+                    has_warned = true;
                 }
+                Err(_) => {}
             }
             sleep_at_least(SHARE_INTERVAL).await;
         }

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use super::declared_health::DeclaredItemHealthMonitor;
 use super::pool::records::PoolSettings;
 use super::relay::LocalRelayPorts;
-use crate::api::postgres::Dsn;
+use crate::api::postgres::{Dsn, user_timeout_ms_for_node_list};
 use crate::api::status::{DeclaredItemStatus, format_unix_time};
 use crate::node::cluster::Cluster;
 use crate::node::database::LocalDatabase;
@@ -29,10 +29,6 @@ const VIRTUAL_ADDRESS_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The connection timeout for clients of the local relay port, slightly longer than the time that the relay holds a
 /// waiting client.
 const LOCAL_PORT_TIMEOUT_PARAMS: &str = "connect_timeout=35";
-/// The time by which `tcp_user_timeout` exceeds the lease. With a lease of 1 s, a lost SYN is still repeated after 1 s,
-/// and lost data after 1.7 s, as Linux counts from 0.4 s after the first attempt. A margin of up to a second would add
-/// no further attempt, and a client spends the timeout twice: on its connection, and on the dead host in its list.
-const USER_TIMEOUT_MARGIN_MS: u128 = 300;
 
 /// Returns the status note that clients with an outdated connection string cannot write. It is not a warning, as hasup
 /// cannot know whether any exist.
@@ -117,7 +113,8 @@ pub(crate) fn build_dsn(
     let uri = |place: &str, limits: &str| {
         format!("postgresql://{user}{at}{place}/{dbname}?target_session_attrs=read-write&{limits}&{common}")
     };
-    let limits = format!("connect_timeout=2&{}", keepalive_params(ProtocolTiming::from_options(&state.options).lease));
+    let lease = ProtocolTiming::from_options(&state.options).lease;
+    let limits = format!("connect_timeout=2&{}", keepalive_params(lease, address.is_some()));
     // The relay holds clients that connect during a failover, and disconnects them when a server is lost.
     let local = local_ports.address().map(|address| uri(&address.to_string(), LOCAL_PORT_TIMEOUT_PARAMS));
     let loopback = local_ports.loopback_addresses().first().map(SocketAddr::ip);
@@ -140,11 +137,11 @@ pub(crate) fn build_dsn(
 ///
 /// A client never gives up before the lease has expired, as it could drop a connection that is still usable. On an idle
 /// connection, keepalive probes begin after half of that time, and the kernel checks the limit at whole seconds.
-fn keepalive_params(lease: Duration) -> String {
-    let lease_s = lease.as_millis().div_ceil(1000);
-    let limit_ms = lease_s * 1000 + USER_TIMEOUT_MARGIN_MS;
+fn keepalive_params(lease: Duration, has_virtual_address: bool) -> String {
+    let by_address_ms = (lease + Duration::from_secs(1)).as_millis();
+    let limit_ms = if has_virtual_address { by_address_ms } else { user_timeout_ms_for_node_list(by_address_ms) };
     // `limit_s` is at least 2, as no lease is shorter than one second.
-    let limit_s = lease_s + 1;
+    let limit_s = limit_ms.div_ceil(1000);
     let idle_s = limit_s / 2;
     let count = limit_s - idle_s;
     format!("tcp_user_timeout={limit_ms}&keepalives_idle={idle_s}&keepalives_interval=1&keepalives_count={count}")
@@ -193,7 +190,9 @@ mod tests {
             (60_000, "tcp_user_timeout=60300&keepalives_idle=30&keepalives_interval=1&keepalives_count=31"),
         ];
         for (lease_ms, expected) in cases {
-            assert_eq!(keepalive_params(Duration::from_millis(lease_ms)), expected);
+            assert_eq!(keepalive_params(Duration::from_millis(lease_ms), false), expected);
         }
+        let by_address = keepalive_params(Duration::from_secs(1), true);
+        assert!(by_address.starts_with("tcp_user_timeout=2000&"), "{by_address}");
     }
 }
