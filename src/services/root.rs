@@ -6,11 +6,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::fs::{ensure_dir, write_volatile};
 use hasup_base::sys::input::read_text;
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::sys::trusted;
-use hasup_base::sys::clock::boot_now;
 use hasup_base::types::Generation;
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;

@@ -58,9 +58,9 @@ pub struct Dsn {
 
 /// Returns the `tcp_user_timeout` for a list of nodes, given the one for a virtual IP address: the lease plus 1 s.
 ///
-/// A client of a list may spend the timeout twice, on its connection and on the dead host in the list. It gets the lease
-/// in whole seconds plus 0.3 s, in which Linux still repeats a lost SYN. A client of a virtual IP address is reset, and
-/// keeps the longer timeout, as that also ends a connection whose server is alive but does not read.
+/// A client of a list may spend the timeout twice, on its connection and on the dead host in the list. It gets the
+/// lease in whole seconds plus 0.3 s, in which Linux still repeats a lost SYN. A client of a virtual IP address is
+/// reset, and keeps the longer timeout, as that also ends a connection whose server is alive but does not read.
 pub(crate) fn user_timeout_ms_for_node_list(by_address_ms: u128) -> u128 {
     (by_address_ms.div_ceil(1000).max(2) - 1) * 1000 + 300
 }
