@@ -9,8 +9,8 @@ use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, uses_ip
 use crate::node::TestNode;
 
 #[test]
-fn pooled_session_survives_a_switchover_and_a_daemon_restart() {
-    let name = "pooled_session_survives_a_switchover_and_a_daemon_restart";
+fn pooled_session_survives_a_switchover() {
+    let name = "pooled_session_survives_a_switchover";
     if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
@@ -40,11 +40,6 @@ fn pooled_session_survives_a_switchover_and_a_daemon_restart() {
     assert_eq!(server(), format!("{}|f", one.host));
     one.json(&["switchover"]);
     assert_eq!(server(), format!("{}|f", two.host));
-    two.kill_daemon();
-    two.run();
-    two.wait_for_status("a working pool", |status| status["pool"]["nodes"][0]["state"] == "running");
-    assert_eq!(server(), format!("{}|f", two.host));
-    assert_eq!(one.json(&["pool", "status"])["nodes"][1]["clients"], 1);
 
     one.json(&["pool", "disable"]);
     assert!(std::net::TcpStream::connect((two.host.as_str(), 6434)).is_err());

@@ -5,6 +5,7 @@ The tests of a class share one cluster, and each leaves it healthy.
 
 import contextlib
 import json
+import socket
 import subprocess
 import threading
 import time
@@ -104,7 +105,10 @@ class PoolCluster(unittest.TestCase):
         wait_until_healthy(self.hosts)
         wait_for("working pools", lambda: all(node["state"] == "running" for node in pools(self.hosts[0])["nodes"]))
         self.active = active_host(self.hosts)
-        self.standby, self.other = (host for host in self.hosts if host is not self.active)
+        # Tests stop the daemon of `standby`, which must not cause an election.
+        leader = self.active.status()["raft_leader"]
+        others = (host for host in self.hosts if host is not self.active)
+        self.standby, self.other = sorted(others, key=lambda host: host.name == leader)
 
     def sql(self, statement, database="postgres"):
         return self.active.sql(statement, database)
@@ -216,6 +220,65 @@ class EveryVersion:
         self.assertEqual(self.standby.output(PGBOUNCER), process)
         self.assertNotIn("hasup_pool", self.active.output("cd /; runuser -u postgres -- pg_dump copied"))
         self.sql('drop database copied with (force); drop database "bare; one" with (force)')
+
+    def test_default_privileges_do_not_put_the_function_into_dumps(self):
+        self.sql("create database model template template0 allow_connections false")
+        self.addCleanup(self.sql, "drop database model with (force)")
+        # One session opens the database, sets the privileges and removes any function that hasup has created meanwhile.
+        self.sql(
+            """alter database model allow_connections true;
+            \\connect model
+            alter default privileges grant execute on functions to app;
+            drop function if exists hasup_pool_login"""
+        )
+        self.standby.run("hasup switchover")
+        self.settle()
+        wait_for("the function", lambda: self.sql("select to_regproc('hasup_pool_login')", "model"))
+        self.assertNotIn("hasup_pool", self.active.output("cd /; runuser -u postgres -- pg_dump model"))
+
+    def test_driver_strings_turn_prepared_statements_off_only_where_needed(self):
+        is_old = self.suite == "bookworm"
+        for driver, setting in [("jdbc", "&prepareThreshold=0"), ("pgx", "&default_query_exec_mode=exec")]:
+            self.assertEqual(setting in self.standby.output(f"hasup dsn --pool --for {driver}"), is_old)
+            self.assertNotIn(setting, self.standby.output(f"hasup dsn --local --for {driver}"))
+        self.assertEqual("statement_cache_size=0" in self.standby.run("hasup dsn --pool --for asyncpg").stderr, is_old)
+
+    def test_logins_that_busy_roles_keep_out_are_reported(self):
+        self.active.run("hasup pool enable --size 1")
+        self.addCleanup(self.active.run, "hasup pool enable")
+        self.sql("create role worker login password 'secret'")
+        self.addCleanup(self.sql, "drop role worker")
+        busy = [self.app(self.standby), connect(self.standby, "worker", "secret")]
+        self.addCleanup(busy[1].close)
+        for client in busy:
+            value(client, "begin; select 1")
+        with ThreadPoolExecutor() as threads:
+            login = threads.submit(login_error, self.standby, "app", self.password)
+            wait_for("a warning", lambda: "logins to the database app wait" in str(pool_warnings(self.active)), 25)
+            self.assertFalse(login.done())
+            for client in busy:
+                value(client, "commit")
+            self.assertIsNone(login.result())
+        wait_for("no warning", lambda: not pool_warnings(self.active))
+
+    def test_port_that_is_taken_while_pgbouncer_starts_is_reported(self):
+        # This wrapper, which comes first in PATH, holds PgBouncer back after hasup has found the port free.
+        host, wrapper = self.standby, "/usr/local/sbin/pgbouncer"
+        hold = f"[ $1 = --version ] || until [ -e /run/taken ]; do : >{POOL}/starting; /bin/sleep 0.05; done"
+        host.write(wrapper, f'#!/bin/sh\n{hold}\nexec /usr/sbin/pgbouncer "$@"\n', "755")
+        self.addCleanup(host.run, f"rm -f {wrapper} /run/taken {POOL}/starting")
+        host.run(f"kill -KILL $({PGBOUNCER})")
+        wait_for("a start", lambda: host.run(f"test -e {POOL}/starting"))
+        with on(host), socket.create_server(("127.0.0.1", 6434)) as server:
+            host.run("touch /run/taken")
+            wait_for("a warning", lambda: "cannot listen on 127.0.0.1:6434" in str(pool_warnings(host)))
+            server.setblocking(False)
+            with contextlib.suppress(BlockingIOError):
+                while True:
+                    with server.accept()[0] as connection:
+                        self.assertNotIn(b"hasup_pool", connection.recv(1000))
+        self.settle()
+        self.assertIsNone(login_error(host, "app", self.password))
 
     def test_misspelled_database_is_refused_promptly(self):
         began = time.monotonic()
@@ -334,7 +397,7 @@ class Debian12(EveryVersion, PoolCluster):
         moves = {
             "promote": lambda: self.other.run(f"hasup promote {self.other.name}"),
             "failback": prefer,
-            "restart": lambda: self.active.run("systemctl restart hasup"),
+            "stop": lambda: self.active.run("systemctl stop hasup; systemctl start hasup"),
             "rolling restart": lambda: self.active.run("hasup postgres restart --all"),
             "reboot": reboot,
         }
@@ -370,6 +433,13 @@ class Debian12(EveryVersion, PoolCluster):
         self.assertEqual((writer.errors, writer.servers), ([], [self.active.address]))
         self.assertLess(max(writer.gaps()), 10)
 
+        # The next attempt must again wait for transactions while the node still serves its other clients.
+        with self.writer(self.standby) as writer, self.switchover_held_by_a_transaction() as (holder, switched):
+            self.assertEqual(self.active.status()["state"], "active")
+            value(holder, "commit")
+            self.assertEqual(switched.result().returncode, 0)
+        self.assertEqual(writer.errors, [])
+
     def test_pool_resumes_if_its_daemon_dies_or_hangs_in_a_pause(self):
         # A restarted daemon would resume the pool itself.
         for host in self.hosts:
@@ -401,6 +471,8 @@ class Debian12(EveryVersion, PoolCluster):
         self.standby.run(f"kill -KILL {daemon}")
         wait_for("a new daemon", lambda: self.standby.output(DAEMON) not in (daemon, "0"))
         self.settle()
+        self.standby.run("systemctl restart hasup")
+        self.settle()
         self.assertEqual(value(client, "select pg_backend_pid()"), backend)
         value(client, "commit")
 
@@ -416,7 +488,8 @@ class Debian12(EveryVersion, PoolCluster):
                     finally:
                         self.other.run(f"kill -CONT {process}", check=False)
                 self.assertEqual(writer.errors, [])
-                self.assertLess(max(writer.gaps()), 5)
+                # The lease is 4 s, and a pause ends by itself after 15 s.
+                self.assertLess(max(writer.gaps()), 12)
         self.settle()
         self.assertIsNone(login_error(self.other, "app", self.password))
 
@@ -494,7 +567,8 @@ class Debian12(EveryVersion, PoolCluster):
             results = [threads.submit(value, client, "select pg_advisory_xact_lock_shared(1)") for client in clients]
             wait_for("full pools", lambda: int(self.sql(count)) == 3 * 4 * 6)
             self.assertIsNone(login_error(self.standby, "app", self.password, port=6432))
-            self.assertEqual(sum(node["waiting"] for node in pools(self.active)["nodes"]), len(clients) - 3 * 4 * 6)
+            queued = len(clients) - 3 * 4 * 6
+            wait_for("the queues", lambda: sum(node["waiting"] for node in pools(self.active)["nodes"]) == queued)
         for result, client in zip(results, clients):
             result.result()
             client.close()
@@ -519,6 +593,19 @@ class Debian12(EveryVersion, PoolCluster):
                 self.assertEqual(host.output('psql -XAt "$(hasup dsn --pool)" -c "\\echo :PORT"'), str(port))
 
 
+class Removal(PoolCluster):
+    def test_removed_node_loses_the_password_for_lookups(self):
+        password = self.other.output(f"cut -d '\"' -f 4 {POOL}/users.txt")
+        self.assertIsNone(login_error(self.standby, "hasup_pool", password, port=6432))
+        with self.writer(self.standby) as writer:
+            self.other.power_off()
+            wait_for("the removal", lambda: self.active.run(f"hasup remove {self.other.name}"))
+            wait_for("a new password", lambda: login_error(self.standby, "hasup_pool", password, port=6432))
+            self.sql("select pg_terminate_backend(pid, 5000) from pg_stat_activity where usename = 'hasup_pool'")
+            wait_for("a login", lambda: login_error(self.standby, "app", self.password) is None, 10)
+        self.assertEqual(writer.errors, [])
+
+
 class Adopted(unittest.TestCase):
     def test_pool_works_with_rules_that_admit_only_the_application(self):
         with Network("trixie") as net:
@@ -528,12 +615,15 @@ class Adopted(unittest.TestCase):
             host.sql("create role shop login password 'secret'; create role clerk login password 'secret'")
             host.sql("create database shop owner shop; revoke all on database shop, postgres from public")
             host.sql("grant connect on database shop to clerk; create role hasup_pool superuser role shop")
-            rules = "local all postgres peer\nhostssl shop shop all scram-sha-256\nhost all all all reject\n"
+            rules = "local all all scram-sha-256\nhostssl shop shop all scram-sha-256\nhost all all all reject\n"
             host.write("/etc/postgresql/17/main/pg_hba.conf", rules)
             host.run("systemctl stop postgresql@17-main")
             host.install_hasup()
             host.run(f"hasup start --host-ip {host.address} --adopt /var/lib/postgresql/17/main")
-            host.run("hasup pool enable")
+            refusal = host.run("hasup pool enable", check=False).stderr
+            self.assertRegex(refusal, "Nothing was changed(.|\n)*in the database shop")
+            host.run(refusal.split("`")[-2])
+            wait_for("the pool", lambda: host.run("hasup pool enable"), 20)
             uri = host.output("hasup dsn --pool")
             psql = f"PGUSER=shop PGDATABASE=shop PGPASSWORD=secret psql -XAt '{uri}' -c"
             self.assertEqual(host.output(f"""{psql} "select pg_has_role('hasup_pool', 'member')" """), "f")

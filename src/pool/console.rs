@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
@@ -28,8 +28,8 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the logins to PostgreSQL that are in progress. One takes about 10 ms.
 const LOGIN_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// The seconds after which a login is given up if PgBouncer has no connection to its database.
-const HOPELESS_LOGIN_SECONDS: u64 = 2;
+/// A request for GSSAPI encryption. PgBouncer declines it with one byte, and then waits for the login.
+const GSS_ENCRYPTION_REQUEST: [u8; 8] = [0, 0, 0, 8, 4, 210, 22, 48];
 /// The name of the admin console's database, and of the user that may open it without a password.
 const CONSOLE_NAME: &str = "pgbouncer";
 
@@ -55,10 +55,7 @@ struct Session {
 }
 
 impl Session {
-    async fn open<S>(config: &Config, stream: S, limit: Duration) -> Result<Self, PoolError>
-    where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
+    async fn open(config: &Config, stream: UnixStream, limit: Duration) -> Result<Self, PoolError> {
         let opened = timeout(limit, config.connect_raw(stream, NoTls)).await;
         let (client, connection) = opened.map_err(|_| PoolError::Timeout(limit))??;
         Ok(Self { client, connection: Box::pin(connection) })
@@ -94,6 +91,15 @@ pub struct Usage {
     pub waiting: u64,
     /// The connections to PostgreSQL.
     pub servers: u64,
+}
+
+/// A database for which clients wait to log in, while PgBouncer has no connection on which to look up their passwords.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct StalledLogins {
+    /// The database's name, as the clients gave it.
+    pub database: String,
+    /// Whether the database has other clients or server connections. If not, it probably does not exist.
+    pub is_in_use: bool,
 }
 
 /// A connection to the admin console of the PgBouncer that runs in a directory.
@@ -188,29 +194,48 @@ impl Console {
         self.run("RECONNECT").await.map(drop)
     }
 
-    /// Disconnects the clients that wait to log in to a database that PostgreSQL refuses to open, typically a misspelled
-    /// one. PgBouncer 1.18 would retry for minutes. The caller must know that PostgreSQL accepts other logins.
-    pub async fn reject_hopeless_logins(&mut self) -> Result<(), PoolError> {
+    /// Returns the databases in which logins are stalled at this moment. PgBouncer does not report for how long.
+    pub async fn stalled_logins(&mut self) -> Result<Vec<StalledLogins>, PoolError> {
         let pools = self.pools().await?;
-        let is_hopeless = |pool: &&Row| {
-            let is_in_use = |other: &Row| {
-                let clients = if other == *pool { 0 } else { number(other, "cl_active") + number(other, "cl_waiting") };
-                text(other, "database") == text(pool, "database") && clients + server_count(other) > 0
-            };
-            text(pool, "user") == POOL_ROLE
-                && number(pool, "maxwait") >= HOPELESS_LOGIN_SECONDS
-                && !pools.iter().any(is_in_use)
+        let is_stalled =
+            |pool: &&Row| text(pool, "user") == POOL_ROLE && number(pool, "cl_waiting") > 0 && server_count(pool) == 0;
+        let describe = |pool: &Row| {
+            let database = text(pool, "database");
+            let mut others = pools.iter().filter(|other| *other != pool && text(other, "database") == database);
+            let is_used =
+                |other: &Row| number(other, "cl_active") + number(other, "cl_waiting") + server_count(other) > 0;
+            StalledLogins { database: database.to_owned(), is_in_use: others.any(is_used) }
         };
-        for database in pools.iter().filter(is_hopeless).map(|pool| quote(text(pool, "database"))) {
-            for command in ["KILL", "RESUME"] {
-                match self.run(&format!("{command} {database}")).await {
-                    // The console cannot parse every name that a client may send.
-                    Ok(_) | Err(PoolError::Protocol(_)) => {}
-                    Err(error) => return Err(error),
-                }
+        Ok(pools.iter().filter(is_stalled).map(describe).collect())
+    }
+
+    /// Disconnects all clients of `database`.
+    pub async fn disconnect_clients(&mut self, database: &str) -> Result<(), PoolError> {
+        for command in ["KILL", "RESUME"] {
+            match self.run(&format!("{command} {}", quote(database))).await {
+                // The console cannot parse every name that a client may send.
+                Ok(_) | Err(PoolError::Protocol(_)) => {}
+                Err(error) => return Err(error),
             }
         }
         Ok(())
+    }
+
+    /// Returns whether it is this PgBouncer that listens at `address`. It keeps running if another program was first.
+    pub async fn listens_at(&mut self, address: SocketAddr) -> Result<bool, PoolError> {
+        let knock = async {
+            let mut stream = TcpStream::connect(address).await?;
+            stream.write_all(&GSS_ENCRYPTION_REQUEST).await?;
+            stream.read_u8().await?;
+            std::io::Result::Ok((stream.local_addr()?, stream))
+        };
+        let Ok(Ok((own, _stays_open))) = timeout(PROBE_TIMEOUT, knock).await else { return Ok(false) };
+        let end = |row: &Row, host: &str, port: &str| {
+            Some(SocketAddr::new(text(row, host).parse().ok()?, text(row, port).parse().ok()?))
+        };
+        let is_own =
+            |row: &Row| end(row, "addr", "port") == Some(own) && end(row, "local_addr", "local_port") == Some(address);
+        Ok(self.run("SHOW SOCKETS").await?.iter().any(is_own))
     }
 }
 
@@ -253,14 +278,13 @@ pub async fn kill(directory: &Path) -> Result<(), PoolError> {
     Err(PoolError::Timeout(COMMAND_TIMEOUT))
 }
 
-/// Logs in to the pool at `address` as [`POOL_ROLE`], and calls the lookup function on the active node.
+/// Logs in to the pool in `directory` as [`POOL_ROLE`], and calls the lookup function on the active node. Uses the Unix
+/// socket, because any local user could listen on the port after PgBouncer has died, and ask for the password.
 ///
 /// # Errors
 /// Fails if any part of that path does not work.
-pub async fn probe(address: SocketAddr, password: &str) -> Result<(), PoolError> {
-    let stream = timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await;
-    let stream = stream.map_err(|_| PoolError::Timeout(PROBE_TIMEOUT))?;
-    let stream = stream.map_err(PoolError::io(format!("connect to {address}")))?;
+pub async fn probe(directory: &Path, password: &str) -> Result<(), PoolError> {
+    let stream = connect_to_socket(directory).await?;
     let mut config = Config::new();
     config.user(POOL_ROLE).password(password).dbname("postgres").application_name("hasup");
     Session::open(&config, stream, PROBE_TIMEOUT).await?.query(PROBE_QUERY, PROBE_TIMEOUT).await.map(drop)

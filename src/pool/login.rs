@@ -64,9 +64,10 @@ pub fn create_function_sql() -> String {
          and rolpassword <> '' and coalesce(rolvaliduntil > now(), true) \
          and has_database_privilege(oid, current_database(), 'connect')"
     );
+    // Default privileges would add grants, which `pg_dump` includes although it leaves the function out.
     format!(
         "set synchronous_commit = local;
-        do $do$ begin
+        do $do$ declare holder regrole; begin
             if not exists (select from pg_proc where oid = to_regprocedure('pg_catalog.hasup_pool_login(text)')
                 and prosrc = $body${body}$body$) then
                 create or replace function pg_catalog.hasup_pool_login(text) returns table (name text, verifier text)
@@ -75,6 +76,10 @@ pub fn create_function_sql() -> String {
             if not has_function_privilege('public', 'pg_catalog.hasup_pool_login(text)', 'execute') then
                 grant execute on function pg_catalog.hasup_pool_login(text) to public;
             end if;
+            for holder in select distinct grantee from pg_proc, aclexplode(proacl)
+                where oid = 'pg_catalog.hasup_pool_login(text)'::regprocedure and grantee not in (0, proowner) loop
+                execute format('revoke all on function pg_catalog.hasup_pool_login(text) from %s cascade', holder);
+            end loop;
         end $do$"
     )
 }

@@ -5,10 +5,14 @@
 
 use serde::{Deserialize, Serialize};
 
-/// The server connections per database beyond the pool size, so that logins are checked while all others are busy.
+/// The server connections per database beyond the pool size, so that logins are checked while one role uses its whole
+/// pool. PgBouncer cannot reserve them: a second busy role takes them.
 pub const LOGIN_CONNECTIONS: u32 = 1;
 /// The connections that are left to direct clients and to hasup itself, unless a tenth of all is more.
 const DIRECT_CONNECTIONS_MIN: u32 = 10;
+/// The smallest size that is chosen automatically, even if it does not fit. Otherwise new databases, however idle,
+/// would silently reduce the busy ones to one transaction at a time.
+const AUTOMATIC_SIZE_MIN: u32 = 5;
 /// The largest size that is chosen automatically. More concurrent transactions rarely raise throughput.
 const AUTOMATIC_SIZE_MAX: u32 = 50;
 
@@ -32,10 +36,10 @@ impl Capacity {
         nodes.saturating_mul(self.databases).saturating_mul(size.saturating_add(LOGIN_CONNECTIONS))
     }
 
-    /// Returns the largest size that fits, or 1 if none does.
+    /// Returns the largest size that fits, within the bounds of automatic sizes.
     pub fn automatic_size(self, nodes: u32) -> u32 {
         let share = self.available() / nodes.saturating_mul(self.databases).max(1);
-        share.saturating_sub(LOGIN_CONNECTIONS).clamp(1, AUTOMATIC_SIZE_MAX)
+        share.saturating_sub(LOGIN_CONNECTIONS).clamp(AUTOMATIC_SIZE_MIN, AUTOMATIC_SIZE_MAX)
     }
 }
 
@@ -46,12 +50,13 @@ mod tests {
     #[test]
     fn automatic_size_is_the_largest_that_fits() {
         assert_eq!(Capacity { connections: 97, databases: 2 }.automatic_size(3), 13);
+        assert_eq!(Capacity { connections: 97, databases: 10 }.automatic_size(3), AUTOMATIC_SIZE_MIN);
         for connections in [0, 5, 22, 97, 497, 5000] {
             for (databases, nodes) in (1..40).flat_map(|databases| (1..8).map(move |nodes| (databases, nodes))) {
                 let capacity = Capacity { connections, databases };
                 let fits = |size| capacity.needed(nodes, size) <= capacity.available();
                 let size = capacity.automatic_size(nodes);
-                assert!(fits(size) || size == 1, "{capacity:?} on {nodes}");
+                assert!(fits(size) || size == AUTOMATIC_SIZE_MIN, "{capacity:?} on {nodes}");
                 assert!(!fits(size + 1) || size == AUTOMATIC_SIZE_MAX, "{capacity:?} on {nodes}");
             }
         }

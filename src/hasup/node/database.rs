@@ -397,6 +397,11 @@ impl LocalDatabase {
         self.tracker.lock().commits.record_switchover_checkpoint(generation);
     }
 
+    /// Makes the next switchover prepare again.
+    pub(crate) fn forget_switchover_checkpoint(&self) {
+        self.tracker.lock().commits.forget_switchover_checkpoint();
+    }
+
     /// Sets whether the next clean shutdown of this primary should apply lowered settings.
     pub(crate) fn set_lowers_settings_at_stop(&self, lowers: bool) {
         self.lowers_settings_at_stop.store(lowers, Ordering::Relaxed);

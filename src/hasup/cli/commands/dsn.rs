@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use anyhow::Context;
 use hasup_base::config::Secret;
 use hasup_base::sys::unprivileged;
+use hasup_pool::program::Version;
 
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::postgres::Dsn;
@@ -16,7 +17,9 @@ use crate::cli::CliError;
 use crate::cli::args::Cli;
 use crate::cli::host::local;
 use crate::cli::host::prompt::{is_interactive, prompt_secret_line};
-use crate::cli::output::drivers::{ConnectionUri, Driver, driver_setup_note, format_dsn_for_driver};
+use crate::cli::output::drivers::{
+    ConnectionUri, Driver, disable_prepared_statements, driver_setup_note, format_dsn_for_driver,
+};
 use crate::cli::output::responses::OutputWriter;
 
 /// The flags of `hasup dsn` that select the form of the connection string.
@@ -78,6 +81,14 @@ pub(crate) async fn run(cli: &Cli, wanted: DsnOptions, out: OutputWriter) -> Res
             (None, local) => local.map(parse_uri).transpose()?,
         };
         dsn.uri = format_dsn_for_driver(driver, &uri, one.as_ref())?;
+        if pool
+            && !pool_supports_prepared_statements(cli).await?
+            && let Some(instruction) = disable_prepared_statements(driver, &mut dsn.uri)
+        {
+            let warning =
+                format!("prepared statements need PgBouncer 1.21, which this node does not run: {instruction}");
+            dsn.warning = Some(dsn.warning.map_or(warning.clone(), |other| format!("{other}; {warning}")));
+        }
         let beside = dsn.ca_file.as_deref().and_then(|ca_file| driver_setup_note(driver, ca_file));
         told += &beside.map(|beside| format!("{beside}\n")).unwrap_or_default();
     }
@@ -90,6 +101,14 @@ pub(crate) async fn run(cli: &Cli, wanted: DsnOptions, out: OutputWriter) -> Res
     let warning = dsn.warning.filter(|_| !out.is_json()).map(|warning| format!("warning: {warning}\n"));
     write!(std::io::stderr(), "{told}{}", warning.unwrap_or_default()).context("write to standard error")?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns whether the node's PgBouncer is running, and carries prepared statements.
+async fn pool_supports_prepared_statements(cli: &Cli) -> Result<bool, CliError> {
+    let status = local::client(cli)?.status().await?;
+    let version = status.pool.and_then(|pool| pool.nodes.into_iter().next()?.version);
+    let version = version.and_then(|number| Version::parse(&format!("PgBouncer {number}")));
+    Ok(version.is_some_and(Version::supports_prepared_statements))
 }
 
 /// Returns instructions for copying the password file and CA certificate, for programs that cannot read the node's

@@ -201,6 +201,25 @@ fn format_libpq_env(uri: &ConnectionUri) -> String {
     lines.join("\n")
 }
 
+/// Turns named prepared statements off in `text`, a connection string for `driver`. Returns an instruction instead if
+/// only the program can do that.
+pub(crate) fn disable_prepared_statements(driver: Driver, text: &mut String) -> Option<&'static str> {
+    match driver {
+        Driver::Jdbc => text.push_str("&prepareThreshold=0"),
+        Driver::Pgx => text.push_str("&default_query_exec_mode=exec"),
+        Driver::PostgresJs => text.push_str("&prepare=false"),
+        Driver::Psycopg => return Some("with psycopg 3, connect with prepare_threshold=None"),
+        Driver::Asyncpg => return Some("connect with statement_cache_size=0"),
+        Driver::LibPq => return Some("run statements with parameters in a transaction, or add binary_parameters=yes"),
+        Driver::TokioPostgres => {
+            return Some("use `query_typed`, or prepare and run each statement in one transaction");
+        }
+        Driver::NodePostgres => return Some("give queries no `name`"),
+        Driver::Env => return Some("turn them off in the program"),
+    }
+    None
+}
+
 /// Returns a note on setup that `driver` needs in addition to the connection string, if any.
 pub(crate) fn driver_setup_note(driver: Driver, ca_file: &str) -> Option<String> {
     match driver {

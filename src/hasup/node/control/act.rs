@@ -518,6 +518,8 @@ impl StepExecutor {
         place: RunningJob,
     ) {
         self.pool.handover.confirm().await;
+        // The pause may have expired, and taken this record with it, just as the stop was planned.
+        self.database.record_switchover_checkpoint(generation);
         stop_active_services(&self.root, generation).await;
         let has_consumers = self.user_slots.drain_logical_consumers().await;
         let stopped = async {

@@ -69,6 +69,10 @@ impl SyncCommitState {
         self.checkpointed_for = Some(generation);
     }
 
+    pub(super) fn forget_switchover_checkpoint(&mut self) {
+        self.checkpointed_for = None;
+    }
+
     /// Returns the generation whose switchover was prepared by a checkpoint.
     pub(super) fn checkpointed_for(&self) -> Option<Generation> {
         self.checkpointed_for

@@ -123,7 +123,9 @@ pub(crate) fn build_dsn(
         uri: uri(&hosts.join(","), &limits),
         address,
         local_uri: local,
-        pool_uri: pool.map(|address| uri(&address.to_string(), LOCAL_PORT_TIMEOUT_PARAMS)),
+        // No `target_session_attrs`: PgBouncer repeats what its first server connection reported about being read-only.
+        pool_uri: pool
+            .map(|address| format!("postgresql://{user}{at}{address}/{dbname}?{LOCAL_PORT_TIMEOUT_PARAMS}&{common}")),
         user: user.to_owned(),
         database: dbname.to_owned(),
         password_file: (!is_adopted).then(|| app_password.password_file.display().to_string()),

@@ -35,9 +35,10 @@ pub(crate) fn pool_directory(data_dir: &Path) -> PathBuf {
     data_dir.join("pool")
 }
 
-/// Returns the password of the pool's role, which all nodes derive from the cluster secret.
-fn derive_password(cluster: &Cluster) -> Zeroizing<String> {
-    Zeroizing::new(hex::encode(&cluster.local_node.cluster_secret.derive("hasup 2026 password of the pool")[..]))
+/// Returns the password of the pool's role, which all nodes derive from the cluster secret and the shared salt.
+fn derive_password(cluster: &Cluster, reports: &PoolReports) -> Zeroizing<String> {
+    let key = cluster.local_node.cluster_secret.derive("hasup 2026 password of the pool");
+    Zeroizing::new(hex::encode(blake3::keyed_hash(&key, reports.password_salt.as_bytes()).as_bytes()))
 }
 
 /// The parts of the connection pool on one node.
@@ -57,7 +58,7 @@ impl ConnectionPool {
             cluster: Arc::clone(cluster),
             database: Arc::clone(database),
             supervisor: Arc::new(PoolSupervisor::new(cluster, database, ports, &pause)),
-            handover: Arc::new(HandoverPause::new(cluster, &pause)),
+            handover: Arc::new(HandoverPause::new(cluster, database, &pause)),
             pause,
         }
     }

@@ -15,6 +15,7 @@ use super::pause::{DRAIN_TIMEOUT, PauseControl};
 use super::peer::{self, PoolPeerRequest};
 use super::records::PoolSettings;
 use crate::node::cluster::{Cluster, member_name};
+use crate::node::database::LocalDatabase;
 
 /// Timeout for a node to report that its pool has paused.
 const PAUSE_TIMEOUT: Duration = DRAIN_TIMEOUT.saturating_add(Duration::from_millis(500));
@@ -28,6 +29,7 @@ const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Pauses all pools for a handover, and resumes them if it does not begin.
 pub(crate) struct HandoverPause {
     cluster: Arc<Cluster>,
+    database: Arc<LocalDatabase>,
     local: Arc<PauseControl>,
     /// The primary for which the pools are paused while its stop has not begun. Locked while requests are in flight, so
     /// that a late `Resume` cannot end the next pause.
@@ -35,8 +37,13 @@ pub(crate) struct HandoverPause {
 }
 
 impl HandoverPause {
-    pub(super) fn new(cluster: &Arc<Cluster>, local: &Arc<PauseControl>) -> Self {
-        Self { cluster: Arc::clone(cluster), local: Arc::clone(local), prepared: Mutex::default() }
+    pub(super) fn new(cluster: &Arc<Cluster>, database: &Arc<LocalDatabase>, local: &Arc<PauseControl>) -> Self {
+        Self {
+            cluster: Arc::clone(cluster),
+            database: Arc::clone(database),
+            local: Arc::clone(local),
+            prepared: Mutex::default(),
+        }
     }
 
     /// Pauses the pools while this node still serves, so that their running transactions can finish. They resume unless
@@ -52,6 +59,10 @@ impl HandoverPause {
             let mut prepared = this.prepared.lock().await;
             if prepared.take_if(|prepared| *prepared == promoted).is_some() {
                 tracing::info!("the handover has not begun, so the pools resume");
+                // After a cancellation, the next switchover must again pause the pools while this node still serves.
+                if !this.cluster.role.plan.borrow().is_handing_over {
+                    this.database.forget_switchover_checkpoint();
+                }
                 this.local.resume(promoted);
                 this.send_to_others(&PoolPeerRequest::Resume { promoted }, RESUME_TIMEOUT).await;
             }

@@ -76,8 +76,16 @@ pub(super) async fn check_here(pool: &ConnectionPool, port: u16) -> Result<Readi
     let version = pool.supervisor.check(port).await.map_err(|problem| refusal_error(problem.to_string()))?;
     let mut capacity = None;
     if provision::is_active(&pool.cluster) {
-        let surveyed = provision::survey(&pool.database.postgres).await;
-        capacity = Some(surveyed.map_err(|error| refusal_error(format_error_chain(&error)))?.capacity);
+        let postgres = &pool.database.postgres;
+        let survey = provision::survey(postgres).await.map_err(|error| refusal_error(format_error_chain(&error)))?;
+        provision::check_access(postgres, &survey).await.map_err(|error| {
+            refusal_error(format!(
+                "hasup must create a function in every database, but cannot log in: {}. Admit it with `hasup postgres \
+                 access add local all postgres peer`",
+                format_error_chain(&error)
+            ))
+        })?;
+        capacity = Some(survey.capacity);
     }
     Ok(Readiness { version, capacity })
 }

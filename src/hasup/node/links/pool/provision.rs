@@ -6,13 +6,14 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use hasup_base::types::Generation;
+use hasup_base::types::{Generation, hex};
 use hasup_pool::sizing::Capacity;
 use hasup_pool::{POOL_ROLE, login};
 use hasup_postgres::client::PgSession;
 use hasup_postgres::password::{self, RoleLogin};
 use hasup_postgres::{PgError, Postgres, connection_usage};
 use hasup_store::tables::ReplicatedState;
+use ring::rand::{SecureRandom, SystemRandom};
 use tokio::time::sleep;
 
 use super::derive_password;
@@ -27,6 +28,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of consecutive failures that are reported. One alone is normal if a database is being dropped.
 const FAILURES_TO_REPORT: u32 = 3;
+const PREPARE_FAILURE: &str = "logins through the pool may fail, because its role or lookup function cannot be created";
 
 /// The primary's databases and limits.
 pub(super) struct Survey {
@@ -37,11 +39,13 @@ pub(super) struct Survey {
 
 /// A failure to prepare or clean up PostgreSQL.
 #[derive(Debug, thiserror::Error)]
-enum ProvisionError {
+pub(super) enum ProvisionError {
     #[error(transparent)]
     Server(#[from] PgError),
     #[error("in the database {name}")]
     Database { name: String, source: PgError },
+    #[error("the operating system provides no random numbers")]
+    Random,
 }
 
 /// The parts of one primary that were found in order, and are not checked again.
@@ -50,7 +54,8 @@ struct Verified {
     promoted: Generation,
     /// The OIDs of the databases that have the lookup function.
     databases: BTreeSet<String>,
-    login: Option<RoleLogin>,
+    /// The role's login, and the salt of the password that it accepts.
+    login: Option<(RoleLogin, String)>,
     failures: u32,
 }
 
@@ -88,10 +93,7 @@ pub(super) async fn run(cluster: Arc<Cluster>, database: Arc<LocalDatabase>) {
             verified = Verified { promoted, ..Verified::default() };
         } else if is_active(&cluster) {
             let (result, consequence) = match state.record::<PoolSettings>() {
-                Ok(Some(_)) => (
-                    prepare(&cluster, &database.postgres, &mut verified).await,
-                    "logins through the pool may fail, because its role or lookup function cannot be created",
-                ),
+                Ok(Some(_)) => (prepare(&cluster, &database.postgres, &mut verified).await, PREPARE_FAILURE),
                 Ok(None) => {
                     (verified.databases, verified.login) = Default::default();
                     (clean_up(&cluster, &database.postgres).await, "the disabled pool's role or functions remain")
@@ -100,12 +102,16 @@ pub(super) async fn run(cluster: Arc<Cluster>, database: Arc<LocalDatabase>) {
             };
             verified.failures = if result.is_ok() { 0 } else { verified.failures + 1 };
             if let Some(error) = result.err().filter(|_| verified.failures >= FAILURES_TO_REPORT) {
-                let problem = format!("{consequence}: {}. hasup keeps trying", format_error_chain(&error));
+                let problem = describe_problem(consequence, &error);
                 share(&cluster, |reports| reports.database_problem = Some(problem.clone())).await;
             }
         }
         sleep(CHECK_INTERVAL).await;
     }
+}
+
+fn describe_problem(consequence: &str, error: &ProvisionError) -> String {
+    format!("{consequence}: {}. hasup keeps trying", format_error_chain(error))
 }
 
 async fn share(cluster: &Cluster, change: impl Fn(&mut PoolReports)) {
@@ -115,17 +121,22 @@ async fn share(cluster: &Cluster, change: impl Fn(&mut PoolReports)) {
 }
 
 async fn prepare(cluster: &Cluster, postgres: &Postgres, verified: &mut Verified) -> Result<(), ProvisionError> {
-    // The record marks that there is something to clean up.
-    share(cluster, |_| ()).await;
+    // The record also marks that there is something to clean up.
+    renew_salt_if_exposed(cluster).await?;
+    let reports = PoolReports::of(&cluster.store.state());
+    if reports.password_salt.is_empty() {
+        return Ok(());
+    }
     let what = "create the pool's role";
     let is_intact = postgres.run_sql(what, &login::is_role_intact_sql(), SHORT_QUERY_TIMEOUT).await?;
     if is_intact.into_iter().flatten().flatten().next().as_deref() != Some("t") {
         postgres.new_session(CHANGE_TIMEOUT).await?.query(what, &login::create_role_sql(), CHANGE_TIMEOUT).await?;
     }
     let login = password::role_login(postgres, POOL_ROLE, SHORT_QUERY_TIMEOUT).await?;
+    let login = login.map(|login| (login, reports.password_salt.clone()));
     if login != verified.login {
-        let password = derive_password(cluster);
-        match login.filter(|login| login.accepts(&password)) {
+        let password = derive_password(cluster, &reports);
+        match login.filter(|(login, _)| login.accepts(&password)) {
             Some(login) => verified.login = Some(login),
             None => password::set(postgres, POOL_ROLE, &password, CHANGE_TIMEOUT).await?,
         }
@@ -144,6 +155,10 @@ async fn prepare(cluster: &Cluster, postgres: &Postgres, verified: &mut Verified
     }
     let access_hash = hash_access_rules_in_effect(postgres).await?;
     let change = |reports: &mut PoolReports| {
+        // The pools start with the first report, and `hasup pool enable` then looks for a problem.
+        if let (None, Err(error)) = (reports.capacity, &result) {
+            reports.database_problem = Some(describe_problem(PREPARE_FAILURE, error));
+        }
         reports.capacity = Some(capacity);
         if let Some(hash) = &access_hash {
             reports.access_hash.clone_from(hash);
@@ -152,6 +167,32 @@ async fn prepare(cluster: &Cluster, postgres: &Postgres, verified: &mut Verified
     };
     share(cluster, change).await;
     result
+}
+
+/// Chooses a salt for the role's password if there is none, or a node that knows it is no longer a member.
+async fn renew_salt_if_exposed(cluster: &Cluster) -> Result<(), ProvisionError> {
+    let members: BTreeSet<_> = cluster.store.state().members.keys().copied().collect();
+    let mut salt = [0; 16];
+    SystemRandom::new().fill(&mut salt).map_err(|_| ProvisionError::Random)?;
+    let change = |reports: &mut PoolReports| {
+        if reports.password_salt.is_empty() || !reports.salt_holders.is_subset(&members) {
+            reports.password_salt = hex::encode(&salt);
+        }
+        reports.salt_holders.clone_from(&members);
+    };
+    share(cluster, change).await;
+    Ok(())
+}
+
+/// Checks that hasup can log in to every database, which the rules of an adopted cluster may forbid.
+pub(super) async fn check_access(postgres: &Postgres, survey: &Survey) -> Result<(), ProvisionError> {
+    if !postgres.layout().is_adopted() {
+        return Ok(());
+    }
+    for (_, name) in &survey.databases {
+        run_in(postgres, name.clone(), "admit hasup", "select").await?;
+    }
+    Ok(())
 }
 
 /// Returns a hash of `hba.conf`, or `None` if PostgreSQL has not loaded its current contents yet.
@@ -168,9 +209,12 @@ async fn hash_access_rules_in_effect(postgres: &Postgres) -> Result<Option<Strin
 }
 
 async fn clean_up(cluster: &Cluster, postgres: &Postgres) -> Result<(), ProvisionError> {
+    let mut result = Ok(());
     for (_, name) in survey(postgres).await?.databases {
-        run_in(postgres, name, "drop the pool's lookup function", login::DROP_FUNCTION_SQL).await?;
+        result = result.and(run_in(postgres, name, "drop the pool's lookup function", login::DROP_FUNCTION_SQL).await);
     }
+    // While a function remains, so must the role: whoever creates a role of that name could call it.
+    result?;
     let mut session = postgres.new_session(CHANGE_TIMEOUT).await?;
     session.query("drop the pool's role", &login::drop_role_sql(), CHANGE_TIMEOUT).await?;
     if let Err(error) = cluster.update_record(|_: Option<PoolReports>| Ok(None), None).await {

@@ -1,6 +1,6 @@
 //! The store's records about the connection pool.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use hasup_base::types::NodeId;
 use hasup_pool::sizing::Capacity;
@@ -66,6 +66,10 @@ pub(crate) struct PoolReports {
     /// The warning that the role or a function could not be created or removed.
     pub(crate) database_problem: Option<String>,
     pub(crate) node_problems: BTreeMap<NodeId, String>,
+    /// The random part of the role's password. It is replaced after a removal, as that node knows the cluster secret.
+    pub(crate) password_salt: String,
+    /// The nodes that have been members since the salt was chosen.
+    pub(crate) salt_holders: BTreeSet<NodeId>,
 }
 
 impl StoredRecord for PoolReports {

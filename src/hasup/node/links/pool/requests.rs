@@ -8,7 +8,7 @@ use hasup_store::tables::releases::all_members_run_at_least;
 use tokio::time::{Instant, sleep};
 
 use super::peer::{self, PoolPeerRequest, Readiness};
-use super::records::PoolSettings;
+use super::records::{PoolReports, PoolSettings};
 use super::supervisor::FRESH_STATUS_TIMEOUT;
 use super::{ConnectionPool, build_status};
 use crate::api::error::{ApiError, ErrorCode};
@@ -86,6 +86,9 @@ async fn enable(pool: &ConnectionPool, body: PoolEnableBody) -> ApiResult {
             node.name
         );
         return Err(ApiError::new(ErrorCode::Unknown, text));
+    }
+    if let Some(problem) = PoolReports::of(&pool.cluster.store.state()).database_problem {
+        return Err(ApiError::new(ErrorCode::Unknown, format!("The pool is enabled, but {problem}")));
     }
     let mut text = format!(
         "The pool runs on port {}, with {} connections per database and node. `hasup dsn --pool` prints its connection \

@@ -1,5 +1,6 @@
 //! Keeps this node's PgBouncer running with the current settings, and tests it with a query.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
@@ -14,6 +15,7 @@ use hasup_pool::PoolError;
 use hasup_pool::config::{CONFIG_FILE, PoolConfig, USERS_FILE, render_users};
 use hasup_pool::console::{self, Console, Usage};
 use hasup_pool::program::{Program, Version, enabled_system_units};
+use hasup_store::tables::ReplicatedState;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -35,6 +37,8 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const PROBLEM_REPORT_DELAY: Duration = Duration::from_secs(3);
 /// The time without a response after which PgBouncer is killed and started again.
 const HANG_TIMEOUT: Duration = Duration::from_secs(15);
+/// The time after which logins that wait for a server connection are refused or reported.
+const STALLED_LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a new PgBouncer to open its admin console.
 const START_TIMEOUT: Duration = Duration::from_secs(3);
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -43,6 +47,7 @@ pub(super) const FRESH_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
 /// The limit on client connections, unless there are too few file descriptors.
 const CLIENTS_MAX: u64 = 10_000;
 /// The file with a hash of everything that the running PgBouncer has loaded, so that a new daemon need not reload it.
+/// It is empty until a new PgBouncer is known to have all its ports.
 const LOADED_FILE: &str = "loaded";
 
 /// A reason why this node's pool does not work, or will not after the next boot.
@@ -65,6 +70,11 @@ pub(super) enum PoolProblem {
     Start(PathBuf),
     #[error("a test query through the pool fails. See {}", .0.display())]
     Probe(PathBuf, #[source] PoolError),
+    #[error(
+        "logins to the database {0} wait, because other clients keep all its connections busy. Choose a larger size \
+         with `hasup pool enable --size`"
+    )]
+    LoginsWait(String),
     #[error("cannot admit the pool's role in pg_hba.conf: {}", format_error_chain(.0))]
     Access(hasup_postgres::PgError),
 }
@@ -78,6 +88,8 @@ struct Supervision {
     failing_since: Option<Instant>,
     unresponsive_since: Option<Instant>,
     usage: Usage,
+    /// The time since which logins to each database have been waiting for a server connection.
+    stalled_since: BTreeMap<String, Instant>,
 }
 
 /// Runs this node's PgBouncer while the pool is enabled.
@@ -165,7 +177,9 @@ impl PoolSupervisor {
         let (mut records, mut supervision) = (self.cluster.store.records(), Supervision::default());
         loop {
             let (began_at, state) = (Instant::now(), self.cluster.store.state());
-            let (index, settings) = (state.record_index::<PoolSettings>(), PoolSettings::of(&state));
+            let indexes =
+                |state: &ReplicatedState| (state.record_index::<PoolSettings>(), state.record_index::<PoolReports>());
+            let (index, settings) = (indexes(&state), PoolSettings::of(&state));
             drop(state);
             let result = match &settings {
                 Some(settings) => self.supervise(settings, &mut supervision).await,
@@ -177,7 +191,7 @@ impl PoolSupervisor {
             let is_idle = settings.is_none() && result.is_ok();
             self.publish(result, settings.is_some(), &mut supervision, began_at);
             let changed = async {
-                drop(records.wait_for(|applied| applied.state.record_index::<PoolSettings>() != index).await);
+                drop(records.wait_for(|applied| indexes(&applied.state) != index).await);
             };
             tokio::select! {
                 () = changed => {}
@@ -211,7 +225,9 @@ impl PoolSupervisor {
         let before = self.status.borrow().0.clone();
         let state = match &result {
             Ok(()) if !is_enabled => PoolState::Stopped,
-            Ok(()) | Err(PoolProblem::SystemUnit(_)) if known.probed_at.is_some() => PoolState::Running,
+            Ok(()) | Err(PoolProblem::SystemUnit(_) | PoolProblem::LoginsWait(_)) if known.probed_at.is_some() => {
+                PoolState::Running
+            }
             Err(_) if is_lasting => PoolState::Failed,
             Ok(()) | Err(_) => PoolState::Starting,
         };
@@ -240,6 +256,7 @@ impl PoolSupervisor {
         // If rotation fails, the log keeps growing.
         let _ = rotate(&self.log, LOG_BYTES_MAX, || ());
         let probed_at = known.probed_at.take();
+        let stalled_since = std::mem::take(&mut known.stalled_since);
         let is_running = self.observe(known).await?;
         // During a pause, nothing is changed, and a test query would wait.
         let Ok(mut shared) = self.pause.console.try_lock() else {
@@ -268,14 +285,13 @@ impl PoolSupervisor {
                 None => Program::find().await?.version,
             },
         };
-        let applied = self.apply(&config, &reports.access_hash, &mut shared, known).await;
+        let applied = self.apply(&config, &reports, &mut shared, known).await;
         drop(shared);
         let is_unchanged = !applied.inspect_err(|_| known.console = None)? && is_running;
         let probed_at = probed_at.filter(|_| is_unchanged);
         known.probed_at = probed_at.filter(|at| at.elapsed() < PROBE_INTERVAL || !self.ports.has_primary());
         if known.probed_at.is_none() && self.ports.is_open(upstream) && self.ports.has_primary() {
-            let address = SocketAddr::new(upstream.ip(), settings.port);
-            match console::probe(address, &derive_password(&self.cluster)).await {
+            match console::probe(&self.directory, &derive_password(&self.cluster, &reports)).await {
                 Ok(()) => known.probed_at = Some(Instant::now()),
                 Err(_) if self.pause.is_paused() || !self.ports.has_primary() => known.probed_at = probed_at,
                 Err(error) => return Err(PoolProblem::Probe(self.log.clone(), error)),
@@ -285,7 +301,7 @@ impl PoolSupervisor {
         if let (true, Some((console, _)), Ok(_no_pause)) =
             (is_usable, &mut known.console, self.pause.console.try_lock())
         {
-            console.reject_hopeless_logins().await?;
+            review_stalled_logins(console, &stalled_since, &mut known.stalled_since).await?;
         }
         self.check_surroundings(upstream)
     }
@@ -330,7 +346,7 @@ impl PoolSupervisor {
     async fn apply(
         &self,
         config: &PoolConfig,
-        access_hash: &str,
+        reports: &PoolReports,
         shared: &mut ConsoleState,
         known: &mut Supervision,
     ) -> Result<bool, PoolProblem> {
@@ -339,11 +355,11 @@ impl PoolSupervisor {
             known.console = None;
             drain_and_kill(&self.directory).await?;
         }
-        let users = zeroize::Zeroizing::new(render_users(&derive_password(&self.cluster)));
+        let users = zeroize::Zeroizing::new(render_users(&derive_password(&self.cluster, reports)));
         let mut hasher = blake3::Hasher::new();
         // A new size needs no reload.
         hasher.update(PoolConfig { size: 0, ..config.clone() }.render().as_bytes());
-        hasher.update(users.as_bytes()).update(access_hash.as_bytes());
+        hasher.update(users.as_bytes()).update(reports.access_hash.as_bytes());
         for path in [&config.ca_file, &config.certificate_file] {
             hasher.update(&fs::read(path).map_err(PoolError::io(format!("read {}", path.display())))?);
         }
@@ -361,15 +377,30 @@ impl PoolSupervisor {
         write(USERS_FILE, &users)?;
         write(CONFIG_FILE, &config.render())?;
         let is_started = known.console.is_none();
+        if is_started {
+            write(LOADED_FILE, "")?;
+        }
         let (console, _) = match &mut known.console {
             Some(running) => running,
             none => none.insert((self.start(config).await?, config.version)),
         };
+        if read(LOADED_FILE).is_empty() {
+            for ip in &config.listen {
+                let address = SocketAddr::new(*ip, config.port);
+                if !console.listens_at(address).await? {
+                    console::kill(&self.directory).await?;
+                    return Err(PoolProblem::Port(address, std::io::ErrorKind::AddrInUse.into()));
+                }
+            }
+        }
         if !is_started && read(LOADED_FILE) != loaded.as_str() {
             shared.is_resumed = false;
             console.reload().await?;
         }
         if is_started || !shared.is_resumed || shared.size != Some(config.size) {
+            if shared.size.is_some_and(|size| size != config.size) {
+                tracing::info!(size = config.size, "the size of the pool changes");
+            }
             console.resume(config.size).await?;
             (shared.size, shared.is_resumed) = (Some(config.size), true);
         }
@@ -422,6 +453,28 @@ impl PoolSupervisor {
             MemberKind::Witness => Ok(()),
         }
     }
+}
+
+/// Refuses the logins to a database that PostgreSQL does not open, typically a misspelled one, which PgBouncer would
+/// retry for a minute. Reports other lasting waits. The caller must know that PostgreSQL accepts logins.
+async fn review_stalled_logins(
+    console: &mut Console,
+    before: &BTreeMap<String, Instant>,
+    now: &mut BTreeMap<String, Instant>,
+) -> Result<(), PoolProblem> {
+    let mut result = Ok(());
+    for stalled in console.stalled_logins().await? {
+        let since = before.get(&stalled.database).copied().unwrap_or_else(Instant::now);
+        if since.elapsed() >= STALLED_LOGIN_TIMEOUT {
+            if !stalled.is_in_use {
+                console.disconnect_clients(&stalled.database).await?;
+                continue;
+            }
+            result = Err(PoolProblem::LoginsWait(stalled.database.clone()));
+        }
+        now.insert(stalled.database, since);
+    }
+    result
 }
 
 /// Lets the running transactions finish, so that no client is left with an unknown outcome, and then kills PgBouncer.
