@@ -35,13 +35,17 @@ class Journal(unittest.TestCase):
             declared = f'[[service]]\nname = "worker"\ncommand = {service}\nuser = "nobody"\nruns = "active"\n'
             host.write("/etc/hasup/declared.toml", declared)
             host.run("systemctl reload hasup-root")
+            host.run("systemctl mask pgbouncer")
+            host.install("pgbouncer")
+            host.run("hasup pool enable")
             log_in_postgres(host, r"E'first \x1b[2J\nPRIORITY=0'")
             host.run("echo from the relay >>/var/lib/hasup/relay.log")
-            for text in ("from the worker", "from the relay", r"first \u{1b}[2J"):
+            for text in ("from the worker", "from the relay", "process up: PgBouncer", r"first \u{1b}[2J"):
                 wait_for(text, lambda: count(host, text))
             sources = {(unit, identifier) for unit, identifier, _ in messages(host)}
             expected = {(f"{unit}.service", "hasup") for unit in ("hasup", "hasup-guard", "hasup-root")}
-            self.assertLessEqual(expected | {("hasup.service", "postgres"), ("hasup.service", "hasup-relay")}, sources)
+            expected |= {("hasup.service", name) for name in ("postgres", "hasup-relay", "pgbouncer")}
+            self.assertLessEqual(expected, sources)
             self.assertEqual(count(host, "first ", "-p warning"), 0)
 
             # The journal has exactly the lines of the file, also those from while no daemon ran.

@@ -97,6 +97,8 @@ class Patroni(unittest.TestCase):
             self.run_step(*pause)
             self.assert_refused(adopt[1], "Patroni runs on this machine", "at the next boot")
             self.run_step(*stop)
+            for host in self.hosts:
+                host.write("/etc/hasup/hasup.toml", 'balancer_listen = ["0.0.0.0:8008"]\n')
             self.run_step(*adopt)
             old_replicas = "select count(*) from pg_stat_replication where state = 'streaming'"
             wait_for("the old replicas to stream", lambda: db1.sql(old_replicas) == "2")
@@ -105,6 +107,8 @@ class Patroni(unittest.TestCase):
             wait_until_healthy(self.hosts)
             self.report_pause(f"from Patroni to hasup on {suite}", writer, since)
             writer.assert_nothing_lost()
+            for host, path in zip(self.hosts, ("primary", "replica", "replica")):
+                wait_for(f"/{path} on Patroni's port", lambda: db1.run(f"curl -sf http://{host.address}:8008/{path}"))
             foreign_slots = "select slot_name from pg_replication_slots where slot_name !~ '^hasup_'"
             wait_for("Patroni's slots to go", lambda: not any(host.sql(foreign_slots) for host in self.hosts))
 
@@ -123,8 +127,17 @@ class Patroni(unittest.TestCase):
             wait_until_healthy(self.hosts)
             db1.run("! pgrep -x patroni")
 
+            # The steps that would delete the last copy stop on a node whose database was not adopted.
+            check, _, give_back, *_ = back = steps("Move back")
+            for _, script in (check, give_back):
+                self.assertEqual(db3.run(self.for_version(script), check=False).returncode, 1)
+            db3.sql("select 1")
+            wait_until_healthy(self.hosts)
+            db1.run("hasup switchover db2")
+            wait_until_healthy(self.hosts)
+
             since = len(writer.gaps())
-            for step in steps("Move back"):
+            for step in back:
                 self.run_step(*step)
             self.wait_until_patroni_is_healthy()
             self.report_pause(f"back to Patroni on {suite}", writer, since)

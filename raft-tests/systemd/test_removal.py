@@ -74,6 +74,31 @@ class Removal(unittest.TestCase):
     def test_debian_13(self):
         self.leaves_a_clean_host("trixie")
 
+    def test_pool_and_system_updates_leave_nothing(self):
+        with Network() as net:
+            host = net.boot("db1")
+            host.install("pgbouncer", "unattended-upgrades")
+            host.run("systemctl disable --now pgbouncer; rm -r /var/lib/apt/lists/*; unattended-upgrade")
+            reboot = "Unattended-Upgrade::Automatic-Reboot"
+            host.write("/etc/apt/apt.conf.d/99reboot", f'{reboot} "true";\n{reboot}-Time "+600";\n')
+            host.run("touch /run/reboot-required")
+            bare = state(host)
+
+            def start():
+                host.run(f"hasup start --host-ip {host.address} --options check_ttl_multiplier=3")
+                host.run("hasup pool enable; hasup updates enable; /etc/hasup/updates/unattended-upgrade")
+                host.run("pgrep pgbouncer; systemctl is-active hasup-reboot.timer")
+
+            host.install_hasup()
+            installed = state(host)
+            start()
+            host.run("hasup destroy --yes")
+            with self.subTest("destroy"):
+                self.assert_unchanged(host, installed)
+            start()
+            host.run(host.output("dpkg --purge hasup").split("To delete them, run: ")[1].splitlines()[0])
+            self.assert_unchanged(host, bare)
+
     def test_node_without_postgres_leaves_only_its_user(self):
         with Network() as net:
             host = net.boot("app1")

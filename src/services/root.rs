@@ -19,7 +19,7 @@ use super::addresses::{remove_undeclared_addresses, supervise_virtual_ip};
 use super::client_reset::{ClientConnection, RESETS_PER_REQUEST_MAX, reset_clients};
 use super::command::HostContext;
 use super::declared::{
-    AddressDeclaration, Declarations, FilesDeclaration, HookDeclaration, HookEvent, ServiceDeclaration,
+    AddressDeclaration, Declarations, FilesDeclaration, HookDeclaration, HookEvent, ServiceDeclaration, ServiceKind,
     parse_declarations,
 };
 use super::fence::ServiceFence;
@@ -28,10 +28,12 @@ use super::hooks;
 use super::network::NetworkSockets;
 use super::preflight::run_preflight_loop;
 use super::process_group::ServiceCgroups;
-use super::protocol::{AddressState, HookState, PROTOCOL_VERSION, RootRequest, RootStatus, ServiceState};
+use super::protocol::{
+    AddressState, DeclarationKind, HookState, PROTOCOL_VERSION, PreflightFailure, RootRequest, RootStatus, ServiceState,
+};
 use super::restore_hold;
 use super::role_state::NewestGeneration;
-use super::sandbox::Sandbox;
+use super::sandbox::{Sandbox, SandboxError};
 use super::server::RootOptions;
 use super::state::{AddressEntry, RootState, ServiceEntry};
 use super::supervisor::supervise_service;
@@ -69,10 +71,13 @@ pub(crate) struct RootSupervisor {
     pub(crate) status: watch::Sender<RootStatus>,
     machine: HostContext,
     ends: mpsc::Sender<RetiredEntry>,
-    /// Whether this process runs in the sandbox of its unit, and has not failed to lift it.
-    pub(crate) can_lift_sandbox: bool,
-    /// Whether the declarations file is left to the next process, because it needs the sandbox lifted.
+    /// Whether this process runs in the sandbox of its unit.
+    pub(crate) is_sandboxed: bool,
+    /// Whether the declarations file needs a process without the sandbox. It is left to that process unless lifting the
+    /// sandbox has failed.
     pub(crate) needs_sandbox_lifted: bool,
+    /// The explanation of the last failure to lift the sandbox.
+    sandbox_error: Option<String>,
 }
 
 impl RootSupervisor {
@@ -109,7 +114,8 @@ impl RootSupervisor {
             machine,
             ends,
             options,
-            can_lift_sandbox: false,
+            is_sandboxed: false,
+            sandbox_error: None,
             needs_sandbox_lifted: false,
         };
         root.reload_declarations();
@@ -266,7 +272,7 @@ impl RootSupervisor {
     fn publish(&self) -> RootStatus {
         let board = self.board.borrow();
         let mut status = RootStatus {
-            hindrances: board.preflight_failures.clone(),
+            hindrances: board.preflight_failures.iter().cloned().chain(self.sandbox_hindrances()).collect(),
             wrong: self.declaration_errors.clone(),
             refused: self.refused.clone(),
             is_active_left: board.has_active_only_resources(),
@@ -313,6 +319,28 @@ impl RootSupervisor {
         status
     }
 
+    /// Runs the declarations in the sandbox, which `error` kept from being lifted, and reports the programs among them.
+    pub(crate) fn stay_in_sandbox(&mut self, error: &SandboxError) {
+        let explanation = error.explain();
+        if self.sandbox_error.replace(explanation.clone()).is_none() {
+            tracing::error!("{explanation}");
+            self.reload_declarations();
+        }
+        self.publish();
+    }
+
+    /// Returns the declared programs that are confined to a sandbox which could not be lifted.
+    fn sandbox_hindrances(&self) -> Vec<PreflightFailure> {
+        let Some(why) = &self.sandbox_error else { return Vec::new() };
+        let services = self.declared.services.iter().filter(|service| matches!(service.kind, ServiceKind::Command(_)));
+        let services = services.map(|service| (DeclarationKind::Service, &service.name));
+        let hooks = self.declared.hooks.iter().map(|hook| (DeclarationKind::Hook, &hook.name));
+        services
+            .chain(hooks)
+            .map(|(kind, name)| PreflightFailure { kind, name: name.clone(), why: why.clone() })
+            .collect()
+    }
+
     /// Reloads the declarations. If the file is invalid, the previous ones stay in effect.
     pub(crate) fn reload_declarations(&mut self) {
         let path = &self.options.declared;
@@ -329,11 +357,14 @@ impl RootSupervisor {
             self.board.send_modify(|board| board.is_on_hold = true);
         }
         match read {
-            Ok(declared) if self.can_lift_sandbox && Sandbox::for_declarations(&declared) == Sandbox::Lifted => {
+            Ok(declared) => {
                 self.declaration_errors.clear();
-                self.needs_sandbox_lifted = true;
+                self.needs_sandbox_lifted =
+                    self.is_sandboxed && Sandbox::for_declarations(&declared) == Sandbox::Lifted;
+                if !self.needs_sandbox_lifted || self.sandbox_error.is_some() {
+                    self.declared = declared;
+                }
             }
-            Ok(declared) => (self.declared, self.declaration_errors) = (declared, Vec::new()),
             Err(wrong) => {
                 tracing::error!(
                     "the declarations were not changed, because the file is invalid:\n{}",

@@ -6,6 +6,7 @@
 //! declared later would stop that unit.
 
 use std::path::Path;
+use std::time::Duration;
 use std::{fs, io};
 
 use hasup_base::sys::fs::{ensure_dir, remove_durably, write_durably};
@@ -15,9 +16,13 @@ use rustix::thread::{CapabilitySet, CapabilitySets, capabilities, set_capabiliti
 
 use super::declared::{Declarations, parse_declarations};
 use super::systemd::Systemd;
-use super::unit::{DROP_IN_FILE_NAME, DROP_IN_MARKER};
+use super::unit::DROP_IN_MARKER;
 
 const ROOT_UNIT: &str = "hasup-root.service";
+/// The name of the drop-in that lifts the sandbox. It sorts first, so that the administrator's drop-ins still apply.
+pub(crate) const LIFTING_DROP_IN: &str = "00-hasup.conf";
+/// The delay before another attempt to lift the sandbox. Each attempt makes systemd reload all units.
+const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// The environment variable in which the unit and the drop-in state which of them is in effect.
 const SANDBOX_VARIABLE: &str = "ROOT_SANDBOX";
 /// The drop-in's settings, which reset each setting of the sandbox in `examples/hasup-root.service`.
@@ -58,6 +63,31 @@ pub(crate) enum SandboxError {
     Overridden,
 }
 
+impl SandboxError {
+    /// Returns the explanation for an operator of a sandbox that this error kept from being lifted.
+    pub(crate) fn explain(&self) -> String {
+        let hint = match self {
+            Self::DropIn(_) | Self::Systemctl(_) => "Correct that, and hasup tries again by itself",
+            Self::Overridden => "Correct that, then run `systemctl restart hasup-root`",
+        };
+        format!(
+            "{ROOT_UNIT} stays in its sandbox, because {self}. Declared programs lack privileges there, and cannot be \
+             started as another user. {hint}"
+        )
+    }
+}
+
+/// Tries to lift the sandbox, after a delay if the `previous` attempt failed. Never returns after an error that only a
+/// restart corrects.
+pub(crate) async fn lift_sandbox(systemd: &Systemd, previous: Option<SandboxError>) -> Result<(), SandboxError> {
+    match previous {
+        None => {}
+        Some(SandboxError::DropIn(_) | SandboxError::Systemctl(_)) => tokio::time::sleep(RETRY_DELAY).await,
+        Some(SandboxError::Overridden) => std::future::pending().await,
+    }
+    Sandbox::Lifted.prepare_restart(systemd).await
+}
+
 impl Sandbox {
     /// Returns the state in which this process was started, or `None` if its supervisor has no such sandbox.
     pub(crate) fn of_this_process() -> Option<Self> {
@@ -92,26 +122,19 @@ impl Sandbox {
         }
     }
 
-    /// Makes this the state of the unit's next process. Returns whether that worked, so that this process should exit.
-    pub(crate) async fn prepare_restart(self, systemd: &Systemd) -> bool {
-        let outcome = self.configure_unit(systemd).await;
-        match (self, &outcome) {
-            (Self::On, Ok(())) => tracing::info!("restarting in the sandbox, as no service or hook is declared"),
-            (Self::Lifted, Ok(())) => {
-                tracing::info!("restarting without the sandbox, for the declared services and hooks")
-            }
-            (Self::On, Err(error)) => tracing::warn!("{ROOT_UNIT} stays without its sandbox, because {error}"),
-            (Self::Lifted, Err(error)) => tracing::error!(
-                "{ROOT_UNIT} stays in its sandbox, because {error}. Declared programs lack privileges there, and cannot \
-                 be started as another user. Correct that, then run `systemctl restart hasup-root`"
-            ),
+    /// Makes this the state of the unit's next process. If that succeeds, this process should exit.
+    pub(crate) async fn prepare_restart(self, systemd: &Systemd) -> Result<(), SandboxError> {
+        self.configure_unit(systemd).await?;
+        match self {
+            Self::On => tracing::info!("restarting in the sandbox, as no service or hook is declared"),
+            Self::Lifted => tracing::info!("restarting without the sandbox, for the declared services and hooks"),
         }
-        outcome.is_ok()
+        Ok(())
     }
 
     async fn configure_unit(self, systemd: &Systemd) -> Result<(), SandboxError> {
         let directory = systemd.units.join(format!("{ROOT_UNIT}.d"));
-        let path = directory.join(DROP_IN_FILE_NAME);
+        let path = directory.join(LIFTING_DROP_IN);
         match self {
             Self::On => {
                 if fs::read_to_string(&path).is_ok_and(|text| text.starts_with(DROP_IN_MARKER)) {

@@ -5,7 +5,6 @@ use std::ffi::OsString;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::net::UnixDatagram;
 use std::path::PathBuf;
-use std::pin::pin;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -24,7 +23,7 @@ use super::backup::serve_backups;
 use super::fence::ServiceFence;
 use super::protocol::{LINE_BYTES_MAX, RootMessage, RootRequest, RootStatus, renewal_socket_path, request_socket_path};
 use super::root::{RootSupervisor, read_newest_generation};
-use super::sandbox::Sandbox;
+use super::sandbox::{Sandbox, lift_sandbox};
 use super::systemd::Systemd;
 use super::watchdog::{WatchdogSender, WatchdogStdio};
 
@@ -95,10 +94,13 @@ pub async fn run(options: RootOptions) -> Result<(), RootError> {
     let systemd = options.systemd.clone();
     let sandbox = Sandbox::of_this_process();
     let needed = sandbox.and_then(|_| Sandbox::for_declarations_file(&options.declared));
-    if let Some(needed) = needed.filter(|_| needed != sandbox)
-        && needed.prepare_restart(&systemd).await
-    {
-        return Ok(());
+    let mut lifting_error = None;
+    if let Some(needed) = needed.filter(|_| needed != sandbox) {
+        match (needed.prepare_restart(&systemd).await, needed) {
+            (Ok(()), _) => return Ok(()),
+            (Err(error), Sandbox::On) => tracing::warn!("hasup-root stays without its sandbox, because {error}"),
+            (Err(error), Sandbox::Lifted) => lifting_error = Some(error),
+        }
     }
     let (listener, deadlines) = open_sockets(&options)?;
     let (fence, watch) = ServiceFence::start(deadlines, read_newest_generation(&options.folder))
@@ -117,9 +119,12 @@ pub async fn run(options: RootOptions) -> Result<(), RootError> {
     let folder = options.folder.clone();
     let mut root = RootSupervisor::start(options, fence.clone(), tasks.clone(), ends);
     let mut seen = root.board.subscribe();
-    root.can_lift_sandbox = sandbox == Some(Sandbox::On);
+    root.is_sandboxed = sandbox == Some(Sandbox::On);
+    if let Some(error) = &lifting_error {
+        root.stay_in_sandbox(error);
+    }
     // Addresses must be renewed while systemd reloads, so this runs as a branch of the loop.
-    let mut lifting = pin!(Sandbox::Lifted.prepare_restart(&systemd));
+    let mut lifting = Box::pin(lift_sandbox(&systemd, lifting_error));
     loop {
         tokio::select! {
             biased;
@@ -133,12 +138,10 @@ pub async fn run(options: RootOptions) -> Result<(), RootError> {
             accepted = listener.accept() => if let Ok((stream, _)) = accepted {
                 tasks.spawn("daemon", serve_daemon(stream, asks.clone(), root.status.subscribe()));
             },
-            is_lifted = &mut lifting, if root.needs_sandbox_lifted => {
-                if is_lifted {
-                    break;
-                }
-                (root.can_lift_sandbox, root.needs_sandbox_lifted) = (false, false);
-                root.reload_declarations();
+            lifted = &mut lifting, if root.needs_sandbox_lifted => {
+                let Err(error) = lifted else { break };
+                root.stay_in_sandbox(&error);
+                lifting = Box::pin(lift_sandbox(&systemd, Some(error)));
             }
             _ = hangup.recv() => root.reload_declarations(),
             _ = terminate.recv() => break,

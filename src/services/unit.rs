@@ -12,12 +12,13 @@ use tokio::time::{sleep, timeout};
 
 use super::command::ProcessTracker;
 use super::process_group::{ServiceProcesses, is_alive, systemd_cgroup_mount};
+use super::sandbox::LIFTING_DROP_IN;
 use super::supervision::{UnitMonitor, UnitProcessLiveness, UnitStateProperties, UnitVerdict};
 use super::systemd::{QUERY_TIMEOUT, Systemd};
 use super::timers::{TimerLastRuns, advance_timer_stamp};
 
 /// The file name of hasup's systemd drop-in.
-pub(crate) const DROP_IN_FILE_NAME: &str = "50-hasup.conf";
+const DROP_IN_FILE_NAME: &str = "50-hasup.conf";
 /// Interval at which a unit's processes are checked through the kernel, which is cheap.
 const PROCESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which systemd is polled about a unit without a main process.
@@ -36,17 +37,18 @@ const EXEC_PROPERTIES: [&str; 7] =
 /// The prefix by which hasup recognizes its own drop-ins. It must not change, since existing files carry it.
 pub(crate) const DROP_IN_MARKER: &str = "# Written by hasup";
 
-/// Removes the systemd drop-ins that `hasup root` wrote for declared units, returning control of those units to
-/// systemd. Returns whether there were any.
+/// Removes the systemd drop-ins that `hasup root` wrote for itself and for declared units, returning control of those
+/// units to systemd. Returns whether there were any.
 pub fn remove_declared_unit_drop_ins() -> bool {
     let folders = fs::read_dir(Systemd::default().units).into_iter().flatten().flatten().map(|entry| entry.path());
     let mut is_any = false;
     for folder in folders.filter(|path| path.extension().is_some_and(|end| end == "d")) {
-        let path = folder.join(DROP_IN_FILE_NAME);
-        if fs::read_to_string(&path).is_ok_and(|text| text.starts_with(DROP_IN_MARKER)) {
-            is_any |= fs::remove_file(&path).is_ok();
-            // This fails harmlessly if the directory holds other drop-ins.
-            let _ = fs::remove_dir(&folder);
+        for path in [DROP_IN_FILE_NAME, LIFTING_DROP_IN].map(|name| folder.join(name)) {
+            if fs::read_to_string(&path).is_ok_and(|text| text.starts_with(DROP_IN_MARKER)) {
+                is_any |= fs::remove_file(&path).is_ok();
+                // This fails harmlessly if the directory holds other drop-ins.
+                let _ = fs::remove_dir(&folder);
+            }
         }
     }
     is_any

@@ -46,6 +46,7 @@ impl JournalForwarder {
             ("postgres", PostgresLayout::new(&config.data_dir).log_file()),
             ("hasup-relay", config.data_dir.join("relay.log")),
             ("hasup-guard", config.data_dir.join("guard.log")),
+            ("pgbouncer", config.data_dir.join("pool.log")),
         ];
         let is_off = |name: &str| config.log.level.split(',').any(|directive| directive == format!("{name}=off"));
         let mut logs: Vec<FollowedLog> = files

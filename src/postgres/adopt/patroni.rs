@@ -37,8 +37,9 @@ pub(super) fn find_problems(pgdata: &Path, units: &Path) -> Vec<String> {
             break;
         }
     }
-    for unit in enabled_units(units, Path::new(CONFIG_DIR), pgdata) {
-        problems.push(format!("{unit} would start Patroni on it at the next boot. Run `systemctl disable {unit}`"));
+    let units = enabled_units(units, Path::new(CONFIG_DIR), pgdata, has_dynamic_config).join(" ");
+    if !units.is_empty() {
+        problems.push(format!("systemd may start Patroni on it at the next boot. Run `systemctl disable {units}`"));
     }
     problems
 }
@@ -77,16 +78,20 @@ fn configures(config: &Path, pgdata: &Path) -> Option<bool> {
     (!named.is_empty()).then(|| named.iter().any(|path| path.canonicalize().is_ok_and(|path| path == pgdata)))
 }
 
-/// Returns the enabled Patroni units whose configuration in `config_dir` is for `pgdata`.
-fn enabled_units(units: &Path, config_dir: &Path, pgdata: &Path) -> Vec<String> {
+/// Returns the enabled Patroni units whose configuration in `config_dir` is for `pgdata`. A unit whose
+/// configuration is not there counts if Patroni has managed `pgdata`.
+fn enabled_units(units: &Path, config_dir: &Path, pgdata: &Path, was_managed: bool) -> Vec<String> {
     let wanted = fs::read_dir(units.join("multi-user.target.wants")).into_iter().flatten().flatten();
     let is_for_pgdata = |unit: &String| {
         let instance = unit.strip_prefix("patroni@").and_then(|rest| rest.strip_suffix(".service"));
         let names = instance.map_or(vec!["config", "patroni"], |instance| vec![instance]);
-        names.iter().any(|name| configures(&config_dir.join(format!("{name}.yml")), pgdata) == Some(true))
+        let known = names.iter().filter_map(|name| configures(&config_dir.join(format!("{name}.yml")), pgdata));
+        known.max().unwrap_or(was_managed)
     };
     let names = wanted.filter_map(|entry| entry.file_name().into_string().ok());
-    names.filter(|unit| is_patroni_unit(unit)).filter(is_for_pgdata).collect()
+    let mut enabled: Vec<String> = names.filter(|unit| is_patroni_unit(unit)).filter(is_for_pgdata).collect();
+    enabled.sort();
+    enabled
 }
 
 #[cfg(test)]
@@ -114,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn enabled_unit_counts_only_if_it_is_for_the_adopted_directory() {
+    fn enabled_unit_counts_if_it_may_be_for_the_adopted_directory() {
         let directory = tempfile::tempdir().unwrap();
         let root = directory.path();
         let wanted = root.join("multi-user.target.wants");
@@ -124,6 +129,7 @@ mod tests {
         }
         fs::write(root.join("15-main.yml"), format!("postgresql:\n  data_dir: '{}/' # x\n", root.display())).unwrap();
         fs::write(root.join("15-other.yml"), "postgresql:\n  data_dir: /\n").unwrap();
-        assert_eq!(enabled_units(root, root, root), ["patroni@15-main.service"]);
+        assert_eq!(enabled_units(root, root, root, false), ["patroni@15-main.service"]);
+        assert_eq!(enabled_units(root, root, root, true), ["patroni.service", "patroni@15-main.service"]);
     }
 }

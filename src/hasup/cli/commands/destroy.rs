@@ -20,6 +20,7 @@ use crate::api::request::NodeRequest;
 use crate::api::status::Status;
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
+use crate::cli::commands::updates::leftovers::remove_update_leftovers;
 use crate::cli::host::local::{
     LocalSettings, NODE_FILE, SAVED_FLAGS_FILE, data_dir_from_node_file_text, ensure_owned_dir, is_generated_node_file,
 };
@@ -114,6 +115,9 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
     }
     unprivileged::run_unprivileged(|| local::remove_if_exists(&socket))?;
     if is_run_by_systemd && geteuid().is_root() {
+        if remove_update_leftovers()? {
+            text += ". The reboot that system updates had planned is cancelled";
+        }
         text.extend(leftovers::remove_leftovers(&config).iter().map(|kept| format!(". {kept}")));
     }
     out.print(&json!({"deleted": data_dir}), &text)?;

@@ -1,6 +1,7 @@
 //! `hasup updates` and `hasup reboot`: system updates and reboots of one node at a time.
 
 mod job;
+pub(super) mod leftovers;
 mod lock;
 
 use std::path::Path;

@@ -42,7 +42,7 @@ const HEADER: &str = "Written by `hasup updates enable`; `hasup updates disable`
 /// The apt setting that makes every run of dpkg fail before it starts.
 const FORBID_DPKG: &str = "DPkg::Pre-Invoke { \"echo hasup: this job has no update lock >&2; false\"; };\n";
 /// Root's directory for the files of one run.
-const RUN_DIR: &str = "/run/hasup-updates";
+pub(crate) const RUN_DIR: &str = "/run/hasup-updates";
 /// The file that a dry run creates if it would run dpkg.
 const WORK_MARKER: &str = "/run/hasup-updates/pending";
 /// The file that `unattended-upgrade` touches at the point at which it considers a reboot.

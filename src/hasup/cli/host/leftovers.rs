@@ -50,12 +50,10 @@ fn remove_roots_files(runtime_dir: &Path, state_dir: &Path, declared: &Path) -> 
     for directory in [runtime_dir, &state_dir.join("known"), &state_dir.join("on_change")] {
         report(directory, fs::remove_dir_all(directory));
     }
-    // With declarations, backups hold data that only root's key or the recovery key can decrypt.
     let has_declarations = declared.symlink_metadata().is_ok();
     if !has_declarations {
-        for path in ["root.key", "restore-hold"].map(|name| declared.with_file_name(name)) {
-            report(&path, fs::remove_file(&path));
-        }
+        let hold = declared.with_file_name("restore-hold");
+        report(&hold, fs::remove_file(&hold));
     }
     // `remove_dir` keeps a directory that has anything in it.
     let aside = state_dir.join("aside");
@@ -69,7 +67,12 @@ fn remove_roots_files(runtime_dir: &Path, state_dir: &Path, declared: &Path) -> 
         kept.push(format!("The files that hasup moved out of mirrored directories stay in {}", aside.display()));
     }
     if has_declarations {
-        kept.push(format!("{} stays, with root's key and any directories that it mirrors", declared.display()));
+        kept.push(format!("{} stays, with any directories that it mirrors", declared.display()));
+    }
+    // Any backup within the retention may hold files that only this key, or the recovery key, can decrypt.
+    let key = declared.with_file_name("root.key");
+    if key.exists() {
+        kept.push(format!("{} stays, as the recovery key of backups is derived from it", key.display()));
     }
     kept
 }

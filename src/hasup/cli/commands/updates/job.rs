@@ -21,7 +21,7 @@ const JOB: Patience = Patience { is_job: true, ..UNATTENDED };
 /// The file by which packages ask for a reboot.
 const REBOOT_REQUIRED_FILE: &str = "/run/reboot-required";
 /// The transient unit that reboots at `Automatic-Reboot-Time`.
-const REBOOT_UNIT: &str = "hasup-reboot";
+pub(super) const REBOOT_UNIT: &str = "hasup-reboot";
 
 /// The time of an automatic reboot.
 #[derive(Debug, PartialEq, Eq)]

@@ -23,7 +23,7 @@ use crate::cli::output::responses::print_escaped_to_stderr;
 use crate::http::client::{ApiClient, ApiTarget};
 
 /// The file that lets only one process of this machine use the node's update lock. Only root can open it.
-const MACHINE_LOCK_FILE: &str = "/run/hasup-updates.lock";
+pub(super) const MACHINE_LOCK_FILE: &str = "/run/hasup-updates.lock";
 const APT_BUSY_REASON: &str = "apt or dpkg is running on this machine";
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum time that the holder of the lock gets to hand over the active role.
