@@ -18,6 +18,8 @@ ss -Hltun | tr -s ' '
 pgrep -a 'hasup|postgres|pgbouncer' || true
 ipcs | grep ^0x || true
 """
+# What `destroy` leaves to the purge.
+ROOT_KEY = ["+/etc/hasup d ", "/etc/hasup/root.key"]
 DECLARED = f"""
 [[service]]
 name = "shop"
@@ -55,8 +57,9 @@ class Removal(unittest.TestCase):
             bare = state(host)
             host.install_hasup()
             installed = state(host)
-            host.run(f"hasup start --host-ip {host.address}; hasup token create; hasup destroy --yes")
-            self.assert_unchanged(host, installed)
+            host.run(f"hasup start --host-ip {host.address}; hasup token create")
+            self.assertIn("root.key stays", host.output("hasup destroy --yes"))
+            self.assert_unchanged(host, installed, ROOT_KEY)
             host.run("dpkg --purge hasup")
             self.assert_unchanged(host, bare)
 
@@ -93,8 +96,7 @@ class Removal(unittest.TestCase):
             installed = state(host)
             start()
             host.run("hasup destroy --yes")
-            with self.subTest("destroy"):
-                self.assert_unchanged(host, installed)
+            self.assert_unchanged(host, installed, ROOT_KEY)
             start()
             host.run(host.output("dpkg --purge hasup").split("To delete them, run: ")[1].splitlines()[0])
             self.assert_unchanged(host, bare)

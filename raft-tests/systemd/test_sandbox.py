@@ -39,6 +39,7 @@ on = "active"
 command = ["/bin/sh", "-c", "mount -t tmpfs hook /mnt && cat /proc/self/status >/mnt/status"]
 user = "root"
 """
+WORKER = '[[service]]\nname = "w"\ncommand = ["/bin/sleep", "infinity"]\nuser = "man"\nruns = "active"\n'
 # The bits of the capabilities for files, and of those for addresses.
 FILE_CAPABILITIES = 0b11111 | 1 << 19
 NETWORK_CAPABILITIES = 0b11 << 12
@@ -150,8 +151,7 @@ class Sandbox(unittest.TestCase):
                 """
             )
             wait_for("no sandbox", lambda: not is_sandboxed(host))
-            service = '[[service]]\nname = "w"\ncommand = ["/bin/sleep", "infinity"]\nuser = "man"\nruns = "active"\n'
-            declare([host], service)
+            declare([host], WORKER)
             worker = wait_for("the service", lambda: host.output("pgrep -u man sleep"))
             host.install_hasup()
             self.assertEqual(host.output("systemctl show -P NoNewPrivileges hasup-root"), "yes")
@@ -163,6 +163,34 @@ class Sandbox(unittest.TestCase):
             # An operator's drop-in that keeps the sandbox causes an error, and no endless restarts.
             host.write("/etc/systemd/system/hasup-root.service.d/keep.conf", "[Service]\nEnvironment=ROOT_SANDBOX=on\n")
             process = host.output("systemctl show -P MainPID hasup-root")
-            declare([host], service)
+            declare([host], WORKER)
             wait_for("the error", lambda: "stays in its sandbox" in host.output("journalctl -u hasup-root -p err"))
             self.assertEqual(host.output("systemctl show -P MainPID hasup-root"), process)
+
+            # dpkg runs this before a downgrade to a release that cannot lift the sandbox.
+            host.run("rm /etc/hasup/declared.toml /etc/systemd/system/hasup-root.service.d/keep.conf")
+            host.run("/var/lib/dpkg/info/hasup.postrm upgrade 0.15.1; systemctl cat hasup-root | grep -q SANDBOX=on")
+            host.run("/var/lib/dpkg/info/hasup.postrm upgrade 0.14.0; systemctl daemon-reload")
+            self.assertEqual(host.output("systemctl show -P DropInPaths hasup-root"), "")
+            self.assertEqual(score(host, "hasup-root"), "9.6")
+
+    def test_failure_to_lift_is_shown_and_retried_and_the_operators_hardening_stays(self):
+        with Network() as net:
+            host = net.boot("app1")
+            host.install_hasup()
+            host.run(f"hasup start --no-postgres --host-ip {host.address} --options check_ttl_multiplier=4")
+            host.write("/run/systemd/system/hasup-root.service.d/10-own.conf", "[Service]\nProtectClock=yes\n")
+            # A file takes the place of the directory for the drop-in.
+            host.run("touch /etc/systemd/system/hasup-root.service.d")
+
+            def is_reported():
+                return "stays in its sandbox" in host.run("hasup check", check=False).stdout
+
+            declare([host], WORKER)
+            wait_for("the warning", is_reported)
+            host.run("systemctl restart hasup-root")
+            wait_for("the warning after a restart", is_reported)
+            host.run("rm /etc/systemd/system/hasup-root.service.d")
+            wait_for("the service", lambda: host.output("pgrep -u man sleep"))
+            wait_for("no warning", lambda: not is_reported())
+            self.assertEqual(host.output("systemctl show -P ProtectClock hasup-root"), "yes")
