@@ -1,4 +1,4 @@
-//! Removes what past system updates have left on a machine whose node is destroyed. The package's `postrm` does the same.
+//! Removes what system updates have left on a machine whose node is destroyed. The package's `postrm` does the same.
 
 use std::fs::{self, File};
 
