@@ -251,7 +251,7 @@ impl UpdateCoordinator {
         let Some(lock) = record.lock_of(by.node).filter(|lock| lock.is_finished && lock.failure.is_none()) else {
             return Ok(());
         };
-        if !status.node(&status.me).is_some_and(|own| node_problem(&status, own).is_none()) {
+        if status.node(&status.me).is_none_or(|own| node_problem(&status, own).is_some()) {
             return Ok(());
         }
         let now = boot_now();
