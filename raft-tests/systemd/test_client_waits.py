@@ -8,7 +8,8 @@ import unittest
 from hosts import SUBNET, Network, active_host, wait_for, wait_until_healthy
 
 VIRTUAL_IP = f"{SUBNET}.100"
-LOG_FILTER = "info,hasup::node::links::address_clients=debug"
+LOG_LEVEL = 'log.level = "info,hasup::node::links::address_clients=debug"'
+LISTEN = 'postgres.listen = ["0.0.0.0"]'
 
 
 class ClientWaits(unittest.TestCase):
@@ -18,7 +19,8 @@ class ClientWaits(unittest.TestCase):
             for host in hosts:
                 host.write("/etc/hasup/declared.toml", f'[[address]]\nname = "front"\nip = "{VIRTUAL_IP}/24"\n')
                 host.run("systemctl restart hasup-root")
-                host.run(f"sed -i '1i log.level = \"{LOG_FILTER}\"' /etc/hasup/hasup.toml && systemctl restart hasup")
+                host.run(f"sed -i -e '1i {LOG_LEVEL}' -e '1i {LISTEN}' /etc/hasup/hasup.toml")
+                host.run("systemctl stop hasup && systemctl start hasup")
                 wait_until_healthy(hosts)
             lost = active_host(hosts)
             wait_for("the address", lambda: VIRTUAL_IP in lost.output("ip address"))
