@@ -40,7 +40,8 @@ path = "/srv/uploads"
 REISSUE_CERTIFICATE = """
     cd /var/lib/hasup/tls
     (umask 077; hasup ca export >/run/ca.pem)
-    openssl x509 -in node.crt -CA /run/ca.pem -days {days} -out /run/node.crt
+    openssl x509 -in node.crt -x509toreq -key node.key -copy_extensions copyall |
+        openssl x509 -req -CA /run/ca.pem -copy_extensions copyall -days {days} -out /run/node.crt
     cat /run/node.crt >node.crt
     systemctl reload hasup
 """
