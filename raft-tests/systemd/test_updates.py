@@ -225,33 +225,41 @@ class Updates(unittest.TestCase):
             on_all(hosts, lambda host: host.run("systemctl disable --now pgbouncer"))
             db1.run("hasup pool enable")
 
-            def wait_for_log(host, text):
-                wait_for(text, lambda: text in host.output("journalctl -t apt.systemd.daily"), 120)
+            def log(host):
+                return host.output("journalctl -t apt.systemd.daily")
 
             # A broken pool postpones the job, stopping the unit cancels it, and a reboot does not make up for it.
             db3.run("mv /usr/sbin/pgbouncer /root; kill -KILL $(pgrep --exact pgbouncer)")
             wait_for("the pool's warning", lambda: "the pool on db3" in check(db2))
             publish(db2, 2)
             start_job(db2)
-            wait_for_log(db2, "waiting: the pool on db3 has a problem")
+            wait_for("the wait", lambda: "waiting: the pool on db3" in log(db2), 120)
             db2.run("systemctl stop apt-daily-upgrade")
             wait_for("the job to end", lambda: db2.run("! pgrep -f 'hasup update[s] run'"))
             self.assertEqual(db2.run("hasup reboot --wait 0", check=False).returncode, 3)
             self.assertEqual([work["purpose"] for work in updates(db1)["waiting"]], ["upgrade"])
-            db3.run("mv /root/pgbouncer /usr/sbin")
 
-            # The job waits for the operator's apt, and then restarts the PostgreSQL that apt has replaced.
-            started = db2.sql("select pg_postmaster_start_time()")
-            publish(db2, 3, f"{WAITS_FOR_TEST}\n{REPLACES_PROGRAMS}")
+            # The job waits for the operator's apt, and does not take its packages for damaged.
+            start_job(db2)
+            wait_for("the second wait", lambda: log(db2).count("waiting: the pool on db3") == 2, 120)
+            publish(db2, 3, WAITS_FOR_TEST)
             db2.run("systemd-run apt-get install -y -qq probe")
             wait_for("the installation", lambda: db2.run("test -s /root/status-3"), 120)
-            start_job(db2)
-            wait_for_log(db2, "waiting: apt or dpkg is running")
+            db3.run("mv /root/pgbouncer /usr/sbin")
+            wait_for("the pool", lambda: "the pool on db3" not in db2.output("hasup pool status"))
+            wait_for("the wait for apt", lambda: "waiting: apt or dpkg is running" in log(db2))
+            self.assertEqual(lock_history(db1), [])
             db2.run("touch /run/proceed")
             wait_for_job(db2)
             wait_until_free(hosts)
+
+            # A job with nothing to install restarts a PostgreSQL that was replaced before.
+            started = db2.sql("select pg_postmaster_start_time()")
+            db2.run("cd /usr/lib/postgresql/*/bin && cp -p postgres postgres.new && mv postgres.new postgres")
+            run_job(db2)
+            wait_until_free(hosts)
             self.assertNotEqual(db2.sql("select pg_postmaster_start_time()"), started)
-            self.assertEqual(lock_history(db1), [("db2", "takes"), ("db2", "releases")])
+            self.assertEqual(lock_history(db1), [("db2", "takes"), ("db2", "releases")] * 2)
             self.assertIn("HASUP OK", check(db2))
 
             # A job that never reaches the daemon is reported.
