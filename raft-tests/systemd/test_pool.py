@@ -599,7 +599,7 @@ class Removal(PoolCluster):
         self.assertIsNone(login_error(self.standby, "hasup_pool", password, port=6432))
         with self.writer(self.standby) as writer:
             self.other.power_off()
-            wait_for("the removal", lambda: self.active.run(f"hasup remove {self.other.name}"))
+            wait_for("the removal", lambda: self.active.run(f"hasup nodes remove {self.other.name}"))
             wait_for("a new password", lambda: login_error(self.standby, "hasup_pool", password, port=6432))
             self.sql("select pg_terminate_backend(pid, 5000) from pg_stat_activity where usename = 'hasup_pool'")
             wait_for("a login", lambda: login_error(self.standby, "app", self.password) is None, 10)
