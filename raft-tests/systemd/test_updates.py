@@ -192,7 +192,8 @@ class Updates(unittest.TestCase):
             db2.power_off()
             db2.power_on()
             wait_for("the failure", lambda: "the machine restarted during the installation" in check(db3))
-            db2.run("touch /run/proceed")
+            # Debian's job does nothing while dpkg is interrupted.
+            db2.run("touch /run/proceed && dpkg --configure -a")
             run_job(db2)
             wait_until_free(hosts)
             self.assertEqual(db2.output("dpkg-query --show --showformat='${db:Status-Status}' probe"), "installed")
