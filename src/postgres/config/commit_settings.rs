@@ -112,8 +112,8 @@ mod tests {
         let found = alter_targets(&rows.map(|row| row.map(|name| name.map(str::to_owned)).to_vec()).to_vec());
         assert_eq!(found, ["ROLE app", "ROLE app IN DATABASE \"Shop\"", "DATABASE logs", "ROLE ALL"]);
         let told = weak_commit_warning(&found).unwrap();
-        assert!(told.contains("DATABASE logs, ROLE ALL, so ") && told.contains("`ALTER ROLE app RESET"), "{told}");
-        assert!(weak_commit_warning(&[found.clone(), found].concat()).unwrap().contains(" and 3 more, so "));
+        assert!(told.contains("DATABASE logs, ROLE ALL. Run") && told.contains("`ALTER ROLE app RESET"), "{told}");
+        assert!(weak_commit_warning(&[found.clone(), found].concat()).unwrap().contains(" and 3 more. Run"));
         assert_eq!(weak_commit_warning(&[]), None);
         let told = weak_commit_warning(&["SUBSCRIPTION s IN DATABASE shop".to_owned()]).unwrap();
         assert!(told.ends_with("`ALTER SUBSCRIPTION s SET (synchronous_commit = on)` in the database shop"), "{told}");
