@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::consul::{get, put};
 use crate::network::TestNetwork;
-use crate::node::{TestNode, form_cluster, slow_ipv4_skip_reason, wait_for_check};
+use crate::node::{TestNode, form_cluster, is_healthy_cluster, slow_ipv4_skip_reason, wait_for_check};
 use crate::services::{RootProcess, declare_services};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -72,7 +72,7 @@ fn heartbeat_check_fails_after_15_seconds_times_the_multiplier() {
         assert!((ttl..ttl + Duration::from_secs(2) + SLACK).contains(&failed), "{failed:?} with a TTL of {ttl:?}");
         two.run();
         three.run();
-        one.wait_for_status("a majority", |status| status["active_ready"] == true);
+        one.wait_for_status("a healthy cluster", is_healthy_cluster);
         time_until_check(&one, "heartbeat", true, began);
     }
 }

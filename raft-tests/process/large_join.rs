@@ -1,6 +1,8 @@
 //! Test that a node joins a cluster with a database of 10 GB, shows its progress, and resumes the copy after a crash.
 
 use std::collections::BTreeSet;
+use std::fs::{self, OpenOptions};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::process::Command;
 use std::time::Duration;
 
@@ -12,8 +14,10 @@ use serde_json::Value;
 use crate::node::{TestNode, slow_ipv4_skip_reason};
 
 const DATABASE_BYTES: u64 = 10_000_000_000;
-/// The space for two databases and their WAL.
-const NEEDED_BYTES: u64 = 28_000_000_000;
+const SEGMENT_BYTES: u64 = 1 << 30;
+const SEGMENTS: u64 = DATABASE_BYTES.div_ceil(SEGMENT_BYTES);
+/// The space for the copy, with a margin. The original's files are sparse.
+const NEEDED_BYTES: u64 = 15_000_000_000;
 const COPY_TIMEOUT: Duration = Duration::from_secs(1200);
 
 fn output_of(script: &str) -> String {
@@ -22,8 +26,24 @@ fn output_of(script: &str) -> String {
 
 /// Returns the inode and creation time of each complete 1 GiB segment of a table on `node`.
 fn complete_segments(node: &TestNode) -> BTreeSet<String> {
-    let script = format!("find {} -size 1073741824c -exec stat -c '%i %w' {{}} +", node.data_dir().display());
+    let script = format!("find {} -size {SEGMENT_BYTES}c -exec stat -c '%i %w' {{}} +", node.data_dir().display());
     output_of(&script).lines().map(str::to_owned).collect()
+}
+
+/// Creates the table `wide` with one row at the end of each segment. The other pages are holes in the files, which
+/// PostgreSQL reads as empty pages, so the table costs neither time nor WAL.
+fn create_large_table(node: &TestNode) {
+    node.sql("create table wide (n int) with (autovacuum_enabled = off)");
+    let first = node.sql("select current_setting('data_directory') || '/' || pg_relation_filepath('wide')");
+    let owner = fs::metadata(&first).unwrap();
+    for segment in 0..SEGMENTS {
+        let path = if segment == 0 { first.clone() } else { format!("{first}.{segment}") };
+        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(path).unwrap();
+        fchown(&file, Some(owner.uid()), Some(owner.gid())).unwrap();
+        file.set_len(SEGMENT_BYTES).unwrap();
+        node.sql(&format!("insert into wide values ({segment})"));
+    }
+    node.sql("checkpoint");
 }
 
 fn wait_during_copy(node: &TestNode, is_so: impl Fn(&Value) -> bool) {
@@ -37,7 +57,7 @@ fn wait_during_copy(node: &TestNode, is_so: impl Fn(&Value) -> bool) {
 fn join_of_10_gb_shows_progress_and_resumes_after_a_crash() {
     let too_small = || {
         let free: u64 = output_of("df -B1 --output=avail /tmp | tail -1").trim().parse().unwrap();
-        (free < NEEDED_BYTES).then(|| "it needs 28 GB in /tmp".to_owned())
+        (free < NEEDED_BYTES).then(|| "it needs 15 GB in /tmp".to_owned())
     };
     if let Some(why) = slow_ipv4_skip_reason().or_else(too_small) {
         return skip("join_of_10_gb_shows_progress_and_resumes_after_a_crash", &why);
@@ -45,11 +65,7 @@ fn join_of_10_gb_shows_progress_and_resumes_after_a_crash() {
     let _slot = acquire_test_slot();
     let [mut one, mut two, _] = TestNode::three_in_subnet(129);
     let started = one.start(&["--options", "check_ttl_multiplier=10,write_stall_limit=10m"]);
-    // One short row for each page makes a large table with little WAL.
-    one.sql("create table wide (n int, filler char(800)) with (fillfactor = 10, autovacuum_enabled = off)");
-    let rows = DATABASE_BYTES.div_ceil(8192);
-    one.sql(&format!("insert into wide select n, n::text from generate_series(1, {rows}) n"));
-    one.sql("checkpoint");
+    create_large_table(&one);
 
     let mut joining = two.spawn(&["join", &one.peer_address(), "--token", started["join_token"].as_str().unwrap()]);
     wait_during_copy(&two, |status| {
@@ -66,5 +82,6 @@ fn join_of_10_gb_shows_progress_and_resumes_after_a_crash() {
     two.run();
     wait_during_copy(&two, |status| status["me"] == two.name.as_str() && status["state"] == "standby");
     assert!(copied.is_subset(&complete_segments(&two)), "complete files were copied again: {}", two.log());
-    assert_eq!(two.sql("select count(*), sum(n) from wide"), format!("{rows}|{}", rows * (rows + 1) / 2));
+    let contents = two.sql("select count(distinct n), pg_relation_size('wide') from wide");
+    assert_eq!(contents, format!("{SEGMENTS}|{}", SEGMENTS * SEGMENT_BYTES));
 }
