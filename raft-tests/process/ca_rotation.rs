@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use hasup::api::status::format_unix_time;
@@ -12,7 +13,9 @@ use raft_tests::wait::wait_until;
 use serde_json::Value;
 
 use crate::network::TestNetwork;
-use crate::node::{TestNode, fail_over, find_active, form_cluster, slow_ipv4_skip_reason, wait_until_all_are_healthy};
+use crate::node::{
+    TestNode, fail_over, find_active, form_cluster, postgres_bin_dir, slow_ipv4_skip_reason, wait_until_all_are_healthy,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const WARNING: &str = "the CA is being rotated";
@@ -111,7 +114,8 @@ fn clients_of_the_old_ca_work_through_failovers_and_until_the_overlap_ends() {
 
     // A compromised CA is replaced at once.
     let second_ca = read_ca_file(&nodes[0]);
-    nodes[0].json(&["ca", "rotate", "--overlap", "0"]);
+    nodes[0].json(&["ca", "rotate"]);
+    nodes[1].json(&["ca", "rotate", "--finish"]);
     wait_until_dropped(&nodes, &second_ca);
     wait_for_clients(&nodes, &both, "");
     wait_for_clients(&nodes, &nodes[0].data_dir().join("tls/ca.crt"), ALL);
@@ -122,4 +126,60 @@ fn clients_of_the_old_ca_work_through_failovers_and_until_the_overlap_ends() {
     let mut fourth = TestNode::new(4);
     network.attach(&mut fourth, 4);
     fourth.join(&nodes[0], nodes[0].json(&["token", "create"])["join_token"].as_str().unwrap());
+}
+
+#[test]
+fn adopted_ca_file_follows_a_rotation_and_finishing_twice_starts_no_other() {
+    if let Some(why) = slow_ipv4_skip_reason() {
+        return skip("adopted_ca_file_follows_a_rotation_and_finishing_twice_starts_no_other", &why);
+    }
+    let _slot = acquire_test_slot();
+    let [mut node, ..] = TestNode::three_in_subnet(134);
+    let pgdata = node.folder.path().join("adopted");
+    // The server's own certificate is removed after the adoption, so that the node presents the cluster's.
+    let prepare = format!(
+        "install -d -o postgres -m 700 {0} && cd {0} && runuser -u postgres -- sh -ec '
+         {1}/initdb -N -D .
+         openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=theirs -keyout server.key -out server.crt
+         cp server.crt theirs
+         echo ssl = on >>postgresql.conf
+         echo ssl_ca_file = theirs >>postgresql.conf'",
+        pgdata.display(),
+        postgres_bin_dir().display()
+    );
+    let prepared = Command::new("sh").args(["-c", &prepare]).output().unwrap();
+    assert!(prepared.status.success(), "{prepared:?}");
+    node.start(&["--adopt", pgdata.to_str().unwrap()]);
+    node.stop();
+    fs::remove_file(pgdata.join("server.crt")).unwrap();
+    node.run();
+    node.wait_for_status("a primary", |status| status["active_ready"] == true);
+    let named = node.json(&["dsn"])["ca_file"].as_str().unwrap().to_owned();
+    let (old, theirs) = (read_ca_file(&node), fs::read_to_string(pgdata.join("theirs")).unwrap());
+    assert_eq!(fs::read_to_string(&named).unwrap(), format!("{old}{theirs}"));
+
+    node.json(&["ca", "rotate"]);
+    node.json(&["ca", "rotate", "--finish"]);
+    node.wait_for_status("the end of the rotation", |status| {
+        !read_ca_file(&node).contains(&old) && status.is_object() && !warnings(status).contains(WARNING)
+    });
+    let new = read_ca_file(&node);
+    wait_until(TIMEOUT, || {
+        require!(fs::read_to_string(&named).unwrap() == format!("{new}{theirs}"), "{named} is stale")
+    });
+    let verify = format!(
+        "openssl s_client -starttls postgres -connect {}:{} -CAfile {named} -verify_return_error </dev/null",
+        node.host, node.ports[2]
+    );
+    wait_until(TIMEOUT, || {
+        let ended = Command::new("sh").args(["-c", &verify]).output().unwrap();
+        require!(ended.status.success(), "{ended:?}")
+    });
+
+    wait_until(TIMEOUT, || {
+        let ended = node.hasup(&["ca", "rotate", "--finish"]);
+        require!(ended.code == Some(0) && ended.out.contains("No rotation"), "{ended:?}")
+    });
+    assert!(!warnings(&node.json(&["status"])).contains(WARNING));
+    assert_eq!(read_ca_file(&node), new);
 }

@@ -391,7 +391,7 @@ mod tests {
             "chaos replay /tmp/r --json",
             "ca export",
             "ca import /f",
-            "ca rotate --overlap 0",
+            "ca rotate --finish",
             "kv get a --stale",
             "kv put a b --cas 1",
             "kv delete a --recurse",

@@ -462,9 +462,16 @@ impl Node {
         tasks.spawn("store audit", cluster.consensus.clone().audit());
         tasks.spawn("store repair", Arc::clone(&recovery.store_repair).run_store_repair());
         tasks.spawn("log mark", cluster::persistent_state::persist_raft_log_mark_periodically(Arc::clone(&cluster)));
-        tasks.spawn("CA rotation", cluster::ca_rotation::run_ca_rotation(Arc::clone(&cluster)));
+        let postgres = Arc::clone(&database.local.postgres);
+        let update_copies = Arc::new(move || postgres.update_servers_ca_file().map_err(std::io::Error::other));
+        tasks.spawn("CA rotation", cluster::ca_rotation::run_ca_rotation(Arc::clone(&cluster), update_copies));
         let local = Arc::clone(&database.local);
-        let reload_postgres = Arc::new(move || local.postgres.reload());
+        let reload_postgres = Arc::new(move || {
+            if let Err(error) = local.postgres.update_servers_ca_file() {
+                tracing::warn!(%error, "could not update the CA file that `hasup dsn` names; PostgreSQL's next start does");
+            }
+            local.postgres.reload();
+        });
         tasks.spawn(
             "certificates",
             cluster::certificate::run_certificate_renewal(Arc::clone(&cluster), reload_postgres),

@@ -52,6 +52,8 @@ pub struct Postgres {
     fallback_until: Mutex<Option<Instant>>,
     /// Held while `dynamic.conf` is rewritten, so that concurrent changes are not lost.
     dynamic_file_lock: Mutex<()>,
+    /// Held while the servers' CA file is rewritten, so that older certificates do not replace newer ones.
+    servers_ca_file_lock: Mutex<()>,
     /// The members that may stream from this node, as last set. Held while the access rules are written.
     members: Mutex<BTreeSet<NodeName>>,
     /// Held while PostgreSQL validates `pg_hba.conf` rules that are not yet in effect.
@@ -102,6 +104,7 @@ impl Postgres {
             persistent_session: tokio::sync::Mutex::new(None),
             fallback_until: Mutex::new(None),
             dynamic_file_lock: Mutex::new(()),
+            servers_ca_file_lock: Mutex::new(()),
             members: Mutex::default(),
             hba_validation_lock: tokio::sync::Mutex::default(),
             settings_check: Mutex::new(None),
@@ -199,9 +202,7 @@ impl Postgres {
         if let Some(library) = settings::operator_archive_library(layout) {
             rendered.extra.entry("archive_library".to_owned()).or_insert(library);
         }
-        if let Some(tls) = adopted.as_ref().and_then(|adopted| adopted.tls.as_ref()) {
-            layout.write_if_changed(&layout.servers_ca_file(), &tls.ca_bundle(&settings.ssl)?)?;
-        }
+        self.update_servers_ca_file()?;
         let mut config = render_config(layout, &rendered, adopted.as_ref());
         if programs.major < NO_TRIGGER_FILE_MIN_MAJOR {
             config.push_str("promote_trigger_file = ''\n");
@@ -376,6 +377,15 @@ impl Postgres {
             Some(postmaster) => send_signal(postmaster, Signal::HUP),
             None => self.is_reload_missed.store(true, Ordering::SeqCst),
         }
+    }
+
+    /// Writes the CA certificates that verify the servers, if this is an adopted cluster with its own TLS settings.
+    /// Blocks on disk I/O.
+    pub fn update_servers_ca_file(&self) -> Result<(), PgError> {
+        let PostgresSetup { layout, settings, .. } = &self.setup;
+        let _writing = self.servers_ca_file_lock.lock();
+        let Some(tls) = AdoptedTls::resolve(layout, &settings.ssl) else { return Ok(()) };
+        layout.write_if_changed(&layout.servers_ca_file(), &tls.ca_bundle(&settings.ssl)?)
     }
 
     /// Repeats a reload that found no postmaster.

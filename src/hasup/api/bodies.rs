@@ -142,6 +142,7 @@ pub struct BundleBody {
 #[serde(deny_unknown_fields)]
 pub struct RotationBody {
     /// The time from now for which clients that trust only the old CA keep working; 30 days for a new rotation.
+    /// Zero ends the overlap of a rotation in progress, and never starts one.
     #[serde(default)]
     pub overlap_seconds: Option<u64>,
 }

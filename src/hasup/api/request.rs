@@ -184,7 +184,7 @@ pub enum NodeRequest {
     },
     /// Start a rotation of the cluster's CA, or change the end of its overlap.
     CaRotate {
-        /// The time from now for which clients that trust only the old CA keep working.
+        /// The time from now for which clients that trust only the old CA keep working. Zero never starts a rotation.
         overlap: Option<Duration>,
     },
     /// Return the connection strings for PostgreSQL clients.

@@ -805,11 +805,14 @@ pub enum CaCommand {
     /// Replace the CA with a new one, after an overlap
     ///
     /// During the overlap, clients that trust only the old CA keep working; give them the new tls/ca.crt, which holds
-    /// both. Afterwards the old CA is no longer trusted. Run the command again to change the end of the overlap.
+    /// both. Afterwards the old CA is no longer trusted. During a rotation, --overlap moves its end.
     Rotate {
-        /// Length of the overlap from now, or 0 to end it at once; default: 30d
-        #[arg(long, value_name = "DURATION", value_parser = time_args::parse_duration_flag_or_zero)]
+        /// Length of the overlap from now; default: 30d
+        #[arg(long, value_name = "DURATION", value_parser = time_args::parse_duration_flag)]
         overlap: Option<Duration>,
+        /// End the overlap of the rotation in progress now; never starts a rotation
+        #[arg(long, conflicts_with = "overlap")]
+        finish: bool,
     },
 }
 

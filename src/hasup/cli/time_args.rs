@@ -56,11 +56,6 @@ pub(super) fn parse_duration_flag(text: &str) -> Result<Duration, String> {
     if range.contains(&span) { Ok(span) } else { Err("use a value from 1s to 366d".to_owned()) }
 }
 
-/// Parses the duration of a flag, from a second to a year, or `0`.
-pub(super) fn parse_duration_flag_or_zero(text: &str) -> Result<Duration, String> {
-    if matches!(text, "0" | "0s") { Ok(Duration::ZERO) } else { parse_duration_flag(text) }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

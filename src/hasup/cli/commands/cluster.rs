@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use hasup_base::config::{Secret, SharedReport, parse_settings};
 use hasup_ha::options;
@@ -131,7 +132,9 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
             NodeRequest::PasswordSet { password: dsn::prompt_new_password_unless_generated(*generate)? }
         }
         Command::Ca { command: CaCommand::Export } => NodeRequest::CaExport,
-        Command::Ca { command: CaCommand::Rotate { overlap } } => NodeRequest::CaRotate { overlap: *overlap },
+        Command::Ca { command: CaCommand::Rotate { overlap, finish } } => {
+            NodeRequest::CaRotate { overlap: finish.then_some(Duration::ZERO).or(*overlap) }
+        }
         Command::Ca { command: CaCommand::Import { file } } => {
             let bundle = hasup_base::sys::input::read_text(file)
                 .map_err(|error| usage(format!("could not read {} ({error}). Nothing was changed", file.display())))?;

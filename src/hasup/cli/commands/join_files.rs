@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::Context;
 use hasup_base::config::NodeConfig;
 use hasup_base::sys::input::read_text;
+use hasup_base::types::NodeName;
 use hasup_files::find_mirrored_file;
 use hasup_net::peer::join::{JoinError, JoinRefusal, JoinTokenText, preview_join};
 use hasup_services::parse_declarations;
@@ -14,6 +16,32 @@ use tokio::runtime::Runtime;
 use crate::cli::CliError;
 use crate::cli::host::prompt::is_interactive;
 use crate::cli::output::responses::print_escaped_to_stderr;
+
+/// The retries of a preview at a terminal. Together they outlast a failover, and use less than a member's burst of joins.
+const PREVIEW_RETRIES: u32 = 3;
+const PREVIEW_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Asks for the cluster's declarations. At a terminal, where a failure refuses the join, waits for an active node.
+async fn preview_with_retries(
+    targets: &[String],
+    token: &JoinTokenText,
+    name: &NodeName,
+) -> Result<Option<String>, JoinError> {
+    for _ in 0..if is_interactive() { PREVIEW_RETRIES } else { 0 } {
+        match preview_join(targets, token, name).await {
+            Err(JoinError::Refused(JoinRefusal::NotNow { .. })) => tokio::time::sleep(PREVIEW_RETRY_DELAY).await,
+            other => return other,
+        }
+    }
+    preview_join(targets, token, name).await
+}
+
+fn warn_unchecked(reason: &str) -> Result<(), CliError> {
+    Ok(print_escaped_to_stderr(&format!(
+        "warning: the cluster's mirrored directories were not checked, as {reason}. If the node joins, its files in \
+         them are set aside, and `hasup salvage` lists them"
+    ))?)
+}
 
 /// Refuses a join at a terminal if a mirrored directory holds files, and warns about them otherwise. The directories
 /// are those of the cluster and those declared in `declared_dir`. Changes nothing.
@@ -25,21 +53,33 @@ pub(super) fn require_empty_mirrored_directories(
     token: &str,
 ) -> Result<(), CliError> {
     let token: JoinTokenText = token.parse().context("read the join token")?;
-    let of_cluster = match runtime.block_on(preview_join(targets, &token, &config.node_name)) {
+    let of_cluster = match runtime.block_on(preview_with_retries(targets, &token, &config.node_name)) {
         Ok(Some(text)) => Some(text),
         // The node replaces a member.
         Ok(None) => return Ok(()),
-        Err(JoinError::Refused(JoinRefusal::BadRequest { .. } | JoinRefusal::NotNow { .. })) => {
-            print_escaped_to_stderr(
-                "warning: the member did not name the cluster's mirrored directories, as releases before 0.15.0 do \
-                 not. Files that this machine has in them are set aside, and `hasup salvage` lists them",
-            )?;
+        Err(JoinError::Refused(JoinRefusal::BadRequest { .. })) => {
+            warn_unchecked("the member runs a release before 0.15.0")?;
             None
+        }
+        Err(JoinError::Refused(JoinRefusal::NotNow { because })) if is_interactive() => {
+            return Err(CliError::Refused(format!(
+                "the cluster's mirrored directories cannot be checked for files: {because}. The node did not join, and \
+                 nothing was changed. Try again, or skip the check with --set-aside-files"
+            )));
         }
         Err(JoinError::Refused(refusal @ JoinRefusal::TooManyAttempts { .. })) if is_interactive() => {
             return Err(CliError::Refused(refusal.to_string()));
         }
-        // The join itself explains an unreachable member or a wrong token.
+        Err(JoinError::Refused(JoinRefusal::NotNow { because })) => {
+            warn_unchecked(&because)?;
+            None
+        }
+        // The join may still succeed. If not, it explains why.
+        Err(JoinError::NotReached { .. } | JoinError::Refused(JoinRefusal::TooManyAttempts { .. })) => {
+            warn_unchecked("no member named them")?;
+            None
+        }
+        // The join itself explains a wrong token.
         Err(_) => None,
     };
     // Without an answer, the node may be a replacement.

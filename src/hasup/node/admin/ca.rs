@@ -21,7 +21,7 @@ pub(super) async fn import_ca(cluster: &Cluster, bundle: &Secret) -> ApiResult {
     let command = |state: &ReplicatedState| {
         if is_rotating(state) {
             return Err(refusal_error(
-                "The CA is being rotated. Nothing was changed. End the rotation with `hasup ca rotate --overlap 0` first",
+                "The CA is being rotated. Nothing was changed. End the rotation with `hasup ca rotate --finish` first",
             ));
         }
         let (pulses, now) = (cluster.heartbeats.view(), boot_now());

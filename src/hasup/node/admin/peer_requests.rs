@@ -260,8 +260,10 @@ impl PeerDispatcher {
 impl PeerServiceExtension for PeerDispatcher {
     fn declarations_for_joiner(&self) -> BoxFuture<'_, Result<String, JoinRefusal>> {
         async move {
-            match self.declarations.fetch_declarations(None).await {
-                Ok(ApiResponse::Declared(found)) => Ok(found.text),
+            // The joining node waits for five seconds, and must learn the reason before that.
+            let fetched = self.declarations.fetch_declarations(None);
+            match tokio::time::timeout(Duration::from_secs(3), fetched).await {
+                Ok(Ok(ApiResponse::Declared(found))) => Ok(found.text),
                 _ => Err(JoinRefusal::NotNow { because: "the active node did not send its declared.toml".to_owned() }),
             }
         }

@@ -56,6 +56,9 @@ impl StoredRecord for CaRotation {
     const NAME: &'static str = "ca.rotation";
 }
 
+/// A callback that brings other files with the cluster's CA certificates up to date. It runs on a blocking thread.
+pub(crate) type CaCopyUpdater = dyn Fn() -> std::io::Result<()> + Send + Sync;
+
 /// The next step of a rotation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum RotationStep {
@@ -102,7 +105,7 @@ fn internal_error(error: TlsError) -> ApiError {
 }
 
 /// Starts a rotation of the CA whose overlap lasts for `overlap` from now. If one is in progress, only changes the end
-/// of its overlap, and without `overlap` nothing at all.
+/// of its overlap, and without `overlap` nothing at all. An overlap of zero never starts a rotation.
 pub(crate) async fn rotate_ca(cluster: &Cluster, overlap: Option<Duration>) -> ApiResult {
     cluster.store.read().await?;
     let state = cluster.store.state();
@@ -110,6 +113,9 @@ pub(crate) async fn rotate_ca(cluster: &Cluster, overlap: Option<Duration>) -> A
         return Err(refusal_error(
             "A rotation of the CA needs hasup 0.15.0 on all members. Nothing was changed. Upgrade all nodes first",
         ));
+    }
+    if overlap == Some(Duration::ZERO) {
+        return end_overlap(cluster, &state).await;
     }
     let (old, now) = (decrypt_cluster_ca(cluster)?, wall_now());
     let new = CertificateAuthority::create(&cluster.local_node.cluster_id, now).map_err(internal_error)?;
@@ -142,6 +148,20 @@ pub(crate) async fn rotate_ca(cluster: &Cluster, overlap: Option<Duration>) -> A
     )))
 }
 
+/// Ends the overlap of the rotation in progress. Repeating this is safe, whereas another rotation without an overlap
+/// would lock out every client that verifies certificates.
+async fn end_overlap(cluster: &Cluster, state: &ReplicatedState) -> ApiResult {
+    if !is_rotating(state) {
+        return Ok(ActionResponse::response("No rotation of the CA is in progress. Nothing was changed".to_owned()));
+    }
+    // Zero, as the Raft leader's clock may be behind this node's.
+    let end = |rotation| CaRotation { overlap_ends_at: 0, ..rotation };
+    cluster.update_record(|known: Option<CaRotation>| Ok(known.map(end)), None).await?;
+    Ok(ActionResponse::response(
+        "The overlap is over, and the nodes are changing to the new CA. `hasup status` shows the progress".to_owned(),
+    ))
+}
+
 /// Returns whether a rotation of the CA is in progress.
 pub(crate) fn is_rotating(state: &ReplicatedState) -> bool {
     !matches!(state.record::<CaRotation>(), Ok(None))
@@ -156,7 +176,7 @@ pub(crate) fn ca_rotation_warning(state: &ReplicatedState) -> Option<String> {
     let progress = match rotation.next_step_in(state) {
         RotationStep::TrustNewCa | RotationStep::WaitForOverlap => format!(
             "clients that trust only the old CA work until {}. Give them the CA certificates that `/v1/ca` returns; \
-             `hasup ca rotate --overlap 0` then ends the overlap",
+             `hasup ca rotate --finish` then ends the overlap",
             format_unix_time(rotation.overlap_ends_at)
         ),
         RotationStep::WaitFor(nodes) => format!(
@@ -172,15 +192,15 @@ pub(crate) fn ca_rotation_warning(state: &ReplicatedState) -> Option<String> {
 }
 
 /// Takes this node's part in rotations of the CA. Runs until the node stops.
-pub(crate) async fn run_ca_rotation(cluster: Arc<Cluster>) {
+pub(crate) async fn run_ca_rotation(cluster: Arc<Cluster>, update_copies: Arc<CaCopyUpdater>) {
     let (mut records, mut certificates) = (cluster.store.records(), cluster.network.tls.changes());
     let mut logged = None;
     loop {
         let state = Arc::clone(&records.borrow_and_update().state);
         let rotation = state.record::<CaRotation>().ok().flatten();
         if let Some(rotation) = &rotation {
-            let (confirmed, stepped) = (confirm_progress(&cluster, rotation).await, take_step(&cluster).await);
-            let problem = confirmed.and(stepped).err().map(|error| error.to_string());
+            let confirmed = confirm_progress(&cluster, rotation, Arc::clone(&update_copies)).await;
+            let problem = confirmed.and(take_step(&cluster).await).err().map(|error| error.to_string());
             if let Some(problem) = problem.as_ref().filter(|problem| logged.as_ref() != Some(*problem)) {
                 tracing::warn!("could not continue the rotation of the CA, retrying: {problem}");
             }
@@ -197,7 +217,11 @@ pub(crate) async fn run_ca_rotation(cluster: Arc<Cluster>) {
 
 /// Records in the store that this node trusts the new CA, or uses a certificate from it, once that is so on disk and in
 /// memory.
-async fn confirm_progress(cluster: &Arc<Cluster>, rotation: &CaRotation) -> Result<(), ApiError> {
+async fn confirm_progress(
+    cluster: &Arc<Cluster>,
+    rotation: &CaRotation,
+    update_copies: Arc<CaCopyUpdater>,
+) -> Result<(), ApiError> {
     let (me, state) = (cluster.local_node.me, cluster.store.state());
     let confirmed = if rotation.is_new_ca_signing(&state) { &rotation.renewed } else { &rotation.trusting };
     if confirmed.contains(&me) || !state.members.contains_key(&me) {
@@ -214,6 +238,8 @@ async fn confirm_progress(cluster: &Arc<Cluster>, rotation: &CaRotation) -> Resu
     if !is_renewed && (!is_trusting || rotation.trusting.contains(&me)) {
         return Ok(());
     }
+    let Ok(updated) = tokio::task::spawn_blocking(move || update_copies()).await else { return Ok(()) };
+    updated.map_err(|error| ApiError::new(ErrorCode::Internal, format_error_chain(&error)))?;
     let confirm = |mut stored: CaRotation| {
         if stored.new_certificate == rotation.new_certificate {
             stored.trusting.insert(me);
