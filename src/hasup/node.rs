@@ -468,7 +468,7 @@ impl Node {
         let local = Arc::clone(&database.local);
         let reload_postgres = Arc::new(move || {
             if let Err(error) = local.postgres.update_servers_ca_file() {
-                tracing::warn!(%error, "could not update the CA file that `hasup dsn` names; PostgreSQL's next start does");
+                tracing::warn!(%error, "the CA file that `hasup dsn` names is outdated until PostgreSQL restarts");
             }
             local.postgres.reload();
         });

@@ -17,7 +17,7 @@ use crate::cli::CliError;
 use crate::cli::host::prompt::is_interactive;
 use crate::cli::output::responses::print_escaped_to_stderr;
 
-/// The retries of a preview at a terminal. Together they outlast a failover, and use less than a member's burst of joins.
+/// The retries of a preview at a terminal. They outlast a failover, and stay below the rate limit of joins.
 const PREVIEW_RETRIES: u32 = 3;
 const PREVIEW_RETRY_DELAY: Duration = Duration::from_secs(2);
 
