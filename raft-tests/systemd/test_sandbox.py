@@ -184,10 +184,11 @@ class Sandbox(unittest.TestCase):
             host.run("touch /etc/systemd/system/hasup-root.service.d")
 
             def is_reported():
-                return "stays in its sandbox" in host.run("hasup check", check=False).stdout
+                return any("stays in its sandbox" in entry["why"] for entry in host.status().get("hindrances", []))
 
             declare([host], WORKER)
             wait_for("the warning", is_reported)
+            wait_for("a failing check", lambda: "service w " in host.run("hasup check", check=False).stdout)
             host.run("systemctl restart hasup-root")
             wait_for("the warning after a restart", is_reported)
             host.run("rm /etc/systemd/system/hasup-root.service.d")
