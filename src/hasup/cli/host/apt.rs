@@ -2,8 +2,8 @@
 //!
 //! `apt-daily-upgrade.service` decides from its settings and stamp files whether an upgrade is due, and then runs
 //! `unattended-upgrade` from its `PATH`. A drop-in puts a script of that name first, which runs `hasup updates run`. It
-//! also gives the job an apt configuration that forbids every run of dpkg, so that nothing is installed if the script is
-//! bypassed. No other use of apt reads any of this.
+//! also gives the job an apt configuration that forbids every run of dpkg, so that nothing is installed if the script
+//! is bypassed. No other use of apt reads any of this.
 
 use std::fs;
 use std::io::ErrorKind;

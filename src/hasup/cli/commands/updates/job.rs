@@ -116,7 +116,7 @@ fn schedule_reboot(program: &Path, timer_option: &str) -> Result<(), CliError> {
     Ok(print_escaped_to_stderr(&format!("a reboot is planned; `systemctl stop {REBOOT_UNIT}.timer` cancels it"))?)
 }
 
-/// Restarts PostgreSQL if its program was replaced, as its package restarts only Debian's units. Returns whether it did.
+/// Restarts PostgreSQL if its program was replaced, as its package restarts only Debian's units. Returns true if so.
 async fn restart_replaced_postgres(session: &LockSession) -> Result<bool, CliError> {
     if !systemd::runs_replaced_postgres()? {
         return Ok(false);
