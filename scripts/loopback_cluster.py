@@ -73,12 +73,14 @@ class Node:
 
     def kill(self) -> None:
         """Kills every process whose command line names the node's directory. PostgreSQL dies with its guard."""
+        if self.daemon:
+            # The daemon goes first, as it would restart the others.
+            self.daemon.kill()
+            self.daemon.wait()
         for entry in Path("/proc").glob("[0-9]*"):
             with contextlib.suppress(OSError):
                 if f"{self.dir}/".encode() in (entry / "cmdline").read_bytes():
                     os.kill(int(entry.name), signal.SIGKILL)
-        if self.daemon:
-            self.daemon.wait()
 
 
 @contextlib.contextmanager

@@ -39,8 +39,8 @@ const PROBLEM_REPORT_DELAY: Duration = Duration::from_secs(3);
 const HANG_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time after which logins that wait for a server connection are refused or reported.
 const STALLED_LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
-/// Timeout for a new PgBouncer to open its admin console.
-const START_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for a new PgBouncer to open its admin console. That takes seconds on an overloaded machine.
+const START_TIMEOUT: Duration = HANG_TIMEOUT;
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Timeout for the round that a request for the status waits for.
 pub(super) const FRESH_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
