@@ -550,6 +550,11 @@ class Debian12(EveryVersion, PoolCluster):
         host.run("systemctl disable pgbouncer")
         assert_working()
 
+        host.run("mv /usr/sbin/pgbouncer /usr/sbin/pgbouncer.away")
+        assert_reported("PgBouncer was uninstalled")
+        host.run("mv /usr/sbin/pgbouncer.away /usr/sbin/pgbouncer")
+        assert_working()
+
     def test_pools_fit_into_max_connections(self):
         refused = self.active.run("hasup pool enable --size 40", check=False)
         self.assertIn("max_connections", refused.stderr)

@@ -62,15 +62,12 @@ pub struct Program {
 }
 
 impl Program {
-    /// Finds `pgbouncer` in `PATH` or in the system's directories.
+    /// Finds `pgbouncer`, and asks for its version.
     ///
     /// # Errors
     /// Fails if there is none, or it is too old.
     pub async fn find() -> Result<Self, PoolError> {
-        let search_path = std::env::var_os("PATH").unwrap_or_default();
-        let directories = std::env::split_paths(&search_path).chain(SYSTEM_DIRECTORIES.map(PathBuf::from));
-        let mut candidates = directories.map(|directory| directory.join("pgbouncer"));
-        let path = candidates.find(|path| path.is_absolute() && path.is_file()).ok_or(PoolError::NotInstalled)?;
+        let path = find_program().ok_or(PoolError::NotInstalled)?;
         let output = Command::new(&path).arg("--version").stdin(Stdio::null()).kill_on_drop(true).output();
         let output = timeout(VERSION_TIMEOUT, output).await.map_err(|_| PoolError::Timeout(VERSION_TIMEOUT))?;
         let output = output.map_err(PoolError::io(format!("run {}", path.display())))?;
@@ -94,6 +91,13 @@ impl Program {
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(file);
         command.spawn().map_err(PoolError::io(format!("run {}", self.path.display())))
     }
+}
+
+/// Returns the path of `pgbouncer`, if it is in `PATH` or in the system's directories.
+pub fn find_program() -> Option<PathBuf> {
+    let search_path = std::env::var_os("PATH").unwrap_or_default();
+    let directories = std::env::split_paths(&search_path).chain(SYSTEM_DIRECTORIES.map(PathBuf::from));
+    directories.map(|directory| directory.join("pgbouncer")).find(|path| path.is_absolute() && path.is_file())
 }
 
 /// Returns Debian's units that start another PgBouncer on port 6432 at boot.

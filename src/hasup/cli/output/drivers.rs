@@ -228,9 +228,9 @@ pub(crate) fn driver_setup_note(driver: Driver, ca_file: &str) -> Option<String>
              and PGPASSWORD for the program"
         )),
         Driver::TokioPostgres => Some(format!("have the program trust the certificate in {ca_file} for TLS")),
-        Driver::Asyncpg => {
-            Some("a dead host uses up the driver's time limit: an address or the local port is better".to_owned())
-        }
+        Driver::Asyncpg => Some(
+            "in a list of hosts, a dead one uses up the time limit: an address or a local port is better".to_owned(),
+        ),
         _ => None,
     }
 }

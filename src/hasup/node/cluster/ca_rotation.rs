@@ -15,6 +15,7 @@ use std::time::Duration;
 use hasup_base::sys::clock::wall_now;
 use hasup_base::types::NodeId;
 use hasup_ha::record::ClusterSecrets;
+use hasup_ha::record::EventKind;
 use hasup_net::tls::{CertificateAuthority, NodeCredentials, TlsError};
 use hasup_store::tables::releases::all_members_run_at_least;
 use hasup_store::tables::{Command, CommandReply, ReplicatedState, StoredRecord};
@@ -138,7 +139,14 @@ pub(crate) async fn rotate_ca(cluster: &Cluster, overlap: Option<Duration>) -> A
             renewed: BTreeSet::new(),
         })),
     };
-    cluster.update_record(change, None).await?;
+    let changes = overlap.is_some() || !is_rotating(&state);
+    let facts = changes.then(|| format!("the overlap ends at {}", format_unix_time(overlap_ends_at)));
+    let event = cluster.setting_change_event(
+        EventKind::OptionsChanged,
+        facts.into_iter().collect(),
+        "the CA is rotated".to_owned(),
+    );
+    cluster.update_record(change, event).await?;
     let known = state.record::<CaRotation>().ok().flatten().filter(|_| overlap.is_none());
     let ends_at = format_unix_time(known.map_or(overlap_ends_at, |rotation| rotation.overlap_ends_at));
     Ok(ActionResponse::response(format!(
@@ -156,7 +164,10 @@ async fn end_overlap(cluster: &Cluster, state: &ReplicatedState) -> ApiResult {
     }
     // Zero, as the Raft leader's clock may be behind this node's.
     let end = |rotation| CaRotation { overlap_ends_at: 0, ..rotation };
-    cluster.update_record(|known: Option<CaRotation>| Ok(known.map(end)), None).await?;
+    let facts = vec!["`hasup ca rotate --finish`".to_owned()];
+    let event =
+        cluster.setting_change_event(EventKind::OptionsChanged, facts, "the overlap of the CAs ends".to_owned());
+    cluster.update_record(|known: Option<CaRotation>| Ok(known.map(end)), event).await?;
     Ok(ActionResponse::response(
         "The overlap is over, and the nodes are changing to the new CA. `hasup status` shows the progress".to_owned(),
     ))

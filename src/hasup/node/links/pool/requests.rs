@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use hasup_ha::record::Member;
+use hasup_ha::record::{EventKind, Member};
+use hasup_pool::program::may_start_elsewhere;
 use hasup_store::tables::releases::all_members_run_at_least;
 use tokio::time::{Instant, sleep};
 
@@ -55,7 +56,7 @@ async fn enable(pool: &ConnectionPool, body: PoolEnableBody) -> ApiResult {
         match checked {
             Ok(readiness) => {
                 if !readiness.version.supports_prepared_statements() {
-                    outdated.push(format!("{} on {}", readiness.version, member.name));
+                    outdated.push(member.name.to_string());
                 }
                 ready.push(readiness);
             }
@@ -74,7 +75,9 @@ async fn enable(pool: &ConnectionPool, body: PoolEnableBody) -> ApiResult {
     if let Some(misfit) = settings.describe_misfit(capacity, &state) {
         return Err(refusal_error(format!("Nothing was changed: the pools {misfit}")));
     }
-    pool.cluster.update_record(|_| Ok(Some(settings.clone())), None).await?;
+    let facts = vec![format!("port {}", settings.port)];
+    let event = pool.cluster.setting_change_event(EventKind::OptionsChanged, facts, "the pool is enabled".to_owned());
+    pool.cluster.update_record(|_| Ok(Some(settings.clone())), event).await?;
     tracing::info!(port = settings.port, "the pool was enabled");
 
     let nodes = wait_for_all(pool, PoolState::is_working).await;
@@ -98,7 +101,7 @@ async fn enable(pool: &ConnectionPool, body: PoolEnableBody) -> ApiResult {
     );
     if !outdated.is_empty() {
         text += &format!(
-            "\nDrivers must turn prepared statements off: they need PgBouncer 1.21, and there is {}.",
+            "\nDrivers must turn prepared statements off: PgBouncer is older than 1.21 on {}.",
             outdated.join(", ")
         );
     }
@@ -111,7 +114,9 @@ async fn disable(pool: &ConnectionPool) -> ApiResult {
     if matches!(pool.cluster.store.state().record::<PoolSettings>(), Ok(None)) {
         return Ok(ActionResponse::response("The pool is not enabled"));
     }
-    pool.cluster.update_record(|_: Option<PoolSettings>| Ok(None), None).await?;
+    let facts = vec!["`hasup pool disable`".to_owned()];
+    let event = pool.cluster.setting_change_event(EventKind::OptionsChanged, facts, "the pool is disabled".to_owned());
+    pool.cluster.update_record(|_: Option<PoolSettings>| Ok(None), event).await?;
     tracing::info!("the pool was disabled");
     let nodes = wait_for_all(pool, |state| state == PoolState::Stopped).await;
     if let Some(node) = nodes.iter().find(|node| !matches!(node.state, PoolState::Stopped | PoolState::Unreachable)) {
@@ -119,7 +124,12 @@ async fn disable(pool: &ConnectionPool) -> ApiResult {
         let text = format!("The pool is disabled, but remains on {}: {why}. hasup keeps trying", node.name);
         return Err(ApiError::new(ErrorCode::Unknown, text));
     }
-    Ok(ActionResponse::response(format!("The pool is disabled.{}", unreachable_notes(&nodes, "stops").concat())))
+    let mut text = format!("The pool is disabled.{}", unreachable_notes(&nodes, "stops").concat());
+    if may_start_elsewhere(false) {
+        text += "\nOn every node, run `systemctl mask pgbouncer` or remove the package. Otherwise hasup leaves port 6432 \
+                 to PgBouncer for a minute after each boot.";
+    }
+    Ok(ActionResponse::response(text))
 }
 
 fn unreachable_notes(nodes: &[NodePoolStatus], verb: &str) -> Vec<String> {

@@ -14,7 +14,7 @@ use hasup_ha::record::MemberKind;
 use hasup_pool::PoolError;
 use hasup_pool::config::{CONFIG_FILE, PoolConfig, USERS_FILE, render_users};
 use hasup_pool::console::{self, Console, Usage};
-use hasup_pool::program::{Program, Version, enabled_system_units};
+use hasup_pool::program::{Program, Version, enabled_system_units, find_program};
 use hasup_store::tables::ReplicatedState;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Notify, watch};
@@ -60,11 +60,15 @@ pub(super) enum PoolProblem {
          {0}`"
     )]
     SystemUnit(String),
+    #[error("PgBouncer was uninstalled, and cannot be started again. Install it, or run `hasup pool disable`")]
+    Uninstalled,
     #[error("the pool needs the local port on a loopback address. Add 127.0.0.1 to `local.listen`")]
     NoLocalPort,
     #[error("the local port {0}, through which the pool connects, is not open. `hasup status` there shows why")]
     LocalPortClosed(SocketAddr),
-    #[error("cannot listen on {0}: {1}. Free that port, or choose another with `hasup pool enable --port`")]
+    #[error(
+        "cannot listen on {0}: {1}. Choose a port that hasup and others do not use, with `hasup pool enable --port`"
+    )]
     Port(SocketAddr, std::io::Error),
     #[error("PgBouncer does not start. See {}", .0.display())]
     Start(PathBuf),
@@ -225,7 +229,9 @@ impl PoolSupervisor {
         let before = self.status.borrow().0.clone();
         let state = match &result {
             Ok(()) if !is_enabled => PoolState::Stopped,
-            Ok(()) | Err(PoolProblem::SystemUnit(_) | PoolProblem::LoginsWait(_)) if known.probed_at.is_some() => {
+            Ok(()) | Err(PoolProblem::SystemUnit(_) | PoolProblem::Uninstalled | PoolProblem::LoginsWait(_))
+                if known.probed_at.is_some() =>
+            {
                 PoolState::Running
             }
             Err(_) if is_lasting => PoolState::Failed,
@@ -308,6 +314,7 @@ impl PoolSupervisor {
 
     fn check_surroundings(&self, upstream: SocketAddr) -> Result<(), PoolProblem> {
         match self.ports.is_open(upstream) {
+            true if find_program().is_none() => Err(PoolProblem::Uninstalled),
             true => check_system_units(upstream),
             false => Err(PoolProblem::LocalPortClosed(upstream)),
         }
