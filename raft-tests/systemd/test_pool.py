@@ -221,6 +221,39 @@ class EveryVersion:
         self.assertNotIn("hasup_pool", self.active.output("cd /; runuser -u postgres -- pg_dump copied"))
         self.sql('drop database copied with (force); drop database "bare; one" with (force)')
 
+    def test_new_clients_get_changed_settings(self):
+        def setting(name):
+            with contextlib.closing(connect(self.standby, "traveller", "secret")) as client:
+                return value(client, f"show {name}")
+
+        self.sql("create role traveller login password 'secret'")
+        self.assertNotIn("Tokyo", setting("timezone"))
+        self.active.run("hasup postgres set timezone=Asia/Tokyo")
+        wait_for("the server's setting", lambda: setting("timezone") == "Asia/Tokyo", 15)
+        self.sql("alter role traveller set datestyle = 'ISO, DMY'")
+        wait_for("the role's setting", lambda: setting("datestyle") == "ISO, DMY", 15)
+        self.sql("select pg_terminate_backend(pid) from pg_stat_activity where usename = 'traveller'")
+        wait_for("a new server connection", lambda: setting("timezone") == "Asia/Tokyo", 5)
+
+    def test_clients_with_an_outdated_password_do_not_hang(self):
+        self.sql("create role former login password 'one'; create role current login password 'one'")
+        self.sql("create database rotated")
+        wait_for("a login", lambda: login_error(self.standby, "current", "one", "rotated") is None, 20)
+        former, current = (connect(self.standby, role, "one", "rotated") for role in ("former", "current"))
+        value(former, "select 1")
+        self.sql("alter role former password 'two'")
+        self.sql("select pg_terminate_backend(pid, 5000) from pg_stat_activity where usename = 'former'")
+        with ThreadPoolExecutor() as threads:
+            query = threads.submit(value, former, "select 1")
+            wait_for("a warning", lambda: "clients of the role former" in str(pool_warnings(self.active)), 30)
+            self.assertEqual(value(current, "select 1"), 1)
+            current.close()
+            self.sql("select pg_terminate_backend(pid) from pg_stat_activity where usename = 'current'")
+            self.assertIsInstance(query.exception(20), psycopg2.Error)
+        wait_for("no warning", lambda: not pool_warnings(self.active))
+        wait_for("a login", lambda: login_error(self.standby, "former", "two", "rotated") is None, 10)
+        self.sql("drop database rotated with (force)")
+
     def test_default_privileges_do_not_put_the_function_into_dumps(self):
         self.sql("create database model template template0 allow_connections false")
         self.addCleanup(self.sql, "drop database model with (force)")

@@ -23,6 +23,8 @@ use crate::{POOL_ROLE, PoolError};
 /// Timeout for a console command, which normally takes under a millisecond. A hung PgBouncer delays a switchover by
 /// this long.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for `RELOAD`, which also reads the certificates.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the probe's login, and for its query.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for the logins to PostgreSQL that are in progress. One takes about 10 ms.
@@ -93,12 +95,14 @@ pub struct Usage {
     pub servers: u64,
 }
 
-/// A database for which clients wait to log in, while PgBouncer has no connection on which to look up their passwords.
+/// Clients that wait, while PgBouncer has no server connection at all for their role and database.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StalledLogins {
+    /// The clients' role, or `None` if they wait for their passwords to be looked up.
+    pub role: Option<String>,
     /// The database's name, as the clients gave it.
     pub database: String,
-    /// Whether the database has other clients or server connections. If not, it probably does not exist.
+    /// Whether other roles use the database. If not, PostgreSQL probably refuses the database or the role.
     pub is_in_use: bool,
 }
 
@@ -190,21 +194,22 @@ impl Console {
     /// Reads the configuration and the certificates again, and replaces each server connection after its transaction.
     pub async fn reload(&mut self) -> Result<(), PoolError> {
         self.finish_logins().await?;
-        self.run("RELOAD").await?;
+        self.0.query("RELOAD", RELOAD_TIMEOUT).await?;
         self.run("RECONNECT").await.map(drop)
     }
 
     /// Returns the databases in which logins are stalled at this moment. PgBouncer does not report for how long.
     pub async fn stalled_logins(&mut self) -> Result<Vec<StalledLogins>, PoolError> {
         let pools = self.pools().await?;
-        let is_stalled =
-            |pool: &&Row| text(pool, "user") == POOL_ROLE && number(pool, "cl_waiting") > 0 && server_count(pool) == 0;
+        let is_stalled = |pool: &&Row| number(pool, "cl_waiting") > 0 && server_count(pool) == 0;
         let describe = |pool: &Row| {
             let database = text(pool, "database");
-            let mut others = pools.iter().filter(|other| *other != pool && text(other, "database") == database);
+            let role = Some(text(pool, "user")).filter(|role| *role != POOL_ROLE).map(str::to_owned);
+            let is_other_role = |other: &&Row| ![POOL_ROLE, text(pool, "user")].contains(&text(other, "user"));
+            let mut others = pools.iter().filter(is_other_role).filter(|other| text(other, "database") == database);
             let is_used =
                 |other: &Row| number(other, "cl_active") + number(other, "cl_waiting") + server_count(other) > 0;
-            StalledLogins { database: database.to_owned(), is_in_use: others.any(is_used) }
+            StalledLogins { role, database: database.to_owned(), is_in_use: others.any(is_used) }
         };
         Ok(pools.iter().filter(is_stalled).map(describe).collect())
     }

@@ -297,7 +297,8 @@ impl AppPasswordSync {
         let _late = self.cluster.store.read().await;
         let _looked = self.sync_application_password().await;
         Ok(ActionResponse::response(format!(
-            "The role {APPLICATION_ROLE} has a new password. It is in {} on every node. Open connections stay open. Clients that have \
+            "The role {APPLICATION_ROLE} has a new password. It is in {} on every node. Open connections stay open, \
+             but restart any clients of the pool. Clients that have \
              a copy of the old password need the new one",
             self.password_file.display()
         )))

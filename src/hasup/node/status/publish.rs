@@ -332,7 +332,7 @@ impl StatusPublisher {
             with_member_names(state, || plan.waiting_on.iter().map(ToString::to_string).collect());
         let as_leader = self.cluster.role.leader_plan.borrow().waiting_on.clone();
         waiting_on.extend(with_member_names(state, || {
-            as_leader.iter().map(|wait| format!("as Raft leader: {wait}")).collect::<Vec<_>>()
+            as_leader.iter().map(|wait| format!("{wait} (as Raft leader)")).collect::<Vec<_>>()
         }));
         let progress = self.database.measurements.progress();
         if self.database.measurements.replay_progress().is_some()

@@ -28,6 +28,10 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The number of consecutive failures that are reported. One alone is normal if a database is being dropped.
 const FAILURES_TO_REPORT: u32 = 3;
+const SESSION_DEFAULTS_SQL: &str = "\
+    select setting::text from pg_catalog.pg_db_role_setting setting \
+    union all select pg_catalog.current_setting(name) from pg_catalog.unnest(array['DateStyle', 'IntervalStyle', \
+    'TimeZone', 'default_transaction_read_only', 'standard_conforming_strings']) name order by 1";
 const PREPARE_FAILURE: &str = "logins through the pool may fail, because its role or lookup function cannot be created";
 
 /// The primary's databases and limits.
@@ -153,7 +157,7 @@ async fn prepare(cluster: &Cluster, postgres: &Postgres, verified: &mut Verified
             }
         }
     }
-    let access_hash = hash_access_rules_in_effect(postgres).await?;
+    let access_hash = hash_login_settings(postgres).await?;
     let change = |reports: &mut PoolReports| {
         // The pools start with the first report, and `hasup pool enable` then looks for a problem.
         if let (None, Err(error)) = (reports.capacity, &result) {
@@ -195,8 +199,9 @@ pub(super) async fn check_access(postgres: &Postgres, survey: &Survey) -> Result
     Ok(())
 }
 
-/// Returns a hash of `hba.conf`, or `None` if PostgreSQL has not loaded its current contents yet.
-async fn hash_access_rules_in_effect(postgres: &Postgres) -> Result<Option<String>, PgError> {
+/// Returns a hash of all that decides about a new session: `hba.conf`, the settings of roles and databases, and those
+/// that PgBouncer remembers from its first connection. Returns `None` if PostgreSQL has not loaded the rules yet.
+async fn hash_login_settings(postgres: &Postgres) -> Result<Option<String>, PgError> {
     let path = postgres.layout().hba_file();
     let read = || std::io::Result::Ok((fs::read(&path)?, fs::metadata(&path)?.modified()?));
     let (rules, written_at) = read().map_err(hasup_postgres::file_error("read", &path))?;
@@ -205,7 +210,13 @@ async fn hash_access_rules_in_effect(postgres: &Postgres) -> Result<Option<Strin
     let sql = format!("select to_timestamp({written_at}) not between pg_conf_load_time() and now()");
     let is_loaded = postgres.run_sql("report when it loaded its rules", &sql, SHORT_QUERY_TIMEOUT).await?;
     let is_loaded = is_loaded.into_iter().flatten().flatten().next().as_deref() == Some("t");
-    Ok(is_loaded.then(|| blake3::hash(&rules).to_hex().to_string()))
+    let settings = postgres.run_sql("list its settings", SESSION_DEFAULTS_SQL, SHORT_QUERY_TIMEOUT).await?;
+    let mut hasher = blake3::Hasher::new();
+    hasher.update(&rules);
+    for setting in settings.iter().flatten().flatten() {
+        hasher.update(setting.as_bytes()).update(b"\0");
+    }
+    Ok(is_loaded.then(|| hasher.finalize().to_hex().to_string()))
 }
 
 async fn clean_up(cluster: &Cluster, postgres: &Postgres) -> Result<(), ProvisionError> {

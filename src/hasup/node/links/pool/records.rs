@@ -61,7 +61,7 @@ fn node_count(state: &ReplicatedState) -> u32 {
 pub(crate) struct PoolReports {
     /// The primary's limits, once the pool's role exists. No pool starts earlier.
     pub(crate) capacity: Option<Capacity>,
-    /// A hash of the `pg_hba.conf` in effect on the primary. When it changes, the pools reconnect under the new rules.
+    /// A hash of the primary's access rules and session defaults. When it changes, the pools reconnect.
     pub(crate) access_hash: String,
     /// The warning that the role or a function could not be created or removed.
     pub(crate) database_problem: Option<String>,

@@ -39,6 +39,8 @@ const PROBLEM_REPORT_DELAY: Duration = Duration::from_secs(3);
 const HANG_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time after which logins that wait for a server connection are refused or reported.
 const STALLED_LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The same for clients that have logged in. A test query must have succeeded meanwhile, to rule out a failover.
+const STALLED_ROLE_TIMEOUT: Duration = Duration::from_secs(2 * PROBE_INTERVAL.as_secs());
 /// Timeout for a new PgBouncer to open its admin console. That takes seconds on an overloaded machine.
 const START_TIMEOUT: Duration = HANG_TIMEOUT;
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -79,6 +81,11 @@ pub(super) enum PoolProblem {
          with `hasup pool enable --size`"
     )]
     LoginsWait(String),
+    #[error(
+        "clients of the role {} get no server connection. If its password has changed, log in once with the new one \
+         through this pool. Otherwise see {}", .0, .1.display()
+    )]
+    RoleWaits(String, PathBuf),
     #[error("cannot admit the pool's role in pg_hba.conf: {}", format_error_chain(.0))]
     Access(hasup_postgres::PgError),
 }
@@ -92,8 +99,8 @@ struct Supervision {
     failing_since: Option<Instant>,
     unresponsive_since: Option<Instant>,
     usage: Usage,
-    /// The time since which logins to each database have been waiting for a server connection.
-    stalled_since: BTreeMap<String, Instant>,
+    /// The time since which the clients of each database and role have been waiting for a server connection.
+    stalled_since: BTreeMap<(String, Option<String>), Instant>,
 }
 
 /// Runs this node's PgBouncer while the pool is enabled.
@@ -229,11 +236,13 @@ impl PoolSupervisor {
         let before = self.status.borrow().0.clone();
         let state = match &result {
             Ok(()) if !is_enabled => PoolState::Stopped,
-            Ok(()) | Err(PoolProblem::SystemUnit(_) | PoolProblem::Uninstalled | PoolProblem::LoginsWait(_))
-                if known.probed_at.is_some() =>
-            {
-                PoolState::Running
-            }
+            Ok(())
+            | Err(
+                PoolProblem::SystemUnit(_)
+                | PoolProblem::Uninstalled
+                | PoolProblem::LoginsWait(_)
+                | PoolProblem::RoleWaits(..),
+            ) if known.probed_at.is_some() => PoolState::Running,
             Err(_) if is_lasting => PoolState::Failed,
             Ok(()) | Err(_) => PoolState::Starting,
         };
@@ -307,7 +316,7 @@ impl PoolSupervisor {
         if let (true, Some((console, _)), Ok(_no_pause)) =
             (is_usable, &mut known.console, self.pause.console.try_lock())
         {
-            review_stalled_logins(console, &stalled_since, &mut known.stalled_since).await?;
+            review_stalled_logins(console, &self.log, &stalled_since, &mut known.stalled_since).await?;
         }
         self.check_surroundings(upstream)
     }
@@ -462,24 +471,30 @@ impl PoolSupervisor {
     }
 }
 
-/// Refuses the logins to a database that PostgreSQL does not open, typically a misspelled one, which PgBouncer would
-/// retry for a minute. Reports other lasting waits. The caller must know that PostgreSQL accepts logins.
+/// Disconnects the clients whose server connections PostgreSQL refuses, typically for a misspelled database or a changed
+/// password, and which PgBouncer would keep waiting for minutes. That affects the whole database, so if other roles use
+/// it, the wait is reported instead. The caller must know that PostgreSQL accepts logins.
 async fn review_stalled_logins(
     console: &mut Console,
-    before: &BTreeMap<String, Instant>,
-    now: &mut BTreeMap<String, Instant>,
+    log: &Path,
+    before: &BTreeMap<(String, Option<String>), Instant>,
+    now: &mut BTreeMap<(String, Option<String>), Instant>,
 ) -> Result<(), PoolProblem> {
     let mut result = Ok(());
     for stalled in console.stalled_logins().await? {
-        let since = before.get(&stalled.database).copied().unwrap_or_else(Instant::now);
-        if since.elapsed() >= STALLED_LOGIN_TIMEOUT {
+        let key = (stalled.database.clone(), stalled.role.clone());
+        let since = before.get(&key).copied().unwrap_or_else(Instant::now);
+        if since.elapsed() >= if stalled.role.is_some() { STALLED_ROLE_TIMEOUT } else { STALLED_LOGIN_TIMEOUT } {
             if !stalled.is_in_use {
                 console.disconnect_clients(&stalled.database).await?;
                 continue;
             }
-            result = Err(PoolProblem::LoginsWait(stalled.database.clone()));
+            result = Err(match stalled.role {
+                Some(role) => PoolProblem::RoleWaits(role, log.to_owned()),
+                None => PoolProblem::LoginsWait(stalled.database),
+            });
         }
-        now.insert(stalled.database, since);
+        now.insert(key, since);
     }
     result
 }
