@@ -264,11 +264,11 @@ class Updates(unittest.TestCase):
             self.assertIn("HASUP OK", check(db2))
 
             # A job that never reaches the daemon is reported.
-            db2.run("cp /etc/hasup/node.toml /root; echo '[typo' >>/etc/hasup/node.toml")
+            db2.run("touch /etc/hasup/hasup.toml; cp /etc/hasup/hasup.toml /root; echo '[typo' >>/etc/hasup/hasup.toml")
             self.assertIn("The hook is removed", db2.run("hasup updates disable", check=False).stderr)
-            db2.run("cp /root/node.toml /etc/hasup; hasup updates enable; echo '[typo' >>/etc/hasup/node.toml")
+            db2.run("cp /root/hasup.toml /etc/hasup; hasup updates enable; echo '[typo' >>/etc/hasup/hasup.toml")
             run_job(db2)
-            db2.run("cp /root/node.toml /etc/hasup")
+            db2.run("cp /root/hasup.toml /etc/hasup")
             wait_for("the warning", lambda: "the last upgrade job on db2 did not complete" in check(db2))
             run_job(db2)
             wait_for("the end of the warning", lambda: "HASUP OK" in check(db2))
