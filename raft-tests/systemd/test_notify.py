@@ -86,6 +86,10 @@ class Receivers:
             await asyncio.sleep(0.05)
         return "250 OK"
 
+    async def handle_QUIT(self, server, session, envelope):
+        # A mail counts as delivered even if the server stalls afterwards.
+        await asyncio.sleep(60)
+
     def add_to(self, host, group="2s"):
         host.copy(self.certificate, "/run/mail.crt")
         mail = f"hasup notify add mail ops@example.com --smtp {self.address} --smtp-user hasup --group {group}"

@@ -263,6 +263,24 @@ class Updates(unittest.TestCase):
             self.assertEqual(lock_history(db1), [("db2", "takes"), ("db2", "releases")] * 2)
             self.assertIn("HASUP OK", check(db2))
 
+            # A killed job keeps the lock, also through a reboot.
+            db2.run("rm /run/proceed")
+            publish(db2, 4, WAITS_FOR_TEST)
+            start_job(db2)
+            wait_for("the installation", lambda: db2.run("test -s /root/status-4"), 120)
+            db2.run("systemctl kill --signal KILL apt-daily-upgrade")
+            wait_for("the failure", lambda: "update of db2 failed: probe is half-configured" in check(db1))
+            db2.run("touch /run/proceed && dpkg --configure -a && hasup updates release")
+
+            # A package that dpkg rolls back is reported.
+            publish(db2, 5)
+            db2.run("printf '#!/bin/sh\nexit 1\n' >/var/lib/dpkg/info/probe.prerm; chmod +x /var/lib/dpkg/info/probe.prerm")
+            run_job(db2)
+            wait_for("the warning", lambda: "the last upgrade job on db2 did not complete" in check(db2))
+            db2.run("rm /var/lib/dpkg/info/probe.prerm")
+            run_job(db2)
+            wait_for("the end of the warning", lambda: "HASUP OK" in check(db2))
+
             # A job that never reaches the daemon is reported.
             db2.run("touch /etc/hasup/hasup.toml; cp /etc/hasup/hasup.toml /root; echo '[typo' >>/etc/hasup/hasup.toml")
             self.assertIn("The hook is removed", db2.run("hasup updates disable", check=False).stderr)

@@ -59,6 +59,8 @@ impl DeliveryError {
         // The TLS error is wrapped in types that do not expose it.
         if reason.contains("UnknownIssuer") {
             reason += ". If the server has a private CA, name its certificate with --receiver-ca";
+        } else if reason.contains("tunnel error") {
+            reason += ". The proxy in HTTPS_PROXY has refused the connection";
         } else if reason.contains("CaUsedAsEndEntity") {
             reason += ". The server's certificate is marked as a CA. Give it one with `basicConstraints=CA:FALSE`";
         }

@@ -129,7 +129,9 @@ pub enum InvalidReceiver {
         "a receiver's name has 1 to {NAME_BYTES_MAX} letters, digits and `.-_@+`, and starts with a letter or digit"
     )]
     Name,
-    #[error("the URL must be one line that starts with https:// or http:// and names a host")]
+    #[error(
+        "the URL must be one line that starts with https:// or http:// and names a host. Percent-encode a password in it"
+    )]
     Url,
     #[error("{0:?} is not one mail address such as ops@example.com. Add a receiver for each address")]
     Address(String),

@@ -66,6 +66,9 @@ pub struct UpdateFinishBody {
     /// Whether the work is still to be done, so that the warning about it stays.
     #[serde(default)]
     pub is_postponed: bool,
+    /// Whether the report applies only if the node holds the lock for an upgrade whose end nobody has reported.
+    #[serde(default)]
+    pub only_if_unfinished: bool,
 }
 
 /// The response to a request for the update lock.

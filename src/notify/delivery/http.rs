@@ -8,6 +8,7 @@ use jiff::fmt::rfc2822;
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
 use reqwest::{Client, RequestBuilder, StatusCode, Url};
 use rustls::{ClientConfig, RootCertStore};
+use tokio::time::{Instant, timeout_at};
 
 use super::{DeliveryError, FailureKind};
 use crate::message::Message;
@@ -17,6 +18,9 @@ use crate::receiver::{ALERTMANAGER_PATH, WebhookFormat, is_loopback, parse_certi
 /// The part of a response's body that is read. It is much longer than what is shown, so that a secret in that part is
 /// complete, and can be recognized.
 const BODY_BYTES_MAX: usize = 4096;
+
+/// Timeout for the body of a response. After that, the status alone decides.
+const BODY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The beginning of a response.
 struct Response {
@@ -81,8 +85,9 @@ async fn exchange(request: RequestBuilder) -> Result<Response, DeliveryError> {
     let mut response = request.send().await.map_err(|error| DeliveryError::from_chain(&error.without_url()))?;
     let retry_after = response.headers().get(RETRY_AFTER).and_then(|value| value.to_str().ok()).map(str::to_owned);
     let mut body = Vec::new();
+    let deadline = Instant::now() + BODY_TIMEOUT;
     while body.len() < BODY_BYTES_MAX
-        && let Ok(Some(chunk)) = response.chunk().await
+        && let Ok(Ok(Some(chunk))) = timeout_at(deadline, response.chunk()).await
     {
         body.extend_from_slice(&chunk);
     }
@@ -94,7 +99,8 @@ async fn exchange(request: RequestBuilder) -> Result<Response, DeliveryError> {
 fn judge(response: &Response, format: WebhookFormat, now_ms: u64) -> Result<(), DeliveryError> {
     let Response { status, retry_after, body } = response;
     // The connectors of Teams report a failure in the body of a successful response.
-    let has_hidden_failure = format == WebhookFormat::Teams && body.contains("delivery failed");
+    let has_hidden_failure =
+        format == WebhookFormat::Teams && ["delivery failed", "returned HTTP error"].iter().any(|it| body.contains(it));
     if status.is_success() && !has_hidden_failure {
         return Ok(());
     }

@@ -5,18 +5,21 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use lettre::message::Mailbox;
 use lettre::message::header::{ContentType, HeaderName, HeaderValue};
-use lettre::transport::smtp::authentication::Credentials;
-use lettre::transport::smtp::client::{Certificate, CertificateStore, Tls, TlsParameters};
+use lettre::transport::smtp::authentication::{Credentials, DEFAULT_MECHANISMS};
+use lettre::transport::smtp::client::{AsyncSmtpConnection, Certificate, CertificateStore, TlsParameters};
 use lettre::transport::smtp::extension::ClientId;
-use lettre::{AsyncSmtpTransport, AsyncTransport, Tokio1Executor};
+use tokio::time::timeout;
 
 use super::{DeliveryError, FailureKind, Sender};
 use crate::message::Message;
 use crate::receiver::{MailChannel, MailTls, parse_address, parse_certificates};
 
-/// The reply with which a server refuses a message as too large, also for a full mailbox. Other permanent errors
-/// concern the addresses or the login, and so every message.
-const TOO_LARGE_CODE: u16 = 552;
+/// The replies with which a server refuses a message for its size or its contents. They can have other causes too.
+const REJECTION_CODES: [u16; 3] = [550, 552, 554];
+/// Timeout for the response to `QUIT`. The message has been accepted by then.
+const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for the server's greeting. It leaves time to name the cause before the attempt ends.
+const GREETING_TIMEOUT: Duration = Duration::from_secs(15);
 
 pub(super) async fn send(
     channel: &MailChannel,
@@ -30,27 +33,40 @@ pub(super) async fn send(
         Ok(IpAddr::V6(address)) => ClientId::Ipv6(address),
         Err(_) => ClientId::Domain(sender.host.clone()),
     };
-    let tls = match channel.tls {
-        MailTls::Starttls => Tls::Required(tls_parameters(&channel.host, ca_pem).await?),
-        MailTls::Implicit => Tls::Wrapper(tls_parameters(&channel.host, ca_pem).await?),
-        MailTls::None => Tls::None,
+    let (implicit, starttls) = match channel.tls {
+        MailTls::Starttls => (None, Some(tls_parameters(&channel.host, ca_pem).await?)),
+        MailTls::Implicit => (Some(tls_parameters(&channel.host, ca_pem).await?), None),
+        MailTls::None => (None, None),
     };
-    // The name only means that the builder has no TLS by default.
-    let builder = AsyncSmtpTransport::<Tokio1Executor>::builder_dangerous(&channel.host);
-    let mut builder = builder.port(channel.port).tls(tls).hello_name(greeting);
-    if let (Some(user), Some(password)) = (&channel.user, &channel.password) {
-        builder = builder.credentials(Credentials::new(user.clone(), password.expose().to_owned()));
+    let server = (channel.host.as_str(), channel.port);
+    let connected =
+        timeout(GREETING_TIMEOUT, AsyncSmtpConnection::connect_tokio1(server, None, &greeting, implicit, None));
+    let silence = "the server sends no greeting. Check its address, and whether its port needs `--tls implicit`";
+    let mut connection = connected.await.map_err(|_| DeliveryError::unavailable(silence))?.map_err(describe)?;
+    if let Some(tls) = starttls {
+        if !connection.can_starttls() {
+            return Err(DeliveryError::unavailable(
+                "the server has no STARTTLS. To do without encryption, use `--tls none`",
+            ));
+        }
+        connection.starttls(tls, &greeting).await.map_err(describe)?;
     }
-    builder.build::<Tokio1Executor>().send(mail).await.map(drop).map_err(|error| {
-        let mut failure = DeliveryError::from_chain(&error);
-        if error.status().is_some_and(|code| u16::from(code) == TOO_LARGE_CODE) {
-            failure.kind = FailureKind::Rejected;
+    if let (Some(user), Some(password)) = (&channel.user, &channel.password) {
+        if connection.server_info().get_auth_mechanism(DEFAULT_MECHANISMS).is_none() {
+            return Err(DeliveryError::unavailable("the server offers neither PLAIN nor LOGIN for the login"));
         }
-        if error.is_client() && channel.tls == MailTls::Starttls && failure.reason.contains("STARTTLS") {
-            failure.reason += ". For a server without encryption, use `--tls none`";
-        }
-        failure
-    })
+        let credentials = Credentials::new(user.clone(), password.expose().to_owned());
+        connection.auth(DEFAULT_MECHANISMS, &credentials).await.map_err(describe)?;
+    }
+    connection.send(mail.envelope(), &mail.formatted()).await.map_err(describe)?;
+    let _is_delivered_anyway = timeout(QUIT_TIMEOUT, connection.abort()).await;
+    Ok(())
+}
+
+fn describe(error: lettre::transport::smtp::Error) -> DeliveryError {
+    let is_rejected = error.status().is_some_and(|code| REJECTION_CODES.contains(&code.into()));
+    let kind = if is_rejected { FailureKind::Rejected } else { FailureKind::Unavailable };
+    DeliveryError { kind, ..DeliveryError::from_chain(&error) }
 }
 
 async fn tls_parameters(host: &str, ca_pem: Option<&str>) -> Result<TlsParameters, DeliveryError> {

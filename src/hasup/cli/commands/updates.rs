@@ -55,6 +55,9 @@ enum UpdatesCommand {
         #[arg(last = true)]
         arguments: Vec<String>,
     },
+    /// Report a job that was killed; started at the end of apt's daily job
+    #[command(hide = true)]
+    Ended,
 }
 
 /// Arguments of `hasup reboot`.
@@ -81,6 +84,13 @@ pub(crate) async fn run(cli: &Cli, flags: &UpdatesFlags, out: OutputWriter) -> R
         }
         Some(UpdatesCommand::Run { arguments }) => {
             return job::run(local_root_client(cli, "updates run")?, arguments).await;
+        }
+        Some(UpdatesCommand::Ended) => {
+            // A job whose unit was stopped goes on, and reports its end itself.
+            if let Ok(session) = LockSession::open(local_root_client(cli, "updates ended")?, Duration::ZERO).await {
+                session.report_killed_job().await?;
+            }
+            return Ok(ExitCode::SUCCESS);
         }
         Some(UpdatesCommand::Release) => {
             local_root_client(cli, "updates release")?.request(&NodeRequest::Updates(UpdatesRequest::Release)).await?
@@ -184,7 +194,10 @@ pub(crate) async fn reboot(cli: &Cli, flags: &RebootFlags, out: OutputWriter) ->
     } else {
         Patience { timeout: flags.wait, is_unattended: false, is_job: false }
     };
-    reboot_with_lock(&LockSession::open(client, patience.timeout).await?, patience).await?;
+    let session = LockSession::open(client, patience.timeout).await?;
+    // Without a quorum, the wait for the lock names the cause.
+    let _unreported = session.report_killed_job().await;
+    reboot_with_lock(&session, patience).await?;
     out.print(&json!({"rebooting": true}), "This machine is rebooting. It keeps the update lock until it is healthy")?;
     Ok(ExitCode::SUCCESS)
 }

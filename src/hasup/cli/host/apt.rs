@@ -52,7 +52,7 @@ const RUN_STAMP: &str = "/var/lib/apt/periodic/unattended-upgrades-stamp";
 const JOB_RUNTIME_DIR: &str = "hasup-updates-job";
 /// The file that apt and dpkg lock while they work.
 const FRONTEND_LOCK: &str = "/var/lib/dpkg/lock-frontend";
-/// The exit code of `hasup updates run` if only `unattended-upgrade` failed.
+/// The exit code of `hasup updates run` if only `unattended-upgrade` failed, and it had nothing to install.
 pub(crate) const UPGRADE_FAILED_EXIT_CODE: u8 = 100;
 /// The maximum number of packages that a message names.
 const NAMED_PACKAGES_MAX: usize = 5;
@@ -114,7 +114,7 @@ pub(crate) fn install_hook(program: &Path) -> anyhow::Result<()> {
         DROP_IN,
         &format!(
             "# {HEADER}\n[Service]\nEnvironment=PATH={HOOK_DIR}:{SYSTEM_PATH} APT_CONFIG={guard}\n\
-             RuntimeDirectory={JOB_RUNTIME_DIR}\n"
+             RuntimeDirectory={JOB_RUNTIME_DIR}\nExecStopPost=-{program} updates ended\n"
         ),
         0o644,
     )

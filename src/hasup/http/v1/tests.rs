@@ -130,6 +130,7 @@ fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::Updates(UpdatesRequest::Set(UpdatesEnabledBody { enabled: true })),
         NodeRequest::Updates(UpdatesRequest::Acquire(UpdateLockBody { purpose: UpdatePurpose::Reboot })),
         NodeRequest::Updates(UpdatesRequest::Finish(UpdateFinishBody {
+            only_if_unfinished: true,
             purpose: UpdatePurpose::Upgrade,
             failure: Some(text("a")),
             is_postponed: true,

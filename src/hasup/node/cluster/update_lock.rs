@@ -121,6 +121,10 @@ impl UpdateRecord {
 
     /// Ends the work or the wait of `node`.
     pub(crate) fn finish(&mut self, node: NodeId, report: &UpdateFinishBody) {
+        let is_installing = |lock: &UpdateLock| lock.purpose == UpdatePurpose::Upgrade && !lock.is_finished;
+        if report.only_if_unfinished && !self.lock_of(node).is_some_and(is_installing) {
+            return;
+        }
         if !report.is_postponed {
             self.end_wait(node, report.purpose);
         }
@@ -186,7 +190,12 @@ mod tests {
     }
 
     fn report(purpose: UpdatePurpose, failure: Option<&str>) -> UpdateFinishBody {
-        UpdateFinishBody { purpose, failure: failure.map(str::to_owned), is_postponed: false }
+        UpdateFinishBody {
+            purpose,
+            failure: failure.map(str::to_owned),
+            is_postponed: false,
+            only_if_unfinished: false,
+        }
     }
 
     fn is_releasable(record: &UpdateRecord) -> bool {
@@ -204,6 +213,22 @@ mod tests {
         record.note_boot(by(2, 3, 40));
         record.note_boot(by(1, 1, 50));
         assert_eq!(record, taken);
+    }
+
+    #[test]
+    fn killed_job_keeps_the_lock_through_a_reboot() {
+        let killed = UpdateFinishBody { only_if_unfinished: true, ..report(Upgrade, Some("killed")) };
+        for has_finished in [false, true] {
+            let mut record = UpdateRecord::default();
+            record.take(by(1, 1, 10), Upgrade);
+            if has_finished {
+                record.finish(NodeId(1), &report(Upgrade, None));
+            }
+            record.finish(NodeId(1), &killed);
+            record.take(by(1, 1, 20), Reboot);
+            record.note_boot(by(1, 2, 30));
+            assert_eq!(is_releasable(&record), has_finished);
+        }
     }
 
     #[test]

@@ -84,7 +84,12 @@ pub(super) async fn run(client: ApiClient, arguments: &[String]) -> Result<ExitC
     if let Some(RebootTime::Timer(option)) = reboot? {
         schedule_reboot(&program, &option)?;
     }
-    Ok(exit_code(ended?))
+    let ended = ended?;
+    if has_work && !ended.success() {
+        // The hook's script then makes `hasup check` warn.
+        return Err(anyhow::anyhow!("unattended-upgrade failed ({ended}). See /var/log/unattended-upgrades").into());
+    }
+    Ok(exit_code(ended))
 }
 
 fn exit_code(upgrade: ExitStatus) -> ExitCode {

@@ -133,7 +133,7 @@ impl LockSession {
         // The report about an upgrade replaces the recorded failure, so it has to repeat one that persists.
         let failure = (purpose == UpdatePurpose::Upgrade).then(current_damage).flatten();
         let is_postponed = patience.is_unattended && apt::is_hook_installed();
-        let report = UpdateFinishBody { purpose, failure, is_postponed };
+        let report = UpdateFinishBody { purpose, failure, is_postponed, only_if_unfinished: false };
         // If the node holds the lock and this fails, `hasup check` reports the lock.
         let _ = self.report(report, WITHDRAW_TIMEOUT).await;
     }
@@ -145,10 +145,23 @@ impl LockSession {
         is_holder: bool,
         is_postponed: bool,
     ) -> Result<(), CliError> {
-        let report = UpdateFinishBody { purpose: UpdatePurpose::Upgrade, failure, is_postponed };
+        let report =
+            UpdateFinishBody { purpose: UpdatePurpose::Upgrade, failure, is_postponed, only_if_unfinished: false };
         let reported = self.report(report, if is_holder { FINISH_TIMEOUT } else { WITHDRAW_TIMEOUT }).await;
         // Without the lock, the report only ends warnings about earlier jobs, which the next job can do too.
         if is_holder { reported } else { Ok(()) }
+    }
+
+    /// Reports an upgrade job that has ended without a report as failed. No job can be running beside this session.
+    pub(super) async fn report_killed_job(&self) -> Result<(), CliError> {
+        let failure = current_damage().or_else(|| Some("the job was killed during the installation".to_owned()));
+        let report = UpdateFinishBody {
+            purpose: UpdatePurpose::Upgrade,
+            failure,
+            is_postponed: false,
+            only_if_unfinished: true,
+        };
+        self.report(report, WITHDRAW_TIMEOUT).await
     }
 
     async fn report(&self, report: UpdateFinishBody, timeout: Duration) -> Result<(), CliError> {
