@@ -322,8 +322,8 @@ class Network:
                 enter_network(namespace.fileno())
             cleanup.callback(enter_network, MACHINE_NETWORK)
             cleanup.callback(self._power_off_all)
-            self.client = Client(cleanup)
             self.cleanup = cleanup.pop_all()
+            self.client = Client(self.cleanup)
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:

@@ -94,11 +94,12 @@ class Receivers:
         host.copy(self.certificate, "/run/mail.crt")
         mail = f"hasup notify add mail ops@example.com --smtp {self.address} --smtp-user hasup --group {group}"
         assert "UnknownIssuer" in host.run(mail, input=PASSWORD, check=False).stderr
-        mail += " --receiver-ca /run/mail.crt"
+        mail += " --receiver-ca /run/mail.crt --label 'our shop'"
         assert "535" in host.run(mail, input="wrong", check=False).stderr
         host.run(mail, input=PASSWORD)
         host.run(f"hasup notify add webhook --group {group}", input=f"http://{self.address}:8080/hook")
         assert len(self.mails) == len(self.posts) == len(host.status()["nodes"])
+        assert self.mails[0]["Subject"].startswith("[hasup our shop] TEST")
         self.mails.clear()
         self.posts.clear()
 

@@ -146,7 +146,13 @@ fn receivers() -> Receivers {
         Channel::Webhook { url: secret(), format: WebhookFormat::Slack, token: Some(secret()) },
         Channel::Heartbeat { url: secret() },
     ];
-    let receiver = |channel| Receiver { name: text("g"), channel, period_seconds: Some(1), ca_pem: Some(text("h")) };
+    let receiver = |channel| Receiver {
+        name: text("g"),
+        channel,
+        period_seconds: Some(1),
+        ca_pem: Some(text("h")),
+        label: Some(text("i")),
+    };
     Receivers { by_id: channels.into_iter().map(|channel| (text(channel.kind()), receiver(channel))).collect() }
 }
 

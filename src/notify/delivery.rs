@@ -59,6 +59,8 @@ impl DeliveryError {
         // The TLS error is wrapped in types that do not expose it.
         if reason.contains("UnknownIssuer") {
             reason += ". If the server has a private CA, name its certificate with --receiver-ca";
+        } else if reason.contains("InvalidContentType") {
+            reason += ". That port does not speak TLS from the start. Use `http://`, or `--tls starttls` for mail";
         } else if reason.contains("tunnel error") {
             reason += ". The proxy in HTTPS_PROXY has refused the connection";
         } else if reason.contains("CaUsedAsEndEntity") {
@@ -97,6 +99,7 @@ pub struct Sender {
 /// The receiver did not confirm it within [`ATTEMPT_TIMEOUT`].
 pub async fn deliver(receiver: &Receiver, message: &Message, sender: &Sender) -> Result<(), DeliveryError> {
     let ca_pem = receiver.ca_pem.as_deref();
+    let message = &Message { cluster: receiver.label.as_ref().unwrap_or(&message.cluster).clone(), ..message.clone() };
     let attempt = async {
         match &receiver.channel {
             Channel::Mail(channel) => mail::send(channel, ca_pem, message, sender).await,

@@ -85,9 +85,14 @@ impl Message {
                 self.lost
             ));
         }
-        for notification in &self.notifications {
+        // A node that had no quorum queues its notifications late.
+        let mut in_order: Vec<&Notification> = self.notifications.iter().collect();
+        in_order.sort_by_key(|it| it.at_ms);
+        for notification in in_order {
             // The advice no longer applies to a resolved problem.
-            let is_resolved = notification.kind == NotificationKind::Resolved;
+            let resolves =
+                |it: &Notification| it.kind == NotificationKind::Resolved && it.problem == notification.problem;
+            let is_resolved = self.notifications.iter().any(resolves);
             let text = if is_resolved { headline(&notification.text) } else { notification.text.clone() };
             paragraphs.push(format!("{} {}: {text}", format_time(notification.at_ms), label(notification)));
         }

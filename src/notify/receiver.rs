@@ -15,6 +15,7 @@ use serde::{Deserialize, Serialize, Serializer};
 pub const RECEIVERS_MAX: usize = 16;
 const RECEIVER_BYTES_MAX: usize = 16 << 10;
 const NAME_BYTES_MAX: usize = 64;
+const LABEL_BYTES_MAX: usize = 64;
 /// The maximum of [`Receiver::period_seconds`].
 const PERIOD_SECONDS_MAX: u32 = 3600;
 const DEFAULT_GROUP_SECONDS: u32 = 20;
@@ -32,6 +33,9 @@ pub struct Receiver {
     /// The certificates that are trusted instead of the system's CAs, in PEM.
     #[serde(default)]
     pub ca_pem: Option<String>,
+    /// The text that stands for the cluster in messages, instead of its generated name.
+    #[serde(default)]
+    pub label: Option<String>,
 }
 
 /// The protocol and address of a receiver.
@@ -143,8 +147,10 @@ pub enum InvalidReceiver {
     UnencryptedPassword,
     #[error("the token must be one word of printable ASCII characters, and the URL then has no user")]
     Token,
-    #[error("the period must be between 1 s and 1 h")]
+    #[error("--group and --every must be between 1 s and 1 h")]
     Period,
+    #[error("the label must have 1 to 64 bytes, and no control characters")]
+    Label,
     #[error("the CA file holds no certificate in PEM")]
     Certificates,
     #[error("a receiver's settings may have 16 KB. Put only the certificate of its own CA into the CA file")]
@@ -227,6 +233,8 @@ impl Receiver {
         let is_plain = self.name.chars().all(|it| it.is_ascii_alphanumeric() || ".-_@+".contains(it));
         let starts_well = self.name.starts_with(|it: char| it.is_ascii_alphanumeric());
         require(is_plain && starts_well && self.name.len() <= NAME_BYTES_MAX, InvalidReceiver::Name)?;
+        let is_label = |it: &String| (1..=LABEL_BYTES_MAX).contains(&it.len()) && !it.contains(char::is_control);
+        require(self.label.as_ref().is_none_or(is_label), InvalidReceiver::Label)?;
         require((1..=PERIOD_SECONDS_MAX).contains(&self.period()), InvalidReceiver::Period)?;
         require(
             self.ca_pem.as_ref().is_none_or(|pem| !parse_certificates(pem).is_empty()),

@@ -21,6 +21,9 @@ const WARM_UP: Duration = Duration::from_secs(30);
 /// The maximum size of a text and of a key, which bounds the outbox and each message.
 const TEXT_BYTES_MAX: usize = 1200;
 const KEY_BYTES_MAX: usize = 160;
+/// The words with which a new clause starts after a comma. Other commas separate the items of a list.
+const CLAUSE_STARTS: [&str; 12] =
+    ["and", "as", "at", "because", "but", "for", "or", "since", "so", "until", "which", "with"];
 
 /// How urgent a notification is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -69,14 +72,16 @@ pub(crate) fn truncate(text: &str, limit: usize) -> String {
 /// problem, while the rest has details and advice, which differ between nodes and over time.
 pub fn headline(text: &str) -> String {
     let (mut words, mut depth) = (Vec::new(), 0usize);
-    for word in text.split_whitespace() {
+    let mut rest = text.split_whitespace().peekable();
+    while let Some(word) = rest.next() {
         depth += usize::from(word.starts_with('('));
         let bare = word.trim_end_matches(['.', ',', ':', ';']);
         if depth == 0 {
             words.push(word);
         }
         depth = depth.saturating_sub(usize::from(bare.ends_with(')')));
-        if depth == 0 && bare != word && words.len() >= 3 {
+        let is_in_list = word.ends_with(',') && !rest.peek().is_some_and(|next| CLAUSE_STARTS.contains(next));
+        if depth == 0 && bare != word && !is_in_list && words.len() >= 3 {
             break;
         }
     }
@@ -204,6 +209,7 @@ mod tests {
             ("db2 (standby) does not stream. Until", "db2 (rejoining) does not stream. `hasup status` shows why"),
             ("the certificate of db1 expires in 13 days", "the certificate of db1 expires in -1 days"),
             ("service web on db2 has failed: exit 1", "service web on db2 has failed 3 times: exit 2"),
+            ("commits may be lost, so look at app", "commits may be lost, so look at shop"),
             ("db2: PostgreSQL does not start (a, b: c). Hint", "db2: PostgreSQL does not start (d). Other"),
         ];
         for (first, second) in same {
@@ -211,6 +217,7 @@ mod tests {
         }
         let different = [
             ("db2 is unreachable: x", "db3 is unreachable: x"),
+            ("system updates on db1, db2 fail", "system updates on db1, db2 wait"),
             ("1db is unreachable: x", "2db is unreachable: x"),
             ("db2: PostgreSQL does not start", "db2: the password is outdated"),
             ("address 10.0.0.5/24 is missing", "address 10.0.0.6/24 is missing"),

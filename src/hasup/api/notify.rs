@@ -37,7 +37,7 @@ impl NotifyRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct AddReceiverBody {
-    /// The receiver's `name` and `channel`, and optionally `period_seconds` and `ca_pem`.
+    /// The receiver's `name` and `channel`, and optionally `period_seconds`, `ca_pem` and `label`.
     #[schema(value_type = Object)]
     pub receiver: Receiver,
     /// Whether a receiver of the same name is replaced. What is queued for it goes to the new one.

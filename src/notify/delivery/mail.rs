@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use super::{DeliveryError, FailureKind, Sender};
 use crate::message::Message;
-use crate::receiver::{MailChannel, MailTls, parse_address, parse_certificates};
+use crate::receiver::{MailChannel, MailTls, is_loopback, parse_address, parse_certificates};
 
 /// The replies with which a server refuses a message for its size or its contents. They can have other causes too.
 const REJECTION_CODES: [u16; 3] = [550, 552, 554];
@@ -42,7 +42,12 @@ pub(super) async fn send(
     let connected =
         timeout(GREETING_TIMEOUT, AsyncSmtpConnection::connect_tokio1(server, None, &greeting, implicit, None));
     let silence = "the server sends no greeting. Check its address, and whether its port needs `--tls implicit`";
-    let mut connection = connected.await.map_err(|_| DeliveryError::unavailable(silence))?.map_err(describe)?;
+    let mut connection = connected.await.map_err(|_| DeliveryError::unavailable(silence))?.map_err(|error| {
+        let failure = describe(error);
+        let hint =
+            if is_loopback(&channel.host) { ". Without a mail server on each node, name one with --smtp" } else { "" };
+        DeliveryError { reason: failure.reason + hint, ..failure }
+    })?;
     if let Some(tls) = starttls {
         if !connection.can_starttls() {
             return Err(DeliveryError::unavailable(

@@ -144,6 +144,9 @@ struct CommonFlags {
     /// Trust the certificates in this file instead of the system's
     #[arg(long, value_name = "FILE")]
     receiver_ca: Option<PathBuf>,
+    /// What to call this cluster in messages; default: its generated name
+    #[arg(long, value_name = "TEXT")]
+    label: Option<String>,
     /// Replace the receiver of the same name; what is queued for it goes to the new one
     #[arg(long)]
     replace: bool,
@@ -209,7 +212,7 @@ fn add_body(command: &AddCommand) -> Result<AddReceiverBody, CliError> {
         Channel::Webhook { .. } | Channel::Heartbeat { .. } => channel.kind().to_owned(),
     });
     let ca_pem = common.receiver_ca.as_deref().map(read_certificates).transpose()?;
-    let receiver = Receiver { name, channel, period_seconds, ca_pem };
+    let receiver = Receiver { name, channel, period_seconds, ca_pem, label: common.label.clone() };
     receiver.validate().map_err(usage)?;
     Ok(AddReceiverBody { receiver, replace: common.replace, skip_test: common.no_test })
 }
@@ -296,7 +299,8 @@ pub(super) fn format_list(list: &ReceiverList) -> String {
             (Some(_), false) => "failing",
             (None, false) => "no failure",
         };
-        let last = it.delivered_at.map_or_else(|| "-".to_owned(), format_unix_time);
+        let never = if it.kind == "heartbeat" { format!("every {} s", it.period_seconds) } else { "-".to_owned() };
+        let last = it.delivered_at.map_or(never, format_unix_time);
         vec![it.name.clone(), it.kind.clone(), it.destination.clone(), state.to_owned(), it.queued.to_string(), last]
     };
     let rows: Vec<_> = list.receivers.iter().map(row).collect();

@@ -97,6 +97,7 @@ fn node_requests() -> Vec<NodeRequest> {
                 channel: Channel::Heartbeat { url: hasup_base::config::Secret::new("http://b") },
                 period_seconds: Some(5),
                 ca_pem: None,
+                label: None,
             },
             replace: true,
             skip_test: true,

@@ -168,8 +168,8 @@ pub(crate) fn updating_node(state: &ReplicatedState) -> Option<NodeId> {
 /// Returns the refusal of a request that needs `node`, which holds the update lock.
 pub(crate) fn updating_node_refusal(state: &ReplicatedState, node: NodeId) -> ApiError {
     refusal_error(format!(
-        "{} holds the update lock, and may restart at any time. Nothing was done. Wait until `hasup updates` shows \
-         that the lock is free",
+        "{} holds the update lock, and may restart at any time. Nothing was done. `hasup updates` shows when the lock is \
+         free, or what must be repaired first",
         member_name(node, state)
     ))
 }

@@ -123,6 +123,7 @@ async fn add(cluster: &Cluster, body: AddReceiverBody) -> ApiResult {
         };
         Ok(Some(receivers))
     };
+    let verb = if current.named(name).is_some() { "Replaced" } else { "Added" };
     insert(current)?;
 
     let outcome = match (is_on_hold(&state), skip_test) {
@@ -136,7 +137,7 @@ async fn add(cluster: &Cluster, body: AddReceiverBody) -> ApiResult {
     // This fixes the event from which the receiver is notified. Every node's observer repeats it.
     let _unwritten = SharedQueue::update(cluster, |_| ()).await;
     let _unwritten = sender::set_failure(cluster, &id, None).await;
-    Ok(ActionResponse::response(format!("Added {name}: {}. {outcome}", receiver.channel.masked())))
+    Ok(ActionResponse::response(format!("{verb} {name}: {}. {outcome}", receiver.channel.masked())))
 }
 
 /// Tests a receiver, and describes the result. A node that is down does not keep it from being added.

@@ -59,6 +59,9 @@ pub(super) async fn run(client: ApiClient, arguments: &[String]) -> Result<ExitC
     let has_work = apt::has_work()?;
     if has_work {
         session.acquire(UpdatePurpose::Upgrade, JOB).await?;
+        print_escaped_to_stderr(
+            "installing under the update lock; the packages are logged in /var/log/unattended-upgrades",
+        )?;
     }
     let stamp = apt::last_complete_run();
     let ended = apt::run_unattended_upgrade(if has_work { RunMode::WithLock } else { RunMode::WithoutLock }, arguments);

@@ -116,7 +116,8 @@ impl LockSession {
                 Some(Err(error)) if error.code == ErrorCode::Unreachable => {
                     "hasup does not run on this machine".to_owned()
                 }
-                Some(Err(error)) => error.message,
+                // The rest is advice for a single request, while this one is repeated.
+                Some(Err(error)) => error.message.split(". ").next().unwrap_or_default().to_owned(),
             };
             if Instant::now() >= deadline {
                 break reason;
