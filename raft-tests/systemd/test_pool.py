@@ -245,7 +245,11 @@ class EveryVersion:
         self.sql("select pg_terminate_backend(pid, 5000) from pg_stat_activity where usename = 'former'")
         with ThreadPoolExecutor() as threads:
             query = threads.submit(value, former, "select 1")
-            wait_for("a warning", lambda: "clients of the role former" in str(pool_warnings(self.active)), 30)
+            # Newer releases of PgBouncer disconnect the client themselves.
+            if self.suite == "bookworm":
+                wait_for("a warning", lambda: "clients of the role former" in str(pool_warnings(self.active)), 30)
+            else:
+                self.assertIsInstance(query.exception(5), psycopg2.Error)
             self.assertEqual(value(current, "select 1"), 1)
             current.close()
             self.sql("select pg_terminate_backend(pid) from pg_stat_activity where usename = 'current'")
