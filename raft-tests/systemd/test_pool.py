@@ -135,7 +135,8 @@ class PoolCluster(unittest.TestCase):
         value(holder, "begin; select 1")
         with ThreadPoolExecutor() as threads:
             switched = threads.submit(self.active.run, f"hasup switchover --to {self.other.name}", check=False)
-            wait_for("the pause", lambda: pool_state(self.standby) == "paused")
+            wait_for("the pause", lambda: pool_state(self.standby) == "paused" or switched.done())
+            self.assertFalse(switched.done() and switched.result(), "the switchover ended without a pause")
             yield holder, switched
 
 
@@ -445,6 +446,9 @@ class Debian12(EveryVersion, PoolCluster):
                     move()
                 self.assertEqual(writer.errors, [])
                 self.assertGreater(len(writer.servers), 1)
+        # A switchover to the rebooted node is refused until it releases the update lock.
+        self.settle()
+        wait_for("a free lock", lambda: "The lock is free" in self.active.output("hasup updates"))
 
     def test_running_transaction_finishes_and_new_one_waits(self):
         client = self.app(self.standby)
