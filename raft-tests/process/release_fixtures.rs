@@ -82,7 +82,7 @@ fn current_daemon_runs_the_data_directory_of_each_release() {
         return skip(name, &format!("those nodes had PostgreSQL {FIXTURE_POSTGRES_MAJOR}, which is not installed"));
     }
     let _place = acquire_test_slot();
-    for minor in 1..=12 {
+    for minor in 1..=15 {
         run_release_fixture(&format!("0.{minor}.0"));
     }
 }
