@@ -8,6 +8,7 @@ pub mod fs;
 pub mod input;
 pub mod journal;
 pub mod log_tap;
+pub mod optional;
 pub mod priority;
 pub mod rotate;
 pub mod tasks;
