@@ -1,4 +1,4 @@
-"""Clusters on loopback addresses for the benchmark scripts, whose first argument is the hasup to measure."""
+"""Clusters for the benchmark scripts, whose first argument is the hasup to measure."""
 
 import contextlib
 import json
@@ -10,27 +10,36 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
-HASUP = sys.argv[1]
+T = TypeVar("T")
+HASUP = os.path.abspath(sys.argv[1]) if sys.argv[1:] else sys.exit("figures: name the hasup to measure")
 BIN = max(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: int(path.parent.name))
+
+
+class Failure(Exception):
+    """A command, connection or query failed."""
 
 
 def run(*words: object, user: str | None = None) -> str:
     done = subprocess.run([str(word) for word in words], capture_output=True, text=True, cwd="/", user=user, group=user)
     if done.returncode != 0:
-        sys.exit(f"figures: {' '.join(map(str, words))} failed: {done.stdout}{done.stderr}")
+        raise Failure(f"{' '.join(map(str, words))} failed: {done.stdout}{done.stderr}")
     return done.stdout
 
 
-def wait_for(what: str, condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + 600
-    while not condition():
-        if time.monotonic() > deadline:
-            sys.exit(f"figures: timed out waiting for {what}")
-        time.sleep(0.05)
+def wait_for(what: str, condition: Callable[[], T | None], interval: float = 0.05) -> T:
+    deadline, last = time.monotonic() + 600, ""
+    while time.monotonic() < deadline:
+        try:
+            if result := condition():
+                return result
+        except (Failure, OSError) as error:
+            last = f": {error}"
+        time.sleep(interval)
+    raise Failure(f"timed out waiting for {what}{last}")
 
 
 def postgres_dir(path: Path) -> Path:
@@ -40,21 +49,22 @@ def postgres_dir(path: Path) -> Path:
 
 
 class Node:
-    """A hasup node on its own loopback address."""
+    """A hasup node on its own loopback address, or at `host` in the network namespace that the command `inside` enters."""
 
-    def __init__(self, root: Path, number: int) -> None:
-        self.name, self.host, self.dir = f"n{number}", f"127.50.0.{number}", root / f"n{number}"
-        self.dir.mkdir(mode=0o755)
+    def __init__(self, root: Path, number: int, host: str = "", inside: Sequence[str] = ()) -> None:
+        self.name, self.host, self.dir = f"n{number}", host or f"127.50.0.{number}", root / f"n{number}"
+        self.inside, port = inside, 5432 if inside else 5500 + number
+        self.dir.mkdir(mode=0o755, exist_ok=True)
         settings = {"node_name": self.name, "host_ip": self.host, "data_dir": self.dir / "data"}
         settings |= {"run_dir": self.dir / "run", "services_dir": self.dir / "services"}
         text = "".join(f'{name} = "{value}"\n' for name, value in settings.items())
-        text += f"[postgres]\nport = {5500 + number}\n"
+        text += f"[postgres]\nport = {port}\n" + ('listen = ["0.0.0.0"]\n' if inside else "")
         (self.dir / "node.toml").write_text(text)
-        self.psql = ["-h", str(self.dir / "data/sock"), "-p", str(5500 + number)]
+        self.psql = ["-h", str(self.dir / "data/sock"), "-p", str(port)]
         self.daemon: subprocess.Popen[bytes] | None = None
 
     def words(self, *words: object) -> list[str]:
-        return [HASUP, "--config", str(self.dir / "node.toml"), *map(str, words)]
+        return [*self.inside, HASUP, "--config", str(self.dir / "node.toml"), *map(str, words)]
 
     def json(self, *words: object) -> Any:
         return json.loads(run(*self.words("--json", *words)))
@@ -65,7 +75,8 @@ class Node:
 
     def launch(self, *words: object) -> None:
         with open(self.dir / "log", "ab") as log:
-            self.daemon = subprocess.Popen(self.words(*words, "--foreground"), stdout=log, stderr=log, cwd="/")
+            command = self.words(*words, "--foreground")
+            self.daemon = subprocess.Popen(command, stdout=log, stderr=log, cwd="/", start_new_session=bool(self.inside))
         wait_for(f"{self.name} to start", lambda: self.status().get("state") in ("active", "standby"))
 
     def sql(self, statement: str) -> str:
@@ -83,6 +94,15 @@ class Node:
                     os.kill(int(entry.name), signal.SIGKILL)
 
 
+def form(nodes: list[Node]) -> None:
+    nodes[0].launch("start")
+    for node in nodes[1:]:
+        token = node.dir / "token"
+        token.touch(mode=0o600)
+        token.write_text(nodes[0].json("token", "create")["join_token"])
+        node.launch("join", nodes[0].host, "--token-file", token)
+
+
 @contextlib.contextmanager
 def cluster(size: int) -> Iterator[tuple[Path, list[Node]]]:
     with tempfile.TemporaryDirectory(prefix="hasup-fig.", dir="/var/tmp") as name:
@@ -90,12 +110,10 @@ def cluster(size: int) -> Iterator[tuple[Path, list[Node]]]:
         root.chmod(0o755)
         nodes = [Node(root, number) for number in range(1, size + 1)]
         try:
-            nodes[0].launch("start")
-            for node in nodes[1:]:
-                token = node.dir / "token"
-                token.write_text(nodes[0].json("token", "create")["join_token"])
-                node.launch("join", nodes[0].host, "--token-file", token)
+            form(nodes)
             yield root, nodes
+        except Failure as error:
+            sys.exit(f"figures: {error}")
         finally:
             for node in nodes:
                 node.kill()
