@@ -1,15 +1,12 @@
-//! Test helpers that run `hasup agent -dev` on a free port and run clients against it.
+//! Test helpers that run third-party clients.
 
 use std::fs::File;
-use std::net::{TcpListener, TcpStream};
+use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use raft_tests::program::hasup_binary;
 use raft_tests::wait::wait_until_every;
-use serde_json::Value;
-use tempfile::TempDir;
 
 /// Default timeout for client commands and for polling, generous enough for a busy machine.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(90);
@@ -28,40 +25,6 @@ impl Drop for KillOnDrop {
 pub(crate) fn spawn_logged(client: &mut Command, log: &Path) -> KillOnDrop {
     let log = File::create(log).unwrap();
     KillOnDrop(client.stdin(Stdio::null()).stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap())
-}
-
-/// A running `hasup agent -dev`, which serves only Consul's API, from memory.
-pub(crate) struct DevAgent {
-    pub(crate) port: u16,
-    /// A temporary directory for the agent's log and the clients' files.
-    pub(crate) folder: TempDir,
-    _process: KillOnDrop,
-}
-
-impl DevAgent {
-    pub(crate) fn start() -> Self {
-        let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
-        let log = File::create(folder.path().join("log")).unwrap();
-        let mut command = Command::new(hasup_binary());
-        command.args(["agent", "-dev", "-http-port", &port.to_string()]).stdin(Stdio::null());
-        let process = KillOnDrop(command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap());
-        poll_until("hasup agent's port", || TcpStream::connect(("127.0.0.1", port)).ok());
-        Self { port, folder, _process: process }
-    }
-
-    pub(crate) fn address(&self) -> String {
-        format!("127.0.0.1:{}", self.port)
-    }
-
-    /// Sends a request with curl and returns the response as JSON, or null if it has no JSON body.
-    pub(crate) fn request(&self, method: &str, path: &str, body: &Value) -> Value {
-        let url = format!("http://{}/v1/{path}", self.address());
-        let mut curl = Command::new("curl");
-        let ended =
-            curl.args(["-sS", "--fail-with-body", "-X", method, "-d", &body.to_string(), &url]).output().unwrap();
-        assert!(ended.status.success(), "{curl:?}: {ended:?}");
-        serde_json::from_slice(&ended.stdout).unwrap_or_default()
-    }
 }
 
 /// Runs a client command and asserts that it exits successfully within the timeout. Returns its standard output.

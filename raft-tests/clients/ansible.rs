@@ -3,21 +3,18 @@
 use std::path::Path;
 use std::process::Command;
 
-use raft_tests::program::{acquire_test_slot, skip, slow_test_skip_reason};
+use raft_tests::dev_agent::DevAgent;
+use raft_tests::program::{acquire_test_slot, skip, tool_bin_dir};
 
-use crate::agent::{DevAgent, assert_succeeds};
-use crate::install;
+use crate::agent::assert_succeeds;
 
 #[test]
+#[ignore = "full"]
 fn ansible_sets_and_locks_keys() {
     let name = "ansible_sets_and_locks_keys";
-    if let Some(why) = slow_test_skip_reason() {
-        return skip(name, &why);
-    }
     let _place = acquire_test_slot();
-    // The newest version that supports Debian 12's Python.
-    let python = match install::python_venv("ansible", &["ansible==12.*", "py-consul==1.8.0"]) {
-        Ok(python) => python,
+    let python = match tool_bin_dir("ansible") {
+        Ok(bin) => bin.join("python"),
         Err(why) => return skip(name, &why),
     };
     let agent = DevAgent::start();

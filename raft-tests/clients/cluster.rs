@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use raft_tests::http::{HttpRequest, HttpResponse};
-use raft_tests::program::{postgres_skip_reason, slow_test_skip_reason, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, postgres_skip_reason, uses_ipv6};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -27,8 +27,8 @@ pub(crate) struct ConsulCluster {
 impl ConsulCluster {
     /// Returns why a test with a cluster cannot run now, or `None` if it can.
     pub(crate) fn skip_reason() -> Option<String> {
-        let shares_port = || uses_ipv6().then(|| "over IPv6, all nodes share one port for Consul's API".to_owned());
-        slow_test_skip_reason().or_else(postgres_skip_reason).or_else(shares_port)
+        let shares_port = || uses_ipv6().then(|| NEEDS_IPV4.to_owned());
+        postgres_skip_reason().or_else(shares_port)
     }
 
     /// Starts a cluster without ACLs at 127.0.0.`number` and the next two addresses.

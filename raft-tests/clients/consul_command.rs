@@ -3,11 +3,10 @@
 use std::fs;
 use std::process::Command;
 
-use raft_tests::program::{acquire_test_slot, skip};
+use raft_tests::program::{acquire_test_slot, skip, tool_bin_dir};
 
 use crate::agent::{assert_succeeds, poll_until, spawn_logged};
 use crate::cluster::ConsulCluster;
-use crate::install;
 use crate::node::TestNode;
 
 /// Command lines that build on each other, each with a part of its output. `@` stands for the directory of the files.
@@ -30,9 +29,10 @@ const COMMANDS: &[(&str, &str)] = &[
 ];
 
 #[test]
+#[ignore = "extended"]
 fn consul_command_works_and_keeps_its_lock_when_the_leader_dies() {
     let name = "consul_command_works_and_keeps_its_lock_when_the_leader_dies";
-    let bin = match ConsulCluster::skip_reason().map_or_else(|| install::conda_package("consul", "consul=1.7.3"), Err) {
+    let bin = match ConsulCluster::skip_reason().map_or_else(|| tool_bin_dir("consul"), Err) {
         Ok(bin) => bin,
         Err(why) => return skip(name, &why),
     };
@@ -70,8 +70,9 @@ fn consul_command_works_and_keeps_its_lock_when_the_leader_dies() {
 }
 
 #[test]
+#[ignore = "full"]
 fn consul_command_logs_in_with_a_client_certificate() {
-    let bin = match ConsulCluster::skip_reason().map_or_else(|| install::conda_package("consul", "consul=1.7.3"), Err) {
+    let bin = match ConsulCluster::skip_reason().map_or_else(|| tool_bin_dir("consul"), Err) {
         Ok(bin) => bin,
         Err(why) => return skip("consul_command_logs_in_with_a_client_certificate", &why),
     };

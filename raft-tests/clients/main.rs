@@ -14,15 +14,13 @@
 //! | Traefik | routes from tags and from keys, before and after the Raft leader dies |
 //! | the `consul` command | common commands before and after the Raft leader dies, and `lock` throughout |
 //!
-//! Each client is installed into a directory under `target` that later runs reuse. Requires `HASUP_TEST_FULL=1`, which
-//! `scripts/test --full` sets.
+//! `scripts/setup-tools` installs the clients, and names their versions.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod agent;
 mod ansible;
 mod cluster;
 mod consul_command;
-mod install;
 mod metrics;
 mod migration;
 #[allow(dead_code, reason = "shared with the process tests, which use more of it")]

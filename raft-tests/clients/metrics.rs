@@ -4,19 +4,17 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
-use raft_tests::program::{acquire_test_slot, skip, slow_test_skip_reason};
+use raft_tests::dev_agent::DevAgent;
+use raft_tests::program::{acquire_test_slot, skip, tool_dir};
 use serde_json::{Value, json};
 
-use crate::agent::{DevAgent, KillOnDrop, free_port, poll_until};
-use crate::install;
+use crate::agent::{KillOnDrop, free_port, poll_until};
 
 #[test]
+#[ignore = "extended"]
 fn promtool_accepts_the_alert_rules_and_their_tests() {
-    // Debian 13 has a package for promtool, which in Debian 12 is part of the server's.
-    let promtool_of = |package| install::unpack_debian_package(package).map(|folder| folder.join("usr/bin/promtool"));
-    let found = promtool_of("prometheus").and_then(|it| if it.exists() { Ok(it) } else { promtool_of("promtool") });
-    let promtool = match found {
-        Ok(promtool) => promtool,
+    let promtool = match tool_dir("promtool") {
+        Ok(dir) => dir.join("usr/bin/promtool"),
         Err(why) => return skip("promtool_accepts_the_alert_rules_and_their_tests", &why),
     };
     for words in [
@@ -33,13 +31,11 @@ fn promtool_accepts_the_alert_rules_and_their_tests() {
 /// VictoriaMetrics discovers a service, scrapes it, and notices its deregistration. The service is the agent itself,
 /// which exposes metrics.
 #[test]
+#[ignore = "full"]
 fn victoria_metrics_discovers_a_service_and_sees_it_go() {
     let name = "victoria_metrics_discovers_a_service_and_sees_it_go";
-    if let Some(why) = slow_test_skip_reason() {
-        return skip(name, &why);
-    }
     let _place = acquire_test_slot();
-    let package = match install::unpack_debian_package("victoria-metrics") {
+    let package = match tool_dir("victoria-metrics") {
         Ok(package) => package,
         Err(why) => return skip(name, &why),
     };

@@ -10,12 +10,11 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::Signal;
 use raft_tests::http::HttpRequest;
-use raft_tests::program::{acquire_test_slot, hasup_binary, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, hasup_binary, skip, tool_bin_dir};
 use raft_tests::wait::{wait_for, wait_for_true};
 use serde_json::{Value, json};
 
 use crate::agent::{KillOnDrop, free_port, spawn_logged};
-use crate::install;
 use crate::test_agent::{ROOT_TOKEN, TIMEOUT, TestAgent, agent_host, join_settings, leader_of, request_as};
 
 const SUBNET: u8 = 20;
@@ -224,12 +223,10 @@ impl Vault {
 }
 
 #[test]
+#[ignore = "extended"]
 fn datacenter_moves_to_hasup_and_back_with_its_files_unchanged() {
     let name = "datacenter_moves_to_hasup_and_back_with_its_files_unchanged";
-    let installed = slow_test_skip_reason().map_or_else(
-        || Ok((install::conda_package("consul", "consul=1.7.3")?, install::conda_package("vault", "vault=2.0.1")?)),
-        Err,
-    );
+    let installed = tool_bin_dir("consul").and_then(|consul| Ok((consul, tool_bin_dir("vault")?)));
     let (consul, vault) = match installed {
         Ok((consul, vault)) => (consul.join("consul"), vault.join("vault")),
         Err(why) => return skip(name, &why),

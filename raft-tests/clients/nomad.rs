@@ -8,12 +8,11 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use raft_tests::http::HttpRequest;
-use raft_tests::program::{acquire_test_slot, skip};
+use raft_tests::program::{acquire_test_slot, skip, tool_bin_dir};
 use serde_json::{Value, json};
 
 use crate::agent::{KillOnDrop, assert_succeeds, free_port, poll_until, spawn_logged};
 use crate::cluster::ConsulCluster;
-use crate::install;
 
 /// Time that Nomad gets to stop its tasks at the end of the test.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
@@ -164,10 +163,10 @@ fn acquire_lock(cluster: &ConsulCluster, holder: &str) -> String {
 }
 
 #[test]
+#[ignore = "full"]
 fn nomad_workloads_log_in_and_follow_a_lock_when_the_leader_dies() {
     let name = "nomad_workloads_log_in_and_follow_a_lock_when_the_leader_dies";
-    let install =
-        || Ok((install::conda_package("nomad", "nomad=1.11.3")?, install::conda_package("nginx", "nginx=1.31.1")?));
+    let install = || Ok((tool_bin_dir("nomad")?, tool_bin_dir("nginx")?));
     let (bin, nginx_bin) = match ConsulCluster::skip_reason().map_or_else(install, Err) {
         Ok(bins) => bins,
         Err(why) => return skip(name, &why),

@@ -3,20 +3,18 @@
 use std::path::Path;
 use std::process::Command;
 
-use raft_tests::program::{acquire_test_slot, skip, slow_test_skip_reason};
+use raft_tests::dev_agent::DevAgent;
+use raft_tests::program::{acquire_test_slot, skip, tool_dir};
 
-use crate::agent::{DevAgent, assert_succeeds};
-use crate::install;
+use crate::agent::assert_succeeds;
 
 #[test]
+#[ignore = "full"]
 fn the_package_for_node_watches_and_locks() {
     let name = "the_package_for_node_watches_and_locks";
-    if let Some(why) = slow_test_skip_reason() {
-        return skip(name, &why);
-    }
     let _place = acquire_test_slot();
-    let modules = match install::npm_packages("node-consul", &["consul@2.0.1"]) {
-        Ok(modules) => modules,
+    let modules = match tool_dir("node-consul") {
+        Ok(dir) => dir.join("node_modules"),
         Err(why) => return skip(name, &why),
     };
     let agent = DevAgent::start();

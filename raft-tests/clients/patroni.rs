@@ -8,12 +8,12 @@ use std::time::Duration;
 
 use hasup_chaos::process::{find_processes_using_directory, scan, send_signal};
 use nix::sys::signal::Signal;
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::dev_agent::DevAgent;
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, tool_bin_dir};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::agent::{DevAgent, KillOnDrop, assert_succeeds, free_port, poll_until, poll_until_timeout};
-use crate::install;
+use crate::agent::{KillOnDrop, assert_succeeds, free_port, poll_until, poll_until_timeout};
 use crate::node::{is_healthy_cluster, start_cluster};
 
 /// Timeout for Patroni to form a cluster or complete a failover, generous enough for a busy machine.
@@ -168,19 +168,20 @@ impl PatroniMember {
     }
 }
 
-/// Installs Patroni and returns its Python interpreter.
-fn install_patroni() -> Result<PathBuf, String> {
-    install::python_venv("patroni", &["patroni[consul]==4.1.5", "psycopg[binary]==3.*"])
+/// Returns the Python interpreter that has Patroni.
+fn patroni_python() -> Result<PathBuf, String> {
+    Ok(tool_bin_dir("patroni")?.join("python"))
 }
 
 #[test]
+#[ignore = "full"]
 fn patroni_keeps_one_leader() {
     let name = "patroni_keeps_one_leader";
-    if let Some(why) = slow_test_skip_reason().or_else(postgres_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let python = match install_patroni() {
+    let python = match patroni_python() {
         Ok(python) => python,
         Err(why) => return skip(name, &why),
     };
@@ -238,13 +239,14 @@ fn patroni_keeps_one_leader() {
 /// A restart of hasup must not trigger a Patroni failover. Kills and restarts the daemons one at a time while each
 /// Patroni member uses its own node. A promotion would show as a new timeline.
 #[test]
+#[ignore = "full"]
 fn patroni_does_not_fail_over_when_a_node_of_hasup_restarts() {
     let name = "patroni_does_not_fail_over_when_a_node_of_hasup_restarts";
-    if let Some(why) = slow_test_skip_reason().or_else(postgres_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let python = match install_patroni() {
+    let python = match patroni_python() {
         Ok(python) => python,
         Err(why) => return skip(name, &why),
     };

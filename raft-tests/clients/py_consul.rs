@@ -3,13 +3,7 @@
 use std::path::Path;
 use std::process::Command;
 
-use raft_tests::program::{acquire_test_slot, hasup_binary, namespace_skip_reason, skip, slow_test_skip_reason};
-
-use crate::install;
-
-const VERSION: &str = "1.8.0";
-const PACKAGES: [&str; 5] =
-    ["py-consul==1.8.0", "pytest==9.*", "pytest-asyncio==1.*", "pytest-rerunfailures==16.*", "aiohttp==3.*"];
+use raft_tests::program::{acquire_test_slot, hasup_binary, namespace_skip_reason, skip, tool_bin_dir, tool_dir};
 
 /// Timeout for one pytest run, in seconds.
 const PYTEST_TIMEOUT_SECONDS: &str = "300";
@@ -49,27 +43,30 @@ fn pytest(python: &Path, tests: &Path, more: &[&str]) {
 }
 
 #[test]
+#[ignore = "full"]
 fn py_consul_finds_what_consul_promises() {
     let name = "py_consul_finds_what_consul_promises";
-    if let Some(why) = slow_test_skip_reason().or_else(namespace_skip_reason) {
+    if let Some(why) = namespace_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    match install::python_venv("py-consul", &PACKAGES) {
+    match tool_bin_dir("py-consul").map(|bin| bin.join("python")) {
         Ok(python) => pytest(&python, &Path::new(env!("CARGO_MANIFEST_DIR")).join("clients/python/promises.py"), &[]),
         Err(why) => skip(name, &why),
     }
 }
 
 #[test]
+#[ignore = "full"]
 fn py_consul_passes_its_own_tests() {
     let name = "py_consul_passes_its_own_tests";
-    if let Some(why) = slow_test_skip_reason().or_else(namespace_skip_reason) {
+    if let Some(why) = namespace_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let installed = install::python_venv("py-consul", &PACKAGES)
-        .and_then(|python| Ok((install::python_package_source(&python, "py-consul", VERSION)?, python)));
+    let installed = tool_bin_dir("py-consul")
+        .map(|bin| bin.join("python"))
+        .and_then(|python| Ok((tool_dir("py-consul-source")?, python)));
     match installed {
         // Many tests depend on sleeps, so retry failures as upstream does.
         Ok((source, python)) => pytest(&python, &source.join("tests"), &["--reruns", "3"]),

@@ -6,12 +6,11 @@ use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use raft_tests::http::{HttpRequest, HttpResponse};
-use raft_tests::program::{acquire_test_slot, hasup_binary, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, hasup_binary, skip, tool_bin_dir};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::agent::{KillOnDrop, free_port, poll_until};
-use crate::install;
 
 const ROOT: &str = "11111111-2222-3333-4444-555555555555";
 const READER: &str = "aaaaaaaa-0000-0000-0000-00000000000a";
@@ -141,11 +140,11 @@ fn unchunked(response: &HttpResponse) -> String {
 }
 
 fn real_consul(test: &str) -> Option<PathBuf> {
-    let installed = slow_test_skip_reason().map_or_else(|| install::conda_package("consul", "consul=1.7.3"), Err);
-    installed.map(|folder| folder.join("consul")).inspect_err(|why| skip(test, why)).ok()
+    tool_bin_dir("consul").map(|folder| folder.join("consul")).inspect_err(|why| skip(test, why)).ok()
 }
 
 #[test]
+#[ignore = "extended"]
 fn data_moves_from_consul_to_hasup_and_back() {
     let Some(consul) = real_consul("data_moves_from_consul_to_hasup_and_back") else { return };
     let _slot = acquire_test_slot();
@@ -201,6 +200,7 @@ fn data_moves_from_consul_to_hasup_and_back() {
 }
 
 #[test]
+#[ignore = "full"]
 fn check_and_restore_report_what_would_be_lost() {
     let Some(consul) = real_consul("check_and_restore_report_what_would_be_lost") else { return };
     let _slot = acquire_test_slot();

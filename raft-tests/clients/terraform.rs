@@ -3,11 +3,10 @@
 use std::fs;
 use std::process::Command;
 
-use raft_tests::program::{acquire_test_slot, skip};
+use raft_tests::program::{acquire_test_slot, skip, tool_bin_dir};
 
 use crate::agent::{assert_succeeds, poll_until, spawn_logged};
 use crate::cluster::ConsulCluster;
-use crate::install;
 
 /// A configuration that needs no provider. Applying it waits for the file `go`, and results in a state that is too
 /// large for one key.
@@ -25,9 +24,10 @@ output "size" { value = nonsensitive(length(terraform_data.slow.input)) }
 const RULES: &str = r#"key_prefix "terraform/" { policy = "write" } session_prefix "" { policy = "write" }"#;
 
 #[test]
+#[ignore = "full"]
 fn terraform_keeps_its_lock_and_saves_its_state_when_the_leader_dies() {
     let name = "terraform_keeps_its_lock_and_saves_its_state_when_the_leader_dies";
-    let install = || install::conda_package("terraform", "terraform=1.15.5");
+    let install = || tool_bin_dir("terraform");
     let bin = match ConsulCluster::skip_reason().map_or_else(install, Err) {
         Ok(bin) => bin,
         Err(why) => return skip(name, &why),

@@ -3,20 +3,21 @@
 use std::process::Command;
 use std::time::Duration;
 
+use raft_tests::dev_agent::DevAgent;
 use raft_tests::http::HttpRequest;
-use raft_tests::program::{acquire_test_slot, skip};
+use raft_tests::program::{acquire_test_slot, skip, tool_bin_dir};
 use serde_json::{Value, json};
 
-use crate::agent::{DevAgent, free_port, poll_until, spawn_logged};
+use crate::agent::{free_port, poll_until, spawn_logged};
 use crate::cluster::ConsulCluster;
-use crate::install;
 
 /// Traefik routes to the healthy instance of a service, by rules in its tags and in keys. The instances are two
 /// standalone agents, each of which serves its name as a key.
 #[test]
+#[ignore = "full"]
 fn traefik_follows_the_catalog_and_keys_when_the_leader_dies() {
     let name = "traefik_follows_the_catalog_and_keys_when_the_leader_dies";
-    let install = || install::conda_package("traefik", "traefik=3.7.1");
+    let install = || tool_bin_dir("traefik");
     let bin = match ConsulCluster::skip_reason().map_or_else(install, Err) {
         Ok(bin) => bin,
         Err(why) => return skip(name, &why),

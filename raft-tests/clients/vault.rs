@@ -6,12 +6,11 @@ use std::process::Command;
 use std::time::Duration;
 
 use raft_tests::http::HttpRequest;
-use raft_tests::program::{acquire_test_slot, skip};
+use raft_tests::program::{acquire_test_slot, skip, tool_bin_dir};
 use serde_json::{Value, json};
 
 use crate::agent::{KillOnDrop, free_port, poll_until, spawn_logged};
 use crate::cluster::ConsulCluster;
-use crate::install;
 
 /// The policy that Vault's documentation recommends for its storage token.
 const RULES: &str = r#"key_prefix "vault/" { policy = "write" } service "vault" { policy = "write" }
@@ -66,9 +65,10 @@ impl Vault {
 }
 
 #[test]
+#[ignore = "full"]
 fn vault_keeps_its_lock_and_secrets_when_the_leader_dies() {
     let name = "vault_keeps_its_lock_and_secrets_when_the_leader_dies";
-    let bin = match ConsulCluster::skip_reason().map_or_else(|| install::conda_package("vault", "vault=2.0.1"), Err) {
+    let bin = match ConsulCluster::skip_reason().map_or_else(|| tool_bin_dir("vault"), Err) {
         Ok(bin) => bin,
         Err(why) => return skip(name, &why),
     };

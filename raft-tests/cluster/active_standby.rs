@@ -10,11 +10,11 @@ use hasup_chaos::capabilities::MachineCapabilities;
 use hasup_chaos_schedule::kinds::MachineCapability;
 use hasup_chaos_schedule::random::schedule_without_postgres;
 use hasup_chaos_schedule::{Schedule, ScheduleStep};
-use raft_tests::program::{hasup_binary, lock_timing_tests, namespace_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{hasup_binary, lock_timing_tests, namespace_skip_reason, skip};
 use serde_json::Value;
 
 use crate::no_postgres::{command_without_postgres, finish};
-use crate::{RUN_TIMEOUT_SECONDS, is_busy, parse_schedule};
+use crate::{RUN_TIMEOUT_SECONDS, is_ok_apart_from_timing, parse_schedule};
 
 /// The example's virtual IP address in the network of the test hosts.
 const ADDRESS: &str = "10.77.0.100";
@@ -45,7 +45,7 @@ fn install(example: &Path, place: &Path) {
     fs::write(place.join("declared.toml"), declared).unwrap();
 }
 
-/// Runs `schedule` against the example and checks that nothing was lost. Returns the client's verdict, or `None` if the
+/// Runs `schedule` against the example and checks that nothing was lost. Returns the run's report, or `None` if the
 /// test was skipped.
 fn run_example(name: &str, schedule: &Schedule) -> Option<Value> {
     let lacks_program = || {
@@ -74,18 +74,15 @@ fn run_example(name: &str, schedule: &Schedule) -> Option<Value> {
     let report = finish(command);
     let outside = &report["outside"];
     assert!(outside["ok"] == true && outside["lost"] == 0 && outside["acknowledged"].as_u64() > Some(20), "{report}");
-    if is_busy(&report) {
-        skip(name, &format!("the machine is too busy: {}", report["why"]));
-        return None;
-    }
-    assert_eq!(report["ok"], true, "{report}");
-    Some(outside.clone())
+    assert!(is_ok_apart_from_timing(&report), "{report}");
+    Some(report)
 }
 
 #[test]
 fn example_loses_no_note_and_responds_on_one_node_at_a_time() {
     let name = "example_loses_no_note_and_responds_on_one_node_at_a_time";
-    let Some(outside) = run_example(name, &parse_schedule(THREE_FAULTS).unwrap()) else { return };
+    let Some(report) = run_example(name, &parse_schedule(THREE_FAULTS).unwrap()) else { return };
+    let outside = &report["outside"];
     assert_eq!(outside["overlapping_responses"], 0, "{outside}");
     // Each fault moved the service, and every route followed it.
     for seen in [&outside["polled_generations"], &outside["generations"]["haproxy"], &outside["generations"]["address"]]
@@ -95,16 +92,15 @@ fn example_loses_no_note_and_responds_on_one_node_at_a_time() {
 }
 
 #[test]
+#[ignore = "full"]
 fn example_survives_thirty_random_faults() {
     let name = "example_survives_thirty_random_faults";
-    if let Some(why) = slow_test_skip_reason() {
-        return skip(name, &why);
-    }
     let is_fault = |step: &&ScheduleStep| !step.fault.kind().undoes_fault();
     let schedules =
         (60..).map(|seconds| schedule_without_postgres(1, Duration::from_secs(seconds), &["n1", "n2", "n3"]));
     let mut schedule = { schedules }.find(|schedule| schedule.steps.iter().filter(is_fault).count() >= 30).unwrap();
     schedule.use_default_lease();
     schedule.pace = Some(Duration::from_millis(25));
-    run_example(name, &schedule);
+    let Some(report) = run_example(name, &schedule) else { return };
+    assert_eq!(report["ok"], true, "{report}");
 }

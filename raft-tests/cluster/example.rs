@@ -4,21 +4,18 @@
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use raft_tests::program::{
-    hasup_binary, lock_timing_tests, namespace_skip_reason, postgres_skip_reason, skip, slow_test_skip_reason,
-};
+use raft_tests::program::{hasup_binary, lock_timing_tests, namespace_skip_reason, postgres_skip_reason, skip};
 use serde_json::Value;
 
 #[test]
+#[ignore = "full"]
 fn the_example_of_a_manager_loses_nothing() {
     let name = "the_example_of_a_manager_loses_nothing";
     let lacks_balancer = || {
         let is_there = Path::new("/usr/sbin/haproxy").exists();
         (!is_there).then(|| "no program `haproxy`; apt-get install haproxy".to_owned())
     };
-    if let Some(why) =
-        postgres_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason).or_else(lacks_balancer)
-    {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason).or_else(lacks_balancer) {
         return skip(name, &why);
     }
     let _alone = lock_timing_tests();

@@ -44,10 +44,12 @@
 //! `example.rs` injects faults into the application in `examples/cloudify-like` while clients use it, and
 //! `active_standby.rs` into `examples/active-standby`. That and `no_postgres.rs` run with PostgreSQL hidden.
 //!
-//! Schedules marked `always` run every time. The others need `HASUP_TEST_FULL=1`, which `scripts/test --full` sets.
+//! The module `timed` runs every schedule and requires an idle machine. The module `untimed` runs a few in the first two
+//! tiers, and does not judge write gaps or throughput.
+//!
 //! These tests use real servers without hosts and always run: `postgres/roles.rs` kills a rewind of 10,000 rows at each
 //! step, `postgres/rejoin.rs` reaches one timeline number twice, `process/switchover.rs` moves the role by command, and
-//! `process/troubles.rs` kills guard and daemon at once.
+//! `process/process_failures.rs` kills guard and daemon at once.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod active_standby;
@@ -67,8 +69,7 @@ use hasup_chaos::capabilities::MachineCapabilities;
 use hasup_chaos_schedule::kinds::MachineCapability;
 use hasup_chaos_schedule::{Schedule, hosts_needed};
 use raft_tests::program::{
-    hasup_binary, hasup_with_mutations, lock_timing_tests, namespace_skip_reason, postgres_skip_reason, skip,
-    slow_test_skip_reason, uses_ipv6,
+    hasup_binary, hasup_with_mutations, lock_timing_tests, namespace_skip_reason, postgres_skip_reason, skip, uses_ipv6,
 };
 
 /// Timeout for one chaos run, in seconds. A longer run has hung, since forming, healing and counting rows have shorter
@@ -90,23 +91,30 @@ fn parse_schedule(text: &str) -> Result<Schedule, String> {
     Schedule::parse(text, &names).map_err(|error| error.to_string())
 }
 
-/// Returns whether a run's only flaw is slow clients, which are the machine's fault and not hasup's.
-fn is_busy(verdict: &serde_json::Value) -> bool {
-    let reasons = verdict["why"].as_array().map_or(0, Vec::len);
-    verdict["verdict"] == "inconclusive" && verdict["counts"]["slow_clients"] == reasons
+/// The checkers that compare a duration with hasup's prediction for an idle machine.
+const TIMING_CHECKERS: [&str; 2] = ["within_bound", "address_follows"];
+
+/// Returns whether a run reached its end and passed every check but those of write gaps and throughput.
+fn is_ok_apart_from_timing(report: &serde_json::Value) -> bool {
+    let verdicts = report["verdicts"].as_array().into_iter().flatten();
+    let late = verdicts.filter(|one| one["ok"] != true && TIMING_CHECKERS.iter().any(|name| one["checker"] == *name));
+    // `why` has one entry for each checker that did not pass, each slow client, and each other flaw.
+    let other_reasons = report["why"].as_array().map(|reasons| reasons.len() - late.count());
+    other_reasons.is_some_and(|count| report["counts"]["slow_clients"] == count)
 }
 
-/// Runs the schedule `name` and checks its verdict. `kind` is one of:
-///
-/// - `always`: part of every test run.
-/// - `full`: only in full runs.
-/// - `breakable`: only in full runs, with a hasup built with test features.
-/// - `parted`: only in full runs. An operator creates two histories and discards one, which the checkers must detect.
-fn run_schedule(name: &str, kind: &str) {
+/// The result that a schedule must have.
+#[derive(Clone, Copy, PartialEq)]
+enum Expected {
+    Ok,
+    OkApartFromTiming,
+    /// An operator creates two histories and discards one, which the checkers must detect.
+    Divergence,
+}
+
+/// Runs the schedule `name` and checks its verdict.
+fn run_schedule(name: &str, expected: Expected) {
     if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
-        return skip(name, &why);
-    }
-    if let Some(why) = slow_test_skip_reason().filter(|_| kind != "always") {
         return skip(name, &why);
     }
     let text = std::fs::read_to_string(schedules_dir().join(format!("{name}.chaos"))).unwrap();
@@ -114,12 +122,13 @@ fn run_schedule(name: &str, kind: &str) {
     let machine = MachineCapabilities::detect();
     // Adjustable clocks depend on the binary, not on the machine.
     let needs = parsed.steps.iter().flat_map(|step| step.fault.kind().spec().needs);
+    let needs_clocks = needs.clone().any(|need| *need == MachineCapability::Clocks);
     if let Some(why) = needs.filter(|need| **need != MachineCapability::Clocks).find_map(|need| machine.lacks(&[*need]))
     {
         return skip(name, why);
     }
     let _alone = lock_timing_tests();
-    let program = if kind == "breakable" { hasup_with_mutations() } else { hasup_binary().to_owned() };
+    let program = if needs_clocks { hasup_with_mutations() } else { hasup_binary().to_owned() };
     let report = tempfile::Builder::new().prefix("hasup-").tempdir_in("/tmp").unwrap();
     let is_special = text.lines().any(|line| line.starts_with("addresses "));
     let addresses = if uses_ipv6() && !is_special { "addresses ipv6\n" } else { "" };
@@ -145,16 +154,15 @@ fn run_schedule(name: &str, kind: &str) {
         verdict["client_ms"],
         started.elapsed().as_secs_f64()
     );
-    if is_busy(&verdict) {
-        skip(name, &format!("the machine is too busy: {}", verdict["why"]));
-    } else if kind == "parted" {
+    let is_ok = verdict["ok"] == true && output.status.success();
+    if expected == Expected::Divergence {
         let verdicts = verdict["verdicts"].as_array().into_iter().flatten();
         let broken: Vec<_> =
             verdicts.filter(|one| one["ok"] != true).filter_map(|one| one["checker"].as_str()).collect();
         assert!(broken.contains(&"one_writer"), "{name}: the histories did not diverge\n{last}");
         assert!(broken.iter().all(|checker| SINGLE_HISTORY_CHECKERS.contains(checker)), "{name}: {broken:?}\n{last}");
         assert!(verdict["error"].is_null() && verdict["double_active_ms"] == 0.0, "{name}: {last}");
-    } else if verdict["ok"] != true || !output.status.success() {
+    } else if !(is_ok || expected == Expected::OkApartFromTiming && is_ok_apart_from_timing(&verdict)) {
         let kept = report.keep();
         panic!("{name}: {}\n{last}\njournals and logs are in {}", output.status, kept.display());
     }
@@ -168,60 +176,95 @@ fn run_schedule(name: &str, kind: &str) {
     }
 }
 
+mod untimed {
+    use super::{Expected, run_schedule};
+
+    #[test]
+    fn active_loses_power() {
+        run_schedule("active_loses_power", Expected::OkApartFromTiming);
+    }
+
+    #[test]
+    fn active_is_cut() {
+        run_schedule("active_is_cut", Expected::OkApartFromTiming);
+    }
+
+    #[test]
+    fn services_follow() {
+        run_schedule("services_follow", Expected::OkApartFromTiming);
+    }
+
+    #[test]
+    #[ignore = "extended"]
+    fn ipv6() {
+        run_schedule("ipv6", Expected::OkApartFromTiming);
+    }
+
+    #[test]
+    #[ignore = "extended"]
+    fn recovered() {
+        run_schedule("recovered", Expected::OkApartFromTiming);
+    }
+}
+
 macro_rules! schedules {
-    ($($kind:ident $name:ident,)*) => {
+    ($($name:ident: $expected:ident,)*) => {
         /// The names of all schedules that have a test.
         const PLAYED: &[&str] = &[$(stringify!($name)),*];
-        $(#[test]
-        fn $name() {
-            run_schedule(stringify!($name), stringify!($kind));
-        })*
+
+        mod timed {$(
+            #[test]
+            #[ignore = "full"]
+            fn $name() {
+                super::run_schedule(stringify!($name), super::Expected::$expected);
+            }
+        )*}
     };
 }
 
 schedules! {
-    always active_loses_power,
-    full   standbys_lose_power,
-    full   all_lose_power,
-    full   all_lose_power_other_way_round,
-    always active_is_cut,
-    full   one_way,
-    full   bridge,
-    full   parted_history,
-    full   active_is_frozen,
-    always services_follow,
-    full   daemons_and_guards_are_killed,
-    full   kept_back_holds_more,
-    full   node_joins,
-    full   ipv6,
-    full   host_names,
-    full   addresses_change,
-    full   translated,
-    full   two_nodes,
-    full   switchovers,
-    full   packets_are_lost,
-    full   grows_and_shrinks,
-    full   slow_network,
-    full   narrow_network,
-    full   clients_are_cut,
-    full   restarts,
-    full   shutdowns,
-    full   all_are_shut_down,
-    full   waits_are_cancelled,
-    full   certificates_end,
-    full   disks_fail,
-    full   mended_while_frozen,
-    full   machines_are_slow,
-    full   root_hangs,
-    full   ring_of_four,
-    full   little_memory,
-    full   recovered,
-    full   recovered_by_one_path,
-    parted recovered_twice,
-    full   minority_writes,
-    full   minority_wins,
-    full   no_postgres_members,
-    breakable clocks,
+    active_loses_power: Ok,
+    standbys_lose_power: Ok,
+    all_lose_power: Ok,
+    all_lose_power_other_way_round: Ok,
+    active_is_cut: Ok,
+    one_way: Ok,
+    bridge: Ok,
+    parted_history: Ok,
+    active_is_frozen: Ok,
+    services_follow: Ok,
+    daemons_and_guards_are_killed: Ok,
+    kept_back_holds_more: Ok,
+    node_joins: Ok,
+    ipv6: Ok,
+    host_names: Ok,
+    addresses_change: Ok,
+    translated: Ok,
+    two_nodes: Ok,
+    switchovers: Ok,
+    packets_are_lost: Ok,
+    grows_and_shrinks: Ok,
+    slow_network: Ok,
+    narrow_network: Ok,
+    clients_are_cut: Ok,
+    restarts: Ok,
+    shutdowns: Ok,
+    all_are_shut_down: Ok,
+    waits_are_cancelled: Ok,
+    certificates_end: Ok,
+    disks_fail: Ok,
+    mended_while_frozen: Ok,
+    machines_are_slow: Ok,
+    root_hangs: Ok,
+    ring_of_four: Ok,
+    little_memory: Ok,
+    recovered: Ok,
+    recovered_by_one_path: Ok,
+    recovered_twice: Divergence,
+    minority_writes: Ok,
+    minority_wins: Ok,
+    no_postgres_members: Ok,
+    clocks: Ok,
 }
 
 #[test]

@@ -10,7 +10,6 @@ use std::process::{Command, Stdio};
 
 use raft_tests::program::{
     hasup_binary, hasup_with_mutations, lock_timing_tests, namespace_skip_reason, postgres_skip_reason, skip,
-    slow_test_skip_reason,
 };
 
 use super::RUN_TIMEOUT_SECONDS;
@@ -104,13 +103,11 @@ fn every_checker_has_a_mutation() {
 }
 
 #[test]
-fn every_verdict_convicts_the_hasup_that_deserves_it() {
-    let name = "every_verdict_convicts_the_hasup_that_deserves_it";
+#[ignore = "full"]
+fn every_checker_detects_its_mutation() {
+    let name = "every_checker_detects_its_mutation";
     let only = std::env::var("HASUP_TEST_BROKEN").ok();
-    if let Some(why) = postgres_skip_reason()
-        .or_else(namespace_skip_reason)
-        .or_else(|| slow_test_skip_reason().filter(|_| only.is_none()))
-    {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip(name, &why);
     }
     let _alone = lock_timing_tests();

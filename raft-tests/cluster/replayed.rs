@@ -4,9 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use raft_tests::program::{
-    hasup_binary, lock_timing_tests, namespace_skip_reason, postgres_skip_reason, skip, slow_test_skip_reason,
-};
+use raft_tests::program::{hasup_binary, lock_timing_tests, namespace_skip_reason, postgres_skip_reason, skip};
 use serde_json::Value;
 
 const SCHEDULE: &str = "at 1s upgrade standby\nat 4s upgrade active\nat 8s switchover\nend 12s\n";
@@ -21,9 +19,10 @@ fn run_chaos_command(words: &[&str]) -> Value {
 }
 
 #[test]
+#[ignore = "full"]
 fn a_run_with_upgrades_is_played_again_with_the_same_verdict() {
     let name = "a_run_with_upgrades_is_played_again_with_the_same_verdict";
-    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip(name, &why);
     }
     let _alone = lock_timing_tests();

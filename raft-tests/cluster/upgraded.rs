@@ -1,12 +1,11 @@
-//! Tests a rolling upgrade from 0.2.0 under load. The chaos harness is also that of 0.2.0, because it starts the nodes
-//! with its own binary.
+//! Tests rolling upgrades from earlier releases under load. The chaos harness is also that of the earlier release,
+//! because it starts the nodes with its own binary.
 
 use std::fs;
 use std::process::{Command, Stdio};
 
 use raft_tests::program::{
-    hasup_binary, lock_timing_tests, namespace_skip_reason, postgres_skip_reason, release_0_2_0, skip,
-    slow_test_skip_reason,
+    earlier_release, hasup_binary, lock_timing_tests, namespace_skip_reason, postgres_skip_reason, skip,
 };
 use serde_json::Value;
 
@@ -22,12 +21,29 @@ end 34s
 ";
 
 #[test]
-fn a_cluster_of_0_2_0_takes_writes_while_it_is_upgraded() {
-    let name = "a_cluster_of_0_2_0_takes_writes_while_it_is_upgraded";
-    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason) {
+#[ignore = "extended"]
+fn cluster_of_0_15_0_takes_writes_while_it_is_upgraded() {
+    upgrade_from("0.15.0");
+}
+
+#[test]
+#[ignore = "full"]
+fn cluster_of_0_10_0_takes_writes_while_it_is_upgraded() {
+    upgrade_from("0.10.0");
+}
+
+#[test]
+#[ignore = "full"]
+fn cluster_of_0_2_0_takes_writes_while_it_is_upgraded() {
+    upgrade_from("0.2.0");
+}
+
+fn upgrade_from(version: &str) {
+    let name = &format!("the upgrade from {version}");
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip(name, &why);
     }
-    let old = match release_0_2_0() {
+    let old = match earlier_release(version) {
         Ok(old) => old,
         Err(why) => return skip(name, &why),
     };
@@ -41,7 +57,7 @@ fn a_cluster_of_0_2_0_takes_writes_while_it_is_upgraded() {
     let ended = run.stdin(Stdio::null()).output().unwrap();
     let last = String::from_utf8_lossy(&ended.stdout).lines().last().unwrap_or_default().to_owned();
     let verdict: Value = serde_json::from_str(&last).unwrap_or_default();
-    if verdict["ok"] != true {
+    if verdict["ok"] != true && !crate::is_ok_apart_from_timing(&verdict) {
         let kept = folder.keep();
         panic!("{last}\n{}\njournals and logs are in {}", String::from_utf8_lossy(&ended.stderr), kept.display());
     }

@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 
-use crate::fixture::{TEST_TIMEOUT, TestCluster, TestNode, eventually, should_run, should_run_in_full};
+use crate::fixture::{TEST_TIMEOUT, TestCluster, TestNode, eventually, should_run};
 
 /// A TCP proxy that counts the bytes from a server and drops its connections after a set number of them.
 struct FlakyProxy {
@@ -194,8 +194,9 @@ fn largest_file(folder: &Path) -> (u64, PathBuf) {
 /// Repeated disconnections only delay a base backup: each attempt resumes the previous one, and the result under load
 /// equals the source. A proxy drops the connection after a fixed number of bytes.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full"]
 async fn base_backup_completes_despite_repeated_disconnections() {
-    if !should_run_in_full() {
+    if !should_run() {
         return;
     }
     let cluster = TestCluster::new();
@@ -221,8 +222,9 @@ async fn base_backup_completes_despite_repeated_disconnections() {
 /// The contents of an interrupted base backup are not trusted. It is completed from a different server, a standby,
 /// despite corrupted, truncated and extraneous files. Only the differences are fetched.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full"]
 async fn damaged_partial_backup_is_completed_from_a_standby() {
-    if !should_run_in_full() {
+    if !should_run() {
         return;
     }
     let cluster = TestCluster::new();
@@ -261,8 +263,9 @@ async fn damaged_partial_backup_is_completed_from_a_standby() {
 /// If the source's roles were created by an earlier release and lack the privileges for resuming, an interrupted base
 /// backup starts over.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full"]
 async fn base_backup_that_cannot_be_resumed_starts_over() {
-    if !should_run_in_full() {
+    if !should_run() {
         return;
     }
     let cluster = TestCluster::new();

@@ -6,9 +6,7 @@ use std::time::Duration;
 use hasup_base::types::{Generation, Timeline};
 use hasup_postgres::{UpstreamConfig, WalReceiverIdentity, observe};
 
-use crate::fixture::{
-    TEST_TIMEOUT, TestCluster, TestNode, any_one_of, eventually, member, should_run, should_run_in_full,
-};
+use crate::fixture::{TEST_TIMEOUT, TestCluster, TestNode, any_one_of, eventually, member, should_run};
 
 /// Makes `node` fetch all WAL that `source` holds after its revocation.
 async fn fetch_wal(node: &TestNode, source: &TestNode) {
@@ -70,8 +68,9 @@ async fn wal_is_fetched_between_standbys_without_acknowledging_to_the_old_primar
 /// A primary dies during a change of the synchronous standby names, with login disabled for the replication role. A
 /// standby that has replayed this cannot re-enable the role, but its WAL must still be fetchable.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full"]
 async fn wal_is_fetched_from_a_standby_whose_replication_role_cannot_log_in() {
-    if !should_run_in_full() {
+    if !should_run() {
         return;
     }
     let cluster = TestCluster::new();
@@ -95,8 +94,9 @@ async fn wal_is_fetched_from_a_standby_whose_replication_role_cannot_log_in() {
 
 /// PostgreSQL itself refuses to stream to a standby whose WAL is not a prefix of the source's.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full"]
 async fn diverged_standby_fetches_no_wal() {
-    if !should_run_in_full() {
+    if !should_run() {
         return;
     }
     let cluster = TestCluster::new();

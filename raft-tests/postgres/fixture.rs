@@ -48,15 +48,6 @@ pub fn test_name() -> String {
     std::thread::current().name().expect("the test thread has a name").to_owned()
 }
 
-/// Returns whether this process should run the current test, like [`should_run`], but skips it except in full runs.
-pub fn should_run_in_full() -> bool {
-    if let Some(why) = raft_tests::program::slow_test_skip_reason() {
-        raft_tests::program::skip(&test_name(), &why);
-        return false;
-    }
-    should_run()
-}
-
 /// Returns whether this process should run the body of the current test.
 ///
 /// As root, which PostgreSQL refuses, re-executes the test as user `postgres` and returns false. Prints a notice if the
@@ -83,7 +74,7 @@ pub fn should_run() -> bool {
     rustix::io::fcntl_setfd(&harness, rustix::io::FdFlags::empty()).unwrap();
     // `/proc/self/exe` works even if that user cannot enter the binary's directory.
     let status = Command::new("/proc/self/exe")
-        .args(["--exact", &name, "--nocapture"])
+        .args(["--exact", &name, "--include-ignored", "--nocapture"])
         .env("HOME", "/tmp")
         .env(HARNESS_PATH_VARIABLE, format!("/proc/self/fd/{}", harness.as_raw_fd()))
         .current_dir("/")
@@ -192,6 +183,11 @@ impl TestCluster {
 
     /// Creates a node with a guard but no PostgreSQL server.
     pub async fn node(&self, id: u64) -> TestNode {
+        self.node_with_programs(id, None).await
+    }
+
+    /// Like [`Self::node`], but `bin` overrides the directory of PostgreSQL's programs.
+    pub async fn node_with_programs(&self, id: u64, bin: Option<&Path>) -> TestNode {
         let layout = PostgresLayout::new(self.folder.path().join(format!("n{id}")));
         layout.prepare().unwrap();
         let settings = StaticSettings {
@@ -204,7 +200,7 @@ impl TestCluster {
             local_user: "postgres".to_owned(),
             extra: [("shared_buffers".to_owned(), "16MB".to_owned())].into(),
         };
-        let programs = PostgresPrograms::find(None, None).unwrap();
+        let programs = PostgresPrograms::find(bin, None).unwrap();
         let (guard, connection) = start_guard(&layout).await;
         let guard_pid = guard.last_status().guard_pid;
         let postgres = Arc::new(Postgres::new(PostgresSetup { layout, programs, settings }));

@@ -7,7 +7,7 @@ use hasup_postgres::config::session_settings::SESSION_SETTINGS;
 use hasup_postgres::config::{commit_settings, sync_standby_names};
 use hasup_postgres::{PostgresCondition, WriteProbeResult, observe, role_privileges};
 
-use crate::fixture::{TEST_TIMEOUT, TestCluster, TestNode, eventually, should_run, should_run_in_full};
+use crate::fixture::{TEST_TIMEOUT, TestCluster, TestNode, eventually, should_run};
 
 /// Every session-level setting in `pg_settings` appears in exactly one row of hasup's table. Names with a dot belong to
 /// extensions and are skipped.
@@ -50,8 +50,9 @@ async fn assert_observed_writable(node: &TestNode) {
 /// A writable primary is still recognized regardless of client settings or privileges revoked from hasup's roles and
 /// database, and those privileges are restored.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full"]
 async fn writable_primary_is_recognized_despite_settings_and_revoked_privileges() {
-    if !should_run_in_full() {
+    if !should_run() {
         return;
     }
     let cluster = TestCluster::new();

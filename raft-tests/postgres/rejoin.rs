@@ -10,7 +10,7 @@ use hasup_postgres::rewind::{self, Rewind, RewindStep};
 use hasup_postgres::wal;
 use hasup_postgres::{ControlData, Divergence, PgError, SourceServer, SyncStandbyNamesSetting, find_divergence};
 
-use crate::fixture::{TEST_TIMEOUT, TestCluster, TestNode, should_run, should_run_in_full};
+use crate::fixture::{TEST_TIMEOUT, TestCluster, TestNode, should_run};
 
 async fn promote_without_sync_standbys(node: &TestNode, generation: u64, timeline: u32) {
     node.arm(generation, Duration::from_secs(600)).await;
@@ -88,8 +88,9 @@ async fn reused_timeline_number_is_recognized_as_divergence() {
 /// The test runs two failovers in quick succession, the second with several diverged segments, and interrupts the
 /// rewind at several points.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full"]
 async fn a_primary_that_died_before_its_first_checkpoint_is_rewound() {
-    if !should_run_in_full() {
+    if !should_run() {
         return;
     }
     let cluster = TestCluster::new();

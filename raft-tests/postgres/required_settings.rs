@@ -7,15 +7,16 @@ use hasup_base::types::Timeline;
 use hasup_postgres::config::{rejected_settings, required_settings};
 use hasup_postgres::{SyncStandbyNamesSetting, WriteProbeResult, observe, tablespaces};
 
-use crate::fixture::{TEST_TIMEOUT, TestCluster, eventually, should_run, should_run_in_full};
+use crate::fixture::{TEST_TIMEOUT, TestCluster, eventually, should_run};
 
 /// A connection limit below initdb's default applies from the first start. A standby never starts with less than its
 /// primary had, wherever the value is set, and one whose replay paused for a higher value resumes after a restart.
 ///
 /// The test uses 30, then 60 on the primary only, then 10 through `ALTER SYSTEM`, which takes precedence.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full"]
 async fn setting_below_the_required_minimum_does_not_prevent_a_start() {
-    if !should_run_in_full() {
+    if !should_run() {
         return;
     }
     let cluster = TestCluster::new();

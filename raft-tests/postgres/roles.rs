@@ -16,9 +16,7 @@ use hasup_postgres::{Divergence, SyncStandbyNamesSetting, WriteProbeResult, find
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use crate::fixture::{
-    TEST_TIMEOUT, TestCluster, any_one_of, eventually, harness_path, member, should_run, should_run_in_full,
-};
+use crate::fixture::{TEST_TIMEOUT, TestCluster, any_one_of, eventually, harness_path, member, should_run};
 
 /// After both standbys revoke, no further commit is acknowledged, and the most advanced one has all that were. It
 /// promotes to the reserved timeline, skipping two numbers, and the third node follows. The old primary restarts as a
@@ -333,8 +331,9 @@ async fn diverged_primary_rejoins_by_rewind_though_killed_at_each_step() {
 /// An old primary's unreplicated WAL is preserved if it is rebuilt instead of rewound. The test writes unreplicated
 /// rows, crashes the server, and takes a base backup right away.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full"]
 async fn diverged_wal_of_an_old_primary_is_preserved_across_a_rebuild() {
-    if !should_run_in_full() {
+    if !should_run() {
         return;
     }
     let cluster = TestCluster::new();

@@ -9,9 +9,9 @@ use hasup_base::types::{Lsn, Timeline};
 use hasup_postgres::salvage::rows::storage::{self, LostRowsSummary};
 use hasup_postgres::salvage::rows::{LostRows, OnConflict, export_script, extract};
 use hasup_postgres::{Postgres, PostgresPrograms, PostgresSetup, SyncStandbyNamesSetting};
-use raft_tests::program::{postgres_17_bin_dir, skip};
+use raft_tests::program::{newest_postgres_bin_dir, skip};
 
-use crate::fixture::{TestCluster, TestNode, should_run, should_run_in_full};
+use crate::fixture::{TestCluster, TestNode, should_run};
 
 /// Two PostgreSQL servers that share their history up to the LSN `fork`: `lone` stays on the old timeline, and
 /// `majority` was promoted.
@@ -111,7 +111,7 @@ impl DivergedServers {
     }
 }
 
-/// Defines two tests for each function: one with the default PostgreSQL, and one with version 17 or later.
+/// Defines two tests for each function: one with the default PostgreSQL, and one with the newest.
 macro_rules! on_both_versions {
     ($($name:ident),*) => {$(
         mod $name {
@@ -125,9 +125,10 @@ macro_rules! on_both_versions {
             }
 
             #[tokio::test(flavor = "multi_thread")]
+            #[ignore = "extended"]
             async fn newer_version() {
-                match postgres_17_bin_dir() {
-                    Ok(bin) if should_run_in_full() => super::$name(Some(&bin)).await,
+                match newest_postgres_bin_dir() {
+                    Ok(bin) if should_run() => super::$name(Some(&bin)).await,
                     Ok(_) => {}
                     Err(why) => skip(&crate::fixture::test_name(), &why),
                 }
@@ -485,8 +486,9 @@ async fn no_code_of_an_ordinary_role_runs_as_the_superuser(bin: Option<&Path>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full"]
 async fn large_rows_are_extracted_in_bounded_memory() {
-    if !should_run_in_full() {
+    if !should_run() {
         return;
     }
     let before = "create table big (id int primary key, flag bool, doc text); create table small (id int);

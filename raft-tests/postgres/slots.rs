@@ -8,10 +8,11 @@ use hasup_ha::record::SyncStandbySet;
 use hasup_postgres::config::sync_standby_names;
 use hasup_postgres::guard::procs::send_signal;
 use hasup_postgres::slots::WalRetentionTarget;
-use hasup_postgres::{PostgresPrograms, SyncStandbyNamesSetting, observe, slots};
+use hasup_postgres::{SyncStandbyNamesSetting, observe, slots};
+use raft_tests::program::{newest_postgres_bin_dir, skip};
 use rustix::process::Signal;
 
-use crate::fixture::{TEST_TIMEOUT, TestCluster, TestNode, eventually, member, should_run, should_run_in_full};
+use crate::fixture::{TEST_TIMEOUT, TestCluster, TestNode, eventually, member, should_run};
 
 /// Reconciles the replication slots on `node` for `members`. A member with a WAL position counts as reachable.
 async fn reconcile_slots(node: &TestNode, members: &[(u64, Option<Lsn>)]) {
@@ -71,18 +72,18 @@ async fn setting_that_changes_while_the_pid_file_is_missing_takes_effect() {
 /// PostgreSQL does not invalidate the idle slot of an absent node, even if `postgresql.conf` sets
 /// `idle_replication_slot_timeout`.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended"]
 async fn idle_slots_are_not_invalidated_while_their_node_is_absent() {
     if !should_run() {
         return;
     }
-    if PostgresPrograms::find(None, None).unwrap().major < 18 {
-        return eprintln!(
-            "SKIPPED {}: PostgreSQL does not invalidate idle slots before version 18",
-            crate::fixture::test_name()
-        );
-    }
+    // The setting is new in version 18.
+    let bin = match newest_postgres_bin_dir() {
+        Ok(bin) => bin,
+        Err(why) => return skip(&crate::fixture::test_name(), &why),
+    };
     let cluster = TestCluster::new();
-    let node = cluster.primary(1).await;
+    let node = cluster.make_primary(cluster.node_with_programs(1, Some(&bin)).await).await;
     node.stop().await;
     let file = node.postgres.layout().pgdata.join("postgresql.conf");
     let text = std::fs::read_to_string(&file).unwrap();
@@ -94,8 +95,9 @@ async fn idle_slots_are_not_invalidated_while_their_node_is_absent() {
 /// A node that was absent for longer than WAL is retained without a slot can follow a standby that was promoted
 /// meanwhile, without a new base backup. Without the slot, it cannot.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "full"]
 async fn promoted_standby_retains_wal_for_the_absent_third_node() {
-    if !should_run_in_full() {
+    if !should_run() {
         return;
     }
     let cluster = TestCluster::new();

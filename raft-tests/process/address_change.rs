@@ -1,6 +1,6 @@
 //! Tests of members whose address changes, or that have several addresses.
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
 
 use crate::node::{TestNode, free_ports, is_healthy_cluster, wait_for_check};
 
@@ -12,13 +12,14 @@ fn restart_at_address(node: &mut TestNode, number: u8) {
 }
 
 #[test]
+#[ignore = "extended"]
 fn member_restarted_at_a_new_address_is_found_by_all_nodes() {
     let name = "member_restarted_at_a_new_address_is_found_by_all_nodes";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "all nodes are at ::1");
+        return skip(name, NEEDS_IPV4);
     }
     let _place = acquire_test_slot();
     let mut nodes = [61, 62, 63].map(TestNode::new);
@@ -135,13 +136,14 @@ fn member_restarted_at_a_new_address_is_found_by_all_nodes() {
 }
 
 #[test]
+#[ignore = "full"]
 fn node_listening_on_all_addresses_is_reached_at_its_advertised_ones() {
     let name = "node_listening_on_all_addresses_is_reached_at_its_advertised_ones";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "all nodes are at ::1");
+        return skip(name, NEEDS_IPV4);
     }
     let _place = acquire_test_slot();
     let [mut first, mut second] = [115, 116].map(TestNode::new);

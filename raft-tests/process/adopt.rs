@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 
@@ -125,9 +125,10 @@ fn run_as_root(words: &[&str]) {
 }
 
 #[test]
+#[ignore = "extended"]
 fn adoption_preserves_data_settings_and_access_rules_on_all_nodes() {
     let name = "adoption_preserves_data_settings_and_access_rules_on_all_nodes";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use raft_tests::program::{acquire_test_slot, namespace_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, namespace_skip_reason, skip};
 use raft_tests::wait::wait_for_true;
 
 use crate::backup::{
@@ -51,8 +51,9 @@ impl Drop for StopOnDrop<'_> {
 }
 
 #[test]
+#[ignore = "full"]
 fn a_time_inside_each_of_twenty_failovers_restores_exactly_the_rows_before_it() {
-    if let Some(why) = backup_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = backup_skip_reason() {
         return skip("a_time_inside_each_of_twenty_failovers_restores_exactly_the_rows_before_it", &why);
     }
     let _slot = acquire_test_slot();
@@ -120,8 +121,9 @@ fn a_time_inside_each_of_twenty_failovers_restores_exactly_the_rows_before_it() 
 }
 
 #[test]
+#[ignore = "full"]
 fn archive_continues_through_minority_writes_and_a_recovery() {
-    if let Some(why) = backup_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason) {
+    if let Some(why) = backup_skip_reason().or_else(namespace_skip_reason) {
         return skip("archive_continues_through_minority_writes_and_a_recovery", &why);
     }
     let _slot = acquire_test_slot();
@@ -172,8 +174,9 @@ fn archive_continues_through_minority_writes_and_a_recovery() {
 }
 
 #[test]
+#[ignore = "full"]
 fn standby_keeps_unarchived_wal_up_to_its_limit_and_a_gap_is_reported() {
-    if let Some(why) = backup_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = backup_skip_reason() {
         return skip("standby_keeps_unarchived_wal_up_to_its_limit_and_a_gap_is_reported", &why);
     }
     let _slot = acquire_test_slot();

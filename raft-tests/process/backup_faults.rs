@@ -6,7 +6,7 @@ use std::process::Command;
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use raft_tests::program::{acquire_test_slot, namespace_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, namespace_skip_reason, skip};
 use raft_tests::wait::{wait_for, wait_for_true};
 use tempfile::TempDir;
 
@@ -53,8 +53,9 @@ fn engine_processes(node: &TestNode) -> Vec<Pid> {
 }
 
 #[test]
+#[ignore = "extended"]
 fn unusable_target_is_refused_and_left_untouched() {
-    if let Some(why) = backup_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason) {
+    if let Some(why) = backup_skip_reason().or_else(namespace_skip_reason) {
         return skip("unusable_target_is_refused_and_left_untouched", &why);
     }
     let _slot = acquire_test_slot();
@@ -96,8 +97,9 @@ fn unusable_target_is_refused_and_left_untouched() {
 }
 
 #[test]
+#[ignore = "full"]
 fn full_or_hanging_target_is_reported_and_delays_nothing() {
-    if let Some(why) = backup_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason) {
+    if let Some(why) = backup_skip_reason().or_else(namespace_skip_reason) {
         return skip("full_or_hanging_target_is_reported_and_delays_nothing", &why);
     }
     let _slot = acquire_test_slot();
@@ -131,8 +133,9 @@ fn full_or_hanging_target_is_reported_and_delays_nothing() {
 }
 
 #[test]
+#[ignore = "full"]
 fn backup_is_completed_although_the_active_node_dies_in_each_step() {
-    if let Some(why) = backup_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = backup_skip_reason() {
         return skip("backup_is_completed_although_the_active_node_dies_in_each_step", &why);
     }
     let _slot = acquire_test_slot();
@@ -165,8 +168,9 @@ fn backup_is_completed_although_the_active_node_dies_in_each_step() {
 }
 
 #[test]
+#[ignore = "full"]
 fn next_backup_repairs_or_reports_what_has_vanished_from_the_archive() {
-    if let Some(why) = backup_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = backup_skip_reason() {
         return skip("next_backup_repairs_or_reports_what_has_vanished_from_the_archive", &why);
     }
     let _slot = acquire_test_slot();

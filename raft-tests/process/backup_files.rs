@@ -5,7 +5,7 @@ use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use raft_tests::program::{acquire_test_slot, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, skip};
 
 use crate::files::{declare_uploads, write_upload};
 use crate::node::{TestNode, find_active, read_tree, start_cluster, wait_for_check};
@@ -99,8 +99,9 @@ fn files_return_on_a_new_machine_only_with_the_recovery_key() {
 }
 
 #[test]
+#[ignore = "full"]
 fn next_active_node_continues_the_backups_and_refuses_vanished_files() {
-    if let Some(why) = skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = skip_reason() {
         return skip("next_active_node_continues_the_backups_and_refuses_vanished_files", &why);
     }
     let _slot = acquire_test_slot();

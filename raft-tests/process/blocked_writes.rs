@@ -10,7 +10,7 @@ use hasup_chaos::process;
 use hasup_chaos_schedule::NodeProcess;
 use nix::sys::signal::Signal;
 use raft_tests::http::HttpRequest;
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason, uses_ipv6};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
 use serde_json::Value;
 
 use crate::node::{TestNode, find_active, is_healthy_cluster, start_cluster};
@@ -454,16 +454,18 @@ fn run_scenarios(first_node: u8, is_slow: bool) {
 }
 
 #[test]
+#[ignore = "full"]
 fn advice_for_common_blocked_states_restores_writes() {
-    match postgres_skip_reason().or_else(slow_test_skip_reason) {
+    match postgres_skip_reason() {
         Some(why) => skip("advice_for_common_blocked_states_restores_writes", &why),
         None => run_scenarios(166, false),
     }
 }
 
 #[test]
+#[ignore = "full"]
 fn advice_for_rare_blocked_states_restores_writes() {
-    match postgres_skip_reason().or_else(slow_test_skip_reason) {
+    match postgres_skip_reason() {
         Some(why) => skip("advice_for_rare_blocked_states_restores_writes", &why),
         None => run_scenarios(205, true),
     }

@@ -14,7 +14,7 @@ use serde_json::Value;
 
 use crate::network::TestNetwork;
 use crate::node::{
-    TestNode, fail_over, find_active, form_cluster, postgres_bin_dir, slow_ipv4_skip_reason, wait_until_all_are_healthy,
+    TestNode, fail_over, find_active, form_cluster, postgres_bin_dir, subnet_skip_reason, wait_until_all_are_healthy,
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -48,8 +48,9 @@ fn working_clients(network: &TestNetwork, nodes: &[TestNode], ca: &Path) -> Vec<
 }
 
 #[test]
+#[ignore = "extended"]
 fn clients_of_the_old_ca_work_through_failovers_and_until_the_overlap_ends() {
-    if let Some(why) = slow_ipv4_skip_reason().or_else(namespace_skip_reason) {
+    if let Some(why) = subnet_skip_reason().or_else(namespace_skip_reason) {
         return skip("clients_of_the_old_ca_work_through_failovers_and_until_the_overlap_ends", &why);
     }
     let _slot = acquire_test_slot();
@@ -129,8 +130,9 @@ fn clients_of_the_old_ca_work_through_failovers_and_until_the_overlap_ends() {
 }
 
 #[test]
+#[ignore = "full"]
 fn adopted_ca_file_follows_a_rotation_and_finishing_twice_starts_no_other() {
-    if let Some(why) = slow_ipv4_skip_reason() {
+    if let Some(why) = subnet_skip_reason() {
         return skip("adopted_ca_file_follows_a_rotation_and_finishing_twice_starts_no_other", &why);
     }
     let _slot = acquire_test_slot();

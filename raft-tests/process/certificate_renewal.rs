@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use hasup_base::sys::clock::wall_now;
 use hasup_net::tls::store::TlsPaths;
 use hasup_net::tls::{CertificateAuthority, NodeCertificateRequest, NodeCredentials, issue};
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 
@@ -18,9 +18,10 @@ use crate::node::{TestNode, hostport};
 const IMPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
 #[test]
+#[ignore = "full"]
 fn ca_import_and_renewal_survive_a_daemon_kill_at_any_point() {
     let name = "ca_import_and_renewal_survive_a_daemon_kill_at_any_point";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

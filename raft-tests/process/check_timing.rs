@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 
 use crate::consul::{get, put};
 use crate::network::TestNetwork;
-use crate::node::{TestNode, form_cluster, is_healthy_cluster, slow_ipv4_skip_reason, wait_for_check};
+use crate::node::{TestNode, form_cluster, is_healthy_cluster, subnet_skip_reason, wait_for_check};
 use crate::services::{RootProcess, declare_services};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -29,8 +29,9 @@ fn time_until_check(node: &TestNode, name: &str, is_passing: bool, since: Instan
 }
 
 #[test]
+#[ignore = "full"]
 fn closed_postgres_port_is_reported_within_five_seconds() {
-    if let Some(why) = slow_ipv4_skip_reason().or_else(namespace_skip_reason) {
+    if let Some(why) = subnet_skip_reason().or_else(namespace_skip_reason) {
         return skip("closed_postgres_port_is_reported_within_five_seconds", &why);
     }
     let _slot = acquire_test_slot();
@@ -53,8 +54,9 @@ fn closed_postgres_port_is_reported_within_five_seconds() {
 }
 
 #[test]
+#[ignore = "full"]
 fn heartbeat_check_fails_after_15_seconds_times_the_multiplier() {
-    if let Some(why) = slow_ipv4_skip_reason() {
+    if let Some(why) = subnet_skip_reason() {
         return skip("heartbeat_check_fails_after_15_seconds_times_the_multiplier", &why);
     }
     let _slot = acquire_test_slot();
@@ -78,10 +80,11 @@ fn heartbeat_check_fails_after_15_seconds_times_the_multiplier() {
 }
 
 #[test]
+#[ignore = "full"]
 fn lock_is_released_when_the_check_of_its_holder_or_its_dependency_fails() {
     const TTL: Duration = Duration::from_secs(5);
     const LOCK_DELAY: Duration = Duration::from_secs(2);
-    if let Some(why) = slow_ipv4_skip_reason() {
+    if let Some(why) = subnet_skip_reason() {
         return skip("lock_is_released_when_the_check_of_its_holder_or_its_dependency_fails", &why);
     }
     let _slot = acquire_test_slot();
@@ -126,8 +129,9 @@ fn read_service_log(node: &TestNode) -> String {
 }
 
 #[test]
+#[ignore = "full"]
 fn new_active_node_promotes_then_starts_services_then_runs_hooks_then_returns_200() {
-    if let Some(why) = slow_ipv4_skip_reason() {
+    if let Some(why) = subnet_skip_reason() {
         return skip("new_active_node_promotes_then_starts_services_then_runs_hooks_then_returns_200", &why);
     }
     let _slot = acquire_test_slot();
@@ -158,8 +162,9 @@ fn new_active_node_promotes_then_starts_services_then_runs_hooks_then_returns_20
 }
 
 #[test]
+#[ignore = "full"]
 fn single_node_supervises_postgres_and_services_without_warnings() {
-    if let Some(why) = slow_ipv4_skip_reason() {
+    if let Some(why) = subnet_skip_reason() {
         return skip("single_node_supervises_postgres_and_services_without_warnings", &why);
     }
     let _slot = acquire_test_slot();

@@ -7,9 +7,7 @@ use std::time::{Duration, Instant};
 use hasup_chaos::process::send_signal;
 use nix::sys::signal::Signal;
 use raft_tests::http::{HttpRequest, HttpResponse};
-use raft_tests::program::{
-    acquire_test_slot, hasup_binary, postgres_skip_reason, skip, slow_test_skip_reason, uses_ipv6,
-};
+use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, hasup_binary, postgres_skip_reason, skip, uses_ipv6};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::{Value, json};
@@ -85,13 +83,14 @@ fn wait_for_agent_status(node: &TestNode, status: &str) {
 }
 
 #[test]
+#[ignore = "extended"]
 fn client_agent_keeps_its_locks_through_server_failures_and_loses_them_when_it_dies() {
     let name = "client_agent_keeps_its_locks_through_server_failures_and_loses_them_when_it_dies";
-    if let Some(why) = slow_test_skip_reason().or_else(postgres_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "all nodes have one address then, and so one port for client agents");
+        return skip(name, NEEDS_IPV4);
     }
     let _slot = acquire_test_slot();
     let mut nodes = start_cluster(34, &["--no-postgres", "--options", "check_ttl_multiplier=2"]);

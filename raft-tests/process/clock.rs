@@ -6,7 +6,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 
 use crate::node::{TestNode, is_healthy_cluster, poll_delay, wait_for_check};
 
@@ -45,9 +45,10 @@ fn postgres_clock_offset(node: &TestNode) -> i64 {
 }
 
 #[test]
+#[ignore = "full"]
 fn clock_offsets_and_steps_of_an_hour_block_neither_joins_nor_writes() {
     let name = "clock_offsets_and_steps_of_an_hour_block_neither_joins_nor_writes";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

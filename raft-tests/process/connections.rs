@@ -2,7 +2,7 @@
 
 use std::process::{Child, Command, Stdio};
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 
 use crate::node::{TestNode, wait_for_check};
 
@@ -41,9 +41,10 @@ fn connect(node: &TestNode) -> String {
 }
 
 #[test]
+#[ignore = "full"]
 fn exhausted_connections_are_reported_and_cause_no_failover() {
     let name = "exhausted_connections_are_reported_and_cause_no_failover";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

@@ -7,7 +7,7 @@ use std::thread::{scope, sleep};
 use std::time::{Duration, Instant};
 
 use raft_tests::http::{HttpRequest, HttpResponse};
-use raft_tests::program::{postgres_skip_reason, skip, slow_test_skip_reason, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, postgres_skip_reason, skip, uses_ipv6};
 use raft_tests::wait::wait_for;
 use serde_json::{Value, json};
 
@@ -99,7 +99,7 @@ fn every_node_serves_consul_clients_through_restarts_and_a_switchover() {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "all nodes have one address then, and so one port for Consul's clients");
+        return skip(name, NEEDS_IPV4);
     }
     let mut nodes = start_cluster(96, &[]);
     for (node, value) in nodes.iter().zip(["1", "2", "3"]) {
@@ -193,7 +193,7 @@ fn enabling_acls_makes_all_nodes_require_tokens() {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "all nodes have one address then, and so one port for Consul's clients");
+        return skip(name, NEEDS_IPV4);
     }
     let mut nodes = start_cluster(233, &["--options", "consul_datacenter=east"]);
     assert_all_nodes_follow_the_consul_names(&nodes);
@@ -289,13 +289,14 @@ fn acquire_and_hold_lock(host: &str, dies: &dyn Fn() -> bool) -> Option<LockTenu
 }
 
 #[test]
+#[ignore = "full"]
 fn lock_has_one_holder_while_raft_leaders_and_holders_are_killed() {
     let name = "lock_has_one_holder_while_raft_leaders_and_holders_are_killed";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "all nodes have one address then, and so one port for Consul's clients");
+        return skip(name, NEEDS_IPV4);
     }
     const HAND_OVERS: usize = 11;
     const KILL_INTERVAL: Duration = Duration::from_secs(30);

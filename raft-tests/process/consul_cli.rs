@@ -3,71 +3,17 @@
 //! The main guarantee is that `consul lock` runs one job at a time, whatever happens to the lock or its holder. The
 //! tests use a symlink, an in-memory agent, and scripts that record when a job starts and ends.
 
-use std::fs::{self, File};
-use std::net::{TcpListener, TcpStream};
-use std::os::unix::fs::symlink;
+use std::fs;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::Child;
 use std::time::Duration;
 
-use raft_tests::program::hasup_binary;
+use raft_tests::dev_agent::DevAgent;
 use raft_tests::wait::wait_for_true;
-use tempfile::TempDir;
 
 /// Timeout for an expected event on a busy machine. It is far shorter than the test jobs would run if they were not
 /// killed.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-
-struct DevAgent {
-    address: String,
-    folder: TempDir,
-    process: Child,
-}
-
-impl Drop for DevAgent {
-    fn drop(&mut self) {
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
-
-impl DevAgent {
-    fn start() -> Self {
-        Self::start_with(&[])
-    }
-
-    fn start_with(flags: &[&str]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        symlink(hasup_binary(), folder.path().join("consul")).unwrap();
-        let port = TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port();
-        let log = File::create(folder.path().join("log")).unwrap();
-        let mut command = Command::new(folder.path().join("consul"));
-        command.args(["agent", "-dev", "-dns-port", "-1", "-http-port", &port.to_string()]).stdin(Stdio::null());
-        command.args(["-serf-lan-port=-1", "-pid-file"]).arg(folder.path().join("pid")).args(flags);
-        let process = command.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
-        wait_for_true("the agent's port", WAIT_TIMEOUT, || TcpStream::connect(("127.0.0.1", port)).is_ok());
-        Self { address: format!("127.0.0.1:{port}"), folder, process }
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
-    }
-
-    /// Returns a command that runs the shell line `line` in the agent's directory.
-    fn shell_command(&self, line: &str) -> Command {
-        let mut command = Command::new("bash");
-        command.args(["-c", line]).current_dir(self.folder.path()).stdin(Stdio::null());
-        let path = format!("{}:{}", self.folder.path().display(), std::env::var("PATH").unwrap());
-        command.env("PATH", path).env("CONSUL_HTTP_ADDR", &self.address);
-        command
-    }
-
-    /// Runs the shell line `line`, and returns its exit code and standard output.
-    fn run_shell(&self, line: &str) -> (Option<i32>, String) {
-        let ended = self.shell_command(line).output().unwrap();
-        (ended.status.code(), String::from_utf8(ended.stdout).unwrap())
-    }
-}
 
 #[test]
 fn locked_jobs_run_one_at_a_time_and_stop_when_the_lock_is_lost() {
@@ -94,7 +40,7 @@ fn locked_jobs_run_one_at_a_time_and_stop_when_the_lock_is_lost() {
     assert!(started.exists());
     let busy = agent.run_shell("consul lock -try=1s jobs/c 'echo two'");
     assert_eq!(busy, (Some(1), String::new()));
-    let address = &agent.address;
+    let address = agent.address();
     let session = format!(
         "s=$(curl -sS {address}/v1/kv/jobs/c/.lock | grep -o '\"Session\":\"[^\"]*' | cut -d'\"' -f4); \
          curl -sS -X PUT {address}/v1/session/destroy/$s"

@@ -3,7 +3,7 @@
 use std::fs;
 
 use nix::sys::signal::Signal;
-use raft_tests::program::{acquire_test_slot, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, skip};
 use raft_tests::wait::wait_for_true;
 use serde_json::Value;
 
@@ -102,10 +102,8 @@ fn consuls_commands_add_and_remove_servers() {
 }
 
 #[test]
+#[ignore = "full"]
 fn autopilot_removes_a_dead_server_once_three_others_vote() {
-    if let Some(why) = slow_test_skip_reason() {
-        return skip("autopilot_removes_a_dead_server_once_three_others_vote", &why);
-    }
     let _slot = acquire_test_slot();
     let [one, two, mut three] = start_servers(3, 4);
     three.kill();

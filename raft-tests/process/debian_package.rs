@@ -5,7 +5,6 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::OnceLock;
 
 use raft_tests::program::{hasup_binary, namespace_skip_reason, skip};
 
@@ -43,24 +42,20 @@ chmod 755 /usr/bin/systemctl
 dpkg() { command dpkg --force-depends "$@" 2>/dev/null | grep -vE '^(Selecting|Preparing|\(Reading|Processing)'; }
 "#;
 
-/// Builds the Debian package once and returns its path. To keep it small, it contains a wrapper script in place of the
+/// Builds the Debian package in `folder` and returns its path. To keep it small, it contains a wrapper script in place of the
 /// hasup binary.
-fn package() -> &'static Path {
-    static PACKAGE: OnceLock<PathBuf> = OnceLock::new();
-    PACKAGE.get_or_init(|| {
-        let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
-        let program = folder.join("hasup");
-        fs::write(
-            &program,
-            format!("#!/bin/sh\n# as if built with GLIBC_2.34\nexec {} \"$@\"\n", hasup_binary().display()),
-        )
-        .unwrap();
-        fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/package");
-        let output = Command::new(script).arg("--binary").arg(&program).arg("--folder").arg(folder).output().unwrap();
-        assert!(output.status.success(), "{output:?}");
-        PathBuf::from(String::from_utf8(output.stdout).unwrap().trim())
-    })
+fn package(folder: &Path) -> PathBuf {
+    let program = folder.join("hasup");
+    fs::write(
+        &program,
+        format!("#!/bin/sh\n# as if built with GLIBC_2.34\nexec {} \"$@\"\n", hasup_binary().display()),
+    )
+    .unwrap();
+    fs::set_permissions(&program, fs::Permissions::from_mode(0o755)).unwrap();
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/package");
+    let output = Command::new(script).arg("--binary").arg(&program).arg("--folder").arg(folder).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    PathBuf::from(String::from_utf8(output.stdout).unwrap().trim())
 }
 
 fn dpkg_skip_reason() -> Option<String> {
@@ -79,7 +74,10 @@ fn run_in_overlay(test: &str, script: &str) -> Option<String> {
     fs::create_dir(&view).unwrap();
     fs::write(&text, format!("{SCENARIO_PRELUDE}{script}")).unwrap();
     let mut unshare = Command::new("unshare");
-    unshare.args(["--mount", "--propagation", "private", "bash", "-c", OVERLAY_SCRIPT]).arg(&view).arg(package());
+    unshare
+        .args(["--mount", "--propagation", "private", "bash", "-c", OVERLAY_SCRIPT])
+        .arg(&view)
+        .arg(package(folder.path()));
     let output = unshare.stdin(fs::File::open(&text).unwrap()).output().unwrap();
     let told = String::from_utf8(output.stdout).unwrap();
     if told.contains("NO OVERLAY") {
@@ -95,8 +93,10 @@ fn package_contains_units_man_pages_completions_and_examples() {
     if let Some(why) = dpkg_skip_reason() {
         return skip("package_contains_units_man_pages_completions_and_examples", &why);
     }
+    let dir = tempfile::tempdir().unwrap();
+    let package = package(dir.path());
     let told = |words: &[&str]| {
-        let output = Command::new("dpkg-deb").args(words).arg(package()).output().unwrap();
+        let output = Command::new("dpkg-deb").args(words).arg(&package).output().unwrap();
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap()
     };

@@ -4,7 +4,7 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
-use raft_tests::program::{postgres_skip_reason, skip, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, postgres_skip_reason, skip, uses_ipv6};
 use serde_json::Value;
 
 use crate::node::{TestNode, is_healthy_cluster, read_tree, wait_for_check};
@@ -37,7 +37,7 @@ fn declarations_are_copied_on_join_and_by_config_pull() {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "it does not depend on addresses");
+        return skip(name, NEEDS_IPV4);
     }
     let [mut one, mut two, mut three] = [172, 173, 174].map(node_with_own_declarations);
     let started = one.start(&[]);

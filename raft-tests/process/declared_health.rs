@@ -12,7 +12,7 @@ use std::time::Duration;
 use nix::sched::{CloneFlags, unshare};
 use raft_tests::http::HttpRequest;
 use raft_tests::program::{
-    acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip, slow_test_skip_reason, uses_ipv6,
+    NEEDS_IPV4, acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip, uses_ipv6,
 };
 use raft_tests::require;
 use raft_tests::wait::wait_until;
@@ -246,13 +246,14 @@ fn break_and_repair_declarations() {
 }
 
 #[test]
+#[ignore = "full"]
 fn check_reports_broken_declarations_until_they_are_repaired() {
     let name = "check_reports_broken_declarations_until_they_are_repaired";
-    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "it does not depend on addresses");
+        return skip(name, NEEDS_IPV4);
     }
     // A private network namespace for this thread and the processes that it starts.
     let played = std::thread::spawn(|| {
@@ -307,13 +308,14 @@ fn move_an_address_to_a_node_that_does_not_listen() {
 }
 
 #[test]
+#[ignore = "full"]
 fn check_reports_an_address_at_which_postgresql_does_not_listen_on_every_node() {
     let name = "check_reports_an_address_at_which_postgresql_does_not_listen_on_every_node";
-    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "it has a network of its own");
+        return skip(name, NEEDS_IPV4);
     }
     let _place = acquire_test_slot();
     let played = std::thread::spawn(|| {

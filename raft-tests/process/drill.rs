@@ -11,7 +11,7 @@ use std::fs;
 use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use serde_json::Value;
 
 use crate::node::{TestNode, is_healthy_cluster};
@@ -32,9 +32,10 @@ fn wait_for_report(node: &TestNode, name: &str, mut drill: Child) -> (Option<i32
 }
 
 #[test]
+#[ignore = "full"]
 fn drill_aborts_before_the_next_step_if_a_standby_falls_behind() {
     let name = "drill_aborts_before_the_next_step_if_a_standby_falls_behind";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
@@ -90,9 +91,10 @@ fn drill_aborts_before_the_next_step_if_a_standby_falls_behind() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn schedule_runs_on_a_live_cluster_and_reports_skipped_faults() {
     let name = "schedule_runs_on_a_live_cluster_and_reports_skipped_faults";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

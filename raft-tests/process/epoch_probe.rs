@@ -3,9 +3,7 @@
 use std::fs;
 use std::time::{Duration, Instant};
 
-use raft_tests::program::{
-    acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip, slow_test_skip_reason,
-};
+use raft_tests::program::{acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 
@@ -22,9 +20,10 @@ fn is_primary(node: &TestNode) -> bool {
 }
 
 #[test]
+#[ignore = "full"]
 fn one_reachable_port_of_the_survivor_keeps_excluded_nodes_from_serving() {
     let name = "one_reachable_port_of_the_survivor_keeps_excluded_nodes_from_serving";
-    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

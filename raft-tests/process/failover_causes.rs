@@ -12,9 +12,7 @@ use hasup_chaos::process;
 use hasup_net::tls::store::TlsPaths;
 use hasup_net::tls::{CertificateAuthority, NodeCertificateRequest, NodeCredentials, issue};
 use nix::sys::signal::Signal;
-use raft_tests::program::{
-    acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip, slow_test_skip_reason,
-};
+use raft_tests::program::{acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip};
 use raft_tests::wait::wait_until;
 use serde_json::Value;
 
@@ -157,7 +155,7 @@ fn expire_certificate(node: &TestNode) {
 /// Starts three nodes on test network `number`. Reports the test as skipped and returns `None` if this machine cannot
 /// run them.
 fn start_fault_cluster(name: &str, number: u8) -> Option<FaultCluster> {
-    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         skip(name, &why);
         return None;
     }
@@ -186,6 +184,7 @@ fn start_fault_cluster(name: &str, number: u8) -> Option<FaultCluster> {
 }
 
 #[test]
+#[ignore = "full"]
 fn why_names_each_kind_of_network_partition() {
     let _place = acquire_test_slot();
     let Some(hosts) = start_fault_cluster("why_names_each_kind_of_network_partition", 90) else { return };
@@ -224,6 +223,7 @@ fn why_names_each_kind_of_network_partition() {
 }
 
 #[test]
+#[ignore = "full"]
 fn why_names_disk_memory_and_freeze_faults() {
     let _place = acquire_test_slot();
     let Some(mut hosts) = start_fault_cluster("why_names_disk_memory_and_freeze_faults", 94) else { return };
@@ -263,6 +263,7 @@ fn why_names_disk_memory_and_freeze_faults() {
 }
 
 #[test]
+#[ignore = "full"]
 fn why_names_clock_certificate_settings_and_raft_log_faults() {
     let _place = acquire_test_slot();
     let Some(mut hosts) = start_fault_cluster("why_names_clock_certificate_settings_and_raft_log_faults", 98) else {

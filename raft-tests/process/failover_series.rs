@@ -10,7 +10,7 @@ use raft_tests::program::{acquire_test_slot, skip};
 use raft_tests::wait::wait_for_true;
 
 use crate::haproxy::read_greeting;
-use crate::node::{TestNode, fail_over, find_active, form_cluster, slow_ipv4_skip_reason};
+use crate::node::{TestNode, fail_over, find_active, form_cluster, subnet_skip_reason};
 
 const MANUAL: &str = include_str!("../../src/manual/load-balancers.md");
 /// The port of the test's own server on each node, in place of port 80.
@@ -26,9 +26,10 @@ impl Drop for KillOnDrop {
 }
 
 #[test]
+#[ignore = "full"]
 fn cloudifys_haproxy_backend_follows_ten_failovers() {
     let no_haproxy = || Command::new("haproxy").arg("-v").output().err().map(|_| "haproxy is not installed".to_owned());
-    if let Some(why) = slow_ipv4_skip_reason().or_else(no_haproxy) {
+    if let Some(why) = subnet_skip_reason().or_else(no_haproxy) {
         return skip("cloudifys_haproxy_backend_follows_ten_failovers", &why);
     }
     let _slot = acquire_test_slot();
@@ -69,9 +70,10 @@ fn cloudifys_haproxy_backend_follows_ten_failovers() {
 }
 
 #[test]
+#[ignore = "full"]
 fn hundred_failovers_with_default_options_stay_within_30_seconds() {
     const BOUND: Duration = Duration::from_secs(30);
-    if let Some(why) = slow_ipv4_skip_reason() {
+    if let Some(why) = subnet_skip_reason() {
         return skip("hundred_failovers_with_default_options_stay_within_30_seconds", &why);
     }
     let _slot = acquire_test_slot();

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use nix::unistd::User;
 use raft_tests::http::{HttpRequest, HttpResponse};
-use raft_tests::program::{postgres_skip_reason, skip, slow_test_skip_reason, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, postgres_skip_reason, skip, uses_ipv6};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::Value;
@@ -108,7 +108,7 @@ fn confirmed_upload_is_present_when_another_node_takes_over() {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "it does not depend on addresses");
+        return skip(name, NEEDS_IPV4);
     }
     let mut nodes = start_cluster(184, &[]);
     nodes.iter().for_each(declare_uploads);
@@ -219,13 +219,14 @@ fn wait_for_equality_metrics(nodes: &[TestNode; 3], asked: usize, equal: [bool; 
 }
 
 #[test]
+#[ignore = "full"]
 fn replica_metrics_match_the_actual_files() {
     let name = "replica_metrics_match_the_actual_files";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "it does not depend on addresses");
+        return skip(name, NEEDS_IPV4);
     }
     let mut nodes = [241, 242, 243].map(TestNode::new);
     // The daemon reads the declarations itself while `hasup root` is not running.

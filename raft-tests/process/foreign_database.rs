@@ -3,16 +3,17 @@
 use std::fs;
 use std::os::unix::fs::FileExt;
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 
 use crate::node::{TestNode, read_tree, wait_for_check};
 
 /// Another cluster's database is reported, and is neither started nor modified. The node recovers once its own database
 /// is back. The test temporarily changes the system identifier in `pg_control`.
 #[test]
+#[ignore = "full"]
 fn database_of_another_cluster_is_reported_and_left_unchanged() {
     let name = "database_of_another_cluster_is_reported_and_left_unchanged";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

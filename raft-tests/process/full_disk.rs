@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 
@@ -78,9 +78,10 @@ fn count_warnings_and_errors(node: &TestNode) -> usize {
 }
 
 #[test]
+#[ignore = "full"]
 fn server_log_is_rotated_while_postgresql_runs() {
     let name = "server_log_is_rotated_while_postgresql_runs";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
@@ -98,9 +99,10 @@ fn server_log_is_rotated_while_postgresql_runs() {
 }
 
 #[test]
+#[ignore = "full"]
 fn full_disk_is_reported_everywhere_causes_failover_and_recovers_when_freed() {
     let name = "full_disk_is_reported_everywhere_causes_failover_and_recovers_when_freed";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
@@ -158,9 +160,10 @@ fn full_disk_is_reported_everywhere_causes_failover_and_recovers_when_freed() {
 }
 
 #[test]
+#[ignore = "full"]
 fn node_with_a_nearly_full_disk_is_not_promoted_but_keeps_running() {
     let name = "node_with_a_nearly_full_disk_is_not_promoted_but_keeps_running";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

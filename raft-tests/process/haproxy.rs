@@ -9,7 +9,7 @@ use std::thread::{park_timeout, scope, spawn};
 use std::time::{Duration, Instant};
 
 use raft_tests::http::HttpRequest;
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
 use tempfile::TempDir;
 
 use crate::node::{TestNode, is_healthy_cluster};
@@ -88,16 +88,17 @@ fn collect_samples(is_over: &AtomicBool, who: impl Fn() -> Option<String>) -> Ve
 /// server that returns its node's name, which is fast even on a busy machine. Each node's role endpoint shows which one
 /// is the primary.
 #[test]
+#[ignore = "extended"]
 fn haproxy_follows_the_primary_through_dns() {
     let name = "haproxy_follows_the_primary_through_dns";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     if Command::new("haproxy").arg("-v").output().is_err() {
         return skip(name, "haproxy is not installed");
     }
     if uses_ipv6() {
-        return skip(name, "all nodes have one address then, and so one port for DNS");
+        return skip(name, NEEDS_IPV4);
     }
     let _place = acquire_test_slot();
     let [mut one, mut two, mut three] = [236, 237, 238].map(|number| {

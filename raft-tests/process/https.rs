@@ -8,7 +8,7 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use raft_tests::program::{acquire_test_slot, hasup_binary, postgres_skip_reason, skip, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, hasup_binary, postgres_skip_reason, skip, uses_ipv6};
 use raft_tests::wait::wait_for_true;
 use rcgen::{BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair};
 use serde_json::json;
@@ -136,7 +136,7 @@ fn https_is_open_to_other_machines_only_while_acls_are_enabled() {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "it names an address that is served over IPv4");
+        return skip(name, NEEDS_IPV4);
     }
     let _place = acquire_test_slot();
     let mut node = TestNode::new(239);

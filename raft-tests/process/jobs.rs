@@ -6,7 +6,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
 use raft_tests::wait::wait_for;
 use serde_json::{Value, json};
 
@@ -53,13 +53,14 @@ fn import_steps(node: &TestNode) -> Vec<u64> {
 }
 
 #[test]
+#[ignore = "extended"]
 fn jobs_interrupted_by_a_failover_are_resumed_or_marked_failed() {
     let name = "jobs_interrupted_by_a_failover_are_resumed_or_marked_failed";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "it does not depend on addresses");
+        return skip(name, NEEDS_IPV4);
     }
     let _place = acquire_test_slot();
     let mut nodes = start_cluster(245, &[]);

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::{Command, Stdio};
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
 
 use crate::node::{TestNode, read_tree};
 
@@ -29,7 +29,7 @@ fn try_join_at_terminal(node: &TestNode, member: &TestNode, token: &str, more: &
 #[test]
 fn join_with_files_in_a_mirrored_directory_is_refused_at_a_terminal() {
     const NOT_EMPTY: &str = "uploads is not empty";
-    if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| "it needs IPv4".to_owned())) {
+    if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned())) {
         return skip("join_with_files_in_a_mirrored_directory_is_refused_at_a_terminal", &why);
     }
     let _slot = acquire_test_slot();

@@ -11,9 +11,7 @@ use std::time::Duration;
 
 use hasup_chaos::process;
 use nix::sys::signal::Signal;
-use raft_tests::program::{
-    acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip, slow_test_skip_reason,
-};
+use raft_tests::program::{acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip};
 use raft_tests::wait::wait_for;
 use serde_json::Value;
 
@@ -239,14 +237,15 @@ impl PartitionableCluster {
 /// Returns the seeds to run: `HASUP_SALVAGE_SEED=N` selects one, `HASUP_SALVAGE_SEEDS=N` the first N.
 fn seeds() -> Range<u64> {
     let variable = |name| std::env::var(name).ok().map(|text| text.parse::<u64>().unwrap());
-    let count = variable("HASUP_SALVAGE_SEEDS").unwrap_or(if slow_test_skip_reason().is_some() { 2 } else { 18 });
+    let count = variable("HASUP_SALVAGE_SEEDS").unwrap_or(18);
     variable("HASUP_SALVAGE_SEED").map_or(0..count, |seed| seed..seed + 1)
 }
 
 #[test]
+#[ignore = "full"]
 fn salvage_export_or_preserved_database_has_every_minority_write() {
     let name = "salvage_export_or_preserved_database_has_every_minority_write";
-    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
@@ -416,9 +415,10 @@ impl Drop for TmpfsMount {
 }
 
 #[test]
+#[ignore = "full"]
 fn without_disk_space_rebuild_waits_for_minority_writes_and_reports_other_losses() {
     let name = "without_disk_space_rebuild_waits_for_minority_writes_and_reports_other_losses";
-    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
@@ -499,9 +499,10 @@ fn without_disk_space_rebuild_waits_for_minority_writes_and_reports_other_losses
 }
 
 #[test]
+#[ignore = "full"]
 fn failover_only_rewinds_and_manual_promotion_preserves_the_database() {
     let name = "failover_only_rewinds_and_manual_promotion_preserves_the_database";
-    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

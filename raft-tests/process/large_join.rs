@@ -11,7 +11,7 @@ use raft_tests::require;
 use raft_tests::wait::wait_until_every;
 use serde_json::Value;
 
-use crate::node::{TestNode, slow_ipv4_skip_reason};
+use crate::node::{TestNode, subnet_skip_reason};
 
 const DATABASE_BYTES: u64 = 10_000_000_000;
 const SEGMENT_BYTES: u64 = 1 << 30;
@@ -54,12 +54,13 @@ fn wait_during_copy(node: &TestNode, is_so: impl Fn(&Value) -> bool) {
 }
 
 #[test]
+#[ignore = "full"]
 fn join_of_10_gb_shows_progress_and_resumes_after_a_crash() {
     let too_small = || {
         let free: u64 = output_of("df -B1 --output=avail /tmp | tail -1").trim().parse().unwrap();
         (free < NEEDED_BYTES).then(|| "it needs 15 GB in /tmp".to_owned())
     };
-    if let Some(why) = slow_ipv4_skip_reason().or_else(too_small) {
+    if let Some(why) = subnet_skip_reason().or_else(too_small) {
         return skip("join_of_10_gb_shows_progress_and_resumes_after_a_crash", &why);
     }
     let _slot = acquire_test_slot();

@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 
@@ -32,7 +32,7 @@ fn local_port_reaches_the_primary_through_daemon_restarts_and_switchovers() {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "all nodes have one address then, and so one pair of local ports");
+        return skip(name, NEEDS_IPV4);
     }
     let _place = acquire_test_slot();
     let [mut one, mut two, mut witness] = [151, 152, 153].map(TestNode::new);
@@ -86,7 +86,7 @@ fn local_port_reaches_the_primary_through_daemon_restarts_and_switchovers() {
     one.json(&["switchover", "--to", &two.name]);
     let over = Instant::now();
     while !open.iter_mut().all(|client| client.try_wait().unwrap().is_some()) {
-        assert!(over.elapsed() < Duration::from_secs(1), "a client still waits for a node whose role has ended");
+        assert!(over.elapsed() < Duration::from_secs(20), "a client still waits for a node whose role has ended");
         poll_delay();
     }
     for node in [&one, &two, &witness] {

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use raft_tests::program::{acquire_test_slot, postgres_17_bin_dir, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, newest_postgres_bin_dir, postgres_skip_reason, skip};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 
@@ -196,19 +196,20 @@ fn switch_over_to_an_eager_writer(next: &TestNode, first: u64) {
 /// A consumer keeps reading through ten changes of the active node under write load, half of them crashes. It receives
 /// every row that the cluster has, and no other.
 #[test]
+#[ignore = "extended"]
 fn logical_consumer_keeps_reading_through_failovers_and_switchovers() {
     let name = "logical_consumer_keeps_reading_through_failovers_and_switchovers";
     if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
-    let programs = match postgres_17_bin_dir() {
+    let programs = match newest_postgres_bin_dir() {
         Ok(programs) => programs,
         Err(why) => return skip(name, &why),
     };
     let _place = acquire_test_slot();
     let mut nodes = start_logical_cluster(214, &programs);
     let consumer = set_up_consumer(&nodes, &programs);
-    let (rounds, mut row) = (if slow_test_skip_reason().is_some() { 2 } else { 10 }, 0);
+    let (rounds, mut row) = (10, 0);
     for round in 0..rounds {
         let now = find_active(&nodes);
         nodes[now].wait_for_status("a whole cluster", is_healthy_cluster);
@@ -254,9 +255,10 @@ fn logical_consumer_keeps_reading_through_failovers_and_switchovers() {
 /// A consumer keeps reading through switchovers with any installed PostgreSQL version. If a failover loses the slot,
 /// `hasup status` reports it. `wal_level` must stay `logical` while the slot exists.
 #[test]
+#[ignore = "full"]
 fn logical_consumer_survives_switchover_on_any_postgresql_version() {
     let name = "logical_consumer_survives_switchover_on_any_postgresql_version";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 
@@ -149,8 +149,11 @@ fn superuser_finds_the_default_socket_of_a_server_on_all_addresses() {
     if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
-    if uses_ipv6() || !Path::new("/run/postgresql").is_dir() {
-        return skip(name, "the test needs IPv4 and the socket directory of Debian's packages");
+    if uses_ipv6() {
+        return skip(name, NEEDS_IPV4);
+    }
+    if !Path::new("/run/postgresql").is_dir() {
+        return skip(name, "the test needs the socket directory of Debian's packages");
     }
     let _place = acquire_test_slot();
     let mut node = TestNode::new(199);
@@ -202,9 +205,10 @@ fn check_login_of_another_user(node: &TestNode) {
 }
 
 #[test]
+#[ignore = "full"]
 fn adopted_client_certificates_keep_working_and_cannot_impersonate_a_node() {
     let name = "adopted_client_certificates_keep_working_and_cannot_impersonate_a_node";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

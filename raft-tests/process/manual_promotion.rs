@@ -2,16 +2,17 @@
 
 use std::fs;
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 
 use crate::node::{postgres_bin_dir, run_as_postgres, start_cluster, wait_for_check};
 
 /// A manually promoted standby automatically becomes a standby again, without its own writes, and the history names the
 /// cause. A trigger file, which PostgreSQL supports up to version 15, does not promote it.
 #[test]
+#[ignore = "full"]
 fn manually_promoted_standby_is_rebuilt_and_the_cause_is_recorded() {
     let name = "manually_promoted_standby_is_rebuilt_and_the_cause_is_recorded";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

@@ -7,14 +7,12 @@ use std::process::Command;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use raft_tests::http::HttpRequest;
-use raft_tests::program::{
-    acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip, slow_test_skip_reason,
-};
+use raft_tests::program::{acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip};
 use serde_json::Value;
 
 use crate::network::TestNetwork;
 use crate::node::{
-    TestNode, find_active, form_cluster, is_healthy_cluster, poll_delay, slow_ipv4_skip_reason, start_cluster,
+    TestNode, find_active, form_cluster, is_healthy_cluster, poll_delay, start_cluster, subnet_skip_reason,
 };
 use crate::services::{RootProcess, WORKER_SCRIPT, declare_services, worker_timestamps};
 
@@ -113,9 +111,10 @@ fn partitioned_node_writes_for_its_budget_and_its_rows_are_salvaged() {
 }
 
 #[test]
+#[ignore = "full"]
 fn minority_writes_stay_if_no_other_node_took_over() {
     let name = "minority_writes_stay_if_no_other_node_took_over";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
@@ -151,10 +150,11 @@ fn minority_writes_stay_if_no_other_node_took_over() {
 }
 
 #[test]
+#[ignore = "full"]
 fn transactions_at_risk_are_those_that_clients_committed() {
     /// Longer than two intervals of hasup's own write probe.
     const OBSERVATION: Duration = Duration::from_secs(11);
-    if let Some(why) = slow_ipv4_skip_reason() {
+    if let Some(why) = subnet_skip_reason() {
         return skip("transactions_at_risk_are_those_that_clients_committed", &why);
     }
     let _place = acquire_test_slot();
@@ -182,9 +182,10 @@ fn transactions_at_risk_are_those_that_clients_committed() {
 /// The cluster waits for the node with minority writes if all links return at the same moment, as when a network switch
 /// restarts.
 #[test]
+#[ignore = "full"]
 fn minority_writes_stay_if_all_links_return_at_once() {
     let name = "minority_writes_stay_if_all_links_return_at_once";
-    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
@@ -232,9 +233,10 @@ fn has_resource_states(status: &Value, services: [&str; 2], front: &str) -> bool
 }
 
 #[test]
+#[ignore = "full"]
 fn minority_services_and_addresses_start_and_stop_with_minority_writes() {
     let name = "minority_services_and_addresses_start_and_stop_with_minority_writes";
-    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use raft_tests::http::{HttpRequest, HttpResponse};
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use serde_json::{Value, json};
 
 use crate::node::{TestNode, is_healthy_cluster};
@@ -35,9 +35,10 @@ fn priorities_and_nofailover(status: &Value) -> Vec<(u64, bool)> {
 }
 
 #[test]
+#[ignore = "extended"]
 fn node_follows_its_mode_until_an_operator_overrides_it() {
     let name = "node_follows_its_mode_until_an_operator_overrides_it";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

@@ -7,7 +7,7 @@ use std::time::Duration;
 use hasup_chaos::process;
 use nix::sys::signal::Signal;
 use raft_tests::http::HttpRequest;
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::Value;
@@ -105,7 +105,7 @@ fn cluster_without_postgres_serves_keys_and_roles_and_never_speaks_of_a_database
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "all nodes have one address then, and so one port for Consul's clients");
+        return skip(name, NEEDS_IPV4);
     }
     let _slot = acquire_test_slot();
     TestNode::new(14)
@@ -241,9 +241,10 @@ fn services_outlive_a_daemon_restart_and_never_start_without_confirmed_files() {
 }
 
 #[test]
+#[ignore = "full"]
 fn active_role_avoids_a_node_that_cannot_run_the_services() {
     let name = "active_role_avoids_a_node_that_cannot_run_the_services";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _slot = acquire_test_slot();
@@ -272,9 +273,10 @@ fn active_role_avoids_a_node_that_cannot_run_the_services() {
 }
 
 #[test]
+#[ignore = "full"]
 fn files_of_minority_services_win_only_if_no_other_node_became_active() {
     let name = "files_of_minority_services_win_only_if_no_other_node_became_active";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _slot = acquire_test_slot();

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use hasup_chaos::process;
 use nix::sys::signal::Signal;
-use raft_tests::program::{hasup_binary, postgres_skip_reason, slow_test_skip_reason, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, hasup_binary, postgres_skip_reason, uses_ipv6};
 use raft_tests::require;
 use raft_tests::wait::{POLL_INTERVAL, wait_until};
 use serde_json::Value;
@@ -616,8 +616,8 @@ pub(crate) fn wait_until_all_are_healthy(nodes: &[TestNode; 3]) {
     }
 }
 
-/// Returns why a slow test with nodes from [`TestNode::three_in_subnet`] cannot run now, or `None` if it can.
-pub(crate) fn slow_ipv4_skip_reason() -> Option<String> {
-    let ipv6 = || uses_ipv6().then(|| "it needs several loopback addresses".to_owned());
-    postgres_skip_reason().or_else(slow_test_skip_reason).or_else(ipv6)
+/// Returns why a test with nodes from [`TestNode::three_in_subnet`] cannot run now, or `None` if it can.
+pub(crate) fn subnet_skip_reason() -> Option<String> {
+    let ipv6 = || uses_ipv6().then(|| NEEDS_IPV4.to_owned());
+    postgres_skip_reason().or_else(ipv6)
 }

@@ -1,13 +1,13 @@
 //! Tests that a clone, a removed node or a node excluded by a recovery never stops a healthy cluster, and does not keep
 //! writing alongside it.
 
-use raft_tests::program::{
-    acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip, slow_test_skip_reason,
-};
+use raft_tests::program::{acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip};
 use serde_json::Value;
 
 use crate::network::TestNetwork;
-use crate::node::{TestNode, is_healthy_cluster, postgres_bin_dir, run_as_postgres, start_cluster, wait_for_check};
+use crate::node::{
+    TestNode, form_cluster, is_healthy_cluster, postgres_bin_dir, run_as_postgres, start_cluster, wait_for_check,
+};
 use crate::services::{RootProcess, declare_services};
 
 /// The option for a long lease, so that a busy machine causes no failover that the tests would mistake for harm.
@@ -17,18 +17,13 @@ const CRITICAL: Option<i32> = Some(2);
 
 /// Forms a cluster of n1, n2 and n3 on the first three machines of `network`, with a table `t`.
 fn start_cluster_on(network: &TestNetwork, options: &str) -> [TestNode; 3] {
-    let mut nodes = [1, 2, 3].map(|number| {
+    let nodes = [1, 2, 3].map(|number| {
         let mut node = TestNode::new(number);
         network.attach(&mut node, number.into());
         node
     });
-    let [one, two, last] = &mut nodes;
-    let started = one.start(&["--options", options]);
-    let token = started["join_token"].as_str().unwrap();
-    two.join(one, token);
-    last.join(one, token);
-    one.sql("create table t (n int)");
-    one.wait_for_status("a healthy cluster", is_healthy_cluster);
+    let nodes = form_cluster(nodes, &["--options", options]);
+    nodes[0].sql("create table t (n int)");
     nodes
 }
 
@@ -200,9 +195,10 @@ fn removed_node_stops_permanently_and_its_recovery_is_overruled() {
 }
 
 #[test]
+#[ignore = "full"]
 fn node_excluded_by_a_recovery_is_listed_and_can_be_removed() {
     let name = "node_excluded_by_a_recovery_is_listed_and_can_be_removed";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let [mut one, mut two, mut last] = start_cluster(11, &[]);

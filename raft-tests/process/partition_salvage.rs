@@ -9,9 +9,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use raft_tests::program::{
-    acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip, slow_test_skip_reason,
-};
+use raft_tests::program::{acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip};
 
 use crate::network::TestNetwork;
 use crate::node::{TestNode, find_active, is_healthy_cluster, poll_delay};
@@ -107,9 +105,10 @@ fn run_writer(node: &TestNode, first: u64, meets: &str, is_over: &AtomicBool) ->
 }
 
 #[test]
+#[ignore = "extended"]
 fn minority_writes_during_a_partition_are_salvaged_row_by_row() {
     let name = "minority_writes_during_a_partition_are_salvaged_row_by_row";
-    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

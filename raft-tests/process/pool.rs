@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
 
 use crate::node::TestNode;
 
@@ -15,7 +15,7 @@ fn pooled_session_survives_a_switchover() {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "all nodes have one address then, and so one port for their pools");
+        return skip(name, NEEDS_IPV4);
     }
     if !Path::new("/usr/sbin/pgbouncer").exists() && Command::new("pgbouncer").arg("--version").output().is_err() {
         return skip(name, "pgbouncer is not installed");

@@ -8,7 +8,7 @@ use std::time::Duration;
 use hasup_chaos::process;
 use hasup_chaos_schedule::NodeProcess;
 use nix::sys::signal::Signal;
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::Value;
@@ -30,9 +30,10 @@ fn has_active_node(status: &Value) -> bool {
 }
 
 #[test]
+#[ignore = "full"]
 fn failed_postgresql_is_reported_everywhere_and_failover_limit_waits_for_an_operator() {
     let name = "failed_postgresql_is_reported_everywhere_and_failover_limit_waits_for_an_operator";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

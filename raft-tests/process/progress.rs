@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use hasup_chaos::process;
 use hasup_ha::timing::ProtocolTiming;
 use nix::sys::signal::Signal;
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 
@@ -27,9 +27,10 @@ fn wait_for_replay_process(node: &TestNode) -> i32 {
 }
 
 #[test]
+#[ignore = "full"]
 fn slow_crash_recovery_reports_progress_and_is_not_taken_for_a_failure() {
     let name = "slow_crash_recovery_reports_progress_and_is_not_taken_for_a_failure";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
@@ -68,9 +69,10 @@ fn slow_crash_recovery_reports_progress_and_is_not_taken_for_a_failure() {
 }
 
 #[test]
+#[ignore = "full"]
 fn base_backup_reports_percentage_and_remaining_time() {
     let name = "base_backup_reports_percentage_and_remaining_time";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

@@ -6,7 +6,7 @@ use raft_tests::program::{acquire_test_slot, skip};
 use raft_tests::wait::wait_for;
 
 use crate::consul::get;
-use crate::node::{TestNode, find_active, form_cluster, slow_ipv4_skip_reason, wait_until_all_are_healthy};
+use crate::node::{TestNode, find_active, form_cluster, subnet_skip_reason, wait_until_all_are_healthy};
 
 /// The shortest election timeout at a multiplier of 10.
 const SLOW_ELECTION: Duration = Duration::from_secs(3);
@@ -20,8 +20,9 @@ fn wait_for_leader(nodes: &[TestNode; 3], observer: usize, fits: impl Fn(usize) 
 }
 
 #[test]
+#[ignore = "full"]
 fn raft_multiplier_applies_without_a_restart_or_a_failover() {
-    if let Some(why) = slow_ipv4_skip_reason() {
+    if let Some(why) = subnet_skip_reason() {
         return skip("raft_multiplier_applies_without_a_restart_or_a_failover", &why);
     }
     let _slot = acquire_test_slot();

@@ -3,14 +3,15 @@
 use hasup_chaos::process;
 use hasup_chaos_schedule::NodeProcess;
 use nix::sys::signal::Signal;
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 
 use crate::node::{TestNode, hostport, wait_for_check};
 
 #[test]
+#[ignore = "full"]
 fn standbys_that_clients_cannot_connect_to_are_reported() {
     let name = "standbys_that_clients_cannot_connect_to_are_reported";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::Value;
@@ -70,9 +70,10 @@ fn run(program: &str, words: &[&Path]) -> bool {
 }
 
 #[test]
+#[ignore = "full"]
 fn start_join_and_run_are_refused_on_a_read_only_disk() {
     let name = "start_join_and_run_are_refused_on_a_read_only_disk";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
@@ -95,9 +96,10 @@ fn start_join_and_run_are_refused_on_a_read_only_disk() {
 }
 
 #[test]
+#[ignore = "full"]
 fn read_only_disk_is_reported_everywhere_causes_failover_and_loses_nothing() {
     let name = "read_only_disk_is_reported_everywhere_causes_failover_and_loses_nothing";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

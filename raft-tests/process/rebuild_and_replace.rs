@@ -5,7 +5,7 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use serde_json::Value;
 
 use crate::node::{TestNode, is_healthy_cluster, poll_delay, start_cluster, wait_for_check};
@@ -23,9 +23,10 @@ fn count_voters(node: &TestNode) -> usize {
 /// `hasup nodes rebuild` removes corruption that PostgreSQL has not noticed, without stalling clients. The test
 /// overwrites a page on the disk of a standby that has it cached, and writes rows during the rebuild.
 #[test]
+#[ignore = "extended"]
 fn rebuild_removes_undetected_corruption_without_stalling_writes() {
     let name = "rebuild_removes_undetected_corruption_without_stalling_writes";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
@@ -87,9 +88,10 @@ fn rebuild_removes_undetected_corruption_without_stalling_writes() {
 /// priority. The number of voters never drops, and commits stay synchronous. The test replaces one node at its old
 /// address and one at a new address; the latter's old machine then returns.
 #[test]
+#[ignore = "extended"]
 fn replacing_a_lost_node_keeps_its_name_priority_and_redundancy() {
     let name = "replacing_a_lost_node_keeps_its_name_priority_and_redundancy";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use hasup_chaos::process;
 use nix::sys::signal::Signal;
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::Value;
@@ -86,9 +86,10 @@ fn excluded_nodes_without_extra_data_rejoin_automatically() {
 
 /// Automatic rejoin completes although the returning node's daemon is killed repeatedly, each time a little later.
 #[test]
+#[ignore = "full"]
 fn automatic_rejoin_survives_a_kill_at_any_step() {
     let name = "automatic_rejoin_survives_a_kill_at_any_step";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
@@ -221,9 +222,10 @@ fn after_recovery_excluded_nodes_with_extra_data_never_serve_until_rejoined() {
 /// Two separately recovered nodes both stop when they meet, and an operator chooses one. Each node is off while the
 /// other recovers, which simulates a partition.
 #[test]
+#[ignore = "full"]
 fn separately_recovered_nodes_stop_on_contact_until_an_operator_chooses_one() {
     let name = "separately_recovered_nodes_stop_on_contact_until_an_operator_chooses_one";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let [mut one, mut two, mut last] = start_cluster(214, &[]);

@@ -143,7 +143,7 @@ pub(crate) fn in_six_days() -> String {
 /// cargo test -p raft-tests --test process -- --ignored make_the_fixture_of_this_release
 /// ```
 #[test]
-#[ignore = "makes the fixture of a release: run it when there is one"]
+#[ignore = "not a test: makes the fixture of a release"]
 fn make_the_fixture_of_this_release() {
     assert_eq!(postgres_skip_reason(), None);
     let _place = acquire_test_slot();

@@ -2,16 +2,17 @@
 
 use hasup_chaos::process;
 use nix::sys::signal::Signal;
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 
 use crate::node::start_cluster;
 
 /// The last live standby cannot be removed while PostgreSQL still counts a dead one. The test freezes a standby, so
 /// that its connection stays open like that of a machine without power.
 #[test]
+#[ignore = "full"]
 fn last_live_standby_cannot_be_removed_while_a_dead_one_is_still_connected() {
     let name = "last_live_standby_cannot_be_removed_while_a_dead_one_is_still_connected";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use raft_tests::http::{HttpRequest, HttpResponse};
-use raft_tests::program::{acquire_test_slot, hasup_binary, postgres_skip_reason, skip, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, hasup_binary, postgres_skip_reason, skip, uses_ipv6};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::{Value, json};
 
@@ -164,7 +164,7 @@ fn clients_without_a_token_get_a_small_budget_on_every_port() {
     let files = getrlimit(Resource::Nofile);
     let few_files =
         files.maximum.is_some_and(|files| files < 8192).then(|| "too few open files are allowed".to_owned());
-    let shares_ports = uses_ipv6().then(|| "over IPv6, all nodes share Consul's ports".to_owned());
+    let shares_ports = uses_ipv6().then(|| NEEDS_IPV4.to_owned());
     if let Some(why) = postgres_skip_reason().or(few_files).or(shares_ports) {
         return skip(name, &why);
     }

@@ -7,7 +7,7 @@ use std::process::{Child, Command, Stdio};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use raft_tests::program::{TestSlot, acquire_test_slot, skip, slow_test_skip_reason};
+use raft_tests::program::{TestSlot, acquire_test_slot, skip};
 use raft_tests::require;
 use raft_tests::wait::{wait_for, wait_for_true, wait_until};
 
@@ -18,8 +18,8 @@ use crate::node::{CommandOutput, TestNode, poll_delay, start_cluster, wait_for_c
 const AS_ADMIN: &str = "set test.setup = on;";
 const SLOW_LEASE: [&str; 2] = ["--options", "check_ttl_multiplier=5"];
 
-fn begin(name: &str, is_slow: bool) -> Option<TestSlot> {
-    if let Some(why) = backup_skip_reason().or_else(|| slow_test_skip_reason().filter(|_| is_slow)) {
+fn begin(name: &str) -> Option<TestSlot> {
+    if let Some(why) = backup_skip_reason() {
         skip(name, &why);
         return None;
     }
@@ -105,7 +105,7 @@ fn files_below(directory: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn dropped_table_comes_back_with_its_rows_rights_and_indexes() {
-    let Some(_slot) = begin("dropped_table_comes_back_with_its_rows_rights_and_indexes", false) else { return };
+    let Some(_slot) = begin("dropped_table_comes_back_with_its_rows_rights_and_indexes") else { return };
     let node = start_single_node(51);
     create_shop(&node);
     let _target = enable_backups(&node, &[]);
@@ -126,8 +126,9 @@ fn dropped_table_comes_back_with_its_rows_rights_and_indexes() {
 }
 
 #[test]
+#[ignore = "full"]
 fn standby_restores_tables_and_databases_through_the_active_node() {
-    let Some(_slot) = begin("standby_restores_tables_and_databases_through_the_active_node", true) else { return };
+    let Some(_slot) = begin("standby_restores_tables_and_databases_through_the_active_node") else { return };
     let [active, standby, _other] = &start_cluster(52, &SLOW_LEASE);
     create_shop(active);
     let _target = enable_backups(active, &[]);
@@ -162,8 +163,9 @@ fn standby_restores_tables_and_databases_through_the_active_node() {
 }
 
 #[test]
+#[ignore = "full"]
 fn refused_and_failed_restores_leave_nothing_behind() {
-    let Some(_slot) = begin("refused_and_failed_restores_leave_nothing_behind", true) else { return };
+    let Some(_slot) = begin("refused_and_failed_restores_leave_nothing_behind") else { return };
     let node = start_single_node(56);
     restore(&node, "now", &["--shell"]).assert_fails(3, &["no backups"]);
     create_shop(&node);
@@ -189,9 +191,10 @@ fn refused_and_failed_restores_leave_nothing_behind() {
 }
 
 #[test]
+#[ignore = "full"]
 fn code_that_was_replaced_since_the_backup_does_not_run_with_the_owners_rights() {
     let name = "code_that_was_replaced_since_the_backup_does_not_run_with_the_owners_rights";
-    let Some(_slot) = begin(name, true) else { return };
+    let Some(_slot) = begin(name) else { return };
     let node = start_single_node(64);
     let sql = |statement: &str| node.sql_in("app", statement);
     sql("create function ok(int) returns bool language sql immutable return true;
@@ -217,8 +220,9 @@ fn restore_table_of_app(node: &TestNode, at: &str, table: &str) -> CommandOutput
 }
 
 #[test]
+#[ignore = "full"]
 fn shell_leaves_live_tablespaces_alone_and_is_removed_after_a_kill() {
-    let Some(_slot) = begin("shell_leaves_live_tablespaces_alone_and_is_removed_after_a_kill", true) else { return };
+    let Some(_slot) = begin("shell_leaves_live_tablespaces_alone_and_is_removed_after_a_kill") else { return };
     let (mut node, old, new) = (start_single_node(57), postgres_dir(), postgres_dir());
     node.sql(&format!("create tablespace old location '{}'", old.path().display()));
     node.sql("create table a tablespace old as select 1 as n");
@@ -259,8 +263,9 @@ fn shell_leaves_live_tablespaces_alone_and_is_removed_after_a_kill() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn test_restore_fails_exactly_while_the_target_is_damaged() {
-    let Some(_slot) = begin("test_restore_fails_exactly_while_the_target_is_damaged", true) else { return };
+    let Some(_slot) = begin("test_restore_fails_exactly_while_the_target_is_damaged") else { return };
     let node = start_single_node(58);
     node.sql("create table rows as select generate_series(1, 1000) as n");
     let target = enable_backups(&node, &[]);
@@ -304,8 +309,9 @@ fn test_restore_fails_exactly_while_the_target_is_damaged() {
 }
 
 #[test]
+#[ignore = "full"]
 fn test_restore_moves_to_another_standby_if_its_node_is_killed() {
-    let Some(_slot) = begin("test_restore_moves_to_another_standby_if_its_node_is_killed", true) else { return };
+    let Some(_slot) = begin("test_restore_moves_to_another_standby_if_its_node_is_killed") else { return };
     let mut nodes = start_cluster(59, &SLOW_LEASE);
     let _target = enable_backups(&nodes[0], &[]);
     let verify = spawn(&nodes[0], &["backup", "verify", "--json"]);
@@ -321,8 +327,9 @@ fn test_restore_moves_to_another_standby_if_its_node_is_killed() {
 }
 
 #[test]
+#[ignore = "full"]
 fn test_restore_without_a_database_reads_the_keys() {
-    let Some(_slot) = begin("test_restore_without_a_database_reads_the_keys", true) else { return };
+    let Some(_slot) = begin("test_restore_without_a_database_reads_the_keys") else { return };
     let mut node = TestNode::new(62);
     node.start(&[&["--no-postgres", "--user", "postgres"][..], &SLOW_LEASE].concat());
     let target = enable_backups(&node, &[]);
@@ -335,8 +342,9 @@ fn test_restore_without_a_database_reads_the_keys() {
 }
 
 #[test]
+#[ignore = "full"]
 fn interrupted_restores_leave_no_table_or_database() {
-    let Some(_slot) = begin("interrupted_restores_leave_no_table_or_database", true) else { return };
+    let Some(_slot) = begin("interrupted_restores_leave_no_table_or_database") else { return };
     let mut node = start_single_node(63);
     node.sql("create database shop");
     let stall = "pg_sleep(case current_setting('test.setup', true) when 'on' then 0 else 600 end)";

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use nix::unistd::User;
 use raft_tests::http::HttpRequest;
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::{Value, json};
@@ -29,7 +29,7 @@ const HOLD_WARNING: &str = "--confirm-original-gone";
 const TARGET_WARNING: &str = "with a new target";
 
 pub(crate) fn skip_reason() -> Option<String> {
-    let ipv6 = uses_ipv6().then(|| "nodes that share ::1 cannot all open Consul's port".to_owned());
+    let ipv6 = uses_ipv6().then(|| NEEDS_IPV4.to_owned());
     postgres_skip_reason().or(ipv6)
 }
 
@@ -192,8 +192,9 @@ fn keys_tokens_and_options_return_without_postgres() {
 }
 
 #[test]
+#[ignore = "full"]
 fn changed_key_is_backed_up_by_itself_and_a_failure_is_reported() {
-    if let Some(why) = skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = skip_reason() {
         return skip("changed_key_is_backed_up_by_itself_and_a_failure_is_reported", &why);
     }
     let _slot = acquire_test_slot();
@@ -239,8 +240,9 @@ fn declared_dir(node: &TestNode) -> [String; 2] {
 }
 
 #[test]
+#[ignore = "extended"]
 fn lost_cluster_returns_and_stays_on_hold_through_joins_restarts_and_failovers() {
-    if let Some(why) = skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = skip_reason() {
         return skip("lost_cluster_returns_and_stays_on_hold_through_joins_restarts_and_failovers", &why);
     }
     let _slot = acquire_test_slot();
@@ -333,8 +335,9 @@ fn lost_cluster_returns_and_stays_on_hold_through_joins_restarts_and_failovers()
 }
 
 #[test]
+#[ignore = "full"]
 fn declarations_and_files_return_with_the_recovery_key() {
-    if let Some(why) = skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = skip_reason() {
         return skip("declarations_and_files_return_with_the_recovery_key", &why);
     }
     let _slot = acquire_test_slot();
@@ -392,8 +395,9 @@ fn back_up_one_node(number: u8, target: &TestTarget) {
 }
 
 #[test]
+#[ignore = "full"]
 fn restore_can_be_killed_in_every_step_and_never_serves_half_of_it() {
-    if let Some(why) = skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = skip_reason() {
         return skip("restore_can_be_killed_in_every_step_and_never_serves_half_of_it", &why);
     }
     let _slot = acquire_test_slot();
@@ -439,9 +443,10 @@ fn restore_can_be_killed_in_every_step_and_never_serves_half_of_it() {
 }
 
 #[test]
+#[ignore = "full"]
 fn drill_replays_new_tablespaces_and_prepared_transactions_without_touching_the_original() {
     let name = "drill_replays_new_tablespaces_and_prepared_transactions_without_touching_the_original";
-    if let Some(why) = skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = skip_reason() {
         return skip(name, &why);
     }
     let _slot = acquire_test_slot();
@@ -473,8 +478,9 @@ fn drill_replays_new_tablespaces_and_prepared_transactions_without_touching_the_
 }
 
 #[test]
+#[ignore = "full"]
 fn damaged_or_unsuitable_backup_starts_no_cluster() {
-    if let Some(why) = skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = skip_reason() {
         return skip("damaged_or_unsuitable_backup_starts_no_cluster", &why);
     }
     let _slot = acquire_test_slot();

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use raft_tests::program::{acquire_test_slot, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, skip};
 use raft_tests::require;
 use raft_tests::wait::{wait_until, wait_until_every};
 use serde_json::Value;
@@ -192,8 +192,9 @@ fn every_node_goes_back_and_keeps_its_former_database() {
 }
 
 #[test]
+#[ignore = "full"]
 fn rollback_can_be_undone_and_crosses_failovers() {
-    if let Some(why) = backup_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = backup_skip_reason() {
         return skip("rollback_can_be_undone_and_crosses_failovers", &why);
     }
     let _place = acquire_test_slot();
@@ -226,8 +227,9 @@ fn rollback_can_be_undone_and_crosses_failovers() {
 }
 
 #[test]
+#[ignore = "full"]
 fn former_data_of_a_node_that_was_down_is_not_chosen_when_the_restored_primary_dies() {
-    if let Some(why) = backup_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = backup_skip_reason() {
         return skip("former_data_of_a_node_that_was_down_is_not_chosen_when_the_restored_primary_dies", &why);
     }
     let _place = acquire_test_slot();
@@ -260,8 +262,9 @@ enum RestoreStep {
 }
 
 #[test]
+#[ignore = "full"]
 fn restore_completes_whichever_node_is_killed_at_whichever_step() {
-    if let Some(why) = backup_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = backup_skip_reason() {
         return skip("restore_completes_whichever_node_is_killed_at_whichever_step", &why);
     }
     let _place = acquire_test_slot();
@@ -315,8 +318,9 @@ fn restore_completes_whichever_node_is_killed_at_whichever_step() {
 }
 
 #[test]
+#[ignore = "full"]
 fn refused_cancelled_or_failed_restore_changes_nothing() {
-    if let Some(why) = backup_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = backup_skip_reason() {
         return skip("refused_cancelled_or_failed_restore_changes_nothing", &why);
     }
     let _place = acquire_test_slot();

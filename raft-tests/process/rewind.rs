@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use hasup_chaos::process;
 use nix::sys::signal::Signal;
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 
 use crate::node::{TestNode, start_cluster, wait_for_check};
 
@@ -38,9 +38,10 @@ fn count_rebuilds(node: &TestNode, of: &str, way: &str) -> usize {
 /// base backup. The active node commits rows with `durability=one_node` while its standbys are frozen; then it is
 /// killed and its files are damaged.
 #[test]
+#[ignore = "full"]
 fn nodes_rejoin_despite_a_torn_page_or_lost_wal() {
     let name = "nodes_rejoin_despite_a_torn_page_or_lost_wal";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

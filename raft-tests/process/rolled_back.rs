@@ -1,6 +1,6 @@
 //! Tests of machines that are rolled back to snapshots from different times, so that their replicated states diverge.
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 
 use crate::node::{TestNode, find_active, is_healthy_cluster, start_cluster, wait_for_check};
 
@@ -81,9 +81,10 @@ fn assert_repaired(nodes: &[TestNode; 3]) {
 }
 
 #[test]
+#[ignore = "full"]
 fn diverged_node_is_repaired_and_salvaged_once_a_majority_agrees() {
     let name = "diverged_node_is_repaired_and_salvaged_once_a_majority_agrees";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
@@ -114,13 +115,11 @@ fn diverged_node_is_repaired_and_salvaged_once_a_majority_agrees() {
 }
 
 #[test]
+#[ignore = "full"]
 fn without_a_majority_repair_from_keeps_the_chosen_state() {
     let name = "without_a_majority_repair_from_keeps_the_chosen_state";
     if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
-    }
-    if std::env::var_os("HASUP_TEST_FULL").is_none() {
-        return skip(name, "it runs only with HASUP_TEST_FULL=1");
     }
     let _place = acquire_test_slot();
     let mut nodes = start_diverged_cluster(178);

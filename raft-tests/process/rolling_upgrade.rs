@@ -9,9 +9,7 @@ use std::process::Stdio;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
-use raft_tests::program::{
-    acquire_test_slot, hasup_binary, postgres_skip_reason, release_0_2_0, skip, slow_test_skip_reason,
-};
+use raft_tests::program::{acquire_test_slot, earlier_release, hasup_binary, postgres_skip_reason, skip};
 use serde_json::Value;
 
 use crate::node::{TestNode, is_healthy_cluster, poll_delay, run_hasup, start_cluster_with_binary};
@@ -72,12 +70,13 @@ fn restart_with_binary(node: &mut TestNode, program: &Path, version: &str) {
 }
 
 #[test]
+#[ignore = "full"]
 fn rolling_upgrade_from_0_2_0_keeps_the_cluster_serving() {
     let name = "rolling_upgrade_from_0_2_0_keeps_the_cluster_serving";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
-    let old = match release_0_2_0() {
+    let old = match earlier_release("0.2.0") {
         Ok(old) => old,
         Err(why) => return skip(name, &why),
     };

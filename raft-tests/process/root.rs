@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use raft_tests::program::{namespace_skip_reason, postgres_skip_reason, skip, slow_test_skip_reason, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, namespace_skip_reason, postgres_skip_reason, skip, uses_ipv6};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::Value;
@@ -150,13 +150,14 @@ fn wait_for_check_on_all(nodes: &[TestNode; 3], what: &str, is_so: impl Fn(&Comm
 }
 
 #[test]
+#[ignore = "full"]
 fn statically_configured_virtual_ip_is_withdrawn_and_reported_by_all_nodes() {
     let name = "statically_configured_virtual_ip_is_withdrawn_and_reported_by_all_nodes";
-    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason).or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "it does not depend on addresses");
+        return skip(name, NEEDS_IPV4);
     }
     let nodes = start_cluster(143, &[]);
     for node in &nodes {

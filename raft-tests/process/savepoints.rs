@@ -3,7 +3,7 @@
 
 use std::process::{Child, Command, Stdio};
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 
 use crate::node::{TestNode, is_healthy_cluster};
 
@@ -23,9 +23,10 @@ fn open_transaction_with_savepoints(node: &TestNode) -> Child {
 }
 
 #[test]
+#[ignore = "full"]
 fn cluster_accepts_writes_after_a_crash_with_many_open_savepoints() {
     let name = "cluster_accepts_writes_after_a_crash_with_many_open_savepoints";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

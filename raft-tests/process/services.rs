@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use hasup_chaos::process;
 use nix::sys::signal::Signal;
-use raft_tests::program::{postgres_skip_reason, skip, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, postgres_skip_reason, skip, uses_ipv6};
 use serde_json::Value;
 
 use crate::node::{TestNode, is_healthy_cluster, start_cluster};
@@ -125,7 +125,7 @@ fn active_only_service_runs_on_one_node_at_a_time() {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "it does not depend on addresses");
+        return skip(name, NEEDS_IPV4);
     }
     let nodes = start_cluster(151, &[]);
     for node in &nodes {

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 
 use crate::node::{TestNode, read_tree};
 
@@ -81,9 +81,10 @@ fn commands_without_a_node_fail_with_an_explanation() {
 /// runs with its old settings, and by `hasup status` if PostgreSQL failed to start. The test breaks a running node's
 /// configuration file, and repairs it once PostgreSQL is down.
 #[test]
+#[ignore = "full"]
 fn settings_that_postgresql_rejects_are_reported_before_and_after_a_stop() {
     let name = "settings_that_postgresql_rejects_are_reported_before_and_after_a_stop";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();

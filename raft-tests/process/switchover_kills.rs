@@ -8,7 +8,7 @@ use std::time::Duration;
 use hasup_chaos::process;
 use hasup_chaos_schedule::NodeProcess;
 use nix::sys::signal::Signal;
-use raft_tests::program::{postgres_skip_reason, skip, slow_test_skip_reason, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, postgres_skip_reason, skip, uses_ipv6};
 use raft_tests::require;
 use raft_tests::wait::{wait_until, wait_until_every};
 
@@ -85,13 +85,14 @@ fn wait_until_settled(nodes: &[TestNode; 3], told: &str) -> usize {
 }
 
 #[test]
+#[ignore = "full"]
 fn service_never_runs_on_two_nodes_when_processes_are_killed_during_switchover() {
     let name = "service_never_runs_on_two_nodes_when_processes_are_killed_during_switchover";
-    if let Some(why) = postgres_skip_reason().or_else(slow_test_skip_reason) {
+    if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
     if uses_ipv6() {
-        return skip(name, "it does not depend on addresses");
+        return skip(name, NEEDS_IPV4);
     }
     let mut nodes = start_cluster(181, &[]);
     for node in &nodes {

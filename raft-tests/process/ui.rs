@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use hasup::api::status::format_unix_time;
 use raft_tests::http::HttpRequest;
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::wait::wait_until;
 use serde_json::{Value, json};
 
@@ -164,8 +164,9 @@ fn operator_sees_the_cluster_and_moves_the_active_role() {
 }
 
 #[test]
+#[ignore = "full"]
 fn pages_stay_truthful_through_a_failover_a_restart_and_the_loss_of_quorum() {
-    if let Some(why) = slow_test_skip_reason().or_else(postgres_skip_reason).or_else(browser_skip_reason) {
+    if let Some(why) = postgres_skip_reason().or_else(browser_skip_reason) {
         return skip("pages_stay_truthful_through_a_failover_a_restart_and_the_loss_of_quorum", &why);
     }
     let _place = acquire_test_slot();
@@ -261,8 +262,9 @@ fn pages_stay_truthful_through_a_failover_a_restart_and_the_loss_of_quorum() {
 }
 
 #[test]
+#[ignore = "full"]
 fn consul_port_shows_what_the_token_allows_also_on_a_client_agent() {
-    if let Some(why) = slow_test_skip_reason().or_else(browser_skip_reason) {
+    if let Some(why) = browser_skip_reason() {
         return skip("consul_port_shows_what_the_token_allows_also_on_a_client_agent", &why);
     }
     let _place = acquire_test_slot();
@@ -346,8 +348,9 @@ fn consul_port_shows_what_the_token_allows_also_on_a_client_agent() {
 }
 
 #[test]
+#[ignore = "full"]
 fn backup_starts_from_the_page_and_its_failure_shows_there() {
-    if let Some(why) = slow_test_skip_reason().or_else(backup_skip_reason).or_else(browser_skip_reason) {
+    if let Some(why) = backup_skip_reason().or_else(browser_skip_reason) {
         return skip("backup_starts_from_the_page_and_its_failure_shows_there", &why);
     }
     let _place = acquire_test_slot();

@@ -1,23 +1,26 @@
 //! Test of the upgrade by backup and restore, on new machines and on the same one.
 
-use raft_tests::program::{acquire_test_slot, hasup_binary, skip};
+use raft_tests::program::{acquire_test_slot, earlier_release, hasup_binary, skip};
 
 use crate::backup::backup_skip_reason;
 use crate::consul::{get, put};
-use crate::node::{TestNode, slow_ipv4_skip_reason};
+use crate::node::{TestNode, subnet_skip_reason};
 use crate::restore_cluster::{LONG_LEASE, TestTarget, succeed};
 
-/// `HASUP_TEST_PREVIOUS` names the release that makes the backup. Without it, this release does.
 #[test]
-fn backup_of_a_cluster_starts_a_new_one_elsewhere_or_on_the_same_machine() {
-    if let Some(why) = slow_ipv4_skip_reason().or_else(backup_skip_reason) {
-        return skip("backup_of_a_cluster_starts_a_new_one_elsewhere_or_on_the_same_machine", &why);
+#[ignore = "extended"]
+fn backup_of_0_15_0_starts_a_new_cluster_elsewhere_or_on_the_same_machine() {
+    let name = "backup_of_0_15_0_starts_a_new_cluster_elsewhere_or_on_the_same_machine";
+    if let Some(why) = subnet_skip_reason().or_else(backup_skip_reason) {
+        return skip(name, &why);
     }
+    let previous = match earlier_release("0.15.0") {
+        Ok(previous) => previous,
+        Err(why) => return skip(name, &why),
+    };
     let _slot = acquire_test_slot();
     let [mut one, mut two, mut elsewhere] = TestNode::three_in_subnet(131);
-    if let Some(previous) = std::env::var_os("HASUP_TEST_PREVIOUS") {
-        (one.program, two.program) = (previous.clone().into(), previous.into());
-    }
+    (one.program, two.program) = (previous.clone(), previous);
     let started = one.start(&LONG_LEASE);
     two.join(&one, started["join_token"].as_str().unwrap());
     let (target, old_id) = (TestTarget::owned_by("postgres"), one.json(&["status"])["cluster"]["id"].clone());

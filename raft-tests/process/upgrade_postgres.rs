@@ -4,7 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use raft_tests::program::{acquire_test_slot, postgres_17_bin_dir, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, newest_postgres_bin_dir, skip};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 
@@ -85,8 +85,9 @@ fn assert_cluster_is_complete(nodes: &[TestNode; 3], is_upgraded: bool) {
 }
 
 #[test]
+#[ignore = "extended"]
 fn manual_upgrades_to_a_new_major_version_and_back() {
-    let new = match skip_reason().or_else(slow_test_skip_reason).map_or_else(postgres_17_bin_dir, Err) {
+    let new = match skip_reason().map_or_else(newest_postgres_bin_dir, Err) {
         Ok(new) if new != postgres_bin_dir() => new,
         Ok(_) => {
             return skip(

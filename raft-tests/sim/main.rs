@@ -50,7 +50,6 @@ mod world;
 
 use std::collections::BTreeSet;
 use std::fs;
-use std::io::Write;
 use std::path::{Path, PathBuf};
 
 use hasup_base::mutation::Mutations;
@@ -94,12 +93,6 @@ const ORDER: [&str; 30] = [
 
 /// The number of random schedules to run if `HASUP_SIM_SEEDS` is not set.
 const DEFAULT_SEED_COUNT: u64 = 1_500;
-
-/// Reports that `test` was skipped and why, bypassing the test harness's output capture.
-fn skip(test: &str, why: &str) {
-    // A failed write to standard error cannot be reported anywhere.
-    let _ = writeln!(std::io::stderr(), "SKIPPED {test}: {why}");
-}
 
 /// Panics if any run in `report` failed, after printing the end of the first failure's trace and how to replay it.
 fn assert_no_failures(report: &BatchReport) {

@@ -7,7 +7,6 @@ use crate::faults::{Fault, NodeSelector, Schedule};
 use crate::parallel::find_lowest_seed;
 use crate::rng::{MS, SECOND, Time};
 use crate::run::{RunOutcome, run_schedule};
-use crate::skip;
 
 const MINUTE: Time = 60 * SECOND;
 const DAY: Time = 24 * 60 * MINUTE;
@@ -46,10 +45,8 @@ fn faults_for_a_day(trouble: &str) -> Vec<(Time, Fault)> {
 }
 
 #[test]
+#[ignore = "full"]
 fn day_of_mild_faults_causes_no_failover() {
-    if std::env::var_os("HASUP_TEST_FULL").is_none() {
-        return skip("day_of_mild_faults_causes_no_failover", "it runs only with HASUP_TEST_FULL=1");
-    }
     let is_calm = |outcome: &RunOutcome| outcome.violation.is_none() && outcome.promotions == 1;
     let trouble = |day: u64| MILD_FAULTS[usize::try_from(day).expect("a few days")];
     let play = |day: u64| {

@@ -8,8 +8,8 @@ use hasup_chaos_schedule::{ChaosFault, FaultTarget, ScheduleStep};
 
 use crate::parallel::find_lowest_seed;
 use crate::run::{RunOutcome, run_seed};
+use crate::schedule_file;
 use crate::shrink::{SHRINK_RUN_BUDGET, shrink, shrink_file};
-use crate::{schedule_file, skip};
 
 /// The number of random schedules within which each mutation must be detected.
 const MAX_SCHEDULES: u64 = 5_000;
@@ -77,10 +77,8 @@ fn first_detecting_outcome(mutation: Mutation, within: u64) -> Option<RunOutcome
 /// Full test runs search random schedules for each mutation. Other runs only replay the schedule files that were found
 /// this way.
 #[test]
+#[ignore = "full"]
 fn random_schedules_detect_every_mutation() {
-    if std::env::var_os("HASUP_TEST_FULL").is_none() {
-        return skip("random_schedules_detect_every_mutation", "it runs only with HASUP_TEST_FULL=1");
-    }
     let began = Instant::now();
     let mut missed = Vec::new();
     println!("{:<28} {:>5}  {:<4} what happened", "rule left out", "seed", "rule");
@@ -170,10 +168,8 @@ fn padded_failing_schedule_is_shrunk_again() {
 /// Prints the smallest failing schedule for each mutation, in the language of schedule files. This is the source of the
 /// files in `sim/mutations`.
 #[test]
+#[ignore = "full"]
 fn failing_schedule_of_each_mutation_can_be_shrunk() {
-    if std::env::var_os("HASUP_TEST_FULL").is_none() {
-        return skip("failing_schedule_of_each_mutation_can_be_shrunk", "it runs only with HASUP_TEST_FULL=1");
-    }
     for mutation in DETECTED_BY_RANDOM_SCHEDULES {
         let seed = first_detecting_outcome(mutation, MAX_SCHEDULES).map(|outcome| outcome.seed);
         let shrunk = seed.and_then(|seed| shrink(seed, Mutations::with_mutation(mutation), SHRINK_RUN_BUDGET));

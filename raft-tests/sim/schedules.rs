@@ -42,7 +42,7 @@ fn every_schedule_file_holds_in_the_simulator() {
     if let Some(path) = std::env::var_os("HASUP_SIM_SCHEDULE") {
         return run_single_file(Path::new(&path));
     }
-    let seeds = if std::env::var_os("HASUP_TEST_FULL").is_some() { SEEDS_PER_FILE * 4 } else { SEEDS_PER_FILE };
+    let seeds = std::env::var("HASUP_SIM_FILE_SEEDS").map_or(SEEDS_PER_FILE, |seeds| seeds.parse().unwrap());
     let began = Instant::now();
     let mut played = 0;
     let mut told = String::new();

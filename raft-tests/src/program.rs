@@ -14,57 +14,62 @@ pub fn hasup_binary() -> &'static Path {
     static PROGRAM: OnceLock<PathBuf> = OnceLock::new();
     PROGRAM.get_or_init(|| match std::env::var_os("HASUP_TEST_BINARY") {
         Some(path) => path.into(),
-        None => build(None),
+        None => build(),
     })
 }
 
 /// Returns the path of a hasup binary that can disable the protocol rule named in `BROKEN_RULE`, and whose clocks
-/// `hasup chaos` can set. It is `HASUP_TEST_BREAKABLE`, or else built in its own target directory.
+/// `hasup chaos` can set.
 ///
 /// # Panics
 /// If the binary does not build.
 pub fn hasup_with_mutations() -> PathBuf {
-    std::env::var_os("HASUP_TEST_BREAKABLE").map_or_else(|| build(Some("mutations")), PathBuf::from)
+    build_variant("mutations").expect("this variant needs no Git history")
 }
 
-/// The commit of release 0.2.0, which reads only format 1.
-const RELEASE_0_2_0: &str = "2ff5cf9";
-
-/// Returns the path of the hasup 0.2.0 binary: `HASUP_TEST_0_2_0`, or else one built from the Git history in a
-/// directory that is kept for later runs.
+/// Returns the path of the binary of an earlier release, built from the Git history. Put the version into the test's
+/// name, as in `_0_15_0`, so that `scripts/test` builds the release beforehand.
 ///
 /// # Errors
 /// If the Git history does not contain that release.
 ///
 /// # Panics
-/// If the binary does not build.
-pub fn release_0_2_0() -> Result<PathBuf, String> {
-    if let Some(path) = std::env::var_os("HASUP_TEST_0_2_0") {
-        return Ok(path.into());
-    }
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let test = std::env::current_exe().expect("the kernel knows this test's path");
-    let target =
-        test.ancestors().nth(3).expect("a test lies in PROFILE/deps of the target folder").join("release-0.2.0");
-    let source = target.join("source");
-    std::fs::create_dir_all(&source).expect("the target folder takes files");
-    let git = format!("git archive {RELEASE_0_2_0} | tar --extract --directory \"$0\"");
-    let taken = Command::new("bash").args(["-o", "pipefail", "-c", &git]).arg(&source).current_dir(root).status();
-    if !taken.is_ok_and(|ended| ended.success()) {
-        return Err(format!("commit {RELEASE_0_2_0} is not in the history here; git fetch --unshallow"));
-    }
-    let built = cargo()
-        .args(["build", "--quiet", "--release", "--locked", "--bin", "hasup"])
-        // Use the same compiler settings as for the current binary, because a test compares their response times.
-        .arg("--config")
-        .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../.config/quick.toml"))
-        .arg("--target-dir")
-        .arg(&target)
-        .current_dir(&source)
-        .status()
-        .expect("cargo runs, as it runs this test");
-    assert!(built.success(), "hasup 0.2.0 does not build");
-    Ok(target.join("release/hasup"))
+/// If the binary does not build, or has the version of the binary under test.
+pub fn earlier_release(version: &str) -> Result<PathBuf, String> {
+    let program = build_variant(version).ok_or_else(|| format!("the Git history lacks release {version}"))?;
+    let has_version = |program: &Path| {
+        let output = Command::new(program).arg("--version").output().expect("hasup runs");
+        String::from_utf8_lossy(&output.stdout).split_whitespace().any(|word| word == version)
+    };
+    assert!(has_version(&program), "{} is not release {version}", program.display());
+    assert!(!has_version(hasup_binary()), "this test would upgrade {version} to itself");
+    Ok(program)
+}
+
+fn build_variant(name: &str) -> Option<PathBuf> {
+    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/build-variant");
+    let output = Command::new(script).arg(name).output().expect("the script runs");
+    assert!(output.status.success(), "hasup {name} does not build: {}", String::from_utf8_lossy(&output.stderr));
+    String::from_utf8_lossy(&output.stdout).lines().next().map(PathBuf::from)
+}
+
+/// Returns the directory in which `scripts/setup-tools` has installed the third-party program `name`.
+///
+/// # Errors
+/// If it is not installed.
+pub fn tool_dir(name: &str) -> Result<PathBuf, String> {
+    let tools = std::env::var_os("HASUP_TEST_TOOLS").unwrap_or_else(|| "/opt/hasup-test-tools".into());
+    let dir = Path::new(&tools).join(name);
+    let is_installed = dir.join("installed").exists();
+    is_installed.then_some(dir).ok_or_else(|| format!("{name} is not installed; run scripts/setup full"))
+}
+
+/// Returns the `bin` directory in [`tool_dir`].
+///
+/// # Errors
+/// If the program is not installed.
+pub fn tool_bin_dir(name: &str) -> Result<PathBuf, String> {
+    Ok(tool_dir(name)?.join("bin"))
 }
 
 /// Returns a `cargo` command whose environment is as it would be outside a test.
@@ -81,7 +86,7 @@ fn cargo() -> Command {
     cargo
 }
 
-fn build(feature: Option<&str>) -> PathBuf {
+fn build() -> PathBuf {
     let test = std::env::current_exe().expect("the kernel knows this test's path");
     let folder = test.ancestors().nth(2).expect("a test lies in PROFILE/deps").to_owned();
     let profile = match folder.file_name().and_then(|name| name.to_str()) {
@@ -89,7 +94,6 @@ fn build(feature: Option<&str>) -> PathBuf {
         Some(other) => other,
     };
     let target = folder.parent().expect("a profile's folder lies in the target folder");
-    let target = feature.map_or_else(|| target.to_owned(), |feature| target.join(feature));
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let built = cargo()
         .args(["build", "--quiet", "--locked", "-p", "hasup", "--bin", "hasup", "--profile", profile])
@@ -99,8 +103,7 @@ fn build(feature: Option<&str>) -> PathBuf {
         .arg("--manifest-path")
         .arg(root.join("Cargo.toml"))
         .arg("--target-dir")
-        .arg(&target)
-        .args(feature.into_iter().flat_map(|feature| ["--features", feature]))
+        .arg(target)
         .status()
         .expect("cargo runs, as it runs this test");
     assert!(built.success(), "the binary under test does not build");
@@ -123,25 +126,13 @@ pub fn postgres_skip_reason() -> Option<String> {
     None
 }
 
-/// Returns the `bin` directory of PostgreSQL 17 or later, which can synchronize logical slots to standbys:
-/// `HASUP_TEST_POSTGRES`, or else one of Debian's.
+/// Returns the `bin` directory of the newest PostgreSQL: `HASUP_TEST_POSTGRES`, or else the one that `scripts/setup`
+/// installs beside Debian's.
 ///
 /// # Errors
-/// If there is none. The message explains how to install one.
-pub fn postgres_17_bin_dir() -> Result<PathBuf, String> {
-    let debian = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
-    let folders = std::env::var_os("HASUP_TEST_POSTGRES").map(PathBuf::from).into_iter();
-    let mut folders = folders.chain(debian.map(|version| version.path().join("bin")));
-    let major = |folder: &PathBuf| {
-        let told = Command::new(folder.join("postgres")).arg("--version").output().ok()?.stdout;
-        let told = String::from_utf8(told).ok()?;
-        told.split_whitespace().nth(2)?.split('.').next()?.parse::<u32>().ok()
-    };
-    folders.find(|folder| major(folder) >= Some(17)).ok_or_else(|| {
-        "it needs PostgreSQL 17 or newer. Debian 13 has it: apt-get install postgresql. Elsewhere: `micromamba create -p DIR -c conda-forge \
-         postgresql=17`, and HASUP_TEST_POSTGRES=DIR/bin"
-            .to_owned()
-    })
+/// If there is none.
+pub fn newest_postgres_bin_dir() -> Result<PathBuf, String> {
+    std::env::var_os("HASUP_TEST_POSTGRES").map_or_else(|| tool_bin_dir("postgresql"), |dir| Ok(dir.into()))
 }
 
 /// Returns the reason for which this machine cannot simulate hosts with network namespaces, or `None` if it can.
@@ -173,13 +164,11 @@ pub fn uses_ipv6() -> bool {
     }
 }
 
-/// Returns a reason to skip a slow test, or `None` in a full run (`scripts/test --full`).
-pub fn slow_test_skip_reason() -> Option<String> {
-    let is_full = std::env::var_os("HASUP_TEST_FULL").is_some();
-    (!is_full).then(|| "slow test: it runs only with HASUP_TEST_FULL=1".to_owned())
-}
+/// The reason to skip a test over IPv6, where all nodes share `::1` and so cannot each open a fixed port.
+pub const NEEDS_IPV4: &str = "the test needs IPv4";
 
-/// Reports that `test` was skipped and why, bypassing the test harness's output capture.
+/// Reports that this machine lacks a tool or a privilege for `test`. `scripts/test` counts the test as skipped, or as
+/// failed in CI.
 pub fn skip(test: &str, why: &str) {
     // A failed write to standard error cannot be reported anywhere.
     let _ = writeln!(std::io::stderr(), "SKIPPED {test}: {why}");

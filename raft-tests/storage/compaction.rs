@@ -72,11 +72,8 @@ async fn open(folder: &std::path::Path) -> Consensus {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "full"]
 async fn proposals_continue_while_a_large_store_is_compacted() {
-    if std::env::var_os("HASUP_TEST_FULL").is_none() {
-        println!("SKIPPED proposals_continue_while_a_large_store_is_compacted: it runs only with HASUP_TEST_FULL=1");
-        return;
-    }
     let folder = tempfile::tempdir_in(std::env::current_exe().unwrap().parent().unwrap()).unwrap();
     let snapshots = folder.path().join("snapshots");
     std::fs::create_dir_all(&snapshots).unwrap();

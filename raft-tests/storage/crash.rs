@@ -85,7 +85,7 @@ fn entry(index: u64) -> Entry {
 
 /// The entry point of the child process that the other tests in this file start and kill. It is not a test itself.
 #[test]
-#[ignore = "the other tests in this file run this as a child process and kill it"]
+#[ignore = "not a test: the other tests in this file run this as a child process and kill it"]
 fn child() {
     let Some(folder) = std::env::var_os(LOG_DIR_ENV) else { return };
     let folder = Path::new(&folder);

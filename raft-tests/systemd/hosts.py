@@ -17,6 +17,7 @@ import subprocess
 import tempfile
 import threading
 import time
+import unittest
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -98,6 +99,7 @@ def base_system(suite: str) -> Path:
                 systemctl mask console-getty.service systemd-modules-load.service
                 rm -f /var/lib/dbus/machine-id
                 : >/etc/machine-id
+                echo force-unsafe-io >/etc/dpkg/dpkg.cfg.d/unsafe-io
                 apt-get clean
                 apt-get update
             """
@@ -297,6 +299,9 @@ class Network:
     """A switch with a client and any number of hosts, which run Debian `suite`."""
 
     def __init__(self, suite: str = "bookworm") -> None:
+        probe = "unshare --net --mount --pid --fork true && findmnt -t cgroup2 -O rw"
+        if execute(["sh", "-c", probe], check=False).returncode:
+            raise unittest.SkipTest("hosts need root, namespaces and a writable cgroup2 file system")
         self.base = base_system(suite)
         self.hosts: list[Host] = []
         self.lock = threading.Lock()

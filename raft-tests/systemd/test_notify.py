@@ -18,6 +18,7 @@ from aiosmtpd.controller import Controller
 from aiosmtpd.smtp import AuthResult
 
 from hosts import Network, active_host, wait_for, wait_until_healthy
+from tiers import extended
 
 PASSWORD = "correct horse"
 logging.getLogger("mail.log").setLevel(logging.CRITICAL)
@@ -205,6 +206,7 @@ class Notifications(unittest.TestCase):
             receivers.expect_all_resolved(hosts)
             print(*(f"{it['time']} {it['kind']} {it['text'][:150]}" for it in receivers.events()), sep="\n")
 
+    @extended
     def test_death_of_the_sender_or_the_active_node_loses_nothing(self):
         with Network("trixie") as net:
             hosts = net.cluster("--options check_ttl_multiplier=2")

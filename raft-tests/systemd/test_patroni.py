@@ -6,6 +6,7 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 
 from hosts import REPOSITORY, SUBNET, Network, Writer, active_host, wait_for, wait_until_healthy
+from tiers import extended
 
 PAGE = (REPOSITORY / "src/manual/patroni.md").read_text()
 
@@ -151,5 +152,6 @@ class Patroni(unittest.TestCase):
     def test_debian_12(self):
         self.moves_to_hasup_and_back("bookworm")
 
+    @extended
     def test_debian_13(self):
         self.moves_to_hasup_and_back("trixie")

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 import psycopg2
 
 from hosts import Network, Writer, active_host, enter_network, wait_for, wait_until_healthy
+from tiers import extended
 
 POOL = "/var/lib/hasup/pool"
 PGBOUNCER = f"pgrep -f '^/usr/sbin/pgbouncer {POOL}'"
@@ -419,6 +420,10 @@ class EveryVersion:
 
 class Debian13(EveryVersion, PoolCluster):
     suite = "trixie"
+
+    @extended
+    def test_ten_switchovers_under_pgbench_cause_no_error(self):
+        super().test_ten_switchovers_under_pgbench_cause_no_error()
 
 
 class Debian12(EveryVersion, PoolCluster):

@@ -3,6 +3,7 @@
 import unittest
 
 from hosts import Network, Writer, active_host, wait_for, wait_until_healthy
+from tiers import extended
 
 
 class Power(unittest.TestCase):
@@ -28,5 +29,6 @@ class Power(unittest.TestCase):
     def test_debian_12(self):
         self.survives_power_loss_and_reboot("bookworm")
 
+    @extended
     def test_debian_13(self):
         self.survives_power_loss_and_reboot("trixie")

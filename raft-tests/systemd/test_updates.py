@@ -6,6 +6,7 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 
 from hosts import Network, Writer, active_host, wait_for, wait_until_healthy
+from tiers import extended
 
 # Publishes a version of the package `probe`, whose postinst notes the time and the node's status.
 PUBLISH = r"""
@@ -139,6 +140,7 @@ class Updates(unittest.TestCase):
     def test_all_nodes_are_due_at_once_on_debian_12(self):
         self.all_nodes_are_due_at_once("bookworm")
 
+    @extended
     def test_all_nodes_are_due_at_once_on_debian_13(self):
         self.all_nodes_are_due_at_once("trixie")
 

@@ -462,7 +462,7 @@ async fn relay_does_not_loop_if_server_address_is_its_own_port() {
 
 /// Not a test: the relay process that the upgrade test spawns. Its last argument is the socket directory.
 #[test]
-#[ignore = "a process for another test"]
+#[ignore = "not a test: a process for another test"]
 fn relay_of_the_next_release() {
     let Some(folder) = std::env::args().next_back().filter(|word| word.starts_with('/')) else { return };
     let setup = RelayOptions {

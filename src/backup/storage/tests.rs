@@ -34,14 +34,6 @@ fn run(dir: &Path, line: &str) -> bool {
     output.is_ok_and(|output| output.status.success())
 }
 
-fn is_full_run() -> bool {
-    let is_full = std::env::var("HASUP_TEST_FULL").is_ok_and(|value| value == "1");
-    if !is_full {
-        eprintln!("SKIPPED: only in a full run");
-    }
-    is_full
-}
-
 fn open_directory(path: &Path) -> Storage {
     let location = Location::Directory { path: path.to_owned() };
     Storage::open(&Target { location, credentials: Credentials::None }, path).unwrap()
@@ -289,10 +281,8 @@ async fn s3_faults_are_told_apart() {
 }
 
 #[tokio::test]
+#[ignore = "extended"]
 async fn s3_stores_objects_in_rclone() {
-    if !is_full_run() {
-        return;
-    }
     let (home, port) = (TempDir::new().unwrap(), listen().1);
     let ca = make_certificate(home.path(), "ca", "127.0.0.2").unwrap();
     let issue =
@@ -302,7 +292,8 @@ async fn s3_stores_objects_in_rclone() {
         &format!("{issue} -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE")
     ));
     fs::create_dir_all(home.path().join("data/bucket")).unwrap();
-    let mut rclone = Command::new("rclone");
+    let tools = std::env::var_os("HASUP_TEST_TOOLS").unwrap_or_else(|| "/opt/hasup-test-tools".into());
+    let mut rclone = Command::new(Path::new(&tools).join("rclone/bin/rclone"));
     rclone.current_dir(&home).args(["serve", "s3", "data", "--config", "", "--auth-key", "test-key,secret"]);
     rclone.args(["--cert", "s3.crt", "--key", "s3.key", "--addr", &format!("127.0.0.1:{port}")]);
     let Some(_server) = Server::start(&mut rclone, port).await else {
@@ -315,10 +306,8 @@ async fn s3_stores_objects_in_rclone() {
 }
 
 #[tokio::test]
+#[ignore = "extended"]
 async fn sftp_stores_objects_in_sshd_and_names_its_faults() {
-    if !is_full_run() {
-        return;
-    }
     if !Path::new("/usr/sbin/sshd").exists() || fs::create_dir_all("/run/sshd").is_err() {
         return eprintln!("SKIPPED: sshd is not installed, or only root can start it");
     }

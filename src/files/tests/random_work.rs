@@ -614,11 +614,8 @@ fn every_detecting_test_exists() {
 
 /// Runs the listed test for each deliberate bug with that bug enabled, and expects it to fail.
 #[test]
+#[ignore = "full"]
 fn every_mutation_is_detected() {
-    if std::env::var_os("HASUP_TEST_FULL").is_none() || std::env::var_os(MUTATION_ENV_VAR).is_some() {
-        println!("SKIPPED: it takes minutes, so it is run with HASUP_TEST_FULL=1");
-        return;
-    }
     let unnoticed = DETECTING_TESTS.into_iter().filter(|(flaw, by)| {
         let mut test = Command::new(std::env::current_exe().unwrap());
         test.args(["--exact", &format!("tests::{by}")]);

@@ -1,0 +1,138 @@
+"""Runs jobs side by side, as many as the machine has CPU time and memory for."""
+
+import contextlib
+import os
+import re
+import signal
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+from jobs import Job, Lane, Result, Status, read_results
+
+# PostgreSQL names its socket after the port, so the socket directory must be as private as the network.
+PRIVATE_NETWORK = """
+    ip link set lo up
+    [ ! -d /run/postgresql ] || mount -t tmpfs -o "$(stat -c mode=%a,uid=%u,gid=%g /run/postgresql)" - /run/postgresql
+    exec "$@"
+"""
+ISOLATE = ["unshare", "--net", "--mount", "--ipc", "sh", "-ec", PRIVATE_NETWORK, "sh"]
+# If the kernel groups processes by session, a nice value has effect only within the group.
+DEPRIORITIZE = ["sh", "-c", '{ echo 19 >/proc/self/autogroup; } 2>/dev/null; exec nice -n 19 "$@"', "sh"]
+
+# A cluster needs most CPU time while it forms, so a shorter sample would admit too many at once.
+SAMPLE_SECONDS = 2
+# The share of CPU time that must be spare for one more job. With less, leases expire in the running clusters.
+MIN_SPARE_CPU = 0.45
+MEMORY_PER_JOB = 2 << 30
+STOP_TIMEOUT_SECONDS = 30
+
+
+class CpuMeter:
+    """Measures the share of CPU time that is idle or used by background jobs."""
+
+    def __init__(self) -> None:
+        self.restart()
+
+    def restart(self) -> None:
+        self.sampled_at = time.monotonic()
+        ticks = [int(word) for word in Path("/proc/stat").read_text().split()[1:9]]
+        self.spare, self.total = ticks[1] + ticks[3], sum(ticks)
+
+    def has_spare_time(self) -> bool:
+        """Returns true at most once for each sample."""
+        if time.monotonic() - self.sampled_at < SAMPLE_SECONDS:
+            return False
+        spare, total = self.spare, self.total
+        self.restart()
+        return self.spare - spare >= MIN_SPARE_CPU * (self.total - total)
+
+
+class Run:
+    """A job that has been started."""
+
+    def __init__(self, job: Job, prefix: list[str], logs: Path) -> None:
+        self.job, self.started_at = job, time.monotonic()
+        self.log = logs / (re.sub(r"[^\w.-]+", ".", job.name)[:240] + ".log")
+        with open(self.log, "wb") as log:
+            self.process = subprocess.Popen(
+                prefix + job.command,
+                cwd=job.directory,
+                env=os.environ | job.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                start_new_session=True,
+            )
+
+    def seconds(self) -> float:
+        return time.monotonic() - self.started_at
+
+    def stop(self) -> None:
+        """Ends the job's process group, and gives it time to remove its hosts first."""
+        for kind in (signal.SIGINT, signal.SIGKILL):
+            with contextlib.suppress(ProcessLookupError, subprocess.TimeoutExpired):
+                os.killpg(self.process.pid, kind)
+                self.process.wait(STOP_TIMEOUT_SECONDS)
+
+    def poll(self) -> list[Result]:
+        """Returns the job's results, or none while it runs."""
+        status = self.process.poll()
+        if status is None and self.seconds() <= self.job.timeout_seconds:
+            return []
+        self.stop()
+        if status is None:
+            return [Result(test, Status.FAILED, "timed out") for test in self.job.tests]
+        return read_results(self.job, status, self.log.read_text(errors="replace"))
+
+
+class Scheduler:
+    """Starts jobs in the given order, as far as their lanes allow. `limit` fixes the number of shared jobs."""
+
+    def __init__(self, jobs: list[Job], logs: Path, limit: int | None = None) -> None:
+        self.waiting, self.logs, self.meter = list(jobs), logs, CpuMeter()
+        self.running: list[Run] = []
+        self.can_isolate = subprocess.run([*ISOLATE, "true"], capture_output=True).returncode == 0
+        cores = len(os.sched_getaffinity(0))
+        self.by_memory = max(1, os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // MEMORY_PER_JOB)
+        # Without namespaces, more tests at once would compete for addresses and ports.
+        self.max_shared = limit or min(3 * cores if self.can_isolate else 2, self.by_memory)
+        self.min_shared = limit or min(2, self.max_shared)
+
+    def run(self) -> Iterator[tuple[Run, Result]]:
+        """Runs all jobs, and yields each result as it arrives."""
+        try:
+            while self.waiting or self.running:
+                for lane in Lane:
+                    while self._has_capacity(lane) and (job := self._next(lane)):
+                        self._start(job)
+                time.sleep(0.01 if any(run.seconds() < 0.5 for run in self.running) else 0.2)
+                for run in list(self.running):
+                    if results := run.poll():
+                        self.running.remove(run)
+                        yield from ((run, result) for result in results)
+                        if results[0].status is Status.PASSED:
+                            self.waiting += run.job.successors()
+        finally:
+            for run in self.running:
+                run.stop()
+
+    def _has_capacity(self, lane: Lane) -> bool:
+        lanes = [run.job.lane for run in self.running]
+        if lane is Lane.ALONE or Lane.ALONE in lanes or self.by_memory == 1:
+            return not lanes
+        if lane is Lane.BACKGROUND:
+            return lane not in lanes
+        count = lanes.count(lane)
+        return count < self.min_shared or (self.meter.has_spare_time() and count < self.max_shared)
+
+    def _next(self, lane: Lane) -> Job | None:
+        unfinished = {job.name for job in self.waiting} | {run.job.name for run in self.running}
+        return next((job for job in self.waiting if job.lane is lane and job.after not in unfinished), None)
+
+    def _start(self, job: Job) -> None:
+        prefix = DEPRIORITIZE if job.lane is Lane.BACKGROUND else []
+        prefix = prefix + (ISOLATE if job.is_isolated and self.can_isolate else [])
+        self.waiting.remove(job)
+        self.running.append(Run(job, prefix, self.logs))

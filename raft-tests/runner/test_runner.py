@@ -1,0 +1,60 @@
+"""Tests that the runner never counts a test that failed, hung, was skipped or did not run as passed."""
+
+import tempfile
+import unittest
+from pathlib import Path
+
+from jobs import Harness, Job, Lane, Result, Status, fail_unlisted_skip, read_results
+from scheduler import Scheduler
+
+PASSED, FAILED, SKIPPED = Status
+ONE_PASSED = "test result: ok. 1 passed; 0 failed; 0 ignored\n"
+
+
+def statuses(harness, tests, exit_status, log):
+    return [result.status for result in read_results(Job(tests, "standard", [], harness=harness), exit_status, log)]
+
+
+class Results(unittest.TestCase):
+    def test_rust_test_passes_only_if_it_ran_to_its_end(self):
+        for exit_status, log, expected in [
+            (0, ONE_PASSED, PASSED),
+            (0, "test result: ok. 0 passed; 0 failed; 1 ignored\n", FAILED),
+            (0, f"| {ONE_PASSED}", FAILED),
+            (0, f"| SKIPPED a::b: needs root\n{ONE_PASSED}", SKIPPED),
+            (101, "SKIPPED: needs root\n", FAILED),
+            (-9, ONE_PASSED, FAILED),
+        ]:
+            self.assertEqual(statuses(Harness.LIBTEST, ["a::b"], exit_status, log), [expected], log)
+
+    def test_tests_that_share_a_cluster_are_counted_separately(self):
+        tests = ["systemd::m.C.test_a", "systemd::m.C.test_b"]
+        for exit_status, log, expected in [
+            (0, "Ran 2 tests in 1s", [PASSED, PASSED]),
+            (0, "Ran 1 test in 1s", [FAILED, FAILED]),
+            (1, "FAIL: test_b (m.C.test_b)\nRan 2 tests in 1s", [PASSED, FAILED]),
+            (1, "ERROR: tearDownClass (m.C)\nRan 2 tests in 1s", [FAILED, FAILED]),
+            (0, "setUpClass (m.C) ... skipped 'needs root'\nRan 0 tests in 1s", [SKIPPED, SKIPPED]),
+        ]:
+            self.assertEqual(statuses(Harness.UNITTEST, tests, exit_status, log), expected, log)
+
+    def test_skip_is_allowed_only_for_the_listed_test_and_reason(self):
+        for test, reason, expected in [("a", "no disk", SKIPPED), ("a", "no root", FAILED), ("b", "no disk", FAILED)]:
+            self.assertIs(fail_unlisted_skip(Result(test, SKIPPED, reason), "# b\n\na: no disk\n").status, expected)
+
+
+class Scheduling(unittest.TestCase):
+    def test_jobs_wait_for_their_turn_and_a_hung_one_fails(self):
+        with tempfile.TemporaryDirectory() as name:
+            def job(test, script, **options):
+                return Job([test], "standard", ["sh", "-c", script], directory=Path(name), **options)
+
+            jobs = [
+                job("alone", "test -e used", lane=Lane.ALONE),
+                job("user", "mv built used", after="build"),
+                job("hung", "exec sleep 600", timeout_seconds=0.2),
+                job("build", "touch built", successors=lambda: [job("found", "false")]),
+            ]
+            results = {result.test: result.status for _, result in Scheduler(jobs, Path(name)).run()}
+        self.assertEqual(results, {"alone": PASSED, "user": PASSED, "hung": FAILED, "build": PASSED, "found": FAILED})
+        self.assertEqual(list(results)[-1], "alone")
