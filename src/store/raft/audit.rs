@@ -201,8 +201,8 @@ pub(super) struct StateAuditor {
     applied: watch::Receiver<Arc<AppliedState>>,
     captures: StateCaptures,
     memory: Mutex<AuditorState>,
-    /// The last digest and its index. The lock is held while hashing, so that concurrent requests share the work.
-    last_digest: tokio::sync::Mutex<Option<(u64, StateDigest)>>,
+    /// The last digest, by version and index. The lock is held while hashing, so that requests share the work.
+    last_digest: tokio::sync::Mutex<Option<((u32, u64), StateDigest)>>,
     /// When the next audit round is due; `None` while one is running and no other was requested.
     due: watch::Sender<Option<Instant>>,
     pub(super) findings: watch::Sender<AuditFindings>,
@@ -414,8 +414,8 @@ impl StateAuditor {
                 self.record_probe_result(from, differs);
                 AuditResponse::Noted
             }
-            AuditRequest::Digest { version: DIGEST_VERSION, index } => {
-                let response = self.digest_at(index).await;
+            AuditRequest::Digest { version: version @ 1..=DIGEST_VERSION, index } => {
+                let response = self.digest_at(version, index).await;
                 if self.applied().index < index {
                     // If this node is the leader, its next round finds out why the sender is ahead.
                     self.schedule_round(ELECTION_DELAY);
@@ -444,39 +444,31 @@ impl StateAuditor {
         captured.try_recv().ok().or_else(|| (reached.index == index).then(|| Arc::clone(&reached.state)))
     }
 
-    async fn digest_at(&self, index: u64) -> AuditResponse {
+    async fn digest_at(&self, version: u32, index: u64) -> AuditResponse {
         let Some(state) = self.state_at(index).await else {
             return AuditResponse::OtherIndex { applied: self.applied().index };
         };
         let mut last = self.last_digest.lock().await;
-        if let Some((_, digest)) = last.filter(|(known, _)| *known == index) {
+        if let Some((_, digest)) = last.filter(|(known, _)| *known == (version, index)) {
             return AuditResponse::Digest(digest);
         }
         let began = Instant::now();
-        let Ok(digest) = run_blocking(move || Ok(digest::compute_state_digest(&state))).await else {
+        let Ok(digest) = run_blocking(move || Ok(digest::compute_state_digest(&state, version))).await else {
             return AuditResponse::Unavailable;
         };
         self.memory.lock().hashing_time = began.elapsed();
-        *last = Some((index, digest));
+        *last = Some(((version, index), digest));
         AuditResponse::Digest(digest)
     }
 
     /// Collects the digests of `nodes` at one log index, `index` or a later one. Returns that index with them.
     async fn collect_digests(&self, nodes: &[NodeId], mut index: u64) -> (u64, BTreeMap<NodeId, StateDigest>) {
+        let version = digest::common_digest_version(&self.applied().state);
         let mut best = (index, BTreeMap::new());
         for _ in 0..INDEX_ATTEMPTS {
-            let responses = join_all(nodes.iter().map(async |node| {
-                match *node == self.me {
-                    true => Ok(self.digest_at(index).await),
-                    false => {
-                        self.send_request(
-                            *node,
-                            AuditRequest::Digest { version: DIGEST_VERSION, index },
-                            DIGEST_TIMEOUT,
-                        )
-                        .await
-                    }
-                }
+            let responses = join_all(nodes.iter().map(async |node| match *node == self.me {
+                true => Ok(self.digest_at(version, index).await),
+                false => self.send_request(*node, AuditRequest::Digest { version, index }, DIGEST_TIMEOUT).await,
             }));
             let (mut digests, mut furthest) = (BTreeMap::new(), index);
             for (node, response) in nodes.iter().zip(responses.await) {

@@ -19,9 +19,11 @@ use super::kv::RESERVED_PREFIX;
 use super::releases;
 use super::state::{EVENTS_KEPT, EventId, REQUESTS_REMEMBERED, ReplicatedState, StoredEvent};
 
-/// The version of the encoding that [`compute_state_digest`] hashes. Any change of the encoding needs a new version:
+/// The newest version of the encoding that [`compute_state_digest`] hashes. Any change of the encoding needs a new version:
 /// digests of different versions are never compared.
-pub const DIGEST_VERSION: u32 = 1;
+pub const DIGEST_VERSION: u32 = 2;
+/// The first release that computes version 2, which adds the members that may not rejoin and the overruled epochs.
+const DIGEST_2_RELEASE: [u32; 3] = [0, 16, 0];
 
 /// The first release that compares its state with that of other members.
 const STATE_COMPARISON_RELEASE: [u32; 3] = [0, 11, 0];
@@ -74,6 +76,11 @@ pub fn supports_state_comparison(state: &ReplicatedState) -> bool {
     releases::all_members_run_at_least(state, STATE_COMPARISON_RELEASE)
 }
 
+/// Returns the newest version of the digest that all members compute, so that comparisons continue during an upgrade.
+pub fn common_digest_version(state: &ReplicatedState) -> u32 {
+    if releases::all_members_run_at_least(state, DIGEST_2_RELEASE) { 2 } else { 1 }
+}
+
 /// Returns the mark of this state, whose last entry has `index` and `term`.
 pub fn history_mark(state: &ReplicatedState, index: u64, term: u64) -> HistoryMark {
     let event = state.events.back().map(|stored| EventMark::from_event(stored));
@@ -97,15 +104,15 @@ pub fn contradicts(state: &ReplicatedState, index: u64, term: u64, earlier: &His
     Some(term < earlier.term || lacks_request || has_other_event)
 }
 
-/// Returns the digest of version [`DIGEST_VERSION`]. Reads every key, so call it on a blocking thread.
+/// Returns the digest of `version`, from 1 to [`DIGEST_VERSION`]. Reads every key, so call it on a blocking thread.
 ///
 /// The encoding lists its fields one by one and does not use the codec, so that a field that a later release adds
 /// does not change it. It omits everything that may differ between healthy nodes, because an older release dropped
 /// it from a record or skipped it in a snapshot: former members and addresses, ended epochs, the details of goals,
 /// options and settings (their log index stands for them), replies, and the keys under `hasup/`, whose JSON depends
 /// on the release that applied the entry.
-pub fn compute_state_digest(state: &ReplicatedState) -> StateDigest {
-    let mut out = DigestEncoder::new();
+pub fn compute_state_digest(state: &ReplicatedState, version: u32) -> StateDigest {
+    let mut out = DigestEncoder::new(version);
     out.list(&state.identity, |out, identity| {
         out.numbers(&[identity.index, identity.generation.0]).bytes(identity.id.as_bytes());
     });
@@ -130,6 +137,15 @@ pub fn compute_state_digest(state: &ReplicatedState) -> StateDigest {
         out.bytes(key).bytes(&session.0.to_le_bytes());
     });
     out.catalog(&state.catalog);
+    if version >= 2 {
+        // No release has dropped these: one that lacks them cannot be a member once they are set.
+        out.list(&state.shut_out, |out, node| {
+            out.numbers(&[node.0]);
+        });
+        out.list(state.overruled.values(), |out, overruled| {
+            out.numbers(&[overruled.epoch.0, overruled.node.0, overruled.is_stopped.into()]);
+        });
+    }
     // Releases that lack these fields cannot be members once they are set, so the version stays the same.
     if state.table.restored_at() > 0 {
         out.numbers(&[state.index_offset, state.table.restored_at()]);
@@ -149,9 +165,9 @@ struct DigestEncoder {
 }
 
 impl DigestEncoder {
-    fn new() -> Self {
+    fn new(version: u32) -> Self {
         let mut encoder = Self { hasher: blake3::Hasher::new(), buffer: Vec::with_capacity(2 * BUFFER_BYTES) };
-        encoder.numbers(&[DIGEST_VERSION.into()]);
+        encoder.numbers(&[version.into()]);
         encoder
     }
 
@@ -240,12 +256,13 @@ impl DigestEncoder {
 mod tests {
     use std::sync::Arc;
 
+    use hasup_base::types::ClusterEpoch;
     use hasup_ha::record::{ClusterOptions, JoinToken, MinorityPolicy, OperatorGoals};
 
     use super::*;
     use crate::tables::state::ASSIGNMENT_KEY;
     use crate::tables::state::tests::{TestLog, add_member_command, event, test_assignment};
-    use crate::tables::{Command, KvCommand, NewMember, Proposal, TransactionStep, snapshot};
+    use crate::tables::{Command, KvCommand, NewMember, Proposal, TransactionStep, exclusion, snapshot};
 
     fn put(key: &str, value: &str) -> Command {
         Command::Kv(KvCommand::Put { key: key.into(), value: value.into(), flags: 0, expected: None })
@@ -273,10 +290,33 @@ mod tests {
 
     #[test]
     fn digest_encoding_is_stable() {
-        assert_eq!(
-            (DIGEST_VERSION, compute_state_digest(&common_history().state).to_string().as_str()),
-            (1, "70b8dc6f04660b1b")
-        );
+        let mut state = common_history().state;
+        state.shut_out.insert(NodeId(9));
+        exclusion::overrule(&mut state, ClusterEpoch(7), NodeId(8));
+        let digests: Vec<_> = (1..=DIGEST_VERSION).map(|it| compute_state_digest(&state, it).to_string()).collect();
+        assert_eq!(digests, ["70b8dc6f04660b1b", "PINME"]);
+    }
+
+    #[test]
+    fn exclusions_are_compared_once_all_members_hash_them() {
+        let digest = |state: &ReplicatedState| compute_state_digest(state, common_digest_version(state));
+        for (releases, distinct) in [(["0.16.0", "0.15.0"], 1), (["0.16.0", "0.16.0"], 4)] {
+            let mut state = common_history().state;
+            for (node, release) in (1..).map(NodeId).zip(releases) {
+                Arc::make_mut(state.members.get_mut(&node).unwrap()).version = release.to_owned();
+            }
+            let mut digests = std::collections::BTreeSet::from([digest(&state)]);
+            state.shut_out.insert(NodeId(9));
+            digests.insert(digest(&state));
+            exclusion::overrule(&mut state, ClusterEpoch(7), NodeId(8));
+            digests.insert(digest(&state));
+            exclusion::confirm_stopped(&mut state, ClusterEpoch(7));
+            digests.insert(digest(&state));
+            let mut bytes = Vec::new();
+            snapshot::write(&state, b"", &mut bytes).unwrap();
+            digests.insert(digest(&snapshot::read(&bytes[..]).unwrap().1));
+            assert_eq!(digests.len(), distinct, "{releases:?}");
+        }
     }
 
     #[test]
@@ -311,7 +351,7 @@ mod tests {
         for command in commands {
             let mut log = common_history();
             log.propose(command.clone());
-            if let Some(other) = digests.insert(compute_state_digest(&log.state), command.clone()) {
+            if let Some(other) = digests.insert(compute_state_digest(&log.state, DIGEST_VERSION), command.clone()) {
                 panic!("{command:?} and {other:?} have the same digest");
             }
         }
@@ -330,7 +370,7 @@ mod tests {
         Arc::make_mut(&mut other.goals.value).without_log.insert(NodeId(2));
         other.table.put(77, ASSIGNMENT_KEY.into(), "{\"as\":\"another release writes it\"}".into(), 0);
         assert_ne!(other, state);
-        assert_eq!(compute_state_digest(&other), compute_state_digest(&state));
+        assert_eq!(compute_state_digest(&other, DIGEST_VERSION), compute_state_digest(&state, DIGEST_VERSION));
         assert_eq!(contradicts(&other, 5, 1, &history_mark(&state, 5, 1)), Some(false));
     }
 

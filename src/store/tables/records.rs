@@ -76,10 +76,10 @@ mod tests {
     #[test]
     fn records_are_in_snapshots_and_in_the_digest() {
         let mut state = ReplicatedState::new();
-        let before = digest::compute_state_digest(&state);
+        let before = digest::compute_state_digest(&state, digest::DIGEST_VERSION);
         let create = Command::set_record(&state, Some(&Note("a".to_owned())));
         apply(&mut state, 1, create);
-        assert_ne!(digest::compute_state_digest(&state), before);
+        assert_ne!(digest::compute_state_digest(&state, digest::DIGEST_VERSION), before);
         let mut file = Vec::new();
         snapshot::write(&state, b"", &mut file).unwrap();
         assert_eq!(snapshot::read(file.as_slice()).unwrap().1.records, state.records);

@@ -103,7 +103,7 @@ mod tests {
 
     use super::*;
     use crate::tables::catalog::Health;
-    use crate::tables::digest::compute_state_digest;
+    use crate::tables::digest::{DIGEST_VERSION, compute_state_digest};
     use crate::tables::state::NEXT_MASTER_KEY;
     use crate::tables::state::tests::{TestLog, new_member, test_assignment, unwrap_rejection};
     use crate::tables::{Command, CommandRejection, CommandReply, KvCommand, NewMember, WatchTarget, snapshot};
@@ -225,7 +225,10 @@ mod tests {
         let (mut log, mut other) = (cluster(), cluster());
         restore(&mut log, LAST, records());
         restore(&mut other, LAST + 1, records());
-        assert_ne!(compute_state_digest(&log.state), compute_state_digest(&other.state));
+        assert_ne!(
+            compute_state_digest(&log.state, DIGEST_VERSION),
+            compute_state_digest(&other.state, DIGEST_VERSION)
+        );
         let mut bytes = Vec::new();
         snapshot::write(&log.state, b"", &mut bytes).unwrap();
         assert_eq!(snapshot::read(&bytes[..]).unwrap().1, log.state);
