@@ -71,6 +71,7 @@ mod stubs;
 mod tests;
 mod txn;
 mod ui;
+mod unreadable;
 mod view;
 mod web_ui;
 
@@ -117,6 +118,7 @@ pub use self::listener::{ConsulListener, UnixSocketPermissions};
 pub use self::managed::{ManagedCatalogEntries, ManagedServicePlacement};
 use self::reply::HttpError;
 pub use self::server::serve;
+pub use self::unreadable::{UnreadableTableRecord, check_records};
 pub use self::web_ui::{ApiCallError, ApiCaller, WebUiHandler};
 
 /// Parses a duration in Consul's syntax, such as `10s`.

@@ -28,9 +28,9 @@ use crate::reply::HttpError;
 use crate::{AclMode, Consul, Deployment, WRITE_TIMEOUT};
 
 /// The kind of the [`ServerRecord`]s, whose ids are node ids.
-const SERVER_KIND: &str = "server";
+pub(crate) const SERVER_KIND: &str = "server";
 /// The id of the [`FormationRecord`].
-const FORMATION_ID: &str = "formation";
+pub(crate) const FORMATION_ID: &str = "formation";
 /// Interval at which the leader of a new cluster counts its voters.
 const OPENING_INTERVAL: Duration = Duration::from_millis(50);
 /// Autopilot never leaves fewer voters than this. With fewer, removing a dead one would not raise the failure

@@ -193,7 +193,7 @@ async fn start_node(
 ) -> anyhow::Result<RunningNode> {
     let begin = recovery::rejoin::prepare_pending_rejoin(config)?.unwrap_or(begin);
     let identity =
-        recovery::apply_pending_recovery(&config.data_dir, SavedNodeIdentity::load(&config.data_dir)?).await?;
+        recovery::apply_pending_recovery(&layout(config), SavedNodeIdentity::load(&config.data_dir)?).await?;
     let store_repair = recovery::store_repair::apply_pending_store_repair(&config.data_dir, identity.as_ref()).await?;
     let mut programs = find_programs(config, identity.as_ref())?;
     let layout = layout(config);

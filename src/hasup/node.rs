@@ -370,6 +370,7 @@ impl Node {
         let executor = StepExecutor::new(&cluster, &database, &links, &rebuilder);
         let health_checks = HealthChecks::new(&cluster, &database, &links, &machine);
         let publisher = StatusPublisher::new(&cluster, &database, &links, &backup, &recovery, health_checks);
+        let record_monitor = Arc::clone(&publisher.record_monitor);
         let control_loop =
             ControlLoop::new(&cluster, &database, &links, &recovery, &machine, executor, (publisher, published));
         let held_role = control_loop.held_role_recorder();
@@ -435,6 +436,10 @@ impl Node {
         tasks.spawn("mode", admin::mode::apply_configured_mode(Arc::clone(&cluster), parts.mode));
         tasks.spawn("wake on store", cluster::wake_on_store_change(Arc::clone(&cluster)));
 
+        tasks.spawn(
+            "records",
+            record_monitor.run(Arc::clone(&cluster), &[status::records::check::<notify::queue::SharedQueue>]),
+        );
         tasks.spawn("disk", Arc::clone(&machine).monitor_disks());
         tasks.spawn("held role", held_role.persist_held_role());
         tasks.spawn("tcp heartbeats", cluster::tcp_heartbeat::run_tcp_heartbeats(Arc::clone(&cluster)));

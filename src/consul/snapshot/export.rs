@@ -37,6 +37,10 @@ pub(super) fn write_snapshot(
     has_acls: bool,
     out: impl Write,
 ) -> io::Result<()> {
+    if has_acls {
+        // An unreadable record would be written as an empty one, without its `deny` rules.
+        crate::unreadable::check_acl_records(&state.catalog.access).map_err(io::Error::other)?;
+    }
     write_archive(out, last_index(state), |mut out| {
         let delays = state.catalog.lock_delays.iter().map(|(key, delay)| json!([&key[..], delay.for_ms]));
         let header = json!({ "LastIndex": last_index(state), LOCK_DELAYS_FIELD: delays.collect::<Value>() });

@@ -26,6 +26,10 @@ pub struct RecoveryPreviewInfo {
     /// without.
     #[serde(default)]
     pub apart: Vec<String>,
+    /// The part of `may_be_lost` that says whether an unfinished in-place restore is abandoned or completed. Since
+    /// 0.16.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub in_place_restore: Option<String>,
 }
 
 /// The response of a node that a recovery excluded and that is about to rejoin.

@@ -13,18 +13,22 @@ use std::path::Path;
 
 use anyhow::Context;
 use hasup_base::sys::fs::fsync_dir;
+use hasup_base::sys::optional;
+use hasup_postgres::PostgresLayout;
 use hasup_store::raft::create_single_member_group;
 use hasup_store::tables::recovery;
 
 use super::identity::SavedNodeIdentity;
 use crate::node::cluster::persistent_state::PersistentStateFile;
+use crate::node::recovery::pending_restore;
 use crate::node::recovery::single_node::PendingRecovery;
 
 /// Applies the pending recovery request, if there is one, and returns the node's resulting identity.
 pub(super) async fn apply_pending_recovery(
-    data_dir: &Path,
+    layout: &PostgresLayout,
     identity: Option<SavedNodeIdentity>,
 ) -> anyhow::Result<Option<SavedNodeIdentity>> {
+    let data_dir = layout.data_dir.as_path();
     let Some(mut identity) = identity else { return Ok(None) };
     let Some(order) = PendingRecovery::load(data_dir).context("read the pending `hasup recover` request")? else {
         return Ok(Some(identity));
@@ -33,19 +37,20 @@ pub(super) async fn apply_pending_recovery(
     let (raft, new, old) =
         (data_dir.join("raft"), data_dir.join("raft.recovered"), data_dir.join(format!("raft.before-life-{life}")));
     if identity.cluster_generation != order.generation.0 {
-        if !old.exists() {
+        if !optional::exists(&old)? {
             remove_dir_if_exists(&new)?;
             let durable =
                 PersistentStateFile::open(&data_dir.join("promises")).context("read this node's promises")?.get();
             let survivor = order.to_recovery_survivor(identity.node_id, &durable);
             let made = create_single_member_group(&raft, &new, identity.node_id, |state, index| {
-                recovery::recover(state, index, &survivor).map_err(str::to_owned)
+                recovery::recover(state, index, &survivor)?;
+                pending_restore::apply(state, index, layout, order.restore).map_err(|error| error.to_string())
             });
             made.await.context("create the store of a single-node cluster")?;
             fsync_dir(data_dir).context("save the new store")?;
             fs::rename(&raft, &old).context("move the old store aside")?;
         }
-        if new.exists() {
+        if optional::exists(&new)? {
             fs::rename(&new, &raft).context("put the new store in place")?;
         }
         fsync_dir(data_dir).context("save the new store")?;

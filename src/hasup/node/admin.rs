@@ -341,11 +341,12 @@ impl ApiRequestDispatcher {
             NodeRequest::Files => self.mirror.list_mirrored_directories().await,
             NodeRequest::FilesWait { path, within } => self.mirror.wait_for_file_replication(path, within).await,
             NodeRequest::PasswordSet { password } => self.app_password.set_application_password(password).await,
-            NodeRequest::RecoveryPreview { force } => {
-                Ok(ApiResponse::Recovery(preview_recovery(&self.cluster, &self.auto_rejoin_blocker, force)?))
-            }
+            NodeRequest::RecoveryPreview { force } => Ok(ApiResponse::Recovery(
+                preview_recovery(&self.cluster, &self.database, &self.auto_rejoin_blocker, force).await?,
+            )),
             NodeRequest::Recover { off, force } => {
-                request_single_node_recovery(&self.cluster, &self.auto_rejoin_blocker, &off, force).await
+                request_single_node_recovery(&self.cluster, &self.database, &self.auto_rejoin_blocker, &off, force)
+                    .await
             }
             NodeRequest::ConsulRetire => {
                 ServerGroup::new(&self.cluster, &self.switchovers, &self.consul).retire().await

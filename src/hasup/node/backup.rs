@@ -121,7 +121,8 @@ impl BackupParts {
         loop {
             let me = self.cluster.local_node.me;
             let is_needed = |state: &ReplicatedState| {
-                BackupSettings::enabled_in(state).is_some() && state.assignment.as_ref().is_some_and(|it| it.node == me)
+                matches!(BackupSettings::enabled_in(state), Ok(Some(_)))
+                    && state.assignment.as_ref().is_some_and(|it| it.node == me)
             };
             if records.wait_for(|applied| is_needed(&applied.state)).await.is_err() {
                 return;

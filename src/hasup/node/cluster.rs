@@ -223,7 +223,7 @@ impl Cluster {
                     format!("{} runs hasup {}. Nothing was changed. Upgrade all nodes first", old.name, old.version);
                 return Err(ApiError::new(ErrorCode::Refused, text));
             }
-            let old = state.record().map_err(|error| ApiError::new(ErrorCode::Refused, error.to_string()))?;
+            let old = state.record()?;
             Ok((Command::set_record(state, change(old)?.as_ref()), event.clone(), ()))
         };
         self.store.read_modify_write(command, STORE_WRITE_TIMEOUT).await

@@ -33,7 +33,8 @@ fn now_ms() -> u64 {
 
 /// Returns whether there are receivers, and the cluster may contact them.
 fn is_enabled(state: &ReplicatedState) -> bool {
-    !Receivers::of(state).by_id.is_empty() && !is_on_hold(state)
+    // The status reports unreadable receivers.
+    Receivers::of(state).is_ok_and(|receivers| !receivers.by_id.is_empty()) && !is_on_hold(state)
 }
 
 /// Reports and sends whenever notifications are enabled.
@@ -83,7 +84,8 @@ async fn send_to_all(cluster: &Cluster, queue: Queue<'_>) {
         let state = cluster.store.state();
         let (receivers, version) = (Receivers::of(&state), state.record_index::<Receivers>());
         drop(state);
-        let senders = receivers.by_id.iter().map(|(id, receiver)| sender::serve(cluster, queue, id, receiver));
+        let known = receivers.map(|receivers| receivers.by_id).unwrap_or_default();
+        let senders = known.iter().map(|(id, receiver)| sender::serve(cluster, queue, id, receiver));
         let changed =
             async { records.wait_for(|applied| applied.state.record_index::<Receivers>() != version).await.is_ok() };
         let work = async {

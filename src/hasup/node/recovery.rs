@@ -27,6 +27,7 @@ pub mod auto_rejoin;
 pub(crate) mod epoch;
 pub(crate) mod liveness_probe;
 pub(crate) mod overrule;
+pub(crate) mod pending_restore;
 pub(crate) mod preservation;
 pub mod rejoin;
 pub mod single_node;

@@ -4,6 +4,7 @@ pub(crate) mod checks;
 pub(crate) mod disk;
 pub(crate) mod host_events;
 pub(crate) mod publish;
+pub(crate) mod records;
 pub mod takeover;
 pub(crate) mod why;
 pub mod writes_blocked;

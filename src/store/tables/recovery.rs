@@ -6,6 +6,7 @@ use hasup_base::types::{ClusterEpoch, DataIncarnation, Generation, NodeId};
 use hasup_ha::record::{HistoryEvent, Member, MemberKind, OperatorGoals};
 use hasup_ha::recovery::assignment_after_recovery;
 
+use super::records::{self, StoredRecord};
 use super::state::{EventId, ReplicatedState, StoredEvent, Versioned};
 use super::{addresses, exclusion};
 
@@ -72,6 +73,11 @@ pub fn recover(state: &mut ReplicatedState, index: u64, survivor: &RecoverySurvi
     };
     state.events.push_back(Arc::new(StoredEvent { id: EventId { index, part: 0 }, event }));
     Ok(())
+}
+
+/// Replaces a named record as a part of the recovery at Raft log index `index`.
+pub fn replace_record<T: StoredRecord>(state: &mut ReplicatedState, index: u64, record: &T) {
+    state.records.insert(T::NAME.to_owned(), Versioned { value: Arc::new(records::encode(Some(record))), index });
 }
 
 #[cfg(test)]

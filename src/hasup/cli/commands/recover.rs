@@ -73,10 +73,13 @@ pub(crate) async fn run(cli: &Cli, off: &[String], force: bool, out: OutputWrite
         {
             let text =
                 recovered_message(&info, began.elapsed(), ServerDirectory::holds_cluster_of_agent(&config.data_dir));
-            out.print(
-                &json!({"node": info.node, "left_behind": excluded_nodes(&info), "seconds": began.elapsed().as_secs_f64()}),
-                &text,
-            )?;
+            let result = json!({
+                "node": info.node,
+                "left_behind": excluded_nodes(&info),
+                "seconds": began.elapsed().as_secs_f64(),
+                "in_place_restore": info.in_place_restore,
+            });
+            out.print(&result, &text)?;
             return Ok(ExitCode::SUCCESS);
         }
         if began.elapsed() > DAEMON_RESTART_TIMEOUT {
@@ -159,8 +162,10 @@ fn recovered_message(info: &RecoveryPreviewInfo, took: Duration, is_agent: bool)
     } else {
         "Run `hasup token create` here and `hasup join` on new machines"
     };
+    let restore = info.in_place_restore.as_ref().map(|description| format!("{description}\n")).unwrap_or_default();
     format!(
-        "{name} accepts writes again, as a single node, after {:.1} s. One more failure loses data: add nodes soon. \
+        "{restore}\
+         {name} accepts writes again, as a single node, after {:.1} s. One more failure loses data: add nodes soon. \
          {advice}. If {} should come back, `hasup status` there says whether `hasup rejoin` is needed\n",
         took.as_secs_f64(),
         excluded_nodes(info).join(" or ")
@@ -179,6 +184,7 @@ mod tests {
             answering: vec!["db4".to_owned()],
             may_be_lost: "Nothing is lost.".to_owned(),
             apart: Vec::new(),
+            in_place_restore: None,
         };
         let text = describe_consequences(&info);
         assert!(

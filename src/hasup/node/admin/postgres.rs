@@ -311,7 +311,7 @@ impl PostgresAdmin {
             return Err(refusal_error("The cluster has no active node yet. Nothing was done"));
         };
         require_not_paused(&state)?;
-        if let Some(node) = updating_node(&state) {
+        if let Some(node) = updating_node(&state)? {
             return Err(updating_node_refusal(&state, node));
         }
         let reports = self.cluster_settings.collect_settings_reports(state.postgres.index).await;
@@ -475,7 +475,7 @@ impl PostgresAdmin {
     /// Refuses the next step of a rolling restart if a node has taken the update lock since the last one.
     async fn require_no_update(&self) -> Result<(), ApiError> {
         let state = self.cluster.store.read().await?;
-        let Some(holder) = updating_node(&state).map(|node| member_name(node, &state)) else { return Ok(()) };
+        let Some(holder) = updating_node(&state)?.map(|node| member_name(node, &state)) else { return Ok(()) };
         Err(refusal_error(format!("{holder} has taken the update lock. Wait until `hasup updates` shows it as free")))
     }
 

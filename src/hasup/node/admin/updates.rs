@@ -21,6 +21,7 @@ use crate::api::response::{ActionResponse, ApiResponse};
 use crate::api::status::Status;
 use crate::api::updates::{UpdateLockProgress, UpdatePurpose, UpdatesRequest};
 use crate::node::cluster::errors::{ApiResult, refusal_error};
+use crate::node::cluster::in_place::InPlaceRestore;
 use crate::node::cluster::update_lock::{Obstacle, Requester, UpdateRecord};
 use crate::node::cluster::{Cluster, member_name};
 use crate::node::links::declared_health::SwitchoverRequirement;
@@ -71,7 +72,7 @@ impl UpdateCoordinator {
                 "The update lock needs hasup 0.15.0 on all nodes. Nothing was done. Upgrade them first",
             ));
         }
-        let record = state.record::<UpdateRecord>().map_err(|error| refusal_error(error.to_string()))?;
+        let record = state.record::<UpdateRecord>()?;
         let record = record.unwrap_or_default();
         let (me, name) = (self.cluster.local_node.me, &self.cluster.local_node.name);
         match request {
@@ -271,6 +272,9 @@ fn store_obstacle(state: &ReplicatedState, record: &UpdateRecord, me: NodeId) ->
     if let Some(lock) = record.lock.as_ref().filter(|lock| lock.node != me) {
         return Some(Obstacle::routine(format!("{} holds the update lock", member_name(lock.node, state))));
     }
+    if let Err(error) = InPlaceRestore::of(state) {
+        return Some(Obstacle::problem(error.to_string()));
+    }
     let goals = &state.goals;
     if !goals.removing.is_empty() || !goals.rebuilding.is_empty() {
         return Some(Obstacle::problem("a node is being removed or rebuilt"));
@@ -286,7 +290,10 @@ fn store_obstacle(state: &ReplicatedState, record: &UpdateRecord, me: NodeId) ->
 /// Returns the obstacle that the pool of a node other than `me` has a problem. The status has only this node's pool.
 fn other_pools_obstacle(state: &ReplicatedState, status: &Status, me: NodeId) -> Option<Obstacle> {
     status.pool.as_ref().filter(|pool| pool.enabled)?;
-    let reports = state.record::<PoolReports>().ok()??;
+    let reports = match state.record::<PoolReports>() {
+        Ok(reports) => reports?,
+        Err(error) => return Some(Obstacle::problem(error.to_string())),
+    };
     let node = reports.node_problems.into_keys().find(|node| *node != me && state.members.contains_key(node))?;
     Some(Obstacle::problem(format!("the pool on {} has a problem", member_name(node, state))))
 }

@@ -15,6 +15,7 @@ use futures_util::{StreamExt, stream};
 use hasup_backup::catalog::{DatabaseCatalog, WalHistory, format_utc};
 use hasup_backup::engine::EngineError;
 use hasup_backup::schedule::Failure;
+use hasup_base::sys::optional;
 use hasup_base::types::{Lsn, Timeline};
 use hasup_ha::record::{DecisionExplanation, EventKind};
 use hasup_postgres::wal::archive::{self, PrimaryWal, WalMark};
@@ -74,7 +75,7 @@ impl WalArchiver {
 
     /// Has the active node archive all WAL written so far. On success, this node's store shows that in the catalog.
     pub(crate) async fn flush(&self, limit: Duration) -> Result<(), ApiError> {
-        if super::records::BackupSettings::enabled_in(&self.cluster.store.state()).is_none() {
+        if super::records::BackupSettings::enabled_in(&self.cluster.store.state())?.is_none() {
             return Err(refusal_error("Backups are not enabled, so no WAL is archived"));
         }
         match peer::other_active_node(&self.cluster)? {
@@ -134,7 +135,9 @@ impl WalArchiver {
 
     /// Records that archiving has started or stopped failing. A failed write is repeated after the next round.
     async fn report(&self, target: &OpenTarget, error: Option<&String>) {
-        let known = BackupResults::of(&self.cluster.store.state(), &target.settings).archive_failure;
+        // An unreadable record cannot be updated, and has its own warning.
+        let Ok(results) = BackupResults::of(&self.cluster.store.state(), &target.settings) else { return };
+        let known = results.archive_failure;
         // Messages may differ in each attempt, so a changed one is written at most once a minute.
         let is_known = |known: &Failure| Some(&known.message) == error || now_ms().abs_diff(known.at_ms) < 60_000;
         if known.as_ref().map_or(error.is_none(), |known| error.is_some() && is_known(known)) {
@@ -219,7 +222,8 @@ impl ArchiveSession<'_> {
         let promoted = state.assignment.as_ref().map(|assignment| assignment.promoted);
         let assigned_at = state.events.iter().find(|it| Some(it.event.generation) == promoted).map(|it| it.event.at_ms);
         // The id of an in-place restore is the time of its request, in seconds.
-        let restored_at = InPlaceRestore::of(&state).map_or(0, |restore| restore.committed);
+        let restored_at =
+            InPlaceRestore::of(&state).map_err(|error| error.to_string())?.map_or(0, |restore| restore.committed);
         let follow = |catalog: &mut DatabaseCatalog| {
             let is_rollback = catalog.spans.last().is_some_and(|span| restored_at >= span.from_ms / 1000);
             if !catalog.follow(&history, is_rollback.then(|| assigned_at.unwrap_or_else(now_ms))) {
@@ -240,7 +244,8 @@ impl ArchiveSession<'_> {
         let is_needed =
             |timeline: &Timeline| *timeline == history.timeline || !archived.contains(&history_file_name(*timeline));
         let paths: Vec<PathBuf> = timelines.filter(is_needed).map(|it| wal_dir.join(history_file_name(it))).collect();
-        for path in paths.iter().filter(|path| path.exists()) {
+        // Archiving a file that cannot be inspected fails with the reason.
+        for path in paths.iter().filter(|path| optional::exists(path).unwrap_or(true)) {
             self.target.engine.archive(path).await?;
         }
         Ok(())
@@ -316,7 +321,7 @@ impl ArchiveSession<'_> {
         let until_ms = self.catalog.get().await.and_then(|it| it.ranges().last().map(|range| range.until_ms));
         let since = until_ms.map(|until_ms| format!(" after {}", format_utc(until_ms))).unwrap_or_default();
         let message = format!("the WAL archive has a gap{since}: WAL was removed before it could be archived");
-        let known = BackupResults::of(&cluster.store.state(), settings).gap;
+        let known = BackupResults::of(&cluster.store.state(), settings).map_err(|error| error.to_string())?.gap;
         // Without an earlier backup, nothing is lost.
         if until_ms.is_some() && known.is_none_or(|known| known.message != message) {
             tracing::warn!(segment = missing, "{message}");

@@ -44,7 +44,7 @@ impl CatalogWriter {
             return Ok(catalog.clone());
         }
         let state = self.cluster.store.read().await.map_err(|error| error.to_string())?;
-        let stored = CatalogRecord::of(&state, &self.target.settings);
+        let stored = CatalogRecord::of(&state, &self.target.settings).map_err(|error| error.to_string())?;
         // The target's copy is the newer one if a node died between the two writes, or if a recovery lost a part of the
         // store. A copy that is missing or damaged is replaced from the store.
         let until = |catalog: &DatabaseCatalog| catalog.spans.last().map(|span| span.until_ms);

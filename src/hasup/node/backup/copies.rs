@@ -91,14 +91,14 @@ pub(super) async fn plan(parts: &BackupParts, at_ms: u64) -> Result<RestorePlan,
     let mut flushes = 0;
     loop {
         let state = parts.cluster.store.state();
-        let planned = CatalogRecord::of(&state, &target.settings).ok_or(PlanError::NoBackup);
+        let planned = CatalogRecord::of(&state, &target.settings)?.ok_or(PlanError::NoBackup);
         let error = match planned.and_then(|catalog| catalog.plan_restore(Some(at_ms))) {
             Ok(plan) => return Ok(plan),
             Err(error) => error,
         };
         let refusal = format!("{} cannot be restored: {error}", format_utc(at_ms));
         let may_help = matches!(error, PlanError::NotArchived { .. }) && at_ms <= now_ms() && flushes < FLUSHES_MAX;
-        if !may_help || BackupSettings::enabled_in(&state).is_none() {
+        if !may_help || BackupSettings::enabled_in(&state)?.is_none() {
             return Err(refusal_error(refusal));
         }
         sleep(Duration::from_secs(flushes as u64)).await;

@@ -47,7 +47,7 @@ pub(super) async fn enable(parts: &BackupParts, body: BackupEnableBody) -> Resul
 pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> Result<BackupRequested, ApiError> {
     let cluster = &parts.cluster;
     let state = cluster.store.read().await?;
-    let old = state.record::<BackupSettings>().map_err(|error| refusal_error(error.to_string()))?;
+    let old = state.record::<BackupSettings>()?;
     let mut settings = merge_settings(parts, old.as_ref(), body)?;
     let location = settings.location.clone();
     let unusable =
@@ -92,7 +92,7 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
     cluster.update_record(replace, event).await?;
 
     let is_working = same_target.is_some_and(|old| old.is_enabled) && {
-        let runs = BackupResults::of(&state, &settings).runs;
+        let runs = BackupResults::of(&state, &settings)?.runs;
         runs.last_success.is_some() && runs.failure.is_none()
     };
     let request = if is_working { None } else { Some(requests::request_run(cluster, &settings, false, None).await?) };

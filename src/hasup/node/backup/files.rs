@@ -92,7 +92,10 @@ async fn update_key_ids(cluster: &Cluster, change: impl Fn(&mut RecoveryKeyIds))
 
 /// Returns a warning if the newest backup of the files needs a key that was never printed.
 pub(super) fn unsaved_key_warning(state: &ReplicatedState) -> Option<String> {
-    let ids = state.record::<RecoveryKeyIds>().ok()??;
+    let ids = match state.record::<RecoveryKeyIds>() {
+        Ok(ids) => ids?,
+        Err(error) => return Some(error.to_string()),
+    };
     let (id, node) = ids.used.filter(|(id, _)| !ids.shown.contains(id))?;
     Some(format!(
         "the backups of declared.toml and the mirrored directories need a recovery key that was never printed (it ends \
@@ -124,7 +127,7 @@ impl FilesBackupWriter {
     /// Takes a backup and expires old ones. Does neither if nothing is declared, so that a node that lacks the
     /// declarations cannot displace their backups.
     pub(super) async fn back_up(&self, target: &OpenTarget) -> Result<(), String> {
-        if !self.has_declarations().await {
+        if !self.may_have_declarations().await {
             return Ok(());
         }
         self.wait_until_complete().await?;
@@ -153,14 +156,18 @@ impl FilesBackupWriter {
         })
     }
 
-    async fn has_declarations(&self) -> bool {
+    async fn may_have_declarations(&self) -> bool {
         let has_entries = |root: RootStatus| {
             root.services.len() + root.addresses.len() + root.hooks.len() + root.files.len() + root.wrong.len() > 0
         };
-        // Without `hasup root`, a file that declares something must make the backup fail.
+        // Without `hasup root`, a file that declares something or cannot be read must make the backup fail.
         let is_line = |line: &str| !line.trim().is_empty() && !line.trim_start().starts_with('#');
-        self.root.status().is_some_and(has_entries)
-            || self.declarations.read_local_declared_toml().await.is_ok_and(|text| text.lines().any(is_line))
+        let root_has_entries = self.root.status().map(has_entries);
+        root_has_entries == Some(true)
+            || match self.declarations.read_local_declared_toml().await {
+                Ok(text) => text.lines().any(is_line),
+                Err(_) => root_has_entries.is_none() && self.declarations.knows_declared_path(),
+            }
     }
 
     /// Waits until the directories on this node hold the cluster's files.

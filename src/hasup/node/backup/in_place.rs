@@ -62,7 +62,7 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
     }
     let state = cluster.store.read().await?;
     let settings = state.record::<BackupSettings>().map_err(refusal)?.ok_or_else(no_target_error)?;
-    let (time, running) = (format_utc(at_ms), InPlaceRestore::of(&state).filter(InPlaceRestore::is_running));
+    let (time, running) = (format_utc(at_ms), InPlaceRestore::of(&state)?.filter(InPlaceRestore::is_running));
     let is_busy = |other: &InPlaceRestore| {
         refusal(format!("the database is being restored to {}. See `hasup status`", format_utc(other.at_ms)))
     };
@@ -85,7 +85,7 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
         .await
         .map_err(|error| ApiError { message: refusal(&error.message).message, ..error })?;
     let state = cluster.store.state();
-    let catalog = CatalogRecord::of(&state, &settings).ok_or_else(|| refusal("the target has no backup yet"))?;
+    let catalog = CatalogRecord::of(&state, &settings)?.ok_or_else(|| refusal("the target has no backup yet"))?;
     let plan = catalog.plan_restore(Some(at_ms)).map_err(refusal)?;
 
     let has_data = |node: &NodeId| {
@@ -123,7 +123,7 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
 
 /// Cancels the in-place restore that is being prepared.
 pub(super) async fn cancel(cluster: &Cluster) -> ApiResult {
-    let Some(restore) = InPlaceRestore::of(&*cluster.store.read().await?).filter(InPlaceRestore::is_running) else {
+    let Some(restore) = InPlaceRestore::of(&*cluster.store.read().await?)?.filter(InPlaceRestore::is_running) else {
         return Err(refusal_error("No in-place restore is running. `hasup history` shows how the last one ended"));
     };
     abandon(cluster, restore.id, format!("an operator cancelled it on {}", cluster.local_node.name)).await?;
@@ -160,7 +160,8 @@ async fn abandon(cluster: &Cluster, id: u64, why: String) -> Result<(), ApiError
 
 /// Returns the status of the latest in-place restore, if there has been one.
 pub(super) fn status(state: &ReplicatedState) -> Option<InPlaceRestoreStatus> {
-    let restore = InPlaceRestore::of(state)?;
+    // An unreadable record has its own warning.
+    let restore = InPlaceRestore::of(state).ok()??;
     let describe = |(node, copy): (&NodeId, &CopyState)| match (member_name(*node, state), copy) {
         (name, CopyState::Copying(percent)) => format!("{name} has copied {percent} % of the backup"),
         (name, CopyState::Replaying(segments)) => format!("{name} replays WAL segment {}", segments.max(&1)),
@@ -216,7 +217,7 @@ pub(super) async fn coordinate(parts: Arc<BackupParts>) {
     let (mut coordinator, mut known) = (None::<Coordinator>, 0);
     loop {
         let state = parts.cluster.store.state();
-        let Some(restore) = InPlaceRestore::of(&state).filter(InPlaceRestore::is_running) else {
+        let Ok(Some(restore)) = InPlaceRestore::of(&state).map(|it| it.filter(InPlaceRestore::is_running)) else {
             known = known.max(state.record_index::<InPlaceRestore>());
             if records.wait_for(|applied| applied.state.record_index::<InPlaceRestore>() > known).await.is_err() {
                 return;
@@ -264,7 +265,7 @@ impl Coordinator {
                 let step = format!("the database is restored to {}", format_utc(restore.at_ms));
                 let event = restore_event(cluster, step, "keys and mirrored files are unchanged".to_owned());
                 // The new timeline must not depend on a full backup that expires with the former one's.
-                if let Some(settings) = super::records::BackupSettings::enabled_in(state) {
+                if let Some(settings) = super::records::BackupSettings::enabled_in(state)? {
                     super::requests::request_run(cluster, &settings, true, None).await?;
                 }
                 update(cluster, (self.id, &restore.phase), Some(event), |it| it.phase = RestorePhase::Done).await
@@ -311,7 +312,7 @@ impl Coordinator {
         }
         // Archiving may have taken minutes.
         let state = cluster.store.state();
-        if InPlaceRestore::of(&state).is_none_or(|restore| self.judge(cluster, &state, &restore) != Verdict::Commit) {
+        if InPlaceRestore::of(&state)?.is_none_or(|restore| self.judge(cluster, &state, &restore) != Verdict::Commit) {
             return Ok(());
         }
         let fact =

@@ -112,7 +112,7 @@ impl KeysBackupWriter {
         let result = self.upload(target).await.map_err(|error| format_error_chain(&error));
         *last = result.as_ref().ok().map(|indexes| (target_id.clone(), *indexes));
         let failure = result.clone().err().map(|message| KeysFailure { target_id: target_id.clone(), message });
-        if self.cluster.store.state().record().ok().flatten() != failure {
+        if self.cluster.store.state().record::<KeysFailure>().is_ok_and(|stored| stored != failure) {
             // The next backup repeats it.
             let _unwritten = self.cluster.update_record(|_| Ok(failure.clone()), None).await;
         }
@@ -124,7 +124,7 @@ impl KeysBackupWriter {
         // A node without a quorum fails here, so a stale state never becomes the newest backup.
         let state = self.cluster.store.read().await.map_err(ApiError::from)?;
         let mut postgres = (*state.postgres.value).clone();
-        postgres.settings.extend(restored_cluster::paused_archiving(&state));
+        postgres.settings.extend(restored_cluster::paused_archiving(&state).map_err(ApiError::from)?);
         let header = KeysHeader {
             taken_at_ms: now_ms(),
             cluster_id: self.cluster.local_node.cluster_id.clone(),
@@ -133,7 +133,7 @@ impl KeysBackupWriter {
             postgres,
             acl_mode: acl_mode_name(self.consul.current_acl_mode()).to_owned(),
             nodes_use_password: state.trust.as_ref().is_some_and(|trust| trust.nodes_use_password),
-            receivers: serde_json::to_value(Receivers::of(&state)).ok(),
+            receivers: serde_json::to_value(Receivers::of(&state).map_err(ApiError::from)?).ok(),
         };
         let (indexes, datacenter) = (change_indexes(&state), self.consul.datacenter().to_owned());
         let snapshot = spawn_blocking(move || backup::export_tables(&state, &datacenter)).await;
@@ -185,7 +185,10 @@ pub(super) async fn list_daily(storage: &Storage) -> Result<Vec<StoredBackup>, K
 
 /// Returns a warning if the last attempt to back up the keys to the target of `settings` has failed.
 pub(super) fn failure_warning(state: &ReplicatedState, settings: &BackupSettings) -> Option<String> {
-    let failure = state.record::<KeysFailure>().ok().flatten().filter(|it| it.target_id == settings.target_id)?;
+    let failure = match state.record::<KeysFailure>() {
+        Ok(failure) => failure.filter(|it| it.target_id == settings.target_id)?,
+        Err(error) => return Some(error.to_string()),
+    };
     Some(format!("changes of keys and settings are not backed up: {}. The active node keeps trying", failure.message))
 }
 

@@ -112,14 +112,16 @@ pub(super) async fn monitor_target(cluster: Arc<Cluster>, handle: Arc<TargetHand
         checked = version(&state);
         // A disabled target is opened too, for restores.
         let opened = handle.current().await;
-        let Some(settings) = BackupSettings::enabled_in(&state) else { continue };
+        let Ok(Some(settings)) = BackupSettings::enabled_in(&state) else { continue };
         let problem = match opened {
             Ok(Some(target)) => check_access(&cluster, &target, handle.postgres_major()).await.err(),
             Ok(None) => continue,
             Err(error) => Some(error.message),
         };
         failures = if problem.is_some() { failures + 1 } else { 0 };
-        let (me, known) = (cluster.local_node.me, BackupResults::of(&cluster.store.state(), &settings).node_problems);
+        // An unreadable record has its own warning, and refuses the update below.
+        let results = BackupResults::of(&cluster.store.state(), &settings).unwrap_or_default();
+        let (me, known) = (cluster.local_node.me, results.node_problems);
         // A single failure may be a lost request. The first message stays, as later ones may differ in details.
         if failures == 1 || known.contains_key(&me) == problem.is_some() {
             continue;

@@ -8,7 +8,7 @@ use hasup_backup::schedule::{BackupPolicy, Failure, RunHistory};
 use hasup_backup::target::Location;
 use hasup_base::types::{Generation, NodeId};
 use hasup_ha::record::HistoryEvent;
-use hasup_store::tables::{ReplicatedState, StoredRecord};
+use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
@@ -35,9 +35,9 @@ impl StoredRecord for BackupSettings {
 }
 
 impl BackupSettings {
-    /// Returns the settings if backups are enabled. The status reports a record that cannot be read.
-    pub(crate) fn enabled_in(state: &ReplicatedState) -> Option<Self> {
-        state.record::<Self>().ok().flatten().filter(|settings| settings.is_enabled)
+    /// Returns the settings if backups are enabled.
+    pub(crate) fn enabled_in(state: &ReplicatedState) -> Result<Option<Self>, UnreadableRecord> {
+        Ok(state.record::<Self>()?.filter(|settings| settings.is_enabled))
     }
 }
 
@@ -62,8 +62,8 @@ impl StoredRecord for BackupResults {
 
 impl BackupResults {
     /// Returns the results for the target of `settings`.
-    pub(crate) fn of(state: &ReplicatedState, settings: &BackupSettings) -> Self {
-        Self::for_target(state.record().ok().flatten(), &settings.target_id)
+    pub(crate) fn of(state: &ReplicatedState, settings: &BackupSettings) -> Result<Self, UnreadableRecord> {
+        Ok(Self::for_target(state.record()?, &settings.target_id))
     }
 
     fn for_target(stored: Option<Self>, target_id: &str) -> Self {
@@ -80,7 +80,7 @@ impl BackupResults {
     ) -> Result<(), ApiError> {
         let change = |stored| {
             // Work on a former target goes on for a moment, and must not erase the requests for the current one.
-            let current = cluster.store.state().record::<BackupSettings>().ok().flatten();
+            let current = cluster.store.state().record::<BackupSettings>()?;
             if current.is_some_and(|current| current.target_id != settings.target_id) {
                 return Err(ApiError::new(ErrorCode::Conflict, "The backup target has changed meanwhile. Try again"));
             }
@@ -117,9 +117,11 @@ impl StoredRecord for CatalogRecord {
 
 impl CatalogRecord {
     /// Returns the catalog for the target of `settings`, or `None` if nothing was archived there yet.
-    pub(crate) fn of(state: &ReplicatedState, settings: &BackupSettings) -> Option<DatabaseCatalog> {
-        let record = state.record::<Self>().ok().flatten()?;
-        (record.target_id == settings.target_id).then_some(record.catalog)
+    pub(crate) fn of(
+        state: &ReplicatedState,
+        settings: &BackupSettings,
+    ) -> Result<Option<DatabaseCatalog>, UnreadableRecord> {
+        Ok(state.record::<Self>()?.filter(|record| record.target_id == settings.target_id).map(|record| record.catalog))
     }
 }
 

@@ -124,7 +124,7 @@ fn stored_backup(backup: &DatabaseBackup) -> StoredBackup {
 /// Archives the WAL written so far to a target that is about to get no more. That target may be broken, so a failure
 /// does not keep the operator from leaving it.
 pub(super) async fn archive_before_stopping(parts: &BackupParts, limit: Duration) {
-    let is_archiving = BackupSettings::enabled_in(&parts.cluster.store.state()).is_some();
+    let is_archiving = !matches!(BackupSettings::enabled_in(&parts.cluster.store.state()), Ok(None));
     if is_archiving
         && parts.cluster.local_node.has_database
         && let Err(error) = parts.archiver.flush(limit).await
@@ -134,7 +134,7 @@ pub(super) async fn archive_before_stopping(parts: &BackupParts, limit: Duration
 }
 
 async fn disable(cluster: &Cluster) -> ApiResult {
-    let Some(settings) = BackupSettings::enabled_in(&*cluster.store.read().await?) else {
+    let Some(settings) = BackupSettings::enabled_in(&*cluster.store.read().await?)? else {
         return Ok(ActionResponse::response("Backups are not enabled. Nothing was changed"));
     };
     let facts = vec![format!("they went to {}", settings.location)];
@@ -148,8 +148,7 @@ async fn disable(cluster: &Cluster) -> ApiResult {
 }
 
 async fn back_up_now(cluster: &Cluster, full: bool) -> Result<BackupRequested, ApiError> {
-    let settings =
-        cluster.store.read().await?.record::<BackupSettings>().map_err(|it| refusal_error(it.to_string()))?;
+    let settings = cluster.store.read().await?.record::<BackupSettings>()?;
     let settings = settings.ok_or_else(no_target_error)?;
     if !settings.is_enabled {
         return Err(refusal_error("Backups are disabled. Nothing was done. Resume them with `hasup backup enable`"));

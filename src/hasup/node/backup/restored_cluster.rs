@@ -11,7 +11,7 @@ use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_ha::record::EventKind;
 use hasup_postgres::restored_cluster::{ARCHIVE_SETTINGS, resume_subscriptions};
 use hasup_store::tables::restore_hold::{RestoreHold, is_on_hold};
-use hasup_store::tables::{Command, ReplicatedState, StoredRecord};
+use hasup_store::tables::{Command, ReplicatedState, StoredRecord, UnreadableRecord};
 use serde::{Deserialize, Serialize};
 
 use crate::api::error::{ApiError, ErrorCode};
@@ -44,19 +44,20 @@ impl StoredRecord for RestoredCluster {
     const NAME: &'static str = "restored_cluster";
 }
 
-fn read(state: &ReplicatedState) -> Option<RestoredCluster> {
-    state.record().ok().flatten()
+fn read(state: &ReplicatedState) -> Result<Option<RestoredCluster>, UnreadableRecord> {
+    state.record()
 }
 
 /// Returns the archiving settings that apply to the cluster once its hold has ended, for a backup of its settings.
-pub(super) fn paused_archiving(state: &ReplicatedState) -> BTreeMap<String, String> {
+pub(super) fn paused_archiving(state: &ReplicatedState) -> Result<BTreeMap<String, String>, UnreadableRecord> {
     let has_own = ARCHIVE_SETTINGS.iter().any(|name| state.postgres.settings.contains_key(*name));
-    read(state).filter(|_| !has_own).map(|restored| restored.paused_archiving).unwrap_or_default()
+    Ok(read(state)?.filter(|_| !has_own).map(|restored| restored.paused_archiving).unwrap_or_default())
 }
 
 /// Returns the origin and the hold of the cluster, or `None` if it was not restored.
 pub(crate) fn status(state: &ReplicatedState) -> Option<RestoredStatus> {
-    read(state).map(|restored| RestoredStatus { origin: restored.origin, on_hold: is_on_hold(state) })
+    // An unreadable record has its own warning.
+    read(state).ok()?.map(|restored| RestoredStatus { origin: restored.origin, on_hold: is_on_hold(state) })
 }
 
 /// Returns the warnings about what an operator still has to do after the restore.
@@ -67,7 +68,7 @@ pub(crate) fn warnings(state: &ReplicatedState) -> Vec<String> {
          `hasup restore --confirm-original-gone`"
             .to_owned()
     });
-    let Some(restored) = read(state) else { return hold.into_iter().collect() };
+    let Ok(Some(restored)) = read(state) else { return hold.into_iter().collect() };
     let failure = restored.resume_failure.map(|why| {
         format!("the restored subscriptions and archive_command are still off: {why}. The active node keeps trying")
     });
@@ -88,7 +89,7 @@ fn has_target(state: &ReplicatedState) -> bool {
 pub(crate) async fn end_hold(cluster: &Cluster) -> Result<ApiResponse, ApiError> {
     let state = cluster.store.read().await?;
     if !is_on_hold(&state) {
-        return match read(&state) {
+        return match read(&state)? {
             Some(_) => Ok(ActionResponse::response("The hold has already ended. Nothing was changed".to_owned())),
             None => Err(ApiError::new(
                 ErrorCode::Refused,
@@ -116,7 +117,8 @@ pub(crate) async fn finish_restore(cluster: Arc<Cluster>, database: Arc<LocalDat
             // The record precedes the first assignment in the Raft log.
             continue;
         }
-        let Some(known) = read(&state).filter(|known| !(known.is_resumed && known.has_had_target)) else { return };
+        let Ok(known) = read(&state) else { continue };
+        let Some(known) = known.filter(|known| !(known.is_resumed && known.has_had_target)) else { return };
         if cluster.role.plan.borrow().serves_until.is_none() {
             continue;
         }
@@ -140,10 +142,10 @@ async fn resume(cluster: &Cluster, database: &LocalDatabase) -> Result<(), ApiEr
     if !cluster.local_node.has_database {
         return Ok(());
     }
-    if !paused_archiving(&*cluster.store.read().await?).is_empty() {
+    if !paused_archiving(&*cluster.store.read().await?)?.is_empty() {
         let command = |state: &ReplicatedState| {
             let mut shared = (*state.postgres.value).clone();
-            shared.settings.extend(paused_archiving(state));
+            shared.settings.extend(paused_archiving(state)?);
             Ok::<_, ApiError>((Command::SetSharedPostgres { expected: state.postgres.index, shared }, None, ()))
         };
         cluster.store.read_modify_write(command, STEP_TIMEOUT).await?;

@@ -64,7 +64,9 @@ pub(super) async fn maintain_archive_slot(cluster: Arc<Cluster>, database: Arc<L
 fn wanted_retention(state: &ReplicatedState, postgres: &Postgres, timeline: Timeline) -> ArchiveRetention {
     match state.record::<BackupSettings>() {
         Ok(Some(settings)) if settings.is_enabled => {
-            let next = || CatalogRecord::of(state, &settings)?.next_segment(&read_history(postgres, timeline).ok()?);
+            // If the end of the archive is unknown, no WAL is released.
+            let next =
+                || CatalogRecord::of(state, &settings).ok()??.next_segment(&read_history(postgres, timeline).ok()?);
             next().map_or(ArchiveRetention::Unchanged, ArchiveRetention::From)
         }
         Ok(_) => ArchiveRetention::Off,

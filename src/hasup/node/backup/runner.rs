@@ -120,12 +120,19 @@ impl BackupRunner {
                 tokio::time::sleep(SCHEDULE_POLL_INTERVAL).await;
                 continue;
             };
-            let results = BackupResults::of(&state, settings);
-            let full = full_backup_state(catalog.is_some(), CatalogRecord::of(&state, settings).as_ref());
+            let (Ok(results), Ok(known), Ok(failed_at)) = (
+                BackupResults::of(&state, settings),
+                CatalogRecord::of(&state, settings),
+                RestoreTests::failed_at_ms(&state, settings),
+            ) else {
+                // A run also expires backups, so none starts on a guess. The status reports the unreadable record.
+                tokio::time::sleep(SCHEDULE_POLL_INTERVAL).await;
+                continue;
+            };
+            let full = full_backup_state(catalog.is_some(), known.as_ref());
             let (now, zone) = (now_ms(), TimeZone::system());
             let (due, kind) = schedule::next_run(&settings.policy, &results.runs, full, now, &zone);
             // An incremental backup would depend on the files that a test may have found damaged.
-            let failed_at = RestoreTests::failed_at_ms(&state, settings);
             let is_suspect = matches!(full, FullBackup::StartedAt(started) if failed_at.is_some_and(|at| at > started));
             let kind = if is_suspect { BackupKind::Full } else { kind };
             // A run that was interrupted on this or another node is repeated.

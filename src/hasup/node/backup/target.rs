@@ -52,7 +52,7 @@ impl TargetHandle {
         if let Some((_, target)) = opened.as_ref().filter(|(opened_at, _)| *opened_at == index) {
             return Ok(Some(Arc::clone(target)));
         }
-        let Some(settings) = state.record().map_err(|error| refusal_error(error.to_string()))? else { return Ok(None) };
+        let Some(settings) = state.record()? else { return Ok(None) };
         let engine = Engine::of_node(&self.cluster.local_node.data_dir);
         let target = Arc::new(self.open(settings, engine.dir().to_owned()).await?);
         *opened = Some((index, Arc::clone(&target)));

@@ -12,7 +12,7 @@ use hasup_base::sys::clock::boot_now;
 use hasup_base::types::NodeId;
 use hasup_ha::record::MemberKind;
 use hasup_ha::state::NodeState;
-use hasup_store::tables::{ReplicatedState, StoredRecord};
+use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -96,8 +96,11 @@ impl RestoreTests {
     }
 
     /// Returns the time at which the last test of the target of `settings` failed, if it did.
-    pub(super) fn failed_at_ms(state: &ReplicatedState, settings: &BackupSettings) -> Option<u64> {
-        Self::for_target(state.record().ok().flatten(), settings).failure.map(|(at_ms, _)| at_ms)
+    pub(super) fn failed_at_ms(
+        state: &ReplicatedState,
+        settings: &BackupSettings,
+    ) -> Result<Option<u64>, UnreadableRecord> {
+        Ok(Self::for_target(state.record()?, settings).failure.map(|(at_ms, _)| at_ms))
     }
 
     async fn update(
@@ -106,14 +109,7 @@ impl RestoreTests {
         change: impl Fn(&mut Self) -> Result<(), ApiError>,
     ) -> Result<(), ApiError> {
         let change = |stored| {
-            if cluster
-                .store
-                .state()
-                .record::<BackupSettings>()
-                .ok()
-                .flatten()
-                .is_none_or(|it| it.target_id != settings.target_id)
-            {
+            if cluster.store.state().record::<BackupSettings>()?.is_none_or(|it| it.target_id != settings.target_id) {
                 return Err(refusal_error("The backup target has changed. Nothing was done"));
             }
             let mut tests = Self::for_target(stored, settings);
@@ -189,9 +185,9 @@ pub(super) fn status(
 /// Asks for a test. The request survives the death of any node.
 pub(super) async fn request(cluster: &Cluster) -> Result<BackupRequested, ApiError> {
     let state = cluster.store.read().await?;
-    let settings = state.record::<BackupSettings>().map_err(|error| refusal_error(error.to_string()))?;
+    let settings = state.record::<BackupSettings>()?;
     let settings = settings.ok_or_else(no_target_error)?;
-    if BackupResults::of(&state, &settings).runs.last_success.is_none() {
+    if BackupResults::of(&state, &settings)?.runs.last_success.is_none() {
         return Err(refusal_error("There is no complete backup to test yet. `hasup backup status` shows why"));
     }
     let number = AtomicU64::new(0);
@@ -223,14 +219,16 @@ pub(super) async fn run_tests(parts: Arc<BackupParts>) {
         sleep(POLL_INTERVAL).await;
         let state = cluster.store.state();
         let Ok(Some(settings)) = state.record::<BackupSettings>() else { continue };
-        let Some(backup) = BackupResults::of(&state, &settings).runs.last_success else { continue };
+        // The status reports an unreadable record.
+        let (Ok(results), Ok(tests)) = (BackupResults::of(&state, &settings), state.record()) else { continue };
+        let Some(backup) = results.runs.last_success else { continue };
         let is_open = |tests: &RestoreTests| {
             // This node runs no test now, so a claim of its own is from before a restart.
             let is_held = |claim: &TestClaim| claim.node != cluster.local_node.me && claim.is_alive(cluster, now_ms());
             let is_due = settings.is_enabled && tests.is_due(backup.finished_at_ms, now_ms());
             (is_due || tests.requested > tests.answered) && !tests.claim.as_ref().is_some_and(is_held)
         };
-        if is_open(&RestoreTests::for_target(state.record().ok().flatten(), &settings)) && may_test(&parts, &state) {
+        if is_open(&RestoreTests::for_target(tests, &settings)) && may_test(&parts, &state) {
             // Another node was faster, or the store is unavailable. The next round looks again.
             let _retried = claim_and_test(&parts, &settings, is_open).await;
         }
@@ -254,7 +252,7 @@ async fn claim_and_test(
         Ok(())
     };
     RestoreTests::update(cluster, settings, claim).await?;
-    let claimed = RestoreTests::for_target(cluster.store.read().await?.record().ok().flatten(), settings);
+    let claimed = RestoreTests::for_target(cluster.store.read().await?.record()?, settings);
     let is_own = |claim: &&mut TestClaim| (claim.node, claim.started_at_ms) == (node, started_at_ms);
     let renew = async {
         let (mut sent, mut sent_at) = (progress.lock().clone(), Instant::now());
@@ -334,7 +332,7 @@ async fn test_database(
     // A restore on new machines has only the target's catalog, so that one is tested.
     let catalog = super::catalog::download(target).await?.ok_or("the target has lost its catalog of backups")?;
     let plan = catalog.plan_restore(None).map_err(|error| error.to_string())?;
-    let known = CatalogRecord::of(&parts.cluster.store.state(), &target.settings);
+    let known = CatalogRecord::of(&parts.cluster.store.state(), &target.settings).map_err(|error| error.to_string())?;
     if known.is_some_and(|known| known.current_backups().next().is_none()) {
         return Err("the archive does not continue any backup, so the current data cannot be restored".to_owned());
     }

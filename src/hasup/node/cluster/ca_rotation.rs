@@ -147,7 +147,7 @@ pub(crate) async fn rotate_ca(cluster: &Cluster, overlap: Option<Duration>) -> A
         "the CA is rotated".to_owned(),
     );
     cluster.update_record(change, event).await?;
-    let known = state.record::<CaRotation>().ok().flatten().filter(|_| overlap.is_none());
+    let known = state.record::<CaRotation>()?.filter(|_| overlap.is_none());
     let ends_at = format_unix_time(known.map_or(overlap_ends_at, |rotation| rotation.overlap_ends_at));
     Ok(ActionResponse::response(format!(
         "The CA is being rotated. Clients that trust only the old CA work until {ends_at}. Give them {}, which holds the \
@@ -208,6 +208,7 @@ pub(crate) async fn run_ca_rotation(cluster: Arc<Cluster>, update_copies: Arc<Ca
     let mut logged = None;
     loop {
         let state = Arc::clone(&records.borrow_and_update().state);
+        // An unreadable rotation stands still, and the status reports it.
         let rotation = state.record::<CaRotation>().ok().flatten();
         if let Some(rotation) = &rotation {
             let confirmed = confirm_progress(&cluster, rotation, Arc::clone(&update_copies)).await;

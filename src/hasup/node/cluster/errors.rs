@@ -1,5 +1,6 @@
 //! Error messages and API errors that all groups of the node use.
 
+use hasup_store::tables::UnreadableRecord;
 use hasup_store::{UnconfirmedRead, WriteError};
 
 use crate::api::error::{ApiError, ErrorCode};
@@ -35,6 +36,12 @@ impl From<WriteError> for ApiError {
             WriteError::Unknown => ErrorCode::Unknown,
         };
         Self::new(code, error.to_string())
+    }
+}
+
+impl From<UnreadableRecord> for ApiError {
+    fn from(error: UnreadableRecord) -> Self {
+        refusal_error(error.to_string())
     }
 }
 

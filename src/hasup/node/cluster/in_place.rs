@@ -16,7 +16,7 @@ use hasup_ha::persistent_state::DataState;
 use hasup_ha::plan::{NodePlan, Step};
 use hasup_ha::record::{Assignment, ResignReason, SwitchoverGoal, SyncStandbySet};
 use hasup_ha::view::{ClusterView, MemberView, NodeView};
-use hasup_store::tables::{ReplicatedState, StoredRecord};
+use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord};
 use serde::{Deserialize, Serialize};
 
 /// The protocol rule that events of an in-place restore cite.
@@ -55,7 +55,7 @@ impl StoredRecord for InPlaceRestore {
 pub(crate) enum RestorePhase {
     /// The nodes prepare their copies while the cluster serves.
     Preparing,
-    /// The restore ended for the given reason before it was committed. Nothing was changed.
+    /// The restore ended for the given reason, and the cluster continues with its former database.
     Abandoned(String),
     /// The restore is committed, and no node with restored data is known to be assigned yet.
     Switching,
@@ -77,10 +77,39 @@ pub(crate) enum CopyState {
     Ready(WalPosition),
 }
 
+/// The progress of in-place restores on the node on which the cluster is recovered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RestoreSurvivor {
+    /// The id of the latest restore for which the node has switched, or 0.
+    pub(crate) completed: u64,
+    /// The id of a committed restore for which the node is still going to switch.
+    pub(crate) switches_to: Option<u64>,
+}
+
 impl InPlaceRestore {
-    /// Returns the record in `state`. Its fields are only ever added to, so every release can read it.
-    pub(crate) fn of(state: &ReplicatedState) -> Option<Self> {
-        state.record().ok().flatten()
+    /// Returns the record in `state`, or `None` if no restore was ever requested.
+    pub(crate) fn of(state: &ReplicatedState) -> Result<Option<Self>, UnreadableRecord> {
+        state.record()
+    }
+
+    /// Returns the record with which a recovery on `survivor` starts its epoch (L33 d). In no case can the restore
+    /// undo a commit that is acknowledged after the recovery.
+    pub(crate) fn after_recovery(mut self, survivor: RestoreSurvivor) -> Self {
+        let abandoned = RestorePhase::Abandoned("the cluster was recovered with `hasup recover`".to_owned());
+        if self.committed <= survivor.completed {
+            self.phase = match self.phase {
+                RestorePhase::Preparing => abandoned,
+                // The recovery assigns the survivor's data, which is the restored one.
+                RestorePhase::Switching => RestorePhase::Promoting,
+                phase @ (RestorePhase::Abandoned(_) | RestorePhase::Promoting | RestorePhase::Done) => phase,
+            };
+        } else if survivor.switches_to == Some(self.committed) {
+            // The recovery assigns former data, so the switch starts over, however far the lost nodes had come.
+            (self.phase, self.switched) = (RestorePhase::Switching, BTreeMap::new());
+        } else {
+            (self.phase, self.committed) = (abandoned, survivor.completed);
+        }
+        self
     }
 
     /// Returns whether the restore has neither finished nor been abandoned.
@@ -145,6 +174,8 @@ pub(crate) struct SwitchRules {
     is_assignment_replaced: bool,
     /// Whether this node still has its former database, or is replacing it.
     has_former_data: bool,
+    /// Whether the record cannot be decoded, so that any node's data may be former data.
+    is_unknown: bool,
     /// Whether this node must replace its former database now.
     pub(crate) must_switch: bool,
 }
@@ -158,11 +189,26 @@ impl SwitchRules {
         // Until its generation ends here, the former primary may need this node for commits that salvage then keeps.
         let ended = view.persistent.barred.max(view.persistent.resigned);
         let is_needed = !has_begun && replaced.is_some_and(|it| ended < it.generation);
-        Self { is_assignment_replaced: replaced.is_some(), has_former_data, must_switch: has_former_data && !is_needed }
+        Self {
+            is_assignment_replaced: replaced.is_some(),
+            has_former_data,
+            is_unknown: false,
+            must_switch: has_former_data && !is_needed,
+        }
+    }
+
+    /// Returns the rules for a node that cannot decode the record. A primary keeps serving while it has its lease, but
+    /// no data is promoted, replaced or connected to another source.
+    pub(crate) fn for_unreadable_record() -> Self {
+        Self { is_unknown: true, ..Self::default() }
     }
 
     /// Narrows `view`, so that a replaced active role ends and former data is neither started nor reported.
     pub(crate) fn restrict_view(self, view: &mut NodeView) {
+        if self.is_unknown {
+            view.minority.may_write = false;
+            view.nofailover_nodes.insert(view.me);
+        }
         if self.must_switch && view.persistent.data != DataState::Empty {
             view.persistent.data = DataState::Rebuilding { until: None };
             view.persistent.incarnation = view.persistent.incarnation.max(REJOINING_INCARNATION);
@@ -188,7 +234,10 @@ impl SwitchRules {
 
     /// Drops the steps that would mix former and restored data, or overwrite former data before it is kept.
     pub(crate) fn restrict_plan(self, plan: &mut NodePlan) {
-        let is_affected = self.is_assignment_replaced || self.has_former_data;
+        if self.is_unknown {
+            plan.steps.retain(|step| !matches!(step, Step::Promote { .. }));
+        }
+        let is_affected = self.is_assignment_replaced || self.has_former_data || self.is_unknown;
         let is_former_standby = self.has_former_data && !self.must_switch;
         plan.steps.retain(|step| {
             let rebuilds = matches!(step, Step::Rejoin { .. } | Step::CopyDatabase { .. } | Step::FetchWal { .. });

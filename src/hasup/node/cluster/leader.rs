@@ -109,7 +109,10 @@ pub(crate) async fn run_raft_leader_loop<F: Future<Output = ()>>(
                 .filter(|node| cluster.consensus.is_caught_up(*node) && !may_be_in_repair(node))
                 .collect(),
         });
-        let restore = InPlaceRestore::of(&applied.state).filter(|restore| restore.phase == RestorePhase::Switching);
+        let (restore, is_restore_unknown) = match InPlaceRestore::of(&applied.state) {
+            Ok(restore) => (restore.filter(|restore| restore.phase == RestorePhase::Switching), false),
+            Err(_) => (None, true),
+        };
         let is_replaced =
             |restore: &InPlaceRestore| view.record.as_ref().is_some_and(|it| restore.replaces(&it.assignment));
         if let Some(restore) = restore.clone().filter(|restore| !is_replaced(restore)) {
@@ -126,6 +129,8 @@ pub(crate) async fn run_raft_leader_loop<F: Future<Output = ()>>(
             Some(restore) => restore.assign_restored_data(&view),
             None => assign(&view),
         });
+        // Any candidate could hold data that a restore has replaced (L33). The status reports the unreadable record.
+        assigned.change.take_if(|it| is_restore_unknown && matches!(it, AssignmentChange::SetAssignment { .. }));
         if let Some(AssignmentChange::TransferLeadership(_)) = assigned.change {
             if view.now < transfer_after {
                 assigned.change = None;

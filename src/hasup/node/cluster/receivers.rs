@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use hasup_notify::receiver::Receiver;
-use hasup_store::tables::{ReplicatedState, StoredRecord};
+use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord};
 use serde::{Deserialize, Serialize};
 
 use crate::api::status::format_unix_time;
@@ -20,9 +20,8 @@ impl StoredRecord for Receivers {
 }
 
 impl Receivers {
-    /// Returns the receivers, or none if their record cannot be read, which [`failure_warnings`] reports.
-    pub(crate) fn of(state: &ReplicatedState) -> Self {
-        state.record().ok().flatten().unwrap_or_default()
+    pub(crate) fn of(state: &ReplicatedState) -> Result<Self, UnreadableRecord> {
+        Ok(state.record()?.unwrap_or_default())
     }
 
     /// Returns the id and the settings of the receiver with the given name.
@@ -47,8 +46,8 @@ impl StoredRecord for DeliveryFailures {
 }
 
 impl DeliveryFailures {
-    pub(crate) fn of(state: &ReplicatedState) -> Self {
-        state.record().ok().flatten().unwrap_or_default()
+    pub(crate) fn of(state: &ReplicatedState) -> Result<Self, UnreadableRecord> {
+        Ok(state.record()?.unwrap_or_default())
     }
 }
 

@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 use hasup_base::types::{BootId, NodeId};
 use hasup_ha::heartbeat::NodeReport;
-use hasup_store::tables::{ReplicatedState, StoredRecord};
+use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord};
 use serde::{Deserialize, Serialize};
 
 use super::errors::refusal_error;
@@ -159,10 +159,10 @@ impl UpdateRecord {
     }
 }
 
-/// Returns the member that holds the update lock. The status reports a record that cannot be read.
-pub(crate) fn updating_node(state: &ReplicatedState) -> Option<NodeId> {
-    let lock = state.record::<UpdateRecord>().ok()??.lock?;
-    state.members.contains_key(&lock.node).then_some(lock.node)
+/// Returns the member that holds the update lock.
+pub(crate) fn updating_node(state: &ReplicatedState) -> Result<Option<NodeId>, UnreadableRecord> {
+    let lock = state.record::<UpdateRecord>()?.and_then(|record| record.lock);
+    Ok(lock.map(|lock| lock.node).filter(|node| state.members.contains_key(node)))
 }
 
 /// Returns the refusal of a request that needs `node`, which holds the update lock.

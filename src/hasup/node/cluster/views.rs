@@ -220,7 +220,8 @@ pub(crate) fn deprioritized_among(
 ) -> BTreeSet<NodeId> {
     let mut excluded = nofailover_members(state);
     let mut nodes = deprioritized_nodes(active, &excluded, reports);
-    if let Some(updating) = update_lock::updating_node(state) {
+    // The lock only ranks the candidates, so an unreadable one must not delay a failover.
+    if let Ok(Some(updating)) = update_lock::updating_node(state) {
         excluded.extend(nodes.iter().copied().chain([active, updating]));
         nodes.extend(update_lock::can_another_take_over(&excluded, reports).then_some(updating));
     }

@@ -64,12 +64,18 @@ impl RestoreSwitch {
         if view.kind != MemberKind::Data || !view.has_database() {
             return SwitchRules::default();
         }
-        let restore = InPlaceRestore::of(state);
+        let Ok(restore) = InPlaceRestore::of(state) else {
+            let rules = SwitchRules::for_unreadable_record();
+            rules.restrict_view(view);
+            return rules;
+        };
         let rules = SwitchRules::new(restore.as_ref(), completed, has_begun, view);
         rules.restrict_view(view);
-        // A node that takes no part in the cluster leaves its data as it is.
-        let is_excluded =
-            view.is_store_in_repair || view.superseded_by.is_some() || view.membership == MembershipStatus::Removed;
+        // A node that takes no part in the cluster leaves its data as it is. One that a recovery excluded finishes a
+        // switch that it has begun, which would otherwise resume after its rejoin.
+        let is_excluded = view.is_store_in_repair
+            || (view.superseded_by.is_some() && !has_begun)
+            || view.membership == MembershipStatus::Removed;
         // A primary is first ended by the control loop, which also resigns its role (L7).
         let is_stoppable = view.guard.is_present && view.guard.armed.is_none() && !view.minority.writes;
         if rules.must_switch
@@ -183,7 +189,8 @@ impl RestoreSwitch {
 
     /// Returns whether the database is a restored one that has not accepted writes yet.
     pub(super) fn is_being_applied(&self) -> bool {
-        InPlaceRestore::of(&self.cluster.store.state()).is_some_and(|restore| restore.is_being_applied())
+        // Nothing is promoted while the record is unreadable.
+        matches!(InPlaceRestore::of(&self.cluster.store.state()), Ok(Some(restore)) if restore.is_being_applied())
     }
 
     /// Disables the subscriptions of a restored database that has just been promoted, and gives it the roles that its

@@ -76,7 +76,7 @@ pub(crate) struct SwitchJournalFile {
 }
 
 impl SwitchJournalFile {
-    fn path(layout: &PostgresLayout) -> PathBuf {
+    pub(crate) fn path(layout: &PostgresLayout) -> PathBuf {
         layout.config_dir().join("in-place.json")
     }
 

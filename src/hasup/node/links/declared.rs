@@ -79,6 +79,11 @@ impl DeclaredTomlComparer {
         reading.await.unwrap_or_else(|_| Err("it is stopping".to_owned()))
     }
 
+    /// Returns whether this node is configured with a place for `declared.toml`.
+    pub(crate) fn knows_declared_path(&self) -> bool {
+        self.file.is_some()
+    }
+
     /// Returns a warning that names the nodes whose declarations differ from the active node's.
     pub(crate) fn declarations_mismatch_warning(&self, state: &ReplicatedState) -> Option<String> {
         let active = state.assignment.as_ref()?.value.node;

@@ -171,10 +171,12 @@ impl SwitchoverCoordinator {
         if let Some(Member { name, .. }) = target.filter(|member| member.id == record.node) {
             return Ok(SwitchoverReadiness::AlreadyActive(name.to_string()));
         }
-        if let Some(updating) = updating_node(&state).filter(|node| candidates.iter().any(|it| it.id == *node)) {
+        let is_optional = target.is_some() || matches!(demand, SwitchoverRequirement::All);
+        let updating = updating_node(&state).or_else(|error| if is_optional { Err(error) } else { Ok(None) })?;
+        if let Some(updating) = updating.filter(|node| candidates.iter().any(|it| it.id == *node)) {
             if candidates.len() > 1 {
                 candidates.retain(|member| member.id != updating);
-            } else if target.is_some() || matches!(demand, SwitchoverRequirement::All) {
+            } else if is_optional {
                 return Err(updating_node_refusal(&state, updating));
             }
         }

@@ -47,8 +47,10 @@ pub(super) async fn report_findings(
         let has_findings = !findings.is_empty();
         let seen = isolation.observe(now, findings);
         is_isolated.send_replace(has_findings && !seen.lasting.is_empty());
-        if !seen.lasting.is_empty() || local.outbox() != Outbox::default() {
-            let ids = Receivers::of(&cluster.store.state()).message_receiver_ids();
+        if (!seen.lasting.is_empty() || local.outbox() != Outbox::default())
+            && let Ok(receivers) = Receivers::of(&cluster.store.state())
+        {
+            let ids = receivers.message_receiver_ids();
             let report = |outbox: &mut Outbox| {
                 outbox.set_receivers(&ids);
                 outbox.report(&reporter, &seen);

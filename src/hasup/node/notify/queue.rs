@@ -13,7 +13,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::POLL_INTERVAL;
-use crate::api::error::{ApiError, ErrorCode};
+use crate::api::error::ApiError;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::receivers::Receivers;
 
@@ -32,7 +32,7 @@ impl StoredRecord for SharedQueue {
 
 impl SharedQueue {
     pub(super) fn read(state: &ReplicatedState) -> Result<Self, ApiError> {
-        let stored = state.record().map_err(|error| ApiError::new(ErrorCode::Refused, error.to_string()))?;
+        let stored = state.record()?;
         Ok(stored.unwrap_or_default())
     }
 
@@ -40,20 +40,20 @@ impl SharedQueue {
     pub(super) async fn update(cluster: &Cluster, change: impl Fn(&mut Self)) -> Result<(), ApiError> {
         let changed = |mut queue: Self| {
             let state = cluster.store.state();
-            let ids = Receivers::of(&state).message_receiver_ids();
+            let ids = Receivers::of(&state)?.message_receiver_ids();
             let latest = state.events.last().map_or(EventId { index: 0, part: 0 }, |stored| stored.id);
             queue.history = (!ids.is_empty()).then(|| queue.history.unwrap_or(latest));
             queue.outbox.set_receivers(&ids);
             if !ids.is_empty() {
                 change(&mut queue);
             }
-            queue
+            Ok::<_, ApiError>(queue)
         };
         let current = Self::read(&cluster.store.state())?;
-        if changed(current.clone()) == current {
+        if changed(current.clone())? == current {
             return Ok(());
         }
-        cluster.update_record(|stored: Option<Self>| Ok(Some(changed(stored.unwrap_or_default()))), None).await
+        cluster.update_record(|stored: Option<Self>| Ok(Some(changed(stored.unwrap_or_default())?)), None).await
     }
 }
 

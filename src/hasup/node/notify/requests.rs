@@ -59,7 +59,7 @@ pub(crate) async fn handle(cluster: &Cluster, request: NotifyRequest) -> ApiResu
 }
 
 fn read_receivers(state: &ReplicatedState) -> Result<Receivers, ApiError> {
-    Ok(state.record().map_err(|error| refusal_error(error.to_string()))?.unwrap_or_default())
+    Ok(state.record()?.unwrap_or_default())
 }
 
 /// Returns the receivers as of now, which needs a quorum.
@@ -74,7 +74,7 @@ fn unknown_receiver(name: &str) -> ApiError {
 }
 
 fn list(state: &ReplicatedState) -> Result<ReceiverList, ApiError> {
-    let (outbox, failures) = (SharedQueue::read(state)?.outbox, DeliveryFailures::of(state));
+    let (outbox, failures) = (SharedQueue::read(state)?.outbox, DeliveryFailures::of(state)?);
     let info = |(id, receiver): (&String, &Receiver)| ReceiverInfo {
         name: receiver.name.clone(),
         kind: receiver.channel.kind().to_owned(),

@@ -152,7 +152,8 @@ impl ReceiverSender<'_> {
             delay = delay.min(self.period());
         }
         // A successful `hasup notify test` deletes the failure, and so ends the wait.
-        let is_recorded = || DeliveryFailures::of(&self.cluster.store.state()).by_id.contains_key(id);
+        let is_recorded =
+            || DeliveryFailures::of(&self.cluster.store.state()).is_ok_and(|it| it.by_id.contains_key(id));
         let (was_recorded, failed_at) = (is_recorded(), Instant::now());
         while failed_at.elapsed() + POLL_INTERVAL < delay && (is_recorded() || !was_recorded) {
             sleep_at_least(POLL_INTERVAL).await;
@@ -189,13 +190,13 @@ pub(super) async fn set_failure(
                 .by_id
                 .insert(id.to_owned(), DeliveryFailure { since, node: node.to_owned(), reason: reason.clone() });
         }
-        let receivers = Receivers::of(&cluster.store.state());
+        let receivers = Receivers::of(&cluster.store.state())?;
         failures.by_id.retain(|id, _| receivers.by_id.contains_key(id));
-        failures
+        Ok::<_, ApiError>(failures)
     };
-    let current = DeliveryFailures::of(&cluster.store.state());
-    if changed(current.clone()) == current {
+    let current = DeliveryFailures::of(&cluster.store.state())?;
+    if changed(current.clone())? == current {
         return Ok(());
     }
-    cluster.update_record(|stored| Ok(Some(changed(stored.unwrap_or_default()))), None).await
+    cluster.update_record(|stored| Ok(Some(changed(stored.unwrap_or_default())?)), None).await
 }

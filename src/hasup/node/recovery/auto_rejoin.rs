@@ -115,7 +115,7 @@ async fn stale_member_database(cluster: &Cluster, database: &LocalDatabase) -> R
     let postgres = &database.postgres;
     let is_whole =
         cluster.persistent_state.get().data == DataState::Intact && rewind::pending_rewind(postgres.layout()).is_none();
-    if !is_whole {
+    if !is_whole || database.switch_journal.unfinished().is_some() {
         return Err("its database was being copied or rewound when the recovery excluded it".to_owned());
     }
     let untold =

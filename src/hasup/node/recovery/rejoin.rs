@@ -166,6 +166,7 @@ pub(crate) async fn rejoin_recovered_cluster(
             ),
         }));
     }
+    super::pending_restore::require_no_switch(database)?;
     let layout = database.postgres.layout();
     let place = layout.resolved_pgdata();
     let salvages_keys = former == FormerDatabaseAction::Salvage && !cluster.local_node.has_database;

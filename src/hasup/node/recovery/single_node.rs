@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use hasup_base::sys::clock::{boot_id, boot_now};
 use hasup_base::sys::fs::{remove_durably, write_durably};
+use hasup_base::sys::optional;
 use hasup_base::types::units::format_seconds;
 use hasup_base::types::{BootId, BootTime, ClusterEpoch, NodeId};
 use hasup_ha::epoch::EpochOrigin;
@@ -19,12 +20,14 @@ use serde::{Deserialize, Serialize};
 use super::auto_rejoin::AutoRejoinBlocker;
 use super::epoch::{separate_cluster_advice, superseded_epoch_message};
 use super::liveness_probe::find_running_nodes;
+use super::pending_restore::{self, RestorePreview};
 use crate::api::error::ApiError;
 use crate::api::recovery::RecoveryPreviewInfo;
 use crate::api::response::{ActionResponse, ApiResponse};
 use crate::node::cluster::errors::refusal_error;
 use crate::node::cluster::peer_service::FIRST_NODE_PRIORITY;
 use crate::node::cluster::{Cluster, member_name};
+use crate::node::database::LocalDatabase;
 
 /// An operator's request to recover the cluster as a single node, persisted until it has been executed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,6 +45,9 @@ pub struct PendingRecovery {
     /// A new member record for this node, if its own store shows it as removed; otherwise `None`.
     #[serde(default)]
     pub member: Option<Member>,
+    /// The id of the committed in-place restore to which this node switches before it serves. Since 0.16.0.
+    #[serde(default)]
+    pub restore: Option<u64>,
 }
 
 /// The time at which this node started its epoch, as stored in `epoch-start.json`. Epoch notices carry the time elapsed
@@ -90,11 +96,7 @@ impl PendingRecovery {
     /// # Errors
     /// Fails if the file cannot be read.
     pub fn load(data_dir: &Path) -> std::io::Result<Option<Self>> {
-        match std::fs::read(Self::path(data_dir)) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(std::io::Error::other),
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        optional::read_json(Self::path(data_dir))
     }
 
     fn save(&self, data_dir: &Path) -> std::io::Result<()> {
@@ -138,8 +140,19 @@ impl PendingRecovery {
 }
 
 /// Returns a preview of a recovery on this node, or the reason why it is refused.
-pub(crate) fn preview_recovery(
+pub(crate) async fn preview_recovery(
     cluster: &Cluster,
+    database: &LocalDatabase,
+    auto_rejoin_blocker: &AutoRejoinBlocker,
+    is_forced: bool,
+) -> Result<RecoveryPreviewInfo, ApiError> {
+    let restore = pending_restore::preview(&cluster.store.state(), database).await?;
+    check_recovery(cluster, restore.as_ref(), auto_rejoin_blocker, is_forced)
+}
+
+fn check_recovery(
+    cluster: &Cluster,
+    restore: Option<&RestorePreview>,
     auto_rejoin_blocker: &AutoRejoinBlocker,
     is_forced: bool,
 ) -> Result<RecoveryPreviewInfo, ApiError> {
@@ -200,12 +213,15 @@ pub(crate) fn preview_recovery(
         (member.name.to_string(), heard)
     };
     let apart = exclusion::excluded_members(&state).filter(|_| survey.superseded_by.is_some());
-    let may_be_lost = match off.is_empty() {
+    let mut may_be_lost = match off.is_empty() {
         true => format!("The data of {name} stay. What the other node took while they were apart is not in them."),
         false => describe_possible_data_loss(cluster, &state, &off),
     };
+    let in_place_restore = restore.map(|restore| restore.description.clone());
+    may_be_lost.extend(in_place_restore.iter().map(|description| format!(" {description}")));
     Ok(RecoveryPreviewInfo {
         node: name.to_owned(),
+        in_place_restore,
         may_be_lost,
         apart: apart.map(|member| member.name.to_string()).collect(),
         off: off.into_iter().map(silence).collect(),
@@ -319,16 +335,18 @@ fn describe_possible_data_loss(cluster: &Cluster, state: &ReplicatedState, off: 
 /// nodes that the operator confirms to be permanently switched off.
 pub(crate) async fn request_single_node_recovery(
     cluster: &Cluster,
+    database: &LocalDatabase,
     auto_rejoin_blocker: &AutoRejoinBlocker,
     off: &[String],
     is_forced: bool,
 ) -> Result<ApiResponse, ApiError> {
     if !is_forced {
         // Refuse early if possible. The probe takes time, so everything is checked again after it.
-        preview_recovery(cluster, auto_rejoin_blocker, false)?;
+        preview_recovery(cluster, database, auto_rejoin_blocker, false).await?;
         refuse_recovery_if_nodes_running(cluster, &cluster.store.state(), off).await?;
     }
-    let info = preview_recovery(cluster, auto_rejoin_blocker, is_forced)?;
+    let restore = pending_restore::preview(&cluster.store.state(), database).await?;
+    let info = check_recovery(cluster, restore.as_ref(), auto_rejoin_blocker, is_forced)?;
     let missing: Vec<&str> =
         info.off.iter().map(|(name, _)| name.as_str()).filter(|name| !off.iter().any(|said| said == name)).collect();
     if !missing.is_empty() {
@@ -362,8 +380,9 @@ pub(crate) async fn request_single_node_recovery(
         .then(|| own_member_record(cluster))
         .transpose()?;
     let at_ms = u64::try_from(hasup_base::sys::clock::wall_now().as_millis()).unwrap_or(u64::MAX);
+    let restore = restore.and_then(|restore| restore.switches_to);
     let (order, data_dir) =
-        (PendingRecovery { generation, at_ms, why, is_final, member }, cluster.local_node.data_dir.clone());
+        (PendingRecovery { generation, at_ms, why, is_final, member, restore }, cluster.local_node.data_dir.clone());
     let saved = tokio::task::spawn_blocking(move || order.save(&data_dir)).await;
     saved.map_err(std::io::Error::other).and_then(|saved| saved).map_err(|error| {
         refusal_error(format!(

@@ -31,6 +31,7 @@ use self::failure_cost::{describe_failure_cost, tolerated_failures, waiting_comm
 use self::frequent_failovers::{add_frequent_failover_warnings, is_failover_waiting_for_operator};
 use self::warnings::missing_software_warnings;
 use super::checks::{HealthCheckLastPassTimes, HealthChecks};
+use super::records::RecordMonitor;
 use super::takeover::{TakeoverPhaseSample, TakeoverTimer};
 use super::writes_blocked::{self, ExclusionCause};
 use crate::api::status::{
@@ -125,6 +126,7 @@ pub(crate) struct StatusPublisher {
     startup_probe: Arc<StartupEpochProbe>,
     auto_rejoin_blocker: Arc<AutoRejoinBlocker>,
     health_checks: HealthChecks,
+    pub(crate) record_monitor: Arc<RecordMonitor>,
     role_changes: u64,
     promoted: Option<Generation>,
     was_removed: bool,
@@ -165,6 +167,7 @@ impl StatusPublisher {
             startup_probe: Arc::clone(&recovery.startup_probe),
             auto_rejoin_blocker: Arc::clone(&recovery.auto_rejoin_blocker),
             health_checks,
+            record_monitor: Arc::default(),
             role_changes: 0,
             promoted: None,
             was_removed: false,
@@ -280,6 +283,8 @@ impl StatusPublisher {
         cluster.notes.extend(updates.iter().filter_map(|updates| Some(updates.lock.as_ref()?.to_string())));
         let pool = self.pool.status(state);
         cluster.warnings.extend(pool.iter().flat_map(|pool| pool.warnings.clone()));
+        self.record_monitor.add_warnings(&mut cluster.warnings);
+        cluster.warnings.extend(self.health_checks.machine.disk_check_warning.borrow().clone());
         cluster.overruled = overruled_epoch_warnings(state);
         cluster.warnings.extend(cluster.overruled.clone());
         cluster.warnings.extend(self.minority_writes.minority_writes_warning(

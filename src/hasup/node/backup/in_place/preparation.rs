@@ -80,7 +80,7 @@ async fn advance(parts: &BackupParts) -> Result<Option<u64>, ApiError> {
     // An outdated record must not make this node delete a copy that the switch needs.
     let state = cluster.store.read().await?;
     let index = Some(state.record_index::<InPlaceRestore>());
-    let Some(restore) = InPlaceRestore::of(&state) else { return Ok(index) };
+    let Some(restore) = InPlaceRestore::of(&state)? else { return Ok(index) };
     let (id, (completed, has_begun)) = (restore.id, database.switch_journal.progress());
     if has_begun || restore.committed > completed {
         return Ok(None);
@@ -128,9 +128,11 @@ async fn prepare_unless_ended(
     restore: &InPlaceRestore,
 ) -> Option<Result<PreparedCopy, PreparationError>> {
     let (progress, mut records) = (Mutex::new(CopyState::Copying(0)), parts.cluster.store.records());
-    let is_wanted = |now: InPlaceRestore| now.id == restore.id && now.phase == RestorePhase::Preparing;
+    let is_wanted = |now: Option<InPlaceRestore>| {
+        now.is_some_and(|now| now.id == restore.id && now.phase == RestorePhase::Preparing)
+    };
     let ended =
-        async { drop(records.wait_for(|applied| !InPlaceRestore::of(&applied.state).is_some_and(is_wanted)).await) };
+        async { drop(records.wait_for(|applied| !InPlaceRestore::of(&applied.state).is_ok_and(is_wanted)).await) };
     let reports = async {
         let mut reported = restore.copies.get(&parts.cluster.local_node.me).copied();
         loop {

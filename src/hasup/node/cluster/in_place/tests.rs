@@ -207,3 +207,36 @@ fn restored_copy_does_not_follow_a_former_primary_whose_generation_was_renewed()
     assert!(follows(decide(&view)), "its WAL is a prefix of the former primary's");
     assert!(!follows(restricted_plan(&committed_restore(&[2]), 7, view)));
 }
+
+#[test]
+fn recovery_completes_a_restore_only_if_it_is_committed_and_the_survivor_switches() {
+    use RestorePhase::{Done, Preparing, Promoting, Switching};
+    let abandoned = || RestorePhase::Abandoned("the cluster was recovered with `hasup recover`".to_owned());
+    // Restore 3 was completed earlier.
+    for ((phase, committed), (completed, switches_to), expected) in [
+        ((Preparing, 0), (0, None), (abandoned(), 0)),
+        ((Preparing, 3), (3, None), (abandoned(), 3)),
+        ((Preparing, 3), (0, None), (abandoned(), 0)),
+        ((Switching, 7), (3, None), (abandoned(), 3)),
+        ((Switching, 7), (0, Some(3)), (abandoned(), 0)),
+        ((Done, 7), (3, None), (abandoned(), 3)),
+        ((Switching, 7), (3, Some(7)), (Switching, 7)),
+        ((Done, 7), (3, Some(7)), (Switching, 7)),
+        ((Switching, 7), (7, Some(7)), (Promoting, 7)),
+        ((Promoting, 7), (7, None), (Promoting, 7)),
+        ((Done, 7), (7, None), (Done, 7)),
+    ] {
+        let survivor = RestoreSurvivor { completed, switches_to };
+        let after = InPlaceRestore { phase, committed, ..committed_restore(&[2]) }.after_recovery(survivor);
+        assert_eq!(after.clone().after_recovery(survivor), after, "a second recovery changes nothing");
+        assert_eq!((after.phase, after.committed), expected, "{survivor:?}");
+    }
+}
+
+#[test]
+fn unreadable_record_prevents_a_promotion_but_not_fencing() {
+    let (generation, mut plan) = (Generation(5), decide(&node_view(1, false)));
+    plan.steps = vec![Step::Fence { generation }, Step::Promote { generation, timeline: Timeline(5) }];
+    SwitchRules::for_unreadable_record().restrict_plan(&mut plan);
+    assert_eq!(plan.steps, [Step::Fence { generation }]);
+}

@@ -1,0 +1,86 @@
+//! The effect of `hasup recover` on an in-place restore that the surviving node has not completed (L33 d).
+
+use std::io;
+
+use hasup_backup::catalog::format_utc;
+use hasup_base::sys::optional;
+use hasup_postgres::PostgresLayout;
+use hasup_store::tables::{ReplicatedState, recovery};
+
+use crate::api::error::ApiError;
+use crate::node::cluster::errors::{format_error_chain, refusal_error};
+use crate::node::cluster::in_place::{InPlaceRestore, RestoreSurvivor};
+use crate::node::database::LocalDatabase;
+use crate::node::database::restored_copy::{PreparedCopy, SwitchJournal, SwitchJournalFile, SwitchStep};
+
+/// The outcome of an unfinished in-place restore if the cluster is recovered on this node.
+pub(super) struct RestorePreview {
+    /// The sentences for the operator.
+    pub(super) description: String,
+    /// The id of the restore, if this node is still going to switch to it.
+    pub(super) switches_to: Option<u64>,
+}
+
+/// Refuses a recovery or a rejoin while this node is replacing its database.
+pub(super) fn require_no_switch(database: &LocalDatabase) -> Result<(), ApiError> {
+    match database.switch_journal.unfinished() {
+        Some(_) => Err(refusal_error(
+            "This node is switching to the database of a committed in-place restore. Nothing was done. Try again in a \
+             moment; `hasup status` shows any failure of the switch",
+        )),
+        None => Ok(()),
+    }
+}
+
+/// Returns the outcome of the in-place restore in `state`, or `None` if a recovery affects none.
+pub(super) async fn preview(
+    state: &ReplicatedState,
+    database: &LocalDatabase,
+) -> Result<Option<RestorePreview>, ApiError> {
+    let Some(restore) = InPlaceRestore::of(state)? else { return Ok(None) };
+    // The copy is read before the journal, so that a switch that installs it meanwhile does not make it look lost.
+    let id = restore.id;
+    let copy = match restore.committed == id && database.switch_journal.progress().0 < id {
+        true => database.postgres.run_blocking(move |layout| PreparedCopy::load(layout, id)).await,
+        false => Ok(None),
+    };
+    let copy = copy.map_err(|error| refusal_error(format!("{}. Nothing was done", format_error_chain(&error))))?;
+    require_no_switch(database)?;
+    let survivor =
+        RestoreSurvivor { completed: database.switch_journal.progress().0, switches_to: copy.map(|it| it.id) };
+    let after = restore.clone().after_recovery(survivor);
+    let outcome = if after.is_being_applied() {
+        "is committed, and completes before any write is accepted. Commits after that time remain only in the former \
+         database, which `hasup salvage` lists"
+    } else if after == restore {
+        return Ok(None);
+    } else if after.committed == restore.committed {
+        "is not committed on this node, and is abandoned: the database is not rolled back"
+    } else {
+        "is abandoned, as this node has no restored copy: the database is not rolled back, and lacks all that was \
+         written to the restored one"
+    };
+    let description = format!("The in-place restore to {} {outcome}.", format_utc(restore.at_ms));
+    Ok(Some(RestorePreview { description, switches_to: survivor.switches_to }))
+}
+
+/// Abandons or continues the in-place restore in `state`, as a part of the recovery at Raft log index `index`.
+///
+/// A recovery also applies log entries that the preview did not see, which may commit a restore. The node therefore
+/// starts a switch only for the restore `previewed`.
+pub(crate) fn apply(
+    state: &mut ReplicatedState,
+    index: u64,
+    layout: &PostgresLayout,
+    previewed: Option<u64>,
+) -> io::Result<()> {
+    let Some(restore) = InPlaceRestore::of(state).map_err(io::Error::other)? else { return Ok(()) };
+    let survivor = match optional::read_json::<SwitchJournal>(SwitchJournalFile::path(layout))? {
+        Some(journal) if journal.step != SwitchStep::Done => {
+            RestoreSurvivor { completed: 0, switches_to: Some(journal.id) }
+        }
+        journal => RestoreSurvivor { completed: journal.map_or(0, |journal| journal.id), switches_to: previewed },
+    };
+    recovery::replace_record(state, index, &restore.after_recovery(survivor));
+    Ok(())
+}

@@ -1,0 +1,95 @@
+//! Finds the replicated records that this node cannot decode. Their readers do nothing on a guess, and rely on the
+//! status to say why.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hasup_base::sys::coalesced_sleep::sleep_at_least;
+use hasup_store::tables::restore_hold::RestoreHold;
+use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord};
+use parking_lot::Mutex;
+use tokio::task::spawn_blocking;
+use tokio::time::Instant;
+
+use crate::node::backup::files::RecoveryKeyIds;
+use crate::node::backup::keys::KeysFailure;
+use crate::node::backup::records::{BackupResults, BackupSettings, CatalogRecord};
+use crate::node::backup::restored_cluster::RestoredCluster;
+use crate::node::backup::verify::RestoreTests;
+use crate::node::cluster::Cluster;
+use crate::node::cluster::ca_rotation::CaRotation;
+use crate::node::cluster::in_place::InPlaceRestore;
+use crate::node::cluster::receivers::{DeliveryFailures, Receivers};
+use crate::node::cluster::update_lock::UpdateRecord;
+use crate::node::links::pool::records::{PoolReports, PoolSettings};
+
+/// The shortest interval between two scans.
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest interval between two scans, as one may have been slow only because the machine stalled.
+const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// The minimum ratio of the interval to the duration of a scan, which limits the cost of a large catalog.
+const INTERVAL_TO_SCAN_RATIO: u32 = 200;
+
+/// A function that returns the error of decoding one named record.
+type RecordCheck = fn(&ReplicatedState) -> Option<UnreadableRecord>;
+
+/// The checks of all named records of the groups below this one.
+const CHECKS: &[RecordCheck] = &[
+    check::<BackupResults>,
+    check::<BackupSettings>,
+    check::<CaRotation>,
+    check::<CatalogRecord>,
+    check::<DeliveryFailures>,
+    check::<InPlaceRestore>,
+    check::<KeysFailure>,
+    check::<PoolReports>,
+    check::<PoolSettings>,
+    check::<Receivers>,
+    check::<RecoveryKeyIds>,
+    check::<RestoreHold>,
+    check::<RestoreTests>,
+    check::<RestoredCluster>,
+    check::<UpdateRecord>,
+];
+
+/// Returns the error of decoding the named record of type `T`.
+pub(crate) fn check<T: StoredRecord>(state: &ReplicatedState) -> Option<UnreadableRecord> {
+    state.record::<T>().err()
+}
+
+/// Keeps the warnings about replicated records that cannot be decoded.
+#[derive(Debug, Default)]
+pub(crate) struct RecordMonitor {
+    warnings: Mutex<Vec<String>>,
+}
+
+impl RecordMonitor {
+    /// Adds the warnings of the last scan to `warnings`, except those that a record's owner has added.
+    pub(super) fn add_warnings(&self, warnings: &mut Vec<String>) {
+        for warning in self.warnings.lock().iter() {
+            if !warnings.iter().any(|known| known.ends_with(warning)) {
+                warnings.push(warning.clone());
+            }
+        }
+    }
+
+    /// Scans the records after each change. `higher` checks those of the groups above. Runs until the node stops.
+    pub(crate) async fn run(self: Arc<Self>, cluster: Arc<Cluster>, higher: &'static [RecordCheck]) {
+        let mut scanned = None;
+        loop {
+            let (state, began) = (cluster.store.state(), Instant::now());
+            let named = state.records.values().map(|record| record.index).max();
+            let indexes = Some((named, state.catalog.indexes.any, state.catalog.access.index()));
+            let scan = move || {
+                let named = CHECKS.iter().chain(higher).filter_map(|check| Some(check(&state)?.to_string()));
+                named.chain(hasup_consul::check_records(&state).err().map(|error| error.to_string())).collect()
+            };
+            if let Some(scan) = (indexes != scanned).then_some(scan)
+                && let Ok(warnings) = spawn_blocking(scan).await
+            {
+                (*self.warnings.lock(), scanned) = (warnings, indexes);
+            }
+            sleep_at_least(SCAN_INTERVAL.max(began.elapsed() * INTERVAL_TO_SCAN_RATIO).min(SCAN_INTERVAL_MAX)).await;
+        }
+    }
+}
