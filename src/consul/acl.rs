@@ -217,16 +217,17 @@ impl TokenCache {
     }
 
     /// Collects the rules that a token gets from its policies, roles, identities and templated policies. Returns `None`
-    /// if a policy cannot be parsed, as its `deny` rules would be missing.
+    /// if a role or a policy cannot be read, as its `deny` rules would be missing.
     fn rules(&self, token: &AclToken, datacenter: &str) -> Option<Vec<AclRule>> {
         let counts = |datacenters: &[String]| datacenters.is_empty() || datacenters.iter().any(|own| own == datacenter);
         let roles = token.roles.iter().filter_map(|id| self.access.get(ROLE, id));
-        let roles: Vec<AclRole> = roles.map(|role| decode_record(&role.body)).collect();
+        let roles: Vec<AclRole> = roles.map(|role| serde_json::from_slice(&role.body).ok()).collect::<Option<_>>()?;
         let ids = token.policies.iter().chain(roles.iter().flat_map(|role| &role.policies));
-        let policies =
-            ids.filter_map(|id| self.access.get(POLICY, id)).map(|record| decode_record::<AclPolicy>(&record.body));
+        let policies = ids.filter_map(|id| self.access.get(POLICY, id));
+        let policies: Vec<AclPolicy> =
+            policies.map(|it| serde_json::from_slice(&it.body).ok()).collect::<Option<_>>()?;
         let mut all = Vec::new();
-        for policy in policies.filter(|policy| counts(&policy.datacenters)) {
+        for policy in policies.iter().filter(|policy| counts(&policy.datacenters)) {
             let log = |error: &String| {
                 tracing::error!(
                     policy = policy.name, %error,
@@ -329,8 +330,12 @@ pub(crate) fn authorizer_for_secret(
         "" => known.anonymous.and_then(|hash| known.holders.get(&hash)).map(Arc::as_ref),
         secret => Some(known.find_token(secret).ok_or_else(acl_not_found)?),
     };
-    // If no anonymous token exists, a request without a token has no rules.
-    let Some(holder) = holder else { return Ok(Arc::new(Authorizer::new([], otherwise))) };
+    // If no anonymous token exists, a request without a token has no rules. An unreadable one may have `deny` rules.
+    let Some(holder) = holder else {
+        let stored = known.access.get(TOKEN, ANONYMOUS_TOKEN_ID);
+        let is_unreadable = stored.is_some_and(|record| serde_json::from_slice::<AclToken>(&record.body).is_err());
+        return Ok(Arc::new(Authorizer::new([], if is_unreadable { DefaultAccess::Deny } else { otherwise })));
+    };
     let datacenter = &consul.settings().datacenter;
     let rights = || match known.rules(&holder.token, datacenter) {
         Some(rules) => Arc::new(Authorizer::new(rules, otherwise)),

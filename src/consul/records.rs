@@ -266,7 +266,7 @@ pub(crate) fn encode_record(record: &impl Serialize) -> Bytes {
 }
 
 /// Deserializes a stored record. Returns the default if it is unreadable, as a later release may have written another
-/// form.
+/// form. [`check_records`](crate::check_records) reports that. Never use this where the default grants access.
 pub(crate) fn decode_record<T: DeserializeOwned + Default>(body: &Bytes) -> T {
     serde_json::from_slice(body).unwrap_or_default()
 }

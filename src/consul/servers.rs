@@ -78,12 +78,16 @@ pub fn server_record(state: &ReplicatedState, node: NodeId) -> Option<ServerReco
 /// Returns the strictest ACL mode that a member is configured with. All servers enforce it.
 pub fn strictest_acl_mode(state: &ReplicatedState) -> AclMode {
     /// The part of a [`ServerRecord`] that each request needs.
-    #[derive(Default, Deserialize)]
+    #[derive(Deserialize)]
     struct Mode {
         acl_mode: AclMode,
     }
     let records = state.members.keys().filter_map(|node| state.catalog.access.get(SERVER_KIND, &node.0.to_string()));
-    records.map(|record| decode_record::<Mode>(&record.body).acl_mode).max().unwrap_or_default()
+    // An unreadable mode counts as the strictest.
+    records
+        .map(|record| serde_json::from_slice::<Mode>(&record.body).map_or(AclMode::Deny, |it| it.acl_mode))
+        .max()
+        .unwrap_or_default()
 }
 
 /// Returns a member's name in the catalog.

@@ -32,7 +32,7 @@ use hasup_base::config::{LogFormat, NodeConfig, Secret};
 use hasup_base::sys::clock::boot_id;
 use hasup_base::sys::fs::write_durably;
 use hasup_base::sys::tasks::Tasks;
-use hasup_base::sys::{current_exe, unprivileged};
+use hasup_base::sys::{current_exe, optional, unprivileged};
 use hasup_base::types::{ClusterEpoch, DaemonIncarnation, hex};
 use hasup_consul::ConsulSettings;
 use hasup_files::MirrorProcessOptions;
@@ -126,17 +126,23 @@ pub(crate) enum NodeRunOutcome {
 }
 
 /// Returns whether the node in `data_dir` is a cluster member or is rejoining a cluster.
+///
+/// A directory that cannot be inspected counts as a member's, so that nothing initializes it again. Opening the node
+/// then reports the error.
 pub fn is_member(data_dir: &Path) -> bool {
     unprivileged::run_unprivileged(|| {
-        SavedNodeIdentity::path(data_dir).exists() || recovery::rejoin::is_rejoin_in_progress(data_dir)
+        optional::exists(SavedNodeIdentity::path(data_dir)).unwrap_or(true)
+            || recovery::rejoin::is_rejoin_in_progress(data_dir).unwrap_or(true)
     })
 }
 
 /// Returns whether a daemon holds the lock on `data_dir`.
-pub fn is_running(data_dir: &Path) -> bool {
-    unprivileged::run_unprivileged(|| {
-        matches!(DaemonLock::acquire(data_dir), Err(lock::LockError::AlreadyLocked { .. }))
-    })
+///
+/// # Errors
+/// The lock file cannot be inspected, so a daemon may be running.
+pub fn is_running(data_dir: &Path) -> anyhow::Result<bool> {
+    unprivileged::run_unprivileged(|| DaemonLock::is_held(data_dir))
+        .with_context(|| format!("find out from {} whether hasup is running", data_dir.join(lock::LOCK_FILE).display()))
 }
 
 /// Records why a member's daemon failed to start. Does nothing if another daemon is running, because the failure would
@@ -655,7 +661,7 @@ fn find_programs(config: &NodeConfig, identity: Option<&SavedNodeIdentity>) -> a
 /// Writes the application's initial password to `path` unless that file exists. It is derived from the cluster secret,
 /// so every node can provide it.
 fn write_initial_app_password(path: &Path, trust: &NodeCredentials) -> anyhow::Result<()> {
-    if path.exists() {
+    if optional::exists(path)? {
         return Ok(());
     }
     write_durably(path, derive_initial_password(&trust.cluster_secret).as_bytes(), 0o600)

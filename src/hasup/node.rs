@@ -196,6 +196,18 @@ pub enum NodeStartError {
         /// The term and committed index that this node had recorded for its Raft log earlier.
         once: RaftLogMark,
     },
+    /// A file by which the node knows or finds out that a recovery excluded it cannot be read.
+    #[error(
+        "{0}. The node did not start, because the cluster may have been recovered without it. Make the file readable. \
+         If it is damaged, make sure that this machine reaches the running members, then delete it and start hasup"
+    )]
+    EpochState(std::io::Error),
+    /// The file that identifies the node's last diverged history cannot be read.
+    #[error(
+        "{0}. The node did not start, because it could mistake diverged mirrored files for the cluster's. Make the \
+         file readable. If it is damaged, write today's date into it"
+    )]
+    DivergenceId(std::io::Error),
     /// The UDP port for heartbeats cannot be bound.
     #[error(
         "open the UDP port for heartbeats; without it, the node does not take part. Is another hasup running here?"
@@ -305,7 +317,7 @@ impl Node {
     ///
     /// # Errors
     ///
-    /// Fails if the Raft log ends before the position that this node had recorded.
+    /// Fails if the Raft log ends before the position that this node had recorded, or a state file is unreadable.
     pub fn start(parts: NodeStartInputs) -> Result<Self, NodeStartError> {
         let early = parts.early;
         let (found, once) = (parts.consensus.persisted_term_and_commit(), early.persistent_state.raft_log_mark());
@@ -355,11 +367,13 @@ impl Node {
             agent: parts.agent,
             services_dir: &parts.services_dir,
             declared_dir: parts.declared_dir,
-            divergence_id: recovery::rejoin::read_divergence_id(&cluster.local_node.data_dir),
+            divergence_id: recovery::rejoin::read_divergence_id(&cluster.local_node.data_dir)
+                .map_err(NodeStartError::DivergenceId)?,
         };
         let links = LinkParts::new(&cluster, &database, root, local_ports, link_settings);
         let backup = BackupParts::new(&cluster, &database, &role, &links);
-        let recovery = RecoveryParts::new(&cluster, &database.local, &links.root, parts.store_repair);
+        let recovery = RecoveryParts::new(&cluster, &database.local, &links.root, parts.store_repair)
+            .map_err(NodeStartError::EpochState)?;
         let machine = Arc::new(MachineMonitor::new(&cluster, &database.local, &database.reachability));
 
         let mut starting = Status::starting(cluster.local_node.name.to_string());
@@ -393,7 +407,7 @@ impl Node {
 
         let tasks = &parts.tasks;
         // This must happen before the control loop's first decision.
-        recovery::epoch::restore_epoch_state(&cluster);
+        recovery::epoch::restore_epoch_state(&cluster).map_err(NodeStartError::EpochState)?;
         early.heartbeat_handover.hand_over_to_control_loop();
         tasks.spawn("store waiters", store_task);
         tasks.spawn(

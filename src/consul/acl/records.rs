@@ -234,9 +234,11 @@ pub(crate) fn builtin_policies() -> [(&'static str, AclPolicy); 2] {
     ]
 }
 
-/// Returns the ACL mode that root has set for the cluster.
+/// Returns the ACL mode that root has set for the cluster. An unreadable mode counts as the strictest.
 pub(crate) fn stored_acl_mode(access: &AclTable) -> AclMode {
-    access.get(SETTING, MODE_SETTING).map(|record| decode_record(&record.body)).unwrap_or_default()
+    access
+        .get(SETTING, MODE_SETTING)
+        .map_or(AclMode::Off, |record| serde_json::from_slice(&record.body).unwrap_or(AclMode::Deny))
 }
 
 /// Returns the ACL tokens that have not expired.

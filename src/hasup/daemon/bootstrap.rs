@@ -11,6 +11,7 @@ use hasup_base::codec;
 use hasup_base::config::NodeConfig;
 use hasup_base::sys::clock::wall_now;
 use hasup_base::sys::fs::{remove_durably, write_durably};
+use hasup_base::sys::optional;
 use hasup_base::types::{ClusterEpoch, DataIncarnation, Generation, Lsn, NodeId, NodeMode, Timeline, WalPosition, hex};
 use hasup_ha::options;
 use hasup_ha::record::{
@@ -51,12 +52,14 @@ fn bootstrap_ca_path(data_dir: &Path) -> PathBuf {
 /// Refuses an existing database that the operator did not ask to adopt. A database created by an interrupted start is
 /// accepted.
 pub(super) fn refuse_existing_database(layout: &PostgresLayout) -> Result<(), AdoptionError> {
-    if !layout.pgdata.join("PG_VERSION").exists() || layout.config_dir().join("copy.lock").exists() {
+    let refusal = |problem| AdoptionError { pgdata: layout.pgdata.clone(), problems: vec![problem], running: None };
+    let exists = |path| optional::exists(path).map_err(|error| refusal(error.to_string()));
+    if !exists(layout.pgdata.join("PG_VERSION"))? || exists(layout.config_dir().join("copy.lock"))? {
         return Ok(());
     }
     let problem =
         format!("it already contains a database. To use that, run `hasup start --adopt {}`", layout.pgdata.display());
-    Err(AdoptionError { pgdata: layout.pgdata.clone(), problems: vec![problem], running: None })
+    Err(refusal(problem))
 }
 
 /// Fails if PostgreSQL's data directory cannot be replaced by a rename, for example because it is a mount point.
@@ -113,7 +116,7 @@ pub(super) async fn prepare_first_node(
         Some(inspect_stopped_database(config)?)
     } else if restore.is_some() {
         anyhow::ensure!(
-            layout.pgdata.join("PG_VERSION").exists(),
+            optional::exists(layout.pgdata.join("PG_VERSION"))?,
             "the restored database is not in {}. The node did not start. Run `hasup destroy --yes`, then \
              `hasup start --from` again",
             layout.pgdata.display()
@@ -140,7 +143,7 @@ pub(super) async fn prepare_first_node(
     if let Some(adoption) = adoption {
         tracing::info!(folder = %layout.pgdata.display(), version = adoption.major, "adopting the database");
         adoption.take_over(layout).context("adopt the database")?;
-    } else if config.has_database && !layout.pgdata.join("PG_VERSION").exists() {
+    } else if config.has_database && !optional::exists(layout.pgdata.join("PG_VERSION"))? {
         tracing::info!(folder = %layout.pgdata.display(), version = programs.major, "creating a new PostgreSQL database");
         let settings = &config.postgres.settings;
         initdb(programs, layout, settings, INITDB_TIMEOUT).await.context("create a new PostgreSQL database")?;

@@ -9,7 +9,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use hasup_base::config::Secret;
-use hasup_base::sys::unprivileged;
+use hasup_base::sys::{optional, unprivileged};
 use hasup_net::peer::join::JoinError;
 use hasup_net::tls::TlsError;
 use hasup_postgres::adopt::AdoptionError;
@@ -136,7 +136,8 @@ impl InitRequest {
     pub fn withdraw(data_dir: &Path, owner: Option<(Uid, Gid)>) -> Result<(), InitRequestError> {
         Self::remove(data_dir)?;
         let remembered = data_dir.join(SAVED_FLAGS_FILE);
-        if super::is_member(data_dir) || !remembered.exists() {
+        // Flags that cannot be inspected are not overwritten.
+        if super::is_member(data_dir) || !optional::exists(&remembered).unwrap_or(false) {
             return Ok(());
         }
         write_owned_file(&remembered, REFUSED_START_MARKER.as_bytes(), 0o644, owner)
@@ -219,8 +220,9 @@ impl InitFailure {
             return Ok(());
         }
         let mut failure = Self { kind: InitFailureKind::classify(error), message: format!("{error:#}") };
-        if failure.kind == InitFailureKind::Refused && data_dir.join("identity.json").exists() && is_listen_error(error)
-        {
+        // If the state of the node is unknown, the request is kept.
+        let may_have_identity = optional::exists(data_dir.join("identity.json")).unwrap_or(true);
+        if failure.kind == InitFailureKind::Refused && may_have_identity && is_listen_error(error) {
             // An earlier attempt already created the identity, so retry: the port may become free or the address may
             // come up.
             failure.kind = InitFailureKind::Other;
@@ -232,7 +234,7 @@ impl InitFailure {
         match failure.kind {
             // An automatic rejoin has already rolled back if it could. Otherwise the cluster may have accepted it, and
             // it must ask again.
-            InitFailureKind::Refused if super::recovery::rejoin::rejoin_keeps_database(data_dir).unwrap_or(false) => {
+            InitFailureKind::Refused if super::recovery::rejoin::rejoin_keeps_database(data_dir).unwrap_or(true) => {
                 Ok(())
             }
             InitFailureKind::Refused => InitRequest::withdraw(data_dir, None),

@@ -5,7 +5,11 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{FlockOperation, flock};
+use hasup_base::sys::optional;
+use rustix::fs::{FlockOperation, Mode, OFlags, flock};
+
+/// The name of the lock file in the data directory.
+pub(super) const LOCK_FILE: &str = "daemon.lock";
 
 /// The daemon could not lock its data directory.
 #[derive(Debug, thiserror::Error)]
@@ -38,7 +42,7 @@ pub(crate) struct DaemonLock {
 impl DaemonLock {
     /// Locks `data_dir`. Call this before reading or writing anything in the directory.
     pub(crate) fn acquire(data_dir: &Path) -> Result<Self, LockError> {
-        let path = data_dir.join("daemon.lock");
+        let path = data_dir.join(LOCK_FILE);
         let failed = |source| LockError::Io { path: path.clone(), source };
         let open = OpenOptions::new().create(true).truncate(false).read(true).write(true).mode(0o600).open(&path);
         let file = open.map_err(failed)?;
@@ -54,6 +58,18 @@ impl DaemonLock {
         // The fixed width avoids allocating more space on a full disk. The pid is only used in messages.
         let _ = file.write_at(format!("{:<10}\n", std::process::id()).as_bytes(), 0);
         Ok(Self { _file: file })
+    }
+
+    /// Returns whether a process holds the lock on `data_dir`. Writes nothing, so it works on a full disk.
+    pub(crate) fn is_held(data_dir: &Path) -> io::Result<bool> {
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let opened = rustix::fs::open(data_dir.join(LOCK_FILE), flags, Mode::empty());
+        let Some(file) = optional::found(opened.map_err(io::Error::from))? else { return Ok(false) };
+        match flock(&file, FlockOperation::NonBlockingLockShared) {
+            Ok(()) => Ok(false),
+            Err(rustix::io::Errno::WOULDBLOCK) => Ok(true),
+            Err(error) => Err(error.into()),
+        }
     }
 }
 

@@ -5,6 +5,7 @@
 use std::path::{Path, PathBuf};
 
 use hasup_base::sys::fs::write_durably;
+use hasup_base::sys::optional;
 use hasup_store::raft::{Consensus, set_timeout_multiplier};
 
 fn file(raft_folder: &Path) -> PathBuf {
@@ -19,7 +20,7 @@ pub(super) fn load_cached_raft_multiplier(raft_folder: &Path) -> u32 {
 
 /// Copies the cached `raft_multiplier`, if any, from the Raft directory `from` to `into`.
 pub(super) fn copy_cached_raft_multiplier(from: &Path, into: &Path) -> std::io::Result<()> {
-    std::fs::read(file(from)).map_or(Ok(()), |multiplier| write_durably(&file(into), &multiplier, 0o600))
+    optional::read(file(from))?.map_or(Ok(()), |multiplier| write_durably(&file(into), &multiplier, 0o600))
 }
 
 /// Applies the cluster's `raft_multiplier` and saves it in `raft_folder` whenever it changes. Runs until the store is

@@ -61,16 +61,16 @@ impl RecoveryParts {
         database: &Arc<LocalDatabase>,
         root: &RootClient,
         pending_repair: Option<PendingStoreRepair>,
-    ) -> Self {
-        Self {
+    ) -> std::io::Result<Self> {
+        Ok(Self {
             store_repair: Arc::new(StoreRepair::new(cluster, database, pending_repair)),
             overruler: EpochOverruler {
                 me: cluster.local_node.me,
                 store: cluster.store.clone(),
                 pulses: cluster.heartbeats.clone(),
             },
-            startup_probe: Arc::new(StartupEpochProbe::new(cluster, root, &cluster.local_node.data_dir)),
+            startup_probe: Arc::new(StartupEpochProbe::new(cluster, root, &cluster.local_node.data_dir)?),
             auto_rejoin_blocker: Arc::default(),
-        }
+        })
     }
 }

@@ -9,6 +9,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use hasup_base::sys::optional;
 use uuid::Uuid;
 
 use super::{RestoreError, file_error};
@@ -108,7 +109,7 @@ fn remove(copy: &Path) -> Result<(), RestoreError> {
 /// Deletes the copies whose process has ended. Blocks on the disk.
 pub(crate) fn remove_abandoned(data_dir: &Path) -> Result<(), RestoreError> {
     let root = root_of(data_dir);
-    if !root.is_dir() {
+    if !optional::exists(&root).map_err(file_error("inspect", &root))? {
         return Ok(());
     }
     let mut abandoned = Vec::new();

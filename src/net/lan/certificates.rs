@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hasup_base::sys::input::read_pem;
+use hasup_base::sys::optional;
 use hasup_transport::tls::{TrustAnyCertificate, verifier};
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
@@ -128,7 +129,13 @@ fn file_error(path: &Path, why: &dyn std::fmt::Display) -> String {
 fn read_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let files = if path.is_dir() {
         let entries = std::fs::read_dir(path).map_err(|error| file_error(path, &error))?;
-        entries.flatten().map(|entry| entry.path()).filter(|file| file.is_file()).collect()
+        let mut files = Vec::new();
+        for entry in entries {
+            let file = entry.map_err(|error| file_error(path, &error))?.path();
+            let found = optional::metadata(&file).map_err(|error| error.to_string())?;
+            files.extend(found.is_some_and(|found| found.is_file()).then_some(file));
+        }
+        files
     } else {
         vec![path.to_owned()]
     };

@@ -8,6 +8,7 @@ use std::{fmt, fs, io};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hasup_base::sys::fs::write_durably;
+use hasup_base::sys::optional;
 use hasup_base::types::ClusterEpoch;
 use hasup_ha::record::ClusterSecrets;
 use rcgen::{CertificateParams, KeyPair};
@@ -83,7 +84,9 @@ impl NodePrivateKeys {
     /// Saving them before a join starts lets the cluster recognize a repeated join as coming from the same node.
     pub fn load_or_generate(data_dir: &Path) -> Result<Self, TlsError> {
         let paths = TlsPaths::in_data_dir(data_dir);
-        match (paths.key.exists(), paths.heartbeat_key.exists()) {
+        // Loading a key that cannot be inspected fails with the reason, whereas a new key would overwrite it.
+        let may_exist = |path| optional::exists(path).unwrap_or(true);
+        match (may_exist(&paths.key), may_exist(&paths.heartbeat_key)) {
             (true, true) => Self::load(data_dir),
             _ => {
                 let keys = Self::generate()?;
@@ -207,14 +210,6 @@ impl NodeCredentials {
             now,
         )?;
         Ok(Self { keys, certificate, ca_certificates: authority.certificates().to_vec(), cluster_secret })
-    }
-
-    /// Returns whether all of a node's credential files exist in `data_dir`.
-    pub fn exists(data_dir: &Path) -> bool {
-        let paths = TlsPaths::in_data_dir(data_dir);
-        [&paths.certificate, &paths.key, &paths.ca, &paths.heartbeat_key, &paths.cluster_secret]
-            .iter()
-            .all(|p| p.exists())
     }
 
     /// Loads a node's credentials. The error for a missing or damaged file names the file and the remedy.
@@ -360,11 +355,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let now = Duration::from_secs(1_800_000_000);
         let keys = NodePrivateKeys::load_or_generate(folder.path()).unwrap();
-        assert!(!NodeCredentials::exists(folder.path()));
+        assert!(NodeCredentials::load(folder.path()).is_err());
         let identity = NodeIdentity { node: NodeId(1), name: "n1".parse().unwrap(), cluster_id: "c1".into() };
         let (trust, _) = NodeCredentials::for_new_cluster(keys, identity.clone(), vec![], now).unwrap();
         trust.save(folder.path()).unwrap();
-        assert!(NodeCredentials::exists(folder.path()));
         let back = NodeCredentials::load(folder.path()).unwrap();
         assert_eq!(back.certificate_info().unwrap().identity, identity);
         assert_eq!(back.cluster_secret, trust.cluster_secret);

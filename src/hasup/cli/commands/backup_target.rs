@@ -9,6 +9,7 @@ use clap::{Args, ValueEnum};
 use hasup_backup::target::{Credentials, Location, Target, parse_host_and_port};
 use hasup_base::config::Secret;
 use hasup_base::sys::input::{read_pem, read_text};
+use hasup_base::sys::optional;
 use zeroize::Zeroizing;
 
 use crate::cli::CliError;
@@ -150,9 +151,10 @@ impl TargetFlags {
         for given in self.ssh_host_key.iter().map(|given| given.trim()) {
             let found = if given.starts_with("SHA256:") {
                 scan().into_iter().filter(|key| fingerprint(key) == given).collect()
-            } else if Path::new(given).exists() {
+            } else if optional::exists(given).unwrap_or(false) {
                 parse_host_keys(&read_secret_file(Path::new(given))?)
             } else {
+                // A key may be too long for a file name. A path that cannot be inspected is refused below.
                 parse_host_keys(given)
             };
             if found.is_empty() {

@@ -10,7 +10,7 @@ use std::{fs, io};
 use anyhow::Context;
 use hasup_base::config::NodeConfig;
 use hasup_base::sys::fs::{is_mount_point, write_durably};
-use hasup_base::sys::{trusted, unprivileged};
+use hasup_base::sys::{optional, trusted, unprivileged};
 use hasup_postgres::{PostgresLayout, node_local_files};
 use nix::unistd::{Uid, geteuid};
 use serde_json::json;
@@ -39,7 +39,9 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
     let services_dir = local.services_dir();
     let config = local.config;
     let data_dir = &config.data_dir;
-    if !unprivileged::run_unprivileged(|| data_dir.join(SAVED_FLAGS_FILE).exists()) {
+    if !unprivileged::run_unprivileged(|| optional::exists(data_dir.join(SAVED_FLAGS_FILE)))
+        .context("look for the node")?
+    {
         let text = format!(
             "there is no hasup node in {}. Nothing was deleted. Give the node's data directory with --data-dir",
             data_dir.display()
@@ -64,7 +66,7 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
     }
     let socket = config.admin_socket();
     refuse_if_running_member(&socket).await?;
-    let is_run_by_systemd = systemd::manages_data_dir(data_dir);
+    let is_run_by_systemd = systemd::manages_data_dir(data_dir)?;
     if is_run_by_systemd {
         // Stop the node through systemd, which would otherwise restart it.
         systemd::stop_and_uninstall_units()?;
@@ -74,10 +76,8 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
             ApiClient::new(vec![ApiTarget::Admin(socket.clone())], None, None).context("prepare to ask the node")?;
         client.request(&NodeRequest::Shutdown { handover: true }).await?;
     }
-    for socket in [socket.as_path(), &data_dir.join("guard.sock")] {
-        wait_until_socket_closed(socket).await?;
-    }
     wait_until_daemon_exited(data_dir).await?;
+    wait_until_socket_closed(&data_dir.join("guard.sock")).await?;
     // Stop a relay and a pool that a killed daemon left running.
     privileges::block_on_unprivileged(async || {
         hasup_relay::stop_relays(&daemon::relay_paths(&config)).await;
@@ -86,10 +86,11 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
             .context("stop the pool")?;
         anyhow::Ok(())
     })?;
-    // Read the node file before anything is deleted.
-    let node_file = hasup_base::sys::input::read_text(Path::new(NODE_FILE)).unwrap_or_default();
-    let is_of_this_node = is_generated_node_file(&node_file) && data_dir_from_node_file_text(&node_file) == *data_dir;
-    if let Some(folder) = unprivileged::run_unprivileged(|| originals_backup_dir(&config)).filter(|_| !is_inside) {
+    // Read the node file before anything is deleted. An unreadable one is kept.
+    let node_file = optional::found(hasup_base::sys::input::read_text(Path::new(NODE_FILE)));
+    let is_own = |text: &str| is_generated_node_file(text) && data_dir_from_node_file_text(text) == *data_dir;
+    let is_of_this_node = matches!(&node_file, Ok(Some(text)) if is_own(text));
+    if let Some(folder) = unprivileged::run_unprivileged(|| originals_backup_dir(&config))?.filter(|_| !is_inside) {
         let owner = local::look_up_daemon_ids_if_root(&config)?;
         // The parent directory may belong to root.
         let is_beside_own = owner.is_some_and(|(user, _)| is_owned_in_trusted_parent(&config.postgres.data_dir, user));
@@ -110,7 +111,7 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
     if is_of_this_node {
         local::remove_if_exists(Path::new(NODE_FILE))?;
         text += &format!(". {NODE_FILE}, which hasup had written for this node, was deleted too");
-    } else if Path::new(NODE_FILE).exists() {
+    } else if !matches!(node_file, Ok(None)) {
         text += &format!(". {NODE_FILE} was kept; the next node that starts on this machine reads it");
     }
     unprivileged::run_unprivileged(|| local::remove_if_exists(&socket))?;
@@ -134,7 +135,7 @@ fn delete_node_data(config: &NodeConfig, is_inside: bool) -> Result<String, CliE
         .filter(|path| is_inside && path.is_dir() && !is_within(path, data_dir))
         .map(|path| path.display().to_string())
         .collect();
-    let originals = originals_backup_dir(config).filter(|_| !is_inside);
+    let originals = originals_backup_dir(config)?.filter(|_| !is_inside);
     if let Some(folder) = &originals {
         save_originals(data_dir, folder)?;
     }
@@ -142,7 +143,7 @@ fn delete_node_data(config: &NodeConfig, is_inside: bool) -> Result<String, CliE
         drop_slots(pgdata)?;
         node_local_files::restore_node_local_files(&layout)
             .context("put back the node's own files of an interrupted rewind")?;
-        if layout.standby_signal().exists() {
+        if optional::exists(layout.standby_signal()).context("inspect the database")? {
             layout.make_standby_signal_regular_file().context("keep the database from being started by mistake")?;
         }
         // Remove an incomplete base backup and the data that it was about to replace.
@@ -164,7 +165,7 @@ fn delete_node_data(config: &NodeConfig, is_inside: bool) -> Result<String, CliE
         })?,
     }
     let mut text = format!("{} was deleted with everything in it", data_dir.display());
-    if !is_inside && pgdata.join("standby.signal").exists() {
+    if !is_inside && optional::exists(pgdata.join("standby.signal")).unwrap_or(true) {
         text += &format!(
             ". The database in {0} stays. To start it without hasup, remove {0}/standby.signal, unless it still belongs to a cluster",
             pgdata.display()
@@ -236,9 +237,9 @@ async fn refuse_if_running_member(socket: &Path) -> Result<(), CliError> {
 
 /// Removes hasup's replication slots from a stopped database that is kept. They would retain WAL forever.
 fn drop_slots(pgdata: &Path) -> Result<(), CliError> {
-    let Ok(slots) = fs::read_dir(pgdata.join("pg_replslot")) else { return Ok(()) };
+    let slots = optional::read_dir(pgdata.join("pg_replslot")).context("list the replication slots")?;
     let is_own = |name: &str| name.starts_with("hasup_n") || name.starts_with("hasup_s") || name == "hasup_archive";
-    for slot in slots.flatten().filter(|slot| is_own(&slot.file_name().to_string_lossy())) {
+    for slot in slots.iter().filter(|slot| is_own(&slot.file_name().to_string_lossy())) {
         fs::remove_dir_all(slot.path()).with_context(|| format!("delete {}", slot.path().display()))?;
     }
     Ok(())
@@ -246,11 +247,11 @@ fn drop_slots(pgdata: &Path) -> Result<(), CliError> {
 
 /// Returns the `.before-hasup` directory next to the kept database, for the files that an adoption replaced. Returns
 /// `None` if no files were replaced.
-fn originals_backup_dir(config: &NodeConfig) -> Option<PathBuf> {
+fn originals_backup_dir(config: &NodeConfig) -> anyhow::Result<Option<PathBuf>> {
     let pgdata = &config.postgres.data_dir;
     let mut name = pgdata.file_name().unwrap_or_default().to_owned();
     name.push(".before-hasup");
-    PostgresLayout::new(&config.data_dir).originals_dir().is_dir().then(|| pgdata.with_file_name(name))
+    Ok(optional::exists(PostgresLayout::new(&config.data_dir).originals_dir())?.then(|| pgdata.with_file_name(name)))
 }
 
 /// Copies the original files that an adoption replaced into `folder`.
@@ -276,10 +277,21 @@ fn is_within(path: &Path, folder: &Path) -> bool {
     path.canonicalize().ok().zip(folder.canonicalize().ok()).is_some_and(|(path, folder)| path.starts_with(folder))
 }
 
+/// Returns whether a process listens on `socket`, even one that is too busy to accept a connection.
+fn has_listener(socket: &Path) -> anyhow::Result<bool> {
+    use io::ErrorKind::{ConnectionRefused, InvalidFilename, NotFound, WouldBlock};
+    match unprivileged::connect_to(socket) {
+        Ok(_) => Ok(true),
+        Err(error) if error.kind() == WouldBlock => Ok(true),
+        Err(error) if matches!(error.kind(), NotFound | ConnectionRefused | InvalidFilename) => Ok(false),
+        Err(error) => Err(error).with_context(|| format!("find out whether a process listens on {}", socket.display())),
+    }
+}
+
 /// Waits until no process listens on `socket`. Deleting a running node's files would leave PostgreSQL without a guard.
 async fn wait_until_socket_closed(socket: &Path) -> Result<(), CliError> {
     let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
-    while unprivileged::connect_to(socket).is_ok() {
+    while has_listener(socket)? {
         if Instant::now() > deadline {
             let text = format!(
                 "a process still answers on {}. Nothing was deleted. Stop hasup and its guard, then try again",
@@ -295,7 +307,7 @@ async fn wait_until_socket_closed(socket: &Path) -> Result<(), CliError> {
 /// Waits until no daemon holds the lock on `data_dir`. A daemon still writes there after it has closed its socket.
 async fn wait_until_daemon_exited(data_dir: &Path) -> Result<(), CliError> {
     let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
-    while daemon::is_running(data_dir) {
+    while daemon::is_running(data_dir)? {
         if Instant::now() > deadline {
             let text = format!(
                 "hasup still runs with the data directory {}. Nothing was deleted. Stop it, then try again",

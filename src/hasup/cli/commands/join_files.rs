@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use hasup_base::config::NodeConfig;
 use hasup_base::sys::input::read_text;
+use hasup_base::sys::optional;
 use hasup_base::types::NodeName;
 use hasup_files::find_mirrored_file;
 use hasup_net::peer::join::{JoinError, JoinRefusal, JoinTokenText, preview_join};
@@ -84,7 +85,13 @@ pub(super) fn require_empty_mirrored_directories(
     };
     // Without an answer, the node may be a replacement.
     let may_refuse = of_cluster.is_some() && is_interactive();
-    let own = read_text(&declared_dir.join("declared.toml")).ok();
+    let own = match optional::found(read_text(&declared_dir.join("declared.toml"))) {
+        Ok(text) => text,
+        Err(error) => {
+            warn_unchecked(&format!("this machine's declared.toml cannot be read: {error}"))?;
+            None
+        }
+    };
     let mut findings = BTreeSet::new();
     // `hasup root` reports declarations that do not parse, and mirrors nothing of them.
     let declarations = of_cluster.iter().chain(&own).filter_map(|text| parse_declarations("", text).ok());

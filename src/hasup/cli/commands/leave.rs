@@ -79,7 +79,7 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
         .request(&NodeRequest::NodesRemove { name: name.clone() })
         .await
         .map_err(|error| leave_error(&name, error))?;
-    if systemd::manages_data_dir(&config.data_dir) {
+    if systemd::manages_data_dir(&config.data_dir)? {
         systemd::stop_and_uninstall_units()?;
     }
     // The node may have been started from a shell or by a unit with another name.

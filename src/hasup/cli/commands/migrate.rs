@@ -12,6 +12,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{ArgGroup, Args, Subcommand};
+use hasup_base::sys::optional;
 use hasup_base::sys::unprivileged::run_unprivileged;
 use nix::unistd::geteuid;
 
@@ -114,14 +115,14 @@ fn locate_server(cli: &Cli, source: &CheckFlags) -> Result<(ServerDirectory, Age
 async fn hand_back(cli: &Cli, directory: &ServerDirectory, out: OutputWriter) -> Result<(), CliError> {
     let mut reach = cli.reach.clone();
     agent_dir::point_at(&mut reach, directory);
-    if !daemon::is_running(&directory.cluster_dir()) {
+    if !daemon::is_running(&directory.cluster_dir())? {
         return Err(CliError::Refused(format!(
             "no server of `hasup agent` runs with {}. Nothing was changed. Start hasup on all servers, and run this \
              on one of them",
             directory.data_dir().display()
         )));
     }
-    if run_unprivileged(|| directory.waiting_path().exists()) {
+    if run_unprivileged(|| optional::exists(directory.waiting_path())).context("inspect the server")? {
         return Err(CliError::Refused(
             "this server is not a member, or has already written the data for Consul. Nothing was changed. Run \
              this on another server"

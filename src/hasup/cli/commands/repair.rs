@@ -72,7 +72,7 @@ pub(crate) async fn run(cli: &Cli, out: OutputWriter) -> Result<(), CliError> {
     };
     let name = identity.name.to_string();
     let lost = lock_data_dir(&config).await?;
-    if !lost.has_promises_file() {
+    if !lost.has_promises_file()? {
         return Err(CliError::Refused(format!(
             "{name} has lost more than its Raft log: the file {} is missing, which holds its promises to the cluster. \
              Nothing was done. Run `hasup nodes replace {name}` on another member and `hasup destroy --yes` here, then \
@@ -107,7 +107,7 @@ pub(crate) async fn run(cli: &Cli, out: OutputWriter) -> Result<(), CliError> {
     let former = aside.as_ref().map_or_else(String::new, |aside| {
         format!(". The former one is in {}: delete it if nobody needs it", aside.display())
     });
-    let is_started = systemd::manages_data_dir(&config.data_dir) && systemd::has_unit();
+    let is_started = systemd::manages_data_dir(&config.data_dir)? && systemd::has_unit();
     let text = if is_started {
         systemd::resume()?;
         wait_until_voting(&config).await?;

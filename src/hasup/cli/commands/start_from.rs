@@ -18,6 +18,7 @@ use hasup_backup::storage::Storage;
 use hasup_backup::target::{Location, Target, TargetMarker};
 use hasup_base::config::NodeConfig;
 use hasup_base::sys::fs::ensure_dir;
+use hasup_base::sys::optional;
 use hasup_base::sys::unprivileged::{self, UnprivilegedUser, run_unprivileged};
 use hasup_ha::options;
 use hasup_ha::record::ClusterOptions;
@@ -289,7 +290,8 @@ impl RestoreSteps {
 
 /// Refuses a `start` or `join` that would mix a restore with something else. `is_restore` says whether it has `--from`.
 pub(crate) fn refuse_mixed_attempts(data_dir: &Path, before: &InitRequest, is_restore: bool) -> Result<(), CliError> {
-    let was_restore = run_unprivileged(|| prepared_restore::work_dir(data_dir).exists());
+    let was_restore = run_unprivileged(|| optional::exists(prepared_restore::work_dir(data_dir)))
+        .context("inspect the data directory")?;
     let command = match (was_restore, is_restore) {
         (true, false) => "`hasup start --from`",
         (false, true) if daemon::is_member(data_dir) && *before != InitRequest::Run => "`hasup start` without --from",

@@ -11,7 +11,7 @@ use anyhow::Context;
 use hasup_base::config::{self, Address, ConfigSources, NodeConfig};
 use hasup_base::sys::fs::WRITE_PROBE_FILE;
 use hasup_base::sys::input::read_text;
-use hasup_base::sys::{current_exe, unprivileged};
+use hasup_base::sys::{current_exe, optional, unprivileged};
 use hasup_ha::options;
 use hasup_net::peer::join::RootTokenSuffix;
 use tokio::runtime::{Builder, Runtime};
@@ -221,9 +221,10 @@ fn prepare_start_or_join(
     let is_restore = matches!(&cli.command, Command::Start { restore, .. } if restore.from.is_some());
     start_from::refuse_mixed_attempts(&config.data_dir, &begin_before, is_restore)?;
     // An earlier attempt may have been killed at any point.
-    if !unprivileged::run_unprivileged(|| config.data_dir.join(SAVED_FLAGS_FILE).exists())
+    if !unprivileged::run_unprivileged(|| optional::exists(config.data_dir.join(SAVED_FLAGS_FILE)))
+        .context("inspect the data directory")?
         && begin_before == InitRequest::Run
-        && let Some(found) = first_unexpected_entry(&config.data_dir)
+        && let Some(found) = first_unexpected_entry(&config.data_dir)?
     {
         let text = format!(
             "{} is not empty (it contains {found}). Nothing was changed. Empty it, or choose another directory with \
@@ -414,12 +415,13 @@ fn already_initialized_message(data_dir: &Path, found: Result<Status, LocalNodeD
     }
 }
 
-fn first_unexpected_entry(folder: &Path) -> Option<String> {
+fn first_unexpected_entry(folder: &Path) -> anyhow::Result<Option<String>> {
     // The last three are temporary files that a killed attempt may have left behind.
     let is_left = |name: &String| ["lost+found", "begin.new", "node.new", WRITE_PROBE_FILE].contains(&name.as_str());
     unprivileged::run_unprivileged(|| {
-        let names = fs::read_dir(folder).ok()?.flatten().map(|entry| entry.file_name().to_string_lossy().into_owned());
-        names.into_iter().find(|name| !is_left(name))
+        let names =
+            optional::read_dir(folder)?.into_iter().map(|entry| entry.file_name().to_string_lossy().into_owned());
+        Ok(names.into_iter().find(|name| !is_left(name)))
     })
 }
 
@@ -427,7 +429,9 @@ fn first_unexpected_entry(folder: &Path) -> Option<String> {
 /// flags were written to the node file.
 fn write_node_file(config: &NodeConfig, sources: &ConfigSources) -> Result<bool, CliError> {
     let path = Path::new(NODE_FILE);
-    if !path.exists() || read_text(path).is_ok_and(|text| is_orphaned_node_file(&text)) {
+    if !optional::exists(path).context("look for the node file")?
+        || read_text(path).is_ok_and(|text| is_orphaned_node_file(&text))
+    {
         let folder = path.parent().unwrap_or(Path::new("/"));
         hasup_base::sys::fs::ensure_dir(folder, 0o755).with_context(|| format!("make {}", folder.display()))?;
         // A file named by --config is copied unchanged. Any additional flags stay persisted in the data directory.

@@ -4,11 +4,11 @@ mod job;
 pub(super) mod leftovers;
 mod lock;
 
-use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use hasup_base::sys::optional;
 use hasup_base::types::units::parse_duration_or_seconds;
 use serde_json::json;
 
@@ -133,10 +133,10 @@ fn remove_hook() -> Result<(), CliError> {
 async fn install_hook(cli: &Cli, client: &ApiClient) -> Result<(), CliError> {
     let refuse = |cause: &str, hint: &str| Err(CliError::Refused(format!("{cause}. Nothing was changed. {hint}")));
     let config = LocalSettings::load(&cli.reach, &NodeFlags::default())?.config;
-    if !systemd::manages_data_dir(&config.data_dir) {
+    if !systemd::manages_data_dir(&config.data_dir)? {
         return refuse("systemd does not run this node", "The hook needs a node that `hasup start` or `join` set up");
     }
-    if !Path::new(apt::UNATTENDED_UPGRADE).exists() {
+    if !optional::exists(apt::UNATTENDED_UPGRADE).map_err(anyhow::Error::new)? {
         return refuse("This machine has no unattended upgrades", "Run `apt install unattended-upgrades` first");
     }
     if apt::setting("Unattended-Upgrade::InstallOnShutdown/b")?.as_deref() == Some("true") {

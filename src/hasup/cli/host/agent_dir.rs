@@ -5,7 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use hasup_base::sys::unprivileged;
+use hasup_base::sys::{optional, unprivileged};
 use nix::unistd::{User, geteuid};
 
 use super::local::NODE_FILE;
@@ -62,7 +62,7 @@ pub fn redirect_to_agent(cli: &mut Cli) -> Result<bool, CliError> {
     }
     work_as_owner(&directory)?;
     if let Ok(reason) = unprivileged::read_to_string(&directory.waiting_path()) {
-        let is_running = daemon::is_running(&directory.cluster_dir());
+        let is_running = daemon::is_running(&directory.cluster_dir())?;
         let state = if is_running { "" } else { "`hasup agent` is not running. When it last ran, " };
         return Err(CliError::Failed(anyhow::anyhow!("{state}{reason}")));
     }
@@ -79,7 +79,8 @@ pub(crate) fn point_at(reach: &mut GlobalFlags, directory: &ServerDirectory) {
 /// Returns the directory that `--data-dir` names or, on a machine without a node, the usual ones.
 fn candidate_directories(cli: &Cli) -> Vec<ServerDirectory> {
     let reach = &cli.reach;
-    let has_node = || Path::new(NODE_FILE).exists() || Path::new("/var/lib/hasup/node.toml").exists();
+    // A directory that this user cannot enter does not show that there is a node.
+    let has_node = || [NODE_FILE, "/var/lib/hasup/node.toml"].iter().any(|it| optional::exists(it).unwrap_or(false));
     let is_named_otherwise = reach.config.is_some() || reach.run_dir.is_some() || !reach.target.is_empty();
     let named =
         reach.data_dir.as_ref().map(PathBuf::from).or_else(|| std::env::var_os("HASUP_DATA_DIR").map(Into::into));

@@ -13,7 +13,7 @@ use std::time::SystemTime;
 
 use anyhow::{Context, bail};
 use hasup_base::sys::fs::{ensure_dir, remove_durably, write_durably};
-use hasup_base::sys::trusted;
+use hasup_base::sys::{optional, trusted};
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
 use crate::api::updates::JOB_FAILURE_FILE;
@@ -120,19 +120,21 @@ pub(crate) fn install_hook(program: &Path) -> anyhow::Result<()> {
     )
 }
 
+/// Returns whether the hook is installed. If that is unknown, it counts as installed, so that its removal is attempted.
 pub(crate) fn is_hook_installed() -> bool {
-    Path::new(DROP_IN).exists()
+    optional::exists(DROP_IN).unwrap_or(true)
 }
 
-/// Returns whether an operator has stopped the job's unit or removed the hook.
+/// Returns whether an operator has stopped the job's unit or removed the hook. A unit in an unknown state counts as
+/// stopped, so that nothing is installed.
 pub(crate) fn is_job_cancelled() -> bool {
-    !is_hook_installed() || !Path::new("/run").join(JOB_RUNTIME_DIR).exists()
+    !is_hook_installed() || !optional::exists(Path::new("/run").join(JOB_RUNTIME_DIR)).unwrap_or(false)
 }
 
-/// Returns whether another process is changing this machine's packages.
+/// Returns whether another process is changing this machine's packages, or may be.
 pub(crate) fn is_busy() -> bool {
-    let is_locked = |file| matches!(fcntl_getlk(file, &Flock::from(FlockType::WriteLock)), Ok(Some(_)));
-    fs::File::open(FRONTEND_LOCK).is_ok_and(is_locked)
+    let is_locked = |file| !matches!(fcntl_getlk(file, &Flock::from(FlockType::WriteLock)), Ok(None));
+    optional::found(fs::File::open(FRONTEND_LOCK)).map_or(true, |file| file.is_some_and(is_locked))
 }
 
 /// Removes the hook. Returns whether systemd must reload its units.
@@ -176,8 +178,8 @@ pub(crate) fn has_work() -> anyhow::Result<bool> {
     take_marker()?;
     let is_dry_run_clean = run_unattended_upgrade(RunMode::DryRun, &[])?.success();
     // A dry run cannot get past the journal of an interrupted dpkg, which the real run completes first.
-    let is_interrupted = || fs::read_dir("/var/lib/dpkg/updates").is_ok_and(|mut entries| entries.next().is_some());
-    Ok(take_marker()? || !is_dry_run_clean && is_interrupted())
+    let is_interrupted = || optional::read_dir("/var/lib/dpkg/updates").map(|entries| !entries.is_empty());
+    Ok(take_marker()? || !is_dry_run_clean && is_interrupted()?)
 }
 
 /// Returns the time at which `unattended-upgrade` last got far enough to consider a reboot.

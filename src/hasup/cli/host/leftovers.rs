@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use hasup_base::config::NodeConfig;
-use hasup_base::sys::unprivileged;
+use hasup_base::sys::{optional, unprivileged};
 use hasup_services::{DEFAULT_DECLARED_PATH, DEFAULT_RUNTIME_DIR, DEFAULT_STATE_DIR, request_socket_path};
 
 /// The run directory that systemd creates for the units.
@@ -32,8 +32,10 @@ pub(crate) fn remove_leftovers(config: &NodeConfig) -> Vec<String> {
         }
     });
     let _is_in_use = fs::remove_dir(UNIT_RUN_DIR);
-    if UnixStream::connect(request_socket_path(Path::new(DEFAULT_RUNTIME_DIR))).is_ok() {
-        return vec![format!("`hasup root` still runs, so its files in {DEFAULT_STATE_DIR} stay")];
+    match UnixStream::connect(request_socket_path(Path::new(DEFAULT_RUNTIME_DIR))) {
+        Ok(_) => return vec![format!("`hasup root` still runs, so its files in {DEFAULT_STATE_DIR} stay")],
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::ConnectionRefused) => {}
+        Err(error) => return vec![format!("`hasup root` may still run ({error}), so {DEFAULT_STATE_DIR} stays")],
     }
     remove_roots_files(Path::new(DEFAULT_RUNTIME_DIR), Path::new(DEFAULT_STATE_DIR), Path::new(DEFAULT_DECLARED_PATH))
 }
@@ -50,7 +52,8 @@ fn remove_roots_files(runtime_dir: &Path, state_dir: &Path, declared: &Path) -> 
     for directory in [runtime_dir, &state_dir.join("known"), &state_dir.join("on_change")] {
         report(directory, fs::remove_dir_all(directory));
     }
-    let has_declarations = declared.symlink_metadata().is_ok();
+    // A file that cannot be inspected counts as present, here and below.
+    let has_declarations = !matches!(optional::found(declared.symlink_metadata()), Ok(None));
     if !has_declarations {
         let hold = declared.with_file_name("restore-hold");
         report(&hold, fs::remove_file(&hold));
@@ -63,7 +66,7 @@ fn remove_roots_files(runtime_dir: &Path, state_dir: &Path, declared: &Path) -> 
     {
         let _is_not_empty = fs::remove_dir(directory);
     }
-    if aside.exists() {
+    if optional::exists(&aside).unwrap_or(true) {
         kept.push(format!("The files that hasup moved out of mirrored directories stay in {}", aside.display()));
     }
     if has_declarations {
@@ -71,7 +74,7 @@ fn remove_roots_files(runtime_dir: &Path, state_dir: &Path, declared: &Path) -> 
     }
     // Any backup within the retention may hold files that only this key, or the recovery key, can decrypt.
     let key = declared.with_file_name("root.key");
-    if key.exists() {
+    if optional::exists(&key).unwrap_or(true) {
         kept.push(format!("{} stays, as the recovery key of backups is derived from it", key.display()));
     }
     kept

@@ -16,7 +16,7 @@ use hasup_base::config::{
 };
 use hasup_base::sys::fs::{create_dir, is_read_only, probe_writable};
 use hasup_base::sys::input::{read_pem, read_text};
-use hasup_base::sys::{current_exe, priority, trusted, unprivileged};
+use hasup_base::sys::{current_exe, optional, priority, trusted, unprivileged};
 use hasup_base::types::text;
 use nix::unistd::{Gid, Group, Uid, User, fchown, getegid, geteuid, initgroups, setgid, setuid};
 
@@ -469,7 +469,8 @@ pub(crate) fn client_for_targets(
 fn admin_socket(config: &NodeConfig) -> PathBuf {
     unprivileged::run_unprivileged(|| {
         let wanted = config.admin_socket();
-        if wanted.exists() {
+        // An error must not redirect the command to another node.
+        if optional::exists(&wanted).unwrap_or(true) {
             return wanted;
         }
         let entries = fs::read_dir(&config.run_dir).into_iter().flatten().flatten().map(|entry| entry.path());

@@ -4,7 +4,7 @@ use std::io::{self, ErrorKind};
 use std::path::Path;
 
 use hasup_base::config::NodeConfig;
-use hasup_base::sys::unprivileged;
+use hasup_base::sys::{optional, unprivileged};
 
 use super::local::{self, LocalSettings};
 use super::systemd;
@@ -153,7 +153,7 @@ fn has_local_node(config: &NodeConfig, socket: &Path) -> bool {
     let is_member = unprivileged::run_unprivileged(|| SavedNodeIdentity::path(&config.data_dir).try_exists());
     let is_begun = || InitRequest::load(&config.data_dir).is_ok_and(|begin| begin != InitRequest::Run);
     // A directory that this user cannot read may contain a node.
-    unprivileged::run_unprivileged(|| socket.exists())
+    unprivileged::run_unprivileged(|| optional::exists(socket).unwrap_or(false))
         || is_member.map_or_else(|_| config.data_dir.is_dir(), |is_member| is_member || is_begun())
 }
 

@@ -8,7 +8,7 @@ use std::os::unix::fs::OpenOptionsExt;
 
 use anyhow::Context;
 use hasup_base::config::{self, ConfigSources};
-use hasup_base::sys::unprivileged;
+use hasup_base::sys::{optional, unprivileged};
 use nix::unistd::{Uid, User, geteuid, getgrouplist};
 use tokio::runtime::Builder;
 
@@ -86,7 +86,7 @@ pub(crate) fn select_unprivileged_user(cli: &Cli, node: &NodeFlags) -> Result<()
     let Some(user) = found.or_else(|| User::from_name(FALLBACK_USER).ok().flatten()) else { return Ok(()) };
     match lend_to_user(&user)? {
         // The command may only query other machines, from a container that cannot switch users.
-        Err(_) if !user.uid.is_root() && !data_dir(&sources).exists() => Ok(()),
+        Err(_) if !user.uid.is_root() && matches!(optional::exists(data_dir(&sources)), Ok(false)) => Ok(()),
         Err(error) => Err(CliError::Refused(format!(
             "root cannot work as user {} here ({error}), and touches nothing that this user may change. Nothing was done. Set \
              `user` to the one that PostgreSQL runs as, or run this command as that user",

@@ -19,6 +19,7 @@ use anyhow::Context;
 use hasup_base::config::NodeConfig;
 use hasup_base::sys::current_exe::detached_command;
 use hasup_base::sys::fs::{ensure_dir, first_inaccessible_dir};
+use hasup_base::sys::optional;
 use nix::unistd::{Gid, Group, Uid, User, geteuid};
 
 use super::local::{NODE_FILE, data_dir_from_node_file_text, remove_if_exists};
@@ -340,9 +341,16 @@ pub(crate) fn stop_and_uninstall_units() -> Result<(), CliError> {
 }
 
 /// Returns whether the systemd units are configured for the node in `data_dir`.
-pub(crate) fn manages_data_dir(data_dir: &Path) -> bool {
-    let text = hasup_base::sys::input::read_text(Path::new(NODE_FILE)).unwrap_or_default();
-    is_available() && data_dir_from_node_file_text(&text) == data_dir
+pub(crate) fn manages_data_dir(data_dir: &Path) -> anyhow::Result<bool> {
+    if !is_available() {
+        return Ok(false);
+    }
+    let text = match optional::found(hasup_base::sys::input::read_text(Path::new(NODE_FILE))) {
+        // The units' user can read the file, so this user's node is another one.
+        Err(error) if error.kind() == std::io::ErrorKind::PermissionDenied => return Ok(false),
+        text => text.with_context(|| format!("read {NODE_FILE}"))?,
+    };
+    Ok(data_dir_from_node_file_text(&text.unwrap_or_default()) == data_dir)
 }
 
 /// Returns whether the daemon's systemd unit exists. It is removed when the node is destroyed or leaves its cluster.
@@ -402,7 +410,7 @@ pub(crate) fn is_daemon_or_guard_unit_failing() -> Result<bool, CliError> {
 }
 
 fn mask_postgres() -> Result<(), CliError> {
-    let (mut masked, mut is_held_back) = (masked_units(), false);
+    let (mut masked, mut is_held_back) = (masked_units()?, false);
     let known = list_unit_names(&[
         "list-unit-files",
         "--type=service",
@@ -432,7 +440,7 @@ fn mask_postgres() -> Result<(), CliError> {
 
 fn unmask_postgres() -> Result<(), CliError> {
     let mut is_released = false;
-    for unit in masked_units() {
+    for unit in masked_units()? {
         if unblock_unit(Path::new(ADMIN_UNIT_DIR), &unit)? {
             is_released = true;
         } else {
@@ -486,7 +494,7 @@ fn unblock_unit(units: &Path, unit: &str) -> Result<bool, CliError> {
     }
     let folder = units.join(format!("{unit}.d"));
     let path = folder.join(BLOCKING_DROP_IN);
-    let was_held_back = path.exists();
+    let was_held_back = optional::exists(&path).context("inspect the unit")?;
     if was_held_back {
         remove_if_exists(&path)?;
         // The directory stays if it contains other drop-ins.
@@ -495,9 +503,9 @@ fn unblock_unit(units: &Path, unit: &str) -> Result<bool, CliError> {
     Ok(was_held_back)
 }
 
-fn masked_units() -> Vec<String> {
-    let text = fs::read_to_string(MASKED_UNITS_FILE).unwrap_or_default();
-    text.lines().filter(|unit| unit.starts_with("postgresql")).map(str::to_owned).collect()
+fn masked_units() -> anyhow::Result<Vec<String>> {
+    let text = optional::read_to_string(MASKED_UNITS_FILE)?.unwrap_or_default();
+    Ok(text.lines().filter(|unit| unit.starts_with("postgresql")).map(str::to_owned).collect())
 }
 
 /// Runs a systemctl listing and returns the unit names in its first column.

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
-use hasup_base::sys::unprivileged;
+use hasup_base::sys::{optional, unprivileged};
 use hasup_store::raft::RaftLogMark;
 
 use crate::daemon::init_request::InitRequest;
@@ -31,8 +31,11 @@ impl RaftLogResetLock {
 
     /// Returns whether the `promises` file, which holds the node's lease promises and revocations, still exists.
     /// Without it, the node's data cannot be relied on.
-    pub fn has_promises_file(&self) -> bool {
-        unprivileged::run_unprivileged(|| self.data_dir.join("promises").is_file())
+    ///
+    /// # Errors
+    /// The file cannot be inspected.
+    pub fn has_promises_file(&self) -> anyhow::Result<bool> {
+        Ok(unprivileged::run_unprivileged(|| optional::exists(self.data_dir.join("promises")))?)
     }
 
     /// Moves the Raft log to `raft.lost` and lets the daemon start with an empty one. Returns the new path of the old
@@ -46,7 +49,7 @@ impl RaftLogResetLock {
     pub fn reset_log(&self) -> anyhow::Result<Option<PathBuf>> {
         unprivileged::run_unprivileged(|| {
             let (folder, aside) = (self.data_dir.join("raft"), self.data_dir.join("raft.lost"));
-            let is_there = folder.symlink_metadata().is_ok();
+            let is_there = optional::found(folder.symlink_metadata()).context("inspect the Raft log")?.is_some();
             if is_there {
                 match fs::remove_dir_all(&aside) {
                     Err(error) if error.kind() != ErrorKind::NotFound => {

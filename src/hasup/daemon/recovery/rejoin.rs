@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use hasup_base::config::NodeConfig;
 use hasup_base::sys::fs::{fsync_dir, remove_durably, write_durably};
+use hasup_base::sys::optional;
 use hasup_net::peer::join::{JoinError, JoinRefusal};
 
 use super::remove_dir_if_exists;
@@ -34,20 +35,20 @@ fn join_attempts_path(data_dir: &Path) -> PathBuf {
     old_state_dir(data_dir).join("asked")
 }
 
-fn join_attempt_count(data_dir: &Path) -> usize {
-    fs::read(join_attempts_path(data_dir)).map_or(0, |times| times.len())
+fn join_attempt_count(data_dir: &Path) -> anyhow::Result<usize> {
+    Ok(optional::read(join_attempts_path(data_dir))?.map_or(0, |times| times.len()))
 }
 
 /// Records on disk that a rejoining node is about to send a join request. Whatever its outcome, the cluster may count
 /// this node as a member from now on.
 pub(crate) fn record_join_attempt(data_dir: &Path) -> anyhow::Result<()> {
-    let times = vec![b'.'; (join_attempt_count(data_dir) + 1).min(2)];
+    let times = vec![b'.'; (join_attempt_count(data_dir)? + 1).min(2)];
     write_durably(&join_attempts_path(data_dir), &times, 0o600).context("record the join attempt")
 }
 
 /// Returns whether a rejoin is in progress. During a rejoin the node may have neither its old identity nor a new one.
-pub(crate) fn is_rejoin_in_progress(data_dir: &Path) -> bool {
-    PendingRejoin::path(data_dir).exists() || rejoin_keeps_database(data_dir).unwrap_or(false)
+pub(crate) fn is_rejoin_in_progress(data_dir: &Path) -> anyhow::Result<bool> {
+    Ok(optional::exists(PendingRejoin::path(data_dir))? || rejoin_keeps_database(data_dir)?)
 }
 
 /// Applies the pending rejoin request by moving the node's old state aside, and returns the join to perform. If no
@@ -56,7 +57,7 @@ pub(crate) fn prepare_pending_rejoin(config: &NodeConfig) -> anyhow::Result<Opti
     let data_dir = &config.data_dir;
     let former = old_state_dir(data_dir);
     let Some(order) = PendingRejoin::load(data_dir).context("read the pending `hasup rejoin` request")? else {
-        if !SavedNodeIdentity::path(data_dir).exists() && InitRequest::load(data_dir)? == InitRequest::Run {
+        if !optional::exists(SavedNodeIdentity::path(data_dir))? && InitRequest::load(data_dir)? == InitRequest::Run {
             restore_old_state(data_dir)?;
         }
         return Ok(None);
@@ -65,9 +66,9 @@ pub(crate) fn prepare_pending_rejoin(config: &NodeConfig) -> anyhow::Result<Opti
         order.record_divergence(data_dir).context("record that this node abandons its diverged history")?;
     }
     let pgdata = crate::daemon::layout(config).resolved_pgdata();
-    if pgdata.exists() && !order.keeps_data {
+    if optional::exists(&pgdata)? && !order.keeps_data {
         match &order.aside {
-            Some(aside) if !aside.exists() => {
+            Some(aside) if !optional::exists(aside)? => {
                 fs::rename(&pgdata, aside).with_context(|| format!("move the old database to {}", aside.display()))?;
             }
             // Either the database is not to be preserved, or it was already moved and this is the rest of a base
@@ -80,10 +81,10 @@ pub(crate) fn prepare_pending_rejoin(config: &NodeConfig) -> anyhow::Result<Opti
     remove_file_or_dir(&join_attempts_path(data_dir))?;
     for part in OLD_STATE_FILES {
         let (from, to) = (data_dir.join(part), former.join(part));
-        if to.exists() {
+        if optional::exists(&to)? {
             // An interrupted attempt already moved the old file, so this is a new one.
             remove_file_or_dir(&from)?;
-        } else if from.exists() {
+        } else if optional::exists(&from)? {
             fs::rename(&from, &to).with_context(|| format!("move {part} aside"))?;
         }
     }
@@ -115,12 +116,12 @@ pub(crate) fn rejoin_keeps_database(data_dir: &Path) -> anyhow::Result<bool> {
 /// Returns whether the state was restored. Safe to repeat after a crash.
 fn restore_old_state(data_dir: &Path) -> anyhow::Result<bool> {
     let former = old_state_dir(data_dir);
-    if !former.join("identity.json").exists() || !rejoin_keeps_database(data_dir)? {
+    if !optional::exists(former.join("identity.json"))? || !rejoin_keeps_database(data_dir)? {
         return Ok(false);
     }
     for part in OLD_STATE_FILES {
         let (from, to) = (former.join(part), data_dir.join(part));
-        if from.exists() {
+        if optional::exists(&from)? {
             remove_file_or_dir(&to)?;
             fs::rename(&from, &to).with_context(|| format!("restore {part}"))?;
         }
@@ -150,23 +151,24 @@ pub(crate) fn roll_back_if_auto_rejoin_failed(
 }
 
 /// Returns whether the cluster may have accepted this node despite `error`. Only another join attempt can find out.
-fn may_have_been_accepted(data_dir: &Path, error: &anyhow::Error) -> bool {
-    match error.chain().find_map(|cause| cause.downcast_ref::<JoinError>()) {
+fn may_have_been_accepted(data_dir: &Path, error: &anyhow::Error) -> anyhow::Result<bool> {
+    Ok(match error.chain().find_map(|cause| cause.downcast_ref::<JoinError>()) {
         Some(
             JoinError::Refused(JoinRefusal::NotNow { .. }) | JoinError::BadGrant { .. } | JoinError::Unknown { .. },
         ) => true,
         Some(JoinError::Refused(_)) => false,
         // This attempt reached no member, but an earlier one may have.
-        Some(_) => join_attempt_count(data_dir) > 1,
-        None => join_attempt_count(data_dir) > 0,
-    }
+        Some(_) => join_attempt_count(data_dir)? > 1,
+        None => join_attempt_count(data_dir)? > 0,
+    })
 }
 
 /// Rolls back a failed rejoin and returns whether it did. If the cluster may have accepted the node, nothing is rolled
 /// back and the join is retried.
 fn roll_back_rejoin(data_dir: &Path, error: &anyhow::Error) -> anyhow::Result<bool> {
-    let is_joining = !SavedNodeIdentity::path(data_dir).exists() && old_state_dir(data_dir).exists();
-    if !is_joining || may_have_been_accepted(data_dir, error) || !rejoin_keeps_database(data_dir)? {
+    let is_joining =
+        !optional::exists(SavedNodeIdentity::path(data_dir))? && optional::exists(old_state_dir(data_dir))?;
+    if !is_joining || may_have_been_accepted(data_dir, error)? || !rejoin_keeps_database(data_dir)? {
         return Ok(false);
     }
     FailedRejoin::save(format!("{error:#}"), data_dir).context("record why the rejoin failed")?;

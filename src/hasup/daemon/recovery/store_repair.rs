@@ -7,6 +7,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use hasup_base::sys::fs::{fsync_dir, remove_durably, write_durably};
+use hasup_base::sys::optional;
 use hasup_store::raft::{RaftLogMark, create_empty_log_keeping_vote};
 
 use super::remove_dir_if_exists;
@@ -32,7 +33,7 @@ pub(crate) async fn apply_pending_store_repair(
     }
     let salvage = order.create_salvage_dir(data_dir).context("create a directory for the diverged store")?;
     let (raft, new, old) = (data_dir.join("raft"), data_dir.join("raft.repaired"), salvage.join("raft"));
-    if !old.exists() {
+    if !optional::exists(&old)? {
         remove_dir_if_exists(&new)?;
         create_empty_log_keeping_vote(&raft, &new, order.node).await.context("create an empty Raft log")?;
         crate::daemon::raft_timing::copy_cached_raft_multiplier(&raft, &new).context("keep the raft_multiplier")?;
@@ -40,7 +41,7 @@ pub(crate) async fn apply_pending_store_repair(
         fs::rename(&raft, &old).context("move the diverged store")?;
         fsync_dir(&salvage).context("save the diverged store")?;
     }
-    if new.exists() {
+    if optional::exists(&new)? {
         fs::rename(&new, &raft).context("put the empty Raft log in place")?;
     }
     fsync_dir(data_dir).context("save the empty Raft log")?;

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hasup_base::sys::optional;
 use hasup_files::DirectoryRole;
 use hasup_ha::record::MemberKind;
 use hasup_net::peer::{PeerRequest, PeerResponse};
@@ -146,7 +147,8 @@ pub(super) async fn read_salvaged_rows(cluster: &Cluster, database: &LocalDataba
 /// that database is given up, and the extracted rows are kept.
 pub(super) async fn delete_salvage_entry(cluster: &Cluster, database: &LocalDatabase, id: String) -> ApiResult {
     let (listed, node) = (find_salvage_entry(cluster, database, &id).await?, &cluster.local_node.name);
-    let lock = match listed.database.as_ref().filter(|pgdata| pgdata.exists()) {
+    // Locking a database that cannot be inspected fails with the reason.
+    let lock = match listed.database.as_ref().filter(|pgdata| optional::exists(pgdata).unwrap_or(true)) {
         Some(pgdata) => Some(DataDirLock::acquire(pgdata).await.map_err(|error| salvage_access_error(&error))?),
         None => None,
     };

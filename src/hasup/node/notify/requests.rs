@@ -58,15 +58,11 @@ pub(crate) async fn handle(cluster: &Cluster, request: NotifyRequest) -> ApiResu
     }
 }
 
-fn read_receivers(state: &ReplicatedState) -> Result<Receivers, ApiError> {
-    Ok(state.record()?.unwrap_or_default())
-}
-
 /// Returns the receivers as of now, which needs a quorum.
 async fn read_current_receivers(cluster: &Cluster) -> Result<Receivers, ApiError> {
     let no_leader =
         |_| ApiError::new(ErrorCode::NoMajority, "No Raft leader answered. Nothing was changed. Check `hasup status`");
-    read_receivers(&*cluster.store.read().await.map_err(no_leader)?)
+    Ok(Receivers::of(&*cluster.store.read().await.map_err(no_leader)?)?)
 }
 
 fn unknown_receiver(name: &str) -> ApiError {
@@ -84,7 +80,7 @@ fn list(state: &ReplicatedState) -> Result<ReceiverList, ApiError> {
         delivered_at: outbox.delivered_at_ms(id).map(|at_ms| at_ms / 1000),
         failure: failures.by_id.get(id).map(|failure| format!("{} (from {})", failure.reason, failure.node)),
     };
-    let mut receivers: Vec<ReceiverInfo> = read_receivers(state)?.by_id.iter().map(info).collect();
+    let mut receivers: Vec<ReceiverInfo> = Receivers::of(state)?.by_id.iter().map(info).collect();
     receivers.sort_by(|left, right| left.name.cmp(&right.name));
     let open_problems = outbox.open_problems().map(|problem| problem.text.clone()).collect();
     Ok(ReceiverList { receivers, open_problems, on_hold: is_on_hold(state) })
@@ -177,7 +173,7 @@ async fn remove(cluster: &Cluster, name: &str) -> ApiResult {
 
 async fn test(cluster: &Cluster, name: Option<&str>) -> Result<NotifyTestReport, ApiError> {
     let state = cluster.store.state();
-    let receivers = read_receivers(&state)?;
+    let receivers = Receivers::of(&state)?;
     let chosen: Vec<_> = match name {
         Some(name) => vec![receivers.named(name).ok_or_else(|| unknown_receiver(name))?],
         None => receivers.by_id.iter().collect(),

@@ -18,6 +18,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::fs::{remove_durably, write_durably};
+use hasup_base::sys::optional;
 use hasup_base::types::{BootTime, ClusterEpoch, NodeId};
 use hasup_ha::epoch::{EpochDetails, EpochNotice};
 use hasup_ha::heartbeat::PeerView;
@@ -220,16 +221,15 @@ pub(crate) struct StartupEpochProbe {
 }
 
 impl StartupEpochProbe {
-    pub(crate) fn new(cluster: &Arc<Cluster>, root: &RootClient, data_dir: &Path) -> Self {
-        let noted = std::fs::read(addresses_path(data_dir)).ok();
-        let declared = noted.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
-        Self {
+    pub(crate) fn new(cluster: &Arc<Cluster>, root: &RootClient, data_dir: &Path) -> io::Result<Self> {
+        let declared = optional::read_json(addresses_path(data_dir))?.unwrap_or_default();
+        Ok(Self {
             cluster: Arc::clone(cluster),
             root: root.clone(),
             is_finished: AtomicBool::new(false),
             address_held_elsewhere: Mutex::new(None),
             declared,
-        }
+        })
     }
 
     /// Returns whether this newly started daemon must still assume that an unreachable member was recovered without it.
@@ -394,14 +394,16 @@ fn superseding_notice_path(data_dir: &Path) -> PathBuf {
 
 /// At startup, restores a stored epoch notice, so that an excluded node knows its state without contacting a peer. Also
 /// keeps the node from campaigning until it has checked for a newer epoch.
-pub(crate) fn restore_epoch_state(cluster: &Cluster) {
+pub(crate) fn restore_epoch_state(cluster: &Cluster) -> io::Result<()> {
     cluster.consensus.set_election_block(ElectionBlock::JustStarted, true);
     // Do this first, as the stored notice may have been overruled since.
     cluster.heartbeats.set_epoch_context(exclusion::epoch_context(&cluster.store.state()));
-    let found = std::fs::read(superseding_notice_path(&cluster.local_node.data_dir)).ok();
-    if let Some(word) = found.and_then(|bytes| serde_json::from_slice::<AuthenticatedEpochNotice>(&bytes).ok()) {
-        receive_epoch_notice(cluster, &word);
+    let path = superseding_notice_path(&cluster.local_node.data_dir);
+    if let Some(stored) = optional::read_json(&path)? {
+        let damaged = || io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged", path.display()));
+        cluster.heartbeats.receive_notice(verify_epoch_notice(cluster, &stored).ok_or_else(damaged)?);
     }
+    Ok(())
 }
 
 /// Persists the notice that has superseded this node's epoch and ends its part in Raft. Undoes both if the notice is

@@ -13,7 +13,9 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use hasup_base::sys::clock::wall_now;
+use hasup_base::sys::optional;
 use hasup_postgres::basebackup::{BaseBackup, disk_space};
+use hasup_postgres::file_error;
 use hasup_postgres::layout::remove_file;
 use hasup_postgres::salvage::preserved::{
     self, DataDirDisposition, DataDirLock, DatabaseRelocation, DiskSpaceShortfall, SalvageAttemptReport, read_json,
@@ -141,9 +143,10 @@ impl Preservation {
         exposure: Option<UnreplicatedReason>,
     ) -> Result<Self, PgError> {
         let layout = postgres.layout();
+        let taken = optional::read_dir(layout.salvage_dir()).map_err(file_error("list", &layout.salvage_dir()))?;
         let journal = read_json(&journal_path(layout))?.unwrap_or_else(|| {
             // The clock may have been set back.
-            let is_free = |id: &String| !layout.salvage_dir().join(id).exists();
+            let is_free = |id: &String| taken.iter().all(|entry| entry.file_name() != id.as_str());
             let id = (wall_now().as_secs()..).map(|second| second.to_string()).find(is_free).unwrap_or_default();
             let step = match (wal, exposure) {
                 (LocalWalState::Replicated, _) | (LocalWalState::Unknown, None) => PreservationStep::Released,
@@ -282,7 +285,8 @@ impl Preservation {
 
     /// Applies the disk space rule to a retry of the base backup, as the source may have grown or the disk filled.
     async fn check_space_again(&self, backup: &BaseBackup) -> Result<(), SalvagePreservationError> {
-        if self.layout().pgdata.join("PG_VERSION").exists() {
+        let pgdata = &self.layout().pgdata;
+        if optional::exists(pgdata.join("PG_VERSION")).map_err(file_error("inspect", pgdata))? {
             // An earlier base backup is in place, and the next one can reuse its space.
             return Ok(());
         }

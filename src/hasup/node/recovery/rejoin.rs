@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use hasup_base::config::Secret;
 use hasup_base::sys::fs::write_durably;
+use hasup_base::sys::optional;
 use hasup_base::types::NodeId;
 use hasup_ha::record::Member;
 use hasup_net::peer::{PeerAddress, PeerClient, PeerRequest, PeerResponse};
@@ -39,8 +40,8 @@ const DISK_HEADROOM_BYTES: u64 = 256 << 20;
 pub const DIVERGENCE_ID_FILE: &str = "parted";
 
 /// Returns the id of the last time this node abandoned a diverged history, or an empty string if it never did.
-pub(crate) fn read_divergence_id(data_dir: &Path) -> String {
-    std::fs::read_to_string(data_dir.join(DIVERGENCE_ID_FILE)).unwrap_or_default()
+pub(crate) fn read_divergence_id(data_dir: &Path) -> io::Result<String> {
+    Ok(optional::read_to_string(data_dir.join(DIVERGENCE_ID_FILE))?.unwrap_or_default())
 }
 
 /// The plan by which an excluded node rejoins the cluster, persisted until it has been executed.
@@ -80,11 +81,7 @@ impl PendingRejoin {
     /// # Errors
     /// Fails if the file cannot be read.
     pub fn load(data_dir: &Path) -> io::Result<Option<Self>> {
-        match std::fs::read(Self::path(data_dir)) {
-            Ok(bytes) => serde_json::from_slice(&bytes).map(Some).map_err(io::Error::other),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(error),
-        }
+        optional::read_json(Self::path(data_dir))
     }
 
     /// Records that the node has abandoned a history that diverged from the cluster's, under an id that is unique to
@@ -170,9 +167,10 @@ pub(crate) async fn rejoin_recovered_cluster(
     let layout = database.postgres.layout();
     let place = layout.resolved_pgdata();
     let salvages_keys = former == FormerDatabaseAction::Salvage && !cluster.local_node.has_database;
+    let exists =
+        |path: &Path| optional::exists(path).map_err(|error| refusal_error(format!("{error}. Nothing was done")));
     // A witness has no database.
-    let former =
-        if former == FormerDatabaseAction::Salvage && !place.exists() { FormerDatabaseAction::Delete } else { former };
+    let salvages_database = former == FormerDatabaseAction::Salvage && exists(&place)?;
     if cluster.local_node.has_database && layout.is_pgdata_immovable() && former != FormerDatabaseAction::Keep {
         return Err(refusal_error(format!(
             "{} is a mount point, or in a directory that hasup's user may not write to, so the database in it \
@@ -198,7 +196,7 @@ pub(crate) async fn rejoin_recovered_cluster(
                 continue;
             }
         };
-        let free = if former == FormerDatabaseAction::Salvage {
+        let free = if salvages_database {
             free_bytes(&place).map_err(|error| refusal_error(format!("{error}. Nothing was done")))?
         } else {
             u64::MAX
@@ -212,9 +210,12 @@ pub(crate) async fn rejoin_recovered_cluster(
             )));
         }
         let life = own.number() + 1;
+        // This is set even if no database was found, so that one that appears before the restart is not deleted.
         let aside = (former == FormerDatabaseAction::Salvage)
             .then(|| place.with_file_name(format!("{FORMER_PGDATA_PREFIX}{life}")));
-        if let Some(taken) = aside.iter().find(|aside| aside.exists()) {
+        if let Some(taken) = &aside
+            && exists(taken)?
+        {
             return Err(refusal_error(format!(
                 "{} is there already, and the database of {name} would be put there. Nothing was done. Move it away",
                 taken.display()
@@ -243,7 +244,7 @@ pub(crate) async fn rejoin_recovered_cluster(
         return Ok(ApiResponse::Rejoining(RejoinResponse {
             node: name.to_owned(),
             member: member.name.to_string(),
-            aside: aside.or(keys),
+            aside: aside.filter(|_| salvages_database).or(keys),
         }));
     }
     let (data, items) =

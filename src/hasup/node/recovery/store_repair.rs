@@ -22,6 +22,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::sys::fs::{remove_durably, write_durably, write_durably_with};
+use hasup_base::sys::optional;
 use hasup_base::types::{ClusterEpoch, NodeId, Timeline};
 use hasup_ha::record::{DecisionExplanation, EventKind};
 use hasup_postgres::{PgError, file_error};
@@ -199,7 +200,7 @@ impl StoreRepair {
     /// Returns the path of the salvaged store `id`, which [`parse_salvaged_store_timestamp`] has accepted.
     fn find_salvaged_store(&self, id: &str) -> Result<PathBuf, ApiError> {
         let path = self.cluster.local_node.data_dir.join(id);
-        match path.is_dir() {
+        match optional::exists(&path).map_err(|error| refusal_error(error.to_string()))? {
             true => Ok(path),
             false => Err(refusal_error(format!(
                 "{} has no salvage `{id}`. `hasup salvage` lists what there is, and on which node",
@@ -328,10 +329,11 @@ impl StoreRepair {
         let kinds = [EventKind::Assigned, EventKind::Reassigned, EventKind::SwitchedOver];
         let promotions = state.events.iter().rev().filter(|stored| kinds.iter().any(|kind| stored.event.is(*kind)));
         let name = |at: u64| format!("{SALVAGED_STORE_PREFIX}{at}");
-        let order = PendingStoreRepair {
+        let now = wall_now().as_secs();
+        let mut order = PendingStoreRepair {
             node: self.cluster.local_node.me,
             epoch: self.cluster.local_node.cluster_generation,
-            salvage: (wall_now().as_secs()..).map(name).find(|name| !data_dir.join(name).exists()).unwrap_or_default(),
+            salvage: name(now),
             is_log_replaced: false,
             source,
             reason,
@@ -341,8 +343,15 @@ impl StoreRepair {
         *self.pending.lock() = Some(order.clone());
         self.cluster.consensus.set_participation(RaftParticipation::Withdrawn);
         self.cluster.signals.wake_control_loop.notify_one();
-        tracing::warn!(
-            because = order.reason,
+        // The node has stopped serving, so it can wait for its disk. A name in use would skip the replacement of the log.
+        let taken = retry_until_success("could not begin the repair of the replicated state", || async {
+            Ok(optional::read_dir(data_dir)?)
+        })
+        .await;
+        let is_free = |name: &String| taken.iter().all(|entry| entry.file_name() != name.as_str());
+        order.salvage = (now..).map(name).find(is_free).unwrap_or_default();
+        *self.pending.lock() = Some(order.clone());
+        tracing::warn!( because = order.reason,
             salvage = %data_dir.join(&order.salvage).display(),
             "the replicated state of this node has diverged from the cluster's; ceasing to serve, keeping the state \
              for salvage, and restarting hasup to receive that of the other nodes"
@@ -551,14 +560,18 @@ fn has_repaired_too_often(data_dir: &Path) -> bool {
     let is_recent = |(name, _): &&(String, PathBuf)| {
         parse_salvaged_store_timestamp(name).is_some_and(|at| at.abs_diff(wall_now().as_secs()) < 3600)
     };
-    salvaged_stores(data_dir).is_ok_and(|stores| stores.iter().filter(is_recent).count() >= MAX_REPAIRS_PER_HOUR)
+    // After an error the repair starts, as it first stops the node from serving, and then waits for the disk.
+salvaged_stores(data_dir).is_ok_and(|stores| stores.iter().filter(is_recent).count() >= MAX_REPAIRS_PER_HOUR)
 }
 
 /// Repeats `step` until it succeeds, and logs each new error once.
-async fn retry_until_success<F: Future<Output = Result<(), RepairError>>>(failure: &str, step: impl Fn() -> F) {
+async fn retry_until_success<T, F: Future<Output = Result<T, RepairError>>>(failure: &str, step: impl Fn() -> F) -> T {
     let mut logged = String::new();
-    while let Err(error) = step().await {
-        let error = format_error_chain(&error);
+    loop {
+        let error = match step().await {
+            Ok(value) => return value,
+            Err(error) => format_error_chain(&error),
+        };
         if error != logged {
             tracing::warn!(error, "{failure}, retrying");
             logged = error;

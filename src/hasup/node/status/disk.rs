@@ -2,7 +2,7 @@
 //! background task, as a disk may hang.
 
 use std::collections::BTreeSet;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -11,6 +11,7 @@ use std::time::Duration;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::sys::fs::{WRITE_PROBE_FILE, is_read_only, probe_writable, write_durably};
+use hasup_base::sys::optional;
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::persistent_state::DataState;
 use tokio::sync::watch;
@@ -75,15 +76,16 @@ impl DiskSpace {
         }
     }
 
-    /// Checks the disk that holds `folder`. A disk that cannot be checked does not count as full.
-    fn check_directory(folder: &Path) -> Self {
-        match probe_writable(folder) {
-            Err(error) if is_read_only(&error) => return Self::ReadOnly,
+    /// Checks the disk that holds `folder`.
+    fn check_directory(folder: &Path) -> io::Result<Self> {
+        let probed = probe_writable(folder);
+        match &probed {
+            Err(error) if is_read_only(error) => return Ok(Self::ReadOnly),
             // A quota, or the space for metadata, can run out while the file system reports free space.
-            Err(error) if is_disk_full_error(&error) => return Self::Full,
+            Err(error) if is_disk_full_error(error) => return Ok(Self::Full),
             Ok(()) | Err(_) => {}
         }
-        let Ok(stat) = rustix::fs::statvfs(folder) else { return Self::Enough };
+        let stat = rustix::fs::statvfs(folder)?;
         let by_bytes = Self::from_bytes(stat.f_blocks * stat.f_frsize, stat.f_bavail * stat.f_frsize, || {
             let probe = folder.join(WRITE_PROBE_FILE);
             let written = write_durably(&probe, &vec![0xA5; PROBE_BYTES], 0o600);
@@ -91,7 +93,8 @@ impl DiskSpace {
             let _ = std::fs::remove_file(&probe);
             !written.is_err_and(|error| is_disk_full_error(&error))
         });
-        by_bytes.max(Self::from_inodes(stat.f_files, stat.f_favail))
+        let space = by_bytes.max(Self::from_inodes(stat.f_files, stat.f_favail));
+        if space == Self::Enough { probed.map(|()| space) } else { Ok(space) }
     }
 }
 
@@ -144,6 +147,8 @@ pub(crate) struct MachineMonitor {
     /// The current problem with this node's disks or data directory, if any: low space, full, read-only, or a missing
     /// or foreign database.
     pub(crate) disk_condition: watch::Sender<Option<NodeCondition>>,
+    /// The warning that the disk checks keep failing. It does not move the active role, as the cause is unknown.
+    pub(crate) disk_check_warning: watch::Sender<Option<String>>,
     /// The space on the disks at the last check.
     pub(crate) disk_usage: watch::Sender<Vec<DiskUsage>>,
 }
@@ -159,6 +164,7 @@ impl MachineMonitor {
             database: Arc::clone(database),
             reachability: Arc::clone(reachability),
             disk_condition: watch::Sender::new(None),
+            disk_check_warning: watch::Sender::default(),
             disk_usage: watch::Sender::default(),
         }
     }
@@ -170,10 +176,20 @@ impl MachineMonitor {
         let mut folders = vec![self.cluster.local_node.data_dir.clone()];
         folders.extend([layout.pgdata.clone(), layout.wal_dir()].into_iter().filter(|_| has_database));
         let version = layout.pgdata.join("PG_VERSION");
-        let mut streak = DiskCheckStreak::default();
+        let (mut streak, mut failures) = (DiskCheckStreak::default(), 0_u32);
         loop {
             let (began, generation) = (boot_now(), self.cluster.current_generation());
-            let seen = check_disks(folders.clone()).await;
+            let (seen, failure) = check_disks(folders.clone()).await;
+            failures = if failure.is_some() { failures.saturating_add(1) } else { 0 };
+            let warning = failure.filter(|_| failures >= REQUIRED_PROBE_FAILURES).map(|(folder, error)| {
+                format!(
+                    "{} cannot check the disk of {} ({error}), so writes there may fail. Check the directory's \
+                     permissions and the kernel's log",
+                    self.cluster.local_node.name,
+                    folder.display()
+                )
+            });
+            self.disk_check_warning.send_replace(warning);
             self.disk_usage.send_replace(measure_disks(folders.clone()).await);
             log_if_disk_stalled(began, generation).await;
             let known = *self.disk_condition.borrow();
@@ -225,10 +241,19 @@ impl MachineMonitor {
     }
 }
 
-async fn check_disks(folders: Vec<PathBuf>) -> Option<DiskSpace> {
-    let looked =
-        tokio::task::spawn_blocking(move || folders.iter().map(|folder| DiskSpace::check_directory(folder)).max());
-    looked.await.ok().flatten()
+/// Returns the worst state of the disks of the directories that exist, and the first directory whose check failed.
+async fn check_disks(folders: Vec<PathBuf>) -> (Option<DiskSpace>, Option<(PathBuf, io::Error)>) {
+    let check = move || {
+        let (mut worst, mut failure) = (None, None);
+        for folder in folders {
+            match optional::found(DiskSpace::check_directory(&folder)) {
+                Ok(space) => worst = worst.max(space),
+                Err(error) => failure = failure.or(Some((folder, error))),
+            }
+        }
+        (worst, failure)
+    };
+    tokio::task::spawn_blocking(check).await.unwrap_or_default()
 }
 
 /// Returns the space on the disk of each folder that exists.

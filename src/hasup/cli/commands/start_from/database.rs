@@ -11,6 +11,7 @@ use hasup_backup::engine::{Engine, RestoreOptions};
 use hasup_backup::storage::Storage;
 use hasup_backup::target::Target;
 use hasup_base::config::NodeConfig;
+use hasup_base::sys::optional;
 use hasup_base::types::{ByteSize, Lsn};
 use hasup_postgres::layout::{disk_usage_bytes, free_bytes, remove_dir, sync_dir};
 use hasup_postgres::offline_recovery::OfflineRecovery;
@@ -35,10 +36,6 @@ pub(super) struct DatabaseRestore {
     segment_bytes: u64,
 }
 
-fn is_empty(directory: &Path) -> bool {
-    !fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_some())
-}
-
 impl DatabaseRestore {
     /// Checks the time, the installed programs, the data directory, PostgreSQL's port and the disk space.
     pub(super) async fn check(
@@ -56,7 +53,7 @@ impl DatabaseRestore {
         Engine::check_installed(&target.location, major).await?;
         let layout = daemon::layout(config);
         ensure!(
-            is_empty(&layout.pgdata),
+            optional::read_dir(&layout.pgdata)?.is_empty(),
             "{} is not empty. Move it away, or choose another directory with --postgres-data-dir",
             layout.pgdata.display()
         );
@@ -171,7 +168,7 @@ fn show_progress(line: &mut ProgressLine, work: ProgressKind, percent: u64, what
 pub(super) fn move_into_place(config: &NodeConfig) -> anyhow::Result<()> {
     let layout = daemon::layout(config);
     let (staging, place) = (layout.new_data_staging_dir(), layout.resolved_pgdata());
-    if staging.data().exists() {
+    if optional::exists(staging.data())? {
         // `rename` replaces an empty directory, and no other.
         fs::rename(staging.data(), &place).with_context(|| format!("move the database to {}", place.display()))?;
     }

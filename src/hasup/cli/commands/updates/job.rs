@@ -4,6 +4,8 @@ use std::path::Path;
 use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
+use hasup_base::sys::optional;
+
 use super::lock::{LockSession, Patience, current_damage, wait_for_apt};
 use crate::api::updates::UpdatePurpose;
 use crate::api::writes_blocked::WritesBlockedReason;
@@ -102,7 +104,7 @@ fn exit_code(upgrade: ExitStatus) -> ExitCode {
 /// Returns the time at which `unattended-upgrade` would have rebooted the machine by its settings, if at all.
 fn automatic_reboot_time() -> anyhow::Result<Option<RebootTime>> {
     let setting = |name: &str| apt::setting(&format!("Unattended-Upgrade::Automatic-Reboot{name}"));
-    if !Path::new(REBOOT_REQUIRED_FILE).exists() || setting("/b")?.as_deref() != Some("true") {
+    if !optional::exists(REBOOT_REQUIRED_FILE)? || setting("/b")?.as_deref() != Some("true") {
         return Ok(None);
     }
     if setting("-WithUsers/b")?.as_deref() == Some("false") && !apt::output_of("users", &[])?.trim().is_empty() {

@@ -77,6 +77,7 @@ impl StoredRecord for PoolReports {
 }
 
 impl PoolReports {
+    /// Returns the reports. If they cannot be read, which the status reports, they are empty, so that no pool starts.
     pub(super) fn of(state: &ReplicatedState) -> Self {
         state.record().ok().flatten().unwrap_or_default()
     }
@@ -87,7 +88,7 @@ impl PoolReports {
             change(&mut reports);
             reports
         };
-        let stored: Option<Self> = cluster.store.state().record().ok().flatten();
+        let stored: Option<Self> = cluster.store.state().record()?;
         if stored.is_some_and(|stored| changed(stored.clone()) == stored) {
             return Ok(());
         }

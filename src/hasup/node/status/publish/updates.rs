@@ -1,8 +1,8 @@
 //! Derives the status and the warnings of system updates from the store's record, so that all nodes show the same.
 //! Only the failure of a job that never reached the store is a local warning.
 
-use std::path::Path;
 
+use hasup_base::sys::optional;
 use hasup_base::types::NodeId;
 use hasup_store::tables::ReplicatedState;
 
@@ -23,8 +23,9 @@ pub(super) fn updates_status(state: &ReplicatedState, me: NodeId, now: u64) -> O
         Ok(record) => {
             let record = record?;
             let is_known = record.lock_of(me).is_some() || record.waiting.iter().any(|it| it.node == me);
-            // The file is in memory, so looking for it cannot block.
-            let has_failed = record.enabled.contains(&me) && !is_known && Path::new(JOB_FAILURE_FILE).exists();
+            // The file is in memory, so looking for it cannot block. An unknown result is no success.
+            let has_failed =
+                record.enabled.contains(&me) && !is_known && optional::exists(JOB_FAILURE_FILE).unwrap_or(true);
             let mut status = describe_record(record, state, now)?;
             status.warnings.extend(has_failed.then(|| {
                 format!(
