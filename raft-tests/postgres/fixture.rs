@@ -315,6 +315,7 @@ impl TestNode {
     }
 
     pub async fn start(&self, follow: Option<&UpstreamConfig>) {
+        hasup_postgres::config::access::admit_clients(&self.postgres, &[]).unwrap();
         let spec = required_settings::prepare_start(&self.postgres, follow, &member_names()).await.unwrap();
         self.guard.start_postgres(spec).await.unwrap();
         self.wait_until_responding().await;

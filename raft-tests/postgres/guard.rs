@@ -43,7 +43,7 @@ async fn primary_lives_while_its_deadline_is_extended_and_is_killed_at_it() {
     assert!(fence.begun >= deadline.before(Duration::from_millis(100)), "{status:?} began before {deadline}");
     assert!(fence.complete.unwrap() < deadline + Duration::from_secs(1), "{status:?} complete long after {deadline}");
     assert_eq!((status.fenced, status.processes_left), (Some(Generation(2)), false));
-    assert!(find_postgres_processes(status.guard_pid, Some(&node.postgres.layout().pgdata)).is_empty());
+    assert!(find_postgres_processes(status.guard_pid, Some(&node.postgres.layout().pgdata)).unwrap().is_empty());
     assert_eq!(observe::condition(&node.postgres, TEST_TIMEOUT).await, PostgresCondition::Stopped);
 }
 
@@ -56,7 +56,7 @@ async fn frozen_postgresql_is_killed_at_the_deadline_with_all_its_processes() {
     let cluster = TestCluster::new();
     let node = cluster.primary(1).await;
     let status = node.guard.status().await.unwrap();
-    for pid in find_postgres_processes(status.guard_pid, None) {
+    for pid in find_postgres_processes(status.guard_pid, None).unwrap() {
         send_signal(pid, Signal::STOP);
     }
     node.arm(2, Duration::from_millis(400)).await;
@@ -182,7 +182,7 @@ async fn daemon_is_replaced_unnoticed_and_the_guards_death_is_a_fence() {
     send_signal(after.guard_pid, Signal::KILL);
     let pgdata = node.postgres.layout().pgdata.clone();
     eventually("PostgreSQL dies with its guard", async || {
-        let left = find_postgres_processes(u32::MAX, Some(&pgdata));
+        let left = find_postgres_processes(u32::MAX, Some(&pgdata)).unwrap();
         if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
     })
     .await;

@@ -1,6 +1,7 @@
 //! End-to-end tests of the `hasup` binary on loopback addresses: its commands, output and exit codes.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
+mod access_rules;
 mod address_change;
 mod adopt;
 mod agent_config;
@@ -85,6 +86,7 @@ mod switchover_kills;
 mod test_agent;
 mod toolchain;
 mod ui;
+mod unreadable_database_state;
 mod unreadable_state;
 mod upgrade_by_backup;
 mod upgrade_postgres;

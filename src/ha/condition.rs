@@ -35,6 +35,10 @@ pub enum NodeCondition {
     PartsMissing,
     /// In a cluster without a database, the node could not run what is declared for the active role.
     ServicesBlocked,
+    /// PostgreSQL has just started, and rejects clients until the cluster's access rules are in force.
+    AccessRulesPending,
+    /// PostgreSQL keeps rejecting all clients, because the cluster's access rules are not in force.
+    ClientsRejected,
 }
 
 /// Deserializes node conditions from their variant numbers in a heartbeat. Conditions that only a later release knows
@@ -50,7 +54,7 @@ pub fn deserialize_conditions<'de, D: Deserializer<'de>>(from: D) -> Result<BTre
 
 impl NodeCondition {
     /// All node conditions, in declaration order.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 15] = [
         Self::RaftStoppedDiskFull,
         Self::RaftStopped,
         Self::DiskFull,
@@ -64,6 +68,8 @@ impl NodeCondition {
         Self::SettingsRefused,
         Self::PartsMissing,
         Self::ServicesBlocked,
+        Self::AccessRulesPending,
+        Self::ClientsRejected,
     ];
 
     /// Returns whether the condition has already stopped something that the node needs to do, rather than being a
@@ -76,6 +82,7 @@ impl NodeCondition {
                 | Self::SettingsRefused
                 | Self::PartsMissing
                 | Self::ServicesBlocked
+                | Self::AccessRulesPending
         )
     }
 
@@ -121,6 +128,13 @@ impl NodeCondition {
             Self::ServicesBlocked => {
                 format!("{name} could not run the services of the active node. `hasup services` on {name} shows why")
             }
+            Self::AccessRulesPending => {
+                format!("{name}'s PostgreSQL admits no clients until it has loaded the cluster's pg_hba.conf rules")
+            }
+            Self::ClientsRejected => format!(
+                "{name}'s PostgreSQL admits no clients, because the cluster's pg_hba.conf rules are not in force \
+                 there. `hasup status` on {name} shows why"
+            ),
             Self::SettingsRefused => format!(
                 "{name}'s PostgreSQL does not accept its settings and cannot start with them. `hasup status` on {name} \
                  names them"

@@ -130,6 +130,11 @@ pub struct NodeReport {
 }
 
 impl NodeReport {
+    /// Returns whether the node's PostgreSQL rejects all clients, because the access rules are not in force.
+    pub fn rejects_clients(&self) -> bool {
+        [NodeCondition::AccessRulesPending, NodeCondition::ClientsRejected].iter().any(|it| self.troubles.contains(it))
+    }
+
     /// Returns whether the node reports no disk problem that prevents writes or soon will.
     pub fn has_writable_disk(&self) -> bool {
         !self.troubles.iter().any(|trouble| trouble.is_disk_problem())
@@ -138,9 +143,10 @@ impl NodeReport {
     /// Returns whether the node reports nothing that would prevent writes if it became active: no full or failing disk,
     /// and nothing that keeps clients from connecting to any of its databases.
     pub fn could_take_writes(&self) -> bool {
-        use NodeCondition::{PartsMissing, PostgresShut, PostgresUnreached, ServicesBlocked};
-        let keeps_clients_out =
-            |trouble| matches!(trouble, PostgresUnreached | PostgresShut | PartsMissing | ServicesBlocked);
+        use NodeCondition::{ClientsRejected, PartsMissing, PostgresShut, PostgresUnreached, ServicesBlocked};
+        let keeps_clients_out = |trouble| {
+            matches!(trouble, PostgresUnreached | PostgresShut | PartsMissing | ServicesBlocked | ClientsRejected)
+        };
         self.has_writable_disk() && !self.troubles.iter().copied().any(keeps_clients_out)
     }
 }

@@ -646,12 +646,9 @@ fn find_programs(config: &NodeConfig, identity: Option<&SavedNodeIdentity>) -> a
     }
     let layout = layout(config);
     // A base backup in progress may be the only data there is.
+    let is_copying = basebackup::is_pending(&layout)?;
     let of_copy = || {
-        if basebackup::is_pending(&layout) {
-            data_dir_major_version(&layout.new_data_staging_dir().data())
-        } else {
-            None
-        }
+        if is_copying { data_dir_major_version(&layout.new_data_staging_dir().data()) } else { None }
     };
     let of_cluster = || identity.and_then(|identity| identity.postgres_major);
     let version = data_dir_major_version(&layout.pgdata).or_else(of_copy).or_else(of_cluster);

@@ -374,7 +374,7 @@ impl Node {
         let backup = BackupParts::new(&cluster, &database, &role, &links);
         let recovery = RecoveryParts::new(&cluster, &database.local, &links.root, parts.store_repair)
             .map_err(NodeStartError::EpochState)?;
-        let machine = Arc::new(MachineMonitor::new(&cluster, &database.local, &database.reachability));
+        let machine = Arc::new(MachineMonitor::new(&cluster, &database.local, &database.reachability, &database.access_rules));
 
         let mut starting = Status::starting(cluster.local_node.name.to_string());
         starting.cluster.no_database = !parts.has_database;
@@ -420,7 +420,7 @@ impl Node {
             tasks.spawn("guard link", early.guard_task);
             tasks.spawn("relay", relay_task);
             tasks.spawn("local ports", Arc::clone(&links.local_ports).update_relay_routes(early.wake_relay));
-            spawn_database_tasks(&cluster, &database);
+            spawn_database_tasks(&cluster, &database, &recovery);
             links.pool.spawn_tasks(tasks);
         }
         if parts.kind == MemberKind::Data {
@@ -646,7 +646,7 @@ impl Node {
 }
 
 /// Spawns the tasks that observe and maintain PostgreSQL. In a cluster without it, the database group stays idle.
-fn spawn_database_tasks(cluster: &Arc<Cluster>, database: &DatabaseParts) {
+fn spawn_database_tasks(cluster: &Arc<Cluster>, database: &DatabaseParts, recovery: &RecoveryParts) {
     let tasks = &cluster.tasks;
     let guard = database.guard.clone();
     tasks.spawn(
@@ -676,6 +676,8 @@ fn spawn_database_tasks(cluster: &Arc<Cluster>, database: &DatabaseParts) {
         tasks.spawn("user slots", Arc::clone(&database.user_slots).run_user_slot_sync());
         tasks.spawn("reach", Arc::clone(&database.reachability).monitor_postgres_reachability());
         tasks.spawn("listening", Arc::clone(&database.reachability).monitor_postgres_listening());
+        let repair = Arc::clone(&recovery.store_repair);
+        tasks.spawn("access rules", Arc::clone(&database.access_rules).run(move || repair.is_in_progress()));
         tasks.spawn("cluster settings", Arc::clone(&database.cluster_settings).apply_cluster_settings());
         tasks.spawn("partial wal segments", Arc::clone(&database.local.maintenance).preserve_short_timeline_wal());
         tasks.spawn("sparse wal segments", Arc::clone(&database.local.maintenance).fill_sparse_wal_segments());

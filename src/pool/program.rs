@@ -103,7 +103,7 @@ pub fn find_program() -> Option<PathBuf> {
 /// Returns Debian's units that start another PgBouncer on port 6432 at boot.
 pub fn enabled_system_units() -> Vec<&'static str> {
     let is_enabled = |(unit, wanted_by): &(&str, &str)| {
-        Path::new(UNIT_DIRECTORY).join(wanted_by).join(unit).exists() && !is_masked(unit)
+        may_exist(&Path::new(UNIT_DIRECTORY).join(wanted_by).join(unit)) && !is_masked(unit)
     };
     UNITS.into_iter().filter(is_enabled).map(|(unit, _)| unit).collect()
 }
@@ -111,8 +111,13 @@ pub fn enabled_system_units() -> Vec<&'static str> {
 /// Returns whether a PgBouncer that hasup does not run may start on this machine. If `has_pool` is set, the program is
 /// installed for hasup's sake, and only an enabled unit counts.
 pub fn may_start_elsewhere(has_pool: bool) -> bool {
-    let is_installed = SYSTEM_DIRECTORIES.iter().any(|directory| Path::new(directory).join("pgbouncer").exists());
+    let is_installed = SYSTEM_DIRECTORIES.iter().any(|directory| may_exist(&Path::new(directory).join("pgbouncer")));
     is_installed && if has_pool { !enabled_system_units().is_empty() } else { !is_masked(UNITS[0].0) }
+}
+
+/// Returns whether `path` exists or cannot be examined. If in doubt, another PgBouncer may need its port.
+fn may_exist(path: &Path) -> bool {
+    path.try_exists().unwrap_or(true)
 }
 
 fn is_masked(unit: &str) -> bool {

@@ -37,6 +37,7 @@ use std::time::Duration;
 use std::{fmt, fs};
 
 use hasup_base::sys::clock::boot_now;
+use hasup_base::sys::optional;
 use hasup_base::types::Timeline;
 use previous_setup::{find_debian_conf, is_masked, is_socket_taken, start_options};
 use retained_settings::{
@@ -52,7 +53,7 @@ use super::config::hba_includes::FlattenedAuthFile;
 use super::config::settings::{self, AdoptedSettings, StaticSettings};
 use super::config::socket_dirs;
 use super::controldata::ControlData;
-use super::layout::PostgresLayout;
+use super::layout::{PostgresLayout, exists};
 use super::programs::data_dir_major_version;
 use super::wal::timeline_history;
 use super::{PgError, PostgresPrograms, file_error, node_local_files};
@@ -135,10 +136,21 @@ pub struct AdoptionPlan {
     marker: String,
 }
 
+/// Returns whether `path` exists or cannot be examined. For files whose presence prevents an adoption.
+fn may_exist(path: &Path) -> bool {
+    optional::exists(path).unwrap_or(true)
+}
+
 /// Reads the adoption marker in the data directory for a server that is about to start with `settings`. Returns `None`
 /// if hasup created the cluster.
-pub fn read_adopted_settings(layout: &PostgresLayout, settings: &StaticSettings) -> Option<AdoptedSettings> {
-    let text = fs::read_to_string(layout.adopted_file()).ok()?;
+pub fn read_adopted_settings(
+    layout: &PostgresLayout,
+    settings: &StaticSettings,
+) -> Result<Option<AdoptedSettings>, PgError> {
+    let path = layout.adopted_file();
+    let Some(text) = optional::found(fs::read_to_string(&path)).map_err(file_error("read", &path))? else {
+        return Ok(None);
+    };
     let folders = conf_file::parse_settings(&text).remove(SOCKET_DIRS_SETTING).unwrap_or_default();
     // A directory that is missing on this machine, or holds another server's socket, would prevent the start.
     let usable = |folder: &PathBuf| {
@@ -157,7 +169,7 @@ pub fn read_adopted_settings(layout: &PostgresLayout, settings: &StaticSettings)
         is_there && !is_taken
     };
     let socket_dirs = socket_dirs::parse(&folders).into_iter().filter(usable).collect();
-    Some(AdoptedSettings { socket_dirs, tls: AdoptedTls::resolve(layout, &settings.ssl) })
+    Ok(Some(AdoptedSettings { socket_dirs, tls: AdoptedTls::resolve(layout, &settings.ssl) }))
 }
 
 /// Checks, without changing anything, whether the data directory of `layout` can be adopted for a server that runs as
@@ -327,7 +339,9 @@ impl AdoptionInspector<'_> {
         }
         let copied = (!is_inside).then(|| portable_config(&conf_path, &conf.text));
         let changed = archiving.map(|name| {
-            let text = copied.clone().unwrap_or_else(|| fs::read_to_string(&conf_path).unwrap_or_default());
+            // The file is replaced by this text. If it is not UTF-8, the flattened text has the same settings.
+            let text =
+                copied.clone().unwrap_or_else(|| fs::read_to_string(&conf_path).unwrap_or_else(|_| conf.text.clone()));
             restored_backup::with_archiving_disabled(&text, &name)
         });
         Some(AdoptionPlan {
@@ -420,7 +434,7 @@ impl AdoptionInspector<'_> {
             .is_some_and(|timeline| *timeline == control.timeline.to_string())
             || conf.contains(&restored_backup::adoption_mark(control.timeline));
         let may_be_standby = is_own || is_unstarted && !restored_backup::is_configured_as_standby(&pgdata);
-        if !may_be_standby && (control.is_standby || pgdata.join("standby.signal").exists()) {
+        if !may_be_standby && (control.is_standby || may_exist(&pgdata.join("standby.signal"))) {
             self.add_problem("it is a standby. Adopt its primary, or promote it first");
         }
         if let Err(lacking) = found {
@@ -493,7 +507,7 @@ impl AdoptionInspector<'_> {
                     format!("{}, copied to {},", origins.join(", "), inside.display())
                 }
                 // `pg_ident.conf` is optional.
-                Err(_) if !is_rules && !path.exists() => continue,
+                Err(_) if !is_rules && !may_exist(&path) => continue,
                 Err(error) => {
                     unreadable.push(format!(
                         "{} cannot be read ({error}), and the access rules would be lost",
@@ -525,8 +539,10 @@ fn is_included_in_base_backup(pgdata: &Path, file: &Path) -> bool {
 
 /// Returns the PID of the postmaster whose working directory is `pgdata`.
 fn find_postmaster(pgdata: &Path) -> Option<u32> {
-    let working = find_postgres_processes(u32::MAX, Some(pgdata));
-    let parents: BTreeMap<u32, u32> = processes().into_iter().map(|process| (process.pid, process.parent)).collect();
+    // If the scan fails, the `postmaster.pid` of a running server prevents the adoption.
+    let working = find_postgres_processes(u32::MAX, Some(pgdata)).ok()?;
+    let parents: BTreeMap<u32, u32> =
+        processes().ok()?.into_iter().map(|process| (process.pid, process.parent)).collect();
     // The postmaster's children have the same working directory.
     working.iter().copied().find(|pid| parents.get(pid).is_none_or(|parent| !working.contains(parent)))
 }
@@ -543,7 +559,7 @@ impl AdoptionPlan {
             |problem: String| AdoptionError { pgdata: self.pgdata.clone(), problems: vec![problem], running: None };
         let began = boot_now();
         send_signal(postmaster, Signal::INT);
-        while !find_postgres_processes(u32::MAX, Some(&self.pgdata)).is_empty() {
+        while !find_postgres_processes(u32::MAX, Some(&self.pgdata)).is_ok_and(|found| found.is_empty()) {
             if boot_now().since(began) > limit {
                 let children: Vec<String> = children_of(postmaster).into_iter().map(|(_, line)| line).collect();
                 return Err(refused(format!(
@@ -567,7 +583,7 @@ impl AdoptionPlan {
         layout.make_dir(&aside)?;
         let keep_aside = |name: &str| -> Result<(), PgError> {
             let (from, to) = (layout.pgdata.join(name), aside.join(name));
-            if from.exists() && !to.exists() {
+            if exists(&from)? && !exists(&to)? {
                 layout.write(&to, &fs::read(&from).map_err(file_error("read", &from))?)?;
             }
             Ok(())
@@ -577,7 +593,8 @@ impl AdoptionPlan {
         if self.disables_archiving {
             // This file is read last, and hasup turns `archive_mode` on.
             let path = layout.pgdata.join("postgresql.auto.conf");
-            let text = fs::read_to_string(&path).unwrap_or_default();
+            let text =
+                optional::found(fs::read_to_string(&path)).map_err(file_error("read", &path))?.unwrap_or_default();
             let (found, rest) =
                 settings::strip_settings(&text, |name| ["archive_command", "archive_library"].contains(&name));
             if !found.is_empty() {

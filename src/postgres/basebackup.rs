@@ -38,7 +38,9 @@ use self::disk_space::WAL_RESERVE_BYTES;
 use self::resume::BackupResumer;
 use self::staged_files::VerifiedFiles;
 use super::config::settings::{self, REPLICATION_ROLE, SourceServer, SslPaths};
-use super::layout::{PgStagingDir, PostgresLayout, disk_usage_bytes, free_bytes, put_standby_signal, remove_file};
+use super::layout::{
+    PgStagingDir, PostgresLayout, disk_usage_bytes, exists, free_bytes, put_standby_signal, read_optional, remove_file,
+};
 use super::rewind::is_connection_failure;
 use super::{PgError, PostgresPrograms, file_error};
 
@@ -85,8 +87,9 @@ fn journal_path(layout: &PostgresLayout) -> PathBuf {
     layout.config_dir().join("basebackup.json")
 }
 
-fn read_journal(layout: &PostgresLayout) -> Option<BackupJournalStep> {
-    serde_json::from_slice(&fs::read(journal_path(layout)).ok()?).ok()
+/// Reads the journal. A damaged one counts as absent: the backup then starts again, which discards only its own files.
+fn read_journal(layout: &PostgresLayout) -> Result<Option<BackupJournalStep>, PgError> {
+    Ok(read_optional(&journal_path(layout))?.and_then(|bytes| serde_json::from_slice(&bytes).ok()))
 }
 
 fn write_journal(layout: &PostgresLayout, step: &BackupJournalStep) -> Result<(), PgError> {
@@ -123,7 +126,7 @@ impl BaseBackup {
         let lock =
             OperationLock::acquire(&layout.config_dir().join("copy.lock"), "copy", Duration::from_secs(10)).await?;
         let lock = Arc::new(lock);
-        if matches!(read_journal(layout), None | Some(BackupJournalStep::Copying)) {
+        if matches!(read_journal(layout)?, None | Some(BackupJournalStep::Copying)) {
             self.copy(programs, layout, &lock, &mut on_progress).await?;
             write_journal(layout, &BackupJournalStep::Copied)?;
         }
@@ -139,7 +142,7 @@ impl BaseBackup {
     ) -> Result<(), PgError> {
         layout.check_staging_dirs()?;
         let holder = layout.new_data_staging_dir();
-        if read_journal(layout) != Some(BackupJournalStep::Copying) {
+        if read_journal(layout)? != Some(BackupJournalStep::Copying) {
             holder.remove()?;
             write_journal(layout, &BackupJournalStep::Copying)?;
         }
@@ -305,11 +308,22 @@ fn is_permanent_failure(error: &PgError) -> bool {
     matches!(error, PgError::Refused(_)) || (!is_begun && lacks.contains(&error.sql_state()))
 }
 
-pub(crate) fn strip_auto_conf(layout: &PostgresLayout, pgdata: &Path) -> Result<(), PgError> {
+/// Removes the settings that hasup manages from `postgresql.auto.conf` in `pgdata`, and returns their names.
+pub(crate) fn strip_auto_conf(layout: &PostgresLayout, pgdata: &Path) -> Result<Vec<String>, PgError> {
     let path = pgdata.join("postgresql.auto.conf");
-    let Ok(text) = fs::read_to_string(&path) else { return Ok(()) };
-    let (found, kept) = settings::strip_managed_settings(&text);
-    if found.is_empty() { Ok(()) } else { layout.write(&path, kept.as_bytes()) }
+    let (mut found, mut kept) = (Vec::new(), Vec::new());
+    // Values have the encoding of the database in which they were set, so their bytes are kept.
+    for line in read_optional(&path)?.unwrap_or_default().split_inclusive(|byte| *byte == b'\n') {
+        let (names, _) = settings::strip_managed_settings(&String::from_utf8_lossy(line));
+        if names.is_empty() {
+            kept.extend_from_slice(line);
+        }
+        found.extend(names);
+    }
+    if !found.is_empty() {
+        layout.write(&path, &kept)?;
+    }
+    Ok(found)
 }
 
 /// Returns whether the data directory holds data that a base backup would replace.
@@ -319,8 +333,8 @@ fn has_old_data(layout: &PostgresLayout) -> bool {
 
 /// Returns whether a base backup was started but not yet installed. If so, `pgdata` must not be started before
 /// [`BaseBackup::run`] has finished.
-pub fn is_pending(layout: &PostgresLayout) -> bool {
-    journal_path(layout).exists()
+pub fn is_pending(layout: &PostgresLayout) -> Result<bool, PgError> {
+    exists(&journal_path(layout))
 }
 
 /// Discards a base backup that was started but not installed.

@@ -1,5 +1,6 @@
 //! PostgreSQL's configuration: settings, `pg_hba.conf`, TLS, and their validation.
 
+pub mod access;
 pub(crate) mod adopted_tls;
 pub mod cluster_settings;
 pub mod commit_settings;

@@ -13,17 +13,17 @@ use parking_lot::Mutex;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
+use super::basebackup::strip_auto_conf;
 use super::client::{PgSession, TextRows};
+use super::config::access::{self, AccessState};
 use super::config::adopted_tls::AdoptedTls;
-use super::config::hba::{POOL_ROLE_RULES, render_adopted_hba, render_hba, render_ident};
-use super::config::hba_includes::FlattenedAuthFile;
 use super::config::required_settings::SettingsCheckCache;
 use super::config::settings::{
     self, DynamicSettings, SslPaths, StaticSettings, SyncStandbyNamesSetting, UpstreamConfig, conninfo_generation,
     parse_dynamic, render_config, render_dynamic,
 };
 use super::controldata::{ControlData, shutdown_checkpoint};
-use super::layout::{PostgresLayout, remove_dir, remove_file};
+use super::layout::{PostgresLayout, exists, list_dir, read_optional, remove_dir, remove_file};
 use super::observe::{ServerObservation, observe_with};
 use super::slots::logical_sync;
 use super::slots::logical_sync::terminate_slot_sync_worker;
@@ -54,10 +54,7 @@ pub struct Postgres {
     dynamic_file_lock: Mutex<()>,
     /// Held while the servers' CA file is rewritten, so that older certificates do not replace newer ones.
     servers_ca_file_lock: Mutex<()>,
-    /// The members that may stream from this node, as last set. Held while the access rules are written.
-    members: Mutex<BTreeSet<NodeName>>,
-    /// Held while PostgreSQL validates `pg_hba.conf` rules that are not yet in effect.
-    pub(crate) hba_validation_lock: tokio::sync::Mutex<()>,
+    pub(crate) access: AccessState,
     /// The cached result of checking, at the latest start, which settings are lower than the data requires.
     pub(crate) settings_check: Mutex<Option<SettingsCheckCache>>,
     /// Whether a reload found no postmaster since the files for the last start were written.
@@ -105,8 +102,7 @@ impl Postgres {
             fallback_until: Mutex::new(None),
             dynamic_file_lock: Mutex::new(()),
             servers_ca_file_lock: Mutex::new(()),
-            members: Mutex::default(),
-            hba_validation_lock: tokio::sync::Mutex::default(),
+            access: AccessState::default(),
             settings_check: Mutex::new(None),
             is_reload_missed: AtomicBool::new(false),
         }
@@ -129,7 +125,8 @@ impl Postgres {
 
     /// Returns the credentials that this node presents to the PostgreSQL of other nodes.
     pub fn ssl(&self) -> SslPaths {
-        let passfile = Some(self.setup.layout.nodes_passfile()).filter(|path| path.exists());
+        // If the file cannot be examined, libpq reports why.
+        let passfile = Some(self.setup.layout.nodes_passfile()).filter(|path| exists(path).unwrap_or(true));
         SslPaths { passfile, ..self.setup.settings.ssl.clone() }
     }
 
@@ -138,26 +135,28 @@ impl Postgres {
         AdoptedTls::resolve(&self.setup.layout, &self.setup.settings.ssl)?.warning()
     }
 
-    /// Returns the postmaster's PID if it is running.
+    /// Returns the postmaster's PID if it is known to be running. `None` is no proof that it has stopped.
     pub fn postmaster(&self) -> Option<u32> {
-        self.postmaster_file().map(|(pid, _)| pid)
+        self.postmaster_file().ok()?.map(|(pid, _)| pid)
     }
 
     /// Returns whether `postmaster.pid` shows a running postmaster that is starting or stopping. Checking by a
     /// connection would make it fork a process.
     pub(crate) fn accepts_no_connections(&self) -> bool {
-        self.postmaster_file().is_some_and(|(_, text)| {
+        self.postmaster_file().ok().flatten().is_some_and(|(_, text)| {
             text.lines()
                 .nth(POSTMASTER_STATUS_LINE)
                 .is_some_and(|status| ["starting", "stopping"].contains(&status.trim()))
         })
     }
 
-    fn postmaster_file(&self) -> Option<(u32, String)> {
-        let text = fs::read_to_string(self.setup.layout.pgdata.join("postmaster.pid")).ok()?;
-        let pid = text.lines().next()?.trim().parse().ok()?;
+    fn postmaster_file(&self) -> Result<Option<(u32, String)>, PgError> {
+        let pgdata = &self.setup.layout.pgdata;
+        let bytes = read_optional(&pgdata.join("postmaster.pid"))?.unwrap_or_default();
+        let text = String::from_utf8_lossy(&bytes).into_owned();
+        let pid = text.lines().next().and_then(|line| line.trim().parse().ok());
         // After a crash, the PID in the file may belong to another process.
-        is_postgres_in_data_dir(pid, &self.setup.layout.pgdata).then_some((pid, text))
+        Ok(pid.filter(|pid| is_postgres_in_data_dir(*pid, pgdata)).map(|pid| (pid, text)))
     }
 
     pub(crate) async fn query_observation(&self, limit: Duration) -> Result<ServerObservation, PgError> {
@@ -182,7 +181,7 @@ impl Postgres {
         members: &BTreeSet<NodeName>,
     ) -> Result<PostgresStartSpec, PgError> {
         let PostgresSetup { layout, programs, settings } = &self.setup;
-        if self.postmaster().is_some() {
+        if self.postmaster_file()?.is_some() {
             return Err(PgError::Refused(
                 "PostgreSQL is running; its files can only be prepared while it is stopped".to_owned(),
             ));
@@ -197,7 +196,7 @@ impl Postgres {
         timeline_history::reconcile_placeholders(&layout.wal_dir())?;
         // A power loss may have undone the removal of a key.
         self.remove_replication_keys(None)?;
-        let adopted = adopt::read_adopted_settings(layout, settings);
+        let adopted = adopt::read_adopted_settings(layout, settings)?;
         let mut rendered = settings.clone();
         if let Some(library) = settings::operator_archive_library(layout) {
             rendered.extra.entry("archive_library".to_owned()).or_insert(library);
@@ -213,14 +212,14 @@ impl Postgres {
         let logical_args = logical_sync::configure_logical_replication(self, &mut config);
         layout.write_if_changed(&layout.config_file(), config.as_bytes())?;
         // If this file is missing, PostgreSQL logs a message on each reload.
-        if !layout.shared_settings_file().exists() {
+        if !exists(&layout.shared_settings_file())? {
             layout.write(&layout.shared_settings_file(), b"")?;
         }
         let socket_locks = settings::socket_dirs(layout, adopted.as_ref())
             .iter()
             .map(|folder| folder.join(format!(".s.PGSQL.{}.lock", settings.port)))
             .collect();
-        self.write_access_rules(members)?;
+        access::write_for_start(self, members)?;
         if adopted.is_none() && settings.serves_localhost() {
             layout.link_sockets(settings.port, programs);
         }
@@ -259,9 +258,7 @@ impl Postgres {
     /// Removes hasup-managed settings from `postgresql.auto.conf`, which is read last and would override them. Returns
     /// whether there were any.
     pub(crate) fn clear_auto_conf(&self) -> Result<bool, PgError> {
-        let path = self.setup.layout.pgdata.join("postgresql.auto.conf");
-        let Ok(text) = fs::read_to_string(&path) else { return Ok(false) };
-        let (found, kept) = settings::strip_managed_settings(&text);
+        let found = strip_auto_conf(self.layout(), &self.layout().pgdata)?;
         if found.is_empty() {
             return Ok(false);
         }
@@ -269,7 +266,6 @@ impl Postgres {
             settings = found.join(", "),
             "removed settings from postgresql.auto.conf that only hasup may change"
         );
-        self.setup.layout.write(&path, kept.as_bytes())?;
         Ok(true)
     }
 
@@ -280,8 +276,8 @@ impl Postgres {
     /// # Errors
     /// Fails if the server, which alone may write `postgresql.auto.conf` while it runs, does not reset them.
     pub async fn reset_managed_settings(&self, limit: Duration) -> Result<Vec<String>, PgError> {
-        let text = fs::read_to_string(self.setup.layout.pgdata.join("postgresql.auto.conf")).unwrap_or_default();
-        let (mut found, _) = settings::strip_managed_settings(&text);
+        let bytes = read_optional(&self.setup.layout.pgdata.join("postgresql.auto.conf"))?.unwrap_or_default();
+        let (mut found, _) = settings::strip_managed_settings(&String::from_utf8_lossy(&bytes));
         found.retain(|name| !["synchronous_standby_names", "primary_conninfo"].contains(&name.as_str()));
         for name in &found {
             self.run_sql("undo ALTER SYSTEM", &format!("alter system reset {name}"), limit).await?;
@@ -295,77 +291,15 @@ impl Postgres {
         Ok(found)
     }
 
-    /// Writes `hba.conf` and `ident.conf`, which maps the certificates of `members` to hasup's roles. Takes effect at
-    /// the next [`reload`](Self::reload).
-    pub fn write_access_rules(&self, members: &BTreeSet<NodeName>) -> Result<(), PgError> {
-        let mut known = self.members.lock();
-        known.clone_from(members);
-        self.write_auth_files(&known)
-    }
-
-    /// Rewrites `hba.conf` and `ident.conf` after the cluster-wide `pg_hba.conf` rules have changed.
-    pub(crate) fn rewrite_access_rules(&self) -> Result<(), PgError> {
-        let known = self.members.lock();
-        // If the members are not known yet, a start or the daemon's first membership check writes the files.
-        if known.is_empty() { Ok(()) } else { self.write_auth_files(&known) }
-    }
-
-    /// Adds the rules for the connection pool's role to `hba.conf`, or removes them, and reloads PostgreSQL if that is a
-    /// change.
-    pub fn admit_pool_role(&self, is_admitted: bool) -> Result<(), PgError> {
-        let (layout, marker) = (&self.setup.layout, self.setup.layout.pool_marker_file());
-        let has_rules = |hba: String| hba.contains(POOL_ROLE_RULES);
-        // A node without a database has no rules yet.
-        let Ok(is_written) = fs::read_to_string(layout.hba_file()).map(has_rules) else { return Ok(()) };
-        if is_written == is_admitted && marker.exists() == is_admitted {
-            return Ok(());
-        }
-        if is_admitted {
-            layout.write(&marker, b"")?
-        } else {
-            crate::layout::remove_file(&marker)?
-        }
-        self.rewrite_access_rules()?;
-        self.reload();
-        Ok(())
-    }
-
-    /// Renders `hba.conf` with the cluster-wide rules in `shared`.
-    pub(crate) fn render_access_rules(&self, shared: &str) -> Result<String, PgError> {
-        let layout = &self.setup.layout;
-        let pool = if layout.pool_marker_file().exists() { POOL_ROLE_RULES } else { "" };
-        let shared = &format!("{pool}{shared}");
-        if !layout.is_adopted() {
-            return Ok(render_hba(shared));
-        }
-        let has_own_tls = AdoptedTls::resolve(layout, &self.setup.settings.ssl).is_some();
-        Ok(render_adopted_hba(shared, &self.read_adopted_auth_file("pg_hba.conf")?, has_own_tls))
-    }
-
-    /// Reads `pg_hba.conf` or `pg_ident.conf` of an adopted cluster, with referenced files inlined.
-    fn read_adopted_auth_file(&self, name: &str) -> Result<String, PgError> {
-        let path = self.setup.layout.pgdata.join(name);
-        // If a referenced file is unreadable, pass the text unchanged so that PostgreSQL reports the error.
-        let as_it_is = |_| fs::read(&path).map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
-        FlattenedAuthFile::read(&path).map(|read| read.text).or_else(as_it_is).map_err(file_error("read", &path))
-    }
-
-    fn write_auth_files(&self, members: &BTreeSet<NodeName>) -> Result<(), PgError> {
-        let PostgresSetup { layout, settings, .. } = &self.setup;
-        let hba = self.render_access_rules(&fs::read_to_string(layout.shared_access_file()).unwrap_or_default())?;
-        let mut ident = render_ident(&settings.local_user, members);
-        if layout.is_adopted() {
-            // `pg_ident.conf` is optional.
-            ident.push_str(&self.read_adopted_auth_file("pg_ident.conf").unwrap_or_default());
-        }
-        layout.write_if_changed(&layout.hba_file(), hba.as_bytes())?;
-        layout.write_if_changed(&layout.ident_file(), ident.as_bytes())
-    }
-
     pub(crate) fn update_dynamic_settings(&self, change: impl FnOnce(&mut DynamicSettings)) -> Result<(), PgError> {
         let _held = self.dynamic_file_lock.lock();
         let path = self.setup.layout.dynamic_file();
-        let mut dynamic = fs::read_to_string(&path).map(|text| parse_dynamic(&text)).unwrap_or_default();
+        // A revocation must work without the former contents, and their loss must not release a commit.
+        let blocking = |_| DynamicSettings {
+            sync_names: SyncStandbyNamesSetting::BlockAll.render(),
+            ..DynamicSettings::default()
+        };
+        let mut dynamic = fs::read_to_string(&path).map_or_else(blocking, |text| parse_dynamic(&text));
         change(&mut dynamic);
         self.setup.layout.write_settings(&path, &render_dynamic(&dynamic))
     }
@@ -449,7 +383,7 @@ impl Postgres {
     /// repeats it.
     fn remove_replication_keys(&self, but: Option<Generation>) -> Result<(), PgError> {
         let folder = self.setup.layout.config_dir();
-        for entry in fs::read_dir(&folder).map_err(file_error("list", &folder))?.flatten() {
+        for entry in list_dir(&folder)? {
             let generation =
                 entry.file_name().to_str().and_then(|name| name.strip_prefix('g')?.parse().ok().map(Generation));
             if generation.is_some() && generation != but {
@@ -493,7 +427,7 @@ impl Postgres {
             dynamic.wal_init_zero = true;
             dynamic.primary_conninfo.clear();
         })?;
-        let Some(postmaster) = self.postmaster() else { return Ok(()) };
+        let Some((postmaster, _)) = self.postmaster_file()? else { return Ok(()) };
         send_signal(postmaster, Signal::HUP);
         terminate_slot_sync_worker(postmaster, self.programs().major);
         let what = "stop its WAL receiver";
@@ -518,7 +452,7 @@ impl Postgres {
                 Ok(true) if wal_receiver_pids(postmaster).is_empty() => return Ok(()),
                 // PostgreSQL accepts no connections before it is consistent. The process list decides then.
                 Err(error) if error.is_not_ready() || error.is_too_many_connections() => return Ok(()),
-                Err(_) if self.postmaster().is_none() => return Ok(()),
+                Err(_) if self.postmaster_file()?.is_none() => return Ok(()),
                 Err(error) => return Err(error),
                 Ok(_) if began.elapsed() >= limit => return Err(PgError::Timeout { what, limit }),
                 Ok(_) => wal_receiver_pids(postmaster).iter().for_each(|pid| send_signal(*pid, Signal::TERM)),

@@ -10,7 +10,7 @@ use hasup_base::sys::exec::{ExternalCommand, OperationLock};
 
 use super::config::required_settings::required_setting_args;
 use super::config::settings::{MIN_REPLICATION_LIMITS, SUPERUSER};
-use super::layout::{PostgresLayout, put_standby_signal, sync_dir};
+use super::layout::{PostgresLayout, exists, list_dir, put_standby_signal, sync_dir};
 use super::{PgError, PostgresPrograms, file_error};
 
 /// The `initdb` option for 4 MB WAL segments. Each promotion writes a whole segment before clients are served, which
@@ -32,7 +32,7 @@ pub async fn initdb(
     limit: Duration,
 ) -> Result<(), PgError> {
     layout.prepare()?;
-    if fs::read_dir(&layout.pgdata).is_ok_and(|mut entries| entries.next().is_some()) {
+    if exists(&layout.pgdata)? && !list_dir(&layout.pgdata)?.is_empty() {
         return Err(PgError::Refused(format!(
             "{} is not empty. Nothing was changed. Empty it, or adopt the database in it",
             layout.pgdata.display()

@@ -6,6 +6,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
 use hasup_base::sys::fs::is_mount_point;
+use hasup_base::sys::optional;
 use hasup_base::types::Generation;
 use rustix::fs::{Access, access};
 
@@ -133,7 +134,7 @@ impl PostgresLayout {
         let name = format!(".s.PGSQL.{port}");
         let (own, link) = (self.socket_dir().join(&name), folder.join(&name));
         let found = fs::symlink_metadata(&link);
-        if found.as_ref().is_ok_and(|found| !found.is_symlink() || link.exists()) {
+        if found.as_ref().is_ok_and(|found| !found.is_symlink() || exists(&link).unwrap_or(true)) {
             return;
         }
         let made =
@@ -170,8 +171,11 @@ impl PostgresLayout {
     }
 
     /// Returns whether the cluster was adopted, on this node or on the one that its data was copied from.
+    ///
+    /// An unreadable marker counts as present, so that hasup creates no role in an operator's database. PostgreSQL is
+    /// not started with such a marker.
     pub fn is_adopted(&self) -> bool {
-        self.adopted_file().exists()
+        exists(&self.adopted_file()).unwrap_or(true)
     }
 
     /// Returns the path of `pgdata` with symlinks resolved. An operator may have linked it to another disk.
@@ -412,9 +416,9 @@ impl PgStagingDir {
     }
 
     /// Returns the entries of the staging directory except the marker; empty if it does not exist.
-    pub fn contents(&self) -> Vec<PathBuf> {
-        let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
-        entries.filter(|entry| entry.file_name() != STAGING_MARKER_FILE).map(|entry| entry.path()).collect()
+    pub fn contents(&self) -> Result<Vec<PathBuf>, PgError> {
+        let entries = if exists(&self.0)? { list_dir(&self.0)? } else { Vec::new() };
+        Ok(entries.iter().filter(|entry| entry.file_name() != STAGING_MARKER_FILE).map(fs::DirEntry::path).collect())
     }
 
     /// Checks that the directory belongs to hasup, is empty, or does not exist.
@@ -519,6 +523,36 @@ fn path_with_suffix(path: &Path, suffix: &str) -> PathBuf {
     path.with_file_name(name)
 }
 
+/// Returns whether `path` exists, following symlinks. Fails if that is unknown.
+pub fn exists(path: &Path) -> Result<bool, PgError> {
+    Ok(file_type(path)?.is_some())
+}
+
+/// Returns whether `path` is a directory, following symlinks. Fails if that is unknown.
+pub fn is_dir(path: &Path) -> Result<bool, PgError> {
+    Ok(file_type(path)?.is_some_and(|kind| kind.is_dir()))
+}
+
+/// Returns whether `path` is a symlink. Fails if that is unknown.
+pub(crate) fn is_symlink(path: &Path) -> Result<bool, PgError> {
+    let metadata = optional::found(path.symlink_metadata()).map_err(file_error("stat", path))?;
+    Ok(metadata.is_some_and(|metadata| metadata.is_symlink()))
+}
+
+fn file_type(path: &Path) -> Result<Option<fs::FileType>, PgError> {
+    Ok(optional::found(path.metadata()).map_err(file_error("stat", path))?.map(|metadata| metadata.file_type()))
+}
+
+/// Returns the contents of the file at `path`, or `None` if it does not exist.
+pub(crate) fn read_optional(path: &Path) -> Result<Option<Vec<u8>>, PgError> {
+    optional::found(fs::read(path)).map_err(file_error("read", path))
+}
+
+/// Lists a directory that must exist. Fails instead of returning a part of its entries.
+pub(crate) fn list_dir(path: &Path) -> Result<Vec<fs::DirEntry>, PgError> {
+    fs::read_dir(path).and_then(Iterator::collect).map_err(file_error("list", path))
+}
+
 /// Syncs a directory, which makes changes to its entries durable.
 pub fn sync_dir(path: &Path) -> Result<(), PgError> {
     File::open(path).and_then(|folder| folder.sync_all()).map_err(file_error("make durable", path))
@@ -567,6 +601,16 @@ pub fn disk_usage_bytes(folder: &Path) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn unreadable_adoption_marker_is_not_absent() {
+        let directory = tempfile::tempdir().unwrap();
+        let layout = PostgresLayout::new(directory.path());
+        fs::create_dir(&layout.pgdata).unwrap();
+        assert!(!layout.is_adopted());
+        std::os::unix::fs::symlink(layout.adopted_file(), layout.adopted_file()).unwrap();
+        assert!(layout.is_adopted());
+    }
 
     #[test]
     fn standby_signal_is_a_symlink_unless_converted_to_a_file() {

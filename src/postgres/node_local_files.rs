@@ -18,7 +18,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::layout::{PostgresLayout, remove_dir, remove_file, sync_dir};
+use super::layout::{PostgresLayout, exists, is_dir, is_symlink, remove_dir, remove_file, sync_dir};
 use super::{PgError, file_error};
 
 /// Entries of a data directory that are node-local although their names start with `pg_`.
@@ -77,17 +77,21 @@ pub(crate) fn list_entries(folder: &Path) -> Result<Vec<(String, PathBuf)>, PgEr
 /// wherever they are.
 fn node_local_entries(layout: &PostgresLayout, folder: &Path) -> Result<Vec<(String, PathBuf)>, PgError> {
     let place = layout.resolved_pgdata();
-    let listed = [folder, layout.pgdata.as_path()]
-        .map(|data| fs::read_dir(data.join("pg_tblspc")).into_iter().flatten().flatten());
-    let spaces: BTreeSet<String> = listed
-        .into_iter()
-        .flatten()
-        .filter_map(|link| {
-            let target = fs::read_link(link.path()).ok()?;
-            let inside = target.strip_prefix(&layout.pgdata).or_else(|_| target.strip_prefix(&place)).ok()?;
-            Some(inside.components().next()?.as_os_str().to_string_lossy().into_owned())
-        })
-        .collect();
+    let mut spaces = BTreeSet::new();
+    for links in [folder, &layout.pgdata].map(|data| data.join("pg_tblspc")) {
+        if !is_dir(&links)? {
+            continue;
+        }
+        for (_, link) in list_entries(&links)? {
+            if !is_symlink(&link)? {
+                continue;
+            }
+            let target = fs::read_link(&link).map_err(file_error("read", &link))?;
+            if let Ok(inside) = target.strip_prefix(&layout.pgdata).or_else(|_| target.strip_prefix(&place)) {
+                spaces.extend(inside.iter().next().map(|name| name.to_string_lossy().into_owned()));
+            }
+        }
+    }
     Ok(list_entries(folder)?.into_iter().filter(|(name, _)| is_node_local(name) && !spaces.contains(name)).collect())
 }
 
@@ -101,7 +105,7 @@ pub(crate) fn stash_node_local_files(layout: &PostgresLayout) -> Result<(), PgEr
     for (name, path) in node_local_entries(layout, &layout.pgdata)? {
         let aside = holder.data();
         let to = aside.join(&name);
-        if to.symlink_metadata().is_ok() {
+        if is_symlink(&to)? || exists(&to)? {
             continue;
         }
         holder.create(layout)?;
@@ -121,7 +125,7 @@ pub(crate) fn stash_node_local_files(layout: &PostgresLayout) -> Result<(), PgEr
 pub fn restore_node_local_files(layout: &PostgresLayout) -> Result<(), PgError> {
     let holder = layout.own_files_staging_dir();
     let aside = holder.data();
-    if aside.is_dir() && !restore_node_local_files_from(layout, &aside)? {
+    if is_dir(&aside)? && !restore_node_local_files_from(layout, &aside)? {
         tracing::warn!("files of this node are left in {}: put them into the data directory yourself", aside.display());
         return Ok(());
     }
@@ -169,7 +173,7 @@ pub(crate) fn move_data_aside(layout: &PostgresLayout, aside: &Path) -> Result<(
 pub(crate) fn move_contents(layout: &PostgresLayout, from: &Path, to: &Path) -> Result<(), PgError> {
     for (name, path) in list_entries(from)?.into_iter().filter(|(name, _)| !stays_in_place(name)) {
         let target = to.join(&name);
-        if !(is_node_local(&name) && target.is_dir()) {
+        if !(is_node_local(&name) && is_dir(&target)?) {
             move_replacing(layout, &path, &target).map_err(file_error("move", &path))?;
         }
     }
@@ -275,10 +279,10 @@ pub(crate) fn empty_dir(folder: &Path) -> Result<(), PgError> {
 /// Fails if an entry cannot be moved, for example because the disk is full.
 pub(crate) fn replace_dir_with_symlink(layout: &PostgresLayout, name: &str, target: &Path) -> Result<(), PgError> {
     let place = layout.pgdata.join(name);
-    if place.is_symlink() {
+    if is_symlink(&place)? {
         return Ok(());
     }
-    if place.is_dir() {
+    if is_dir(&place)? {
         for entry in list_entries(&place)? {
             move_replacing(layout, &entry.1, &target.join(entry.0)).map_err(file_error("move", &entry.1))?;
         }

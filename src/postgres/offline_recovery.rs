@@ -13,7 +13,7 @@ use std::time::Duration;
 use hasup_base::sys::exec::{ExecError, ExternalCommand, OperationLock};
 use hasup_base::types::{Lsn, Timeline, WalPosition};
 
-use crate::layout::{PostgresLayout, put_standby_signal, remove_dir, remove_file, sync_dir};
+use crate::layout::{PostgresLayout, is_symlink, put_standby_signal, remove_dir, remove_file, sync_dir};
 use crate::node_local_files::list_entries;
 use crate::wal::position::{parse_segment_name, segment_name};
 use crate::wal::tablespace_record::{CopyWal, failed_record};
@@ -213,7 +213,7 @@ impl OfflineRecovery {
             hasup_base::sys::fs::ensure_dir(dir, 0o700).map_err(file_error("create", dir))?;
         }
         // The backup has the tablespace already if it was created while the backup ran.
-        if !link.is_symlink() {
+        if !is_symlink(&link)? {
             symlink(&location, &link).map_err(file_error("create", &link))?;
         }
         Ok(())
@@ -224,7 +224,7 @@ impl OfflineRecovery {
         self.allow_new_tablespaces(true)?;
         let links = self.pgdata.join("pg_tblspc");
         for (_, link) in list_entries(&links)? {
-            if link.is_symlink() && list_entries(&link)?.is_empty() {
+            if is_symlink(&link)? && list_entries(&link)?.is_empty() {
                 remove_file(&link)?;
             }
         }

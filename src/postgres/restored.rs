@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hasup_base::types::Timeline;
 
-use crate::layout::{PostgresLayout, sync_dir};
+use crate::layout::{PostgresLayout, is_dir, is_symlink, sync_dir};
 use crate::node_local_files::{SYMLINKABLE_DIRS, is_node_local, list_entries, move_contents};
 use crate::wal::timeline_history::history_file_name;
 use crate::{PgError, Postgres, basebackup, file_error, node_local_files, rewind};
@@ -21,7 +21,7 @@ from pg_catalog.pg_subscription join pg_catalog.pg_database on pg_database.oid =
 /// # Errors
 /// The tablespaces cannot be listed.
 pub fn has_external_tablespace(pgdata: &Path) -> Result<bool, PgError> {
-    Ok(list_entries(&pgdata.join("pg_tblspc"))?.iter().any(|(_, path)| path.is_symlink()))
+    list_entries(&pgdata.join("pg_tblspc"))?.iter().try_fold(false, |found, (_, path)| Ok(found || is_symlink(path)?))
 }
 
 /// Abandons an interrupted rewind or base backup, whose source has been replaced.
@@ -29,7 +29,7 @@ pub fn has_external_tablespace(pgdata: &Path) -> Result<bool, PgError> {
 /// # Errors
 /// A file cannot be moved or removed.
 pub fn abandon_rebuild(layout: &PostgresLayout) -> Result<(), PgError> {
-    if layout.pgdata.is_dir() {
+    if is_dir(&layout.pgdata)? {
         node_local_files::restore_node_local_files(layout)?;
     }
     basebackup::discard(layout)?;
@@ -44,7 +44,7 @@ pub fn abandon_rebuild(layout: &PostgresLayout) -> Result<(), PgError> {
 pub fn install(layout: &PostgresLayout, staged: &Path) -> Result<(), PgError> {
     for (name, path) in list_entries(staged)? {
         let target = layout.pgdata.join(&name);
-        if SYMLINKABLE_DIRS.contains(&name.as_str()) && target.is_symlink() {
+        if SYMLINKABLE_DIRS.contains(&name.as_str()) && is_symlink(&target)? {
             move_contents(layout, &path, &target)?;
         } else if !is_node_local(&name) && name != "hasup-adopted.conf" && !node_local_files::stays_in_place(&name) {
             fs::rename(&path, &target).map_err(file_error("move", &path))?;

@@ -18,7 +18,7 @@ use super::config::conf_file::ConfFile;
 use super::config::settings::strip_settings;
 use super::control::{DEFAULT_DATABASE, POLL_INTERVAL, Postgres};
 use super::guard::procs::{processes, send_signal};
-use super::layout::{PostgresLayout, put_standby_signal};
+use super::layout::{PostgresLayout, exists, put_standby_signal};
 use super::{PgError, PostgresPrograms, file_error};
 
 /// The settings through which PostgreSQL archives WAL.
@@ -55,7 +55,12 @@ pub async fn stop_orphaned_programs(staged: &Path) -> Result<(), PgError> {
         line.split(|byte| *byte == 0).any(|argument| argument.ends_with(ending.as_bytes()))
     };
     loop {
-        let orphans: Vec<u32> = processes().into_iter().map(|process| process.pid).filter(works_there).collect();
+        let orphans: Vec<u32> = processes()
+            .map_err(file_error("list", Path::new("/proc")))?
+            .into_iter()
+            .map(|process| process.pid)
+            .filter(works_there)
+            .collect();
         if orphans.is_empty() {
             return Ok(());
         }
@@ -85,9 +90,19 @@ pub async fn pause_outside_effects(
 fn pause_archiving(layout: &PostgresLayout) -> Result<BTreeMap<String, String>, PgError> {
     let read = |path: &Path| fs::read_to_string(path).map_err(file_error("read", path));
     let conf = layout.pgdata.join("postgresql.conf");
-    let later = [layout.adopted_file(), layout.pgdata.join("postgresql.auto.conf")];
-    let files = std::iter::once(&conf).chain(&later);
-    let mut found: BTreeMap<_, _> = files.flat_map(|path| ConfFile::read(path).unwrap_or_default().settings).collect();
+    let mut later = Vec::new();
+    for path in [layout.adopted_file(), layout.pgdata.join("postgresql.auto.conf")] {
+        if exists(&path)? {
+            later.push(path);
+        }
+    }
+    let mut found = BTreeMap::new();
+    for path in std::iter::once(&conf).chain(&later) {
+        // An unreadable file could make the restored cluster write to the original's archive.
+        if exists(path)? {
+            found.extend(ConfFile::read(path).map_err(file_error("read", path))?.settings);
+        }
+    }
     found.retain(|name, _| ARCHIVE_SETTINGS.contains(&name.as_str()));
     if found.is_empty() {
         return Ok(found);
@@ -99,7 +114,7 @@ fn pause_archiving(layout: &PostgresLayout) -> Result<BTreeMap<String, String>, 
         text += "archive_library = ''\n";
     }
     layout.write(&conf, text.as_bytes())?;
-    for path in later.iter().filter(|path| path.exists()) {
+    for path in &later {
         let (_, rest) = strip_settings(&read(path)?, |name| ARCHIVE_SETTINGS.contains(&name));
         layout.write(path, rest.as_bytes())?;
     }

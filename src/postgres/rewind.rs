@@ -26,11 +26,14 @@ use serde::{Deserialize, Serialize};
 use super::basebackup::strip_auto_conf;
 use super::config::settings::{REWIND_ROLE, SourceServer, SslPaths};
 use super::controldata::{ControlData, ControlState};
-use super::layout::{PostgresLayout, free_bytes, put_standby_signal, remove_file, sync_dir};
+use super::layout::{
+    PostgresLayout, exists, free_bytes, is_dir, list_dir, put_standby_signal, read_optional, remove_file, sync_dir,
+};
 use super::salvage::wal::list_wal_segments;
 use super::wal::position::parse_segment_name;
 use super::wal::timeline_history;
 use super::{PgError, PostgresPrograms, file_error, node_local_files};
+use crate::salvage::preserved::read_json;
 
 /// The parameters for rewinding this node's diverged database with `pg_rewind`.
 #[derive(Debug, Clone)]
@@ -123,6 +126,11 @@ pub fn pending_rewind(layout: &PostgresLayout) -> Option<RewindJournal> {
         boot: BootId::default(),
     };
     Some(serde_json::from_slice(&bytes).unwrap_or(unknown))
+}
+
+/// Returns whether the journal proves that a rewind has begun to overwrite the data. An unreadable one proves nothing.
+pub fn has_overwritten_data(layout: &PostgresLayout) -> bool {
+    matches!(read_json::<RewindJournal>(&journal_path(layout)), Ok(Some(journal)) if journal.step != RewindStep::Quarantine)
 }
 
 /// Removes the rewind journal, after the rewind has finished or a base backup has replaced the data directory.
@@ -239,7 +247,7 @@ impl Rewind {
         let from = left.map_or(self.fork, |(_, left_at)| left_at.min(self.fork));
         let mut files = Vec::new();
         let mut bytes = 0;
-        for entry in fs::read_dir(&wal_dir).map_err(file_error("list", &wal_dir))?.flatten() {
+        for entry in list_dir(&wal_dir)? {
             let Ok(name) = entry.file_name().into_string() else { continue };
             let holds_tail = parse_segment_name(&name, segment)
                 .is_some_and(|(_, number)| (number + 1) * segment > from.0 && number * segment < self.wal_end.lsn.0);
@@ -423,8 +431,7 @@ fn copy_durably(layout: &PostgresLayout, from: &Path, to: &Path) -> Result<(), P
 fn finish_rewind(layout: &PostgresLayout, salvage: &Path) -> Result<(), PgError> {
     for name in LEGACY_NODE_LOCAL_FILES {
         let from = salvage.join("own").join(name);
-        if from.is_file() {
-            let content = fs::read(&from).map_err(file_error("read", &from))?;
+        if let Some(content) = read_optional(&from)? {
             layout.write(&layout.pgdata.join(name), &content)?;
         }
     }
@@ -439,13 +446,16 @@ fn finish_rewind(layout: &PostgresLayout, salvage: &Path) -> Result<(), PgError>
 /// Returns the descriptions of all diverged WAL that is preserved for salvage, by directory name.
 pub fn list_salvaged_wal(layout: &PostgresLayout) -> Result<BTreeMap<String, SalvagedWal>, PgError> {
     let folder = layout.salvage_dir();
-    let entries = match fs::read_dir(&folder) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(BTreeMap::new()),
-        other => other.map_err(file_error("list", &folder))?,
-    };
-    let read = |entry: fs::DirEntry| {
-        let salvage = serde_json::from_slice(&fs::read(entry.path().join("salvage.json")).ok()?).ok()?;
-        Some((entry.file_name().into_string().ok()?, salvage))
-    };
-    Ok(entries.flatten().filter_map(read).collect())
+    let mut found = BTreeMap::new();
+    for entry in if exists(&folder)? { list_dir(&folder)? } else { Vec::new() } {
+        let id = entry.file_name().to_string_lossy().into_owned();
+        found.extend(read_salvaged_wal(layout, &id)?.map(|wal| (id, wal)));
+    }
+    Ok(found)
+}
+
+/// Returns the description of the diverged WAL in the salvage directory `id`, if it has any.
+pub(crate) fn read_salvaged_wal(layout: &PostgresLayout, id: &str) -> Result<Option<SalvagedWal>, PgError> {
+    let directory = layout.salvage_dir().join(id);
+    if is_dir(&directory)? { read_json(&directory.join("salvage.json")) } else { Ok(None) }
 }

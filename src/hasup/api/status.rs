@@ -470,6 +470,9 @@ pub struct PostgresStatus {
     pub is_running: bool,
     /// Whether the server accepts new connections.
     pub is_accepting: bool,
+    /// Whether only hasup and the local superuser may connect, because the cluster's access rules are not in force.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rejects_clients: bool,
     /// Whether the server is a standby. `None` while it does not respond.
     pub is_in_recovery: Option<bool>,
     /// Whether the WAL receiver is streaming.

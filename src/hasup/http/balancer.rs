@@ -213,7 +213,7 @@ fn is_active(role: &RoleState, status: &Status, query: &QueryParams, now: BootTi
     let takes_writes =
         status.cluster.no_database || status.postgres.is_accepting && status.postgres.is_in_recovery == Some(false);
     let takes_alone = query.get("minority") == Some("active") && takes_writes && role.accepts_minority_writes_at(now);
-    role.is_active_at(now) || takes_alone
+    role.is_active_at(now) && !status.postgres.rejects_clients || takes_alone
 }
 
 /// Returns whether all services that the active node's clients need have started.

@@ -6,6 +6,7 @@
 //! State that both steps and observations modify is under a single lock, in [`tracker`]. Measurements, warnings and
 //! caches do not need that ordering and have their own locks.
 
+pub(crate) mod access_rules;
 pub(crate) mod cluster_settings;
 mod commits;
 mod failure;
@@ -47,7 +48,7 @@ use hasup_base::mutation::{Mutation, Mutations};
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::{BootTime, Generation, Lsn, NodeName, Timeline, WalPosition};
 use hasup_ha::view::{CleanStop, EffectiveSyncStandbyNames, GuardView, PostgresJob, PostgresView, SyncStandbyNames};
-use hasup_postgres::config::sync_standby_names;
+use hasup_postgres::config::{access, sync_standby_names};
 use hasup_postgres::guard::PostgresProcess;
 use hasup_postgres::{
     PgError, Postgres, PostgresCondition, SyncStandbyNamesSetting as PostgresNames, observe, replay_progress,
@@ -457,7 +458,7 @@ impl LocalDatabase {
     /// Rewrites `pg_hba.conf` and `pg_ident.conf` so that exactly `members` may stream and rewind from this node,
     /// authenticated by their certificates, and reloads PostgreSQL.
     pub(crate) fn allow_replication_from_members(&self, members: &BTreeSet<NodeName>) -> Result<(), PgError> {
-        self.postgres.write_access_rules(members)?;
+        access::set_members(&self.postgres, members)?;
         self.postgres.reload();
         Ok(())
     }

@@ -15,14 +15,16 @@ const CONFIG_DIR: &str = "/etc/patroni";
 pub(super) fn find_problems(pgdata: &Path, units: &Path) -> Vec<String> {
     let mut problems = Vec::new();
     let dynamic_config = pgdata.join(DYNAMIC_CONFIG_FILE);
-    let has_dynamic_config = dynamic_config.exists();
+    let has_dynamic_config = super::may_exist(&dynamic_config);
     if has_dynamic_config && !is_paused(&fs::read_to_string(&dynamic_config).unwrap_or_default()) {
         problems.push(format!(
             "Patroni manages it and is not paused, so it would promote another node when this server stops. Follow \
              `hasup manual patroni`. If Patroni is disabled on all its nodes, remove {DYNAMIC_CONFIG_FILE} instead"
         ));
     }
-    for process in processes() {
+    let running =
+        processes().inspect_err(|error| problems.push(format!("could not check whether Patroni is running: {error}")));
+    for process in running.unwrap_or_default() {
         let line = fs::read(format!("/proc/{}/cmdline", process.pid)).unwrap_or_default();
         let line = String::from_utf8_lossy(&line);
         let Some(config) = patroni_config_argument(&line) else { continue };

@@ -101,7 +101,7 @@ pub(super) fn is_socket_taken(folder: &Path, port: u16, pgdata: &Path) -> bool {
     let mut lines = text.lines();
     let holder = lines.next().and_then(|line| line.trim().parse::<u32>().ok());
     let is_ours = lines.next().is_some_and(|owner| Path::new(owner) == pgdata);
-    !is_ours && holder.is_some_and(|pid| Path::new(&format!("/proc/{pid}")).exists())
+    !is_ours && holder.is_some_and(|pid| super::may_exist(Path::new(&format!("/proc/{pid}"))))
 }
 
 #[cfg(test)]

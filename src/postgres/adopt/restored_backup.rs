@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
+use hasup_base::sys::optional;
 use hasup_base::types::Timeline;
 
 use super::previous_setup::start_options;
@@ -25,10 +26,11 @@ pub(super) const HASUP_BACKUP_NOTE: &str = "it is a backup of a database that ha
 /// Fails if that segment is missing or a targeted recovery is pending. The error is a clause that starts with a comma
 /// and names the missing segment, or is empty.
 pub(super) fn is_unstarted_backup(pgdata: &Path) -> Result<bool, String> {
-    if pgdata.join("recovery.signal").exists() {
+    if super::may_exist(&pgdata.join("recovery.signal")) {
         return Err(String::new());
     }
-    let Ok(label) = fs::read_to_string(pgdata.join("backup_label")) else { return Ok(false) };
+    let label = optional::read(pgdata.join("backup_label")).map_err(|error| format!(", and hasup {error}"))?;
+    let Some(label) = label.as_deref().map(String::from_utf8_lossy) else { return Ok(false) };
     let first = label.lines().find_map(|line| {
         let (_, file) = line.strip_prefix("START WAL LOCATION: ")?.split_once("(file ")?;
         file.strip_suffix(')')
@@ -60,8 +62,10 @@ pub(super) fn is_created_by_hasup(layout: &PostgresLayout) -> bool {
 /// Returns whether an operator has added rules to `pg_hba.conf` that admit clients of other machines. The file that
 /// hasup leaves in its own databases admits none.
 pub(super) fn admits_remote_clients(pgdata: &Path) -> bool {
-    let rules = FlattenedAuthFile::read(&pgdata.join("pg_hba.conf")).unwrap_or_default().text;
-    rules.lines().any(|line| {
+    let path = pgdata.join("pg_hba.conf");
+    // Unreadable rules must not be replaced by the default ones.
+    let Ok(rules) = FlattenedAuthFile::read(&path) else { return super::may_exist(&path) };
+    rules.text.lines().any(|line| {
         let words: Vec<&str> = line.split('#').next().unwrap_or_default().split_whitespace().collect();
         let [kind, _database, _user, address, method @ ..] = words.as_slice() else { return false };
         let is_loopback = ["127.0.0.1/32", "::1/128", "localhost"].contains(address);
@@ -73,8 +77,9 @@ pub(super) fn admits_remote_clients(pgdata: &Path) -> bool {
 /// leaves no `postmaster.opts`, or by a server with a `restore_command` on its command line.
 pub(super) fn is_recovered_backup(layout: &PostgresLayout) -> bool {
     let pgdata = &layout.pgdata;
-    let has_restored =
-        !pgdata.join("postmaster.opts").exists() || start_options(pgdata).contains_key("restore_command");
+    // If in doubt it is a backup, which must not write to the archive of its original.
+    let has_restored = !optional::exists(pgdata.join("postmaster.opts")).unwrap_or(false)
+        || start_options(pgdata).contains_key("restore_command");
     layout.is_adopted() && has_restored
 }
 

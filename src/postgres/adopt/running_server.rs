@@ -109,7 +109,7 @@ impl PsqlClient {
 pub(super) fn check(inspector: &mut AdoptionInspector<'_>) -> Option<RunningPostgres> {
     let Some(postmaster) = find_postmaster(&inspector.layout.pgdata) else {
         let file = inspector.layout.pgdata.join("postmaster.pid");
-        if file.exists() {
+        if super::may_exist(&file) {
             inspector.add_problem(format!(
                 "{} says that PostgreSQL is running in it, but not on this machine. It may run in a container or \
                  on another host, and two servers on one data directory destroy it. Stop it there. If you are sure \
@@ -120,7 +120,11 @@ pub(super) fn check(inspector: &mut AdoptionInspector<'_>) -> Option<RunningPost
         return None;
     };
     let unit = systemd_unit_of(postmaster).filter(|unit| Some(unit) != systemd_unit_of(std::process::id()).as_ref());
-    let parent = processes().into_iter().find(|process| process.pid == postmaster).map(|process| process.parent);
+    let parent = processes()
+        .unwrap_or_default()
+        .into_iter()
+        .find(|process| process.pid == postmaster)
+        .map(|process| process.parent);
     let name = parent.and_then(|parent| fs::read_to_string(format!("/proc/{parent}/comm")).ok()).unwrap_or_default();
     let ended_by = match (&unit, name.trim_end()) {
         (_, name) if SUPERVISORS.contains(&name) => {

@@ -7,7 +7,9 @@ use std::path::Path;
 use super::file_list::{CONTROL_FILE, entries_to_back_up};
 use super::source::BackupSourceConnection;
 use super::{BackupJournalStep, BaseBackup, is_interruption, read_journal};
-use crate::layout::{PostgresLayout, disk_usage_bytes, free_bytes, remove_dir, remove_file, sync_dir};
+use crate::layout::{
+    PostgresLayout, disk_usage_bytes, exists, free_bytes, is_symlink, remove_dir, remove_file, sync_dir,
+};
 use crate::{PgError, file_error, node_local_files};
 
 /// Free space in bytes that a base backup always needs, for the WAL that arrives during it.
@@ -45,7 +47,7 @@ async fn size_of_source(backup: &BaseBackup) -> Result<(u64, bool), PgError> {
 /// # Errors
 /// Fails if the source does not respond.
 pub async fn missing_bytes(backup: &BaseBackup, layout: &PostgresLayout) -> Result<u64, PgError> {
-    if !matches!(read_journal(layout), None | Some(BackupJournalStep::Copying)) {
+    if !matches!(read_journal(layout)?, None | Some(BackupJournalStep::Copying)) {
         return Ok(0);
     }
     let size = match size_of_source(backup).await {
@@ -113,12 +115,12 @@ pub(super) async fn free_disk_space(backup: &BaseBackup, layout: &PostgresLayout
 /// file, so that the rest cannot be mistaken for a database. Idempotent.
 fn move_wal_aside(layout: &PostgresLayout) -> Result<(), PgError> {
     let (log, control) = (layout.wal_dir(), layout.pgdata.join(CONTROL_FILE));
-    if log.symlink_metadata().is_ok() {
+    if is_symlink(&log)? || exists(&log)? {
         let old = layout.old_data_staging_dir();
         old.create(layout)?;
         let aside = old.next_free_data_path();
         layout.make_dir(&aside.join("global"))?;
-        if control.exists() {
+        if exists(&control)? {
             // The control file shows when this WAL was last written.
             fs::hard_link(&control, aside.join(CONTROL_FILE)).map_err(file_error("move aside", &control))?;
         }
@@ -166,6 +168,6 @@ mod tests {
         }
         let aside = layout.old_data_staging_dir().path().join("data-1");
         assert!(aside.join("pg_wal").is_dir() && aside.join(CONTROL_FILE).is_file());
-        assert_eq!(layout.old_data_staging_dir().contents().len(), 2);
+        assert_eq!(layout.old_data_staging_dir().contents().unwrap().len(), 2);
     }
 }

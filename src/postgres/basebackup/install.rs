@@ -7,7 +7,7 @@ use std::fs;
 use std::path::PathBuf;
 
 use super::{BackupJournalStep, journal_path, read_journal, write_journal};
-use crate::layout::{PgStagingDir, PostgresLayout, remove_dir, remove_file, sync_dir};
+use crate::layout::{PgStagingDir, PostgresLayout, exists, is_dir, is_symlink, remove_dir, remove_file, sync_dir};
 use crate::salvage::wal::preserve_uncovered_wal;
 use crate::{PgError, file_error, node_local_files};
 
@@ -19,12 +19,17 @@ pub(super) fn install_backup(
 ) -> Result<(), PgError> {
     let (new, old) = (layout.new_data_staging_dir(), layout.old_data_staging_dir());
     replace_data_dir(layout, &new, &old)?;
-    let asides: Vec<PathBuf> = old.contents().into_iter().filter(|aside| aside.is_dir()).collect();
+    let mut asides = Vec::new();
+    for path in old.contents()? {
+        if is_dir(&path)? {
+            asides.push(path);
+        }
+    }
     for aside in &asides {
         node_local_files::restore_node_local_files_from(layout, aside)?;
     }
     node_local_files::restore_node_local_files(layout)?;
-    if let Some(BackupJournalStep::Linking(links)) = read_journal(layout) {
+    if let Some(BackupJournalStep::Linking(links)) = read_journal(layout)? {
         // The symlink targets already belong to the new data.
         remove_old_symlinks(&asides, &links)?;
     }
@@ -65,14 +70,14 @@ pub(super) fn install_backup(
 /// must stay in place.
 fn replace_data_dir(layout: &PostgresLayout, new: &PgStagingDir, old: &PgStagingDir) -> Result<(), PgError> {
     let (beside, place) = (new.data(), layout.resolved_pgdata());
-    if !beside.is_dir() {
+    if !is_dir(&beside)? {
         return Ok(());
     }
-    if place.exists() {
+    if exists(&place)? {
         node_local_files::make_symlinks_absolute(layout)?;
     }
     if new.path().parent() == Some(place.as_path()) {
-        if read_journal(layout) == Some(BackupJournalStep::Copied) {
+        if read_journal(layout)? == Some(BackupJournalStep::Copied) {
             old.create(layout)?;
             let aside = old.next_free_data_path();
             layout.make_dir(&aside)?;
@@ -83,7 +88,7 @@ fn replace_data_dir(layout: &PostgresLayout, new: &PgStagingDir, old: &PgStaging
         node_local_files::move_contents(layout, &beside, &place)?;
         return remove_dir(&beside);
     }
-    if place.exists() {
+    if exists(&place)? {
         old.create(layout)?;
         fs::rename(&place, old.next_free_data_path()).map_err(file_error("move aside", &place))?;
         sync_dir(old.path())?;
@@ -95,7 +100,7 @@ fn replace_data_dir(layout: &PostgresLayout, new: &PgStagingDir, old: &PgStaging
 
 /// Restores the symlinks of directories that were symlinks in the old data, such as a `pg_wal` on its own disk.
 fn restore_symlinks(layout: &PostgresLayout, asides: &[PathBuf]) -> Result<(), PgError> {
-    let links = match read_journal(layout) {
+    let links = match read_journal(layout)? {
         Some(BackupJournalStep::Linking(links)) => links,
         _ => {
             let links: Vec<_> = asides.iter().flat_map(|aside| node_local_files::symlinked_dirs(aside)).collect();
@@ -113,8 +118,8 @@ fn restore_symlinks(layout: &PostgresLayout, asides: &[PathBuf]) -> Result<(), P
 
 /// Removes the symlinks from the old data, since their targets now belong to the new data.
 fn remove_old_symlinks(asides: &[PathBuf], links: &[(String, PathBuf)]) -> Result<(), PgError> {
-    let paths = asides.iter().flat_map(|aside| links.iter().map(|(name, _)| aside.join(name)));
-    paths.filter(|path| path.is_symlink()).try_for_each(|path| remove_file(&path))
+    let mut paths = asides.iter().flat_map(|aside| links.iter().map(|(name, _)| aside.join(name)));
+    paths.try_for_each(|path| if is_symlink(&path)? { remove_file(&path) } else { Ok(()) })
 }
 
 #[cfg(test)]
@@ -174,14 +179,14 @@ mod tests {
             if crash >= 2 {
                 replace_data_dir(&layout, &new, &old).unwrap();
             }
-            assert!(is_pending(&layout));
+            assert!(is_pending(&layout).unwrap());
             install_backup(&layout, PgStagingDir::remove).unwrap();
             let read = |name: &str| fs::read_to_string(layout.pgdata.join(name)).unwrap();
             let case = format!("{is_fixed} {crash}");
             assert_eq!((read("PG_VERSION"), read("postgresql.conf")), ("new".to_owned(), "own".to_owned()), "{case}");
             assert_eq!(fs::read_link(layout.wal_dir()).unwrap(), disk, "{case}");
             assert!(disk.join("new").exists() && !disk.join("old").exists(), "{case}");
-            assert!(!is_pending(&layout), "{case}");
+            assert!(!is_pending(&layout).unwrap(), "{case}");
             for holder in [new, old, layout.own_files_staging_dir()] {
                 assert!(!holder.path().exists(), "{case} {holder:?}");
             }
@@ -219,7 +224,7 @@ mod tests {
             // Removal fails, as with an immutable file.
             install_backup(&layout, |_| Err(PgError::Refused("it stays".to_owned()))).unwrap();
             assert_eq!(fs::read_to_string(layout.pgdata.join("PG_VERSION")).unwrap(), round.to_string());
-            assert!(!is_pending(&layout));
+            assert!(!is_pending(&layout).unwrap());
         }
     }
 }

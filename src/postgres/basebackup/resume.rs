@@ -21,7 +21,7 @@ use super::source::{BackupSourceConnection, MAX_CHUNK_BYTES, get_column};
 use super::staged_files::{self, FileChunk, VerifiedFiles};
 use super::wal_copy::BackupWalCopier;
 use super::{BaseBackup, BaseBackupProgress, source_address};
-use crate::layout::{PostgresLayout, remove_file};
+use crate::layout::{PostgresLayout, exists, remove_file};
 use crate::{PgError, file_error};
 
 /// The error description of the first query of a resumed backup, which needs privileges that no other step needs.
@@ -263,7 +263,12 @@ impl BackupResumer<'_> {
     /// symlinks.
     pub(super) async fn fetch_symlinked_config_files(&self) -> Result<(), PgError> {
         let data = self.layout.new_data_staging_dir().data();
-        let missing: Vec<_> = SETTINGS.into_iter().filter(|name| !data.join(name).exists()).collect();
+        let mut missing = Vec::new();
+        for name in SETTINGS {
+            if !exists(&data.join(name))? {
+                missing.push(name);
+            }
+        }
         if missing.is_empty() {
             return Ok(());
         }

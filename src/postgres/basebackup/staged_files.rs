@@ -11,7 +11,7 @@ use hasup_base::sys::clock::boot_id;
 use ring::digest::{SHA256, digest};
 
 use super::file_list::SourceEntry;
-use crate::layout::{PgStagingDir, PostgresLayout, remove_dir};
+use crate::layout::{PgStagingDir, PostgresLayout, exists, remove_dir};
 use crate::{PgError, file_error};
 
 /// Minimum age in seconds of a file's modification time before it is trusted. A newer file could change again
@@ -192,7 +192,7 @@ pub(super) fn write_chunk(
             _ => Ok(()),
         };
     };
-    let is_new = !path.exists();
+    let is_new = !exists(&path)?;
     let file = OpenOptions::new().create(true).truncate(false).write(true).mode(0o600).open(&path);
     let file = file.map_err(file_error("write", &path))?;
     if is_new {

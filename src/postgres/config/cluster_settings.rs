@@ -1,8 +1,8 @@
-//! Applies the cluster-wide PostgreSQL settings and `pg_hba.conf` rules to this node's files.
+//! Applies the cluster-wide PostgreSQL settings to this node's files.
 //!
 //! The settings are in a file that `hasup.conf` includes after `postgresql.conf` and before the node's own settings, so
-//! the node's take precedence. The rules are in a file from which `hba.conf` is regenerated. Both files are outside
-//! PostgreSQL's data directory, so they survive a base backup or rewind, and a start does not need the store.
+//! the node's take precedence. The file is outside PostgreSQL's data directory, so it survives a base backup or rewind,
+//! and a start does not need the store.
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
@@ -10,12 +10,13 @@ use std::fs;
 use std::time::Duration;
 
 use hasup_base::config::{ClusterPostgresConfig, LocalPostgresSetting, is_managed_by_hasup, no_effect_reason};
+use hasup_base::sys::optional;
 
 use super::conf_file::ConfFile;
 use super::settings::quote_conf_value;
 use super::validate::validate_settings;
 use crate::control::POLL_INTERVAL;
-use crate::{PgError, Postgres};
+use crate::{PgError, Postgres, file_error};
 
 /// The key under which rejected `pg_hba.conf` rules are listed among rejected settings. Nodes send it to each other, so
 /// the text must not change.
@@ -36,10 +37,6 @@ fn render_settings(settings: &BTreeMap<String, String>) -> String {
     text
 }
 
-fn render_hba_rules(shared: &ClusterPostgresConfig) -> String {
-    shared.access.iter().map(|row| format!("{row}\n")).collect()
-}
-
 /// Adds the `include` line for the cluster-wide settings to `config`, a `hasup.conf` from a release without them.
 /// Returns `None` if the line is already there.
 fn with_include(config: &str, include: &str) -> Option<String> {
@@ -52,19 +49,6 @@ fn with_include(config: &str, include: &str) -> Option<String> {
     Some(format!("{}{include}\n{}", &config[..at], &config[at..]))
 }
 
-/// A guard that restores `hba.conf` after a validation, even if the validation is cancelled.
-struct HbaRestoreGuard<'a>(&'a Postgres);
-
-impl Drop for HbaRestoreGuard<'_> {
-    fn drop(&mut self) {
-        if let Err(error) = self.0.rewrite_access_rules() {
-            tracing::warn!(%error, "could not restore pg_hba.conf after a check; the next start of PostgreSQL rewrites it");
-        }
-        // A concurrent reload may have loaded the temporary rules.
-        self.0.reload();
-    }
-}
-
 /// Query for every setting in the node's configuration files, in the order in which PostgreSQL reads them.
 const FILE_SETTINGS_QUERY: &str = "\
 select name, setting, sourcefile from pg_file_settings where name is not null and sourcefile is not null order by seqno";
@@ -72,9 +56,6 @@ select name, setting, sourcefile from pg_file_settings where name is not null an
 const CONF_LOAD_TIME_QUERY: &str = "select pg_conf_load_time()::text";
 
 const PENDING_RESTART_QUERY: &str = "select name from pg_settings where pending_restart order by name";
-
-const INVALID_HBA_RULES_QUERY: &str =
-    "select line_number, error from pg_hba_file_rules where error is not null order by line_number";
 
 /// Returns those of `settings` that this node's PostgreSQL rejects, each with its error message.
 ///
@@ -102,42 +83,31 @@ pub fn ineffective_setting_warnings(postgres: &Postgres) -> Vec<String> {
     of_cluster.into_iter().chain(postgres.settings().extra.keys().filter_map(told("in the node file"))).collect()
 }
 
-/// Applies the cluster-wide settings and `pg_hba.conf` rules to this node's PostgreSQL, and returns those that it
-/// rejects, with its error messages. Settings take effect at once or, for some, at the next start. Rules are
-/// applied only after the running server has validated them, as an invalid one would prevent a restart.
+/// Applies the cluster-wide settings to this node's PostgreSQL, and returns those that it rejects, with its error
+/// messages. Settings take effect at once or, for some, at the next start.
 ///
 /// # Errors
 /// Fails if the files cannot be written or PostgreSQL cannot be queried.
 pub async fn apply(postgres: &Postgres, shared: &ClusterPostgresConfig) -> Result<BTreeMap<String, String>, PgError> {
-    let mut refused = write_settings(postgres, shared).await?;
+    let refused = write_settings(postgres, shared).await?;
     let layout = postgres.layout();
-    let config = fs::read_to_string(layout.config_file()).unwrap_or_default();
+    let config = optional::found(fs::read_to_string(layout.config_file()))
+        .map_err(file_error("read", &layout.config_file()))?
+        .unwrap_or_default();
     if let Some(config) = with_include(&config, &layout.shared_settings_include()) {
         layout.write(&layout.config_file(), config.as_bytes())?;
-    }
-    let rows = render_hba_rules(shared);
-    if fs::read_to_string(layout.shared_access_file()).unwrap_or_default() != rows {
-        match validate_hba_rules(postgres, shared, RELOAD_TIMEOUT).await {
-            Ok(()) => {
-                layout.write_if_changed(&layout.shared_access_file(), rows.as_bytes())?;
-                postgres.rewrite_access_rules()?;
-            }
-            Err(PgError::Refused(why)) => drop(refused.insert(HBA_RULES_KEY.to_owned(), why)),
-            Err(error) => return Err(error),
-        }
     }
     reload_and_wait(postgres).await;
     Ok(refused)
 }
 
-/// Writes the settings and `pg_hba.conf` rules of a restored cluster, so that they apply from PostgreSQL's first start.
-/// The original's server has validated the rules. Settings that this node's PostgreSQL rejects are left out.
+/// Writes the settings of a restored cluster, so that they apply from PostgreSQL's first start.
+/// Settings that this node's PostgreSQL rejects are left out.
 ///
 /// # Errors
 /// Fails if the files cannot be written or PostgreSQL's programs cannot be run.
 pub async fn write_before_first_start(postgres: &Postgres, shared: &ClusterPostgresConfig) -> Result<(), PgError> {
-    write_settings(postgres, shared).await?;
-    postgres.layout().write(&postgres.layout().shared_access_file(), render_hba_rules(shared).as_bytes())
+    write_settings(postgres, shared).await.map(drop)
 }
 
 /// Writes the cluster-wide settings that PostgreSQL accepts, and returns the others with its error messages.
@@ -166,65 +136,6 @@ async fn reload_and_wait(postgres: &Postgres) {
     while tokio::time::Instant::now() < limit && loaded().await.is_ok_and(|now| now == before) {
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-}
-
-/// Validates the `pg_hba.conf` rules of `shared` with the running server. They are written to the real `hba.conf`,
-/// which is restored at once, so they do not take effect.
-///
-/// # Errors
-/// Fails if PostgreSQL rejects a rule or cannot be queried.
-pub async fn validate_hba_rules(
-    postgres: &Postgres,
-    shared: &ClusterPostgresConfig,
-    limit: Duration,
-) -> Result<(), PgError> {
-    let _alone = postgres.hba_validation_lock.lock().await;
-    let layout = postgres.layout();
-    let hba = postgres.render_access_rules(&render_hba_rules(shared))?;
-    let _put_back = HbaRestoreGuard(postgres);
-    layout.write(&layout.hba_file(), hba.as_bytes())?;
-    let wrong = invalid_hba_rules(postgres, limit).await?;
-    if wrong.is_empty() { Ok(()) } else { Err(PgError::Refused(wrong.join("; "))) }
-}
-
-/// Returns the lines of `hba.conf` that PostgreSQL rejects, each with its error message.
-async fn invalid_hba_rules(postgres: &Postgres, limit: Duration) -> Result<Vec<String>, PgError> {
-    let hba = fs::read_to_string(postgres.layout().hba_file()).unwrap_or_default();
-    let found = postgres.run_sql("check the pg_hba.conf rules", INVALID_HBA_RULES_QUERY, limit).await?;
-    let told = found.into_iter().map(|row| {
-        let text = |at: usize| row.get(at).cloned().flatten().unwrap_or_default();
-        let line = text(0).parse::<usize>().ok().and_then(|number| hba.lines().nth(number.checked_sub(1)?));
-        format!("`{}`: {}", line.unwrap_or_default().trim(), text(1))
-    });
-    Ok(told.collect())
-}
-
-/// Applies edits to `pg_hba.conf` or `pg_ident.conf` of an adopted database to the running server, which reads
-/// copies of them after hasup's own rules.
-///
-/// # Errors
-/// Fails if the files cannot be read or written, or if PostgreSQL does not report whether it accepts them.
-pub async fn apply_edited_auth_files(postgres: &Postgres, limit: Duration) -> Result<(), PgError> {
-    let _alone = postgres.hba_validation_lock.lock().await;
-    let layout = postgres.layout();
-    let copies = || [layout.hba_file(), layout.ident_file()].map(|path| fs::read(path).ok());
-    let before = copies();
-    postgres.rewrite_access_rules()?;
-    if copies() == before || postgres.postmaster().is_none() {
-        return Ok(());
-    }
-    postgres.reload();
-    let wrong = invalid_hba_rules(postgres, limit).await?;
-    if wrong.is_empty() {
-        tracing::info!("pg_hba.conf or pg_ident.conf was edited; PostgreSQL uses the new rules");
-    } else {
-        tracing::warn!(
-            "PostgreSQL refuses a line of pg_hba.conf and keeps the former rules: {}. Once it is stopped, it does not start with \
-             this line. Correct it; no restart is needed",
-            wrong.join("; ")
-        );
-    }
-    Ok(())
 }
 
 /// Returns the changed settings that take effect only at the next start of PostgreSQL.

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use hasup_base::sys::optional;
+
 /// PostgreSQL's limit on the nesting depth of included files.
 const MAX_INCLUDE_DEPTH: u32 = 10;
 
@@ -40,7 +42,7 @@ impl ConfFile {
             match parse_line(line) {
                 Some((name, value)) if name == "include" => self.append_file(&beside(&value), depth + 1)?,
                 Some((name, value)) if name == "include_if_exists" => {
-                    if beside(&value).exists() {
+                    if optional::exists(beside(&value))? {
                         self.append_file(&beside(&value), depth + 1)?;
                     }
                 }
@@ -62,15 +64,20 @@ impl ConfFile {
 
 /// Returns the files that `include_dir` reads from the directory `folder`, in order.
 pub(crate) fn conf_files(folder: &Path) -> io::Result<Vec<PathBuf>> {
-    let entries = fs::read_dir(folder)?.flatten().map(|entry| entry.path());
-    let mut files: Vec<PathBuf> = entries.filter(|path| is_conf(path)).collect();
+    let mut files = Vec::new();
+    for entry in fs::read_dir(folder)? {
+        let path = entry?.path();
+        if has_conf_name(&path) && optional::metadata(&path)?.is_some_and(|metadata| metadata.is_file()) {
+            files.push(path);
+        }
+    }
     files.sort();
     Ok(files)
 }
 
-fn is_conf(path: &Path) -> bool {
+fn has_conf_name(path: &Path) -> bool {
     let name = path.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-    name.ends_with(".conf") && !name.starts_with('.') && path.is_file()
+    name.ends_with(".conf") && !name.starts_with('.')
 }
 
 /// Parses the settings in a configuration text, without following includes.

@@ -12,6 +12,15 @@ use super::settings::{FETCH_ROLE, REPLICATION_ROLE, REWIND_ROLE, SUPERUSER};
 pub(crate) const POOL_ROLE_RULES: &str = "host    template1    hasup_pool all reject\n\
                                           hostssl all          hasup_pool all scram-sha-256\n";
 
+/// The first line of an `hba.conf` that admits no clients. A restarted daemon recognizes the file by it.
+pub(crate) const CLOSED_HEADER: &str = "# Written by hasup: no clients until the cluster's rules are in force.\n";
+
+/// Renders the `hba.conf` that admits only the local superuser and the roles with which nodes connect to each other.
+pub(crate) fn render_closed_hba(has_own_tls: bool) -> String {
+    let own = hasup_role_hba_rules(if has_own_tls { "scram-sha-256" } else { "cert map=hasup" });
+    format!("{CLOSED_HEADER}local   all,replication {SUPERUSER} peer map=hasup_local\n{own}")
+}
+
 /// Renders `hba.conf`: peer authentication on the Unix socket, certificates for hasup's roles, and passwords over TLS
 /// for all others. Those may also take base backups if their role has the privilege.
 ///

@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 use std::str::Chars;
 use std::{fs, io};
 
+use hasup_base::sys::optional;
+
 /// PostgreSQL's limit on the nesting depth of included files.
 const MAX_INCLUDE_DEPTH: u32 = 10;
 
@@ -37,7 +39,8 @@ impl FlattenedAuthFile {
             return Err(named(io::Error::other("files include each other without end")));
         }
         self.files.push(path.to_owned());
-        fs::read_to_string(path).map_err(named)
+        // A comment in a legacy encoding must not cause a failure.
+        Ok(String::from_utf8_lossy(&fs::read(path).map_err(named)?).into_owned())
     }
 
     fn append_file(&mut self, path: &Path, depth: u32) -> io::Result<()> {
@@ -48,7 +51,7 @@ impl FlattenedAuthFile {
             let named = resolve_relative_to(path, &second.replace('"', ""));
             match first {
                 "include" => self.append_file(&named, depth + 1)?,
-                "include_if_exists" if !named.exists() => {}
+                "include_if_exists" if !optional::exists(&named)? => {}
                 "include_if_exists" => self.append_file(&named, depth + 1)?,
                 "include_dir" => {
                     for file in super::conf_file::conf_files(&named)? {

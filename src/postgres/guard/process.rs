@@ -224,10 +224,12 @@ impl Guard {
     /// Stops PostgreSQL processes that this guard did not start, because no deadline applies to them. Returns whether
     /// any PostgreSQL process is running.
     fn stop_unguarded_processes(&mut self) -> bool {
-        let found = if self.postgres.is_none() { self.scan_processes() } else { BTreeSet::new() };
-        self.processes_left = self.postgres.is_some() || !found.is_empty();
-        if !found.is_empty() && !self.state.is_stopping() {
-            self.unguarded_pids = found;
+        let found = if self.postgres.is_none() { self.scan_processes() } else { Ok(BTreeSet::new()) };
+        // After a failed scan, the stop lasts until a scan succeeds and finds nothing.
+        let may_have_unguarded = !found.as_ref().is_ok_and(BTreeSet::is_empty);
+        self.processes_left = self.postgres.is_some() || may_have_unguarded;
+        if may_have_unguarded && !self.state.is_stopping() {
+            self.unguarded_pids = found.unwrap_or_default();
             log(JournalPriority::Warning, "stopping PostgreSQL processes that have no guard");
             self.state.begin_stop(StopMode::Immediate { kill_after: UNGUARDED_KILL_DELAY }, boot_now());
         }
@@ -238,7 +240,11 @@ impl Guard {
     fn has_remaining_processes(&self) -> bool {
         // Orphans are reparented to the guard, which avoids a slow scan of all processes while others wait for the
         // result.
-        if self.owns_all_processes { self.has_children } else { !self.scan_processes().is_empty() }
+        if self.owns_all_processes {
+            self.has_children
+        } else {
+            !self.scan_processes().is_ok_and(|found| found.is_empty())
+        }
     }
 
     /// Returns the PostgreSQL processes to kill now.
@@ -247,10 +253,10 @@ impl Guard {
     /// children in turn. While the postmaster lives they are not, so a full scan is needed: none may outlive the lease.
     fn remaining_processes(&self) -> BTreeSet<u32> {
         let is_orphaned = self.postgres.is_none() && self.owns_all_processes;
-        is_orphaned.then(own_children).flatten().unwrap_or_else(|| self.scan_processes())
+        is_orphaned.then(own_children).flatten().unwrap_or_else(|| self.scan_processes().unwrap_or_default())
     }
 
-    fn scan_processes(&self) -> BTreeSet<u32> {
+    fn scan_processes(&self) -> io::Result<BTreeSet<u32>> {
         find_postgres_processes(std::process::id(), Some(&self.pgdata))
     }
 
@@ -414,7 +420,7 @@ impl Guard {
         if let Some(postgres) = &self.postgres {
             send_signal(postgres.process.pid, signal);
         } else {
-            for pid in self.scan_processes() {
+            for pid in self.scan_processes().unwrap_or_default() {
                 send_signal(pid, signal);
             }
         }
@@ -477,8 +483,8 @@ impl Guard {
                     // A server may have been started outside the guard.
                     let found = self.scan_processes();
                     // The caller waits until no process is left.
-                    self.processes_left |= !found.is_empty();
-                    self.unguarded_pids.extend(found);
+                    self.processes_left |= !found.as_ref().is_ok_and(BTreeSet::is_empty);
+                    self.unguarded_pids.extend(found.unwrap_or_default());
                 }
                 self.state.begin_stop(mode, now);
                 Ok(())

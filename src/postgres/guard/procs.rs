@@ -1,10 +1,11 @@
 //! Finds and signals all processes of a PostgreSQL server, using `/proc`.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::Path;
+use std::{fs, io};
 
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
+use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// A process as listed in `/proc`.
@@ -18,13 +19,30 @@ pub struct ProcEntry {
 }
 
 /// Lists all processes visible to this user, skipping any that exit during the scan.
-pub fn processes() -> Vec<ProcEntry> {
-    let Ok(entries) = fs::read_dir("/proc") else { return Vec::new() };
-    entries.filter_map(|entry| read_process(entry.ok()?.file_name().to_str()?.parse().ok()?)).collect()
+/// Fails if the list may be incomplete, for example for lack of file descriptors.
+pub fn processes() -> io::Result<Vec<ProcEntry>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir("/proc")? {
+        if let Ok(pid) = entry?.file_name().to_string_lossy().parse() {
+            found.extend(read_process(pid)?);
+        }
+    }
+    Ok(found)
 }
 
-fn read_process(pid: u32) -> Option<ProcEntry> {
-    parse_stat(pid, &fs::read(format!("/proc/{pid}/stat")).ok()?)
+/// Returns `None` if the process has exited, or is hidden because it belongs to another user.
+fn read_process(pid: u32) -> io::Result<Option<ProcEntry>> {
+    match fs::read(format!("/proc/{pid}/stat")) {
+        Err(error)
+            if matches!(
+                Errno::from_io_error(&error),
+                Some(Errno::NOENT | Errno::SRCH | Errno::ACCESS | Errno::PERM)
+            ) =>
+        {
+            Ok(None)
+        }
+        stat => Ok(parse_stat(pid, &stat?)),
+    }
 }
 
 /// Returns the children of `parent` without a scan of all processes, which takes milliseconds while writes are down.
@@ -33,7 +51,8 @@ fn listed_children(parent: u32) -> Option<Vec<ProcEntry>> {
     let process = parent.to_string();
     // The kernel skips a child only if it reaps one that it has already listed, which the second list then lacks.
     let (first, second) = (read_children_lists(&process)?, read_children_lists(&process)?);
-    (first == second).then(|| first.into_iter().filter_map(read_process).collect())
+    let children: io::Result<_> = first.iter().filter_map(|pid| read_process(*pid).transpose()).collect();
+    children.ok().filter(|_| first == second)
 }
 
 /// Returns the children of this process from the kernel's `children` lists, which is much faster than a full scan.
@@ -68,11 +87,11 @@ fn parse_stat(pid: u32, stat: &[u8]) -> Option<ProcEntry> {
 /// `root` itself.
 ///
 /// All PostgreSQL processes run in their data directory, so this also finds those left by an earlier guard.
-pub fn find_postgres_processes(root: u32, pgdata: Option<&Path>) -> BTreeSet<u32> {
-    let entries = processes();
+pub fn find_postgres_processes(root: u32, pgdata: Option<&Path>) -> io::Result<BTreeSet<u32>> {
+    let entries = processes()?;
     let parents: BTreeMap<u32, u32> = entries.iter().map(|entry| (entry.pid, entry.parent)).collect();
     let pgdata = pgdata.and_then(DirectoryId::from_path);
-    entries
+    Ok(entries
         .iter()
         .filter(|entry| entry.pid != root && !entry.is_zombie)
         .filter(|entry| {
@@ -80,7 +99,7 @@ pub fn find_postgres_processes(root: u32, pgdata: Option<&Path>) -> BTreeSet<u32
                 || pgdata.is_some_and(|pgdata| is_postgres_in_directory(entry.pid, pgdata))
         })
         .map(|entry| entry.pid)
-        .collect()
+        .collect())
 }
 
 fn descends_from(pid: u32, root: u32, parents: &BTreeMap<u32, u32>) -> bool {
@@ -127,7 +146,7 @@ fn is_postgres_in_directory(pid: u32, pgdata: DirectoryId) -> bool {
 /// Returns the live children of `parent` with their command lines, with NUL replaced by spaces.
 pub fn children_of(parent: u32) -> Vec<(u32, String)> {
     listed_children(parent)
-        .unwrap_or_else(processes)
+        .unwrap_or_else(|| processes().unwrap_or_default())
         .into_iter()
         .filter(|entry| entry.parent == parent && !entry.is_zombie)
         .filter_map(|entry| {
@@ -186,7 +205,7 @@ mod tests {
             assert!(std::time::Instant::now() < deadline, "{:?}", fs::read_link(format!("/proc/{}/cwd", child.id())));
             std::thread::yield_now();
         }
-        assert!(find_postgres_processes(u32::MAX, Some(&data)).contains(&child.id()));
+        assert!(find_postgres_processes(u32::MAX, Some(&data)).unwrap().contains(&child.id()));
         assert!(
             !is_postgres_in_data_dir(child.id(), &mounted) && !is_postgres_in_data_dir(child.id(), &empty),
             "the mount point is an empty directory in this namespace"
@@ -219,13 +238,13 @@ mod tests {
     fn own_children_are_found() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let me = std::process::id();
-        assert!(find_postgres_processes(me, None).contains(&child.id()));
+        assert!(find_postgres_processes(me, None).unwrap().contains(&child.id()));
         assert!((0..100).any(|_| own_children().is_none_or(|own| own.contains(&child.id()))));
         // The command line appears in `/proc` shortly after the process starts.
         let is_named = |_| children_of(me).iter().any(|(pid, line)| *pid == child.id() && !line.is_empty());
         assert!((0..100).any(is_named));
         send_signal(child.id(), Signal::KILL);
         child.wait().unwrap();
-        assert!(!find_postgres_processes(me, None).contains(&child.id()));
+        assert!(!find_postgres_processes(me, None).unwrap().contains(&child.id()));
     }
 }

@@ -19,6 +19,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use hasup_base::sys::optional;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -27,7 +28,7 @@ pub use self::relocation::{DatabaseRelocation, DiskSpaceShortfall, shortfall_for
 pub use self::temporary_server::{SalvageServer, SalvageServerError};
 use super::rows::storage;
 use crate::guard::procs::is_postgres_in_data_dir;
-use crate::layout::{PostgresLayout, remove_dir};
+use crate::layout::{PostgresLayout, exists, is_dir, remove_dir};
 use crate::{PgError, file_error};
 
 const REPORT_FILE: &str = "report.json";
@@ -66,19 +67,14 @@ pub enum DataDirDisposition {
     GivenUp(String),
 }
 
-/// Reads a JSON file; `None` if it does not exist.
+/// Calls [`optional::read_json`], and converts its error.
 ///
 /// # Errors
 /// The file cannot be read or parsed.
 pub fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, PgError> {
-    let bytes = match fs::read(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        read => read.map_err(file_error("read", path))?,
-    };
-    serde_json::from_slice(&bytes).map(Some).map_err(|error| PgError::Malformed {
-        path: path.to_owned(),
-        what: "JSON",
-        detail: error.to_string(),
+    optional::read_json(path).map_err(|error| match error.kind() {
+        ErrorKind::InvalidData => PgError::Malformed { path: path.to_owned(), what: "JSON", detail: error.to_string() },
+        _ => file_error("read", path)(error),
     })
 }
 
@@ -95,8 +91,12 @@ impl SalvageAttemptReport {
     /// Returns the report of `id`, if there is one. A damaged report is returned as a failure.
     pub fn load(layout: &PostgresLayout, id: &str) -> Option<Self> {
         read_json(&layout.salvage_dir().join(id).join(REPORT_FILE)).unwrap_or_else(|error| {
-            let database =
-                if kept_dir(layout, id).exists() { DataDirDisposition::Kept } else { DataDirDisposition::NotNeeded };
+            // A database that cannot be examined may still be there.
+            let database = if exists(&kept_dir(layout, id)).unwrap_or(true) {
+                DataDirDisposition::Kept
+            } else {
+                DataDirDisposition::NotNeeded
+            };
             Some(Self { failure: Some(error.to_string()), has_rows: false, database })
         })
     }
@@ -123,7 +123,8 @@ impl SalvageAttemptReport {
             listed => listed.map_err(file_error("list", &directory))?,
         };
         let entries: Vec<_> = entries.collect::<Result<_, _>>().map_err(file_error("list", &directory))?;
-        let directories = entries.into_iter().filter(|entry| entry.path().is_dir());
+        // An entry that cannot be examined is listed with that failure.
+        let directories = entries.into_iter().filter(|entry| is_dir(&entry.path()).unwrap_or(true));
         let ids = directories.filter_map(|entry| entry.file_name().into_string().ok());
         Ok(ids.filter_map(|id| Self::load(layout, &id).map(|report| (id, report))).collect())
     }

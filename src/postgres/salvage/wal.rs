@@ -10,10 +10,12 @@ use std::io::Read;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use hasup_base::sys::optional;
 use hasup_base::types::{Lsn, Timeline};
 
-use crate::layout::{PostgresLayout, free_bytes, remove_file, sync_dir};
+use crate::layout::{PostgresLayout, free_bytes, is_dir, list_dir, remove_file, sync_dir};
 use crate::rewind::{self, SalvagedWal};
+use crate::salvage::preserved::read_json;
 use crate::wal::position::parse_segment_name;
 use crate::wal::timeline_history::{self, TimelineHistory};
 use crate::{PgError, file_error};
@@ -78,7 +80,8 @@ pub(crate) fn list_wal_segments(wal_dir: &Path) -> Result<Vec<WalSegment>, PgErr
     for entry in fs::read_dir(wal_dir).map_err(file_error("list", wal_dir))? {
         let entry = entry.map_err(file_error("list", wal_dir))?;
         let Ok(name) = entry.file_name().into_string() else { continue };
-        if name.len() != 24 || !entry.path().is_file() {
+        let metadata = || optional::found(fs::metadata(entry.path())).map_err(file_error("stat", &entry.path()));
+        if name.len() != 24 || !metadata()?.is_some_and(|metadata| metadata.is_file()) {
             continue;
         }
         let Some(header) = SegmentHeader::read(&entry.path())? else { continue };
@@ -108,7 +111,7 @@ fn uncovered_segments(
     old: Vec<WalSegment>,
     theirs: &TimelineHistories,
     new: &[WalSegment],
-    history: Option<&TimelineHistory>,
+    history: &TimelineHistory,
 ) -> Vec<WalSegment> {
     let end_of =
         |timeline: Timeline| new.iter().filter(|file| file.timeline == timeline).map(WalSegment::end_lsn).max();
@@ -117,17 +120,16 @@ fn uncovered_segments(
     let is_same_timeline = |timeline: Timeline| {
         let before =
             |it: &TimelineHistory| it.ancestors.iter().copied().take_while(|(older, _)| *older < timeline).collect();
-        let lines: Option<(Vec<_>, Vec<_>)> =
-            history.zip(theirs.get(&timeline)).map(|(new, old)| (before(new), before(old)));
+        let lines: Option<(Vec<_>, Vec<_>)> = theirs.get(&timeline).map(|old| (before(history), before(old)));
         lines.is_none_or(|(new, old)| new == old)
     };
     let is_vouched_for = |file: &WalSegment| {
         let is_same_cluster = new.iter().all(|new| new.header.system_identifier == file.header.system_identifier);
-        let left_at = history.and_then(|history| match history.ancestors.iter().find(|left| left.0 == file.timeline) {
+        let left_at = match history.ancestors.iter().find(|left| left.0 == file.timeline) {
             Some((_, left_at)) => Some(*left_at),
             // On its current timeline, the backup has all WAL that existed when it was taken.
             None => end_of(file.timeline).filter(|_| history.timeline == file.timeline),
-        });
+        };
         is_same_cluster && is_same_timeline(file.timeline) && left_at.is_some_and(|left_at| file.end_lsn() <= left_at)
     };
     old.into_iter().filter(|file| !is_vouched_for(file)).collect()
@@ -144,32 +146,37 @@ pub(crate) fn preserve_uncovered_wal(layout: &PostgresLayout, old: &Path) -> Res
         return Ok(None);
     }
     let wal_dir = old.join("pg_wal");
-    match fs::metadata(&wal_dir) {
-        Ok(metadata) if metadata.is_dir() => {}
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(file_error("read", &wal_dir)(error)),
-        Ok(_) | Err(_) => return Ok(None),
+    if !is_dir(&wal_dir)? {
+        return Ok(None);
     }
-    let new = list_wal_segments(&layout.wal_dir()).unwrap_or_default();
-    let known = timeline_history::read_all_histories(&layout.wal_dir())
-        .ok()
-        .map(|histories| timeline_history::newest_real_history(&histories));
     // Named after the database's last write, so that a retry finds the same directory.
     let written = fs::metadata(old.join("global/pg_control")).map_or(0, |control| control.mtime());
     let folder = layout.salvage_dir().join(format!("{written}-copy"));
-    let mut theirs = timeline_history::read_all_histories(&wal_dir).unwrap_or_default();
-    // An interrupted attempt may have moved the history files already.
-    theirs.extend(timeline_history::read_all_histories(&folder).unwrap_or_default());
-    let tail = uncovered_segments(list_wal_segments(&wal_dir)?, &theirs, &new, known.as_ref());
+    let segments = list_wal_segments(&wal_dir)?;
+    let compare = || {
+        let mut theirs = TimelineHistories::new();
+        for timeline in segments.iter().map(|segment| segment.timeline).collect::<BTreeSet<_>>() {
+            // An interrupted attempt may have moved the history files already.
+            for directory in [&wal_dir, &folder] {
+                theirs.extend(timeline_history::read_history(directory, timeline)?.map(|history| (timeline, history)));
+            }
+        }
+        let history = timeline_history::newest_real_history(&timeline_history::read_all_histories(&layout.wal_dir())?);
+        Ok(uncovered_segments(segments.clone(), &theirs, &list_wal_segments(&layout.wal_dir())?, &history))
+    };
+    let tail = compare().unwrap_or_else(|error: PgError| {
+        tracing::warn!(%error, "could not compare the former WAL with the copy, so all of it is kept");
+        segments.clone()
+    });
     let (Some(first), Some(last)) = (tail.first(), tail.iter().max_by_key(|file| (file.timeline, file.end_lsn())))
     else {
         return Ok(None);
     };
     let mut names: BTreeSet<String> = tail.iter().map(|file| file.name.clone()).collect();
-    for entry in fs::read_dir(&wal_dir).map_err(file_error("list", &wal_dir))?.flatten() {
+    for entry in list_dir(&wal_dir)? {
         names.extend(entry.file_name().into_string().ok().filter(|name| name.ends_with(".history")));
     }
-    let before: Option<SalvagedWal> =
-        fs::read(folder.join("salvage.json")).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok());
+    let before: Option<SalvagedWal> = read_json(&folder.join("salvage.json"))?;
     let listed = SalvagedWal {
         from: before
             .iter()
@@ -270,6 +277,30 @@ mod tests {
         assert!(found.files.iter().all(|name| folder.join(name).is_file()), "{found:?}");
         assert_eq!(found.system_identifier, 7);
         found.files
+    }
+
+    #[test]
+    fn wal_with_a_damaged_history_is_preserved() {
+        let found =
+            preserved_files_with_histories(&[(4, 6)], &[(4, "damaged")], &[(4, 9)], &[(4, "2\t0/5000100\tfork\n")]);
+        assert!(found.contains(&file(4, 6, 0).0), "{found:?}");
+    }
+
+    #[test]
+    fn segment_that_cannot_be_examined_is_an_error() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join(file(2, 3, 0).0);
+        std::os::unix::fs::symlink(&path, &path).unwrap();
+        assert!(list_wal_segments(directory.path()).is_err());
+    }
+
+    #[test]
+    fn wal_with_a_damaged_description_is_still_listed() {
+        let directory = tempfile::tempdir().unwrap();
+        let layout = PostgresLayout::new(directory.path());
+        fs::create_dir_all(layout.salvage_dir().join("1")).unwrap();
+        fs::write(layout.salvage_dir().join("1/salvage.json"), "{").unwrap();
+        assert_eq!(crate::salvage::rows::storage::list_salvage_entries(&layout).unwrap().len(), 1);
     }
 
     #[test]

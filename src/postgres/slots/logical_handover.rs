@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::control::{POLL_INTERVAL, Postgres};
-use crate::layout::PostgresLayout;
+use crate::layout::{PostgresLayout, list_dir};
 use crate::wal::changes::{DecodingScope, has_decodable_change};
 use crate::wal::end::WalSegmentReader;
 use crate::wal::position::parse_segment_name;
@@ -96,7 +96,7 @@ fn escape_sql_string(text: &str) -> String {
 /// Opens the WAL in `wal_dir`. The segment size is that of the largest segment file: one that is being preallocated has
 /// another name.
 fn open_wal(wal_dir: &Path) -> Result<WalSegmentReader<'_>, PgError> {
-    let entries = fs::read_dir(wal_dir).map_err(file_error("list", wal_dir))?.flatten();
+    let entries = list_dir(wal_dir)?.into_iter();
     let segments =
         entries.filter(|entry| entry.file_name().to_str().and_then(|name| parse_segment_name(name, 1)).is_some());
     let size = segments.filter_map(|entry| Some(entry.metadata().ok()?.len())).max().filter(|size| *size > 0);
@@ -180,7 +180,7 @@ async fn find_changes(
 
 fn slots_on_disk(layout: &PostgresLayout) -> Result<Vec<(DrainedLogicalSlot, Lsn)>, PgError> {
     let folder = layout.pgdata.join("pg_replslot");
-    let entries = fs::read_dir(&folder).map_err(file_error("list", &folder))?.flatten();
+    let entries = list_dir(&folder)?.into_iter();
     Ok(entries.filter_map(|entry| parse_slot_state(&fs::read(entry.path().join("state")).ok()?)).collect())
 }
 

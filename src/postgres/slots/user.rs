@@ -14,7 +14,6 @@
 //! and rebuilds.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -23,9 +22,9 @@ use serde::{Deserialize, Serialize};
 
 use super::{restart_lsn, streaming_slot_owner};
 use crate::control::Postgres;
-use crate::layout::PostgresLayout;
+use crate::layout::{PostgresLayout, list_dir, read_optional};
 use crate::wal::position::parse_segment_name;
-use crate::{PgError, file_error, layout};
+use crate::{PgError, layout};
 
 /// Maximum number of user slots on a standby, which leaves capacity for hasup's own slots.
 const USER_SLOTS_MAX: usize = 16;
@@ -253,7 +252,7 @@ pub async fn list(postgres: &Postgres, limit: Duration) -> Result<LocalUserSlots
 /// # Errors
 /// Fails if the ownership file cannot be written.
 pub fn share(layout: &PostgresLayout, here: &LocalUserSlots) -> Result<Vec<UserSlot>, PgError> {
-    let mut owners = read_slot_ownership(layout);
+    let mut owners = read_slot_ownership(layout)?;
     owners.update_as_active(&here.slots);
     write_slot_ownership(layout, &owners)?;
     Ok(here.slots.iter().filter(|slot| owners.shared.contains(&slot.name)).cloned().collect())
@@ -271,7 +270,7 @@ pub async fn mirror(
     active: &[UserSlot],
     limit: Duration,
 ) -> Result<[BTreeSet<String>; 2], PgError> {
-    let mut owners = read_slot_ownership(postgres.layout());
+    let mut owners = read_slot_ownership(postgres.layout())?;
     owners.update_as_standby(&here.slots, active);
     let active: Vec<UserSlot> = active.iter().filter(|slot| is_valid_slot_name(&slot.name)).cloned().collect();
     let files =
@@ -329,7 +328,7 @@ async fn apply_change(postgres: &Postgres, change: &SlotChange, end: Lsn, limit:
 /// Returns the numbers of the WAL segments on this node.
 fn wal_segment_numbers(layout: &PostgresLayout, segment_bytes: u64) -> Result<BTreeSet<u64>, PgError> {
     let folder = layout.wal_dir();
-    let entries = fs::read_dir(&folder).map_err(file_error("list", &folder))?.flatten();
+    let entries = list_dir(&folder)?.into_iter();
     Ok(entries.filter_map(|entry| Some(parse_segment_name(entry.file_name().to_str()?, segment_bytes)?.1)).collect())
 }
 
@@ -337,9 +336,10 @@ fn slot_ownership_path(layout: &PostgresLayout) -> PathBuf {
     layout.config_dir().join("user-slots.json")
 }
 
-fn read_slot_ownership(layout: &PostgresLayout) -> SlotOwnership {
-    let text = fs::read_to_string(slot_ownership_path(layout)).unwrap_or_default();
-    serde_json::from_str(&text).unwrap_or_default()
+/// Reads the ownership of the slots. If the file is damaged, none counts as a mirror, so none is dropped as one.
+fn read_slot_ownership(layout: &PostgresLayout) -> Result<SlotOwnership, PgError> {
+    let bytes = read_optional(&slot_ownership_path(layout))?.unwrap_or_default();
+    Ok(serde_json::from_slice(&bytes).unwrap_or_default())
 }
 
 fn write_slot_ownership(layout: &PostgresLayout, owners: &SlotOwnership) -> Result<(), PgError> {

@@ -5,10 +5,11 @@
 //! The WAL is a chain of records from the last checkpoint on, split into pages. Each record points to its predecessor
 //! and has a checksum. As in PostgreSQL's own recovery, the WAL ends before the first record in which either is wrong.
 
+use std::io;
 use std::ops::ControlFlow;
 use std::path::Path;
-use std::{fs, io};
 
+use hasup_base::sys::optional;
 use hasup_base::types::{Lsn, Timeline, WalPosition};
 
 use super::position::resolve_wal_position;
@@ -139,8 +140,8 @@ impl<'a> WalSegmentReader<'a> {
             let name =
                 |timeline: &Timeline| format!("{:08X}{:08X}{:08X}", timeline.0, segment / per_id, segment % per_id);
             let mut paths = self.timelines.iter().map(|timeline| self.wal_dir.join(name(timeline)));
-            let Some(path) = paths.find(|path| path.exists()) else { return Ok(None) };
-            self.open = Some((segment, fs::read(path)?));
+            let Some(bytes) = paths.find_map(|path| optional::read(path).transpose()) else { return Ok(None) };
+            self.open = Some((segment, bytes?));
         }
         let from = usize::try_from(at % self.segment_bytes).unwrap_or(usize::MAX);
         let bytes = self.open.as_ref().map_or(&[][..], |(_, bytes)| bytes.as_slice());

@@ -11,7 +11,7 @@ use hasup_base::types::Timeline;
 
 use super::position::parse_segment_name;
 use super::timeline_history;
-use crate::layout::{PostgresLayout, remove_file};
+use crate::layout::{PostgresLayout, exists, list_dir, remove_file};
 use crate::{PgError, file_error};
 
 /// The temporary name of a WAL segment while it is copied. PostgreSQL removes files with this prefix at startup.
@@ -38,14 +38,14 @@ fn copy_partial_segments(layout: &PostgresLayout, timeline: Timeline) -> Result<
     let wal_dir = layout.wal_dir();
     let Some(history) = timeline_history::read_history(&wal_dir, timeline)? else { return Ok(0) };
     let mut named = 0;
-    for entry in fs::read_dir(&wal_dir).map_err(file_error("list", &wal_dir))?.flatten() {
+    for entry in list_dir(&wal_dir)? {
         let name = entry.file_name();
         let Some(name) = name.to_str().and_then(|name| name.strip_suffix(".partial")) else { continue };
         let bytes = entry.metadata().map_err(file_error("stat", &entry.path()))?.len();
         let Some((ended, number)) = parse_segment_name(name, bytes) else { continue };
         let began_there = history.ancestors.windows(2).any(|pair| pair[1].0 == ended && pair[0].1.0 / bytes == number);
         let path = wal_dir.join(name);
-        if !began_there || path.exists() {
+        if !began_there || exists(&path)? {
             continue;
         }
         // Do not archive the copy. The archive gets the `.partial` file, and expects a complete segment under this

@@ -4,13 +4,13 @@
 //! *requested*, starting from a segment that began on the previous timeline. Reporting the new timeline with an LSN
 //! before the switch point would rank a node above one that has more WAL (L12), so the switch point decides.
 
-use std::fs;
 use std::path::Path;
 
 use hasup_base::types::{Lsn, Timeline, WalPosition};
 
 use super::timeline_history;
-use crate::{PgError, file_error};
+use crate::PgError;
+use crate::layout::list_dir;
 
 /// Returns the timeline and LSN of a WAL that ends at `lsn`. The timeline is the newest one with a segment that holds
 /// the last byte before `lsn`, or the ancestor that wrote that byte according to its history.
@@ -19,13 +19,14 @@ use crate::{PgError, file_error};
 /// are hundreds.
 pub fn resolve_wal_position(wal_dir: &Path, lsn: Lsn, segment_bytes: u64) -> Result<WalPosition, PgError> {
     let segment = lsn.0.saturating_sub(1) / segment_bytes.max(1);
-    let entries = fs::read_dir(wal_dir).map_err(file_error("list", wal_dir))?.flatten();
+    let entries = list_dir(wal_dir)?.into_iter();
     let files = entries.filter_map(|entry| parse_segment_name(entry.file_name().to_str()?, segment_bytes));
     let timeline = match files.filter(|(_, number)| *number == segment).map(|(timeline, _)| timeline).max() {
         // A damaged history file is left for PostgreSQL to judge.
         Some(newest) => match timeline_history::read_history(wal_dir, newest) {
             Ok(Some(history)) if !history.is_placeholder => history.timeline_before(lsn),
-            _ => newest,
+            Ok(_) | Err(PgError::Malformed { .. }) => newest,
+            Err(error) => return Err(error),
         },
         // Without the segment, as right after a base backup, the WAL was read along the newest known timeline.
         None => {
@@ -71,7 +72,7 @@ mod tests {
     #[test]
     fn wal_that_ends_before_the_switch_point_is_on_the_ancestor() {
         let folder = tempfile::tempdir().unwrap();
-        let lay = |name: &str, text: &str| fs::write(folder.path().join(name), text).unwrap();
+        let lay = |name: &str, text: &str| std::fs::write(folder.path().join(name), text).unwrap();
         let on = |lsn: u64| resolve_wal_position(folder.path(), Lsn(lsn), MIB16).unwrap().timeline.0;
         let branch = 3 * MIB16 + 500;
         assert_eq!(on(branch), 1, "an empty directory");

@@ -10,6 +10,7 @@ use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
+use hasup_base::sys::optional;
 use hasup_base::types::Lsn;
 
 const RECORD_HEADER_BYTES: usize = 24;
@@ -76,7 +77,7 @@ impl CopyWal<'_> {
         };
         fs::create_dir_all(self.edited)?;
         let name = find(self.fetched)?.ok_or(io::ErrorKind::NotFound)?;
-        if !self.edited.join(&name).exists() {
+        if !optional::exists(self.edited.join(&name))? {
             fs::copy(self.fetched.join(&name), self.edited.join(&name))?;
         }
         File::options().read(true).write(true).open(self.edited.join(name))

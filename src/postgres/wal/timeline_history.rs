@@ -8,6 +8,7 @@ use std::path::Path;
 use hasup_base::sys::fs::{write_durably, write_volatile};
 use hasup_base::types::{Lsn, Timeline, WalPosition};
 
+use crate::layout::{exists, list_dir};
 use crate::{PgError, file_error};
 
 /// The text in the third column of a history file that marks it as a placeholder.
@@ -146,14 +147,16 @@ pub fn read_history(wal_dir: &Path, timeline: Timeline) -> Result<Option<Timelin
 /// for PostgreSQL to judge.
 pub fn read_all_histories(wal_dir: &Path) -> Result<BTreeMap<Timeline, TimelineHistory>, PgError> {
     let mut histories = BTreeMap::from([(Timeline(1), TimelineHistory::first())]);
-    for entry in fs::read_dir(wal_dir).map_err(file_error("list", wal_dir))?.flatten() {
+    for entry in list_dir(wal_dir)? {
         let name = entry.file_name();
         let timeline = name.to_str().and_then(|name| name.strip_suffix(".history")).filter(|stem| stem.len() == 8);
         let Some(timeline) = timeline.and_then(|stem| u32::from_str_radix(stem, 16).ok()).map(Timeline) else {
             continue;
         };
-        if let Ok(Some(history)) = read_history(wal_dir, timeline) {
-            histories.insert(timeline, history);
+        match read_history(wal_dir, timeline) {
+            Ok(history) => histories.extend(history.map(|history| (timeline, history))),
+            Err(PgError::Malformed { .. }) => {}
+            Err(error) => return Err(error),
         }
     }
     Ok(histories)
@@ -171,7 +174,7 @@ pub fn write_placeholders(wal_dir: &Path, below: Timeline) -> Result<u32, PgErro
     let mut laid = 0;
     for number in 2..below.0 {
         let path = wal_dir.join(history_file_name(Timeline(number)));
-        if path.exists() {
+        if exists(&path)? {
             continue;
         }
         // A running standby looks for these files and must never see a partial one.
@@ -190,7 +193,7 @@ pub fn archive_placeholders(wal_dir: &Path, newest: Timeline, made: Timeline) {
     for timeline in histories.values().filter(is_of_gap).map(|it| it.timeline) {
         let status =
             |word: &str| wal_dir.join("archive_status").join(format!("{}.{word}", history_file_name(timeline)));
-        if !status("ready").exists() && !status("done").exists() {
+        if ["ready", "done"].iter().all(|word| matches!(exists(&status(word)), Ok(false))) {
             let _ = write_volatile(&status("ready"), b"");
         }
     }

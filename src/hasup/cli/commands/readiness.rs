@@ -169,7 +169,7 @@ fn has_joined(status: &Status, one_is_gone: bool) -> bool {
     let hears_all = status.nodes.iter().all(|node| node.is_reachable);
     let may_stay_learner =
         me.raft == RaftRole::Learner && (one_is_gone || (hears_all && status.nodes.len().is_multiple_of(2)));
-    serves && (is_voter || may_stay_learner)
+    serves && !status.postgres.rejects_clients && (is_voter || may_stay_learner)
 }
 
 #[cfg(test)]

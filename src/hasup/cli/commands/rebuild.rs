@@ -31,7 +31,7 @@ pub(crate) async fn run(cli: &Cli, name: &str, no_wait: bool, out: OutputWriter)
     loop {
         if let Ok(status) = own.status().await {
             let streams = status.state == NodeState::Standby && status.postgres.is_streaming;
-            if streams || status.state == NodeState::Active {
+            if (streams || status.state == NodeState::Active) && !status.postgres.rejects_clients {
                 break;
             }
             progress.update(status.progress.as_ref())?;

@@ -10,6 +10,7 @@ use hasup_ha::record::{DecisionExplanation, EventKind, MemberKind, OperatorGoals
 use hasup_ha::state::NodeState;
 use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
+use hasup_postgres::config::access;
 use hasup_postgres::config::cluster_settings;
 use hasup_postgres::guard::StopMode;
 use hasup_postgres::slots::logical_sync;
@@ -238,7 +239,7 @@ impl PostgresAdmin {
         change: impl Fn(&ClusterPostgresConfig) -> Result<ClusterPostgresConfig, ClusterPostgresConfigError>,
     ) -> ApiResult {
         let wanted = change(&self.cluster.store.read().await?.postgres)?;
-        match cluster_settings::validate_hba_rules(&self.database.postgres, &wanted, SQL_TIMEOUT).await {
+        match access::validate(&self.database.postgres, &wanted.access, SQL_TIMEOUT).await {
             Ok(()) => {}
             Err(PgError::Refused(why)) => {
                 let text = format!("PostgreSQL refuses the access row. Nothing was changed. {why}");

@@ -13,7 +13,7 @@ use hasup_ha::persistent_state::DataState;
 use hasup_ha::plan::Step;
 use hasup_ha::record::{ClusterIdentity, DataMember, MemberKind};
 use hasup_ha::view::{EffectiveSyncStandbyNames, PostgresJob, ReplicationSource, SyncStandbyNames};
-use hasup_postgres::config::{required_settings, sync_standby_names};
+use hasup_postgres::config::{access, required_settings, sync_standby_names};
 use hasup_postgres::controldata::system_identifier;
 use hasup_postgres::guard::{Lease, StopMode};
 use hasup_postgres::{
@@ -56,6 +56,8 @@ const SIGKILL_DELAY: Duration = Duration::from_millis(50);
 /// Timeout for one attempt at a new primary's first synchronous write. When it expires, other background jobs get to
 /// run.
 const FIRST_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for a new primary to admit clients before its services start. After it, the status reports the problem.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the standbys' checkpoint before a switchover. The switchover proceeds if it expires.
 const STANDBY_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a promotion that is making progress. It is long because all received WAL must be replayed first.
@@ -473,6 +475,9 @@ impl StepExecutor {
         };
         match probed.await {
             Ok(WriteProbeResult::Written(_)) => {
+                // Right after the daemon's start, the access rules may take a moment longer than the promotion.
+                let mut admission = access::watch_admission(&self.database.postgres);
+                drop(tokio::time::timeout(ADMISSION_TIMEOUT, admission.wait_for(|is_open| *is_open)).await);
                 self.database.record_synchronous_write();
                 self.record_system_identifier().await;
             }
@@ -655,7 +660,7 @@ impl StepExecutor {
         if let Err(error) = reject_other_clusters_database(&self.cluster, &self.database).await {
             // Every node reports this as a condition of this node.
             if let Some(place) = self.database.jobs.try_reserve_job_slot(PostgresJob::Starting) {
-                place.fail(error.to_string(), Duration::from_secs(1));
+                place.fail(format_error_chain(&error), Duration::from_secs(1));
             }
             return Ok(());
         }

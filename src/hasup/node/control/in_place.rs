@@ -9,6 +9,7 @@ use hasup_ha::persistent_state::DataState;
 use hasup_ha::record::{DecisionExplanation, EventKind, MemberKind};
 use hasup_ha::view::{MembershipStatus, NodeView, PostgresJob};
 use hasup_postgres::guard::StopMode;
+use hasup_postgres::layout::exists;
 use hasup_postgres::salvage::preserved::{DataDirDisposition, DatabaseRelocation, SalvageAttemptReport};
 use hasup_postgres::{PgError, PostgresLayout, password, provision, restored};
 use hasup_store::tables::ReplicatedState;
@@ -156,9 +157,11 @@ impl RestoreSwitch {
         let (state, postgres) = (self.cluster.persistent_state.get(), &self.database.postgres);
         reject_other_clusters_database(&self.cluster, &self.database).await?;
         let inspect = move |layout: &PostgresLayout| {
-            let is_free = |name: &String| !layout.salvage_dir().join(name).exists();
-            let salvage_id = (id..).map(|number| number.to_string()).find(is_free).unwrap_or_default();
-            Ok((salvage_id, PreparedCopy::load(layout, id)?.map(|copy| copy.pgdata)))
+            let mut number = id;
+            while exists(&layout.salvage_dir().join(number.to_string()))? {
+                number += 1;
+            }
+            Ok((number.to_string(), PreparedCopy::load(layout, id)?.map(|copy| copy.pgdata)))
         };
         let (salvage_id, copy) = postgres.run_blocking(inspect).await?;
         let (incarnation, step) = match state.data {
@@ -236,7 +239,7 @@ fn salvage_report(database: DataDirDisposition) -> SalvageAttemptReport {
 /// Plans the move of the stopped former database to the salvage entry `id`, if there is a database.
 fn plan_keeping(layout: &PostgresLayout, id: &str) -> Result<SwitchStep, PgError> {
     restored::abandon_rebuild(layout)?;
-    if !layout.pgdata.join("base").exists() {
+    if !exists(&layout.pgdata.join("base"))? {
         return Ok(SwitchStep::Installing);
     }
     // Readers must not open the database before all of it has been moved.

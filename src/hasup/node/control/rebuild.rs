@@ -10,6 +10,7 @@ use hasup_ha::persistent_state::DataState;
 use hasup_ha::state::NodeState;
 use hasup_ha::view::{PostgresJob, TimelineComparison};
 use hasup_postgres::guard::StopMode;
+use hasup_postgres::layout::exists;
 use hasup_postgres::rewind::{self, Rewind, RewindStep, is_connection_failure};
 use hasup_postgres::salvage::rows::removed_rows;
 use hasup_postgres::{PgError, basebackup};
@@ -168,7 +169,7 @@ impl DatabaseRebuilder {
             tracing::info!("no rewind: {why}");
         }
         // Resume a base backup in progress: the data directory may already contain it.
-        let may_rewind = may_rewind && !basebackup::is_pending(&layout) && !rules.is_active(Mutation::NeverRewind);
+        let may_rewind = may_rewind && !basebackup::is_pending(&layout)? && !rules.is_active(Mutation::NeverRewind);
         if let (true, Some(parted)) = (may_rewind, parted) {
             place.set_job_kind(PostgresJob::Rewinding);
             request_peer_checkpoint(&self.cluster, from, generation, CHECKPOINT_TIMEOUT).await?;
@@ -261,9 +262,8 @@ impl DatabaseRebuilder {
     ) -> Result<LocalWalState, StepError> {
         let layout = self.database.postgres.layout();
         // Only a rebuild by an earlier release gets this far without a journal, and it has left nothing to keep.
-        let is_overwritten = basebackup::is_pending(layout)
-            || rewind::pending_rewind(layout).is_some_and(|journal| journal.step != RewindStep::Quarantine);
-        if is_overwritten || !layout.pgdata.join("base").exists() {
+        let is_overwritten = basebackup::is_pending(layout)? || rewind::has_overwritten_data(layout);
+        if is_overwritten || !exists(&layout.pgdata.join("base"))? {
             return Ok(LocalWalState::Replicated);
         }
         if let Some(fork) = self.database.history.fork_point() {

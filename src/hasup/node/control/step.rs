@@ -61,7 +61,7 @@ pub(crate) async fn reject_other_clusters_database(
     cluster: &Cluster,
     database: &LocalDatabase,
 ) -> Result<(), StepError> {
-    match holds_other_clusters_database(cluster, database).await {
+    match holds_other_clusters_database(cluster, database).await? {
         true => Err(StepError::Other(NodeCondition::DatabaseForeign.describe(cluster.local_node.name.as_str()))),
         false => Ok(()),
     }

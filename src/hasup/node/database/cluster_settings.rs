@@ -1,5 +1,4 @@
-//! Cluster-wide PostgreSQL settings and `pg_hba.conf` rules: applying them on this node, and reporting where nodes
-//! differ.
+//! Cluster-wide PostgreSQL settings: applying them on this node, and reporting where nodes differ.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,6 +19,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::LocalDatabase;
+use super::access_rules::AccessRuleSync;
 use crate::node::cluster::errors::format_error_chain;
 use crate::node::cluster::{Cluster, member_name};
 
@@ -30,8 +30,6 @@ const APPLY_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Timeout for a node to apply a change of the cluster's PostgreSQL settings, after which the result is reported
 /// without that node.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(5);
-/// The interval for checking whether `pg_hba.conf` of an adopted database was edited.
-const HBA_EDIT_POLL_INTERVAL: Duration = Duration::from_secs(2);
 const SQL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The cluster-wide settings change that this node last applied, and what PostgreSQL rejected of it.
@@ -46,6 +44,7 @@ struct AppliedSettings {
 pub(crate) struct ClusterSettingsSync {
     cluster: Arc<Cluster>,
     database: Arc<LocalDatabase>,
+    access_rules: Arc<AccessRuleSync>,
     applied: watch::Sender<AppliedSettings>,
     /// This node's cached settings report, for peers that poll it.
     local_report: Mutex<Option<SharedReport>>,
@@ -53,10 +52,15 @@ pub(crate) struct ClusterSettingsSync {
 }
 
 impl ClusterSettingsSync {
-    pub(crate) fn new(cluster: &Arc<Cluster>, database: &Arc<LocalDatabase>) -> Self {
+    pub(crate) fn new(
+        cluster: &Arc<Cluster>,
+        database: &Arc<LocalDatabase>,
+        access_rules: &Arc<AccessRuleSync>,
+    ) -> Self {
         Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(database),
+            access_rules: Arc::clone(access_rules),
             applied: watch::Sender::default(),
             local_report: Mutex::default(),
             reports: Mutex::default(),
@@ -94,13 +98,8 @@ impl ClusterSettingsSync {
                     }
                 }
             }
-            tokio::select! {
-                changed = states.changed() => if changed.is_err() { return },
-                () = tokio::time::sleep(HBA_EDIT_POLL_INTERVAL), if postgres.layout().is_adopted() => {
-                    if let Err(error) = cluster_settings::apply_edited_auth_files(postgres, SQL_TIMEOUT).await {
-                        tracing::debug!(error = %format_error_chain(&error), "could not look for edits of pg_hba.conf, retrying");
-                    }
-                }
+            if states.changed().await.is_err() {
+                return;
             }
         }
     }
@@ -122,9 +121,12 @@ impl ClusterSettingsSync {
     /// # Errors
     /// Fails if the change is not applied in time or the local PostgreSQL does not respond.
     pub(crate) async fn query_local_settings_report(&self, index: u64) -> Result<SharedReport, PgError> {
-        let mut followed = self.applied.subscribe();
-        let is_there = timeout(APPLY_TIMEOUT, followed.wait_for(|followed| followed.index >= index)).await.is_ok();
-        if !is_there {
+        let (mut settings, mut rules) = (self.applied.subscribe(), self.access_rules.applied.subscribe());
+        let applied = async {
+            drop(settings.wait_for(|applied| applied.index >= index).await);
+            drop(rules.wait_for(|applied| applied.index >= index).await);
+        };
+        if timeout(APPLY_TIMEOUT, applied).await.is_err() {
             return Err(PgError::Timeout { what: "take the cluster's settings", limit: APPLY_TIMEOUT });
         }
         let known = self.local_report.lock().clone().filter(|_| index == 0);
@@ -133,12 +135,13 @@ impl ClusterSettingsSync {
         }
         let postgres = &self.database.postgres;
         let pending = cluster_settings::pending_restart(postgres, SQL_TIMEOUT).await?;
-        let report = SharedReport {
+        let mut report = SharedReport {
             lowered: required_settings::find_lowered(postgres, &pending).await?,
             pending,
             own: cluster_settings::node_local_settings(postgres, SQL_TIMEOUT).await?,
             refused: self.applied.borrow().refused.clone(),
         };
+        report.refused.extend(rules.borrow().refusal.clone().map(|why| (HBA_RULES_KEY.to_owned(), why)));
         *self.local_report.lock() = Some(report.clone());
         Ok(report)
     }
@@ -187,7 +190,7 @@ impl ClusterSettingsSync {
 pub(crate) fn rejected_setting_message(node: &str, name: &str, why: &str) -> String {
     if name == HBA_RULES_KEY {
         return format!(
-            "PostgreSQL on {node} refuses a pg_hba.conf rule of the cluster and keeps the former ones: {why}. \
+            "PostgreSQL on {node} refuses a pg_hba.conf rule of the cluster, so the newest rules do not apply there: {why}. \
              Remove the rule with `hasup postgres access remove`, or fix what it needs on {node}"
         );
     }

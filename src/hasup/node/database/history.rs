@@ -7,6 +7,7 @@ use std::sync::Arc;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::{BootTime, Generation, Lsn, Timeline, WalPosition};
 use hasup_ha::view::TimelineComparison;
+use hasup_postgres::layout::is_dir;
 use hasup_postgres::wal::timeline_history;
 use hasup_postgres::{Divergence, PgError, Postgres, TimelineHistory};
 use serde::{Deserialize, Serialize};
@@ -106,7 +107,8 @@ impl TimelineHistoryTracker {
         Self { postgres, tracker, foreign_timelines }
     }
 
-    /// Loads the rebuild source that an earlier daemon incarnation persisted, if any.
+    /// Loads the rebuild source that an earlier daemon incarnation persisted. Without a readable one, the histories are
+    /// compared again.
     pub(super) fn load_rebuild_source(&self) {
         let bytes = std::fs::read(self.rebuild_source_path()).ok();
         let rebuilt = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
@@ -174,6 +176,7 @@ impl TimelineHistoryTracker {
     /// `None` if no fork point is known, as for unrelated histories.
     pub(crate) fn fork_point(&self) -> Option<ForkPoint> {
         let remembered = self.tracker.lock().history.comparison.and_then(|comparison| comparison.fork);
+        // Without a readable fork point there is no rewind, and the local WAL counts as unknown.
         let written = || serde_json::from_slice(&std::fs::read(self.fork_point_path()).ok()?).ok();
         remembered.or_else(written)
     }
@@ -228,7 +231,7 @@ impl TimelineHistoryTracker {
     /// Otherwise nothing is recorded: the database may follow the cluster onto timelines with these numbers.
     pub(crate) fn abandon_timelines(&self, first: Timeline) -> Result<(), PgError> {
         let wal_dir = self.postgres.layout().wal_dir();
-        if !wal_dir.is_dir()
+        if !is_dir(&wal_dir)?
             || timeline_history::newest_real_history(&timeline_history::read_all_histories(&wal_dir)?).timeline < first
         {
             return Ok(());

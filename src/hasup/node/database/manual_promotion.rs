@@ -11,6 +11,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use hasup_base::sys::optional;
 use hasup_base::types::{Timeline, WalPosition};
 use hasup_postgres::guard::{GuardStatus, PostgresProcess};
 use hasup_postgres::{PgError, Postgres, PostgresCondition};
@@ -31,6 +32,10 @@ pub(crate) struct ForeignTimeline {
     is_abandoned: bool,
 }
 
+/// The substitute for an unreadable record. No timeline counts as the cluster's, so the node reports no WAL position.
+/// A guess could be too high or too low, and either may lose commits in a failover.
+const UNKNOWN_TIMELINES: ForeignTimeline = ForeignTimeline { timeline: Timeline(0), is_abandoned: true };
+
 /// Tracks the local timelines that are not part of the cluster's history.
 pub(crate) struct ForeignTimelines {
     postgres: Arc<Postgres>,
@@ -44,8 +49,21 @@ impl ForeignTimelines {
 
     /// Loads the record of a foreign timeline that an earlier daemon incarnation persisted.
     pub(super) fn load_foreign_timeline(&self) {
-        let bytes = std::fs::read(self.foreign_timeline_path()).ok();
-        *self.record.lock() = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
+        *self.record.lock() = optional::read_json(self.foreign_timeline_path()).unwrap_or_else(|error| {
+            tracing::error!(%error, "could not read which of this node's timelines are not the cluster's");
+            Some(UNKNOWN_TIMELINES)
+        });
+    }
+
+    /// Returns the warning for operators if the record of a foreign timeline could not be read.
+    pub(crate) fn warning(&self) -> Option<String> {
+        (*self.record.lock() == Some(UNKNOWN_TIMELINES)).then(|| {
+            format!(
+                "{} is damaged or unreadable, so the database may have diverged from the cluster's. It neither \
+                 replicates nor becomes active. Run `hasup nodes rebuild` with the name of this node",
+                self.foreign_timeline_path().display()
+            )
+        })
     }
 
     fn foreign_timeline_path(&self) -> PathBuf {

@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::fs::write_durably;
+use hasup_base::sys::optional;
 use hasup_base::types::units::format_seconds;
 use hasup_base::types::{BootTime, Generation};
 use hasup_ha::minority_writes::MinorityWritePeriod;
@@ -44,10 +45,14 @@ pub(crate) struct MinorityWrites {
 
 impl MinorityWrites {
     /// Loads the minority-write state that an earlier daemon incarnation persisted. `services_dir` holds the sockets of
-    /// `hasup root`.
-    pub(crate) fn load(data_dir: &Path, services_dir: &Path) -> Self {
+    /// `hasup root`, and `resigned` is the last generation that this node resigned.
+    pub(crate) fn load(data_dir: &Path, services_dir: &Path, resigned: Generation) -> Self {
         let path = data_dir.join("minority.json");
-        let noted = std::fs::read(&path).ok().and_then(|bytes| serde_json::from_slice::<Generation>(&bytes).ok());
+        let noted = optional::read_json(&path).unwrap_or_else(|error| {
+            // This grants no second period, and keeps the database for salvage.
+            tracing::warn!(%error, "assuming that this node accepted minority writes after it was last active");
+            Some(resigned)
+        });
         let run = Mutex::new(MinorityWritePeriod::restore(noted.unwrap_or_default()));
         Self { path, run, renewals: LeaseDeadlineSender::new(services_dir) }
     }

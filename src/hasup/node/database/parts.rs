@@ -1,13 +1,15 @@
 //! The parts of the database group, and what they have in common.
 
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use hasup_postgres::Postgres;
 use hasup_postgres::controldata::system_identifier;
+use hasup_postgres::{PgError, Postgres, PostgresLayout, file_error};
 use hasup_services::RootClient;
 
 use super::LocalDatabase;
+use super::access_rules::AccessRuleSync;
 use super::cluster_settings::ClusterSettingsSync;
 use super::guard_link::GuardLink;
 use super::minority_writes::MinorityWrites;
@@ -20,6 +22,7 @@ use crate::node::cluster::Cluster;
 pub(crate) struct DatabaseParts {
     pub(crate) local: Arc<LocalDatabase>,
     pub(crate) guard: GuardLink,
+    pub(crate) access_rules: Arc<AccessRuleSync>,
     pub(crate) cluster_settings: Arc<ClusterSettingsSync>,
     pub(crate) app_password: Arc<AppPasswordSync>,
     pub(crate) user_slots: Arc<UserSlotSync>,
@@ -38,11 +41,17 @@ impl DatabaseParts {
         password_file: PathBuf,
     ) -> Self {
         let local = Arc::new(LocalDatabase::new(postgres, Arc::clone(&cluster.signals.wake_control_loop)));
+        let access_rules = Arc::new(AccessRuleSync::new(cluster, &local));
         Self {
-            cluster_settings: Arc::new(ClusterSettingsSync::new(cluster, &local)),
+            cluster_settings: Arc::new(ClusterSettingsSync::new(cluster, &local, &access_rules)),
+            access_rules,
             app_password: Arc::new(AppPasswordSync::new(cluster, &local, password_file)),
             user_slots: Arc::new(UserSlotSync::new(cluster, &local)),
-            minority_writes: Arc::new(MinorityWrites::load(&cluster.local_node.data_dir, services_dir)),
+            minority_writes: Arc::new(MinorityWrites::load(
+                &cluster.local_node.data_dir,
+                services_dir,
+                cluster.persistent_state.get().resigned,
+            )),
             reachability: Arc::new(PostgresReachability::new(cluster, &local, &guard, root)),
             local,
             guard,
@@ -59,11 +68,18 @@ pub(crate) async fn reobserve_postgres_on_guard_change(database: Arc<LocalDataba
     }
 }
 
-/// Returns whether PostgreSQL's data directory definitely holds the database of another cluster.
-pub(crate) async fn holds_other_clusters_database(cluster: &Cluster, database: &LocalDatabase) -> bool {
-    let pgdata = database.postgres.layout().pgdata.clone();
+/// Returns whether PostgreSQL's data directory holds the database of another cluster. Fails if its control
+/// file cannot be read.
+pub(crate) async fn holds_other_clusters_database(
+    cluster: &Cluster,
+    database: &LocalDatabase,
+) -> Result<bool, PgError> {
     let own = cluster.store.state().identity.as_ref().and_then(|identity| identity.value.system_identifier);
-    let found = tokio::task::spawn_blocking(move || system_identifier(&pgdata).ok()).await.ok().flatten();
-    // A system identifier of zero means a damaged control file, not another cluster.
-    own.zip(found).is_some_and(|(own, found)| found != 0 && own != found)
+    let read = |layout: &PostgresLayout| match system_identifier(&layout.pgdata) {
+        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => Ok(0),
+        result => result.map_err(file_error("read", &layout.pgdata.join("global/pg_control"))),
+    };
+    let found = database.postgres.run_blocking(read).await?;
+    // A system identifier of zero means a missing or damaged control file, not another cluster.
+    Ok(own.is_some_and(|own| found != 0 && own != found))
 }

@@ -17,6 +17,7 @@ use std::time::Duration;
 use hasup_base::codec;
 use hasup_base::config::Secret;
 use hasup_base::sys::fs::write_durably;
+use hasup_base::sys::optional;
 use hasup_base::types::hex;
 use hasup_ha::record::{ClusterSecrets, MemberKind};
 use hasup_net::peer::{PeerRefusal, PeerRequest, PeerResponse};
@@ -92,9 +93,11 @@ impl AppPasswordSync {
     /// Writes the nodes' password file for the local PostgreSQL tools, if passwords are used and the file is missing.
     pub(crate) fn write_replication_passfile(&self) -> io::Result<()> {
         let path = self.database.postgres.layout().nodes_passfile();
-        match self.replication_password().filter(|_| !path.exists()) {
-            Some(password) => write_durably(&path, format!("*:*:*:*:{}\n", *password).as_bytes(), 0o600),
-            None => Ok(()),
+        match self.replication_password() {
+            Some(password) if !optional::exists(&path)? => {
+                write_durably(&path, format!("*:*:*:*:{}\n", *password).as_bytes(), 0o600)
+            }
+            Some(_) | None => Ok(()),
         }
     }
 

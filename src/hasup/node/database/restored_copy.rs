@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use hasup_base::types::{DataIncarnation, WalPosition};
+use hasup_postgres::layout::is_dir;
 use hasup_postgres::salvage::preserved::{DatabaseRelocation, read_json, write_json};
 use hasup_postgres::{PgError, Postgres, PostgresLayout};
 use parking_lot::Mutex;
@@ -28,7 +29,10 @@ impl PreparedCopy {
 
     /// Returns the copy that was prepared for the restore `id`, if there is one.
     pub(crate) fn load(layout: &PostgresLayout, id: u64) -> Result<Option<Self>, PgError> {
-        Ok(read_json::<Self>(&Self::path(layout))?.filter(|copy| copy.id == id && copy.pgdata.is_dir()))
+        match read_json::<Self>(&Self::path(layout))? {
+            Some(copy) if copy.id == id && is_dir(&copy.pgdata)? => Ok(Some(copy)),
+            Some(_) | None => Ok(None),
+        }
     }
 
     /// Marks the copy as complete, durably.

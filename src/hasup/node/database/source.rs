@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_base::sys::clock::boot_now;
+use hasup_base::sys::optional;
 use hasup_base::types::{BootTime, Generation, Lsn, NodeId};
 use hasup_ha::view::ReplicationSource;
 use hasup_postgres::observe::ReplicationStatus;
@@ -159,10 +160,13 @@ impl Upstream {
         Self { postgres, tracker, server_log, failures }
     }
 
-    /// Loads the replication source that an earlier daemon incarnation persisted. An unreadable file means no source.
+    /// Loads the replication source that an earlier daemon incarnation persisted.
     pub(super) fn load_replication_source(&self) {
-        let bytes = std::fs::read(self.replication_source_path()).ok();
-        let persisted = bytes.and_then(|bytes| serde_json::from_slice::<PersistedSource>(&bytes).ok());
+        let persisted = optional::read_json(self.replication_source_path()).unwrap_or_else(|error| {
+            tracing::warn!(%error, "the source of the WAL receiver is unknown, so the receiver is restarted");
+            // A receiver may be running (L9). No assignment has this source, so the control loop stops it.
+            Some(PersistedSource { node: NodeId(0), generation: Generation(0) })
+        });
         let followed = persisted.map(|file| ReplicationSource { node: file.node, generation: file.generation });
         // Earlier lines of the server log may concern another source. PostgreSQL repeats those that still apply.
         let server_log_start = self.server_log.size();

@@ -90,6 +90,7 @@ impl ConnectionPool {
 fn build_status(state: &ReplicatedState, nodes: Vec<NodePoolStatus>) -> PoolStatus {
     let reports = PoolReports::of(state);
     let mut warnings: Vec<String> = reports.database_problem.iter().cloned().collect();
+    warnings.extend(state.record::<PoolReports>().err().map(|error| error.to_string()));
     let settings = match state.record::<PoolSettings>() {
         Ok(Some(settings)) => settings,
         Ok(None) => return PoolStatus { warnings, ..PoolStatus::default() },

@@ -329,7 +329,9 @@ struct AgedReport {
 
 /// Returns whether the assigned node reports in a recent heartbeat that it accepts writes.
 fn is_accepting_writes(record: &Assignment, words: &BTreeMap<NodeId, AgedReport>, lease: Duration) -> bool {
-    words.get(&record.node).is_some_and(|word| word.age <= lease && word.report.state == NodeState::Active)
+    words.get(&record.node).is_some_and(|word| {
+        word.age <= lease && word.report.state == NodeState::Active && !word.report.rejects_clients()
+    })
 }
 
 /// Returns whether `node` is a standby that has replayed nearly all of the active node's WAL.
@@ -348,6 +350,7 @@ fn is_caught_up_standby(
     };
     let Some((NodeState::Standby, _, shown)) = end_within(node, lease) else { return false };
     node != record.node
+        && words.get(&node).is_some_and(|word| !word.report.rejects_clients())
         && end_within(record.node, lease + MAX_WAL_END_REPORT_AGE)
             .is_some_and(|(_, end, _)| end.saturating_sub(shown) <= MAX_READ_LAG_BYTES)
 }

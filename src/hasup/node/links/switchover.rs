@@ -193,6 +193,12 @@ impl SwitchoverCoordinator {
                  done. `hasup status` on {name} names the settings. Correct them and restart hasup there, then try again"
             )));
         }
+        let rejects_clients = |member: &&Member| heard(member.id).is_some_and(|report| report.rejects_clients());
+        if let Some(member) = candidates.first().filter(|_| candidates.iter().all(rejects_clients)) {
+            let problem = NodeCondition::ClientsRejected.describe(member.name.as_str());
+            return Ok(SwitchoverReadiness::NotYet(format!("{problem}. Nothing was done")));
+        }
+        candidates.retain(|member| !rejects_clients(member));
         let streaming =
             heard(record.node).and_then(|report| report.active).map(|active| active.streaming).unwrap_or_default();
         let is_ready = |node: NodeId| {

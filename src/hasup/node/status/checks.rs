@@ -17,6 +17,7 @@ use super::disk::{DISK_CHECK_INTERVAL, MachineMonitor};
 use crate::api::status::{CONSENSUS_CHECK, CheckStatus, DISK_SPACE_CHECK, HEARTBEAT_CHECK, duration_millis};
 use crate::node::cluster::{Cluster, member_name};
 use crate::node::database::LocalDatabase;
+use crate::node::database::access_rules::AccessRuleSync;
 use crate::node::database::parts::DatabaseParts;
 use crate::node::database::reachability::{LISTEN_CHECK_INTERVAL, PostgresReachability};
 use crate::node::links::LinkParts;
@@ -88,6 +89,7 @@ fn service_check_result(service: &ServiceStatus) -> (bool, String) {
 pub(crate) struct HealthChecks {
     cluster: Arc<Cluster>,
     database: Arc<LocalDatabase>,
+    access_rules: Arc<AccessRuleSync>,
     reachability: Arc<PostgresReachability>,
     root: RootClient,
     pub(super) machine: Arc<MachineMonitor>,
@@ -103,6 +105,7 @@ impl HealthChecks {
         Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(&database.local),
+            access_rules: Arc::clone(&database.access_rules),
             reachability: Arc::clone(&database.reachability),
             root: links.root.clone(),
             machine: Arc::clone(machine),
@@ -216,13 +219,16 @@ impl HealthChecks {
         checks.insert(DISK_SPACE_CHECK.to_owned(), disk);
         if self.cluster.local_node.kind == MemberKind::Data && view.has_database() {
             let is_deaf = self.reachability.is_not_listening.load(Ordering::Relaxed);
+            let is_closed = self.access_rules.rejects_clients();
             let told = match (is_running, is_deaf) {
                 (false, _) => "it is not running",
                 (true, true) => "it takes no connections at the address that clients use",
+                (true, false) if is_closed => "it admits no clients until the cluster's pg_hba.conf rules are in force",
                 (true, false) => "it listens at the address that clients use",
             };
             let listening = multiplier.scale(LISTENING_TTL);
-            let listening = every(LISTEN_CHECK_INTERVAL, listening, is_running && !is_deaf, told.to_owned(), false);
+            let listening =
+                every(LISTEN_CHECK_INTERVAL, listening, is_running && !is_deaf && !is_closed, told.to_owned(), false);
             checks.insert("postgres_listening".to_owned(), listening);
             checks.insert("postgres_running".to_owned(), check(is_running, answer.clone(), true));
             checks.insert("postgres_answers".to_owned(), check(answers, answer, true));

@@ -20,6 +20,7 @@ use super::host_events::log_if_disk_stalled;
 use crate::api::status::DiskUsage;
 use crate::node::cluster::Cluster;
 use crate::node::database::LocalDatabase;
+use crate::node::database::access_rules::AccessRuleSync;
 use crate::node::database::parts::holds_other_clusters_database;
 use crate::node::database::reachability::PostgresReachability;
 
@@ -143,6 +144,7 @@ fn next_disk_condition(
 pub(crate) struct MachineMonitor {
     cluster: Arc<Cluster>,
     database: Arc<LocalDatabase>,
+    access_rules: Arc<AccessRuleSync>,
     reachability: Arc<PostgresReachability>,
     /// The current problem with this node's disks or data directory, if any: low space, full, read-only, or a missing
     /// or foreign database.
@@ -158,10 +160,12 @@ impl MachineMonitor {
         cluster: &Arc<Cluster>,
         database: &Arc<LocalDatabase>,
         reachability: &Arc<PostgresReachability>,
+        access_rules: &Arc<AccessRuleSync>,
     ) -> Self {
         Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(database),
+            access_rules: Arc::clone(access_rules),
             reachability: Arc::clone(reachability),
             disk_condition: watch::Sender::new(None),
             disk_check_warning: watch::Sender::default(),
@@ -198,8 +202,10 @@ impl MachineMonitor {
                 && is_file_missing(version.clone()).await;
             let misplaced = match is_missing {
                 true => Some(NodeCondition::DatabaseMissing),
+                // The start of PostgreSQL reports an unreadable control file.
                 false => holds_other_clusters_database(&self.cluster, &self.database)
                     .await
+                    .unwrap_or(false)
                     .then_some(NodeCondition::DatabaseForeign),
             };
             // A missing database takes precedence: the state of the disk under an empty mount point is irrelevant.
@@ -236,6 +242,7 @@ impl MachineMonitor {
             .chain(*self.disk_condition.borrow())
             .chain(is_off)
             .chain(of_postgres)
+            .chain(self.access_rules.condition())
             .chain(of_services)
             .collect()
     }

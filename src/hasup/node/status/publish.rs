@@ -44,6 +44,7 @@ use crate::node::cluster::ca_rotation::ca_rotation_warning;
 use crate::node::cluster::receivers;
 use crate::node::cluster::{Cluster, member_name, pause_status, planned_switchover_info, with_member_names};
 use crate::node::database::LocalDatabase;
+use crate::node::database::access_rules::AccessRuleSync;
 use crate::node::database::cluster_settings::ClusterSettingsSync;
 use crate::node::database::minority_writes::MinorityWrites;
 use crate::node::database::parts::DatabaseParts;
@@ -110,6 +111,7 @@ impl NotStreamingTimer {
 pub(crate) struct StatusPublisher {
     cluster: Arc<Cluster>,
     database: Arc<LocalDatabase>,
+    access_rules: Arc<AccessRuleSync>,
     cluster_settings: Arc<ClusterSettingsSync>,
     app_password: Arc<AppPasswordSync>,
     user_slots: Arc<UserSlotSync>,
@@ -151,6 +153,7 @@ impl StatusPublisher {
         Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(&database.local),
+            access_rules: Arc::clone(&database.access_rules),
             cluster_settings: Arc::clone(&database.cluster_settings),
             app_password: Arc::clone(&database.app_password),
             user_slots: Arc::clone(&database.user_slots),
@@ -310,7 +313,9 @@ impl StatusPublisher {
         if self.cluster.is_shutting_down() {
             cluster.warnings.insert(0, format!("hasup is stopping on {}", self.cluster.local_node.name));
         }
-        let wrong = self.database.warnings.local_postgres_warnings();
+        let mut wrong = self.database.warnings.local_postgres_warnings();
+        wrong.extend(self.access_rules.warning());
+        wrong.extend(self.database.foreign_timelines.warning());
         let here = wrong.iter().map(|warning| format!("{}: {warning}", self.cluster.local_node.name));
         cluster.warnings.extend(here);
         cluster.warnings.extend(missing_software_warnings(state, &view.heartbeats, view.now));
@@ -352,6 +357,7 @@ impl StatusPublisher {
         let RootStatus { services, addresses, hooks, files, hindrances, wrong: mistakes, .. } =
             services.unwrap_or_default();
         let links = member_links(&self.cluster, view, plan, &nodes);
+        let rejects_clients = self.access_rules.rejects_clients();
         let mut status = Status {
             cluster,
             me: self.cluster.local_node.name.to_string(),
@@ -362,7 +368,7 @@ impl StatusPublisher {
             writes_blocked: None,
             state: plan.state,
             active: record.and_then(|record| name_of(record.node)),
-            active_ready: plan.serves_until.is_some(),
+            active_ready: plan.serves_until.is_some() && !rejects_clients,
             active_until: plan.serves_until,
             lease_remaining_ms: lease.map(|(_, end)| duration_millis(end.since(view.now))),
             raft_leader: leadership.leader.and_then(name_of),
@@ -370,7 +376,7 @@ impl StatusPublisher {
             progress,
             nodes,
             excluded: excluded_nodes(state, &self.cluster.heartbeats, view.now),
-            postgres: postgres_status(&self.database, view),
+            postgres: postgres_status(&self.database, view, rejects_clients),
             versions: SoftwareVersions {
                 hasup: env!("CARGO_PKG_VERSION").to_owned(),
                 postgres: self.database.major_version().map(|major| major.to_string()),
@@ -586,7 +592,7 @@ fn trouble_status(trouble: NodeCondition, member: &Member) -> Option<NodeProblem
     (!matches!(trouble, NodeCondition::PartsMissing | NodeCondition::ServicesBlocked)).then(status)
 }
 
-fn postgres_status(database: &LocalDatabase, view: &NodeView) -> PostgresStatus {
+fn postgres_status(database: &LocalDatabase, view: &NodeView, rejects_clients: bool) -> PostgresStatus {
     let observation = database.last_observation();
     let live = match &observation.facts {
         PostgresCondition::Live(live) => Some(live),
@@ -594,7 +600,8 @@ fn postgres_status(database: &LocalDatabase, view: &NodeView) -> PostgresStatus 
     };
     PostgresStatus {
         is_running: view.guard.has_processes,
-        is_accepting: live.is_some(),
+        is_accepting: live.is_some() && !rejects_clients,
+        rejects_clients,
         is_in_recovery: view.postgres.in_recovery,
         is_streaming: view.postgres.is_streaming,
         server_version: database.major_version().map(|major| major * 10_000),

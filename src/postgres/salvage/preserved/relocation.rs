@@ -10,11 +10,12 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
+use hasup_base::sys::optional;
 use rustix::fs::{Access, access};
 use serde::{Deserialize, Serialize};
 
 use super::{KEPT_DIR_INFIX, PGDATA};
-use crate::layout::{PostgresLayout, disk_usage_bytes, free_bytes, remove_file, sync_dir};
+use crate::layout::{PostgresLayout, disk_usage_bytes, free_bytes, is_dir, is_symlink, remove_file, sync_dir};
 use crate::{PgError, file_error, node_local_files};
 
 /// The name of the preserved WAL directory in a salvage directory.
@@ -102,12 +103,12 @@ impl DatabaseRelocation {
         let (home, place) = (resolve(&layout.salvage_dir().join(id))?, resolve(&layout.pgdata)?);
         let mut sources = vec![(DatabasePartKind::Data, place.clone())];
         // A dangling symlink has nothing to preserve, but the rest of the database does.
-        if place.join(WAL_DIR_NAME).is_symlink() && place.join(WAL_DIR_NAME).is_dir() {
+        if is_symlink(&place.join(WAL_DIR_NAME))? && is_dir(&place.join(WAL_DIR_NAME))? {
             sources.push((DatabasePartKind::Wal, resolve(&place.join(WAL_DIR_NAME))?));
         }
-        if place.join("pg_tblspc").is_dir() {
+        if is_dir(&place.join("pg_tblspc"))? {
             for (oid, link) in node_local_files::list_entries(&place.join("pg_tblspc"))? {
-                if link.is_symlink() && link.is_dir() {
+                if is_symlink(&link)? && is_dir(&link)? {
                     sources.push((DatabasePartKind::Tablespace(oid), resolve(&link)?));
                 }
             }
@@ -224,7 +225,7 @@ fn can_rename(from: &Path, to: &Path) -> bool {
 
 /// Moves a file or directory. `to` appears only when it is complete and durable, so if it exists, `from` is a leftover.
 fn move_entry(layout: &PostgresLayout, from: &Path, to: &Path) -> io::Result<()> {
-    if to.symlink_metadata().is_err() {
+    if optional::found(to.symlink_metadata())?.is_none() {
         match fs::rename(from, to) {
             Err(error) if error.kind() == ErrorKind::CrossesDevices => {}
             renamed => return renamed,

@@ -88,13 +88,14 @@ fn sorted_entry_names(folder: &Path) -> Result<Vec<String>, PgError> {
 /// # Errors
 /// Fails if `salvage/` cannot be read.
 pub fn list_salvage_entries(layout: &PostgresLayout) -> Result<Vec<SalvageDirContents>, PgError> {
-    let mut logs = rewind::list_salvaged_wal(layout)?;
     let found = sorted_entry_names(&layout.salvage_dir())?.into_iter().filter_map(|id| {
         // One damaged entry must not hide the others. Its report shows that it should have rows.
         let summary = read_json(&layout.salvage_dir().join(&id).join(SUMMARY_FILE)).ok().flatten();
         let rows = summary.or_else(|| Some(load_lost_rows(layout, &id).ok()??.summary()));
-        let log = logs.remove(&id);
-        (rows.is_some() || log.is_some()).then_some(SalvageDirContents { id, wal: log, rows })
+        // WAL whose description is unreadable is still there, so its entry is listed.
+        let wal = rewind::read_salvaged_wal(layout, &id)
+            .inspect_err(|error| tracing::warn!(%error, id, "a salvage entry is damaged"));
+        (rows.is_some() || !matches!(wal, Ok(None))).then(|| SalvageDirContents { id, wal: wal.ok().flatten(), rows })
     });
     Ok(found.collect())
 }
@@ -123,7 +124,8 @@ pub(super) fn save_lost_rows(layout: &PostgresLayout, id: &str, lost: &LostRows)
 /// Fails if it cannot be deleted or a pending rewind uses it.
 pub fn drop_salvage_entry(layout: &PostgresLayout, id: &str) -> Result<(), PgError> {
     let folder = layout.salvage_dir().join(id);
-    if rewind::pending_rewind(layout).is_some_and(|journal| journal.salvage == folder) {
+    // An unreadable journal names the parent of all entries.
+    if rewind::pending_rewind(layout).is_some_and(|journal| folder.starts_with(journal.salvage)) {
         return Err(PgError::Refused(
             "a rewind of the database is using it. Try again once the rewind has finished".to_owned(),
         ));

@@ -10,6 +10,7 @@ use hasup_base::types::{Generation, hex};
 use hasup_pool::sizing::Capacity;
 use hasup_pool::{POOL_ROLE, login};
 use hasup_postgres::client::PgSession;
+use hasup_postgres::config::access;
 use hasup_postgres::password::{self, RoleLogin};
 use hasup_postgres::{PgError, Postgres, connection_usage};
 use hasup_store::tables::ReplicatedState;
@@ -131,6 +132,10 @@ async fn prepare(cluster: &Cluster, postgres: &Postgres, verified: &mut Verified
     if reports.password_salt.is_empty() {
         return Ok(());
     }
+    // This comes first, so that no failure below keeps the pools from applying a new `reject` rule.
+    if let Some(hash) = hash_login_settings(postgres).await? {
+        share(cluster, |reports| reports.access_hash.clone_from(&hash)).await;
+    }
     let what = "create the pool's role";
     let is_intact = postgres.run_sql(what, &login::is_role_intact_sql(), SHORT_QUERY_TIMEOUT).await?;
     if is_intact.into_iter().flatten().flatten().next().as_deref() != Some("t") {
@@ -157,16 +162,12 @@ async fn prepare(cluster: &Cluster, postgres: &Postgres, verified: &mut Verified
             }
         }
     }
-    let access_hash = hash_login_settings(postgres).await?;
     let change = |reports: &mut PoolReports| {
         // The pools start with the first report, and `hasup pool enable` then looks for a problem.
         if let (None, Err(error)) = (reports.capacity, &result) {
             reports.database_problem = Some(describe_problem(PREPARE_FAILURE, error));
         }
         reports.capacity = Some(capacity);
-        if let Some(hash) = &access_hash {
-            reports.access_hash.clone_from(hash);
-        }
         reports.database_problem.take_if(|_| result.is_ok());
     };
     share(cluster, change).await;
@@ -203,7 +204,7 @@ pub(super) async fn check_access(postgres: &Postgres, survey: &Survey) -> Result
 /// that PgBouncer remembers from its first connection. Returns `None` if PostgreSQL has not loaded the rules yet.
 async fn hash_login_settings(postgres: &Postgres) -> Result<Option<String>, PgError> {
     let path = postgres.layout().hba_file();
-    let read = || std::io::Result::Ok((fs::read(&path)?, fs::metadata(&path)?.modified()?));
+    let read = || std::io::Result::Ok((fs::read_to_string(&path)?, fs::metadata(&path)?.modified()?));
     let (rules, written_at) = read().map_err(hasup_postgres::file_error("read", &path))?;
     let written_at = written_at.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs_f64();
     // A file from the future was written before the clock was set back.
@@ -212,7 +213,7 @@ async fn hash_login_settings(postgres: &Postgres) -> Result<Option<String>, PgEr
     let is_loaded = is_loaded.into_iter().flatten().flatten().next().as_deref() == Some("t");
     let settings = postgres.run_sql("list its settings", SESSION_DEFAULTS_SQL, SHORT_QUERY_TIMEOUT).await?;
     let mut hasher = blake3::Hasher::new();
-    hasher.update(&rules);
+    hasher.update(access::effective_part(&rules).as_bytes());
     for setting in settings.iter().flatten().flatten() {
         hasher.update(setting.as_bytes()).update(b"\0");
     }

@@ -9,12 +9,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hasup_base::sys::fs::{ensure_dir, write_durably};
+use hasup_base::sys::optional;
 use hasup_base::sys::rotate::{LOG_BYTES_MAX, rotate};
 use hasup_ha::record::MemberKind;
 use hasup_pool::PoolError;
 use hasup_pool::config::{CONFIG_FILE, PoolConfig, USERS_FILE, render_users};
 use hasup_pool::console::{self, Console, Usage};
 use hasup_pool::program::{Program, Version, enabled_system_units, find_program};
+use hasup_postgres::config::access;
 use hasup_store::tables::ReplicatedState;
 use rustix::process::{Resource, getrlimit};
 use tokio::sync::{Notify, watch};
@@ -88,6 +90,8 @@ pub(super) enum PoolProblem {
     RoleWaits(String, PathBuf),
     #[error("cannot admit the pool's role in pg_hba.conf: {}", format_error_chain(.0))]
     Access(hasup_postgres::PgError),
+    #[error("it is stopped: {0}")]
+    Record(hasup_store::tables::UnreadableRecord),
 }
 
 /// The supervising task's memory between rounds.
@@ -191,10 +195,16 @@ impl PoolSupervisor {
             let indexes =
                 |state: &ReplicatedState| (state.record_index::<PoolSettings>(), state.record_index::<PoolReports>());
             let (index, settings) = (indexes(&state), PoolSettings::of(&state));
+            let unreadable = state.record::<PoolSettings>().and(state.record::<PoolReports>()).err();
             drop(state);
-            let result = match &settings {
-                Some(settings) => self.supervise(settings, &mut supervision).await,
-                None => {
+            let result = match (unreadable, &settings) {
+                // The pool would miss changes of the access rules, and keep serving roles that they reject.
+                (Some(error), _) => {
+                    (supervision.console, supervision.probed_at) = (None, None);
+                    self.stop().await.map_err(PoolProblem::from).and(Err(PoolProblem::Record(error)))
+                }
+                (None, Some(settings)) => self.supervise(settings, &mut supervision).await,
+                (None, None) => {
                     (supervision.console, supervision.probed_at) = (None, None);
                     self.remove().await
                 }
@@ -442,7 +452,8 @@ impl PoolSupervisor {
     }
 
     async fn stop(&self) -> Result<(), PoolError> {
-        if !self.directory.exists() {
+        // If the directory cannot be examined, PgBouncer may be running.
+        if !optional::exists(&self.directory).unwrap_or(true) {
             return Ok(());
         }
         // Clients that a pause holds are about to be disconnected, so its end is not worth a long wait.
@@ -457,15 +468,15 @@ impl PoolSupervisor {
     /// Stops PgBouncer, and removes its files and its rules in `pg_hba.conf`.
     async fn remove(&self) -> Result<(), PoolProblem> {
         self.stop().await?;
-        if self.directory.exists() {
-            fs::remove_dir_all(&self.directory).map_err(PoolError::io("remove the pool's files"))?;
-        }
+        optional::found(fs::remove_dir_all(&self.directory)).map_err(PoolError::io("remove the pool's files"))?;
         self.admit_role(false)
     }
 
     fn admit_role(&self, is_admitted: bool) -> Result<(), PoolProblem> {
         match self.cluster.local_node.kind {
-            MemberKind::Data => self.database.postgres.admit_pool_role(is_admitted).map_err(PoolProblem::Access),
+            MemberKind::Data => {
+                access::admit_pool_role(&self.database.postgres, is_admitted).map_err(PoolProblem::Access)
+            }
             MemberKind::Witness => Ok(()),
         }
     }

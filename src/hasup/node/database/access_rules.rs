@@ -1,0 +1,336 @@
+//! Keeps the newest cluster-wide `pg_hba.conf` rules that this node can obtain in force, and rejects clients otherwise.
+//!
+//! A starting daemon has a quorum confirm that its store is current, and uses its stored rules if there is no quorum.
+//! The running server then validates the rules. From then on they are in memory, so a promotion or a restart of
+//! PostgreSQL waits for nothing.
+
+mod stored;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hasup_base::sys::coalesced_sleep::sleep_at_least;
+use hasup_base::sys::optional;
+use hasup_ha::condition::NodeCondition;
+use hasup_ha::quorum::majority_of_every;
+use hasup_ha::record::MemberKind;
+use hasup_postgres::config::access;
+use hasup_postgres::layout::remove_file;
+use hasup_postgres::{PgError, Postgres};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+use self::stored::RuleSet;
+use super::{LocalDatabase, SQL_TIMEOUT};
+use crate::node::cluster::Cluster;
+use crate::node::cluster::errors::format_error_chain;
+
+/// The interval for checking the files and the contact with a majority.
+const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The interval for checking whether PostgreSQL has started, while rules await validation.
+const SERVER_POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// The timeout of one linearizable read, and the delay after a failure to apply the rules.
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval for validating refused rules again. Each attempt reloads PostgreSQL.
+const REFUSAL_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// The time within which running peers answer a starting node, and within which a current store is confirmed.
+const CONTACT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of election timeouts for which a node that reaches its peers waits for a Raft leader.
+const ELECTIONS_TO_WAIT: u32 = 15;
+/// The time for which a running server may reject clients before that is critical. Exceeds [`CONTACT_TIMEOUT`].
+const CRITICAL_AFTER: Duration = Duration::from_secs(4);
+
+/// This node's knowledge of whether its store has the newest rules.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Freshness {
+    /// A quorum may answer at any moment.
+    Unconfirmed,
+    /// A quorum is reachable, but this node has not caught up with it.
+    Behind,
+    Confirmed,
+    /// No newer rules can be obtained.
+    NoQuorum,
+}
+
+/// The reason why the newest rules are not in force.
+#[derive(Debug, thiserror::Error)]
+enum Obstacle {
+    #[error("this node has not caught up with the cluster yet")]
+    CatchingUp,
+    #[error(
+        "this node has no intact copy of them, and no quorum to obtain them from. Bring back a majority of the nodes, \
+         or run `hasup recover` if they are lost"
+    )]
+    NoCopy,
+    #[error("PostgreSQL has to validate them once it has started")]
+    NoServer,
+    #[error("PostgreSQL refuses {0}. Remove the rule with `hasup postgres access remove`, or fix what it needs")]
+    Refused(String),
+    #[error("could not apply them, retrying: {}", format_error_chain(.0))]
+    Failed(PgError),
+}
+
+/// The result of the latest attempt to apply the rules.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct AppliedRules {
+    /// The Raft log index of the rules.
+    pub(super) index: u64,
+    /// The error with which PostgreSQL failed to take the rules.
+    pub(super) refusal: Option<String>,
+    warning: Option<String>,
+}
+
+/// Applies the cluster-wide rules on this node, and reports if clients are rejected.
+pub(crate) struct AccessRuleSync {
+    cluster: Arc<Cluster>,
+    database: Arc<LocalDatabase>,
+    pub(super) applied: watch::Sender<AppliedRules>,
+    /// The time since which a responding server has been rejecting clients.
+    rejecting_since: Mutex<Option<Instant>>,
+}
+
+impl AccessRuleSync {
+    pub(super) fn new(cluster: &Arc<Cluster>, database: &Arc<LocalDatabase>) -> Self {
+        access::inherit(&database.postgres);
+        Self {
+            cluster: Arc::clone(cluster),
+            database: Arc::clone(database),
+            applied: watch::Sender::default(),
+            rejecting_since: Mutex::default(),
+        }
+    }
+
+    /// Returns whether this node has a PostgreSQL that would reject all clients.
+    pub(crate) fn rejects_clients(&self) -> bool {
+        let node = &self.cluster.local_node;
+        node.has_database && node.kind == MemberKind::Data && !access::admits_clients(&self.database.postgres)
+    }
+
+    /// Returns the condition to report to all nodes if PostgreSQL responds to hasup but rejects clients.
+    pub(crate) fn condition(&self) -> Option<NodeCondition> {
+        let is_rejecting = self.rejects_clients() && self.database.last_observation().live_facts().is_some();
+        let mut since = self.rejecting_since.lock();
+        *since = is_rejecting.then(|| since.unwrap_or_else(Instant::now));
+        since.map(|since| match since.elapsed() < CRITICAL_AFTER {
+            true => NodeCondition::AccessRulesPending,
+            false => NodeCondition::ClientsRejected,
+        })
+    }
+
+    /// Returns the warning that explains why the rules are not in force or not stored.
+    pub(crate) fn warning(&self) -> Option<String> {
+        self.applied.borrow().warning.clone()
+    }
+
+    /// Keeps the rules in force. Runs until the node stops.
+    pub(crate) async fn run(self: Arc<Self>, is_store_in_repair: impl Fn() -> bool + Send + Sync) {
+        let (sender, receiver) = watch::channel(Freshness::Unconfirmed);
+        tokio::join!(self.track_freshness(&sender), self.follow_store(receiver, &is_store_in_repair));
+    }
+
+    /// Has a quorum confirm the store at the start, and again after each loss of the majority.
+    async fn track_freshness(&self, freshness: &watch::Sender<Freshness>) {
+        let publish = |new| freshness.send_if_modified(|old| std::mem::replace(old, new) != new);
+        loop {
+            let (began, mut connected_since) = (Instant::now(), None);
+            while self.cluster.store.read_with_timeout(RETRY_INTERVAL).await.is_err() {
+                let election = self.cluster.consensus.timing().election_max;
+                let has_leader = self
+                    .cluster
+                    .consensus
+                    .time_since_leader_contact()
+                    .is_some_and(|ago| ago < CONTACT_TIMEOUT + election);
+                let has_majority = self.hears_majority();
+                connected_since = (has_leader && has_majority).then(|| connected_since.unwrap_or_else(Instant::now));
+                let limit = if has_leader || has_majority { election * ELECTIONS_TO_WAIT } else { CONTACT_TIMEOUT };
+                publish(match connected_since {
+                    _ if self.cluster.raft_failure().is_some() => Freshness::NoQuorum,
+                    Some(since) if since.elapsed() >= CONTACT_TIMEOUT => Freshness::Behind,
+                    None if began.elapsed() >= limit => Freshness::NoQuorum,
+                    Some(_) | None => Freshness::Unconfirmed,
+                });
+                // A read fails at once if Raft has stopped.
+                sleep(SERVER_POLL_INTERVAL).await;
+            }
+            publish(Freshness::Confirmed);
+            sleep_at_least(CHECK_INTERVAL).await;
+            while self.hears_majority() {
+                sleep_at_least(CHECK_INTERVAL).await;
+            }
+        }
+    }
+
+    fn hears_majority(&self) -> bool {
+        let is_heard = |node| self.cluster.current_heartbeat_report(node).is_some();
+        self.cluster.store.state().assignment.as_ref().is_some_and(|it| majority_of_every(&it.voter_sets, is_heard))
+    }
+
+    async fn follow_store(&self, mut freshness: watch::Receiver<Freshness>, is_in_repair: &(impl Fn() -> bool + Sync)) {
+        let postgres = &*self.database.postgres;
+        let (mut records, mut applier) = (self.cluster.store.records(), RuleApplier::load(&self.cluster, postgres));
+        loop {
+            // Read the store second, so that it is at least as new as the confirmation.
+            let current = *freshness.borrow_and_update();
+            let config = self.cluster.store.state().postgres.clone();
+            let replicated = RuleSet { index: config.index, rules: config.access.clone() };
+            let result = applier.apply(replicated, current, is_in_repair()).await;
+            self.publish(config.index, &result, applier.maintain_files().await);
+            let retry = async {
+                match result {
+                    Err(Obstacle::NoServer) => {
+                        while !access::can_validate(postgres) {
+                            sleep(SERVER_POLL_INTERVAL).await;
+                        }
+                    }
+                    Err(Obstacle::Failed(_)) => sleep(RETRY_INTERVAL).await,
+                    Err(Obstacle::Refused(_)) => sleep(REFUSAL_RETRY_INTERVAL).await,
+                    Ok(()) | Err(Obstacle::CatchingUp | Obstacle::NoCopy) => sleep_at_least(CHECK_INTERVAL).await,
+                }
+            };
+            tokio::select! {
+                Ok(_) = records.wait_for(|applied| applied.state.postgres.index != config.index) => {}
+                Ok(()) = freshness.changed() => {}
+                () = retry => {}
+            }
+        }
+    }
+
+    fn publish(&self, index: u64, result: &Result<(), Obstacle>, files: Result<(), PgError>) {
+        let (index, refusal, is_expected) = match result {
+            Ok(()) | Err(Obstacle::NoServer) => (index, None, true),
+            Err(Obstacle::Refused(why)) => (index, Some(why.clone()), !self.rejects_clients()),
+            Err(Obstacle::CatchingUp) => (0, None, self.condition() != Some(NodeCondition::ClientsRejected)),
+            Err(Obstacle::NoCopy | Obstacle::Failed(_)) => (0, None, self.database.postgres.postmaster().is_none()),
+        };
+        let warning = match (result, files) {
+            (Err(obstacle), _) if !is_expected => {
+                Some(format!("the cluster's pg_hba.conf rules are not in force: {obstacle}"))
+            }
+            (_, Err(error)) => Some(format!(
+                "could not update the files with the pg_hba.conf rules, retrying: {}",
+                format_error_chain(&error)
+            )),
+            (_, Ok(())) => None,
+        };
+        let applied = AppliedRules { index, refusal, warning };
+        let before = self.applied.send_replace(applied.clone());
+        if let Some(text) = applied.warning.as_ref().or(applied.refusal.as_ref()).filter(|_| applied != before) {
+            tracing::warn!(problem = text, "the access rules need attention");
+        }
+    }
+}
+
+/// Chooses the rules, passes them to PostgreSQL, and keeps their local copy.
+struct RuleApplier<'a> {
+    cluster: &'a Cluster,
+    postgres: &'a Postgres,
+    /// The identity of this membership, to which the local copy is bound.
+    owner: String,
+    /// The rules that were last in force on this node.
+    last: Option<RuleSet>,
+    /// The lines of the local copy, if it is readable. Without a checksum, they count only if the store agrees.
+    unverified: Option<Vec<String>>,
+    /// Whether a quorum has confirmed the store since the daemon started.
+    has_caught_up: bool,
+}
+
+impl<'a> RuleApplier<'a> {
+    fn load(cluster: &'a Cluster, postgres: &'a Postgres) -> Self {
+        let node = &cluster.local_node;
+        let owner = format!("{} {} {}", node.cluster_id, node.cluster_generation.0, node.me.0);
+        // Earlier releases write no file until there is a rule.
+        let text = optional::read_to_string(postgres.layout().shared_access_file()).map(Option::unwrap_or_default);
+        let text = text.inspect_err(|error| tracing::warn!(%error, "the access rules must be obtained again")).ok();
+        let unverified: Option<Vec<_>> = text.as_ref().map(|text| text.lines().map(str::to_owned).collect());
+        let inherited = unverified.clone().filter(|rules| access::are_in_force(postgres, rules));
+        let verified = text.and_then(|text| RuleSet::decode(&text, &owner));
+        let last = verified.or(inherited.map(|rules| RuleSet { index: 0, rules }));
+        Self { cluster, postgres, owner, last, unverified, has_caught_up: false }
+    }
+
+    /// Puts the newest known rules in force, or else rejects clients.
+    async fn apply(&mut self, replicated: RuleSet, freshness: Freshness, is_in_repair: bool) -> Result<(), Obstacle> {
+        let was_open = access::admits_clients(self.postgres);
+        self.has_caught_up |= freshness == Freshness::Confirmed;
+        // The active node had caught up when it was assigned, and a slow store must not stop its writes.
+        let is_active = self.cluster.role.plan.borrow().serves_until.is_some();
+        let wanted = match freshness {
+            Freshness::Confirmed => self.discard_abandoned_copy(&replicated).map(|()| replicated),
+            Freshness::NoQuorum if is_in_repair => Err(Obstacle::NoCopy),
+            Freshness::NoQuorum => self.newest_stored(replicated).ok_or(Obstacle::NoCopy),
+            Freshness::Behind if !is_active => Err(Obstacle::CatchingUp),
+            Freshness::Unconfirmed | Freshness::Behind => {
+                // A server that already admits clients keeps doing so, and follows each change that arrives.
+                let is_new = |set: &RuleSet| was_open && !access::are_in_force(self.postgres, &set.rules);
+                Ok(self.newest_stored(replicated).filter(is_new).ok_or(Obstacle::CatchingUp)?)
+            }
+        };
+        let (result, is_open) = match wanted {
+            Ok(wanted) => {
+                let result = self.enforce(&wanted).await;
+                let is_open = match (&result, self.last.clone().filter(|last| last.may_substitute_for(&wanted))) {
+                    (Err(Obstacle::Refused(_)), Some(last)) => self.enforce(&last).await.is_ok(),
+                    _ => result.is_ok(),
+                };
+                (result, is_open)
+            }
+            Err(obstacle) => (Err(obstacle), false),
+        };
+        if is_open == was_open {
+            return result;
+        }
+        // If the file cannot be written, `maintain_files` tries again.
+        let written = if is_open { Ok(()) } else { access::reject_clients(self.postgres) };
+        self.cluster.signals.wake_control_loop.notify_one();
+        written.map_err(Obstacle::Failed).and(result)
+    }
+
+    /// Deletes a local copy that is ahead of the confirmed store, and so belongs to an abandoned history.
+    fn discard_abandoned_copy(&mut self, confirmed: &RuleSet) -> Result<(), Obstacle> {
+        if self.last.as_ref().is_some_and(|last| last.index > confirmed.index) {
+            remove_file(&self.postgres.layout().shared_access_file()).map_err(Obstacle::Failed)?;
+            self.last = None;
+        }
+        Ok(())
+    }
+
+    /// Returns the newer of the store's rules and the local copy, or `None` if this node may have known newer ones or
+    /// has never caught up. A store can go back in time: a crash loses its commit index, and a repair empties it.
+    fn newest_stored(&self, replicated: RuleSet) -> Option<RuleSet> {
+        let state = self.cluster.store.state();
+        let has_own_admission =
+            self.cluster.local_node.me < state.next_node_id && state.postgres.index == replicated.index;
+        match &self.last {
+            _ if self.has_caught_up => Some(replicated),
+            Some(last) if last.index > replicated.index => Some(last.clone()),
+            Some(_) => has_own_admission.then_some(replicated),
+            None => (has_own_admission && self.unverified.as_ref() == Some(&replicated.rules)).then_some(replicated),
+        }
+    }
+
+    async fn enforce(&mut self, wanted: &RuleSet) -> Result<(), Obstacle> {
+        if !access::are_in_force(self.postgres, &wanted.rules) {
+            if !access::can_validate(self.postgres) {
+                return Err(Obstacle::NoServer);
+            }
+            access::validate(self.postgres, &wanted.rules, SQL_TIMEOUT).await.map_err(|error| match error {
+                PgError::Refused(why) => Obstacle::Refused(why),
+                _ if !access::can_validate(self.postgres) => Obstacle::NoServer,
+                error => Obstacle::Failed(error),
+            })?;
+        }
+        access::admit_clients(self.postgres, &wanted.rules).map_err(Obstacle::Failed)?;
+        self.last = Some(wanted.clone());
+        Ok(())
+    }
+
+    /// Writes the local copy and PostgreSQL's files if they are outdated, damaged or missing.
+    async fn maintain_files(&self) -> Result<(), PgError> {
+        let layout = self.postgres.layout();
+        let save =
+            |last: &RuleSet| layout.write_if_changed(&layout.shared_access_file(), last.encode(&self.owner).as_bytes());
+        let saved = self.last.as_ref().map_or(Ok(()), save);
+        access::refresh(self.postgres, SQL_TIMEOUT).await.and(saved)
+    }
+}
