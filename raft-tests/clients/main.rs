@@ -13,16 +13,25 @@
 //! | Terraform | the `consul` backend: the lock while the Raft leader dies, and a state in chunks |
 //! | Traefik | routes from tags and from keys, before and after the Raft leader dies |
 //! | the `consul` command | common commands before and after the Raft leader dies, and `lock` throughout |
+//! | `consul lock` | one holder while its agent is cut off, and the same holder through an election |
 //!
 //! `scripts/setup-tools` installs the clients, and names their versions.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod agent;
+#[allow(dead_code, reason = "shared with the process tests, which use more of it")]
+#[path = "../process/agent_network.rs"]
+mod agent_network;
 mod ansible;
 mod cluster;
 mod consul_command;
+mod install;
+mod lock_partitions;
 mod metrics;
 mod migration;
+#[allow(dead_code, reason = "shared with the process tests, which use more of it")]
+#[path = "../process/network.rs"]
+mod network;
 #[allow(dead_code, reason = "shared with the process tests, which use more of it")]
 #[path = "../process/node.rs"]
 mod node;

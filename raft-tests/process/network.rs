@@ -2,8 +2,10 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
+use nix::sched::{CloneFlags, setns};
 use raft_tests::program::hasup_binary;
 
 use crate::node::TestNode;
@@ -39,7 +41,25 @@ impl TestNetwork {
 
     /// Assigns `node`, which must not be running yet, to machine `number`.
     pub(crate) fn attach(&self, node: &mut TestNode, number: usize) {
-        let wrapper = node.folder.path().join("hasup");
+        node.program = self.write_wrapper(node.folder.path(), number);
+        node.host = self.host(number);
+    }
+
+    /// Returns the address of machine `number`.
+    pub(crate) fn host(&self, number: usize) -> String {
+        format!("10.{}.0.{number}", self.number)
+    }
+
+    /// Moves this thread, and the threads and processes that it starts, to the bridge, where they reach all machines.
+    pub(crate) fn enter(&self) {
+        let (switch, host) = (&self.names[0], self.host(254));
+        run_shell(&format!("ip -n {switch} addr add {host}/24 dev br0"));
+        setns(fs::File::open(format!("/run/netns/{switch}")).unwrap(), CloneFlags::CLONE_NEWNET).unwrap();
+    }
+
+    /// Writes a script to `dir` that runs hasup on machine `number`, and returns its path.
+    pub(crate) fn write_wrapper(&self, dir: &Path, number: usize) -> PathBuf {
+        let wrapper = dir.join("hasup");
         let script = format!(
             "#!/bin/sh\nexec nsenter --net=/run/netns/{} {} \"$@\"\n",
             self.names[number],
@@ -47,8 +67,7 @@ impl TestNetwork {
         );
         fs::write(&wrapper, script).unwrap();
         fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755)).unwrap();
-        node.program = wrapper;
-        node.host = format!("10.{}.0.{number}", self.number);
+        wrapper
     }
 
     /// Takes down the network link of machine `number`.

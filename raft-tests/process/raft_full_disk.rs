@@ -18,10 +18,10 @@ use crate::release_fixtures::UnreachableTransport;
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A 16 MB tmpfs file system that is unmounted when dropped.
-struct SmallTmpfs(PathBuf);
+pub(crate) struct SmallTmpfs(PathBuf);
 
 impl SmallTmpfs {
-    fn mount(path: PathBuf) -> Result<Self, String> {
+    pub(crate) fn mount(path: PathBuf) -> Result<Self, String> {
         std::fs::create_dir(&path).unwrap();
         let mount = Command::new("mount").args(["-t", "tmpfs", "-o", "size=16m", "none"]).arg(&path).output();
         match mount {
@@ -32,8 +32,8 @@ impl SmallTmpfs {
     }
 
     /// Fills the file system completely.
-    fn fill(&self) {
-        let mut file = File::create(self.0.join("fill")).unwrap();
+    pub(crate) fn fill(&self) {
+        let mut file = File::options().create(true).append(true).open(self.0.join("fill")).unwrap();
         for size in [1 << 16, 1 << 12, 1] {
             while file.write_all(&vec![0; size]).is_ok() {}
         }

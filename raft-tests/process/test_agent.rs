@@ -46,8 +46,13 @@ pub(crate) fn join_settings(subnet: u8, listed: u8) -> String {
 impl TestAgent {
     /// Creates a stopped agent whose configuration has `settings`, besides its name, address and data directory.
     pub(crate) fn new(subnet: u8, number: u8, settings: &str) -> Self {
+        Self::at(agent_host(subnet, number), number, settings)
+    }
+
+    /// Like [`Self::new`], at the address `host`.
+    pub(crate) fn at(host: String, number: u8, settings: &str) -> Self {
         let dir = tempfile::Builder::new().prefix("hasup-").tempdir_in("/tmp").unwrap();
-        let agent = Self { name: format!("Node_{number}"), host: agent_host(subnet, number), dir, process: None };
+        let agent = Self { name: format!("Node_{number}"), host, dir, process: None };
         fs::create_dir(agent.config_dir()).unwrap();
         let (name, host, data_dir) = (&agent.name, &agent.host, agent.data_dir());
         let own = format!(

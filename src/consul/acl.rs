@@ -370,9 +370,9 @@ pub(crate) async fn authorizer(consul: &Consul, request: &Request) -> Result<Arc
         }
     }
     match resolve_authorizer_in_state(consul, &consul.store().state(), request) {
-        Err(fault) => match consul.store().read().await {
-            Ok(present) => resolve_authorizer_in_state(consul, &present, request),
-            Err(_) => Err(fault),
+        Err(fault) => match crate::leadership::unless_lost(consul, Box::pin(consul.store().read())).await {
+            Ok(Ok(present)) => resolve_authorizer_in_state(consul, &present, request),
+            _ => Err(fault),
         },
         rights => rights,
     }
@@ -483,7 +483,7 @@ fn parse_signed_nanos(fields: JsonFields<'_>, name: &str) -> Result<i64, JsonFie
 
 /// Reads the ACL table consistently.
 async fn read_acls(consul: &Consul) -> Result<AclTable, HttpError> {
-    Ok(consul.store().read().await.map_err(|_| HttpError::no_leader())?.catalog.access.clone())
+    Ok(consul.read().await?.catalog.access.clone())
 }
 
 fn remove_step(kind: &str, id: &str) -> TransactionStep {
@@ -535,7 +535,7 @@ async fn update_acls_with_limit_check<T>(
         ));
     }
     for _ in 0..MAX_CAS_ATTEMPTS {
-        let state = consul.store().read().await.map_err(|_| HttpError::no_leader())?;
+        let state = consul.read().await?;
         let access = &state.catalog.access;
         let (steps, told) = decide(access)?;
         if steps.is_empty() {

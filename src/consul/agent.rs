@@ -4,7 +4,6 @@ mod cluster;
 mod health;
 mod services;
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_checks::HealthProbe;
@@ -14,9 +13,9 @@ use serde_json::{Map, Value};
 use tokio::time::timeout;
 
 pub(crate) use self::cluster::{
-    ALIVE_SILENCE_MAX, CONSUL_VERSION, all_members, force_leave, handle_agent_self, host, is_member_reachable, join,
-    lan_port, leave, member_host_port, members, metrics, monitor, placeholder_network_coordinate,
-    refuse_membership_change, reload, remove_member, version,
+    ALIVE_SILENCE_MAX, CONSUL_VERSION, all_members, force_leave, handle_agent_self, host, join, lan_port, leave,
+    member_host_port, members, metrics, monitor, placeholder_network_coordinate, refuse_membership_change, reload,
+    remove_member, version,
 };
 pub(crate) use self::health::{handle_local_service_health_by_id, handle_local_service_health_by_name};
 pub(crate) use self::services::{
@@ -33,7 +32,7 @@ use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
 use crate::response_types::{self, CheckResponse};
 use crate::view::{self, CheckView};
-use crate::{Consul, ScriptCheckPolicy, WRITE_TIMEOUT};
+use crate::{Consul, ScriptCheckPolicy};
 
 /// ID of the check that puts a whole node into maintenance mode.
 const NODE_MAINTENANCE_CHECK_ID: &str = "_node_maintenance";
@@ -59,9 +58,14 @@ async fn apply_and_wait_locally(
 fn local_checks(consul: &Consul, state: &ReplicatedState) -> Vec<CheckView> {
     let mut checks = view::checks_of(state, &consul.settings().node);
     checks.retain(|check| check.record.upkeep().is_some());
+    // Without a leader, the catalog keeps the status from before the outage.
+    let is_catalog_outdated = consul.store().leader_contact().leader.is_none();
     for check in &mut checks {
         if let Some(latest) = check_runner::latest_local_check_result(consul, &check.id) {
             check.record.output = latest.output;
+            if is_catalog_outdated {
+                check.health = latest.health;
+            }
         }
     }
     checks
@@ -160,7 +164,7 @@ pub(crate) async fn register_check(consul: &Consul, request: Request) -> Result<
         )?;
     }
     let registering = check_runner::lock_check_registrations(consul).await;
-    let state = consistent_state(consul).await?;
+    let state = consul.read().await?;
     let rights = acl::authorizer(consul, &request).await?;
     let about = service_name_by_id(&state, &node, &service_id);
     require_service_or_node_write(consul, &rights, &about)?;
@@ -187,11 +191,6 @@ pub(crate) async fn register_check(consul: &Consul, request: Request) -> Result<
 fn service_name_by_id(state: &ReplicatedState, node: &CatalogName, id: &str) -> String {
     let found = state.catalog.services.get(&(node.clone(), id.into()));
     found.map(|found| found.name.to_string()).unwrap_or_default()
-}
-
-/// Reads the tables consistently, so that recent deletions are visible.
-async fn consistent_state(consul: &Consul) -> Result<Arc<ReplicatedState>, HttpError> {
-    consul.store().read_with_timeout(WRITE_TIMEOUT).await.map_err(|_| HttpError::no_leader())
 }
 
 /// Returns the health and record for a check registration. A check that already exists keeps its health and output.

@@ -37,8 +37,8 @@ use crate::acl;
 use crate::query::lookup::captured_rights;
 use crate::query::record::PreparedQuery;
 
-/// Timeout for the quorum read of a query that depends on a node's role. An election takes less, and clients retry
-/// after a few seconds.
+/// Timeout for the quorum read of a query that must not be stale. An election takes less, and clients retry after
+/// a few seconds.
 const QUORUM_READ_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Settings of the DNS interface. The defaults are Consul's.
@@ -50,6 +50,8 @@ pub struct DnsSettings {
     pub alt_domain: Option<DnsDomain>,
     /// Whether instances with a warning are omitted, in addition to critical ones.
     pub only_passing: bool,
+    /// The staleness from which a query needs a leader, or `None` for no limit. It is zero with `allow_stale = false`.
+    pub max_stale: Option<Duration>,
     /// TTL of node records.
     pub node_ttl: Duration,
     /// TTL of service records by service name. A name may end with `*`, and the longest match wins.
@@ -95,6 +97,7 @@ impl Default for DnsSettings {
             domain: DnsDomain::default(),
             alt_domain: None,
             only_passing: false,
+            max_stale: None,
             node_ttl: Duration::ZERO,
             service_ttl: BTreeMap::new(),
             udp_answers_max: 3,
@@ -305,6 +308,7 @@ type PartialAnswer = (DnsAnswer, BTreeSet<Name>);
 /// Looks up a query in this node's tables. Returns `None` if the catalog is not authoritative for it.
 async fn look_up_in_tables(consul: &Consul, query: &Query, inputs: &LookupInputs<'_>) -> Option<PartialAnswer> {
     let store = consul.store();
+    let is_too_stale = inputs.settings.max_stale.is_some_and(|bound| !store.leader_contact().is_within(bound));
     let (mut state, mut is_present) = (store.state(), false);
     loop {
         let rights = acl::dns_authorizer(consul, &state, inputs.token.as_ref());
@@ -326,10 +330,10 @@ async fn look_up_in_tables(consul: &Consul, query: &Query, inputs: &LookupInputs
             return Some((DnsAnswer { code: ResponseCode::ServFail, ..DnsAnswer::default() }, BTreeSet::new()));
         }
         let (follows_role, unknown) = (search.follows_role, search.unresolved_names);
-        if follows_role && !is_present {
+        if (follows_role || is_too_stale) && !is_present {
             // Require a quorum read, as a partitioned node would keep returning the former active node.
-            let Ok(present) = store.read_with_timeout(QUORUM_READ_TIMEOUT).await else {
-                tracing::debug!(name = %query.name, "not answered, as no majority confirms who is active");
+            let Ok(present) = consul.read_within(QUORUM_READ_TIMEOUT).await else {
+                tracing::debug!(name = %query.name, "not answered, as no majority confirms the records");
                 return Some((DnsAnswer { code: ResponseCode::ServFail, ..DnsAnswer::default() }, BTreeSet::new()));
             };
             (state, is_present) = (present, true);

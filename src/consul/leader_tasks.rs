@@ -11,6 +11,8 @@ use hasup_base::codec::{decode, encode};
 use hasup_base::types::NodeId;
 use hasup_ha::record::Member;
 use hasup_store::TransactionResult;
+use hasup_store::leader_contact::hold_timeout;
+use hasup_store::raft::MemberProgress;
 use hasup_store::tables::catalog::{CatalogName, Health};
 use hasup_store::tables::{Bytes, Command, ReplicatedState, SessionId, TransactionStep, WatchTarget, releases};
 use parking_lot::Mutex;
@@ -18,21 +20,19 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use crate::acl::acl_maintenance_steps;
-use crate::agent::{ALIVE_SILENCE_MAX, CONSUL_VERSION, is_member_reachable, member_host_port};
+use crate::agent::{ALIVE_SILENCE_MAX, CONSUL_VERSION, member_host_port};
 use crate::agents::liveness;
 use crate::records::{CheckRecord, NodeRecord, ServiceRecord, encode_record};
 use crate::reply::HttpError;
 use crate::session::NODE_CHECK;
 use crate::view::CONSUL_SERVICE;
-use crate::{Consul, Deployment, servers};
+use crate::{Consul, Deployment, leadership, servers};
 
 /// A session expires after this multiple of its TTL, as in Consul. Some clients rely on that and request half the TTL
 /// that they want.
 const SESSION_TTL_MULTIPLIER: u32 = 2;
 /// How much earlier a session's expiry is proposed, so that it is committed in time.
 const EXPIRY_LEAD_TIME: Duration = Duration::from_millis(30);
-/// Time after which an unreachable member's node check becomes critical. A restart of hasup takes less.
-const MEMBER_FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time for which a new leader keeps the nodes of imported servers that have not joined.
 const IMPORT_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Interval at which the Raft leader synchronizes the Consul catalog with the cluster's members and their health.
@@ -49,8 +49,6 @@ const RESTORE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before a failed write is retried.
 const WRITE_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// Timeout for a session renewal, including the search for a leader.
-const RENEW_TIMEOUT: Duration = Duration::from_secs(7);
 
 /// A request that a member forwards to the Raft leader on behalf of a Consul client.
 #[derive(Debug, Serialize, Deserialize)]
@@ -61,9 +59,11 @@ pub(crate) enum LeaderTaskRequest {
     Transfer(NodeId),
     /// The client agent of this node has sent a heartbeat. Since 0.13.0.
     AgentHeartbeat(String),
+    /// A request for the members' replication. Since 0.16.0; an older leader responds with `NotLeader`.
+    Progress,
 }
 
-/// The Raft leader's response to a forwarded session renewal or leadership transfer.
+/// The Raft leader's response to a [`LeaderTaskRequest`].
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LeaderTaskResponse {
     /// The session was renewed, or the heartbeat was recorded.
@@ -76,6 +76,8 @@ pub(crate) enum LeaderTaskResponse {
     Transferred,
     /// The request was refused for this reason, and nothing was changed.
     Refused(String),
+    /// The replication of the members that have responded to the leader.
+    Progress(BTreeMap<NodeId, MemberProgress>),
 }
 
 /// The Raft leader's in-memory timers for session TTLs, lock delays and snapshot restores.
@@ -168,8 +170,12 @@ pub(crate) async fn run(consul: &Consul) {
 }
 
 async fn run_as_leader(consul: &Consul) {
-    let began = Instant::now();
+    let mut began = Instant::now();
     loop {
+        // The silence of the other members does not count against them while this node is the one that is cut off.
+        if consul.store().leader_contact().leader.is_none() {
+            began = Instant::now();
+        }
         let state = consul.store().state();
         let seen = state.watch_index(&WatchTarget::Catalog);
         let mut pause = MEMBER_SYNC_INTERVAL;
@@ -210,9 +216,9 @@ fn member_sync_steps(consul: &Consul, state: &ReplicatedState, tenure: Duration)
     let is_named = |member: &Member| !is_server || servers::server_record(state, member.id).is_some();
     for member in state.members.values().filter(|member| is_named(member)) {
         let silence = silences.get(&member.id).copied().unwrap_or_default();
-        let is_lost = match is_member_reachable(state, member) {
+        let is_lost = match leadership::is_alive_in_catalog(state, member) {
             // A new leader may not have received heartbeats from the other members yet.
-            true => silence.min(tenure) > MEMBER_FAILURE_TIMEOUT,
+            true => silence.min(tenure) > leadership::node_failure_timeout(consul.store().timing()),
             false => silence > ALIVE_SILENCE_MAX,
         };
         steps.extend(member_steps(consul, state, member, is_lost));
@@ -342,25 +348,48 @@ pub(crate) fn default_tagged_addresses(address: &str) -> BTreeMap<String, String
 pub(crate) async fn renew_session(consul: &Consul, id: SessionId) -> Result<bool, HttpError> {
     let asked = async {
         loop {
-            let leads = consul.store().leadership().borrow().is_leader;
-            let answer = if leads {
+            let mut statuses = consul.store().leadership();
+            let leader = statuses.borrow().leader;
+            let answer = if leader == Some(consul.store().me()) {
                 renew_as_leader(consul, id).await
             } else {
-                let answer =
-                    consul.store().query_leader(encode(&LeaderTaskRequest::Renew(id)), LEADER_REQUEST_TIMEOUT).await;
+                let request = encode(&LeaderTaskRequest::Renew(id));
+                let answer = tokio::select! {
+                    answer = consul.store().query_leader(request, LEADER_REQUEST_TIMEOUT) => answer,
+                    _ = statuses.wait_for(|status| status.leader != leader) => None,
+                };
                 answer.and_then(|answer| decode(&answer).ok()).unwrap_or(LeaderTaskResponse::NotLeader)
             };
             match answer {
                 LeaderTaskResponse::Renewed => return true,
                 LeaderTaskResponse::Gone => return false,
                 // A leader election may be in progress.
-                LeaderTaskResponse::NotLeader | LeaderTaskResponse::Transferred | LeaderTaskResponse::Refused(_) => {
-                    tokio::time::sleep(Duration::from_millis(50)).await
-                }
+                LeaderTaskResponse::NotLeader
+                | LeaderTaskResponse::Transferred
+                | LeaderTaskResponse::Refused(_)
+                | LeaderTaskResponse::Progress(_) => tokio::time::sleep(Duration::from_millis(50)).await,
             }
         }
     };
-    timeout(RENEW_TIMEOUT, asked).await.map_err(|_| HttpError::no_leader())
+    let held = timeout(hold_timeout(consul.store().timing()), asked);
+    leadership::unless_lost(consul, held).await?.map_err(|_| HttpError::no_leader())
+}
+
+/// Returns the members' replication as the Raft leader sees it, or `None` if no leader with a quorum responds.
+pub(crate) async fn member_progress(consul: &Consul) -> Option<BTreeMap<NodeId, MemberProgress>> {
+    if leadership::known_leader(consul)? == consul.store().me() {
+        return consul.store().member_progress();
+    }
+    let response = consul.store().query_leader(encode(&LeaderTaskRequest::Progress), LEADER_REQUEST_TIMEOUT).await?;
+    if let Ok(LeaderTaskResponse::Progress(progress)) = decode(&response) {
+        return Some(progress);
+    }
+    // During an upgrade, the members' heartbeats stand in for the report that an older leader cannot give.
+    (!releases::all_members_run_at_least(&consul.store().state(), [0, 16, 0])).then(|| {
+        let last_index = consul.store().leadership().borrow().last_log;
+        let silences = (consul.inner.silences)().into_iter().chain([(consul.store().me(), Duration::ZERO)]);
+        silences.map(|(id, silence)| (id, MemberProgress { silence, last_index })).collect()
+    })
 }
 
 /// Requests that the Raft leader transfer leadership to `to`, forwarding the request if necessary.
@@ -375,9 +404,10 @@ pub(crate) async fn transfer_leadership(consul: &Consul, to: NodeId) -> Result<(
     match answer {
         LeaderTaskResponse::Transferred => Ok(()),
         LeaderTaskResponse::Refused(why) => Err(HttpError::internal(why)),
-        LeaderTaskResponse::Renewed | LeaderTaskResponse::Gone | LeaderTaskResponse::NotLeader => {
-            Err(HttpError::no_leader())
-        }
+        LeaderTaskResponse::Renewed
+        | LeaderTaskResponse::Gone
+        | LeaderTaskResponse::NotLeader
+        | LeaderTaskResponse::Progress(_) => Err(HttpError::no_leader()),
     }
 }
 
@@ -413,6 +443,9 @@ pub(crate) async fn handle_request_forwarded_to_leader(consul: &Consul, question
         }
         Ok(LeaderTaskRequest::AgentHeartbeat(node)) if liveness::record_heartbeat(consul, &node).await => {
             LeaderTaskResponse::Renewed
+        }
+        Ok(LeaderTaskRequest::Progress) => {
+            consul.store().member_progress().map_or(LeaderTaskResponse::NotLeader, LeaderTaskResponse::Progress)
         }
         _ => LeaderTaskResponse::NotLeader,
     };

@@ -48,6 +48,7 @@ mod host_info;
 mod http_rules;
 mod kv;
 mod leader_tasks;
+mod leadership;
 mod limits;
 mod listener;
 mod managed;
@@ -83,8 +84,10 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
 use hasup_base::config::Secret;
 use hasup_base::types::NodeId;
+use hasup_store::leader_contact::hold_timeout;
 use hasup_store::tables::{ReplicatedState, TransactionFailure, TransactionStep, WatchTarget, releases};
 use hasup_store::{Store, TransactionResult, WriteError};
 use parking_lot::Mutex;
@@ -92,7 +95,7 @@ use tokio::sync::{Semaphore, watch};
 
 use self::acl::AclState;
 pub use self::acl::{AclDownPolicy, AclMode, AclSettings, has_node_token};
-use self::agents::liveness::AgentDeadlines;
+use self::agents::liveness::{AgentDeadlines, DirectHeartbeats};
 pub use self::agents::{
     AgentOrigin, ClientAgentInfo, client_agent_key, disable_client_agents, enable_client_agents, list_client_agents,
     serve_client_agent,
@@ -129,7 +132,7 @@ pub fn parse_duration(text: &str) -> Result<Duration, String> {
     go::duration::parse(text)
 }
 
-/// Timeout for a write, including the wait for a Raft leader. An election takes less than a second.
+/// Timeout for a write, including the wait for a Raft leader, unless an election may take longer.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// Controls which health checks may run programs.
@@ -228,6 +231,7 @@ struct ConsulInner {
     silences: UnreachableDurationsCallback,
     clerk: LeaderTaskState,
     agent_deadlines: AgentDeadlines,
+    direct_heartbeats: DirectHeartbeats,
     /// The state of a client agent. It is never set on a server.
     client: OnceLock<Arc<ClientState>>,
     upkeep: CheckRunnerState,
@@ -286,6 +290,7 @@ impl Consul {
                 silences,
                 clerk,
                 agent_deadlines: AgentDeadlines::default(),
+                direct_heartbeats: DirectHeartbeats::default(),
                 client: OnceLock::new(),
                 upkeep,
                 has_left,
@@ -474,6 +479,18 @@ impl Consul {
         &self.inner.store
     }
 
+    /// Reads the tables consistently. The read is held through an election, and fails once the leader is lost.
+    async fn read(&self) -> Result<Arc<ReplicatedState>, HttpError> {
+        self.read_within(hold_timeout(self.store().timing())).await
+    }
+
+    /// Like [`Self::read`], for a caller that cannot wait longer than `limit` for a leader.
+    async fn read_within(&self, limit: Duration) -> Result<Arc<ReplicatedState>, HttpError> {
+        // The future would otherwise enlarge every blocking query.
+        let read = Box::pin(leadership::unless_lost(self, self.store().read_with_timeout(limit))).await?;
+        read.map_err(|_| HttpError::no_leader())
+    }
+
     /// Applies a client's `steps` atomically, subject to the size limits. Returns the Raft log index, or the steps that
     /// failed.
     async fn apply_client_steps(
@@ -481,32 +498,36 @@ impl Consul {
         steps: Vec<TransactionStep>,
     ) -> Result<Result<u64, Vec<(u32, TransactionFailure)>>, HttpError> {
         view::reject_changes_to_managed_entries(&self.store().state(), &steps)?;
-        let _room = limits::reserve_table_space(self, &steps)?;
-        self.apply_internal_steps(steps).await
+        self.transact(steps, false).await.map(index_or_failures)
     }
 
     /// Applies hasup's own `steps` atomically, even if the tables are full. Returns the Raft log index, or the steps
-    /// that failed.
+    /// that failed. It also tries while the leader is lost, so that a node whose Raft has stopped reports its checks.
     async fn apply_internal_steps(
         &self,
         steps: Vec<TransactionStep>,
     ) -> Result<Result<u64, Vec<(u32, TransactionFailure)>>, HttpError> {
-        match self.write(steps, false).await? {
-            TransactionResult::Done { index, .. } => Ok(Ok(index)),
-            TransactionResult::Failed(failures) => Ok(Err(failures)),
-        }
+        self.write(Box::pin(self.store().transact(steps, false, self.write_timeout()))).await.map(index_or_failures)
     }
 
     async fn transact(&self, steps: Vec<TransactionStep>, reads: bool) -> Result<TransactionResult, HttpError> {
         let _room = limits::reserve_table_space(self, &steps)?;
-        self.write(steps, reads).await
+        self.write(Box::pin(self.store().transact_unless_leader_is_lost(steps, reads, self.write_timeout()))).await
     }
 
-    async fn write(&self, steps: Vec<TransactionStep>, reads: bool) -> Result<TransactionResult, HttpError> {
+    fn write_timeout(&self) -> Duration {
+        WRITE_TIMEOUT.max(hold_timeout(self.store().timing()))
+    }
+
+    /// Runs `transaction` if all members support Consul's tables.
+    async fn write(
+        &self,
+        transaction: BoxFuture<'_, Result<TransactionResult, WriteError>>,
+    ) -> Result<TransactionResult, HttpError> {
         if !releases::supports_transactions(&self.store().state()) {
             return Err(self.tables_unavailable_error());
         }
-        self.store().transact(steps, reads, WRITE_TIMEOUT).await.map_err(|error| match error {
+        transaction.await.map_err(|error| match error {
             WriteError::NoLeader => HttpError::no_leader(),
             other => HttpError::internal(other.to_string()),
         })
@@ -519,5 +540,12 @@ impl Consul {
         HttpError::internal(
             "nothing was changed: some nodes of the cluster run a hasup older than 0.4.0, which does not know Consul's tables. Upgrade them",
         )
+    }
+}
+
+fn index_or_failures(result: TransactionResult) -> Result<u64, Vec<(u32, TransactionFailure)>> {
+    match result {
+        TransactionResult::Done { index, .. } => Ok(index),
+        TransactionResult::Failed(failures) => Err(failures),
     }
 }

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use hasup_base::types::NodeId;
 use hasup_ha::record::Member;
+use hasup_store::leader_contact::contact_timeout;
 use hasup_store::raft::RaftStatus;
 use hasup_store::tables::ReplicatedState;
 use hyper::StatusCode;
@@ -12,9 +13,10 @@ use tokio::time::timeout;
 
 use crate::acl;
 use crate::acl::{AccessLevel, AclResource};
-use crate::agent::{CONSUL_VERSION, is_member_reachable, member_host_port, refuse_membership_change, remove_member};
+use crate::agent::{CONSUL_VERSION, member_host_port, refuse_membership_change, remove_member};
 use crate::autopilot::AutopilotConfig;
 use crate::go::{duration, quoted};
+use crate::leadership::{ServerLiveness, known_leader, last_contact};
 use crate::read;
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
@@ -39,9 +41,7 @@ fn is_voter(known: &RaftStatus, id: NodeId) -> bool {
 
 /// Returns the address of the Raft leader, or an empty string if there is none.
 pub(crate) fn leader_address(consul: &Consul) -> String {
-    let (state, leader) = (consul.store().state(), consul.store().leadership().borrow().leader);
-    // Clients take a leader as the sign that they can write.
-    let leader = leader.filter(|_| servers::is_serving(consul, &state));
+    let (state, leader) = (consul.store().state(), known_leader(consul));
     leader.and_then(|id| state.members.get(&id)).map(|member| member_address(member)).unwrap_or_default()
 }
 
@@ -72,10 +72,11 @@ pub(crate) async fn handle_get_raft_configuration(consul: &Consul, request: Requ
     read::check_datacenter(consul.settings(), &request)?;
     require_operator_access(consul, &request, AccessLevel::Read).await?;
     let (state, known) = (consul.store().state(), consul.store().leadership().borrow().clone());
+    let leader = known_leader(consul);
     let servers = state.members.values().map(|member| {
         json!({
             "ID": member_uuid(consul, &state, member), "Node": servers::catalog_name(&state, member), "Address": member_address(member),
-            "Leader": known.leader == Some(member.id), "ProtocolVersion": "3", "Voter": is_voter(&known, member.id),
+            "Leader": leader == Some(member.id), "ProtocolVersion": "3", "Voter": is_voter(&known, member.id),
         })
     });
     // Consul reports no index here either.
@@ -135,7 +136,7 @@ pub(crate) async fn handle_transfer_raft_leadership(consul: &Consul, request: Re
 pub(crate) async fn handle_get_autopilot_health(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     read::check_datacenter(consul.settings(), &request)?;
     require_operator_access(consul, &request, AccessLevel::Read).await?;
-    let ServersHealth { is_healthy, failure_tolerance: tolerated, servers } = servers_health(consul);
+    let ServersHealth { is_healthy, failure_tolerance: tolerated, servers } = servers_health(consul).await;
     let shown = json!({ "Healthy": is_healthy, "FailureTolerance": tolerated, "Servers": servers });
     Ok(HttpReply::json(&shown).with_status(if is_healthy { StatusCode::OK } else { StatusCode::TOO_MANY_REQUESTS }))
 }
@@ -148,33 +149,35 @@ pub(crate) struct ServersHealth {
     pub(crate) servers: Vec<Value>,
 }
 
-pub(crate) fn servers_health(consul: &Consul) -> ServersHealth {
+/// Returns the health of the servers. A server is healthy only while it acknowledges the messages of a Raft leader that
+/// has a quorum: one whose Raft has stopped is still alive.
+pub(crate) async fn servers_health(consul: &Consul) -> ServersHealth {
+    let progress = leader_tasks::member_progress(consul).await.unwrap_or_default();
     let (state, known) = (consul.store().state(), consul.store().leadership().borrow().clone());
-    let silences = (consul.inner.silences)();
+    let liveness = ServerLiveness::observe(consul);
+    let log_end = progress.values().map(|member| member.last_index).max().unwrap_or(0);
     let trailing_max = AutopilotConfig::load(&state.catalog.access).max_trailing_logs;
+    let own_silence = last_contact(consul, consul.store().leader_contact());
     let mut healthy_voters = 0;
     let mut servers: Vec<Value> = Vec::new();
     for member in state.members.values() {
-        let is_alive = is_member_reachable(&state, member);
-        let last_index = if member.id == consul.store().me() {
-            known.last_log
-        } else {
-            // Only the leader knows the followers' log positions.
-            known.matched.get(&member.id).copied().unwrap_or(known.last_log)
-        };
-        let is_healthy = is_alive && last_index.saturating_add(trailing_max) >= known.last_log;
+        let (is_alive, progress) = (liveness.is_alive(&state, member), progress.get(&member.id));
+        let own_index = if member.id == consul.store().me() { known.last_log } else { 0 };
+        let last_index = progress.map_or(own_index, |progress| progress.last_index);
+        let responds = progress.is_some_and(|progress| progress.silence < contact_timeout(consul.store().timing()));
+        let is_healthy = is_alive && responds && last_index.saturating_add(trailing_max) >= log_end;
         healthy_voters += usize::from(is_healthy && is_voter(&known, member.id));
-        let silence = silences.get(&member.id).copied().unwrap_or(Duration::ZERO);
+        let silence = progress.map_or(liveness.silence(member).max(own_silence), |progress| progress.silence);
         servers.push(json!({
             "ID": member_uuid(consul, &state, member), "Name": servers::catalog_name(&state, member), "Address": member_address(member),
             "SerfStatus": if is_alive { "alive" } else { "failed" }, "Version": CONSUL_VERSION,
-            "Leader": known.leader == Some(member.id), "LastContact": duration::format_duration(silence), "LastTerm": known.term,
+            "Leader": liveness.leader == Some(member.id), "LastContact": duration::format_duration(silence), "LastTerm": known.term,
             "LastIndex": last_index, "Healthy": is_healthy, "Voter": is_voter(&known, member.id),
             "StableSince": host_info::now_rfc3339(),
         }));
     }
     let voters = state.members.values().filter(|member| is_voter(&known, member.id)).count();
     let tolerated = healthy_voters.saturating_sub(voters / 2 + 1);
-    let is_healthy = known.leader.is_some() && servers.iter().all(|server| server["Healthy"] == json!(true));
+    let is_healthy = liveness.leader.is_some() && servers.iter().all(|server| server["Healthy"] == json!(true));
     ServersHealth { is_healthy, failure_tolerance: tolerated, servers }
 }

@@ -19,7 +19,7 @@ pub(crate) async fn autopilot_state(consul: &Consul, request: Request) -> Result
         ["ID", "Name", "Address", "Version", "LastContact", "LastTerm", "LastIndex", "Healthy", "StableSince"];
     read::check_datacenter(consul.settings(), &request)?;
     require_operator_access(consul, &request, AccessLevel::Read).await?;
-    let (health, state) = (servers_health(consul), consul.store().state());
+    let (health, state) = (servers_health(consul).await, consul.store().state());
     let (mut servers, mut voters, mut leader) = (Map::new(), Vec::new(), "");
     for server in &health.servers {
         let [id, name] = ["ID", "Name"].map(|field| server[field].as_str().unwrap_or_default());

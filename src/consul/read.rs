@@ -6,27 +6,22 @@ use std::time::Duration;
 
 use hasup_store::tables::{ReplicatedState, WatchTarget};
 use hyper::header::HeaderName;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use crate::acl;
 use crate::acl::{AclResource, Authorizer};
 use crate::reply::{HttpError, HttpReply, QueryMeta};
 use crate::request::{ConsistencyMode, Request};
-use crate::{Consul, ConsulSettings};
-
-/// Timeout for a consistent read to reach a leader.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(7);
-/// Timeout for reaching a leader after a blocking query has used up its wait time. Clients give up a second after that.
-const POST_WAIT_LEADER_TIMEOUT: Duration = Duration::from_millis(800);
+use crate::{Consul, ConsulSettings, leadership};
 
 /// The snapshot of the tables that a request reads, with its permissions and leader status.
 pub(crate) struct TablesReadContext {
     pub(crate) state: Arc<ReplicatedState>,
     /// The request's permissions, resolved against `state`.
     pub(crate) rights: Arc<Authorizer>,
-    freshness: ConsistencyMode,
-    knows_leader: bool,
+    is_cached: bool,
+    pub(crate) knows_leader: bool,
     last_contact: Duration,
     /// Whether ACLs have hidden a result. `None` without ACLs, and for a request without a token, which must not learn
     /// that.
@@ -52,6 +47,11 @@ impl TablesReadContext {
         if self.admits(self.rights.may_read_any(resource)) { find() } else { T::default() }
     }
 
+    /// Returns the staleness of the tables, as the field `LastContact` has it.
+    pub(crate) fn last_contact_nanos(&self) -> i64 {
+        i64::try_from(self.last_contact.as_nanos()).unwrap_or(i64::MAX)
+    }
+
     /// Adds the leader headers to `reply` without an index, for endpoints that do not support blocking queries.
     pub(crate) fn with_leader_headers(&self, reply: HttpReply) -> HttpReply {
         reply.with_leader_headers(self.knows_leader, self.last_contact)
@@ -61,7 +61,7 @@ impl TablesReadContext {
     pub(crate) fn reply_with_query_fields(&self, mut shown: serde_json::Value, index: u64) -> HttpReply {
         shown["Index"] = index.max(1).into();
         shown["KnownLeader"] = self.knows_leader.into();
-        shown["LastContact"] = i64::try_from(self.last_contact.as_nanos()).unwrap_or(i64::MAX).into();
+        shown["LastContact"] = self.last_contact_nanos().into();
         self.with_query_headers(HttpReply::json(&shown), index)
     }
 
@@ -74,7 +74,7 @@ impl TablesReadContext {
             index: index.max(1),
             knows_leader: self.knows_leader,
             last_contact: self.last_contact,
-            is_cached: self.freshness == ConsistencyMode::Cached,
+            is_cached: self.is_cached,
         })
     }
 }
@@ -91,7 +91,7 @@ pub(crate) async fn read_tables(
     check_datacenter(consul.settings(), request)?;
     // Reject an unknown token before blocking.
     acl::authorizer(consul, request).await?;
-    let (mut limit, mut is_news) = (LEADER_TIMEOUT, false);
+    let mut is_news = false;
     if let Some((since, wait)) = request.parse_blocking_index_and_wait()? {
         // Add jitter, so that queries that started together do not time out together.
         let spread = wait.mul_f64(f64::from(Uuid::new_v4().as_fields().1) / f64::from(u16::MAX) / 16.0);
@@ -107,36 +107,54 @@ pub(crate) async fn read_tables(
             // Any change of the catalog wakes a catalog watch.
             let seen = if *watch == WatchTarget::Catalog { state.watch_index(watch) } else { since };
             drop(state);
-            consul.store().wait(watch, seen, left).await;
+            tokio::select! {
+                _ = consul.store().wait(watch, seen, left) => {}
+                () = wait_until_too_stale(consul, freshness) => return Err(HttpError::no_leader()),
+            }
             is_news = true;
         }
-        limit = until.saturating_duration_since(Instant::now()).clamp(POST_WAIT_LEADER_TIMEOUT, LEADER_TIMEOUT);
     }
-    let leads = consul.store().leadership().borrow().is_leader;
-    let (state, knows_leader, last_contact) = match freshness {
+    let contact = consul.store().leader_contact();
+    let is_local = match freshness {
         // A quorum has just committed this change, which is as much as Consul's leader knows, so thousands of
         // waiters need no new quorum read. This does not hold on a follower, which may only be catching up.
-        ConsistencyMode::Consistent if is_news && leads && !request.has("consistent") => {
-            (consul.store().state(), true, Duration::ZERO)
-        }
         ConsistencyMode::Consistent => {
-            let state = consul.store().read_with_timeout(limit).await.map_err(|_| HttpError::no_leader())?;
-            (state, true, Duration::ZERO)
+            is_news && contact.leader == Some(consul.store().me()) && !request.has("consistent")
         }
-        ConsistencyMode::Stale | ConsistencyMode::Cached => {
-            let knows_leader = consul.store().leadership().borrow().leader.is_some();
-            let last_contact = if consul.store().leadership().borrow().is_leader {
-                Duration::ZERO
-            } else {
-                consul.store().time_since_leader_contact().unwrap_or(Duration::MAX)
-            };
-            (consul.store().state(), knows_leader, last_contact)
-        }
+        ConsistencyMode::Bounded(bound) => contact.is_within(bound),
+        ConsistencyMode::Stale | ConsistencyMode::Cached => true,
+    };
+    let (state, knows_leader, last_contact) = match is_local {
+        true => (consul.store().state(), contact.leader.is_some(), leadership::last_contact(consul, contact)),
+        false => (consul.read().await?, true, Duration::ZERO),
     };
     // Resolve the permissions again, as they may have changed during the wait.
     let rights = acl::resolve_authorizer_in_state(consul, &state, request)?;
     let has_hidden_results = (request.token.is_some() && !rights.bypasses_acl_checks()).then(AtomicBool::default);
-    Ok(TablesReadContext { state, rights, freshness, knows_leader, last_contact, has_hidden_results })
+    Ok(TablesReadContext {
+        state,
+        rights,
+        is_cached: request.has("cached"),
+        knows_leader,
+        last_contact,
+        has_hidden_results,
+    })
+}
+
+/// Waits until a blocking query must fail, because its silence would wrongly tell the client that nothing has changed.
+async fn wait_until_too_stale(consul: &Consul, freshness: ConsistencyMode) {
+    let bound = match freshness {
+        ConsistencyMode::Stale => return std::future::pending().await,
+        ConsistencyMode::Bounded(bound) => bound,
+        ConsistencyMode::Consistent | ConsistencyMode::Cached => Duration::ZERO,
+    };
+    loop {
+        consul.store().wait_until_leader_is_lost().await;
+        match consul.store().leader_contact().age.filter(|age| *age < bound) {
+            Some(age) => sleep(bound - age).await,
+            None => return,
+        }
+    }
 }
 
 /// Reads the catalog for `request`, blocking if requested. `index` returns the index of the last change of the

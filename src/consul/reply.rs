@@ -7,7 +7,7 @@ use bytes::Bytes;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Body as _;
-use hyper::header::{ALLOW, CONTENT_TYPE, HeaderName, HeaderValue};
+use hyper::header::{AGE, ALLOW, CONTENT_TYPE, HeaderName, HeaderValue};
 use hyper::{Response, StatusCode};
 use serde::Serialize;
 
@@ -130,6 +130,7 @@ impl HttpReply {
             .insert(LAST_CONTACT, HeaderValue::from(u64::try_from(meta.last_contact.as_millis()).unwrap_or(u64::MAX)));
         if meta.is_cached {
             headers.insert(CACHE, HeaderValue::from_static("HIT"));
+            headers.insert(AGE, HeaderValue::from(meta.last_contact.as_secs()));
         }
         self
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hasup_base::config::Secret;
 use hasup_base::types::percent::has_valid_escapes;
-use hyper::header::AUTHORIZATION;
+use hyper::header::{AUTHORIZATION, CACHE_CONTROL};
 use hyper::{HeaderMap, Method};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, utf8_percent_encode};
 
@@ -35,6 +35,8 @@ pub(crate) enum ConsistencyMode {
     Stale,
     /// A stale read for which the client requested a cached response.
     Cached,
+    /// A stale read if the last contact with a leader is more recent than this, and otherwise a consistent one.
+    Bounded(Duration),
 }
 
 /// A parsed HTTP request to the Consul API.
@@ -55,6 +57,8 @@ pub(crate) struct Request {
     pub(crate) client_agent: Option<String>,
     /// Whether the client accepts plain text instead of JSON.
     pub(crate) accepts_text: bool,
+    /// The staleness that the client accepts with `?cached`, if its `Cache-Control` header limits that.
+    pub(crate) cache_max_age: Option<Duration>,
     /// A body that is too large for memory, spooled to a file.
     pub(crate) file: Option<File>,
     /// The budget that the request is charged to.
@@ -78,6 +82,7 @@ impl Request {
             is_from_config_file: false,
             client_agent: None,
             accepts_text: false,
+            cache_max_age: None,
             file: None,
             class: BudgetClass::Trusted,
             connection: None,
@@ -181,10 +186,9 @@ impl Request {
             true if is_stale => clash("stale"),
             true if is_cached => clash("cached"),
             true => Ok(ConsistencyMode::Consistent),
-            // A consistent read satisfies any `max_stale`.
-            false if !bound.is_zero() => Ok(ConsistencyMode::Consistent),
+            false if !bound.is_zero() => Ok(ConsistencyMode::Bounded(bound)),
             false if is_stale => Ok(ConsistencyMode::Stale),
-            false if is_cached => Ok(ConsistencyMode::Cached),
+            false if is_cached => Ok(self.cache_max_age.map_or(ConsistencyMode::Cached, ConsistencyMode::Bounded)),
             false => Ok(ConsistencyMode::Consistent),
         }
     }
@@ -219,6 +223,15 @@ impl Request {
         let value = self.json(TOLD)?;
         JsonFields::from_value(&value).and_then(read).map_err(|error| HttpError::bad_request(format!("{TOLD}{error}")))
     }
+}
+
+/// Returns the greatest age of a cached response that the `Cache-Control` header permits, or `None` without a limit.
+pub(crate) fn cache_max_age(headers: &HeaderMap) -> Option<Duration> {
+    let header = headers.get(CACHE_CONTROL)?.to_str().ok()?.to_ascii_lowercase();
+    let directives = || header.split(',').map(str::trim);
+    let seconds = |prefix: &str| directives().find_map(|directive| directive.strip_prefix(prefix)?.parse::<u64>().ok());
+    let max_age = if directives().any(|directive| directive == "must-revalidate") { 0 } else { seconds("max-age=")? };
+    Some(Duration::from_secs(max_age.max(seconds("stale-if-error=").unwrap_or(0))))
 }
 
 /// Percent-decodes a URL path or a part of it.
@@ -282,7 +295,7 @@ mod tests {
         ] {
             assert_eq!(request(query).validate_read_parameters(), Err(HttpError::bad_request(told)), "{query}");
         }
-        assert_eq!(request("max_stale=10s").consistency_mode(), Ok(ConsistencyMode::Consistent));
+        assert_eq!(request("max_stale=10s").consistency_mode(), Ok(ConsistencyMode::Bounded(Duration::from_secs(10))));
         assert_eq!(request("cached").consistency_mode(), Ok(ConsistencyMode::Cached));
     }
 

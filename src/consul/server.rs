@@ -35,7 +35,7 @@ use crate::limits;
 use crate::limits::WriteTimeoutStream;
 use crate::listener::{AcceptedConnection, ClientStream, ConsulListener};
 use crate::reply::{Body, HttpError, HttpReply};
-use crate::request::{Request, percent_decode_path};
+use crate::request::{Request, cache_max_age, percent_decode_path};
 use crate::routes::{RouteMatch, find_route};
 use crate::snapshot::authorize_snapshot;
 use crate::web_ui;
@@ -285,6 +285,7 @@ async fn handle_request(
     let accepted = head.headers.get(ACCEPT).and_then(|accepted| accepted.to_str().ok());
     let accepts_text = accepted.is_some_and(|accepted| accepted.starts_with("text/plain"));
     request.accepts_text = accepts_text;
+    request.cache_max_age = cache_max_age(&head.headers);
     let began = Instant::now();
     let handling = match consul.client() {
         Some(agent) => Box::pin(endpoints::handle(consul, agent, path, request, |request| handler(consul, request))),

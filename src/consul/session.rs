@@ -221,7 +221,7 @@ pub(crate) async fn renew(consul: &Consul, request: Request) -> Result<HttpReply
     let mut state = consul.store().state();
     if !state.catalog.sessions.contains_key(&id) {
         // The leader has the session, but this node has not applied it yet.
-        state = consul.store().read().await.map_err(|_| HttpError::no_leader())?;
+        state = consul.read().await?;
     }
     let session = state.catalog.sessions.get(&id).ok_or_else(gone)?;
     Ok(HttpReply::json(&[session_response(id, session)]))
@@ -235,7 +235,7 @@ async fn authorize_session_write(consul: &Consul, request: &Request, id: Session
         return Ok(true);
     }
     // Another node may have just created the session.
-    let state = consul.store().read().await.map_err(|_| HttpError::no_leader())?;
+    let state = consul.read().await?;
     let session = state.catalog.sessions.get(&id);
     session.map_or(Ok(false), |session| {
         rights.require(AccessLevel::Write, AclResource::Session, &*session.node).map(|()| true)

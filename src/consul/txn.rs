@@ -47,15 +47,19 @@ struct TxnOpError {
 #[serde(rename_all = "PascalCase")]
 struct ReadMeta {
     index: u64,
-    last_contact: u64,
+    last_contact: i64,
     known_leader: bool,
     consistency_level: &'static str,
     not_modified: bool,
     backend: u64,
 }
 
-const DEFAULT_READ_META: ReadMeta =
-    ReadMeta { index: 1, last_contact: 0, known_leader: true, consistency_level: "", not_modified: false, backend: 0 };
+impl ReadMeta {
+    fn of(read: &read::TablesReadContext) -> Self {
+        let (last_contact, known_leader) = (read.last_contact_nanos(), read.knows_leader);
+        Self { index: 1, last_contact, known_leader, consistency_level: "", not_modified: false, backend: 0 }
+    }
+}
 
 /// One parsed operation of a transaction, on a key or on the catalog.
 enum TxnOperation {
@@ -289,21 +293,22 @@ impl TxnPlan {
 pub(crate) async fn handle(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     let asked = parse_operations(&request)?;
     let is_write = asked.iter().any(TxnOperation::is_write);
-    let told = |wrong: Vec<TxnOpError>| {
-        let read = (!is_write).then_some(DEFAULT_READ_META);
-        HttpReply::json(&TxnResponse { results: None, errors: Some(wrong), read }).with_status(StatusCode::CONFLICT)
-    };
     let asks_catalog = asked.iter().any(|one| matches!(one, TxnOperation::Catalog(_)));
     let mut seen = None;
     let (rights, state) = if is_write {
         let rights = acl::authorizer(consul, &request).await?;
         read::check_datacenter(consul.settings(), &request)?;
         // KV operations are evaluated in the Raft log, so only catalog operations need a consistent read.
-        let state = if asks_catalog { consul.store().read().await } else { Ok(consul.store().state()) };
-        (rights, state.map_err(|_| HttpError::no_leader())?)
+        let state = if asks_catalog { consul.read().await? } else { consul.store().state() };
+        (rights, state)
     } else {
         let read = seen.insert(read::read_tables(consul, &request, &WatchTarget::Catalog, |_, _| true).await?);
         (Arc::clone(&read.rights), Arc::clone(&read.state))
+    };
+    let read_meta = || seen.as_ref().map(ReadMeta::of);
+    let told = |wrong: Vec<TxnOpError>| {
+        let response = TxnResponse { results: None, errors: Some(wrong), read: read_meta() };
+        HttpReply::json(&response).with_status(StatusCode::CONFLICT)
     };
     let TxnPlan { steps, op_indexes: of, precheck_errors: senseless, state_errors: mut wrong, after } =
         TxnPlan::new(&asked, &rights, &state);
@@ -361,7 +366,7 @@ pub(crate) async fn handle(consul: &Consul, request: Request) -> Result<HttpRepl
     if !wrong.is_empty() {
         return Ok(with_contact(told(wrong)));
     }
-    let shown = TxnResponse { results: Some(results), errors: None, read: (!is_write).then_some(DEFAULT_READ_META) };
+    let shown = TxnResponse { results: Some(results), errors: None, read: read_meta() };
     Ok(with_contact(HttpReply::json(&shown)))
 }
 

@@ -2,6 +2,7 @@
 //!
 //! - [`tables`]: the state machine, with the cluster's records, keys, sessions and the catalog. It does no I/O.
 //! - [`raft`]: the Raft group that replicates the tables, with its log and snapshots.
+//! - [`leader_contact`]: whether this node currently knows a leader, for everything that reports or waits for one.
 //! - [`Store`]: the handle through which all components write a command, read, or wait for a change.
 //!
 //! A [`Store`] works on any member. A write is forwarded to the Raft leader and applied once, however often it is
@@ -13,6 +14,7 @@
 // Unit tests write fixtures and spawn processes freely; the bans apply to shipped code, which is linted without `test`.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
+pub mod leader_contact;
 pub mod raft;
 mod read_index;
 mod single_node;
@@ -22,6 +24,7 @@ mod waiters;
 #[cfg(test)]
 mod format_tests;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -33,10 +36,11 @@ use hasup_ha::record::HistoryEvent;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
+use self::leader_contact::{ContactTracker, LeaderContact, hold_timeout};
 use self::read_index::ReadIndexBatcher;
 pub use self::single_node::SingleNodeTransport;
 use self::waiters::WaiterRegistry;
-use crate::raft::{AppliedState, Consensus, ProposeError, RaftStatus, RecordWatcher};
+use crate::raft::{AppliedState, Consensus, MemberProgress, ProposeError, RaftStatus, RaftTiming, RecordWatcher};
 use crate::tables::{
     Command, CommandRejection, CommandReply, Found, Proposal, ReplicatedState, TransactionFailure, TransactionStep,
     WatchTarget,
@@ -135,6 +139,7 @@ struct Inner {
     leader: Box<dyn LeaderLink>,
     waiters: WaiterRegistry,
     confirmations: ReadIndexBatcher,
+    contact: ContactTracker,
 }
 
 impl std::fmt::Debug for Store {
@@ -149,17 +154,19 @@ pub fn request_id() -> u128 {
 }
 
 impl Store {
-    /// Returns the handle and a background future that wakes waiters and confirms reads. The future must run as long as
-    /// the handle is in use.
+    /// Returns the handle and a background future that wakes waiters, confirms reads and tracks the leader. The future
+    /// must run as long as the handle is in use.
     pub fn new(consensus: Consensus, leader: impl LeaderLink) -> (Self, impl Future<Output = ()> + Send + 'static) {
         let states = consensus.state();
         let (confirmations, asked) = ReadIndexBatcher::new();
-        let waiters = WaiterRegistry::default();
-        let store = Self { inner: Arc::new(Inner { consensus, leader: Box::new(leader), waiters, confirmations }) };
+        let (waiters, contact) = (WaiterRegistry::default(), ContactTracker::new(consensus.clone()));
+        let store =
+            Self { inner: Arc::new(Inner { consensus, leader: Box::new(leader), waiters, confirmations, contact }) };
         let woken = store.clone();
         (store, async move {
             let confirm = asked.serve(|| woken.read_index(Instant::now() + READ_TIMEOUT));
-            tokio::join!(woken.inner.waiters.wake(states), confirm);
+            let track = woken.inner.contact.run(|| woken.probe_leader());
+            tokio::join!(woken.inner.waiters.wake(states), confirm, track);
         })
     }
 
@@ -205,9 +212,10 @@ impl Store {
             return Ok(self.state());
         }
         let until = Instant::now() + limit;
-        let index = loop {
+        let (index, requested_at) = loop {
+            let requested_at = Instant::now();
             if let Ok(Some(index)) = timeout_at(until, self.inner.confirmations.request()).await {
-                break index;
+                break (index, requested_at);
             }
             if Instant::now() >= until {
                 return Err(UnconfirmedRead);
@@ -216,7 +224,18 @@ impl Store {
             sleep(READ_RETRY_DELAY).await;
         };
         let applied = self.inner.consensus.wait_applied(index, READ_TIMEOUT).await.map_err(|_| UnconfirmedRead)?;
+        self.inner.contact.confirm(requested_at);
         Ok(Arc::clone(&applied.state))
+    }
+
+    /// Attempts one linearizable read, only to confirm the contact with the leader.
+    async fn probe_leader(&self) {
+        let requested_at = Instant::now();
+        if let Some(index) = self.inner.confirmations.request().await
+            && self.inner.consensus.wait_applied(index, hold_timeout(self.timing())).await.is_ok()
+        {
+            self.inner.contact.confirm(requested_at);
+        }
     }
 
     async fn read_index(&self, until: Instant) -> Option<u64> {
@@ -226,7 +245,12 @@ impl Store {
         if leader == consensus.me() {
             return consensus.read_index(left).await.ok();
         }
-        self.inner.leader.read_index(leader, left).await
+        // A request to a partitioned leader must not delay the reads that its successor can confirm.
+        let mut leadership = consensus.leadership();
+        tokio::select! {
+            index = self.inner.leader.read_index(leader, left) => index,
+            _ = leadership.wait_for(|status| status.leader != Some(leader)) => None,
+        }
     }
 
     /// Waits until the data selected by `watch` has changed after its index `since`, or `limit` has passed.
@@ -260,11 +284,22 @@ impl Store {
         event: Option<HistoryEvent>,
         limit: Duration,
     ) -> Result<CommandReply, WriteError> {
+        self.write_unless(|| false, command, event, limit).await
+    }
+
+    /// Like [`write`](Self::write), but makes no further attempt once `gives_up` returns `true`.
+    async fn write_unless(
+        &self,
+        gives_up: impl Fn() -> bool,
+        command: Command,
+        event: Option<HistoryEvent>,
+        limit: Duration,
+    ) -> Result<CommandReply, WriteError> {
         let mut proposal = Proposal::new(request_id(), now_ms(), command);
         proposal.events.extend(event);
         let deadline = Instant::now() + limit;
         let mut may_be_done = false;
-        loop {
+        while !gives_up() {
             let within = deadline.saturating_duration_since(Instant::now()).min(WRITE_ATTEMPT_TIMEOUT);
             // The attempt enforces its own timeout, because only it knows whether the proposal was sent.
             match timeout(within + WRITE_ATTEMPT_GRACE, self.write_once(&proposal, within)).await {
@@ -279,10 +314,11 @@ impl Store {
                 Ok(ProposalOutcome::Unknown) | Err(_) => may_be_done = true,
             }
             if Instant::now() + WRITE_RETRY_DELAY >= deadline {
-                return Err(if may_be_done { WriteError::Unknown } else { WriteError::NoLeader });
+                break;
             }
             sleep(WRITE_RETRY_DELAY).await;
         }
+        Err(if may_be_done { WriteError::Unknown } else { WriteError::NoLeader })
     }
 
     /// Performs a read-modify-write with compare-and-set. `change` computes the command, its event and the return value
@@ -313,6 +349,20 @@ impl Store {
         transaction_result(self.write(Command::Transact { steps, reads }, None, limit).await?)
     }
 
+    /// Like [`transact`](Self::transact), but fails as soon as the [leader is lost](Self::is_leader_lost).
+    ///
+    /// # Errors
+    /// Same as [`write`](Self::write).
+    pub async fn transact_unless_leader_is_lost(
+        &self,
+        steps: Vec<TransactionStep>,
+        reads: bool,
+        limit: Duration,
+    ) -> Result<TransactionResult, WriteError> {
+        let command = Command::Transact { steps, reads };
+        transaction_result(self.write_unless(|| self.is_leader_lost(), command, None, limit).await?)
+    }
+
     /// Applies `steps` only if this node is the Raft leader. A decision based on the leader's own clocks must never be
     /// forwarded to the next leader.
     ///
@@ -341,13 +391,29 @@ impl Store {
         self.inner.consensus.leadership()
     }
 
-    /// Returns the time since this node last had contact with the Raft leader or, on the leader, since a quorum last
-    /// confirmed it. This bounds the staleness of its state. Returns `None` if there has been no such contact.
-    pub fn time_since_leader_contact(&self) -> Option<Duration> {
-        if self.leadership().borrow().is_leader {
-            return self.inner.consensus.time_since_quorum_ack();
-        }
-        self.inner.consensus.time_since_leader_contact()
+    /// Returns this node's current contact with the Raft leader. All reports of leadership and staleness use this.
+    pub fn leader_contact(&self) -> LeaderContact {
+        self.inner.contact.observe()
+    }
+
+    /// Returns whether this node has had no leader for longer than an election takes: for the [`hold_timeout`].
+    pub fn is_leader_lost(&self) -> bool {
+        self.inner.contact.is_lost()
+    }
+
+    /// Waits until the [leader is lost](Self::is_leader_lost).
+    pub async fn wait_until_leader_is_lost(&self) {
+        self.inner.contact.wait_until_lost().await;
+    }
+
+    /// Returns the timers that Raft is running with.
+    pub fn timing(&self) -> RaftTiming {
+        self.inner.consensus.timing()
+    }
+
+    /// Returns the progress of the members that have responded to this node, or `None` unless it leads a quorum.
+    pub fn member_progress(&self) -> Option<BTreeMap<NodeId, MemberProgress>> {
+        self.inner.consensus.member_progress().filter(|_| self.leader_contact().leader == Some(self.me()))
     }
 
     /// Transfers the Raft leadership from this node to voter `to`, and returns once `to` is the leader.

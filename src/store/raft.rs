@@ -52,8 +52,8 @@ pub mod types;
 pub use audit::{AuditFindings, AuditVerdict, RaftParticipation};
 pub use clock::set_timeout_multiplier;
 pub use consensus::{
-    CompactionPolicy, Consensus, ProposeError, RaftLogHandle, RaftLogMark, RaftOpenError, RaftParts, RaftReadError,
-    RaftStatus, RaftTiming,
+    CompactionPolicy, Consensus, MemberProgress, ProposeError, RaftLogHandle, RaftLogMark, RaftOpenError, RaftParts,
+    RaftReadError, RaftStatus, RaftTiming,
 };
 pub use election_block::ElectionBlock;
 pub use log_reversion::LogReverted;

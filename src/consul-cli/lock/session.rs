@@ -13,8 +13,13 @@ use crate::output::string_field;
 
 /// Time after which the lock's session expires without a renewal.
 const TTL: Duration = Duration::from_secs(15);
-/// Interval between successful renewals of the session.
-const RENEW_INTERVAL: Duration = Duration::from_millis(7500);
+/// Interval between successful renewals of the session. The rest of the TTL must outlast an election, which takes up to
+/// 12 s at the highest `raft_multiplier`.
+const RENEW_INTERVAL: Duration = Duration::from_secs(2);
+/// Timeout for destroying the session.
+const DESTROY_TIMEOUT: Duration = Duration::from_millis(7500);
+/// Timeout for one renewal. A renewal counts from its sending, so one that an election has held is of little use.
+const RENEW_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before a failed session renewal is retried.
 const RENEW_RETRY_DELAY: Duration = Duration::from_secs(1);
 
@@ -43,13 +48,14 @@ impl<'a> LockSession<'a> {
                 loop {
                     let sent = boot_now();
                     let ask = AgentRequest::put(format!("session/renew/{}", self.id));
-                    match timeout(RENEW_INTERVAL, self.client.send(ask)).await {
+                    match timeout(RENEW_TIMEOUT, self.client.send(ask)).await {
                         Ok(Ok(_)) => {
                             self.renewed.set(sent);
                             break;
                         }
                         Ok(Err(AgentRequestError::Refused { status: 404, .. })) => return,
-                        Ok(Err(_)) | Err(_) => sleep(RENEW_RETRY_DELAY).await,
+                        Ok(Err(_)) => sleep(RENEW_RETRY_DELAY).await,
+                        Err(_) => {}
                     }
                 }
             }
@@ -68,6 +74,6 @@ impl<'a> LockSession<'a> {
     pub(super) async fn destroy(self) {
         // If this fails, the session expires by itself.
         let _ =
-            timeout(RENEW_INTERVAL, self.client.send(AgentRequest::put(format!("session/destroy/{}", self.id)))).await;
+            timeout(DESTROY_TIMEOUT, self.client.send(AgentRequest::put(format!("session/destroy/{}", self.id)))).await;
     }
 }

@@ -149,7 +149,7 @@ pub(crate) async fn handle_logout(consul: &Consul, request: Request) -> Result<H
     read::check_datacenter(consul.settings(), &request)?;
     // The agent's default token does not apply, or any client could delete it.
     let secret = request.token.as_ref().ok_or_else(acl_not_found)?;
-    let state = consul.store().read().await.map_err(|_| HttpError::no_leader())?;
+    let state = consul.read().await?;
     let tokens = acl::token_cache(consul, &state);
     let own = tokens.find_token(secret.expose()).ok_or_else(acl_not_found)?;
     if own.token.auth_method.is_empty() {

@@ -298,7 +298,7 @@ pub(crate) async fn put_token(consul: &Consul, request: Request) -> Result<HttpR
 
 async fn clone_token(consul: &Consul, id: &str, request: &Request) -> Result<HttpReply, HttpError> {
     let description = TokenRequest::read(request)?.token.description;
-    let state = consul.store().read().await.map_err(|_| HttpError::no_leader())?;
+    let state = consul.read().await?;
     let known = unexpired_token(&state.catalog.access, id).ok_or_else(acl_not_found)?;
     if !known.auth_method.is_empty() {
         return Err(HttpError::internal("Cannot clone a token created from an auth method"));

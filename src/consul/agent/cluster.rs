@@ -12,7 +12,6 @@ use hasup_checks::MAX_OUTPUT_BYTES;
 use hasup_ha::record::Member;
 use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::agent_cluster::is_agent_cluster;
-use hasup_store::tables::catalog::{CatalogName, Health};
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use serde_json::{Map, Value, json};
@@ -22,13 +21,13 @@ use tracing::Level;
 
 use crate::acl;
 use crate::acl::{AccessLevel, AclMode, AclResource};
-use crate::agents::membership;
+use crate::agents::{liveness, membership};
 use crate::filter::{ResultFilter, schema};
-use crate::go::quoted;
+use crate::go::{duration, quoted};
+use crate::leadership::{ServerLiveness, known_leader};
 use crate::operator::{leader_address, servers_health};
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
-use crate::session::NODE_CHECK;
 use crate::{Consul, ScriptCheckPolicy, host_info, servers, view};
 
 /// The Consul version that the API reports. Clients choose features by it; the manual's page `consul` explains it.
@@ -64,12 +63,6 @@ pub(crate) fn member_host_port(member: &Member) -> (String, u16) {
     (host.trim_matches(['[', ']']).to_owned(), port.parse().unwrap_or(0))
 }
 
-/// Returns whether a member is reachable according to its node health check.
-pub(crate) fn is_member_reachable(state: &ReplicatedState, member: &Member) -> bool {
-    let check = state.catalog.checks.get(&(servers::catalog_name(state, member).into(), CatalogName::from(NODE_CHECK)));
-    check.is_none_or(|check| check.health != Health::Critical)
-}
-
 /// Requires `wanted` access to this node's `agent` resource.
 async fn require_agent_access(consul: &Consul, request: &Request, wanted: AccessLevel) -> Result<(), HttpError> {
     acl::authorizer(consul, request).await?.require(wanted, AclResource::Agent, &consul.settings().node)
@@ -93,7 +86,7 @@ fn member_json(consul: &Consul, state: &ReplicatedState, member: &Member, is_wan
             "hasup": member.version, "id": consul.node_uuid(state, name), "port": port.to_string(), "raft_vsn": "3", "role": "consul",
             "segment": "", "vsn": "2", "vsn_max": "3", "vsn_min": "2", "wan_join_port": GOSSIP_PORT_WAN.to_string(),
         },
-        "Status": if is_member_reachable(state, member) { 1 } else { 4 },
+        "Status": if ServerLiveness::observe(consul).is_alive(state, member) { 1 } else { 4 },
         "ProtocolMin": 1, "ProtocolMax": 5, "ProtocolCur": 2, "DelegateMin": 2, "DelegateMax": 5, "DelegateCur": 4,
     })
 }
@@ -106,7 +99,7 @@ pub(crate) fn placeholder_network_coordinate() -> Value {
 /// Describes all servers and, unless `is_wan` is set, all client agents.
 pub(crate) fn all_members(consul: &Consul, is_wan: bool) -> Vec<Value> {
     let state = consul.store().state();
-    let agents = membership::all_agents(&state).filter(|_| !is_wan);
+    let agents = liveness::current_agents(consul, &state).filter(|_| !is_wan);
     let agents = agents.map(|(name, record)| membership::member_json(consul, name, &record));
     state.members.values().map(|member| member_json(consul, &state, member, is_wan)).chain(agents).collect()
 }
@@ -131,7 +124,20 @@ pub(crate) async fn handle_agent_self(consul: &Consul, request: Request) -> Resu
     let ttl_min = u64::try_from(settings.session_ttl_min.as_nanos()).unwrap_or(u64::MAX);
     let known = consul.store().leadership().borrow().clone();
     let peers = known.voters.last().map_or(0, |voters| voters.iter().filter(|id| **id != consul.store().me()).count());
-    let failed = state.members.values().filter(|member| !is_member_reachable(&state, member)).count();
+    let liveness = ServerLiveness::observe(consul);
+    let failed = state.members.values().filter(|member| !liveness.is_alive(&state, member)).count();
+    let is_leader = liveness.leader == Some(consul.store().me());
+    let raft_state = match liveness.leader {
+        Some(_) if is_leader => "Leader",
+        Some(_) => "Follower",
+        None if known.failed.is_some() => "Shutdown",
+        None => "Candidate",
+    };
+    let last_contact = match consul.store().leader_contact().age {
+        _ if is_leader => "0".to_owned(),
+        Some(age) => duration::format_duration(age),
+        None => "never".to_owned(),
+    };
     let dns = crate::dns::describe_listeners(consul);
     let text = |number: u64| Value::String(number.to_string());
     let mut description = json!({
@@ -154,12 +160,12 @@ pub(crate) async fn handle_agent_self(consul: &Consul, request: Request) -> Resu
             "build": { "prerelease": "", "revision": "", "version": CONSUL_VERSION },
             "consul": {
                 "acl": if acl::acl_mode(consul.settings(), &state) == AclMode::Off { "disabled" } else { "enabled" }, "known_datacenters": "1",
-                "leader": known.is_leader.to_string(), "leader_addr": leader_address(consul), "server": "true",
+                "leader": is_leader.to_string(), "leader_addr": leader_address(consul), "server": "true",
             },
             "hasup": { "version": env!("CARGO_PKG_VERSION") },
             "raft": {
                 "term": text(known.term), "last_log_index": text(known.last_log), "applied_index": text(known.applied),
-                "commit_index": text(known.committed), "state": if known.is_leader { "Leader" } else { "Follower" },
+                "commit_index": text(known.committed), "state": raft_state, "last_contact": last_contact,
                 "num_peers": peers.to_string(),
             },
             "serf_lan": { "members": state.members.len().to_string(), "failed": failed.to_string(), "left": "0" },
@@ -264,7 +270,7 @@ pub(crate) async fn metrics(consul: &Consul, request: Request) -> Result<HttpRep
     let (state, known) = (consul.store().state(), consul.store().leadership().borrow().clone());
     let catalog = &state.catalog;
     let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
-    let servers = servers_health(consul);
+    let servers = servers_health(consul).await;
     let gauges = [
         ("consul.autopilot.failure_tolerance", count(servers.failure_tolerance)),
         ("consul.autopilot.healthy", u64::from(servers.is_healthy)),
@@ -274,7 +280,7 @@ pub(crate) async fn metrics(consul: &Consul, request: Request) -> Result<HttpRep
         ("consul.state.nodes", count(catalog.nodes.len())),
         ("consul.state.service_instances", count(catalog.services.len())),
         ("consul.state.sessions", count(catalog.sessions.len())),
-        ("consul.server.isLeader", u64::from(known.is_leader)),
+        ("consul.server.isLeader", u64::from(known_leader(consul) == Some(consul.store().me()))),
         ("consul.runtime.alloc_bytes", host_info::read_own_proc_status_field("VmRSS")),
         ("consul.runtime.num_goroutines", host_info::read_own_proc_status_field("Threads")),
         ("consul.runtime.sys_bytes", host_info::read_own_proc_status_field("VmSize")),

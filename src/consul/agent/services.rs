@@ -11,8 +11,8 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::{
-    apply_and_wait_locally, authorize_script_check, carry_over_check_state, consistent_state, key_by_field,
-    maintenance_check, parse_enable_param, require_service_or_node_write, service_name_by_id, set_maintenance,
+    apply_and_wait_locally, authorize_script_check, carry_over_check_state, key_by_field, maintenance_check,
+    parse_enable_param, require_service_or_node_write, service_name_by_id, set_maintenance,
 };
 use crate::acl;
 use crate::acl::{AccessLevel, AclResource};
@@ -310,7 +310,7 @@ pub(crate) async fn register_service(consul: &Consul, request: Request) -> Resul
     // Reject a client without permissions before locking, so that it cannot delay other registrations.
     require_service_or_node_write(consul, &*acl::authorizer(consul, &request).await?, &asked.name)?;
     let registering = check_runner::lock_check_registrations(consul).await;
-    let state = consistent_state(consul).await?;
+    let state = consul.read().await?;
     let node = CatalogName::from(consul.settings().node.as_str());
     let beside = request.decode(|fields| {
         let connect = fields.object("Connect", "structs.ServiceConnect")?;

@@ -25,7 +25,7 @@ const ALIAS_WAIT: Duration = Duration::from_secs(300);
 
 /// Reads the tables consistently, and fails unless the node is bound to `agent`.
 async fn state_for(consul: &Consul, agent: &AgentIdentity) -> Result<std::sync::Arc<ReplicatedState>, HttpError> {
-    let state = consul.store().read().await.map_err(|_| HttpError::no_leader())?;
+    let state = consul.read().await?;
     if own_record(&state, agent).is_none() || !state.catalog.nodes.contains_key(agent.name.as_str()) {
         return Err(HttpError::forbidden("Permission denied: the agent's node is not registered"));
     }
@@ -188,7 +188,7 @@ pub(super) async fn handle_alias(consul: &Consul, alias: AliasRequest) -> Result
         return Err(HttpError::bad_request("Missing node"));
     }
     let until = Instant::now() + ALIAS_WAIT;
-    let mut state = consul.store().read().await.map_err(|_| HttpError::no_leader())?;
+    let mut state = consul.read().await?;
     loop {
         let (result, left) = (evaluate_alias(consul, &state, &alias)?, until.saturating_duration_since(Instant::now()));
         if alias.known.as_ref() != Some(&result) || left.is_zero() {
@@ -196,6 +196,6 @@ pub(super) async fn handle_alias(consul: &Consul, alias: AliasRequest) -> Result
         }
         let seen = state.watch_index(&WatchTarget::Catalog);
         drop(state);
-        state = consul.store().wait(&WatchTarget::Catalog, seen, left).await;
+        state = crate::leadership::unless_lost(consul, consul.store().wait(&WatchTarget::Catalog, seen, left)).await?;
     }
 }

@@ -6,7 +6,7 @@ use hasup_store::tables::acl::AclTable;
 use hasup_store::tables::{TransactionStep, releases};
 use ring::rand::{SecureRandom, SystemRandom};
 
-use super::membership::{self, AgentStatus, CLIENT_AGENTS_RELEASE};
+use super::membership::{AgentStatus, CLIENT_AGENTS_RELEASE};
 use crate::{Consul, acl};
 
 /// The kind and ID under which the key is stored in the ACL table. Consul snapshots neither contain nor remove it.
@@ -59,10 +59,10 @@ pub async fn disable_client_agents(consul: &Consul) -> Result<(), String> {
     acl::update_acls(consul, decide).await.map(drop).map_err(|error| error.text)
 }
 
-/// Lists the client agents according to this node's replica of the tables.
+/// Lists the client agents with their status as this node currently sees it.
 pub fn list_client_agents(consul: &Consul) -> Vec<ClientAgentInfo> {
     let state = consul.store().state();
-    let all = membership::all_agents(&state).map(|(name, record)| {
+    let all = super::liveness::current_agents(consul, &state).map(|(name, record)| {
         let status = match record.status {
             AgentStatus::Alive => "alive",
             AgentStatus::Leaving => "leaving",

@@ -17,12 +17,10 @@ use tokio::time::{Instant, sleep};
 use super::key::client_agent_key;
 use super::membership::{self, AGENT, AgentRecord, AgentStatus, CLIENT_AGENTS_RELEASE};
 use crate::leader_tasks::{LeaderTaskRequest, LeaderTaskResponse};
+use crate::leadership::{NODE_FAILURE_TIMEOUT_MIN, node_failure_timeout};
 use crate::records::decode_record;
 use crate::{Consul, Deployment};
 
-/// Time without a heartbeat after which an agent has failed. It covers a heartbeat interval, a heartbeat timeout and
-/// the switch to another server, twice over.
-const FAILURE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that the agent of an imported node has to send its first heartbeat.
 const IMPORT_GRACE_PERIOD: Duration = Duration::from_secs(60);
 /// Time after which an agent that has failed or left is removed, as with Consul's `reconnect_timeout`.
@@ -51,6 +49,7 @@ impl AgentDeadlines {
         &self,
         state: &ReplicatedState,
         expects_imports: bool,
+        failure_timeout: Duration,
         now: Instant,
         now_ms: u64,
     ) -> Vec<TransactionStep> {
@@ -70,7 +69,7 @@ impl AgentDeadlines {
             if !is_expected && !expects_imports {
                 continue;
             }
-            let grace = if is_expected { FAILURE_TIMEOUT } else { IMPORT_GRACE_PERIOD };
+            let grace = if is_expected { failure_timeout } else { IMPORT_GRACE_PERIOD };
             if now < *deadlines.entry(name.clone()).or_insert(now + grace) {
                 continue;
             }
@@ -106,12 +105,46 @@ impl AgentDeadlines {
     }
 }
 
+/// The time of each agent's last heartbeat that this server could not pass on to a leader. An agent that finds no leader
+/// sends its heartbeats to all servers.
+#[derive(Debug, Default)]
+pub(crate) struct DirectHeartbeats(Mutex<BTreeMap<CatalogName, Instant>>);
+
+impl DirectHeartbeats {
+    pub(super) fn record(&self, name: &str) {
+        let mut received = self.0.lock();
+        if received.insert(name.into(), Instant::now()).is_none() {
+            received.retain(|_, at| at.elapsed() < NODE_FAILURE_TIMEOUT_MIN);
+        }
+    }
+
+    fn has_recent(&self, name: &str) -> bool {
+        self.0.lock().get(name).is_some_and(|at| at.elapsed() < NODE_FAILURE_TIMEOUT_MIN)
+    }
+}
+
+/// Returns all client agents. Once the leader is lost, their stored status is outdated, and only those that still
+/// contact this server are alive.
+pub(crate) fn current_agents<'a>(
+    consul: &'a Consul,
+    state: &'a ReplicatedState,
+) -> impl Iterator<Item = (&'a CatalogName, AgentRecord)> {
+    let is_outdated = consul.store().is_leader_lost();
+    membership::all_agents(state).map(move |(name, mut record)| {
+        if is_outdated && matches!(record.status, AgentStatus::Alive | AgentStatus::Failed) {
+            let is_alive = consul.inner.direct_heartbeats.has_recent(name);
+            record.status = if is_alive { AgentStatus::Alive } else { AgentStatus::Failed };
+        }
+        (name, record)
+    })
+}
+
 /// Returns whether this node is the Raft leader and a quorum has just confirmed that.
 async fn leads_quorum(consul: &Consul) -> bool {
     let store = consul.store();
     let is_leader = || store.leadership().borrow().is_leader;
-    let is_confirmed = store.time_since_leader_contact().is_some_and(|age| age < QUORUM_ACK_AGE_MAX);
-    is_leader() && (is_confirmed || store.read_with_timeout(REPORT_TIMEOUT).await.is_ok() && is_leader())
+    let is_confirmed = store.leader_contact().is_within(QUORUM_ACK_AGE_MAX);
+    is_leader() && (is_confirmed || consul.read_within(REPORT_TIMEOUT).await.is_ok() && is_leader())
 }
 
 /// Records a heartbeat of the agent `name` if this node leads a quorum, and returns whether it does. A deposed leader
@@ -119,13 +152,21 @@ async fn leads_quorum(consul: &Consul) -> bool {
 pub(crate) async fn record_heartbeat(consul: &Consul, name: &str) -> bool {
     let is_leader = leads_quorum(consul).await;
     if is_leader {
-        consul.inner.agent_deadlines.0.lock().insert(name.into(), Instant::now() + FAILURE_TIMEOUT);
+        consul
+            .inner
+            .agent_deadlines
+            .0
+            .lock()
+            .insert(name.into(), Instant::now() + node_failure_timeout(consul.store().timing()));
     }
     is_leader
 }
 
 /// Reports a heartbeat of the agent `name` to the Raft leader, and returns whether the leader has recorded it.
 pub(super) async fn report_heartbeat(consul: &Consul, name: &str) -> bool {
+    if consul.store().is_leader_lost() {
+        return false;
+    }
     if consul.store().leadership().borrow().is_leader {
         return record_heartbeat(consul, name).await;
     }
@@ -164,7 +205,8 @@ async fn run_as_leader(consul: &Consul) {
         if !has_quorum || now.duration_since(std::mem::replace(&mut checked_at, now)) > STALL_THRESHOLD {
             deadlines.restart();
         } else if releases::all_members_run_at_least(&state, CLIENT_AGENTS_RELEASE) {
-            write(consul, deadlines.due_steps(&state, expects_imports, now, membership::now_ms())).await;
+            let timeout = node_failure_timeout(store.timing());
+            write(consul, deadlines.due_steps(&state, expects_imports, timeout, now, membership::now_ms())).await;
         }
         drop(state);
         sleep(CHECK_INTERVAL).await;

@@ -250,7 +250,7 @@ async fn admit(consul: &Consul, heartbeat: &Heartbeat) -> Standing {
         {
             liveness::report_heartbeat(consul, name).await;
         }
-        let Ok(state) = consul.store().read_with_timeout(liveness::REPORT_TIMEOUT).await else {
+        let Ok(state) = consul.read_within(liveness::REPORT_TIMEOUT).await else {
             return Standing::NoLeader;
         };
         let steps = match join_steps_for_token(consul, &state, heartbeat) {
@@ -271,10 +271,8 @@ async fn admit(consul: &Consul, heartbeat: &Heartbeat) -> Standing {
         }
     }
     // A server that cannot apply its log, as with a full disk, still reaches the leader. The agent must use another.
-    let (is_reported, read) = tokio::join!(
-        liveness::report_heartbeat(consul, name),
-        consul.store().read_with_timeout(liveness::REPORT_TIMEOUT)
-    );
+    let (is_reported, read) =
+        tokio::join!(liveness::report_heartbeat(consul, name), consul.read_within(liveness::REPORT_TIMEOUT));
     if is_reported && read.is_ok() { Standing::Member } else { Standing::NoLeader }
 }
 
@@ -282,6 +280,9 @@ async fn admit(consul: &Consul, heartbeat: &Heartbeat) -> Standing {
 pub(super) async fn handle_heartbeat(consul: &Consul, heartbeat: &Heartbeat) -> HeartbeatResponse {
     let standing = admit(consul, heartbeat).await;
     let state = consul.store().state();
+    if standing == Standing::NoLeader && own_record(&state, &heartbeat.agent).is_some() {
+        consul.inner.direct_heartbeats.record(&heartbeat.agent.name);
+    }
     let servers = state.members.values();
     let servers = servers.map(|member| KnownServer {
         name: crate::servers::catalog_name(&state, member),
@@ -293,6 +294,7 @@ pub(super) async fn handle_heartbeat(consul: &Consul, heartbeat: &Heartbeat) -> 
         acl_mode: acl::acl_mode(consul.settings(), &state),
         digest: if standing == Standing::Member { entries_digest(&state, &heartbeat.agent.name) } else { 0 },
         standing,
+        hold_timeout: Some(crate::leadership::agent_hold_timeout(consul.store().timing())),
     }
 }
 
@@ -309,7 +311,7 @@ async fn apply(consul: &Consul, steps: Vec<TransactionStep>) -> Result<(), HttpE
 
 /// Removes the node of an agent that leaves. This succeeds without a change if the agent has no node.
 pub(super) async fn handle_leave(consul: &Consul, leave: LeaveRequest) -> Result<(), HttpError> {
-    let state = consul.store().read().await.map_err(|_| HttpError::no_leader())?;
+    let state = consul.read().await?;
     let own = own_record(&state, &leave.agent).filter(|own| own.address == leave.address);
     let (name, Some(record)) = (&leave.agent.name, own) else { return Ok(()) };
     acl::resolve_authorizer_in_state(consul, &state, &request_with(leave.token.as_ref()))?
@@ -335,7 +337,7 @@ pub(crate) async fn force_leave(consul: &Consul, name: &str, prunes: bool) -> Re
     if is_server(&consul.store().state(), name) {
         return Ok(false);
     }
-    let state = consul.store().read().await.map_err(|_| HttpError::no_leader())?;
+    let state = consul.read().await?;
     let Some(record) = find_or_unbound(&state, name) else { return Ok(false) };
     let is_running = is_alive(&state, name) && !record.credential_hash.is_empty();
     let mut steps = match record.status {

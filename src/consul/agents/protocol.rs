@@ -1,6 +1,8 @@
 //! The calls of a client agent to a server. Each is an HTTP/2 `POST` with JSON, on the connection that also carries the
 //! forwarded requests. A message may gain fields that have defaults.
 
+use std::time::Duration;
+
 use hasup_base::config::Secret;
 use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::catalog::{CatalogName, Health};
@@ -77,6 +79,9 @@ pub(crate) struct HeartbeatResponse {
     pub(crate) acl_mode: AclMode,
     /// The [`entries_digest`] of the agent's node.
     pub(crate) digest: u64,
+    /// The time after this heartbeat for which the agent holds requests, which depends on Raft's timers. Since 0.16.0.
+    #[serde(default)]
+    pub(crate) hold_timeout: Option<Duration>,
 }
 
 /// The result of a heartbeat.

@@ -392,7 +392,7 @@ pub(crate) async fn register(consul: &Consul, request: Request) -> Result<HttpRe
     if let Some(why) = asked.validation_error() {
         return Err(HttpError::internal(why));
     }
-    let state = consul.store().read().await.map_err(|_| HttpError::no_leader())?;
+    let state = consul.read().await?;
     let rights = acl::authorizer(consul, &request).await?;
     asked.authorize(&rights, &state)?;
     if !rights.has_any_write_permission() {
@@ -454,7 +454,7 @@ pub(crate) async fn deregister(consul: &Consul, request: Request) -> Result<Http
     if node.is_empty() {
         return Err(HttpError::internal("Must provide node"));
     }
-    let state = consul.store().read().await.map_err(|_| HttpError::no_leader())?;
+    let state = consul.read().await?;
     authorize_deregistration(&*acl::authorizer(consul, &request).await?, &state, &node, &service, &check)?;
     // Deregistering an unknown node succeeds.
     if let Some(known) = view::find_catalog_node_by_name(&state, &node) {

@@ -3,6 +3,10 @@
 //! A heartbeat succeeds only if it has reached the Raft leader. After one that fails, the agent tries all servers
 //! concurrently and stays with the first that succeeds. Until then it keeps any open connection, which still serves
 //! stale reads.
+//!
+//! Requests are held for the hold timeout after the last successful heartbeat. From then on, a server that responds
+//! refuses them itself if it has no leader, and the connection to a silent one is abandoned. Either way, a blocking query
+//! fails before the agent's locks pass to others (see [`crate::leadership`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -13,6 +17,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
+use hasup_store::raft::RaftTiming;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http2::{Builder, SendRequest};
@@ -24,16 +29,15 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::lookup_host;
 use tokio::sync::{Notify, watch};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::{ClientState, jitter, tokens};
 use crate::Consul;
 use crate::agents::protocol::{AgentCall, HeartbeatResponse, KnownServer, Standing};
+use crate::leadership::{AGENT_HEARTBEAT_INTERVAL as HEARTBEAT_INTERVAL, agent_hold_timeout};
 use crate::reply::HttpError;
 
-/// Interval between heartbeats. The servers declare an agent failed after ten seconds without one.
-const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Time without a response to a heartbeat after which the other servers are tried.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a heartbeat during a search. It delays no other server, and a first heartbeat includes a write.
@@ -44,8 +48,8 @@ const SEARCH_STAGGER: Duration = Duration::from_millis(250);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Time after which a search starts over, to resolve the servers' names again.
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time after the loss of a connection during which requests wait for a new one, as with Consul's `rpc_hold_timeout`.
-const HOLD_TIMEOUT: Duration = Duration::from_secs(7);
+/// Time without a response after which a server is silent. During a search, one without a leader responds more often.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Silence after which the server is pinged, and the timeout of that ping.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// The number of bytes of a response that the server may send before the local client reads them.
@@ -119,8 +123,10 @@ impl ServerConnection {
 #[derive(Clone)]
 pub(super) struct LinkStatus {
     connection: Option<ServerConnection>,
-    /// The time at which the last connection was lost.
-    pub(super) lost_at: Instant,
+    /// The time until which requests wait for a server. Each heartbeat that reaches a leader extends it.
+    pub(super) hold_until: Instant,
+    /// The time of the last response to a heartbeat on the connection.
+    responded_at: Instant,
     /// Whether the last heartbeat on the connection has confirmed that the agent's node is registered.
     pub(super) is_member: bool,
     /// The servers as the last heartbeat listed them.
@@ -141,8 +147,10 @@ pub(crate) struct Link {
 
 impl Link {
     pub(super) fn new(dialer: ServerDialer, retry_join: Vec<String>, servers: Vec<KnownServer>) -> Self {
+        let responded_at = Instant::now();
+        let hold_until = responded_at + agent_hold_timeout(RaftTiming::default());
         let status =
-            watch::Sender::new(LinkStatus { connection: None, lost_at: Instant::now(), is_member: false, servers });
+            watch::Sender::new(LinkStatus { connection: None, hold_until, responded_at, is_member: false, servers });
         let (problems, background) = (Mutex::default(), Mutex::default());
         Self { dialer, retry_join, status, heartbeat_wanted: Notify::new(), problems, background }
     }
@@ -166,12 +174,30 @@ impl Link {
     /// Returns the current connection. If that was lost just now, this waits for a new one.
     pub(super) async fn connection(&self) -> Result<ServerConnection, CallError> {
         let mut statuses = self.status.subscribe();
-        let until = statuses.borrow().lost_at + HOLD_TIMEOUT;
+        let until = statuses.borrow().hold_until;
         if let Some(connection) = self.current() {
             return Ok(connection);
         }
         let _connected = timeout_at(until, statuses.wait_for(|status| status.connection.is_some())).await.is_ok();
         self.current().ok_or(CallError::NoServer)
+    }
+
+    /// Abandons the connection whenever its server is silent after the hold timeout, which fails the requests on it.
+    async fn abandon_silent_connections(&self) {
+        loop {
+            let now = Instant::now();
+            let mut next_check = now + SILENCE_TIMEOUT;
+            self.status.send_if_modified(|status| {
+                let deadline = status.hold_until.max(status.responded_at + SILENCE_TIMEOUT);
+                if now < deadline {
+                    next_check = next_check.min(deadline);
+                    return false;
+                }
+                status.is_member = false;
+                status.connection.take().inspect(|silent| silent.ended.cancel()).is_some()
+            });
+            sleep_until(next_check).await;
+        }
     }
 
     /// Sends a call that is safe to repeat, again if the connection fails or changes. `limit` is the timeout for all
@@ -268,7 +294,7 @@ impl Link {
             status.send_if_modified(|status| {
                 let is_lost = status.connection.take_if(|current| current.ended.is_cancelled()).is_some();
                 if is_lost {
-                    (status.lost_at, status.is_member) = (Instant::now(), false);
+                    status.is_member = false;
                 }
                 is_lost
             });
@@ -299,6 +325,11 @@ impl Link {
             }
             if !is_current {
                 status.connection.replace(connection.clone()).inspect(|former| former.ended.cancel());
+            }
+            status.responded_at = Instant::now();
+            if has_leader {
+                let hold = response.hold_timeout.unwrap_or_else(|| agent_hold_timeout(RaftTiming::default()));
+                status.hold_until = status.responded_at + hold;
             }
             let is_member = response.standing == Standing::Member;
             if is_member && !(is_current && status.is_member) {
@@ -394,8 +425,13 @@ async fn search(consul: &Consul, client: &ClientState) {
     let _joined = link.status.subscribe().wait_for(|status| status.connection.is_some()).await.is_ok();
 }
 
-/// Sends heartbeats, and finds another server whenever one fails.
+/// Maintains the connection to a server while polled.
 pub(super) async fn run(consul: &Consul, client: &ClientState) {
+    tokio::join!(send_heartbeats(consul, client), client.link.abandon_silent_connections());
+}
+
+/// Sends heartbeats, and finds another server whenever one fails.
+async fn send_heartbeats(consul: &Consul, client: &ClientState) {
     let link = &client.link;
     loop {
         let has_leader = match link.current() {

@@ -26,6 +26,7 @@ use crate::acl::records::{AclToken, TOKEN};
 use crate::agents::liveness::AgentDeadlines;
 use crate::agents::membership::now_ms;
 use crate::agents::protocol::{CatalogUpdate, EntriesRequest, EntryChange};
+use crate::leadership::NODE_FAILURE_TIMEOUT_MIN;
 use crate::records::decode_record;
 use crate::tests::{send_request, start_consul_with};
 use crate::{AclDownPolicy, AclMode, AclSettings, ConsulListener, DnsSettings, serve, serve_client_agent};
@@ -140,8 +141,14 @@ impl Server {
     /// Applies what a leader that took office now would decide after `elapsed` without any heartbeat.
     async fn pass_time(&self, elapsed: Duration) {
         let (deadlines, state, now) = (AgentDeadlines::default(), self.consul.store().state(), Instant::now());
-        deadlines.due_steps(&state, true, now, now_ms());
-        let steps = deadlines.due_steps(&state, true, now + elapsed, now_ms() + elapsed.as_millis() as u64);
+        deadlines.due_steps(&state, true, NODE_FAILURE_TIMEOUT_MIN, now, now_ms());
+        let steps = deadlines.due_steps(
+            &state,
+            true,
+            NODE_FAILURE_TIMEOUT_MIN,
+            now + elapsed,
+            now_ms() + elapsed.as_millis() as u64,
+        );
         assert!(apply_locally(&self.consul, steps).await);
     }
 }
@@ -571,7 +578,7 @@ async fn down_policy_decides_while_no_server_resolves_tokens() {
         server.network.set_down(true);
         let link = &agent.agent.client.link;
         wait_for(async || link.current().is_none(), true).await;
-        link.status.send_modify(|status| status.lost_at -= Duration::from_secs(10));
+        link.status.send_modify(|status| status.hold_until -= Duration::from_secs(10));
         assert_eq!((register(WEB_TOKEN).await, register(ROOT).await), (of_cached, of_unknown), "{down_policy:?}");
         assert_eq!(agent.try_send("GET kv/a", Value::Null).await, (500, "No known Consul servers".to_owned()));
     };

@@ -42,6 +42,9 @@ pub(crate) struct DnsRequest {
     /// The refresh, retry, expire and minimum timers of the SOA record.
     soa: [u32; 4],
     has_recursors: bool,
+    /// Since 0.16.0.
+    #[serde(default)]
+    max_stale: Option<Duration>,
 }
 
 /// The records for a [`DnsRequest`].
@@ -100,6 +103,7 @@ pub(super) async fn look_up_on_server(
         adds_node_meta: settings.adds_node_meta,
         soa: [refresh, retry, expire, min_ttl],
         has_recursors: !settings.recursors.is_empty(),
+        max_stale: settings.max_stale,
     };
     let read = |response: DnsResponse| {
         let answer = DnsAnswer {
@@ -131,6 +135,7 @@ pub(crate) async fn handle_dns_request(consul: &Consul, request: DnsRequest) -> 
         domain: domain(&request.domain)?,
         alt_domain: request.alt_domain.as_deref().map(domain).transpose()?,
         only_passing: request.only_passing,
+        max_stale: request.max_stale,
         node_ttl: request.node_ttl,
         service_ttl: request.service_ttl,
         addresses_max: request.addresses_max,

@@ -208,7 +208,8 @@ pub enum RaftReadError {
 /// This node's view of the Raft group: leader, term, membership and log progress.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct RaftStatus {
-    /// The leader, as far as this node knows.
+    /// The last leader that this node knew, which may be long dead. Report
+    /// [`Store::leader_contact`](crate::Store::leader_contact) instead.
     pub leader: Option<NodeId>,
     /// Whether this node believes that it is the leader. Without quorum, that belief can be stale for a long time.
     pub is_leader: bool,
@@ -233,6 +234,15 @@ pub struct RaftStatus {
     pub matched: BTreeMap<NodeId, u64>,
     /// The error that stopped Raft permanently on this node, if any. The node must then fence and be restarted.
     pub failed: Option<String>,
+}
+
+/// A member's replication as the Raft leader sees it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MemberProgress {
+    /// The time since the leader sent the last message that the member has acknowledged.
+    pub silence: Duration,
+    /// The index up to which the member's log matches the leader's.
+    pub last_index: u64,
 }
 
 /// The handle to this node's Raft instance. It is cheap to clone.
@@ -444,8 +454,22 @@ impl Consensus {
     }
 
     /// Returns the time since this node last accepted a message from a Raft leader, or `None` if it never has.
-    pub fn time_since_leader_contact(&self) -> Option<Duration> {
+    pub(crate) fn time_since_leader_message(&self) -> Option<Duration> {
         self.inner.server.leader_heard.borrow().map(|at| at.elapsed())
+    }
+
+    /// On the leader, returns its own progress and that of each member that has responded in its term.
+    pub(crate) fn member_progress(&self) -> Option<BTreeMap<NodeId, MemberProgress>> {
+        let metrics = self.inner.raft.metrics().borrow_watched().clone();
+        let (acknowledged, matched) = (metrics.heartbeat?, metrics.replication?);
+        let others = acknowledged.into_iter().filter_map(|(id, sent_at)| {
+            let last_index = matched.get(&id).copied().flatten().map_or(0, |entry| entry.index);
+            Some((NodeId(id), MemberProgress { silence: clock::to_real(sent_at?.elapsed()), last_index }))
+        });
+        let mut all: BTreeMap<_, _> = others.collect();
+        let last_index = metrics.last_log_index.unwrap_or(0);
+        all.insert(self.inner.me, MemberProgress { silence: Duration::ZERO, last_index });
+        Some(all)
     }
 
     /// Sets or clears one reason that prevents this node from campaigning in Raft elections. The node campaigns only if

@@ -28,10 +28,13 @@ pub(super) fn take_dns_settings(
         min_ttl: take_count(taken, &of("soa.min_ttl"), default.soa.min_ttl)?,
     };
     let service_ttl = take_service_ttls(taken)?;
+    let max_stale = taken.take_duration(&of("max_stale"))?;
+    let allows_stale = taken.take_optional_bool(&of("allow_stale"))?.unwrap_or(true);
     Ok(DnsSettings {
         domain: take_domain(taken, "domain")?.unwrap_or(default.domain),
         alt_domain: take_domain(taken, "alt_domain")?,
         only_passing: taken.take_bool(&of("only_passing"))?,
+        max_stale: if allows_stale { max_stale } else { Some(Duration::ZERO) },
         node_ttl: taken.take_duration(&of("node_ttl"))?.unwrap_or(default.node_ttl),
         service_ttl,
         udp_answers_max: take_count(taken, &of("udp_answer_limit"), default.udp_answers_max)?,

@@ -112,6 +112,31 @@ impl HealthChecks {
         }
     }
 
+    /// Returns the detail of the consensus check. `leadership` names a leader only if this node is in contact with it.
+    fn describe_consensus(&self, leadership: &RaftStatus) -> String {
+        if let Some(failure) = self.cluster.raft_failure() {
+            return failure;
+        }
+        let store = &self.cluster.store;
+        let name = |node| member_name(node, &store.state());
+        let last_leader = store.leadership().borrow().leader;
+        match (leadership.leader, last_leader.zip(store.leader_contact().age)) {
+            _ if self.cluster.is_shutting_down() => "hasup is stopping".to_owned(),
+            (Some(leader), _) => format!("{} is the Raft leader in term {}", name(leader), leadership.term),
+            (None, Some((_, age))) if leadership.is_leader => format!(
+                "this node is the Raft leader, but no majority has confirmed that for {} s, so the store accepts no \
+                 writes",
+                age.as_secs()
+            ),
+            (None, Some((leader, age))) => format!(
+                "the last Raft leader, {}, has been unreachable or without a majority for {} s, and no other is known",
+                name(leader),
+                age.as_secs()
+            ),
+            (None, None) => "there is no Raft leader".to_owned(),
+        }
+    }
+
     /// Evaluates the node's health checks, under the names that hasup's predecessors use.
     fn evaluate_health_checks(
         &self,
@@ -153,47 +178,8 @@ impl HealthChecks {
             (false, false) if follows => (true, "it streams from the active node"),
             (false, false) => (false, "it does not stream from the active node yet"),
         };
-        let failed = self.cluster.raft_failure();
-        // A partitioned Raft leader considers itself the leader for as long as the partition lasts.
-        let needs_others = leadership.is_leader && leadership.voters.iter().any(|voters| voters.len() > 1);
-        let confirmed_ago = self.cluster.consensus.time_since_quorum_ack().filter(|ago| needs_others && *ago > ttl);
-        // Followers likewise remember a lost leader until another one is elected.
-        let heard_ago =
-            self.cluster.consensus.time_since_leader_contact().filter(|ago| !leadership.is_leader && *ago > ttl);
-        let raft_works =
-            leadership.leader.is_some() && failed.is_none() && confirmed_ago.is_none() && heard_ago.is_none();
-        let mut checks = BTreeMap::from([(
-        CONSENSUS_CHECK.to_owned(),
-        check(
-            raft_works,
-            failed.unwrap_or_else(|| match (leadership.leader, confirmed_ago) {
-                _ if self.cluster.is_shutting_down() => "hasup is stopping".to_owned(),
-                (_, Some(ago)) => {
-                    format!(
-                        "this node is the Raft leader, but no majority has confirmed that for {} s, so the store \
-                         accepts no writes",
-                        ago.as_secs()
-                    )
-                }
-                (Some(leader), None) if heard_ago.is_some() => {
-                    let seconds = heard_ago.unwrap_or_default().as_secs();
-                    let leader = member_name(leader, &self.cluster.store.state());
-                    format!(
-                        "the last Raft leader, {leader}, has been unreachable for {seconds} s, and no other was elected"
-                    )
-                }
-                (Some(leader), None) => {
-                    format!(
-                        "{} is the Raft leader in term {}",
-                        member_name(leader, &self.cluster.store.state()),
-                        leadership.term
-                    )
-                }
-                (None, None) => "there is no Raft leader".to_owned(),
-            }),
-            false,
-        ),
-    )]);
+        let consensus = check(leadership.leader.is_some(), self.describe_consensus(leadership), false);
+        let mut checks = BTreeMap::from([(CONSENSUS_CHECK.to_owned(), consensus)]);
         let is_heard = |node: NodeId| {
             node == self.cluster.local_node.me
                 || view.heartbeats.peers.get(&node).is_some_and(|peer| peer.is_recently_reachable(view.now))

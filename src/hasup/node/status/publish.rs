@@ -206,7 +206,9 @@ impl StatusPublisher {
             self.role_changes += u64::from(self.promoted.is_some());
             self.promoted = promoted;
         }
-        let leadership = self.cluster.consensus.leadership().borrow().clone();
+        let mut leadership = self.cluster.consensus.leadership().borrow().clone();
+        // Raft itself keeps naming a lost leader until another is elected.
+        leadership.leader = self.cluster.store.leader_contact().leader;
         let name_of = |node: NodeId| state.members.get(&node).map(|member| member.name.to_string());
         let active_lsn = record.and_then(|record| reported_wal_end(&self.cluster, view, plan, record.node));
         let mut nodes: Vec<NodeStatus> = state
