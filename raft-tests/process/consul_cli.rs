@@ -156,3 +156,61 @@ fn acl_commands_set_up_a_login_and_manage_templated_policies() {
         assert!(status == Some(0) && output.contains(printed), "{line}: {status:?} {output}");
     }
 }
+
+#[test]
+fn update_commands_change_only_what_their_flags_name() {
+    let agent = DevAgent::start_with(&["-hcl", r#"acl { enabled = true tokens { initial_management = "root" } }"#]);
+    let run = |line: &str| agent.run_shell(&format!("CONSUL_HTTP_TOKEN=root consul {line}"));
+    let acl = |line: &str| {
+        let (status, output) = run(&format!("acl {line} -format json"));
+        assert_eq!(status, Some(0), "{line}");
+        let mut object: serde_json::Value = serde_json::from_str(&output).unwrap();
+        object.as_object_mut().unwrap().retain(|field, _| field != "Hash" && field != "ModifyIndex");
+        object
+    };
+    let key = format!("-----BEGIN PUBLIC KEY-----\n{PUBLIC_KEY}\n-----END PUBLIC KEY-----");
+    let config = serde_json::json!({ "JWTValidationPubKeys": [key], "ClaimMappings": { "job": "job" } });
+    let rights = "-policy-name a -service-identity web:dc1 -node-identity db:dc2 -templated-policy builtin/dns";
+    let token = "5d2c1b7e-0000-4000-8000-000000000002";
+    let rule =
+        "-method ci -selector value.job==a -bind-type templated-policy -bind-name builtin/node -bind-vars name=a";
+    for (kind, flags, (id_flag, id_field), empty_flags) in [
+        ("policy", "-name a -rules 'acl = \"read\"' -valid-datacenter dc1", ("id", "ID"), ""),
+        ("role", &format!("-name a {rights}"), ("id", "ID"), "-description= -name="),
+        (
+            "token",
+            &format!("-accessor {token} -role-name a -expires-ttl 1h {rights}"),
+            ("id", "AccessorID"),
+            "-description=",
+        ),
+        (
+            "auth-method",
+            &format!("-type jwt -name ci -max-token-ttl 5m -token-locality global -config '{config}'"),
+            ("name", "Name"),
+            "-description= -max-token-ttl 0s -token-locality= -config=",
+        ),
+        ("binding-rule", rule, ("id", "ID"), "-description= -bind-name= -bind-type="),
+    ] {
+        let mut expected = acl(&format!("{kind} create {flags}"));
+        expected["Description"] = "new".into();
+        for change in ["-description new", empty_flags] {
+            assert_eq!(acl(&format!("{kind} update -{id_flag} {} {change}", expected[id_field])), expected, "{change}");
+        }
+    }
+
+    acl("policy create -name b");
+    acl("role create -name b -policy-name b");
+    for (flags, lengths) in [
+        ("-append-policy-name b -append-policy-name a -append-role-name b", [2, 2, 1, 1]),
+        ("-append-service-identity api -append-node-identity db:dc1", [2, 2, 2, 2]),
+        ("-policy-name b -node-identity db:dc1", [1, 2, 2, 1]),
+        ("-merge-policies -policy-name a -role-name a -service-identity web", [2, 1, 1, 1]),
+    ] {
+        let updated = acl(&format!("token update -accessor-id {token} {flags}"));
+        let lists = ["Policies", "Roles", "ServiceIdentities", "NodeIdentities"];
+        assert_eq!(lists.map(|list| updated[list].as_array().map_or(0, Vec::len)), lengths, "{flags}");
+    }
+    assert_eq!(run(&format!("acl token update -id {token} -policy-name a -append-policy-name b")).0, Some(1));
+    assert_eq!(run("operator autopilot set-config -min-quorum=-3").0, Some(1));
+    assert_eq!(run("operator autopilot set-config -cleanup-dead-servers=0").0, Some(0));
+}

@@ -80,13 +80,19 @@ pub(crate) const UPDATE_TOKEN: &[Flag] = &[
     string_flag("accessor-id", ""),
     APPEND,
     APPEND_FILE,
+    string_flag("append-node-identity", "Node identity to add, as NODE:DC; may be repeated"),
+    string_flag("append-policy-id", "ID or ID prefix of a policy to add; may be repeated"),
+    string_flag("append-policy-name", "Name of a policy to add; may be repeated"),
+    string_flag("append-role-id", "ID or ID prefix of a role to add; may be repeated"),
+    string_flag("append-role-name", "Name of a role to add; may be repeated"),
+    string_flag("append-service-identity", "Service identity to add, as SERVICE or SERVICE:DC1,DC2; may be repeated"),
     DESCRIPTION,
     FORMAT,
     ID,
-    bool_flag("merge-node-identities", "Keep the current node identities"),
-    bool_flag("merge-policies", "Keep the current policies"),
-    bool_flag("merge-roles", "Keep the current roles"),
-    bool_flag("merge-service-identities", "Keep the current service identities"),
+    bool_flag("merge-node-identities", "Make -node-identity add instead of replace"),
+    bool_flag("merge-policies", "Make -policy-id and -policy-name add instead of replace"),
+    bool_flag("merge-roles", "Make -role-id and -role-name add instead of replace"),
+    bool_flag("merge-service-identities", "Make -service-identity add instead of replace"),
     META,
     NODE,
     POLICY_ID,
@@ -145,8 +151,7 @@ async fn selected_id(client: &AgentClient, thing: AclObjectKind, given: &ParsedA
         return required_flag(given, "name").map(str::to_owned);
     }
     let word = thing.noun();
-    let start =
-        Some(given.value_or_empty("id")).filter(|id| !id.is_empty()).unwrap_or(given.value_or_empty("accessor-id"));
+    let start = given.value("accessor-id").filter(|id| !id.is_empty()).unwrap_or(given.value_or_empty("id"));
     let found = match (start, given.value_or_empty("name")) {
         ("", "") if matches!(thing, AclObjectKind::Token | AclObjectKind::BindingRule) => {
             return Err(CommandError::new("Must specify the -id parameter"));
@@ -164,6 +169,16 @@ async fn selected_id(client: &AgentClient, thing: AclObjectKind, given: &ParsedA
     found.map_err(|error| CommandError::new(format!("Error determining {word} ID: {error}")))
 }
 
+/// Returns the values of the flag `name` and of its `-append-` variant.
+fn values_with_appended<'a>(given: &'a ParsedArgs, name: &str) -> Vec<&'a String> {
+    given.values(name).iter().chain(given.values(&format!("append-{name}"))).collect()
+}
+
+/// Fetches an object in order to change it. A stale copy would undo recent changes, so `-stale` does not apply.
+async fn fetch_for_update(client: &AgentClient, path: &str) -> Result<Value, AgentRequestError> {
+    client.fetch_json(AgentRequest::get(path).with_param("consistent", "")).await
+}
+
 /// Builds the policy or role links that the flags name.
 async fn links_from_flags(
     client: &AgentClient,
@@ -172,8 +187,8 @@ async fn links_from_flags(
 ) -> Result<Vec<Value>, CommandError> {
     let word = thing.noun();
     let mut links: Vec<Value> =
-        given.values(&format!("{word}-name")).iter().map(|name| json!({ "Name": name })).collect();
-    for start in given.values(&format!("{word}-id")) {
+        values_with_appended(given, &format!("{word}-name")).iter().map(|name| json!({ "Name": name })).collect();
+    for start in values_with_appended(given, &format!("{word}-id")) {
         let id = resolve_id_prefix(client, thing, start).await;
         let id = id.map_err(|error| CommandError::new(format!("Error resolving {word} ID {start}: {error}")))?;
         links.push(json!({ "ID": id }));
@@ -187,7 +202,7 @@ fn service_identities(given: &ParsedArgs) -> Result<Vec<Value>, CommandError> {
         [name, places] => Ok(json!({ "ServiceName": name, "Datacenters": places.split(',').collect::<Vec<_>>() })),
         _ => Err(CommandError::new(format!("Malformed -service-identity argument: {text:?}"))),
     };
-    given.values("service-identity").iter().map(read).collect()
+    values_with_appended(given, "service-identity").into_iter().map(read).collect()
 }
 
 fn node_identities(given: &ParsedArgs) -> Result<Vec<Value>, CommandError> {
@@ -195,7 +210,7 @@ fn node_identities(given: &ParsedArgs) -> Result<Vec<Value>, CommandError> {
         [name, place] => Ok(json!({ "NodeName": name, "Datacenter": place })),
         _ => Err(CommandError::new(format!("Malformed -node-identity argument: {text:?}"))),
     };
-    given.values("node-identity").iter().map(read).collect()
+    values_with_appended(given, "node-identity").into_iter().map(read).collect()
 }
 
 /// Replaces the list field `name` with `new`, or adds the missing entries if `is_merged` is set.
@@ -204,6 +219,7 @@ fn set_or_merge_list(thing: &mut Value, name: &str, new: Vec<Value>, is_merged: 
     for one in new {
         let same = |old: &Value| {
             ["ID", "Name", "ServiceName", "NodeName"].iter().any(|key| !one[*key].is_null() && one[*key] == old[*key])
+                && one["Datacenter"] == old["Datacenter"]
         };
         match all.iter_mut().find(|old| same(old)) {
             // The datacenters of a service identity may have changed.
@@ -301,7 +317,7 @@ pub(crate) async fn policy_update(given: &ParsedArgs) -> CommandResult {
     let id = selected_id(&client, AclObjectKind::Policy, given).await?;
     let mut body = json!({ "ID": id });
     if !given.is_set("no-merge") {
-        let old = client.fetch_json(AgentRequest::get(format!("acl/policy/{id}"))).await;
+        let old = fetch_for_update(&client, &format!("acl/policy/{id}")).await;
         let old = old.map_err(|error| CommandError::new(format!("Error reading policy {id:?}: {error}")))?;
         for name in ["Name", "Description", "Datacenters", "Rules"] {
             body[name] = old[name].clone();
@@ -361,12 +377,14 @@ pub(crate) async fn role_update(given: &ParsedArgs) -> CommandResult {
     }
     let client = AgentClient::new(given)?;
     let id = selected_id(&client, AclObjectKind::Role, given).await?;
-    let old = client.fetch_json(AgentRequest::get(format!("acl/role/{id}"))).await;
+    let old = fetch_for_update(&client, &format!("acl/role/{id}")).await;
     let old = old.map_err(|error| CommandError::new(format!("Error when retrieving current role: {error}")))?;
     let is_merged = !given.is_set("no-merge");
     let mut body = if is_merged { old } else { json!({ "ID": id }) };
     for (name, value) in fields_from_flags(given, &[("name", "Name"), ("description", "Description")]) {
-        body[name] = value;
+        if value != "" {
+            body[name] = value;
+        }
     }
     set_or_merge_list(&mut body, "Policies", links_from_flags(&client, AclObjectKind::Policy, given).await?, is_merged);
     set_or_merge_list(&mut body, "ServiceIdentities", service_identities(given)?, is_merged);
@@ -430,34 +448,33 @@ pub(crate) async fn token_create(given: &ParsedArgs) -> CommandResult {
 
 pub(crate) async fn token_update(given: &ParsedArgs) -> CommandResult {
     if given.value_or_empty("id").is_empty() && given.value_or_empty("accessor-id").is_empty() {
-        return Err(CommandError::new("Cannot update a token without specifying the -id parameter"));
+        return Err(CommandError::new("Cannot update a token without specifying the -accessor-id parameter"));
     }
     let client = AgentClient::new(given)?;
     let id = selected_id(&client, AclObjectKind::Token, given).await?;
-    let body = client.fetch_json(AgentRequest::get(format!("acl/token/{id}"))).await;
+    let body = fetch_for_update(&client, &format!("acl/token/{id}")).await;
     let mut body = body.map_err(|error| CommandError::new(format!("Error when retrieving current token: {error}")))?;
     if let Some(description) = given.value("description").filter(|text| !text.is_empty()) {
         body["Description"] = description.into();
     }
-    set_or_merge_list(
-        &mut body,
-        "Policies",
-        links_from_flags(&client, AclObjectKind::Policy, given).await?,
-        given.is_set("merge-policies"),
-    );
-    set_or_merge_list(
-        &mut body,
-        "Roles",
-        links_from_flags(&client, AclObjectKind::Role, given).await?,
-        given.is_set("merge-roles"),
-    );
-    set_or_merge_list(
-        &mut body,
-        "ServiceIdentities",
-        service_identities(given)?,
-        given.is_set("merge-service-identities"),
-    );
-    set_or_merge_list(&mut body, "NodeIdentities", node_identities(given)?, given.is_set("merge-node-identities"));
+    let policies = links_from_flags(&client, AclObjectKind::Policy, given).await?;
+    let roles = links_from_flags(&client, AclObjectKind::Role, given).await?;
+    for (field, entries, flags, merge_flag) in [
+        ("Policies", policies, &["policy-id", "policy-name"][..], "merge-policies"),
+        ("Roles", roles, &["role-id", "role-name"], "merge-roles"),
+        ("ServiceIdentities", service_identities(given)?, &["service-identity"], "merge-service-identities"),
+        ("NodeIdentities", node_identities(given)?, &["node-identity"], "merge-node-identities"),
+    ] {
+        let find = |prefix: &str| flags.iter().find(|flag| given.value(&format!("{prefix}{flag}")).is_some());
+        let replacing = find("").filter(|_| !given.is_set(merge_flag));
+        if let Some((replacing, appending)) = replacing.zip(find("append-")) {
+            return Err(CommandError::new(format!(
+                "Cannot combine the use of -{replacing}, which replaces the token's list, with -append-{appending}, \
+                 which adds to it. Nothing was changed. Use only one of them"
+            )));
+        }
+        set_or_merge_list(&mut body, field, entries, replacing.is_none());
+    }
     templated_policies::apply_update(given, &mut body)?;
     let done = client.fetch_json(AgentRequest::put(format!("acl/token/{id}")).json(&body)).await;
     let done = done.map_err(|error| CommandError::new(format!("Failed to update token {id}: {error}")))?;

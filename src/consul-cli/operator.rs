@@ -3,7 +3,7 @@
 use serde_json::{Value, json};
 
 use crate::client::{AgentClient, AgentRequest};
-use crate::flags::{Flag, FlagType, ParsedArgs, duration_flag, number_flag, string_flag};
+use crate::flags::{Flag, FlagType, ParsedArgs, duration_flag, number_flag, parse_go_bool, string_flag};
 use crate::output::{array_items, format_columns, print_escaped, string_field as text_of};
 use crate::{CommandError, CommandResult};
 
@@ -108,11 +108,12 @@ pub(crate) async fn set_autopilot(given: &ParsedArgs) -> CommandResult {
     for (name, flag) in AUTOPILOT_SETTINGS {
         let Some(said) = given.value(flag) else { continue };
         let is_number = SET_AUTOPILOT.iter().any(|known| known.name == flag && known.kind == FlagType::Number);
-        config[name] = match said {
-            "true" | "false" => json!(said == "true"),
-            said if is_number => json!(said.parse::<u64>().unwrap_or_default()),
-            said => json!(said),
+        let value = match config[name] {
+            Value::Bool(_) => parse_go_bool(said).map(Value::from),
+            _ if is_number => said.parse::<u64>().ok().map(Value::from),
+            _ => Some(said.into()),
         };
+        config[name] = value.ok_or_else(|| CommandError::usage(format!("invalid value {said:?} for flag -{flag}")))?;
     }
     let ask =
         AgentRequest::put("operator/autopilot/configuration").with_param("cas", &config["ModifyIndex"]).json(&config);

@@ -42,7 +42,7 @@ fn method_from_flags(given: &ParsedArgs) -> Result<Value, CommandError> {
         ("token-locality", "TokenLocality"),
     ];
     let mut method = Value::Object(fields_from_flags(given, &names));
-    if let Some(source) = given.value("config") {
+    if let Some(source) = given.value("config").filter(|source| !source.is_empty()) {
         let text = kv::read_data_arg(&source.into());
         let text = text.map_err(|error| CommandError::new(format!("Error loading configuration file: {error}")))?;
         method["Config"] = serde_json::from_slice(&text)
@@ -67,7 +67,7 @@ fn rule_from_flags(given: &ParsedArgs, is_complete: bool) -> Result<Value, Comma
     }
     if given.value("bind-vars").is_some() {
         rule["BindVars"] = json!(given.pairs("bind-vars"));
-    } else if given.value("bind-type").is_some_and(|bind_type| bind_type != "templated-policy") {
+    } else if given.value("bind-type").is_some_and(|bind_type| !matches!(bind_type, "" | "templated-policy")) {
         rule["BindVars"] = Value::Null;
     }
     Ok(rule)
@@ -79,11 +79,17 @@ async fn update(given: &ParsedArgs, kind: AclObjectKind, changes: Value) -> Comm
     let (id, noun) = (super::selected_id(&client, kind, given).await?, kind.noun());
     let path = format!("{}/{id}", kind.path());
     // Read it in any case, as a write would create a missing auth method.
-    let current = client.fetch_json(AgentRequest::get(&path)).await;
+    let current = super::fetch_for_update(&client, &path).await;
     let current =
         current.map_err(|error| CommandError::new(format!("Error when retrieving current {noun}: {error}")))?;
     let mut body = current.as_object().filter(|_| !given.is_set("no-merge")).cloned().unwrap_or_default();
-    body.extend(changes.as_object().cloned().unwrap_or_default());
+    // As in Consul, an empty value changes nothing, except that an empty selector matches all logins.
+    let is_change = |(field, value): &(String, Value)| match field.as_str() {
+        "Selector" => true,
+        "MaxTokenTTL" => !given.duration("max-token-ttl").is_zero(),
+        _ => value != "",
+    };
+    body.extend(changes.as_object().cloned().unwrap_or_default().into_iter().filter(is_change));
     let updated = client.fetch_json(AgentRequest::put(&path).json(&body.into())).await;
     let updated = updated.map_err(|error| CommandError::new(format!("Error updating {noun} {id:?}: {error}")))?;
     print_object(given, kind, &updated)
