@@ -215,3 +215,14 @@ fn servers_with_consuls_data_import_once_and_hand_it_back() {
     ]);
     assert_eq!(servers[0].call("GET kv/kept?raw", "").text(), "last");
 }
+
+#[test]
+fn member_whose_state_is_unreadable_does_not_start_as_an_empty_server() {
+    let mut server = TestAgent::new(62, 1, "server = true\nbootstrap_expect = 1\n");
+    fs::create_dir_all(server.data_dir().join("hasup")).unwrap();
+    // A link to itself fails for root too.
+    std::os::unix::fs::symlink("cluster", server.data_dir().join("hasup/cluster")).unwrap();
+    server.start();
+    assert_eq!(server.wait_for_exit(), Some(1));
+    server.wait_for_log("cannot read");
+}

@@ -9,6 +9,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use hasup_base::sys::clock::wall_now;
 use hasup_base::sys::fs::write_durably;
 use hasup_base::sys::input::read_pem;
+use hasup_base::sys::optional;
 use rcgen::{
     BasicConstraints, Certificate, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose,
     GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, SanType,
@@ -60,7 +61,7 @@ fn failure(error: impl Display) -> CommandError {
 pub(crate) async fn create_ca(given: &ParsedArgs) -> CommandResult {
     let domain = given.value("domain").unwrap_or("consul");
     let stem = format!("{domain}-agent-ca");
-    if let Some(taken) = file_names(&stem).into_iter().find(|name| Path::new(name).exists()) {
+    if let Some(taken) = existing_file(&stem)? {
         return Err(CommandError::new(format!("{taken} already exists.")));
     }
     let key = KeyPair::generate().map_err(failure)?;
@@ -126,9 +127,22 @@ pub(crate) async fn create_certificate(given: &ParsedArgs) -> CommandResult {
              {ca_file}, and that this CA permits all of the names"
         ))
     })?;
-    let mut stems = (0..=u32::MAX).map(|number| format!("{datacenter}-{kind}-{domain}-{number}"));
-    let stem = stems.find(|stem| file_names(stem).iter().all(|name| !Path::new(name).exists()));
-    save(&stem.ok_or_else(|| failure("No file name is free"))?, &certificate, &key)
+    for stem in (0..=u32::MAX).map(|number| format!("{datacenter}-{kind}-{domain}-{number}")) {
+        if existing_file(&stem)?.is_none() {
+            return save(&stem, &certificate, &key);
+        }
+    }
+    Err(failure("No file name is free"))
+}
+
+/// Returns the name of a certificate or key that saving under `stem` would overwrite.
+fn existing_file(stem: &str) -> Result<Option<String>, CommandError> {
+    for name in file_names(stem) {
+        if optional::exists(&name).map_err(failure)? {
+            return Ok(Some(name));
+        }
+    }
+    Ok(None)
 }
 
 fn new_params(common_name: &str, days: i64) -> Result<CertificateParams, CommandError> {

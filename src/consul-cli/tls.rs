@@ -3,6 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hasup_base::sys::optional;
 use hasup_consul::explain_certificate_error;
 use hasup_transport::tls::{TrustAnyCertificate, verifier};
 use rustls::crypto::ring;
@@ -56,7 +57,13 @@ fn load_root_certificates(settings: &AgentConnectionSettings) -> Result<RootCert
     let mut files: Vec<PathBuf> = settings.ca_file.iter().cloned().collect();
     if let Some(folder) = settings.ca_path.as_ref().filter(|_| files.is_empty()) {
         let entries = std::fs::read_dir(folder).map_err(|error| read_error(folder, &error))?;
-        files.extend(entries.flatten().map(|entry| entry.path()).filter(|path| path.is_file()));
+        for entry in entries {
+            let path = entry.map_err(|error| read_error(folder, &error))?.path();
+            // Skipping an unreadable CA could leave none, and the system's would be trusted instead.
+            if optional::metadata(&path).map_err(|error| error.to_string())?.is_some_and(|found| found.is_file()) {
+                files.push(path);
+            }
+        }
     }
     let mut roots = RootCertStore::empty();
     if files.is_empty() {

@@ -81,7 +81,7 @@ use crate::budget::BudgetClass;
 use crate::go::json::{JsonFieldError, JsonFields};
 use crate::limits;
 
-use crate::records::decode_record;
+use crate::records::{decode_record, try_decode_record};
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
 use crate::{Consul, ConsulSettings, Deployment, client};
@@ -217,15 +217,14 @@ impl TokenCache {
     }
 
     /// Collects the rules that a token gets from its policies, roles, identities and templated policies. Returns `None`
-    /// if a role or a policy cannot be read, as its `deny` rules would be missing.
+    /// if a policy or role is unreadable, as its `deny` rules would be missing.
     fn rules(&self, token: &AclToken, datacenter: &str) -> Option<Vec<AclRule>> {
         let counts = |datacenters: &[String]| datacenters.is_empty() || datacenters.iter().any(|own| own == datacenter);
         let roles = token.roles.iter().filter_map(|id| self.access.get(ROLE, id));
-        let roles: Vec<AclRole> = roles.map(|role| serde_json::from_slice(&role.body).ok()).collect::<Option<_>>()?;
+        let roles: Vec<AclRole> = roles.map(|role| try_decode_record(&role.body)).collect::<Option<_>>()?;
         let ids = token.policies.iter().chain(roles.iter().flat_map(|role| &role.policies));
-        let policies = ids.filter_map(|id| self.access.get(POLICY, id));
-        let policies: Vec<AclPolicy> =
-            policies.map(|it| serde_json::from_slice(&it.body).ok()).collect::<Option<_>>()?;
+        let policies = ids.filter_map(|id| self.access.get(POLICY, id)).map(|record| try_decode_record(&record.body));
+        let policies: Vec<AclPolicy> = policies.collect::<Option<_>>()?;
         let mut all = Vec::new();
         for policy in policies.iter().filter(|policy| counts(&policy.datacenters)) {
             let log = |error: &String| {

@@ -16,7 +16,7 @@ use crate::go::duration;
 use crate::go::json::{JsonFieldError, JsonFields};
 use crate::operator::require_operator_access;
 use crate::read;
-use crate::records::{decode_record, encode_record};
+use crate::records::{encode_record, try_decode_record};
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
 
@@ -54,7 +54,9 @@ impl Default for AutopilotConfig {
 
 impl AutopilotConfig {
     pub(crate) fn load(access: &AclTable) -> Self {
-        access.get(AUTOPILOT_RECORD, AUTOPILOT_RECORD).map(|record| decode_record(&record.body)).unwrap_or_default()
+        let Some(record) = access.get(AUTOPILOT_RECORD, AUTOPILOT_RECORD) else { return Self::default() };
+        // An unreadable configuration may forbid the removal of servers.
+        try_decode_record(&record.body).unwrap_or_else(|| Self { cleans_up: false, ..Self::default() })
     }
 
     /// Returns the configuration with Consul's field names. `show` converts the durations.

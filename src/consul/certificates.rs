@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_base::sys::optional;
 use parking_lot::Mutex;
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
@@ -170,7 +171,10 @@ fn read_pem_file_or_dir(path: &Path) -> Result<Vec<u8>, String> {
         return read_pem_file(path);
     }
     let entries = std::fs::read_dir(path).map_err(|error| file_error(path, &error))?;
-    let mut files: Vec<PathBuf> = entries.flatten().map(|entry| entry.path()).filter(|path| path.is_file()).collect();
+    let paths: std::io::Result<Vec<PathBuf>> = entries.map(|entry| Ok(entry?.path())).collect();
+    let mut files = paths.map_err(|error| file_error(path, &error))?;
+    // An entry that cannot be examined is kept, so that reading it reports the error.
+    files.retain(|file| optional::metadata(file).map_or(true, |found| found.is_some_and(|found| found.is_file())));
     files.sort();
     let read = files.iter().map(|file| read_pem_file(file)).collect::<Result<Vec<_>, _>>()?;
     Ok(read.join(&b'\n'))

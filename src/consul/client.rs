@@ -74,6 +74,8 @@ pub struct ClientAgentSettings {
 pub enum ClientAgentError {
     #[error("cannot use {}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Unreadable(io::Error),
     #[error(
         "{} is damaged. Restore it, or remove it: the agent then starts without what it held",
         path.display()

@@ -17,6 +17,7 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use hasup_base::config::Secret;
 use hasup_base::sys::fs::write_durably;
+use hasup_base::sys::optional;
 use hasup_checks::HealthProbe;
 use hyper::Method;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
@@ -195,12 +196,8 @@ async fn on_blocking_thread<T: Send + 'static>(work: impl FnOnce() -> io::Result
 }
 
 async fn read_record(path: PathBuf) -> Result<Option<DefinitionRecord>, String> {
-    let shown = path.display().to_string();
-    let read = on_blocking_thread(move || match std::fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        bytes => Ok(Some(serde_json::from_slice(&bytes?)?)),
-    });
-    read.await.map_err(|error| format!("cannot read {shown}: {error}. If the file is damaged, remove it"))
+    let read = on_blocking_thread(move || optional::read_json(path));
+    read.await.map_err(|error| format!("{error}. If the file is damaged, remove it"))
 }
 
 /// Replaces the record in memory and, if the agent has a data directory, on disk.

@@ -231,7 +231,9 @@ fn member_sync_steps(consul: &Consul, state: &ReplicatedState, tenure: Duration)
     let instances = state.catalog.instances(CONSUL_SERVICE).filter(|(_, id, _)| ***id == *CONSUL_SERVICE);
     // A standalone agent may have been renamed, as containers are on each start.
     let renamed = state.members.values().next().filter(|_| consul.settings().deployment == Deployment::Standalone);
-    for (node, ..) in instances.filter(|(node, ..)| !is_member(node) && has_left(node)) {
+    for (node, ..) in
+        instances.filter(|(node, ..)| !is_member(node) && has_left(node) && !servers::has_unreadable_record(state))
+    {
         if let Some(member) = renamed {
             steps.extend(move_registrations_steps(state, node, &CatalogName::from(member.name.as_str())));
         }

@@ -2,6 +2,7 @@
 //! later release can add fields that an older one ignores.
 
 use std::collections::BTreeMap;
+use std::sync::Once;
 use std::time::Duration;
 
 use hasup_checks::{HealthProbe, MAX_OUTPUT_BYTES};
@@ -266,7 +267,23 @@ pub(crate) fn encode_record(record: &impl Serialize) -> Bytes {
 }
 
 /// Deserializes a stored record. Returns the default if it is unreadable, as a later release may have written another
-/// form. [`check_records`](crate::check_records) reports that. Never use this where the default grants access.
+/// form. Use [`try_decode_record`] if the default could grant access or delete something.
 pub(crate) fn decode_record<T: DeserializeOwned + Default>(body: &Bytes) -> T {
-    serde_json::from_slice(body).unwrap_or_default()
+    try_decode_record(body).unwrap_or_default()
+}
+
+/// Deserializes a stored record, or returns `None` if it is unreadable. That is logged once, as requests repeat it.
+pub(crate) fn try_decode_record<T: DeserializeOwned>(body: &Bytes) -> Option<T> {
+    static LOGGED: Once = Once::new();
+    let record = serde_json::from_slice(body).ok();
+    if record.is_none() {
+        LOGGED.call_once(|| {
+            tracing::error!(
+                kind = std::any::type_name::<T>(),
+                "a record in Consul's tables cannot be decoded, and any access that depends on it is denied. Install \
+                 the version that the other nodes run"
+            );
+        });
+    }
+    record
 }

@@ -23,7 +23,7 @@ use serde_json::{Map, Value};
 
 use crate::autopilot::{self, AutopilotConfig};
 use crate::leader_tasks::member_steps;
-use crate::records::{decode_record, encode_record};
+use crate::records::{decode_record, encode_record, try_decode_record};
 use crate::reply::HttpError;
 use crate::{AclMode, Consul, Deployment, WRITE_TIMEOUT};
 
@@ -70,9 +70,14 @@ pub fn set_membership(consul: &Consul, membership: Arc<dyn ServerMembership>) {
     let _ = consul.inner.membership.set(membership);
 }
 
-/// Returns the record of a member, or `None` if it is no agent or has not written one yet.
+/// Returns the record of a member, or `None` if it is no agent or has not written a readable one yet.
 pub fn server_record(state: &ReplicatedState, node: NodeId) -> Option<ServerRecord> {
-    state.catalog.access.get(SERVER_KIND, &node.0.to_string()).map(|record| decode_record(&record.body))
+    state.catalog.access.get(SERVER_KIND, &node.0.to_string()).and_then(|record| try_decode_record(&record.body))
+}
+
+/// Returns whether a server's record is unreadable, so that any node in the catalog may be that server's.
+pub(crate) fn has_unreadable_record(state: &ReplicatedState) -> bool {
+    state.catalog.access.all(SERVER_KIND).any(|(_, record)| try_decode_record::<ServerRecord>(&record.body).is_none())
 }
 
 /// Returns the strictest ACL mode that a member is configured with. All servers enforce it.
@@ -83,11 +88,8 @@ pub fn strictest_acl_mode(state: &ReplicatedState) -> AclMode {
         acl_mode: AclMode,
     }
     let records = state.members.keys().filter_map(|node| state.catalog.access.get(SERVER_KIND, &node.0.to_string()));
-    // An unreadable mode counts as the strictest.
-    records
-        .map(|record| serde_json::from_slice::<Mode>(&record.body).map_or(AclMode::Deny, |it| it.acl_mode))
-        .max()
-        .unwrap_or_default()
+    let modes = records.map(|record| try_decode_record::<Mode>(&record.body));
+    modes.map(|mode| mode.map_or(AclMode::Deny, |mode| mode.acl_mode)).max().unwrap_or_default()
 }
 
 /// Returns a member's name in the catalog.

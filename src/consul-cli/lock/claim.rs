@@ -96,7 +96,8 @@ impl LockClaim<'_> {
             return Err("Existing key does not match semaphore use".to_owned());
         }
         let written = BASE64_STANDARD.decode(string_field(entry, "Value")).unwrap_or_default();
-        let written: Value = serde_json::from_slice(&written).unwrap_or_default();
+        let written: Value =
+            serde_json::from_slice(&written).map_err(|error| format!("lock decoding failed: {error}"))?;
         let is_alive = |name: &str| {
             entries.iter().any(|entry| {
                 string_field(entry, "Session") == name && string_field(entry, "Key") == join_key(&self.prefix, name)

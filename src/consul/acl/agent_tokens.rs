@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use hasup_base::config::Secret;
 use hasup_base::sys::fs::write_durably;
+use hasup_base::sys::optional;
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 
@@ -118,13 +119,7 @@ fn configured_tokens(settings: &AclSettings) -> TokensByKind {
 }
 
 fn read_token_file(path: &Path) -> io::Result<TokensByKind> {
-    let bytes = match std::fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(TokensByKind::new()),
-        read => read?,
-    };
-    // The parser's own message could quote a token.
-    let stored: BTreeMap<String, Secret> = serde_json::from_slice(&bytes)
-        .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "it is not a JSON object of strings"))?;
+    let stored: BTreeMap<String, Secret> = optional::read_json(path)?.unwrap_or_default();
     let token = |names: &[&str]| {
         names.iter().filter_map(|name| stored.get(*name)).find(|token| !token.expose().is_empty()).cloned()
     };

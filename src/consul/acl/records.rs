@@ -12,7 +12,7 @@ use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 
 use super::rules::{AccessLevel, AclResource, AclRule};
-use crate::records::decode_record;
+use crate::records::{decode_record, try_decode_record};
 
 /// The record kind under which ACL tokens are stored in the ACL table.
 pub(crate) const TOKEN: &str = "token";
@@ -234,11 +234,11 @@ pub(crate) fn builtin_policies() -> [(&'static str, AclPolicy); 2] {
     ]
 }
 
-/// Returns the ACL mode that root has set for the cluster. An unreadable mode counts as the strictest.
+/// Returns the ACL mode that root has set for the cluster. An unreadable mode is the strictest.
 pub(crate) fn stored_acl_mode(access: &AclTable) -> AclMode {
     access
         .get(SETTING, MODE_SETTING)
-        .map_or(AclMode::Off, |record| serde_json::from_slice(&record.body).unwrap_or(AclMode::Deny))
+        .map_or(AclMode::Off, |record| try_decode_record(&record.body).unwrap_or(AclMode::Deny))
 }
 
 /// Returns the ACL tokens that have not expired.

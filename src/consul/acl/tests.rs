@@ -518,3 +518,20 @@ async fn unauthorized_requests_never_reach_the_raft_log() {
         }
     }
 }
+
+#[tokio::test]
+async fn unreadable_mode_policy_or_role_denies_access() {
+    use super::records::{MODE_SETTING, POLICY, ROLE, SETTING};
+    for (kind, id) in [(SETTING, MODE_SETTING), (POLICY, "linked"), (ROLE, "linked")] {
+        let (consul, _folder) = start_consul().await;
+        consul.set_acl_mode(Some(AclMode::Allow), false).await.unwrap();
+        let links = vec!["linked".to_owned()];
+        let token =
+            AclToken { secret: Secret::new("own"), policies: links.clone(), roles: links, ..AclToken::default() };
+        consul.apply_client_steps(vec![put_token_step("own", &token)]).await.unwrap().unwrap();
+        assert_eq!(send_request(&consul, "PUT kv/a?token=own", "").await.0, "200");
+        let unreadable = TransactionStep::PutAccess { kind: kind.into(), id: id.into(), body: "7".into() };
+        consul.apply_client_steps(vec![unreadable]).await.unwrap().unwrap();
+        assert_eq!(send_request(&consul, "PUT kv/a?token=own", "").await.0, "403", "{kind}");
+    }
+}

@@ -17,7 +17,7 @@ use super::protocol::{
 };
 use crate::acl::{self, AclMode, AclResource};
 use crate::agent::{CONSUL_VERSION, lan_port, member_host_port};
-use crate::records::{CheckRecord, NodeRecord, decode_record, encode_record};
+use crate::records::{CheckRecord, NodeRecord, decode_record, encode_record, try_decode_record};
 use crate::reply::HttpError;
 use crate::request::Request;
 use crate::session::NODE_CHECK;
@@ -64,7 +64,9 @@ pub(crate) enum AgentStatus {
 impl AgentRecord {
     /// Returns the record of the node `name`.
     pub(crate) fn find(state: &ReplicatedState, name: &str) -> Option<Self> {
-        state.catalog.access.get(AGENT, name).map(|record| decode_record(&record.body))
+        // An unreadable record matches no credential. With an empty hash, any agent could claim the live node.
+        let unreadable = || Self { credential_hash: "unreadable".to_owned(), ..Self::default() };
+        state.catalog.access.get(AGENT, name).map(|record| try_decode_record(&record.body).unwrap_or_else(unreadable))
     }
 
     /// Returns the record of an imported node, which is bound to no credential.

@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use hasup_base::config::Secret;
 use hasup_base::sys::fs::{ensure_dir, write_durably, write_volatile};
+use hasup_base::sys::optional;
 use hasup_checks::HealthProbe;
 use hasup_store::tables::catalog::{CatalogName, Health};
 use hasup_store::tables::{TransactionStep, WatchTarget};
@@ -70,10 +71,10 @@ impl SavedState {
     pub(super) fn forget_if_consul_has_run(&mut self, data_dir: &Path) -> Result<Option<String>, ClientAgentError> {
         // Consul appends to this file whenever it runs.
         let path = data_dir.join("serf/local.snapshot");
-        let run = match std::fs::read(&path) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(self.consul_run.clone()),
-            read => Some(blake3::hash(&read.map_err(file_error(&path))?).to_hex().to_string()),
+        let Some(bytes) = optional::found(std::fs::read(&path)).map_err(file_error(&path))? else {
+            return Ok(self.consul_run.clone());
         };
+        let run = Some(blake3::hash(&bytes).to_hex().to_string());
         if run != self.consul_run && !(self.services.is_empty() && self.checks.is_empty()) {
             tracing::info!(
                 "Consul has run here in the meantime, so its registrations replace those that hasup had saved"
@@ -102,14 +103,11 @@ fn file_error(path: &Path) -> impl FnOnce(io::Error) -> ClientAgentError {
     move |source| ClientAgentError::File { path: path.to_owned(), source }
 }
 
-fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ClientAgentError> {
-    match std::fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        // The parser's own message could quote a token.
-        read => serde_json::from_slice(&read.map_err(file_error(path))?)
-            .map(Some)
-            .map_err(|_| ClientAgentError::Damaged { path: path.to_owned() }),
-    }
+fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, ClientAgentError> {
+    optional::read_json(path).map_err(|error| match error.kind() {
+        io::ErrorKind::InvalidData => ClientAgentError::Damaged { path: path.to_owned() },
+        _ => ClientAgentError::Unreadable(error),
+    })
 }
 
 impl StateFiles {
@@ -118,10 +116,8 @@ impl StateFiles {
         ensure_dir(dir, 0o700).map_err(file_error(dir))?;
         let files = Self { dir: dir.to_owned(), written: Arc::default() };
         let (scratch, path) = (files.scratch_dir(), dir.join(IDENTITY_FILE));
-        if scratch.exists() {
-            std::fs::remove_dir_all(&scratch).map_err(file_error(&scratch))?;
-        }
-        let identity = match read_json(&path)? {
+        optional::found(std::fs::remove_dir_all(&scratch)).map_err(file_error(&scratch))?;
+        let identity = match load(&path)? {
             Some(identity) => identity,
             None => {
                 let credential = Secret::new(format!("{}{}", Uuid::new_v4().simple(), Uuid::new_v4().simple()));
@@ -130,7 +126,7 @@ impl StateFiles {
                 new
             }
         };
-        Ok((files, identity, read_json(&dir.join(STATE_FILE))?.unwrap_or_default()))
+        Ok((files, identity, load(&dir.join(STATE_FILE))?.unwrap_or_default()))
     }
 
     pub(super) fn scratch_dir(&self) -> PathBuf {
@@ -142,8 +138,10 @@ impl StateFiles {
 pub(super) async fn restore(consul: &Consul, client: &ClientState, saved: SavedState) -> Result<(), ClientAgentError> {
     let node = CatalogName::from(consul.settings().node.as_str());
     // A power loss can damage this file. Each TTL then starts over.
-    let deadlines: BTreeMap<CatalogName, u64> =
-        read_json(&client.files.dir.join(TTL_FILE)).ok().flatten().unwrap_or_default();
+    let deadlines: BTreeMap<CatalogName, u64> = match load(&client.files.dir.join(TTL_FILE)) {
+        Err(ClientAgentError::Damaged { .. }) => BTreeMap::new(),
+        loaded => loaded?.unwrap_or_default(),
+    };
     let mut steps = vec![
         TransactionStep::PutNode { name: node.clone(), body: encode_record(&client.node) },
         acl_mode_step(saved.acl_mode),

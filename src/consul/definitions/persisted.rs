@@ -5,6 +5,7 @@ use std::io;
 use std::path::Path;
 
 use hasup_base::sys::clock::wall_now;
+use hasup_base::sys::optional;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::{Map, Value, json};
 
@@ -30,14 +31,13 @@ pub(super) struct PersistedRegistrations {
 /// Reads the JSON files in `folder`, and adds their contents to `hasher`.
 fn read_files(folder: &Path, hasher: &mut blake3::Hasher) -> io::Result<Vec<Value>> {
     let named = |path: &Path, error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
-    let paths = folder.read_dir().and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-    let paths: BTreeSet<std::path::PathBuf> = match paths {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
-        paths => paths.map_err(|error| named(folder, error))?,
-    };
+    let paths: BTreeSet<_> = optional::read_dir(folder)?.iter().map(std::fs::DirEntry::path).collect();
     let mut found = Vec::new();
     // Consul renames a file from `.tmp` when it is complete.
-    for path in paths.iter().filter(|path| path.is_file() && path.extension().is_none_or(|end| end != "tmp")) {
+    for path in paths.iter().filter(|path| path.extension().is_none_or(|end| end != "tmp")) {
+        if !optional::metadata(path)?.is_some_and(|metadata| metadata.is_file()) {
+            continue;
+        }
         let bytes = std::fs::read(path).map_err(|error| named(path, error))?;
         hasher.update(&bytes);
         match serde_json::from_slice(&bytes) {
@@ -68,7 +68,7 @@ impl PersistedRegistrations {
         reports.retain(|report| report["Expires"].as_u64().is_some_and(|expires| expires > wall_now().as_secs()));
         let reports = reports.into_iter().map(|report| (text(&report, &["CheckID"]), report)).collect();
         // Consul appends to this file whenever it runs. Without it, the registrations alone decide.
-        hasher.update(&std::fs::read(data_dir.join("serf/local.snapshot")).unwrap_or_default());
+        hasher.update(&optional::read(data_dir.join("serf/local.snapshot"))?.unwrap_or_default());
         Ok(Self { services, checks, reports, fingerprint: hasher.finalize().to_hex().to_string() })
     }
 

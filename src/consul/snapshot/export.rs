@@ -106,8 +106,15 @@ fn write_access_records(state: &ReplicatedState, has_acls: bool, out: &mut dyn W
             // The record of a prepared query outlasts the session with which the query has ended.
             let session = fields["Session"].as_str().and_then(SessionId::parse);
             let has_ended = session.is_some_and(|id| !state.catalog.sessions.contains_key(&id));
-            // An unreadable token has no secret, without which Consul cannot store it.
-            if has_ended || fields["SecretID"] == "" {
+            // An unreadable record decodes to defaults, which lack the field that identifies it.
+            if kind.is_acl && ["SecretID", "Name", "BindType"].iter().any(|field| fields[*field] == "") {
+                return Err(io::Error::other(format!(
+                    "the ACL {} {id} cannot be decoded, so the snapshot would be incomplete. Delete it, or save the \
+                     snapshot on a server with the newest hasup",
+                    kind.name
+                )));
+            }
+            if has_ended {
                 continue;
             }
             let binary = binary.iter().map(|(name, bytes)| (*name, &bytes[..]));

@@ -1,10 +1,10 @@
 //! The role of `hasup agent`, and the settings with which servers and client agents find and trust each other.
 
-use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 
 use hasup_base::config::Host;
+use hasup_base::sys::optional;
 use hasup_base::types::NodeName;
 use hasup_net::lan::{DEFAULT_LAN_PORT, GossipKey, LanSecurity, LanTlsSettings};
 use serde_json::{Map, Value};
@@ -59,7 +59,9 @@ pub(super) fn take_role(
         ));
     }
     // A member that loses its `retry_join` must not start again as a new, empty server.
-    let is_member = data_dir.is_some_and(|folder| folder.join("hasup/cluster").exists());
+    let is_member = data_dir.map_or(Ok(false), |dir| optional::exists(dir.join("hasup/cluster")));
+    // On an error, the agent starts as a member and reports it then. `consul validate` may lack access to the directory.
+    let is_member = is_member.unwrap_or(true);
     if is_dev || is_server.unwrap_or(bootstraps) && !has_peers && !is_member {
         return Ok(RoleKind::Standalone);
     }
@@ -180,10 +182,8 @@ fn take_gossip_keys(taken: &mut RemainingSettings, data_dir: &Path) -> Result<Ve
             path.display()
         ))
     };
-    let bytes = match std::fs::read(&path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(configured),
-        Err(error) => return Err(unusable(&error.to_string())),
+    let Some(bytes) = optional::found(std::fs::read(&path)).map_err(|error| unusable(&error.to_string()))? else {
+        return Ok(configured);
     };
     let texts: Vec<String> = serde_json::from_slice(&bytes).unwrap_or_default();
     let keys: Option<Vec<_>> = texts.iter().map(|text| GossipKey::from_base64(text)).collect();

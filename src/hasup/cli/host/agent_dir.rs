@@ -96,7 +96,7 @@ fn candidate_directories(cli: &Cli) -> Vec<ServerDirectory> {
 /// Returns whether `directory` is a server's. A user who may not enter it is to see that error, not that there is no node.
 fn is_server(directory: &ServerDirectory) -> bool {
     directory.own_dir().is_dir() && !matches!(directory.cluster_dir().try_exists(), Ok(false))
-        || directory.has_left_cluster()
+        || matches!(directory.has_left_cluster(), Ok(true))
 }
 
 /// Makes root work on `directory` with the privileges of its owner, unless that is root.

@@ -18,6 +18,7 @@ use std::time::Duration;
 use anyhow::Context;
 use hasup_base::config::{ConfigFileText, ConfigSources, MachineDefaults, NodeConfig, load_config};
 use hasup_base::sys::fs::{remove_durably, write_durably};
+use hasup_base::sys::optional;
 use hasup_base::sys::tasks::Tasks;
 use hasup_consul::Consul;
 use hasup_consul::servers::{self, FirstData};
@@ -287,7 +288,8 @@ fn warn_about_weak_settings(cluster: &ClusterSettings, directory: &ServerDirecto
              a server"
         );
     }
-    if directory.consul_raft_dir().join("peers.json").exists() {
+    // An unreadable directory costs only this hint.
+    if optional::exists(directory.consul_raft_dir().join("peers.json")).unwrap_or(false) {
         tracing::warn!("raft/peers.json has no effect. To recover from a lost quorum, run `hasup recover`");
     }
 }

@@ -18,9 +18,9 @@ use std::time::UNIX_EPOCH;
 
 use anyhow::Context;
 use hasup_base::sys::fs::{ensure_dir, fsync_dir, remove_durably, write_durably};
+use hasup_base::sys::optional::{self, read_json};
 use hasup_base::sys::unprivileged::run_unprivileged;
 use hasup_ha::formation::{FormationState, ServerId};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::daemon::recovery::remove_dir_if_exists;
@@ -114,30 +114,31 @@ impl ServerDirectory {
 
     /// Returns whether `node_dir`, the data directory of a node, is the cluster directory of a server.
     pub(crate) fn holds_cluster_of_agent(node_dir: &Path) -> bool {
-        run_unprivileged(|| node_dir.join(FORMATION_FILE).exists())
+        // The result only selects hints, and a user without access gets those for a node.
+        run_unprivileged(|| optional::exists(node_dir.join(FORMATION_FILE))).unwrap_or(false)
     }
 
     /// Returns whether the server has left a cluster, or was removed from one.
-    pub(crate) fn has_left_cluster(&self) -> bool {
-        self.removed_dir().exists()
+    pub(crate) fn has_left_cluster(&self) -> io::Result<bool> {
+        optional::exists(self.removed_dir())
     }
 
     /// Returns whether the server has state as a member that is still in use.
     pub(crate) fn is_active_member(&self) -> anyhow::Result<bool> {
-        let saved = read_json::<SavedFormation>(&self.formation_path())?;
+        let saved = read_json::<SavedFormation>(self.formation_path())?;
         Ok(is_member(&self.cluster_dir()) && saved.is_none_or(|saved| saved.handback != Some(Handback::Done)))
     }
 
     /// Sets the state of a retired cluster aside, and refuses to start on state that is not this cluster's newest.
     pub(super) fn prepare(&self) -> anyhow::Result<()> {
         anyhow::ensure!(
-            !self.own_dir().join("log").exists(),
+            !optional::exists(self.own_dir().join("log"))?,
             "{0} holds the data of a standalone agent, which a cluster would not have. Nothing was started. Start the \
              agent without `retry_join` and `bootstrap_expect`, and run `consul snapshot save FILE`. Then stop it, move \
              {0} away, and run `hasup migrate consul --import FILE`",
             self.own_dir().display()
         );
-        let Some(saved) = read_json::<SavedFormation>(&self.formation_path())? else { return Ok(()) };
+        let Some(saved) = read_json::<SavedFormation>(self.formation_path())? else { return Ok(()) };
         match saved.handback {
             Some(Handback::Done) => {
                 remove_dir_if_exists(&self.removed_dir())?;
@@ -185,7 +186,7 @@ impl ServerDirectory {
 
     /// Loads the server's state of formation. An empty directory gets a new identity.
     pub(super) fn load_formation(&self) -> anyhow::Result<SavedFormation> {
-        if let Some(saved) = read_json(&self.formation_path())? {
+        if let Some(saved) = read_json(self.formation_path())? {
             return Ok(saved);
         }
         let state = FormationState { id: ServerId(u64::from_le_bytes(random_bytes()?)), attempt: 0, promise: None };
@@ -198,7 +199,7 @@ impl ServerDirectory {
     }
 
     pub(super) fn staged_import(&self) -> anyhow::Result<Option<StagedImport>> {
-        read_json(&self.import_description_path())
+        Ok(read_json(self.import_description_path())?)
     }
 
     /// Withdraws the snapshot that waits for import, if there is one.
@@ -227,28 +228,14 @@ impl ServerDirectory {
         let newest = || -> io::Result<_> {
             let mut files = vec![raft.join("raft.db")];
             for dir in ["wal", "snapshots"] {
-                for entry in absent_as_none(fs::read_dir(raft.join(dir)))?.into_iter().flatten() {
-                    files.push(entry?.path());
-                }
+                files.extend(optional::read_dir(raft.join(dir))?.iter().map(fs::DirEntry::path));
             }
-            let times = files.iter().map(|file| absent_as_none(fs::metadata(file).and_then(|file| file.modified())));
+            let times = files.iter().map(|file| optional::found(fs::metadata(file).and_then(|file| file.modified())));
             Ok(times.collect::<io::Result<Vec<_>>>()?.into_iter().flatten().max())
         };
         let newest = newest().with_context(|| format!("look for Consul's data in {}", raft.display()))?;
         Ok(newest.map(|time| time.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64))
     }
-}
-
-fn absent_as_none<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        other => other.map(Some),
-    }
-}
-
-fn read_json<T: DeserializeOwned>(path: &Path) -> anyhow::Result<Option<T>> {
-    let read = || anyhow::Ok(absent_as_none(fs::read(path))?.map(|bytes| serde_json::from_slice(&bytes)).transpose()?);
-    read().with_context(|| format!("read {}", path.display()))
 }
 
 fn write_json(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {

@@ -72,7 +72,7 @@ async fn run_rounds(
                 is_from_last_leader: it.is_from_last_leader,
             }),
             consul_idle_ms: directory.consul_modified_ms()?.map(|at| now.saturating_sub(at)),
-            was_member: directory.has_left_cluster(),
+            was_member: directory.has_left_cluster()?,
         };
         lan.set_phase(ServerPhase::Empty(me));
         let (view, mut notes) = observe(lan, cluster, me).await;
