@@ -7,12 +7,11 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use raft_tests::program::{acquire_test_slot, hasup_binary, namespace_skip_reason, skip, slow_test_skip_reason};
+use raft_tests::program::{acquire_test_slot, hasup_binary, namespace_skip_reason, skip, tool_bin_dir};
 use tempfile::TempDir;
 
 use crate::agent::{KillOnDrop, poll_until, spawn_logged};
 use crate::agent_network::AgentNetwork;
-use crate::install;
 use crate::test_agent::TestAgent;
 
 /// A job that stops as late as possible, because it ignores SIGTERM.
@@ -72,12 +71,13 @@ impl ContendedLock {
 
 /// Returns the real `consul`, or reports that `test` is skipped.
 fn real_consul(test: &str) -> Option<PathBuf> {
-    let obstacle = slow_test_skip_reason().or_else(namespace_skip_reason);
-    let installed = obstacle.map_or_else(|| install::conda_package("consul", "consul=1.7.3"), Err);
+    let obstacle = namespace_skip_reason();
+    let installed = obstacle.map_or_else(|| tool_bin_dir("consul"), Err);
     installed.inspect_err(|why| skip(test, why)).ok().map(|bin| bin.join("consul"))
 }
 
 #[test]
+#[ignore = "extended"]
 fn holder_that_is_cut_off_stops_before_the_next_one_starts() {
     let Some(consul) = real_consul("holder_that_is_cut_off_stops_before_the_next_one_starts") else { return };
     let _slot = acquire_test_slot();
@@ -101,6 +101,7 @@ fn holder_that_is_cut_off_stops_before_the_next_one_starts() {
 }
 
 #[test]
+#[ignore = "full"]
 fn election_costs_no_lock_at_the_lowest_and_highest_raft_multiplier() {
     let Some(consul) = real_consul("election_costs_no_lock_at_the_lowest_and_highest_raft_multiplier") else { return };
     let _slot = acquire_test_slot();

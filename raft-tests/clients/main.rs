@@ -25,7 +25,6 @@ mod agent_network;
 mod ansible;
 mod cluster;
 mod consul_command;
-mod install;
 mod lock_partitions;
 mod metrics;
 mod migration;

@@ -11,7 +11,7 @@ use raft_tests::wait::{wait_for, wait_for_true, wait_until};
 use serde_json::{Value, json};
 
 use crate::agent_network::AgentNetwork;
-use crate::node::{TestNode, form_cluster, slow_ipv4_skip_reason};
+use crate::node::{TestNode, form_cluster, subnet_skip_reason};
 use crate::raft_full_disk::SmallTmpfs;
 use crate::test_agent::{TIMEOUT, TestAgent, request_as, server_settings};
 
@@ -163,8 +163,9 @@ fn server_whose_raft_has_stopped_on_a_full_disk_is_not_healthy() {
 }
 
 #[test]
+#[ignore = "full"]
 fn last_node_of_a_cluster_reports_no_leader_also_after_a_restart() {
-    if let Some(why) = slow_ipv4_skip_reason() {
+    if let Some(why) = subnet_skip_reason() {
         return skip("last_node_of_a_cluster_reports_no_leader_also_after_a_restart", &why);
     }
     let _slot = acquire_test_slot();
