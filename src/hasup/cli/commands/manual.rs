@@ -75,7 +75,6 @@ pages! {
     "consul-migrate": "How do I move from Consul to hasup, and back?",
     "consul-snapshots": "How do I save and load Consul's snapshots?",
     "consul-agents": "How do I run client agents?",
-    "consul-outages": "What do Consul clients see without a leader?",
     "consul-clients": "Which Consul clients are tested?",
     "consul-dns": "How do I find nodes and services by DNS?",
     "consul-queries": "How do I store a service lookup under a name?",
