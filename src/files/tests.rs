@@ -14,6 +14,8 @@ mod mounts;
 mod operations;
 mod random_work;
 mod takeover;
+mod unreadable;
+mod unsent_changes;
 mod unreported;
 
 use std::fs;

@@ -238,3 +238,20 @@ fn own_cgroup() -> Option<PathBuf> {
     let path = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
     Some(cgroup2_mount()?.join(path))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn service_with_unreadable_cgroup_does_not_count_as_stopped() {
+        for name in ["cgroup.events", "cgroup.procs"] {
+            let cgroup = tempfile::tempdir().unwrap();
+            let processes = ServiceProcesses::Group { folder: cgroup.path().to_owned(), leader: None };
+            fs::create_dir(cgroup.path().join(name)).unwrap();
+            assert!(!processes.is_gone(), "{name}");
+            drop(cgroup);
+            assert!(processes.is_gone());
+        }
+    }
+}

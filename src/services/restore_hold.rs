@@ -29,3 +29,17 @@ pub fn mark_restore_hold(declared: &Path, is_on_hold: bool) -> io::Result<()> {
         false => remove_durably(&marker_path(declared)).map(drop),
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreadable_marker_keeps_the_hold() {
+        let directory = tempfile::tempdir().unwrap();
+        let declared = directory.path().join("declared.toml");
+        assert!(!is_marked(&declared));
+        std::os::unix::fs::symlink(marker_path(&declared), marker_path(&declared)).unwrap();
+        assert!(is_marked(&declared));
+    }
+}

@@ -79,6 +79,7 @@ pub(super) struct MirrorTestCluster {
     trunks: BTreeMap<String, MuxConnection>,
     pub(super) exclude: Vec<String>,
     pub(super) owned_by_root: bool,
+    pub(super) bytes_per_second: Option<u64>,
     /// Whether the last role change was a switchover from a healthy node.
     pub(super) is_switchover: bool,
     /// The cluster id that the nodes are given.
@@ -101,6 +102,7 @@ impl MirrorTestCluster {
             trunks: BTreeMap::new(),
             exclude: vec!["*.tmp".to_owned()],
             owned_by_root: true,
+bytes_per_second: None,
             is_switchover: false,
             cluster: "one".to_owned(),
             parted: BTreeMap::new(),
@@ -204,7 +206,7 @@ impl MirrorTestCluster {
             name: "tree".to_owned(),
             path: self.dir(name),
             exclude: self.exclude.clone(),
-            bytes_per_second: None,
+            bytes_per_second: self.bytes_per_second,
             owned_by_root: self.owned_by_root,
         };
         let others: Vec<NodeName> =

@@ -44,6 +44,13 @@ enum ScenarioStep {
     Crash {
         confirmed: bool,
     },
+    /// The source dies with the unsent changes of `work`, returns, and becomes active before it has caught up. It must
+    /// end up with the files that its successor has confirmed.
+    ReturnsAndTakesOver {
+        work: Vec<FileOperation>,
+        /// Whether the successor has died too, instead of handing over.
+        is_failover: bool,
+    },
     /// The source loses the role, as in `hasup pause`, does `work` and gets the role back. All its changes must stay.
     Maintenance {
         /// Whether another node is named as active meanwhile, and never becomes the source.
@@ -88,7 +95,7 @@ fn random_steps(seed: u64) -> Vec<ScenarioStep> {
         let some_work = |chance: &mut Xoshiro256PlusPlus| {
             (0..chance.next_u64() % 6).map(|_| FileOperation::random(chance)).collect()
         };
-        steps.push(match chance.next_u64() % 42 {
+        steps.push(match chance.next_u64() % 44 {
             0..=3 => ScenarioStep::Verify,
             4 => {
                 ScenarioStep::HandOver { unreported: Some(chance.next_u32() as usize).filter(|number| number % 3 != 0) }
@@ -102,6 +109,9 @@ fn random_steps(seed: u64) -> Vec<ScenarioStep> {
                     other => MinorityEnd::RecoversAndRejoins(other - 2),
                 };
                 ScenarioStep::Minority { work: some_work(&mut chance), end }
+            }
+            choice @ (42 | 43) => {
+                ScenarioStep::ReturnsAndTakesOver { work: some_work(&mut chance), is_failover: choice == 42 }
             }
             5 => ScenarioStep::Crash { confirmed: chance.next_u64() % 2 == 0 },
             6..=11 => ScenarioStep::Pause(chance.next_u64() % 60),
@@ -434,6 +444,34 @@ impl Scenario {
         self.reunite(loser.as_ref().map(|(node, own)| (node.as_str(), own.as_str()))).await
     }
 
+    async fn return_and_take_over(&mut self, work: &[FileOperation], is_failover: bool) -> Result<(), String> {
+        self.verify_replicas().await?;
+        self.wait_until_all_count_for_takeover().await;
+        let old = self.source.clone();
+        self.cluster.partition(&old);
+        let own = self.work_without_role(RoleKind::MinorityWrites, &old, work).await;
+        self.accept_deletions().await;
+        self.cluster.kill(&old).await;
+        self.take_role(self.next_node()).await?;
+        let successor = self.source.clone();
+        fs::write(self.cluster.dir(&successor).join("confirmed"), self.generation.to_string()).unwrap();
+        self.wait_until_confirmed().await?;
+        let confirmed = inspect_tree(&self.cluster.dir(&successor));
+        self.cluster.start(&old).await;
+        if is_failover {
+            self.cluster.kill(&successor).await;
+        }
+        self.cluster.is_switchover = !is_failover;
+        self.take_role(old.clone()).await?;
+        self.check_source_unchanged(&confirmed, "compared with the confirmed files")?;
+        if is_failover {
+            self.cluster.start(&successor).await;
+        }
+        let reunited = self.reunite(Some((&old, &own))).await;
+        self.cluster.is_switchover = false;
+        reunited
+    }
+
     async fn step(&mut self, step: &ScenarioStep) -> Result<(), String> {
         let (top, out) = (self.cluster.dir(&self.source), self.cluster.folder.path().join(&self.source).join("out"));
         if matches!(step, ScenarioStep::Crash { .. } | ScenarioStep::Minority { .. }) {
@@ -458,6 +496,9 @@ impl Scenario {
                 self.resume().await?;
             }
             ScenarioStep::Minority { work, end } => self.minority(work, *end).await?,
+            ScenarioStep::ReturnsAndTakesOver { work, is_failover } => {
+                self.return_and_take_over(work, *is_failover).await?;
+            }
             ScenarioStep::HandOver { unreported } => {
                 if std::mem::take(&mut self.has_returned) {
                     // A switchover requires a target that is in sync, so first wait for the node that has just
@@ -495,11 +536,6 @@ impl Scenario {
                 }
             }
             ScenarioStep::Crash { confirmed } => {
-                if *confirmed && self.cluster.membership.is_none() && std::mem::take(&mut self.has_returned) {
-                    // A former source may have returned with later changes. The next source adopts them unless a node
-                    // has followed the current one.
-                    self.verify_replicas().await?;
-                }
                 let before = inspect_tree(&top);
                 if *confirmed {
                     self.wait_until_confirmed().await?;

@@ -1,0 +1,254 @@
+//! Confirmed files survive a takeover by a node whose own copy is not to be trusted: it has unsent changes, has not
+//! caught up, has lost files or is being written to. Each test runs with and without a database.
+
+use std::fs;
+
+use hasup_base::role::RoleKind;
+
+use super::super::control_protocol::{DirectoryRole, LocalMirrorRequest, LocalMirrorResponse};
+use super::cluster::MirrorTestCluster;
+
+macro_rules! in_both_modes {
+    ($($name:ident),* $(,)?) => {$(
+        mod $name {
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn with_database() {
+                super::$name(None).await;
+            }
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn without_database() {
+                super::$name(Some(3)).await;
+            }
+        }
+    )*};
+}
+
+in_both_modes!(
+    takeover_during_catch_up_keeps_confirmed_files,
+    replica_that_still_fetches_a_file_does_not_prove_its_deletion,
+    takeover_without_responses_deletes_nothing,
+    abandoned_branch_preserves_its_files,
+    write_during_takeover_keeps_the_file,
+    locally_changed_file_stays_if_no_node_can_replace_it,
+    file_lost_while_the_source_was_down_is_fetched,
+    ordinary_changes_after_a_failover_preserve_nothing,
+);
+
+/// Returns contents that are fetched separately from small files, and slowly by a throttled replica.
+fn large(fill: &str) -> String {
+    (0..400_000).map(|number| format!("{fill}{number}\n")).collect()
+}
+
+fn read(cluster: &MirrorTestCluster, node: &str, name: &str) -> Option<String> {
+    fs::read_to_string(cluster.dir(node).join(name)).ok()
+}
+
+fn preserved(cluster: &MirrorTestCluster, node: &str, name: &str) -> Option<String> {
+    let times = fs::read_dir(cluster.folder.path().join(node).join("state/aside/tree")).ok()?;
+    times.flatten().find_map(|time| fs::read_to_string(time.path().join(name)).ok())
+}
+
+async fn confirm(cluster: &MirrorTestCluster, node: &str) {
+    for _ in 0..10 {
+        if matches!(cluster.wait_for_replication(node, "").await, LocalMirrorResponse::Safe(_)) {
+            return;
+        }
+    }
+    panic!("the files of {node} are not confirmed");
+}
+
+async fn activate(cluster: &MirrorTestCluster, node: &str, generation: u64) {
+    cluster.set_active_node(node, generation);
+    cluster.wait_until_source(node).await;
+}
+
+/// Returns a cluster in which all nodes have the files `changed` and `deleted` from n1.
+async fn replicated(nodes: usize, membership: Option<u64>, contents: [&str; 2]) -> MirrorTestCluster {
+    let mut cluster = MirrorTestCluster::new(nodes).await;
+    cluster.membership = membership;
+    activate(&cluster, "n1", 1).await;
+    for (name, content) in [("other", "other"), ("changed", contents[0]), ("deleted", contents[1])] {
+        fs::write(cluster.dir("n1").join(name), content).unwrap();
+    }
+    for node in &cluster.names[1..] {
+        cluster.wait_until_in_sync("n1", node).await;
+        cluster.wait_until("the replica is complete", || !cluster.status(node).incomplete).await;
+    }
+    cluster
+}
+
+/// Lets n1 die with an unsent change and an unsent deletion, and makes n2 the source.
+async fn fail_over_with_unsent_changes(cluster: &mut MirrorTestCluster) {
+    cluster.partition("n1");
+    // End the replicas' pending requests, which would still deliver the changes.
+    cluster.configure_node_role("n1", "n1", 1, RoleKind::MinorityWrites);
+    cluster.wait_until("the role ends", || cluster.status("n1").role != DirectoryRole::Source).await;
+    fs::write(cluster.dir("n1").join("changed"), "unsent").unwrap();
+    fs::remove_file(cluster.dir("n1").join("deleted")).unwrap();
+    cluster.wait_until("n1 has indexed the deletion", || !cluster.dump_index("n1").contains("deleted")).await;
+    cluster.request("n1", &LocalMirrorRequest::Scan).await;
+    cluster.kill("n1").await;
+    activate(cluster, "n2", 2).await;
+}
+
+/// Starts n1 as a replica of n2 that receives the small files, but not yet the large ones.
+async fn start_slow_replica(cluster: &mut MirrorTestCluster) {
+    cluster.start("n1").await;
+    cluster.bytes_per_second = Some(20_000);
+    cluster.configure_node("n1", "n2", 2);
+    cluster.wait_until("n1 fetches the large files", || cluster.status("n1").missing_files == 2).await;
+}
+
+async fn takeover_during_catch_up_keeps_confirmed_files(membership: Option<u64>) {
+    let contents = [large("a"), large("b")];
+    let mut cluster = replicated(3, membership, [&contents[0], &contents[1]]).await;
+    fail_over_with_unsent_changes(&mut cluster).await;
+    confirm(&cluster, "n2").await;
+    start_slow_replica(&mut cluster).await;
+    cluster.configure_node("n1", "n1", 3);
+    cluster.wait_until_source("n1").await;
+    assert!(["changed", "deleted"].map(|name| read(&cluster, "n1", name)) == contents.map(Some));
+    assert_eq!(preserved(&cluster, "n1", "changed").as_deref(), Some("unsent"));
+}
+
+async fn replica_that_still_fetches_a_file_does_not_prove_its_deletion(membership: Option<u64>) {
+    let mut cluster = replicated(3, membership, ["first"; 2]).await;
+    fail_over_with_unsent_changes(&mut cluster).await;
+    confirm(&cluster, "n2").await;
+    cluster.partition("n3");
+    for name in ["changed", "deleted"] {
+        fs::write(cluster.dir("n2").join(name), large(name)).unwrap();
+    }
+    cluster.request("n2", &LocalMirrorRequest::Scan).await;
+    start_slow_replica(&mut cluster).await;
+    let confirmation = cluster.wait_for_replication("n2", "other").await;
+    assert!(matches!(confirmation, LocalMirrorResponse::Safe(_)), "{confirmation:?}");
+    cluster.kill("n2").await;
+    cluster.heal("n3");
+    cluster.bytes_per_second = None;
+    cluster.configure_node("n3", "n3", 3);
+    cluster.wait_until_source("n3").await;
+    for name in ["changed", "deleted"] {
+        assert_eq!(read(&cluster, "n3", name).as_deref(), Some("first"), "{name}");
+    }
+}
+
+async fn takeover_without_responses_deletes_nothing(membership: Option<u64>) {
+    let mut cluster = replicated(3, membership, ["first"; 2]).await;
+    cluster.names.iter().for_each(|node| cluster.partition(node));
+    fs::remove_file(cluster.dir("n1").join("deleted")).unwrap();
+    cluster.wait_until("n1 has indexed the deletion", || !cluster.dump_index("n1").contains("deleted")).await;
+    cluster.configure_node("n1", "n1", 3);
+    if membership.is_some() {
+        cluster.wait_until("the takeover is blocked", || cluster.status("n1").trouble.is_some()).await;
+        cluster.request("n1", &LocalMirrorRequest::Proceed { name: "tree".to_owned() }).await;
+    }
+    let mirror = cluster.processes["n1"].0.mirror("tree").unwrap().0;
+    let mut changes = mirror.change_counter.subscribe();
+    let has_ended = async {
+        while mirror.state().line.generation != 3 {
+            changes.changed().await.unwrap();
+        }
+    };
+    tokio::time::timeout(std::time::Duration::from_secs(120), has_ended).await.unwrap();
+    cluster.kill("n2").await;
+    ["n1", "n3"].iter().for_each(|node| cluster.heal(node));
+    cluster.set_active_node("n1", 3);
+    cluster.wait_until_in_sync("n1", "n3").await;
+    assert_eq!(preserved(&cluster, "n3", "deleted").as_deref(), Some("first"));
+}
+
+/// With two data nodes, a takeover needs no response.
+async fn abandoned_branch_preserves_its_files(membership: Option<u64>) {
+    let mut cluster = replicated(2, membership, ["first"; 2]).await;
+    fail_over_with_unsent_changes(&mut cluster).await;
+    cluster.kill("n2").await;
+    cluster.start("n1").await;
+    activate(&cluster, "n1", 3).await;
+    cluster.start("n2").await;
+    cluster.set_active_node("n1", 3);
+    cluster.wait_until_in_sync("n1", "n2").await;
+    for name in ["changed", "deleted"] {
+        assert_eq!(preserved(&cluster, "n2", name).as_deref(), Some("first"), "{name}");
+    }
+}
+
+/// With five nodes, the takeover stays open after it has merged the files of one node.
+async fn write_during_takeover_keeps_the_file(membership: Option<u64>) {
+    let cluster = replicated(5, membership, ["first"; 2]).await;
+    ["n2", "n3", "n4", "n5"].iter().for_each(|node| cluster.partition(node));
+    fs::write(cluster.dir("n1").join("last"), "first").unwrap();
+    cluster.request("n1", &LocalMirrorRequest::Scan).await;
+    cluster.configure_node("n2", "n2", 2);
+    cluster.configure_node("n1", "n2", 2);
+    cluster.heal("n2");
+    cluster.wait_until("n2 has merged n1's files", || read(&cluster, "n2", "last").is_some()).await;
+    for name in ["last", "new"] {
+        fs::write(cluster.dir("n2").join(name), "written").unwrap();
+    }
+    cluster.request("n2", &LocalMirrorRequest::Scan).await;
+    cluster.heal("n3");
+    cluster.wait_until_source("n2").await;
+    assert!(read(&cluster, "n2", "last").is_some());
+    assert_eq!(read(&cluster, "n2", "new").as_deref(), Some("written"));
+}
+
+async fn locally_changed_file_stays_if_no_node_can_replace_it(membership: Option<u64>) {
+    let mut cluster = replicated(3, membership, ["first"; 2]).await;
+    cluster.partition("n3");
+    fs::write(cluster.dir("n1").join("keys"), "first").unwrap();
+    confirm(&cluster, "n1").await;
+    cluster.kill("n1").await;
+    fs::write(cluster.dir("n2").join("keys"), "first, and more").unwrap();
+    fs::write(cluster.dir("n2").join("stray"), "stray").unwrap();
+    cluster.wait_until("n2 has indexed them", || cluster.dump_index("n2").contains("stray")).await;
+    cluster.heal("n3");
+    activate(&cluster, "n2", 2).await;
+    assert_eq!(read(&cluster, "n2", "keys").as_deref(), Some("first, and more"));
+    assert_eq!(preserved(&cluster, "n2", "stray").as_deref(), Some("stray"));
+    cluster.start("n1").await;
+    cluster.set_active_node("n2", 2);
+    cluster.wait_until_in_sync("n2", "n1").await;
+    assert_eq!(preserved(&cluster, "n1", "keys").as_deref(), Some("first"));
+}
+
+async fn file_lost_while_the_source_was_down_is_fetched(membership: Option<u64>) {
+    for (next, generation) in [("n1", 1), ("n1", 2), ("n2", 2)] {
+        let mut cluster = replicated(3, membership, ["first"; 2]).await;
+        cluster.kill("n1").await;
+        fs::remove_file(cluster.dir("n1").join("deleted")).unwrap();
+        cluster.start("n1").await;
+        cluster.configure_node_role("n1", "n1", 1, RoleKind::Unknown);
+        cluster.wait_until("n1 misses the file", || cluster.status("n1").files == 2).await;
+        activate(&cluster, next, generation).await;
+        assert_eq!(read(&cluster, next, "deleted").as_deref(), Some("first"), "{next}, {generation}");
+    }
+}
+
+async fn ordinary_changes_after_a_failover_preserve_nothing(membership: Option<u64>) {
+    let mut cluster = replicated(3, membership, ["first"; 2]).await;
+    cluster.kill("n1").await;
+    activate(&cluster, "n2", 2).await;
+    fs::write(cluster.dir("n2").join("changed"), "second").unwrap();
+    fs::remove_file(cluster.dir("n2").join("deleted")).unwrap();
+    confirm(&cluster, "n2").await;
+    cluster.start("n1").await;
+    cluster.set_active_node("n2", 2);
+    for node in ["n1", "n3"] {
+        cluster.wait_until_in_sync("n2", node).await;
+        assert_eq!(cluster.status(node).aside, 0, "{node}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn emptied_source_with_database_holds_the_deletion_after_a_restart() {
+    let mut cluster = replicated(2, None, ["first"; 2]).await;
+    cluster.kill("n1").await;
+    fs::remove_dir_all(cluster.dir("n1")).unwrap();
+    fs::create_dir(cluster.dir("n1")).unwrap();
+    cluster.start("n1").await;
+    activate(&cluster, "n1", 2).await;
+    cluster.wait_until("the deletion is held", || cluster.status("n1").held == 3).await;
+    assert_eq!(read(&cluster, "n2", "deleted").as_deref(), Some("first"));
+}
