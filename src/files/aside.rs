@@ -96,7 +96,7 @@ fn changed_within_timestamp_tick(seen: &StatFingerprint) -> bool {
 
 /// Lists the files preserved in the `aside` directory, and deletes them if `drops` is set.
 pub(crate) fn list_or_delete_aside_files(mirror: &Mirror, drops: bool) -> io::Result<AsideListing> {
-    let found = mirror.places.list_aside_files(LISTING_BYTES_MAX);
+    let found = mirror.places.list_aside_files(LISTING_BYTES_MAX)?;
     if drops {
         let dropped = mirror.places.delete_aside_dir();
         let left = mirror.places.count_aside_files();

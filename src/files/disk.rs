@@ -94,6 +94,11 @@ pub(crate) fn stat_fingerprint(stat: &Stat) -> StatFingerprint {
     StatFingerprint { inode: stat.st_ino, changed: to_nanos(stat.st_ctime, stat.st_ctime_nsec), size }
 }
 
+/// Returns whether `error` proves that a path does not exist, which includes that a parent is no longer a directory.
+pub(crate) fn proves_absence(error: &io::Error) -> bool {
+    matches!(Errno::from_io_error(error), Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP))
+}
+
 fn to_nanos(seconds: i64, nanos: impl TryInto<i64>) -> i64 {
     seconds.saturating_mul(NANOS_PER_SECOND).saturating_add(nanos.try_into().unwrap_or(0))
 }
@@ -227,23 +232,37 @@ impl MirrorDir {
             let entry = entry?;
             let name = entry.file_name().to_bytes();
             if name != b"." && name != b".." {
-                names.push(name.to_vec());
+                names.push((name.to_vec(), entry.file_type()));
             }
         }
-        let look = |name: Vec<u8>| {
-            let stat = statat(&folder, OsStr::from_bytes(&name), AtFlags::SYMLINK_NOFOLLOW).ok()?;
-            let is_folder = FileType::from_raw_mode(stat.st_mode) == FileType::Directory;
-            Some((name, stat_fingerprint(&stat), is_folder))
+        let look = |(name, listed_type): (Vec<u8>, FileType)| {
+            let (seen, file_type) = match statat(&folder, OsStr::from_bytes(&name), AtFlags::SYMLINK_NOFOLLOW) {
+                Ok(stat) => (stat_fingerprint(&stat), FileType::from_raw_mode(stat.st_mode)),
+                Err(Errno::NOENT) => return None,
+                // The entry exists. The caller meets the error when it reads the entry.
+                Err(_) => (StatFingerprint::default(), listed_type),
+            };
+            Some((name, seen, file_type == FileType::Directory))
         };
         Ok(names.into_iter().filter_map(look).collect())
     }
 
-    /// Returns the current inode number, change time and size of `path`.
-    pub(crate) fn fingerprint(&self, path: &[u8]) -> Option<StatFingerprint> {
-        if path.is_empty() {
-            return fstat(self.open_root().ok()?).ok().map(|stat| stat_fingerprint(&stat));
+    /// Returns the current inode number, change time and size of `path`, or `None` if it does not exist.
+    pub(crate) fn try_fingerprint(&self, path: &[u8]) -> io::Result<Option<StatFingerprint>> {
+        let stat = if path.is_empty() {
+            self.open_root().and_then(|root| Ok(fstat(root)?))
+        } else {
+            self.open_parent(path).and_then(|place| Ok(statat(&place.folder, place.name, AtFlags::SYMLINK_NOFOLLOW)?))
+        };
+        match stat {
+            Err(error) if proves_absence(&error) => Ok(None),
+            stat => stat.map(|stat| Some(stat_fingerprint(&stat))),
         }
-        self.stat(path).map(|stat| stat_fingerprint(&stat))
+    }
+
+    /// Returns the fingerprint of `path` for a comparison with a known one. `None` does not prove that it is absent.
+    pub(crate) fn fingerprint(&self, path: &[u8]) -> Option<StatFingerprint> {
+        self.try_fingerprint(path).ok().flatten()
     }
 
     /// Returns the `stat` data of an entry beneath the directory, without following symbolic links.
@@ -262,11 +281,7 @@ impl MirrorDir {
         may_differ: bool,
         same_elsewhere: impl FnOnce(StatFingerprint, i64) -> Option<[u8; 32]>,
     ) -> io::Result<PathInspection> {
-        let nothing = |error: io::Error| match error.raw_os_error().map(Errno::from_raw_os_error) {
-            // The last two mean that a parent is not a directory any more.
-            Some(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => Ok(PathInspection::Missing),
-            _ => Err(error),
-        };
+        let nothing = |error: io::Error| if proves_absence(&error) { Ok(PathInspection::Missing) } else { Err(error) };
         let place = match if path.is_empty() {
             self.open_dir_cached(path).map(|folder| ParentAndName { folder, name: OsStr::new(".") })
         } else {

@@ -17,8 +17,8 @@ use super::mirror::Mirror;
 use super::mutation::{MirrorMutation, is_mutation_active};
 use super::open_files;
 use super::peer_protocol::MirrorRequestKind;
+use super::position;
 use super::replica::Fetcher;
-use super::sole_data;
 use super::watch::{ScanDepth, WatcherHandle};
 use crate::tree::pages;
 
@@ -116,7 +116,7 @@ pub(crate) async fn yield_to_new_source(taker: &Fetcher, watch: &WatcherHandle, 
         let why = match taker.request_diff(what).await {
             Ok(found) if found.line.generation >= mirror.state().line.generation => break,
             Ok(_) => "it is no longer the active node".to_owned(),
-            Err(refusal) => refusal.why,
+            Err(refusal) => refusal.to_string(),
         };
         mirror.state().status.trouble = Some(format!("cannot follow the source, retrying: {why}"));
         sleep(retry).await;
@@ -125,7 +125,7 @@ pub(crate) async fn yield_to_new_source(taker: &Fetcher, watch: &WatcherHandle, 
     {
         let mut state = mirror.state();
         if std::mem::take(&mut state.line.is_own) {
-            state.line.position = sole_data::position_as_former_source(&state);
+            state.line.position = position::position_as_former_source(&state);
         }
     }
     watch.stop_holding_deletions().await;

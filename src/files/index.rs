@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 
 use hasup_base::codec::{EncodingFormat, decode_from_non_member, encode_as};
 use hasup_base::sys::fs::write_durably_with;
+use hasup_base::sys::optional;
 use serde::{Deserialize, Serialize};
 
 use super::entry::{ChangeVersion, MirrorEntry};
@@ -81,6 +82,26 @@ pub(crate) struct VersionLineage {
     /// Whether the cluster has no database. The first scan needs to know that before the daemon has said so.
     #[serde(default)]
     pub(crate) is_sole_data: bool,
+    /// The versions on this node that a later source may never have had. `None` once the node has compared all files
+    /// with the newest source.
+    #[serde(default)]
+    pub(crate) unverified: Option<VersionRange>,
+    /// Whether `unverified` is maintained, as it is since 0.16.0. See [`Self::upgrade`].
+    #[serde(default)]
+    pub(crate) tracks_unverified: bool,
+}
+
+/// The versions above `after`, up to and including `up_to`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct VersionRange {
+    after: ChangeVersion,
+    up_to: ChangeVersion,
+}
+
+impl VersionRange {
+    pub(crate) fn contains(self, version: ChangeVersion) -> bool {
+        self.after < version && version <= self.up_to
+    }
 }
 
 /// The point in a directory's history from which the source has confirmed files with one set of members.
@@ -100,16 +121,18 @@ pub(crate) struct TakeoverPoint {
     position: ChangeVersion,
     /// The versions above `position` that the source also had at its takeover, sorted.
     also: Vec<ChangeVersion>,
-    /// In a cluster without a database, the highest version that was dropped from `also` to save space. The source may
-    /// have had any version up to it.
+    /// The highest version that the source had but `also` does not list. It may have had any version up to this one.
     #[serde(default)]
     dropped_up_to: ChangeVersion,
+    /// Whether the takeover ended without the files of enough nodes. It then proves no deletion.
+    #[serde(default)]
+    is_incomplete: bool,
 }
 
 impl TakeoverPoint {
-    /// Shortens `also` to `count` versions. If `remembers` is set, the dropped ones still count as part of the history.
-    fn limit_extra_versions(&mut self, count: usize, remembers: bool) {
-        if let Some(last) = self.also.get(count..).and_then(<[_]>::last).filter(|_| remembers) {
+    /// Shortens `also` to `count` versions. The dropped ones still count as part of the history.
+    fn limit_extra_versions(&mut self, count: usize) {
+        if let Some(last) = self.also.get(count..).and_then(<[_]>::last) {
             self.dropped_up_to = self.dropped_up_to.max(*last);
         }
         self.also.truncate(count);
@@ -125,7 +148,30 @@ const TAKEOVERS_WITH_EXTRA_VERSIONS: usize = 3;
 impl VersionLineage {
     /// Creates an empty lineage for `cluster`.
     pub(crate) fn new(cluster: &str) -> Self {
-        Self { cluster: cluster.to_owned(), first_level: FEATURE_LEVEL, ..Self::default() }
+        Self { cluster: cluster.to_owned(), first_level: FEATURE_LEVEL, tracks_unverified: true, ..Self::default() }
+    }
+
+    /// Converts a lineage that a release before 0.16.0 has stored or sent. With a database, those releases forgot the
+    /// versions that they dropped from a takeover, and kept their position under a new source.
+    pub(crate) fn upgrade(&mut self) {
+        if std::mem::replace(&mut self.tracks_unverified, true) {
+            return;
+        }
+        for (age, base) in self.bases.iter_mut().rev().enumerate() {
+            if !self.is_sole_data && (age >= TAKEOVERS_WITH_EXTRA_VERSIONS || base.also.len() >= EXTRA_VERSIONS_MAX) {
+                base.dropped_up_to = ChangeVersion::start_of_generation(base.generation);
+            }
+        }
+        if !self.is_own && self.position.generation() < self.generation {
+            let up_to = ChangeVersion::start_of_generation(self.generation);
+            self.unverified = Some(VersionRange { after: self.position, up_to });
+            self.position = self.position.min(ChangeVersion::UNVERIFIED);
+        }
+    }
+
+    /// Returns a value that grows with each takeover. A source that has lost files takes over again in its generation.
+    pub(crate) fn takeover_rank(&self) -> (u64, usize) {
+        (self.generation, self.bases.iter().rev().take_while(|base| base.generation == self.generation).count())
     }
 
     /// Returns whether this node has every file that was confirmed before the cluster had the membership `number`.
@@ -138,40 +184,55 @@ impl VersionLineage {
     pub(crate) fn become_source(&mut self, generation: u64, mut also: Vec<ChangeVersion>) {
         also.sort_unstable();
         let mut base = TakeoverPoint { generation, position: self.position, also, ..TakeoverPoint::default() };
-        base.limit_extra_versions(EXTRA_VERSIONS_MAX, self.is_sole_data);
+        base.limit_extra_versions(EXTRA_VERSIONS_MAX);
         self.bases.push(base);
         if let Some(old) = self.bases.len().checked_sub(TAKEOVERS_WITH_EXTRA_VERSIONS + 1) {
-            self.bases[old].limit_extra_versions(0, self.is_sole_data);
+            self.bases[old].limit_extra_versions(0);
         }
         if self.bases.len() > TAKEOVERS_KEPT {
             self.bases.remove(0);
         }
         (self.generation, self.is_own, self.unsettled, self.has_gaps) = (generation, true, 0, false);
+        self.unverified = None;
     }
 
-    /// Adopts the lineage of another source. Changes that this node made as a source, and that no later source had, do
-    /// not count towards its position.
-    pub(crate) fn follow(&mut self, theirs: &Self) {
-        // A source unknown to the new one started a branch. This node shares the common history only up to that point.
+    /// Records what the newest takeover lacked, so that replicas preserve it: the files of enough nodes if
+    /// `is_incomplete`, and the versions up to `overwritten` that local changes had replaced.
+    pub(crate) fn record_takeover_gaps(&mut self, is_incomplete: bool, overwritten: Option<ChangeVersion>) {
+        if let Some(base) = self.bases.last_mut() {
+            base.is_incomplete = is_incomplete;
+            base.dropped_up_to = base.dropped_up_to.max(overwritten.unwrap_or_default());
+        }
+    }
+
+    /// Adopts the lineage of another source. If it has takeovers that are new to this node, the position becomes
+    /// unverified, as do the versions up to `newest` that one of those sources may have lacked.
+    pub(crate) fn follow(&mut self, theirs: &Self, newest: ChangeVersion) {
         let oldest = theirs.bases.first().map_or(u64::MAX, |base| base.generation);
-        let is_common = |own: &TakeoverPoint| {
-            theirs.bases.iter().any(|base| (base.generation, base.position) == (own.generation, own.position))
-        };
-        if let Some(branch) = self.bases.iter().find(|own| own.generation >= oldest && !is_common(own)) {
-            self.position = self.position.min(branch.position);
+        let own = &self.bases[self.bases.partition_point(|own| own.generation < oldest)..];
+        let key = |base: &TakeoverPoint| (base.generation, base.position);
+        let common = own.iter().zip(&theirs.bases).take_while(|(own, base)| key(own) == key(base)).count();
+        // A source that the new one does not know may have confirmed files that the new one had deleted.
+        let has_branched = common < own.len() || common == 0;
+        let proven = |base: &TakeoverPoint| if base.is_incomplete { ChangeVersion::default() } else { base.position };
+        let limits = theirs.bases[common..].iter().map(proven).chain(has_branched.then(ChangeVersion::default));
+        if let Some(after) = limits.min() {
+            let after = self.unverified.map_or(after, |range| range.after.min(after));
+            self.unverified = Some(VersionRange { after, up_to: newest });
+            self.position = self.position.min(ChangeVersion::UNVERIFIED);
         }
         (self.generation, self.is_own, self.unsettled, self.has_gaps) = (theirs.generation, false, 0, false);
         self.cluster.clone_from(&theirs.cluster);
         self.bases.clone_from(&theirs.bases);
         self.exclude.clone_from(&theirs.exclude);
         self.first_level = theirs.first_level;
-        self.position = self.clamp_position_to_history(self.position);
     }
 
-    /// Returns `position`, lowered to the position at which the next source took over. Changes beyond that were
-    /// discarded by the takeover.
-    pub(crate) fn clamp_position_to_history(&self, position: ChangeVersion) -> ChangeVersion {
-        self.next_takeover(position).map_or(position, |base| position.min(base.position))
+    /// Returns whether the current source is known to have had `version` or a later change of its path. Only then may
+    /// a node delete or overwrite that version without preserving it.
+    pub(crate) fn was_seen_by_source(&self, version: ChangeVersion) -> bool {
+        let is_listed = || self.bases.last().is_some_and(|base| base.also.binary_search(&version).is_ok());
+        self.includes_version(version) && (self.unverified.is_none_or(|range| !range.contains(version)) || is_listed())
     }
 
     pub(crate) fn set_nodes_with_directory(&mut self, names: impl Iterator<Item = String>) {
@@ -225,35 +286,46 @@ fn encode_record(note: &IndexRecord, into: &mut Vec<u8>) {
 }
 
 /// Reads one index record and its length. Returns `None` at the end of the file or at a damaged record.
-fn read_record(reader: &mut impl Read) -> Option<(IndexRecord, u64)> {
+fn read_record(reader: &mut impl Read) -> io::Result<Option<(IndexRecord, u64)>> {
     let mut head = [0; 8];
-    reader.read_exact(&mut head).ok()?;
-    let number = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
-    let length = Some(number(0)).filter(|length| *length <= RECORD_BYTES_MAX)?;
-    let mut bytes = vec![0; usize::try_from(length).ok()?];
-    reader.read_exact(&mut bytes).ok()?;
-    if crc32c::crc32c(&bytes) != number(4) {
-        return None;
+    if !fill(reader, &mut head)? {
+        return Ok(None);
     }
-    let (note, _) = decode_from_non_member(&bytes).ok()?;
-    Some((note, 8 + u64::from(length)))
+    let number = |at: usize| u32::from_le_bytes([head[at], head[at + 1], head[at + 2], head[at + 3]]);
+    let length = number(0);
+    if length > RECORD_BYTES_MAX {
+        return Ok(None);
+    }
+    let mut bytes = vec![0; length as usize];
+    if !fill(reader, &mut bytes)? || crc32c::crc32c(&bytes) != number(4) {
+        return Ok(None);
+    }
+    Ok(decode_from_non_member(&bytes).ok().map(|(record, _)| (record, 8 + u64::from(length))))
+}
+
+/// Fills `buffer`. Returns `false` if the file ends first.
+fn fill(reader: &mut impl Read, buffer: &mut [u8]) -> io::Result<bool> {
+    match reader.read_exact(buffer) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
+        read => read.map(|()| true),
+    }
 }
 
 impl IndexFile {
     /// Loads the index and opens its file for appending.
     ///
     /// # Errors
-    /// The directory of the index file is not writable.
+    /// The index file cannot be read or written.
     pub(crate) fn open(path: &Path) -> io::Result<(Self, DirectoryIndex, VersionLineage)> {
         let (mut tree, mut line, mut count, mut good) = (DirectoryIndex::new(), VersionLineage::default(), 0, 0);
         let folder = path.parent().unwrap_or(Path::new("/"));
         fs::create_dir_all(folder)?;
-        if let Ok(file) = File::open(path) {
+        if let Some(file) = optional::found(File::open(path))? {
             let mut reader = BufReader::with_capacity(1 << 20, file);
             let mut head = vec![0; INDEX_HEADER.len()];
-            if reader.read_exact(&mut head).is_ok() && head == INDEX_HEADER {
+            if fill(&mut reader, &mut head)? && head == INDEX_HEADER {
                 good = INDEX_HEADER.len() as u64;
-                while let Some((note, length)) = read_record(&mut reader) {
+                while let Some((note, length)) = read_record(&mut reader)? {
                     (count, good) = (count + 1, good + length);
                     match note {
                         IndexRecord::Put { item, seen } => tree.put(&item, seen),
@@ -409,10 +481,7 @@ impl IndexFile {
 pub(crate) fn create_compaction_file(path: &Path) -> io::Result<(PathBuf, File)> {
     let name = path.file_name().map(|name| name.to_string_lossy()).unwrap_or_default();
     let beside = path.with_file_name(format!(".{name}.anew"));
-    match fs::remove_file(&beside) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    optional::found(fs::remove_file(&beside))?;
     let mut file = OpenOptions::new().append(true).create_new(true).mode(0o600).open(&beside)?;
     file.write_all(INDEX_HEADER)?;
     Ok((beside, file))
@@ -470,7 +539,7 @@ mod tests {
     }
 
     #[test]
-    fn replica_of_abandoned_branch_claims_only_common_history() {
+    fn replica_of_abandoned_branch_claims_and_deletes_nothing() {
         let at = |generation, count: u64| ChangeVersion(ChangeVersion::start_of_generation(generation).0 + count);
         let mut winner = VersionLineage::default();
         winner.become_source(1, Vec::new());
@@ -479,8 +548,37 @@ mod tests {
         loser.position = at(2, 5);
         winner.position = at(1, 100);
         winner.become_source(3, Vec::new());
-        loser.follow(&winner);
-        assert_eq!(loser.position, at(1, 50));
+        loser.follow(&winner, at(2, 5));
+        assert_eq!(loser.position, ChangeVersion::UNVERIFIED);
+        assert!(!loser.was_seen_by_source(at(1, 10)));
+    }
+
+    #[test]
+    fn version_that_any_later_source_may_have_lacked_is_preserved() {
+        let at = |generation, count: u64| ChangeVersion(ChangeVersion::start_of_generation(generation).0 + count);
+        let mut source = VersionLineage::default();
+        source.become_source(1, Vec::new());
+        source.position = at(1, 9000);
+        source.become_source(2, Vec::new());
+        let mut replica = source.clone();
+        source.position = at(1, 10);
+        source.become_source(3, (20..5000).map(|count| at(1, count)).collect());
+        replica.follow(&source, at(2, 1));
+        assert_eq!([10, 15, 20].map(|count| replica.was_seen_by_source(at(1, count))), [true, false, true]);
+    }
+
+    #[test]
+    fn versions_that_an_earlier_release_forgot_stay_in_the_history() {
+        let at = |generation, count: u64| ChangeVersion(ChangeVersion::start_of_generation(generation).0 + count);
+        let mut line = VersionLineage::default();
+        for generation in 2..6 {
+            line.position = at(generation - 1, 5);
+            line.become_source(generation, Vec::new());
+        }
+        line.is_own = false;
+        line.upgrade();
+        assert_eq!([at(1, 9), at(4, 9)].map(|version| line.includes_version(version)), [true, false]);
+        assert_eq!(line.position, ChangeVersion::UNVERIFIED);
     }
 
     #[test]

@@ -23,7 +23,7 @@ use super::index_compaction;
 use super::mutation::{MirrorMutation, is_mutation_active};
 use super::open_files::OpenFiles;
 use super::pattern::{ExcludePatterns, compile_exclude_patterns};
-use super::sole_data::{self, SoleDataState};
+use super::position::{self, PositionState};
 use super::state_paths::MirrorStatePaths;
 use super::sync_state::SyncTracker;
 use super::tree::{DirectoryIndex, StatFingerprint};
@@ -84,8 +84,8 @@ pub(crate) struct MirrorState {
     pub(crate) epoch: u64,
     /// The epoch in which an operator has allowed the takeover to end although confirmed files may be missing.
     pub(crate) proceed_epoch: Option<u64>,
-    /// The additional state of a directory in a cluster without a database.
-    pub(crate) sole_data: Option<SoleDataState>,
+    /// The local events that limit what the position may claim.
+    pub(crate) claims: PositionState,
     /// Whether the first full scan of the mirrored directory since this process started has finished.
     pub(crate) is_scanned: bool,
     /// Whether the directory had no index when this process started.
@@ -144,7 +144,8 @@ impl Mirror {
         disk.check_ancestors_are_trusted()?;
         let places = MirrorStatePaths::new(state_dir, &declared.name);
         let (notes, mut tree, mut line) = IndexFile::open(&places.index_path())
-            .map_err(|error| format!("{} cannot be written: {error}", places.index_path().display()))?;
+            .map_err(|error| format!("{} cannot be read or written: {error}", places.index_path().display()))?;
+        line.upgrade();
         let status = DirectoryStatus {
             name: declared.name.clone(),
             path: declared.path.clone(),
@@ -170,7 +171,7 @@ impl Mirror {
             copies: BTreeMap::new(),
             epoch: 0,
             proceed_epoch: None,
-            sole_data: None,
+            claims: PositionState::default(),
             is_scanned: false,
             refused: BTreeSet::new(),
             kept: BTreeSet::new(),
@@ -229,7 +230,7 @@ impl Mirror {
         let left_out: BTreeSet<Vec<u8>> = left_out.flat_map(|(path, _)| state.tree.subtree_paths(&path)).collect();
         for path in left_out.iter().rev() {
             if let Some(version) = state.tree.version(path).filter(|_| !state.line.is_own) {
-                state.line.position = state.line.position.min(version.previous());
+                position::withdraw(state, version);
             }
             state.remove(path);
         }
@@ -265,6 +266,7 @@ impl Mirror {
             state.tree.reset_versions();
         }
         state.line = VersionLineage::new(cluster);
+        state.claims = PositionState::default();
         // The other history's versions may be higher, and would hide new changes from `on_change`.
         state.status.changes = 0;
         self.disk.set_level(0);
@@ -425,9 +427,9 @@ impl Mirror {
         self.disk.remove_temp_file(path)
     }
 
-    /// Returns whether `path` has vanished from the disk.
+    /// Returns whether `path` is known to have vanished from the disk.
     pub(crate) fn is_gone(&self, path: &[u8]) -> bool {
-        self.disk.fingerprint(path).is_none()
+        matches!(self.disk.try_fingerprint(path), Ok(None))
     }
 
     /// Adds an entry that was read from disk to the index, unless it has changed in the meantime.
@@ -505,12 +507,10 @@ impl Mirror {
             }
             known => {
                 // The top directory of a former source may be an empty mount point, whose owner must not spread.
-                let is_change = state.line.is_own && !(item_is_top && sole_data::treats_missing_as_lost(&state));
+                let is_change = state.line.is_own && !(item_is_top && state.claims.treats_missing_as_lost);
                 item.version = if is_change { state.next_version() } else { ChangeVersion::default() };
+                position::record_write(&mut state, &item.path, known.map(|known| known.version), now.changed);
                 if !state.line.is_own {
-                    // Lower the position, so that the entry is fetched again.
-                    let known = known.as_ref().map_or(state.line.position, |known| known.version.previous());
-                    state.line.position = state.line.position.min(known);
                     self.drifted.notify_one();
                 }
                 state.put(&item, seen);
@@ -539,7 +539,7 @@ impl Mirror {
                 return false;
             }
             let below = state.tree.subtree_paths(path);
-            let is_own = state.line.is_own && !sole_data::treats_missing_as_lost(&state);
+            let is_own = state.line.is_own && !state.claims.treats_missing_as_lost;
             let files_before = state.tree.non_dir_count();
             // A replica recreates the mirrored directory itself if it is gone.
             for path in below.iter().filter(|path| !path.is_empty() || !is_own) {
@@ -549,7 +549,7 @@ impl Mirror {
                     state.deleted = version;
                     state.status.changes = version.0;
                 } else if let Some(version) = state.tree.version(path).filter(|_| !state.line.is_own) {
-                    state.line.position = state.line.position.min(version.previous());
+                    position::withdraw(&mut state, version);
                     self.drifted.notify_one();
                 }
                 state.remove(path);
@@ -557,7 +557,7 @@ impl Mirror {
             }
             if !is_own && !below.is_empty() {
                 let files = files_before.saturating_sub(state.tree.non_dir_count());
-                sole_data::record_lost_files(&mut state, files);
+                position::record_lost_files(&mut state, files);
             }
             true
         });
@@ -568,9 +568,10 @@ impl Mirror {
     }
 
     /// Returns whether `path` on disk matches its index entry: the same stat fingerprint or, for a directory, the same
-    /// inode.
+    /// inode. A path that cannot be examined counts as matching, so that it is not deleted.
     fn is_same_entry_on_disk(&self, state: &MirrorState, path: &[u8]) -> bool {
-        let Some((known, now)) = state.tree.fingerprint(path).zip(self.disk.fingerprint(path)) else { return false };
+        let Ok(now) = self.disk.try_fingerprint(path) else { return true };
+        let Some((known, now)) = state.tree.fingerprint(path).zip(now) else { return false };
         // Writing into a directory changes its time, so compare only the inode.
         known == now || state.tree.is_dir(path) && known.inode == now.inode && self.disk.is_dir(path)
     }
@@ -604,7 +605,7 @@ impl Mirror {
         let (files, bytes) = state.tree.files();
         let trouble = state.status.trouble.clone().or_else(|| self.describe_path_errors(state));
         let trouble = trouble.or_else(|| self.disk.names.missing_accounts_message());
-        let incomplete = state.sole_data.is_some() && state.line.membership.is_none();
+        let incomplete = state.line.is_sole_data && state.line.membership.is_none();
         let status = DirectoryStatus { files, bytes, trouble, incomplete, ..state.status.clone() };
         self.last_status.lock().clone_from(&status);
         status
@@ -649,6 +650,9 @@ impl MirrorState {
 
     pub(crate) fn put(&mut self, item: &MirrorEntry, seen: StatFingerprint) {
         self.status.changes = self.status.changes.max(item.version.0);
+        if !item.version.is_local() {
+            self.claims.forget_local_change(&item.path);
+        }
         self.tree.put(item, seen);
         self.notes.add(&IndexRecord::Put { item: item.clone(), seen });
     }
@@ -669,6 +673,7 @@ impl MirrorState {
     }
 
     pub(crate) fn remove(&mut self, path: &[u8]) {
+        self.claims.forget_local_change(path);
         if self.tree.remove(path) {
             self.notes.add(&IndexRecord::Gone { path: path.to_vec() });
         }

@@ -235,9 +235,13 @@ fn refresh_open_files(mirror: &Mirror, must_store: bool) -> io::Result<Duration>
 
 /// Hashes the files that may have been mapped when the previous process ended.
 pub(crate) fn rehash_possibly_mapped_files(mirror: &Mirror) {
-    let record =
-        mirror.places.open_files().and_then(|bytes| super::peer_protocol::decode_message::<OpenFilesRecord>(&bytes));
-    let Some(OpenFilesRecord { complete_until, mut paths }) = record else { return };
+    let record = match mirror.places.open_files() {
+        Ok(None) => return,
+        Ok(Some(bytes)) => super::peer_protocol::decode_message::<OpenFilesRecord>(&bytes),
+        Err(_) => None,
+    };
+    // Without a readable record, any file may have been mapped.
+    let (complete_until, mut paths) = record.map(|record| (record.complete_until, record.paths)).unwrap_or_default();
     {
         let state = mirror.state();
         if state.line.is_own {

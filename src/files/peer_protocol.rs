@@ -89,6 +89,10 @@ pub(crate) struct ReplicaProgress {
     /// The checksum of the replica's whole index, or `None` if its release does not send one.
     #[serde(default)]
     pub(crate) total: Option<TreeChecksum>,
+    /// The replica has every entry that is still current on the source and has a version up to this one. Unlike
+    /// `position`, this advances while large files are being fetched. Since 0.16.0.
+    #[serde(default)]
+    pub(crate) compared: ChangeVersion,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -12,6 +12,8 @@ use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
 use super::cipher::MessageCipher;
+use super::control_protocol::NOT_DECLARED;
+use super::handover::STILL_SCANNING;
 use super::mux::MuxConnection;
 use super::peer_protocol::{MirrorRequest, MirrorRequestKind, MirrorResponse, decode_message, encode_message};
 
@@ -30,23 +32,39 @@ pub(crate) struct MirrorPeerClient {
 }
 
 /// The reason why another node did not return the requested data.
-#[derive(Debug)]
-pub(crate) struct MirrorPeerRefusal {
-    pub(crate) why: String,
-    /// Whether the reason is authenticated as coming from that node's root process. Other texts have passed through the
-    /// daemons and could be forged.
-    pub(crate) is_authenticated: bool,
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MirrorPeerRefusal {
+    /// The node does not have the directory.
+    #[error("{}", NOT_DECLARED)]
+    NotDeclared {
+        /// Whether this comes from that node's root process. Otherwise a daemon could have forged it.
+        is_authenticated: bool,
+    },
+    /// The node was the source, and is still scanning for its last changes.
+    #[error("{}", STILL_SCANNING)]
+    Scanning,
+    /// Any other reason, which is only displayed.
+    #[error("{0}")]
+    Unavailable(String),
 }
 
-impl From<String> for MirrorPeerRefusal {
-    fn from(why: String) -> Self {
-        Self { why, is_authenticated: false }
+/// All releases send a refusal as a string, in which two pinned values serve as codes. They are decoded only here.
+impl MirrorPeerRefusal {
+    /// Decodes the authenticated refusal of another node's root process.
+    pub(crate) fn from_peer(reason: String) -> Self {
+        match reason.as_str() {
+            NOT_DECLARED => Self::NotDeclared { is_authenticated: true },
+            STILL_SCANNING => Self::Scanning,
+            _ => Self::Unavailable(reason),
+        }
     }
-}
 
-impl std::fmt::Display for MirrorPeerRefusal {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.why)
+    /// Decodes the failure to relay a request. The daemons put their context before the code.
+    pub(crate) fn from_relay(reason: String) -> Self {
+        match reason.rsplit(": ").next() {
+            Some(NOT_DECLARED) => Self::NotDeclared { is_authenticated: false },
+            _ => Self::Unavailable(reason),
+        }
     }
 }
 

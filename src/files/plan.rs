@@ -13,38 +13,19 @@ pub(crate) enum ReconcileRule {
     /// The other node is the source, and this node's directory is made identical to it.
     Follow,
     /// Both nodes followed the previous source, and the later version of each entry wins. An entry that one node has
-    /// seen but does not have was deleted by the source.
+    /// seen but does not have was deleted by the source. Changes that a later source discarded are ignored.
     Merge {
         /// The version up to which the other node has all changes.
         theirs: ChangeVersion,
-        /// Whether the other node has missed the newest takeover. If so, its changes that the newest source did not
-        /// have are ignored.
-        is_behind: bool,
     },
 }
 
 impl ReconcileRule {
     /// Returns the rule by which a node with the lineage `own` merges the entries of a node with the lineage `theirs`.
+    /// Only a node that knows the newest source can prove a deletion, and none can to that source itself.
     pub(crate) fn merge(own: &VersionLineage, theirs: &VersionLineage) -> Self {
-        if own.is_own {
-            // This node was the last source, so it lacks nothing. A peer that follows it may not have reverted the
-            // changes of an earlier source yet, and those must stay discarded.
-            return Self::Merge { theirs: ChangeVersion::default(), is_behind: true };
-        }
-        // An entry missing there may have been deleted by a change that was discarded.
-        let is_all_counted = own.clamp_position_to_history(theirs.position) == theirs.position;
-        let position = if is_all_counted { theirs.position } else { ChangeVersion::default() };
-        Self::Merge { theirs: position, is_behind: theirs.generation < own.generation }
-    }
-
-    /// Like [`Self::merge`], in a cluster without a database. Discarded changes are ignored on every node, and only a
-    /// node that knows the newest source can prove a deletion.
-    pub(crate) fn merge_sole_data(own: &VersionLineage, theirs: &VersionLineage) -> Self {
-        let proves_deletions = !own.is_own && theirs.generation == own.generation;
-        Self::Merge {
-            theirs: if proves_deletions { theirs.position } else { ChangeVersion::default() },
-            is_behind: true,
-        }
+        let proves_deletions = !own.is_own && theirs.takeover_rank() == own.takeover_rank();
+        Self::Merge { theirs: if proves_deletions { theirs.position } else { ChangeVersion::default() } }
     }
 }
 
@@ -86,7 +67,7 @@ pub(crate) fn plan_page(
     let mut plan = PagePlan::default();
     let goes = |path: &Vec<u8>| match rule {
         ReconcileRule::Follow => true,
-        ReconcileRule::Merge { theirs, .. } => {
+        ReconcileRule::Merge { theirs } => {
             tree.version(path).is_some_and(|version| !version.is_local() && version <= theirs)
         }
     };
@@ -104,8 +85,8 @@ pub(crate) fn plan_page(
             (ReconcileRule::Merge { .. }, Some(own)) => item.version > own.version,
             (ReconcileRule::Merge { .. }, None) => item.version > line.position && !is_below_newer_file(tree, &item),
         };
-        let is_undone =
-            matches!(rule, ReconcileRule::Merge { is_behind: true, .. }) && !line.includes_version(item.version);
+        let is_undone = matches!(rule, ReconcileRule::Merge { theirs } if item.version > theirs)
+            && !line.includes_version(item.version);
         if !is_wanted || is_undone {
             continue;
         }
@@ -219,7 +200,7 @@ mod tests {
         let mut line = VersionLineage { position: ChangeVersion(version(2)), ..VersionLineage::default() };
         line.become_source(2, Vec::new());
         let mut follower = VersionLineage { position: ChangeVersion(version(5)), ..VersionLineage::default() };
-        follower.follow(&line);
+        follower.follow(&line, other.newest());
         let rule = ReconcileRule::merge(&line, &follower);
         assert_eq!(
             plan_page(&own, &line, pages::build_diff_page(&other, &pages::diff_query(&own, 0)), rule, |_| true),
@@ -231,18 +212,12 @@ mod tests {
     fn new_source_fetches_newer_entries_and_skips_deleted_ones() {
         let own = [("both", 1), ("mine", 9), ("undone-there", 2), ("changed-here", 0), ("local", 0)];
         let other = [("both", 1), ("confirmed", 8), ("undone-here", 3), ("changed-here", 4), ("mine", 5)];
-        let rule = ReconcileRule::Merge { theirs: ChangeVersion(8), is_behind: false };
+        let rule = ReconcileRule::Merge { theirs: ChangeVersion(8) };
         let expected = ("changed-here confirmed".to_owned(), "undone-there".to_owned());
         assert_eq!(planned_fetches_and_removals(&own, 3, &other, rule), expected);
         // A node that has seen fewer changes causes fewer deletions.
         assert_eq!(
-            planned_fetches_and_removals(
-                &own,
-                3,
-                &other,
-                ReconcileRule::Merge { theirs: ChangeVersion(1), is_behind: false }
-            )
-            .1,
+            planned_fetches_and_removals(&own, 3, &other, ReconcileRule::Merge { theirs: ChangeVersion(1) }).1,
             ""
         );
     }

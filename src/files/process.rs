@@ -30,8 +30,8 @@ use super::mux::{MuxConnection, MuxHandler, start_mux};
 use super::open_files;
 use super::peer_protocol::{self, MirrorRequest, MirrorResponse};
 use super::peers::{DownloadThrottle, MirrorPeerClient, ROOT_KEY_HINT};
+use super::position;
 use super::replica::{Fetcher, replicate_from_source};
-use super::sole_data;
 use super::source::{self, ReplicationWaitError, node_statuses};
 use super::sync_state::SyncTracker;
 use super::takeover::{replicas_for_majority, take_over_as_source};
@@ -249,10 +249,10 @@ impl MirrorProcess {
         tasks.spawn("directory", async move {
             let (opened, watch) = loop {
                 let (declared, state_dir) = (declared.clone(), keeper.options.state_dir.clone());
-let config = config.clone();
+                let config = config.clone();
                 let opening = tokio::task::spawn_blocking(move || {
                     let mirror = Arc::new(Mirror::open(declared, &state_dir)?);
-                    sole_data::init(&mut mirror.state(), &config);
+                    position::init(&mut mirror.state(), &config);
                     open_files::rehash_possibly_mapped_files(&mirror);
                     let watch =
                         WatcherHandle::spawn(Arc::clone(&mirror)).map_err(|error| format!("it cannot be watched: {error}"))?;
@@ -306,7 +306,7 @@ let config = config.clone();
                         let _ = mirror.places.record_divergence_handled(&now.parted);
                     }
                     mirror.reset_if_history_changed(&now.cluster, &now.parted);
-                    sole_data::set_enabled(&mut mirror.state(), now.membership.is_some());
+                    mirror.state().line.is_sole_data = now.membership.is_some();
                 }
                 let mut state = mirror.state();
                 state.epoch += 1;

@@ -22,7 +22,7 @@ use super::mirror::Mirror;
 use super::peer_protocol::{FEATURE_LEVEL, FileRange, MirrorRequestKind, MirrorResponse, RawBytes, ReplicaProgress};
 use super::peers::{DownloadThrottle, MirrorPeerClient, MirrorPeerRefusal};
 use super::plan::{PagePlan, ReconcileRule, plan_page};
-use super::sole_data;
+use super::position;
 use super::tree::DiffPage;
 use super::write::{ReplicaWriteOutcome, ReplicaWriter, TempFileSet, WrittenFile, remove_temp_files};
 use crate::tree::pages;
@@ -98,13 +98,25 @@ impl Fetcher {
     }
 
     pub(crate) async fn request_diff(&self, what: MirrorRequestKind) -> Result<DiffResponse, MirrorPeerRefusal> {
-        match self.request(what, RESPONSE_TIMEOUT).await? {
-            MirrorResponse::Differs { line, newest, files, bytes, total, page, contents, unseen_ms, kept, held } => {
+        match self.request(what, RESPONSE_TIMEOUT).await.map_err(MirrorPeerRefusal::from_relay)? {
+            MirrorResponse::Differs {
+                mut line,
+                newest,
+                files,
+                bytes,
+                total,
+                page,
+                contents,
+                unseen_ms,
+                kept,
+                held,
+            } => {
+                line.upgrade();
                 let unseen = unseen_ms.map(Duration::from_millis);
                 Ok(DiffResponse { line, newest, files, bytes, total, unseen, kept, held, page, contents })
             }
-            MirrorResponse::NotNow(why) => Err(MirrorPeerRefusal { why, is_authenticated: true }),
-            _ => Err("it sent an unexpected response".to_owned().into()),
+            MirrorResponse::NotNow(why) => Err(MirrorPeerRefusal::from_peer(why)),
+            _ => Err(MirrorPeerRefusal::Unavailable("it sent an unexpected response".to_owned())),
         }
     }
 
@@ -291,15 +303,15 @@ impl Fetcher {
 
     async fn send_progress(&self, also: Vec<ChangeVersion>, generation: u64) -> bool {
         let mirror = self.mirror();
-        let position = {
+        let (position, compared) = {
             let state = mirror.state();
             // A position under an earlier source may rest on changes that this one has discarded.
-            let is_outdated = state.sole_data.is_some() && state.line.generation < generation;
-            if is_outdated { ChangeVersion::default() } else { state.line.position }
+            let is_outdated = state.line.generation < generation;
+            if is_outdated { Default::default() } else { (state.line.position, state.claims.compared) }
         };
         let status = mirror.status();
         let total = Some(pages::total_checksum(&mirror.state().tree));
-        let have = ReplicaProgress { position, also, status, level: FEATURE_LEVEL, total };
+        let have = ReplicaProgress { position, also, status, level: FEATURE_LEVEL, total, compared };
         matches!(self.request(MirrorRequestKind::Have(have), RESPONSE_TIMEOUT).await, Ok(MirrorResponse::Noted))
     }
 }
@@ -445,6 +457,7 @@ impl ReplicaLoop {
     /// Runs one replication round: requests the differences from the source and applies them.
     async fn run_round(&mut self) {
         let mirror = Arc::clone(self.taker.mirror());
+        mirror.state().claims.limit = None;
         let question = pages::diff_query(&mirror.state().tree, 0);
         let is_walked = mirror.state().is_scanned;
         let wait = if self.is_behind { self.retry } else { LONG_POLL_TIMEOUT };
@@ -503,13 +516,13 @@ impl ReplicaLoop {
 
     async fn apply_diff(&mut self, first: DiffResponse) {
         let mirror = Arc::clone(self.taker.mirror());
-        let former_generation = mirror.state().line.generation;
+        let former_rank = mirror.state().line.takeover_rank();
         let is_old = {
             let mut state = mirror.state();
             let is_old = first.line.generation < state.line.generation;
             let line = |line: &VersionLineage| (line.generation, line.bases.clone(), line.exclude.clone());
             if !is_old && line(&state.line) != line(&first.line) {
-                sole_data::follow_lineage(&mut state, &first.line);
+                position::follow_lineage(&mut state, &first.line);
                 mirror.reload_exclude_patterns(&mut state);
             }
             if is_old {
@@ -528,23 +541,16 @@ impl ReplicaLoop {
             self.update_status(|status| status.trouble = Some(why.to_owned()));
             return self.back_off().await;
         }
-        let (has_sole_data, lost_files, mark) = {
-            let state = mirror.state();
-            (state.sole_data.is_some(), sole_data::lost_files(&state), first.line.membership)
-        };
-        if has_sole_data && first.line.generation != former_generation {
+        let mark = first.line.membership;
+        if first.line.takeover_rank() != former_rank {
             // After a power loss, this node must still know the source for which it confirms files. The index reports
             // its own write errors.
             let here = Arc::clone(&mirror);
             let _ = tokio::task::spawn_blocking(move || index_compaction::sync_index(&here)).await;
         }
         let (newest, files, bytes, level) = (first.newest, first.files, first.bytes, first.line.level);
-        let held = {
-            let mut state = mirror.state();
-            let is_whole = first.kept == 0 && first.held == 0;
-            state.sync_tracker.record_report(first.total, first.unseen, is_whole, Instant::now());
-            state.line.position
-        };
+        let is_whole = first.kept == 0 && first.held == 0;
+        mirror.state().sync_tracker.record_report(first.total, first.unseen, is_whole, Instant::now());
         self.kept = first.kept;
         self.update_lag(files, bytes);
         self.refused = None;
@@ -589,26 +595,30 @@ impl ReplicaLoop {
         self.is_behind = has_failed;
         self.retry = if has_failed && !has_news { (self.retry * 2).min(RETRY_DELAY_MAX) } else { RETRY_DELAY_MIN };
         let unfetched = self.in_flight.values().copied().chain(self.waiting.iter().map(|item| item.version)).min();
-        // An unverified position confirms no older file, so it must not wait for large files.
-        if !has_failed && (unfetched.is_none() || has_sole_data) {
+        if !has_failed {
             if unfetched.is_none() {
                 self.taker.remove_partial_files().await;
             }
-            let position =
+            let compared =
                 self.refused.into_iter().chain(unfetched).map(ChangeVersion::previous).fold(newest, Ord::min);
             let is_new = {
                 let mut state = mirror.state();
-                // A local change in the meantime has lowered the position. The next round fetches that file again.
-                let has_lost_more = state.line.position < held || sole_data::lost_files(&state) != lost_files;
-                let position = if has_lost_more { state.line.position } else { position };
-                let has_reached_mark =
-                    state.line.membership.is_some() && mark.is_some_and(|mark| position >= mark.since);
                 let before = (state.line.position, state.line.membership);
-                if !has_lost_more && (unfetched.is_none() || has_reached_mark) {
-                    sole_data::record_complete(&mut state, mark);
+                let has_reached_mark =
+                    state.line.membership.is_some() && mark.is_some_and(|mark| compared >= mark.since);
+                if state.claims.limit.is_some() {
+                    // Fetch at once what has changed locally in the meantime.
+                    self.known = ChangeVersion::default();
+                } else if unfetched.is_none() || has_reached_mark {
+                    position::record_complete(&mut state, mark);
                 }
-                state.line.position = position;
-                before != (position, state.line.membership)
+                state.claims.compared = position::limited(&state, compared);
+                // While a file is being fetched, its absence here must not prove that an earlier version was deleted.
+                if unfetched.is_none() {
+                    state.line.position = state.claims.compared;
+                    state.line.unverified = None;
+                }
+                before != (state.line.position, state.line.membership)
             };
             if is_new {
                 // No fsync is needed: after a power loss, the older position is still correct.

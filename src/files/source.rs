@@ -13,6 +13,7 @@ use tokio::time::{Instant, timeout};
 
 use super::chunking::split_into_chunks;
 use super::control_protocol::{DirectoryStatus, ExcludedFiles, MirrorConfig};
+use super::disk::proves_absence;
 use super::entry::{ChangeVersion, EntryKind, MirrorEntry, TreeChecksum, join_path, split_path};
 use super::excluded;
 use super::feature_level;
@@ -22,7 +23,7 @@ use super::mirror::{IndexUpdate, Mirror, MirrorState, TIMESTAMP_GRANULARITY, dis
 use super::mutation::{MirrorMutation, is_mutation_active};
 use super::open_files::DIRECT_HASH_BYTES_MAX;
 use super::peer_protocol::{FileRange, MirrorRequestKind, MirrorResponse, RawBytes, ReplicaProgress};
-use super::sole_data;
+use super::position;
 use super::tree::DiffQuery;
 use crate::tree::pages;
 
@@ -47,6 +48,8 @@ const EXTRA_VERSIONS_MAX: usize = 200_000;
 pub(crate) struct ReplicaState {
     position: ChangeVersion,
     also: BTreeSet<ChangeVersion>,
+    /// See [`ReplicaProgress::compared`].
+    compared: ChangeVersion,
     status: DirectoryStatus,
     /// The replica's feature level. See [`super::peer_protocol::FEATURE_LEVEL`].
     level: u32,
@@ -168,7 +171,7 @@ fn build_diff_response(state: &MirrorState, question: &DiffQuery) -> MirrorRespo
     let (files, bytes) = state.tree.files();
     let mut line = state.line.clone();
     if line.is_own {
-        line.position = sole_data::position_as_former_source(state);
+        line.position = position::position_as_former_source(state);
     }
     MirrorResponse::Differs {
         line,
@@ -216,13 +219,14 @@ fn record_replica_progress(state: &mut MirrorState, node: &str, have: ReplicaPro
     let new = || ReplicaState {
         position: ChangeVersion::default(),
         also: BTreeSet::new(),
+        compared: ChangeVersion::default(),
         status: DirectoryStatus::default(),
         level: 0,
         total: None,
         at,
     };
     let copied = state.copies.entry(node.to_owned()).or_insert_with(new);
-    copied.position = have.position;
+    (copied.position, copied.compared) = (have.position, have.compared);
     copied.also.extend(have.also);
     copied.also.retain(|version| *version > have.position);
     while copied.also.len() > EXTRA_VERSIONS_MAX {
@@ -409,7 +413,8 @@ pub(crate) async fn wait_until_replicated(
                 has_deleted
                     && wanted.iter().all(|(path, version)| {
                         // A later version of the same file also counts.
-                        copied.has(*version) || state.tree.version(path).is_some_and(|now| copied.has(now))
+                        copied.has(*version)
+                            || state.tree.version(path).is_some_and(|now| now <= copied.compared || copied.has(now))
                     })
             };
             let found = state.copies.iter().filter(|(_, copied)| has(copied)).map(|(node, _)| node.clone());
@@ -474,8 +479,13 @@ pub(crate) fn index_and_sync_subtree(
             return Err(ReplicationWaitError::NotYet(format!("{} {why}", display_path(&at))));
         }
         if mirror.state().tree.is_dir(&at) {
-            let listed = mirror.disk.list(&at).unwrap_or_default().into_iter();
-            let paths = listed.map(|(name, _, is_folder)| (join_path(&at, &name), is_folder));
+            let listed = match mirror.disk.list(&at) {
+                Err(error) if proves_absence(&error) => continue,
+                listed => listed.map_err(|error| {
+                    ReplicationWaitError::NotYet(format!("{} cannot be listed ({error})", display_path(&at)))
+                })?,
+            };
+            let paths = listed.into_iter().map(|(name, _, is_folder)| (join_path(&at, &name), is_folder));
             open.extend(
                 paths
                     .filter(|(path, is_folder)| !mirror.check_and_record_excluded(path, *is_folder))

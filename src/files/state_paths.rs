@@ -9,6 +9,7 @@ use std::time::{Duration, SystemTime};
 
 use hasup_base::sys::clock::wall_now;
 use hasup_base::sys::fs::{remove_durably, write_durably};
+use hasup_base::sys::optional;
 use rustix::process::geteuid;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
@@ -42,9 +43,10 @@ impl MirrorStatePaths {
         self.index_path.clone()
     }
 
-    /// Returns whether a deletion was being held back when the previous process exited.
+    /// Returns whether a deletion was being held back when the previous process exited. If that is unknown, it
+    /// counts as held, so that nothing is deleted.
     pub(crate) fn has_held_deletion(&self) -> bool {
-        self.held.exists()
+        optional::exists(&self.held).unwrap_or(true)
     }
 
     /// Durably records whether a deletion is being held back.
@@ -52,7 +54,7 @@ impl MirrorStatePaths {
     /// # Errors
     /// The marker file cannot be written or removed.
     pub(crate) fn record_held_deletion(&self, is_so: bool) -> io::Result<()> {
-        match (is_so, self.has_held_deletion()) {
+        match (is_so, optional::exists(&self.held)?) {
             (true, false) => write_durably(&self.held, b"", 0o600),
             (false, true) => remove_durably(&self.held).map(drop),
             _ => Ok(()),
@@ -60,8 +62,8 @@ impl MirrorStatePaths {
     }
 
     /// Returns the stored record of the files that were open for writing.
-    pub(crate) fn open_files(&self) -> Option<Vec<u8>> {
-        fs::read(&self.open_files).ok()
+    pub(crate) fn open_files(&self) -> io::Result<Option<Vec<u8>>> {
+        optional::read(&self.open_files)
     }
 
     /// Stores the record of the files that are open for writing.
@@ -73,7 +75,7 @@ impl MirrorStatePaths {
     }
 
     /// Returns whether the divergence marker `parted` is set and not yet recorded as handled, so that the versions in
-    /// the index must be reset.
+    /// the index must be reset. An unreadable record counts as unhandled: after a reset, differing files are preserved.
     pub(crate) fn has_unhandled_divergence(&self, parted: &str) -> bool {
         !parted.is_empty() && fs::read(&self.parted).ok().is_none_or(|noted| noted != parted.as_bytes())
     }
@@ -112,19 +114,20 @@ impl MirrorStatePaths {
         fs::metadata(&self.aside).and_then(|found| found.modified()).ok()
     }
 
-    /// Counts the files in the `aside` directory.
+    /// Counts the files in the `aside` directory. An unreadable directory counts as one, so that `hasup salvage` lists
+    /// it, and its `show` reports the error.
     pub(crate) fn count_aside_files(&self) -> u64 {
-        self.list_aside_files(0).count
+        self.list_aside_files(0).map_or(1, |listing| listing.count)
     }
 
     /// Lists the files in the `aside` directory. The listed paths take at most `bytes`; the rest are only counted.
-    pub(crate) fn list_aside_files(&self, mut bytes: usize) -> AsideListing {
+    pub(crate) fn list_aside_files(&self, mut bytes: usize) -> io::Result<AsideListing> {
         let mut found = AsideListing { folder: self.aside.clone(), ..AsideListing::default() };
         let mut open = vec![self.aside.clone()];
         while let Some(folder) = open.pop() {
-            for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+            for entry in optional::read_dir(folder)? {
                 let path = entry.path();
-                if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                if entry.file_type()?.is_dir() {
                     open.push(path);
                     continue;
                 }
@@ -137,7 +140,7 @@ impl MirrorStatePaths {
             }
         }
         found.paths.sort();
-        found
+        Ok(found)
     }
 
     /// Deletes the whole `aside` directory, without following symbolic links.
@@ -145,10 +148,7 @@ impl MirrorStatePaths {
     /// # Errors
     /// Some of its contents could not be deleted.
     pub(crate) fn delete_aside_dir(&self) -> io::Result<()> {
-        match fs::remove_dir_all(&self.aside) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-            other => other,
-        }
+        optional::found(fs::remove_dir_all(&self.aside)).map(drop)
     }
 }
 
@@ -168,7 +168,7 @@ fn safe_free_path(folder: PathBuf, path: &Path) -> io::Result<Option<PathBuf>> {
         }
         room.push(name);
     }
-    Ok(room.symlink_metadata().is_err().then_some(room))
+    Ok(optional::found(room.symlink_metadata())?.is_none().then_some(room))
 }
 
 /// Formats a timestamp in UTC as a directory name. It has no colons, because `scp` and `rsync` would take the part

@@ -8,6 +8,9 @@
 //! - enough complete nodes have, and this node is complete too. A node is complete if it has caught up since the
 //!   membership last changed and has not lost its files: a new or emptied node does not know what was confirmed, or
 //! - an operator runs `hasup files proceed`.
+//!
+//! Only the waiting differs between the two kinds of cluster. A takeover that ends with too few responses is recorded
+//! as incomplete, and the other nodes then preserve every file that they would otherwise delete or overwrite.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -17,20 +20,18 @@ use std::time::Duration;
 use hasup_base::types::NodeName;
 use tokio::sync::{Mutex, MutexGuard};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::control_protocol::MirrorConfig;
-use super::control_protocol::{DirectoryRole, NOT_DECLARED};
+use super::control_protocol::{DirectoryRole, MirrorConfig};
 use super::entry::ChangeVersion;
-use super::handover::STILL_SCANNING;
 use super::index::{MembershipMark, VersionLineage};
 use super::index_compaction;
 use super::mirror::{Mirror, MirrorState};
 use super::peer_protocol::MirrorRequestKind;
 use super::peers::{DownloadThrottle, MirrorPeerClient, MirrorPeerRefusal};
 use super::plan::ReconcileRule;
+use super::position;
 use super::replica::Fetcher;
-use super::sole_data;
 use super::watch::WatcherHandle;
 use super::write::{ReplicaWriteOutcome, ReplicaWriter};
 use crate::tree::pages;
@@ -84,6 +85,10 @@ struct MergedNode {
     was_source: bool,
     /// Whether the node still has every file that was confirmed with its help or before the current membership.
     is_complete: bool,
+    /// Whether some of the node's files could not be fetched, and were given up.
+    is_abandoned: bool,
+    /// The rank of the history by which the node's files were judged, if any were.
+    rank: Option<(u64, usize)>,
 }
 
 /// The progress of merging newer files from one other node.
@@ -111,31 +116,30 @@ impl MergeProgress {
 /// Fetches newer files from the `others`, then makes this node the source for `generation`.
 pub(crate) async fn take_over_as_source(
     mirror: &Arc<Mirror>,
-    watch: &WatcherHandle,
+    watch: &Arc<WatcherHandle>,
     peers: &Arc<MirrorPeerClient>,
     config: &MirrorConfig,
     generation: u64,
     in_order: bool,
 ) {
     let (others, membership) = (&config.others, config.membership);
-    if sole_data::treats_missing_as_lost(&mirror.state()) {
+    mirror.state().claims.begin_takeover();
+    // With a database, the services do not wait for a disk that hangs.
+    let scan_deadline = membership.is_none().then(|| Instant::now() + NO_QUORUM_TIMEOUT);
+    if mirror.state().claims.treats_missing_as_lost && mirror.state().line.is_own {
         mirror.state().status.role = DirectoryRole::Settling;
-        mirror.wait_for_first_scan().await;
-        watch.catch_up().await;
+        wait_for_local_changes(mirror, watch, scan_deadline).await;
     }
     {
         let mut state = mirror.state();
         if state.line.is_own && state.line.generation == generation && !state.line.has_gaps {
             // The process was restarted while this node was already the source.
-            sole_data::set_treats_missing_as_lost(&mut state, false);
-            sole_data::number_top_directory(&mut state);
+            state.claims.treats_missing_as_lost = false;
+            position::number_top_directory(&mut state);
             state.status.role = DirectoryRole::Source;
             drop(state);
             mirror.notify_change();
             return;
-        }
-        if state.line.is_own {
-            state.line.position = sole_data::position_as_former_source(&state);
         }
         if state.line.unsettled == 0 {
             state.line.unsettled = generation;
@@ -144,71 +148,44 @@ pub(crate) async fn take_over_as_source(
     }
     let epoch = mirror.state().epoch;
     mirror.notify_change();
-    watch.catch_up().await;
-    if membership.is_some() {
-        find_lost_files(mirror, watch).await;
-    }
+    wait_for_local_changes(mirror, watch, scan_deadline).await;
+    find_lost_files(mirror, watch).await;
+    // A former source that has lost files needs another node, even if it meets every majority by itself.
+    let needed = nodes_to_query(others.len()).max(usize::from(mirror.state().line.has_gaps)).min(others.len());
     let is_complete = membership.is_some_and(|number| mirror.state().line.has_files_before_membership(number));
-    let (mut merges, mut merging) = (JoinSet::new(), Vec::new());
-    let one_at_a_time = Arc::new(Mutex::new(()));
-    for (place, node) in others.iter().enumerate() {
-        let pace = Arc::new(DownloadThrottle::default());
-        let taker = Fetcher::new(mirror, peers, &pace, node);
-        let has_failed = Arc::<AtomicBool>::default();
-        merging.push(MergeProgress {
-            pace,
-            steps: 0,
-            last_progress_at: Instant::now(),
-            merged: None,
+    let mut merges = JoinSet::new();
+    let turn = Arc::new(Mutex::new(()));
+    let start_merge = |merges: &mut JoinSet<(usize, MergedNode)>, place: usize| {
+        let (pace, has_failed) = (Arc::new(DownloadThrottle::default()), Arc::<AtomicBool>::default());
+        let merge = NodeMerge {
+            taker: Fetcher::new(mirror, peers, &pace, &others[place]),
+            node: others[place].clone(),
+            watch: Arc::clone(watch),
+            turn: Arc::clone(&turn),
             has_failed: Arc::clone(&has_failed),
-        });
-        let (turn, node) = (Arc::clone(&one_at_a_time), node.clone());
-        merges.spawn(async move {
-            let mut failures = 0;
-            loop {
-                let why = match merge_from_node(&taker, &turn, &node, generation, membership).await {
-                    Ok(merged) => return (place, merged),
-                    Err(why) => why,
-                };
-                has_failed.store(matches!(why, MergeError::Unavailable(_)), Ordering::Relaxed);
-                match why {
-                    MergeError::Scanning => {
-                        taker.pace.steps.fetch_add(1, Ordering::Relaxed);
-                        continue;
-                    }
-                    MergeError::NoDirectory => {
-                        let was_replica =
-                            taker.writer.mirror.state().line.holders.iter().any(|holder| holder == node.as_str());
-                        return (place, MergedNode { was_source: false, is_complete: !was_replica });
-                    }
-                    MergeError::Incomplete => failures += 1,
-                    MergeError::Unavailable(why) => tracing::debug!(%node, why, "could not fetch newer files yet"),
-                }
-                if failures >= MERGE_ATTEMPTS && membership.is_some() {
-                    has_failed.store(true, Ordering::Relaxed);
-                    sleep(BLOCKED_DELAY).await;
-                } else if failures == MERGE_ATTEMPTS {
-                    let path = taker.writer.mirror.disk.path().display().to_string();
-                    tracing::warn!(
-                        "some files of {path} that {node} has could not be copied before this node became active. \
-                         {node} preserves them for salvage. `hasup files` shows why"
-                    );
-                    break;
-                }
-                sleep(RETRY_DELAY).await;
-            }
-            (place, MergedNode::default())
-        });
-    }
+            generation,
+            membership,
+        };
+        merges.spawn(async move { (place, merge_with_retries(&merge).await) });
+        MergeProgress { pace, steps: 0, last_progress_at: Instant::now(), merged: None, has_failed }
+    };
+    let mut merging: Vec<_> = (0..others.len()).map(|place| start_merge(&mut merges, place)).collect();
     let grace = if in_order { SWITCHOVER_GRACE } else { FAILOVER_GRACE };
     let mut awaits_former_source = in_order && !mirror.state().line.is_own;
     let began = Instant::now();
-    loop {
+    let is_incomplete = loop {
+        let rank = mirror.state().line.takeover_rank();
+        for (place, one) in merging.iter_mut().enumerate() {
+            if one.merged.and_then(|merged| merged.rank).is_some_and(|judged| judged < rank) {
+                // A later response has revealed a newer source, so this node may need files that it has passed over.
+                *one = start_merge(&mut merges, place);
+            }
+        }
         let done = merging.iter().filter(|one| one.merged.is_some()).count();
         let complete = merging.iter().filter(|one| one.merged.is_some_and(|merged| merged.is_complete)).count();
         let is_enough = match membership {
             Some(_) => done == others.len() || is_complete && complete >= nodes_to_query(others.len()),
-            None => done >= nodes_to_query(others.len()),
+            None => done >= needed,
         };
         let must_wait = membership.is_some() && !is_enough;
         if must_wait && mirror.state().proceed_epoch == Some(epoch) {
@@ -216,7 +193,7 @@ pub(crate) async fn take_over_as_source(
                 "at an operator's request, this node becomes the source of {} although confirmed files may be missing",
                 mirror.disk.path().display()
             );
-            break;
+            break true;
         }
         if membership.is_some() && began.elapsed() > BLOCKED_DELAY {
             let is_stalled = |one: &mut MergeProgress| {
@@ -244,37 +221,57 @@ pub(crate) async fn take_over_as_source(
                     mirror.disk.path().display()
                 );
             }
-            break;
+            break !is_enough || merging.iter().any(|one| one.merged.is_some_and(|merged| merged.is_abandoned));
         }
         if let Ok(Some(Ok((place, merged)))) = timeout(RETRY_DELAY, merges.join_next()).await {
             awaits_former_source &= !merged.was_source;
             merging[place].merged = Some(merged);
         }
-    }
+    };
     merges.shutdown().await;
     let here = Arc::clone(mirror);
     // This only fails during shutdown.
-    let _ = tokio::task::spawn_blocking(move || become_source(&here, generation, epoch, membership)).await;
+    let _ =
+        tokio::task::spawn_blocking(move || become_source(&here, generation, epoch, membership, is_incomplete)).await;
     mirror.notify_change();
+}
+
+/// Waits until the index matches the disk and all vanished files are evaluated, or until `deadline`.
+async fn wait_for_local_changes(mirror: &Mirror, watch: &WatcherHandle, deadline: Option<Instant>) {
+    // A directory that a file has replaced stays missing for as long as the deletion of its contents is held.
+    let is_undecided = |state: &MirrorState| state.is_missing && state.status.held == 0;
+    let indexed = async {
+        // Without an index, no file can be found lost, and the first scan reads all contents.
+        if deadline.is_none() || !mirror.state().is_new {
+            mirror.wait_for_first_scan().await;
+        }
+        watch.catch_up().await;
+        while is_undecided(&mirror.state()) {
+            sleep(RETRY_DELAY).await;
+        }
+    };
+    match deadline {
+        Some(deadline) => _ = timeout_at(deadline, indexed).await,
+        None => indexed.await,
+    }
 }
 
 /// Removes from the index the files that this node lacks although no service deleted them, so that they are fetched.
 async fn find_lost_files(mirror: &Mirror, watch: &WatcherHandle) {
-    mirror.wait_for_first_scan().await;
-    watch.catch_up().await;
-    // A directory that a file has replaced stays missing for as long as the deletion of its contents is held.
-    let is_undecided = |state: &MirrorState| state.is_missing && state.status.held == 0;
-    while is_undecided(&mirror.state()) {
-        sleep(RETRY_DELAY).await;
+    if mirror.state().line.is_sole_data {
+        // Services must not start on a directory whose emptying nobody has accepted.
+        mirror.state().claims.treats_missing_as_lost = true;
+        watch.stop_holding_deletions().await;
     }
-    // Services must not start on a directory whose emptying nobody has accepted.
-    sole_data::set_treats_missing_as_lost(&mut mirror.state(), true);
-    watch.stop_holding_deletions().await;
+    let has_released_all = |state: &MirrorState| state.line.has_gaps && state.status.held == 0;
+    if has_released_all(&mirror.state()) && mirror.is_gone(b"") {
+        mirror.remove_vanished(vec![Vec::new()]);
+    }
     let mut state = mirror.state();
     if state.line.is_own {
-        state.line.position = sole_data::position_as_former_source(&state);
+        state.line.position = position::position_as_former_source(&state);
     } else {
-        sole_data::demote_discarded_entries(&mut state);
+        position::demote_discarded_entries(&mut state);
     }
 }
 
@@ -298,115 +295,149 @@ fn report_blocked_takeover(mirror: &Mirror, awaited: Option<Vec<&str>>) {
     }
 }
 
-/// Fetches the entries that are newer on `node`.
-async fn merge_from_node(
-    taker: &Fetcher,
-    turn: &Mutex<()>,
-    node: &NodeName,
+/// The task that merges the files of one other node.
+struct NodeMerge {
+    taker: Fetcher,
+    node: NodeName,
+    watch: Arc<WatcherHandle>,
+    /// Held by the one task that is merging.
+    turn: Arc<Mutex<()>>,
+    has_failed: Arc<AtomicBool>,
     generation: u64,
     membership: Option<u64>,
-) -> Result<MergedNode, MergeError> {
+}
+
+async fn merge_with_retries(merge: &NodeMerge) -> MergedNode {
+    let NodeMerge { taker, node, has_failed, .. } = merge;
     let mirror = &taker.writer.mirror;
-    let why = |refusal: MirrorPeerRefusal| match has_no_directory(&refusal, &mirror.state().line, node) {
-        true => MergeError::NoDirectory,
-        false if refusal.is_authenticated && refusal.why == STILL_SCANNING => MergeError::Scanning,
-        false => MergeError::Unavailable(refusal.why),
-    };
-    // Without a database, nodes are merged one after the other, so that a file that one has deleted does not return
-    // from the next. An unreachable node must not hold the turn.
-    let whole_turn = match membership {
-        Some(_) => {
-            let question = pages::diff_query(&mirror.state().tree, 0);
-            taker.request_diff(MirrorRequestKind::Newer { question }).await.map_err(why)?;
-            Some(wait_for_turn(turn, &taker.pace).await)
+    let mut failures = 0;
+    loop {
+        let why = match merge_from_node(merge).await {
+            Ok(merged) => return merged,
+            Err(why) => why,
+        };
+        has_failed.store(matches!(why, MergeError::Unavailable(_)), Ordering::Relaxed);
+        match why {
+            MergeError::Scanning => {
+                taker.pace.steps.fetch_add(1, Ordering::Relaxed);
+                continue;
+            }
+            MergeError::NoDirectory => {
+                return MergedNode { is_complete: !is_holder(&mirror.state().line, node), ..MergedNode::default() };
+            }
+            MergeError::Incomplete => failures += 1,
+            MergeError::Unavailable(why) => tracing::debug!(%node, why, "could not fetch newer files yet"),
         }
-        None => None,
-    };
-    let turn = Some(turn).filter(|_| whole_turn.is_none());
+        if failures >= MERGE_ATTEMPTS && merge.membership.is_some() {
+            has_failed.store(true, Ordering::Relaxed);
+            sleep(BLOCKED_DELAY).await;
+        } else if failures == MERGE_ATTEMPTS {
+            let path = mirror.disk.path().display();
+            tracing::warn!(
+                "some files of {path} that {node} has could not be copied before this node became active. \
+                 {node} preserves them for salvage. `hasup files` shows why"
+            );
+            return MergedNode { is_abandoned: true, ..MergedNode::default() };
+        }
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+/// Fetches the entries that are newer on one other node.
+async fn merge_from_node(merge: &NodeMerge) -> Result<MergedNode, MergeError> {
+    let NodeMerge { taker, node, .. } = merge;
+    let (mirror, generation, membership) = (&taker.writer.mirror, merge.generation, merge.membership);
+    let why = |refusal| to_merge_error(refusal, &mirror.state().line, node);
+    // Nodes are merged one after the other, so that a file that one has deleted does not return from the next. An
+    // unreachable node must not hold the turn.
+    let question = pages::diff_query(&mirror.state().tree, 0);
+    taker.request_diff(MirrorRequestKind::Newer { question }).await.map_err(why)?;
+    let turn = wait_for_turn(&merge.turn, &taker.pace).await;
+    mirror.state().claims.limit = None;
     let (mut next, mut level, mut was_source) = (Some(0), 0, false);
     let (mut is_complete, mut position) = (true, ChangeVersion(u64::MAX));
     while let Some(from) = next {
         let question = pages::diff_query(&mirror.state().tree, from);
         let found = taker.request_diff(MirrorRequestKind::Newer { question }).await.map_err(why)?;
-        let rule = {
-            let mut state = mirror.state();
-            if found.line.generation > generation {
-                // The node was excluded by a recovery and has not yet been instructed to reset its versions.
-                return Err(MergeError::Unavailable("its files belong to another history".to_owned()));
-            }
-            if found.line.generation > state.line.generation {
-                // This node has missed an intermediate source.
-                sole_data::follow_lineage(&mut state, &found.line);
+        if found.line.generation > generation {
+            // The node was excluded by a recovery and has not yet been instructed to reset its versions.
+            return Err(MergeError::Unavailable("its files belong to another history".to_owned()));
+        }
+        if found.line.takeover_rank() > mirror.state().line.takeover_rank() {
+            // This node has missed an intermediate source.
+            {
+                let mut state = mirror.state();
+                position::follow_lineage(&mut state, &found.line);
                 state.line.unsettled = generation;
-                sole_data::demote_discarded_entries(&mut state);
-                if membership.is_some() {
-                    // The page answers a question about the entries as they were.
-                    next = Some(0);
-                    continue;
-                }
+                position::demote_discarded_entries(&mut state);
             }
-            let is_current = found.line.generation == state.line.generation;
-            was_source |= found.line.is_own && is_current;
-            position = if is_current { position.min(found.line.position) } else { ChangeVersion::default() };
-            match membership {
-                Some(_) => ReconcileRule::merge_sole_data(&state.line, &found.line),
-                None => ReconcileRule::merge(&state.line, &found.line),
-            }
-        };
+            merge.watch.stop_holding_deletions().await;
+            // The page answers a question about the entries as they were.
+            mirror.state().claims.limit = None;
+            next = Some(0);
+            continue;
+        }
+        let is_current = found.line.takeover_rank() == mirror.state().line.takeover_rank();
+        was_source |= found.line.is_own && is_current;
+        position = if is_current { position.min(found.line.position) } else { ChangeVersion::default() };
+        let rule = ReconcileRule::merge(&mirror.state().line, &found.line);
         level = level.max(found.line.level);
         is_complete &= membership.is_some_and(|number| found.line.has_files_before_membership(number));
         let (full, after) = (found.page.full.clone(), found.page.next);
-        position = position.min(apply_page_in_turn(taker, turn, found.page, rule).await?);
+        position = position.min(apply_page(taker, found.page, rule).await?);
         let mut closer = (!full.is_empty()).then_some(0);
         while let Some(at) = closer {
             let question = pages::per_range_diff_query(&mirror.state().tree, &full, at);
             let found = taker.request_diff(MirrorRequestKind::Newer { question }).await.map_err(why)?;
             closer = found.page.next;
-            position = position.min(apply_page_in_turn(taker, turn, found.page, rule).await?);
+            position = position.min(apply_page(taker, found.page, rule).await?);
         }
         next = after;
     }
-    if whole_turn.is_some() {
+    let rank = {
         // This node now has every change that the other one has.
         let mut state = mirror.state();
-        state.line.position = state.line.position.max(position);
-    }
-    drop(whole_turn);
+        state.line.position = state.line.position.max(position::limited(&state, position));
+        state.line.takeover_rank()
+    };
+    drop(turn);
     super::feature_level::adopt_feature_level(mirror, level).await;
-    Ok(MergedNode { was_source, is_complete })
+    Ok(MergedNode { was_source, is_complete, is_abandoned: false, rank: Some(rank) })
 }
 
-/// Returns whether `refusal` proves that `node` does not have the directory.
+fn is_holder(line: &VersionLineage, node: &NodeName) -> bool {
+    line.holders.iter().any(|holder| holder == node.as_str())
+}
+
+/// Decides what the `refusal` of `node` means for the takeover.
 ///
 /// If root mirrors nothing on a node, no process there can send an authenticated response, and only the daemon replies.
 /// That reply is trusted only for a node that no source has seen replicating. A compromised daemon can therefore hide
 /// files that exist only on its machine from a node that does not know yet that it replicates: files confirmed in the
 /// first seconds of a new replica, while this node was partitioned. They are preserved there, not lost.
-fn has_no_directory(refusal: &MirrorPeerRefusal, line: &VersionLineage, node: &NodeName) -> bool {
-    match refusal.is_authenticated {
-        true => refusal.why == NOT_DECLARED,
-        false => refusal.why.contains(NOT_DECLARED) && !line.holders.iter().any(|holder| holder == node.as_str()),
+fn to_merge_error(refusal: MirrorPeerRefusal, line: &VersionLineage, node: &NodeName) -> MergeError {
+    match refusal {
+        MirrorPeerRefusal::NotDeclared { is_authenticated } if is_authenticated || !is_holder(line, node) => {
+            MergeError::NoDirectory
+        }
+        MirrorPeerRefusal::NotDeclared { .. } => MergeError::Unavailable(refusal.to_string()),
+        MirrorPeerRefusal::Scanning => MergeError::Scanning,
+        MirrorPeerRefusal::Unavailable(why) => MergeError::Unavailable(why),
     }
 }
 
-/// Applies a page, in its `turn` unless the caller has that already. Returns the version below which no entry of the
-/// page was rejected.
-async fn apply_page_in_turn(
+/// Applies a page. Returns the version below which no entry of the page was rejected.
+async fn apply_page(
     taker: &Fetcher,
-    turn: Option<&Mutex<()>>,
     page: super::tree::DiffPage,
     rule: ReconcileRule,
 ) -> Result<ChangeVersion, MergeError> {
-    let _turn = match turn {
-        Some(turn) => Some(wait_for_turn(turn, &taker.pace).await),
-        None => None,
-    };
     let outcome = taker.apply_page(page, rule).await;
     let accepted = outcome.refused.map_or(ChangeVersion(u64::MAX), ChangeVersion::previous);
     if outcome.has_failed { Err(MergeError::Incomplete) } else { Ok(accepted) }
 }
 
-/// Waits until no other node's page is being applied. The wait counts as progress, however long it takes, since the
+/// Waits until no other node's files are being merged. The wait counts as progress, however long it takes, since the
 /// waiting node may be the only one with confirmed files.
 async fn wait_for_turn<'t>(turn: &'t Mutex<()>, pace: &DownloadThrottle) -> MutexGuard<'t, ()> {
     let mut waiting = pin!(turn.lock());
@@ -420,9 +451,15 @@ async fn wait_for_turn<'t>(turn: &'t Mutex<()>, pace: &DownloadThrottle) -> Mute
     }
 }
 
-/// Makes this node the source, if it still has the role of `epoch`. Local changes made while it was a replica are put
-/// aside.
-pub(crate) fn become_source(mirror: &Arc<Mirror>, generation: u64, epoch: u64, membership: Option<u64>) {
+/// Makes this node the source, if it still has the role of `epoch`. Local files that the history is known not to
+/// have are put aside. If `is_incomplete`, too few nodes were merged to know that.
+pub(crate) fn become_source(
+    mirror: &Arc<Mirror>,
+    generation: u64,
+    epoch: u64,
+    membership: Option<u64>,
+    is_incomplete: bool,
+) {
     {
         let mut state = mirror.state();
         if state.epoch != epoch {
@@ -432,15 +469,13 @@ pub(crate) fn become_source(mirror: &Arc<Mirror>, generation: u64, epoch: u64, m
         state.epoch += 1;
     }
     let writer = ReplicaWriter::new(mirror);
-    let mut local = mirror.state().tree.locally_changed_paths();
-    // A directory may count as local only because of its mode, and still contain confirmed files.
-    local.retain(|path| !mirror.state().tree.is_dir(path));
+    let local = position::stray_paths(&mirror.state());
     let keeps_local = {
         let line = &mirror.state().line;
         // If the node was active before and has followed no source since, its local changes belong to its database
         // rows.
         let was_active = line.unsettled != 0 && line.unsettled != generation;
-        line.position == ChangeVersion::default() || was_active
+        is_incomplete || line.position <= ChangeVersion::UNVERIFIED || was_active
     };
     if !keeps_local && !local.is_empty() {
         let mut outcome = ReplicaWriteOutcome::default();
@@ -450,17 +485,22 @@ pub(crate) fn become_source(mirror: &Arc<Mirror>, generation: u64, epoch: u64, m
     // These timestamps were changed by interrupted replication, not by a user on the source.
     writer.restore_dir_mtimes(&mut ReplicaWriteOutcome::default());
     let mut state = mirror.state();
+    if state.line.is_own && !state.line.has_gaps {
+        state.line.position = state.tree.newest();
+    }
     let also = state.tree.versions_after(state.line.position).collect();
-    sole_data::set_treats_missing_as_lost(&mut state, false);
+    state.claims.treats_missing_as_lost = false;
     let since = ChangeVersion::start_of_generation(generation);
-    sole_data::record_complete(&mut state, membership.map(|number| MembershipMark { number, since }));
+    position::record_complete(&mut state, membership.map(|number| MembershipMark { number, since }));
+    let local = state.tree.locally_changed_paths();
+    let overwritten = local.iter().filter_map(|path| position::overwritten_version(&state, path)).max();
     state.line.become_source(generation, also);
+    state.line.record_takeover_gaps(is_incomplete, overwritten);
     mirror.reload_exclude_patterns(&mut state);
     let version = state.next_version();
     state.tree.advance_newest_version(version);
-    // The first source is authoritative for everything that it has.
-    let unnumbered = state.tree.locally_changed_paths().into_iter().chain([Vec::new()]);
-    for path in unnumbered {
+    // The source is authoritative for everything that it has kept.
+    for path in local.into_iter().chain([Vec::new()]) {
         let Some(mut item) = state.tree.get(&path).filter(|item| item.version.is_local()) else { continue };
         let seen = state.tree.fingerprint(&path).unwrap_or_default();
         item.version = state.next_version();

@@ -15,8 +15,8 @@ mod operations;
 mod random_work;
 mod takeover;
 mod unreadable;
-mod unsent_changes;
 mod unreported;
+mod unsent_changes;
 
 use std::fs;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};

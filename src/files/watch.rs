@@ -20,13 +20,14 @@ use tokio::time::Instant;
 use super::accounts;
 use super::chunking::CHUNKING_THRESHOLD;
 use super::deletion::{DeletionTracker, DeletionVerdict};
+use super::disk::proves_absence;
 use super::entry::{is_temp_file_name, join_path, split_path};
 use super::events::{AddWatchResult, FileEvent, FileEventKind, InotifyWatches};
 use super::index_compaction;
 use super::mirror::{IndexUpdate, Mirror, TIMESTAMP_GRANULARITY};
 use super::mounts::MountWatch;
 use super::mutation::{MirrorMutation, is_mutation_active};
-use super::sole_data;
+use super::position;
 use super::tree::StatFingerprint;
 
 /// The delay before a file that is being written is indexed again. It grows by one second for each
@@ -157,6 +158,7 @@ impl WatcherHandle {
             lost_since: Some(Instant::now()),
             deletions,
             replaced: BTreeSet::new(),
+            unlistable: BTreeSet::new(),
             waits_for_judgement: false,
             walk_at: Instant::now(),
             walk_began: None,
@@ -296,6 +298,8 @@ struct DirectoryWatcher {
     /// Paths where something replaced a directory. They cannot be replicated until the deletion of its files is
     /// evaluated.
     replaced: BTreeSet<Vec<u8>>,
+    /// The directories whose last listing failed.
+    unlistable: BTreeSet<Vec<u8>>,
     /// Whether a check of the mirrored directory itself was postponed because of a pending deletion.
     waits_for_judgement: bool,
     walk_at: Instant,
@@ -701,9 +705,7 @@ impl DirectoryWatcher {
                     self.schedule_check(path, Duration::ZERO, ChangeHint::written());
                 }
             }
-            IndexUpdate::Gone
-                if path.is_empty() && is_own && !sole_data::treats_missing_as_lost(&self.mirror.state()) =>
-            {
+            IndexUpdate::Gone if path.is_empty() && position::holds_mass_deletions(&self.mirror.state()) => {
                 self.indexed_children(b"").into_iter().for_each(|path| self.record_vanished(path));
             }
             IndexUpdate::Gone => self.record_vanished(path),
@@ -717,11 +719,7 @@ impl DirectoryWatcher {
 
     /// Records that `path` has vanished. A replica fetches it again; on the source, the deletion is evaluated first.
     fn record_vanished(&mut self, path: Vec<u8>) {
-        let is_deletion = {
-            let state = self.mirror.state();
-            state.line.is_own && !sole_data::treats_missing_as_lost(&state)
-        };
-        if !is_deletion {
+        if !position::holds_mass_deletions(&self.mirror.state()) {
             return self.remove_vanished(vec![path]);
         }
         let state = self.mirror.state();
@@ -797,12 +795,19 @@ impl DirectoryWatcher {
         self.add_watch(folder);
         let listed = match self.mirror.disk.list(folder) {
             Ok(listed) => listed,
-            // Find out what the path is now.
-            Err(_) => {
+            Err(error) => {
+                if !proves_absence(&error) {
+                    self.mirror.state().set_path_error(folder, format!("cannot be listed ({error})"));
+                    self.unlistable.insert(folder.to_vec());
+                }
+                // Find out what the path is now.
                 self.schedule_check(folder.to_vec(), Duration::ZERO, ChangeHint::default());
                 return Vec::new();
             }
         };
+        if self.unlistable.remove(folder) {
+            self.mirror.state().clear_path_error(folder);
+        }
         let known: BTreeMap<Vec<u8>, _> = {
             let state = self.mirror.state();
             state.tree.children(folder).map(|(name, seen, is_folder)| (name.to_vec(), (seen, is_folder))).collect()

@@ -383,10 +383,10 @@ impl ReplicaWriter {
         let WrittenFile { item, part } = one;
         let mut state = self.mirror.state();
         self.check_role_unchanged(&state)?;
-        let there = self.mirror.disk.fingerprint(&item.path);
+        let there = self.mirror.disk.try_fingerprint(&item.path)?;
         if there.is_some() && !self.may_replace(&state, &item.path, there, Some(&item.kind)) {
             state = aside::put_aside(self, state, &item.path)?;
-            if self.mirror.disk.fingerprint(&item.path).is_some() {
+            if self.mirror.disk.try_fingerprint(&item.path)?.is_some() {
                 return Err(io::Error::other("it is being changed here"));
             }
         }
@@ -426,7 +426,7 @@ impl ReplicaWriter {
             return self.mirror.disk.is_dir(path);
         }
         let is_untouched = state.tree.fingerprint(path) == there;
-        is_untouched && (state.line.includes_version(known.version) || new == Some(&known.kind))
+        is_untouched && (state.line.was_seen_by_source(known.version) || new == Some(&known.kind))
     }
 
     /// Removes the `paths` that the source does not have, which must be ordered deepest first.
@@ -448,7 +448,7 @@ impl ReplicaWriter {
         for path in below.iter().map(Vec::as_slice).filter(|below| *below != path).chain([path]) {
             let mut state = self.mirror.state();
             self.check_role_unchanged(&state)?;
-            let there = self.mirror.disk.fingerprint(path);
+            let there = self.mirror.disk.try_fingerprint(path)?;
             if there.is_some() && !self.may_replace(&state, path, there, None) {
                 drop(aside::put_aside(self, state, path)?);
                 continue;
@@ -501,7 +501,7 @@ impl ReplicaWriter {
         let synced = match touched.len() {
             0 => Ok(()),
             1..=INDIVIDUAL_SYNC_MAX => {
-                touched.iter().filter(|path| disk.fingerprint(path).is_some()).try_for_each(|path| disk.sync(path))
+                touched.iter().filter(|path| !self.mirror.is_gone(path)).try_for_each(|path| disk.sync(path))
             }
             _ => disk.sync_all(touched.iter().map(Vec::as_slice)),
         };

@@ -102,7 +102,7 @@ impl MirrorTestCluster {
             trunks: BTreeMap::new(),
             exclude: vec!["*.tmp".to_owned()],
             owned_by_root: true,
-bytes_per_second: None,
+            bytes_per_second: None,
             is_switchover: false,
             cluster: "one".to_owned(),
             parted: BTreeMap::new(),

@@ -50,7 +50,7 @@ fn new_replica() -> ([TempDir; 2], Arc<Mirror>, ReplicaWriteOutcome) {
 
 fn make_source(mirror: &Arc<Mirror>) {
     let epoch = mirror.state().epoch;
-    become_source(mirror, 1, epoch, None);
+    become_source(mirror, 1, epoch, None, false);
     assert!(mirror.state().is_source());
 }
 

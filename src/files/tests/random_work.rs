@@ -391,7 +391,8 @@ impl Scenario {
         self.verify_replicas().await?;
         self.check_source_unchanged(&before, "when the others returned")?;
         let Some((loser, own)) = loser else { return Ok(()) };
-        let aside = self.cluster.processes[loser].0.mirror("tree")?.0.places.list_aside_files(usize::MAX).paths;
+        let aside =
+            self.cluster.processes[loser].0.mirror("tree")?.0.places.list_aside_files(usize::MAX).unwrap().paths;
         match aside.iter().any(|path| path.ends_with(own)) && !before.contains_key(Path::new(own)) {
             true => Ok(()),
             false => Err(format!("{loser} has not put {own} aside, but {aside:?}")),
@@ -450,7 +451,7 @@ impl Scenario {
         let old = self.source.clone();
         self.cluster.partition(&old);
         let own = self.work_without_role(RoleKind::MinorityWrites, &old, work).await;
-        self.accept_deletions().await;
+        self.cluster.processes[&old].0.mirror("tree")?.1.accept_deletions().await;
         self.cluster.kill(&old).await;
         self.take_role(self.next_node()).await?;
         let successor = self.source.clone();
