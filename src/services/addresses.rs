@@ -90,7 +90,8 @@ fn address_record_path(folder: &Path, name: &str) -> PathBuf {
     folder.join("addresses").join(name)
 }
 
-/// Removes addresses that a previous process assigned and that are not declared now.
+/// Removes addresses that a previous process assigned and that are not declared now. An address whose record
+/// cannot be read is not renewed, and expires in the kernel.
 pub(crate) fn remove_undeclared_addresses(machine: &HostContext, declared: &[AddressDeclaration]) {
     let notes = fs::read_dir(machine.folder.join("addresses")).into_iter().flatten().flatten();
     for note in notes {

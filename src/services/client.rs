@@ -83,7 +83,8 @@ impl RootClient {
 
     /// Returns whether `hasup root` has a socket. If not, it has not started or has exited cleanly.
     pub fn has_socket(&self) -> bool {
-        self.path.exists()
+        // If this is unknown, services may be running.
+        hasup_base::sys::optional::exists(&self.path).unwrap_or(true)
     }
 
     /// Returns the path of the socket on which `hasup root` sends a backup of its data.
@@ -119,7 +120,7 @@ impl RootClient {
         let is_none = match self.status.borrow().as_ref() {
             Some(status) => has_no_role_resources(status),
             // A clean exit of `hasup root` removes the socket.
-            None => self.had_none.borrow().unwrap_or(false) || !self.path.exists(),
+            None => self.had_none.borrow().unwrap_or(false) || !self.has_socket(),
         };
         if is_none {
             return Ok(());

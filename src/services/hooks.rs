@@ -26,7 +26,11 @@ pub(crate) async fn run_hook_loop(
     let note = machine.folder.join("hooks").join(change.as_str());
     let mut follower = HookRunner { change, machine, seen: board.subscribe(), board, hooks, note };
     // Do not repeat hooks that a previous process has already run.
-    let mut done = fs::read_to_string(&follower.note).ok();
+    let mut done = hasup_base::sys::optional::read_to_string(&follower.note).unwrap_or_else(|error| {
+        // Hooks must tolerate a repetition, as after a crash, but services depend on their having run.
+        tracing::warn!(%error, "cannot tell which hooks have run, so they run again");
+        None
+    });
     loop {
         let Some(occasion) = follower.next_occurrence(done.as_deref()).await else { return };
         if let Some(occasion) = &occasion

@@ -7,6 +7,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use hasup_base::sys::fs::write_volatile;
+use hasup_base::sys::optional;
+use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
@@ -35,47 +37,97 @@ pub(crate) enum ServiceProcesses {
     },
 }
 
-impl ServiceProcesses {
-    /// Returns the ids of the live processes.
-    fn live_pids(&self) -> Vec<Pid> {
-        match self {
-            Self::Group { folder, leader } => {
-                let own = leader.filter(|leader| is_alive_in_group(*leader, *leader));
-                let own = own.and_then(|leader| Pid::from_raw(i32::try_from(leader).ok()?));
-                cgroup_processes(folder).into_iter().chain(own).collect()
-            }
-            Self::Started { leader, mark } => {
-                let wanted = format!("{MARKER_VARIABLE}={mark}");
-                let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
-                let pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok());
-                let is_one = |pid: &u32| {
-                    leader.is_some_and(|leader| is_alive_in_group(*pid, leader))
-                        || has_environment_entry(*pid, wanted.as_bytes())
-                };
-                pids.filter(is_one).filter_map(|pid| Pid::from_raw(i32::try_from(pid).ok()?)).collect()
-            }
+/// The result of a search for processes. It continues after an error, so that fencing reaches as many as possible.
+#[derive(Default)]
+struct ProcessSearch {
+    pids: Vec<Pid>,
+    /// An error because of which `pids` may be incomplete.
+    error: Option<io::Error>,
+}
+
+impl ProcessSearch {
+    fn record<T>(&mut self, result: io::Result<T>) -> Option<T> {
+        unless_gone(result).map_err(|error| self.error = Some(error)).ok().flatten()
+    }
+
+    fn list(&mut self, directory: &Path) -> Vec<fs::DirEntry> {
+        let entries = self.record(fs::read_dir(directory));
+        entries.into_iter().flatten().filter_map(|entry| self.record(entry)).collect()
+    }
+
+    fn add_if(&mut self, pid: u32, is_member: io::Result<bool>) {
+        if self.record(is_member) == Some(true) {
+            self.pids.extend(i32::try_from(pid).ok().and_then(Pid::from_raw));
         }
     }
 
-    pub(crate) fn is_gone(&self) -> bool {
-        match self {
-            // `cgroup.events` also covers nested cgroups.
-            Self::Group { folder, leader } => {
-                let is_empty = match fs::read_to_string(folder.join("cgroup.events")) {
-                    Ok(events) => events.lines().any(|line| line == "populated 0"),
-                    // The cgroup does not exist, or is a version 1 cgroup.
-                    Err(_) => cgroup_processes(folder).is_empty(),
-                };
-                // Check the leader last: once it is dead, no process can join the cgroup.
-                is_empty && !leader.is_some_and(|leader| is_alive_in_group(leader, leader))
+    /// Adds the processes in a cgroup and its descendants.
+    fn add_cgroup(&mut self, cgroup: &Path) {
+        let text = self.record(fs::read_to_string(cgroup.join("cgroup.procs"))).unwrap_or_default();
+        self.pids.extend(text.lines().filter_map(|line| Pid::from_raw(line.parse().ok()?)));
+        for entry in self.list(cgroup) {
+            if self.record(entry.file_type()).is_some_and(|kind| kind.is_dir()) {
+                self.add_cgroup(&entry.path());
             }
-            Self::Started { .. } => self.live_pids().is_empty(),
         }
+    }
+}
+
+/// Like [`optional::found`], for the files of a process or cgroup, which may also disappear while they are read.
+fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
+        Err(error) if matches!(Errno::from_io_error(&error), Some(Errno::SRCH | Errno::NODEV)) => Ok(None),
+        result => optional::found(result),
+    }
+}
+
+impl ServiceProcesses {
+    /// Finds the live processes.
+    fn search(&self) -> ProcessSearch {
+        let mut search = ProcessSearch::default();
+        match self {
+            Self::Group { folder, leader } => {
+                search.add_cgroup(folder);
+                if let Some(leader) = *leader {
+                    search.add_if(leader, is_alive_in_group(leader, leader));
+                }
+            }
+            Self::Started { leader, mark } => {
+                let wanted = format!("{MARKER_VARIABLE}={mark}");
+                let processes = search.list(Path::new("/proc"));
+                for pid in processes.iter().filter_map(|entry| entry.file_name().to_str()?.parse::<u32>().ok()) {
+                    let is_member = match leader.map(|leader| is_alive_in_group(pid, leader)) {
+                        None | Some(Ok(false)) => has_environment_entry(pid, wanted.as_bytes()),
+                        Some(result) => result,
+                    };
+                    search.add_if(pid, is_member);
+                }
+            }
+        }
+        search
+    }
+
+    /// Returns whether all processes are known to have exited.
+    pub(crate) fn is_gone(&self) -> bool {
+        matches!(self.check_gone(), Ok(true))
+    }
+
+    fn check_gone(&self) -> io::Result<bool> {
+        // `cgroup.events` also covers nested cgroups. A version 1 cgroup does not have it.
+        if let Self::Group { folder, leader } = self
+            && let Some(events) = unless_gone(fs::read_to_string(folder.join("cgroup.events")))?
+        {
+            // Check the leader last: once it is dead, no process can join the cgroup.
+            return Ok(events.lines().any(|line| line == "populated 0")
+                && !leader.map_or(Ok(false), |leader| is_alive_in_group(leader, leader))?);
+        }
+        let search = self.search();
+        search.error.map_or(Ok(search.pids.is_empty()), Err)
     }
 
     /// Sends SIGTERM to all processes of the service.
     pub(crate) fn terminate(&self) {
-        for pid in self.live_pids() {
+        for pid in self.search().pids {
             // An error means that the process has already exited.
             let _ = kill_process(pid, Signal::TERM);
         }
@@ -85,19 +137,20 @@ impl ServiceProcesses {
     pub(crate) fn kill(&self) {
         match self {
             Self::Group { folder, leader } => {
-                if let Some(leader) = leader.filter(|leader| is_alive_in_group(*leader, *leader)) {
+                // This needs no file descriptor, so it fences even if nothing can be read.
+                if let Some(leader) = leader.filter(|leader| is_alive_in_group(*leader, *leader).unwrap_or(true)) {
                     kill_group(leader);
                 }
                 if write_volatile(&folder.join("cgroup.kill"), b"1").is_err() {
                     // `cgroup.kill` requires Linux 5.14.
-                    for pid in self.live_pids() {
+                    for pid in self.search().pids {
                         let _ = kill_process(pid, Signal::KILL);
                     }
                 }
             }
             Self::Started { leader, .. } => {
                 leader.map(kill_group);
-                for pid in self.live_pids() {
+                for pid in self.search().pids {
                     let _ = kill_process(pid, Signal::KILL);
                 }
             }
@@ -110,7 +163,15 @@ impl ServiceProcesses {
         if !limit.is_zero() {
             self.terminate();
         }
-        while !self.is_gone() {
+        let mut has_warned = false;
+        loop {
+            match self.check_gone() {
+                Ok(true) => break,
+                Err(error) if !std::mem::replace(&mut has_warned, true) => {
+                    tracing::warn!(%error, "cannot list the processes of a service, so it counts as running; retrying");
+                }
+                Ok(false) | Err(_) => {}
+            }
             if Instant::now() >= deadline {
                 self.kill();
             }
@@ -123,16 +184,6 @@ impl ServiceProcesses {
     }
 }
 
-/// Returns the processes in a cgroup and its descendants.
-fn cgroup_processes(folder: &Path) -> Vec<Pid> {
-    let text = fs::read_to_string(folder.join("cgroup.procs")).unwrap_or_default();
-    let mut found: Vec<Pid> = text.lines().filter_map(|line| Pid::from_raw(line.parse().ok()?)).collect();
-    let inner = fs::read_dir(folder).into_iter().flatten().flatten();
-    let inner = inner.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
-    found.extend(inner.flat_map(|entry| cgroup_processes(&entry.path())));
-    found
-}
-
 fn kill_group(leader: u32) {
     if let Some(group) = i32::try_from(leader).ok().and_then(Pid::from_raw) {
         let _ = kill_process_group(group, Signal::KILL);
@@ -140,26 +191,30 @@ fn kill_group(leader: u32) {
 }
 
 /// Returns whether process `pid` is alive and in the process group `leader`.
-fn is_alive_in_group(pid: u32, leader: u32) -> bool {
-    process_group(pid) == Some(leader)
+fn is_alive_in_group(pid: u32, leader: u32) -> io::Result<bool> {
+    Ok(process_group(pid)? == Some(leader))
 }
 
-/// Returns whether a process exists and is not a zombie.
+/// Returns whether a process exists and is not a zombie. One that cannot be examined counts as alive.
 pub(crate) fn is_alive(pid: u32) -> bool {
-    process_group(pid).is_some()
+    !matches!(process_group(pid), Ok(None))
 }
 
 /// Returns the process group of a process, or `None` if the process is dead.
-fn process_group(pid: u32) -> Option<u32> {
-    let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
+fn process_group(pid: u32) -> io::Result<Option<u32>> {
+    let Some(stat) = unless_gone(fs::read(format!("/proc/{pid}/stat")))? else { return Ok(None) };
     let text = String::from_utf8_lossy(&stat);
     let mut fields = text.rsplit(')').next().unwrap_or_default().split_ascii_whitespace();
     let is_dead = matches!(fields.next(), Some("Z" | "X") | None);
-    fields.nth(1)?.parse().ok().filter(|_| !is_dead)
+    Ok(fields.nth(1).and_then(|group| group.parse().ok()).filter(|_| !is_dead))
 }
 
-fn has_environment_entry(pid: u32, wanted: &[u8]) -> bool {
-    fs::read(format!("/proc/{pid}/environ")).is_ok_and(|all| all.split(|byte| *byte == 0).any(|one| one == wanted))
+fn has_environment_entry(pid: u32, wanted: &[u8]) -> io::Result<bool> {
+    match fs::read(format!("/proc/{pid}/environ")) {
+        // The kernel always hides the environment of some unrelated processes, so no service could ever stop.
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(false),
+        read => Ok(read?.split(|byte| *byte == 0).any(|one| one == wanted)),
+    }
 }
 
 /// Creates the per-service version 2 cgroups, if this process is permitted to.
@@ -213,8 +268,13 @@ fn cgroup2_mount() -> Option<PathBuf> {
 /// `name=systemd`.
 pub(crate) fn systemd_cgroup_mount() -> Option<PathBuf> {
     let mounts = cgroup_mounts();
-    let used = mounts.iter().find(|(_, folder)| folder.join("system.slice").is_dir());
-    used.or(mounts.first()).map(|(_, folder)| folder.clone())
+    for (_, folder) in &mounts {
+        // In the wrong hierarchy, a running unit would look stopped.
+        if optional::exists(folder.join("system.slice")).ok()? {
+            return Some(folder.clone());
+        }
+    }
+    mounts.first().map(|(_, folder)| folder.clone())
 }
 
 /// Returns the cgroup hierarchies that may hold systemd's units, version 2 first.

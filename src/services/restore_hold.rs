@@ -7,14 +7,18 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use hasup_base::sys::fs::{remove_durably, write_durably};
+use hasup_base::sys::optional;
 
 fn marker_path(declared: &Path) -> PathBuf {
     declared.with_file_name("restore-hold")
 }
 
-/// Returns whether the declarations in the file `declared` are on hold.
+/// Returns whether the declarations in the file `declared` are on hold. If that is unknown, nothing may start.
 pub(crate) fn is_marked(declared: &Path) -> bool {
-    marker_path(declared).exists()
+    optional::exists(marker_path(declared)).unwrap_or_else(|error| {
+        tracing::error!(%error, "cannot tell whether the cluster is on hold, so services wait for the daemon to say so");
+        true
+    })
 }
 
 /// Puts the declarations in the file `declared` on hold, or releases them. `hasup root` notices it when it next reads

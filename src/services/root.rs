@@ -9,6 +9,7 @@ use std::{fs, io};
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::fs::{ensure_dir, write_volatile};
 use hasup_base::sys::input::read_text;
+use hasup_base::sys::optional;
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::sys::trusted;
 use hasup_base::types::Generation;
@@ -84,6 +85,7 @@ impl RootSupervisor {
     /// Reads the declarations and starts their tasks. Each task's exit is reported on `ends`.
     pub(crate) fn start(
         options: RootOptions,
+        previous: PreviousRun,
         fence: ServiceFence,
         tasks: Tasks,
         ends: mpsc::Sender<RetiredEntry>,
@@ -100,7 +102,7 @@ impl RootSupervisor {
         };
         let mut root = Self {
             persisted_newest: machine.fence.newest(),
-            begun: fs::read_to_string(started_role_path(&options.folder)).unwrap_or_default(),
+            begun: previous.started_role,
             declared: Declarations::default(),
             declaration_errors: Vec::new(),
             refused: None,
@@ -109,7 +111,7 @@ impl RootSupervisor {
             hooks: watch::Sender::new(Vec::new()),
             files: watch::Sender::new(Vec::new()),
             preflight: watch::Sender::new(Declarations::default()),
-            board: watch::Sender::new(RootState { held: read_held_services(&options.folder), ..RootState::default() }),
+            board: watch::Sender::new(RootState { held: previous.held_services, ..RootState::default() }),
             status: watch::Sender::new(RootStatus::default()),
             machine,
             ends,
@@ -242,10 +244,7 @@ impl RootSupervisor {
             true => {
                 ensure_dir(&held_services_dir(&self.options.folder), 0o755).and_then(|()| write_volatile(&note, b""))
             }
-            false => fs::remove_file(&note).or_else(|error| match error.kind() {
-                io::ErrorKind::NotFound => Ok(()),
-                _ => Err(error),
-            }),
+            false => optional::found(fs::remove_file(&note)).map(drop),
         };
         noted.map_err(|error| format!("{} could not be changed: {error}", note.display()))?;
         self.board.send_if_modified(|board| match is_held {
@@ -501,9 +500,20 @@ fn held_services_dir(folder: &Path) -> PathBuf {
     folder.join("held")
 }
 
-fn read_held_services(folder: &Path) -> BTreeSet<String> {
-    let notes = fs::read_dir(held_services_dir(folder)).into_iter().flatten().flatten();
-    notes.filter_map(|note| note.file_name().into_string().ok()).collect()
+/// The state that an earlier process in this boot has left in the runtime directory.
+pub(crate) struct PreviousRun {
+    held_services: BTreeSet<String>,
+    started_role: String,
+}
+
+impl PreviousRun {
+    pub(crate) fn read(folder: &Path) -> io::Result<Self> {
+        let markers = optional::read_dir(held_services_dir(folder))?;
+        Ok(Self {
+            held_services: markers.iter().filter_map(|marker| marker.file_name().into_string().ok()).collect(),
+            started_role: optional::read_to_string(started_role_path(folder))?.unwrap_or_default(),
+        })
+    }
 }
 
 fn started_role_path(folder: &Path) -> PathBuf {
@@ -515,11 +525,11 @@ fn newest_generation_path(folder: &Path) -> PathBuf {
 }
 
 /// Reads the highest generation that an earlier process in this boot persisted.
-pub(crate) fn read_newest_generation(folder: &Path) -> NewestGeneration {
-    let text = fs::read_to_string(newest_generation_path(folder)).unwrap_or_default();
+pub(crate) fn read_newest_generation(folder: &Path) -> io::Result<NewestGeneration> {
+    let text = optional::read_to_string(newest_generation_path(folder))?.unwrap_or_default();
     let mut words = text.split_whitespace();
     let generation = Generation(words.next().and_then(|number| number.parse().ok()).unwrap_or(0));
-    NewestGeneration { generation, cluster: words.next().unwrap_or_default().to_owned() }
+    Ok(NewestGeneration { generation, cluster: words.next().unwrap_or_default().to_owned() })
 }
 
 /// Deletes the highest generation persisted in this boot. Used when the node is removed, since the next node on this
@@ -528,8 +538,5 @@ pub(crate) fn read_newest_generation(folder: &Path) -> NewestGeneration {
 /// # Errors
 /// Fails if the file cannot be removed.
 pub fn delete_newest_generation_file(folder: &Path) -> io::Result<()> {
-    match fs::remove_file(newest_generation_path(folder)) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-        _ => Ok(()),
-    }
+    optional::found(fs::remove_file(newest_generation_path(folder))).map(drop)
 }

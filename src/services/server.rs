@@ -22,7 +22,7 @@ use tokio::time::sleep;
 use super::backup::serve_backups;
 use super::fence::ServiceFence;
 use super::protocol::{LINE_BYTES_MAX, RootMessage, RootRequest, RootStatus, renewal_socket_path, request_socket_path};
-use super::root::{RootSupervisor, read_newest_generation};
+use super::root::{PreviousRun, RootSupervisor, read_newest_generation};
 use super::sandbox::{Sandbox, lift_sandbox};
 use super::systemd::Systemd;
 use super::watchdog::{WatchdogSender, WatchdogStdio};
@@ -102,9 +102,10 @@ pub async fn run(options: RootOptions) -> Result<(), RootError> {
             (Err(error), Sandbox::Lifted) => lifting_error = Some(error),
         }
     }
+    let newest = read_newest_generation(&options.folder).map_err(os_error("read the newest generation"))?;
+    let previous = PreviousRun::read(&options.folder).map_err(os_error("read the state of its services"))?;
     let (listener, deadlines) = open_sockets(&options)?;
-    let (fence, watch) = ServiceFence::start(deadlines, read_newest_generation(&options.folder))
-        .map_err(os_error("start the fence thread"))?;
+    let (fence, watch) = ServiceFence::start(deadlines, newest).map_err(os_error("start the fence thread"))?;
     raise_priority_and_lock_memory(watch.thread_id);
     let tasks = Tasks::new();
     let (asks, mut asked) = mpsc::channel::<PendingRequest>(64);
@@ -117,7 +118,7 @@ pub async fn run(options: RootOptions) -> Result<(), RootError> {
         Err(error) => tracing::error!(%error, "files cannot be backed up, as the socket for that cannot be opened"),
     }
     let folder = options.folder.clone();
-    let mut root = RootSupervisor::start(options, fence.clone(), tasks.clone(), ends);
+    let mut root = RootSupervisor::start(options, previous, fence.clone(), tasks.clone(), ends);
     let mut seen = root.board.subscribe();
     root.is_sandboxed = sandbox == Some(Sandbox::On);
     if let Some(error) = &lifting_error {

@@ -225,7 +225,7 @@ impl ManagedUnit {
             .map_err(|error| format!("{} could not be written: {error}", self.permits.display()))?;
         self.systemd.run(&["start", "--", &self.name], UNIT_START_TIMEOUT).await?;
         alive.register(self.processes().await?, self.permits())?;
-        let facts = self.properties(&self.name).await.unwrap_or_default();
+        let facts = self.properties(&self.name).await?;
         self.supervision = UnitMonitor::new(&facts);
         match facts.is_down() || facts.awaits_systemd_auto_restart() {
             false => Ok(ServiceStartOutcome::Up),
