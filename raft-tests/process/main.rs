@@ -69,6 +69,7 @@ mod recover;
 mod recover_during_restore;
 mod release_fixtures;
 mod removal;
+mod removal_guard;
 mod resource_limits;
 mod restore;
 mod restore_cluster;

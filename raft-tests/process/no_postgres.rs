@@ -45,7 +45,7 @@ fn service_pids(node: &TestNode) -> Vec<i32> {
 }
 
 /// Starts `hasup root` on each node with a mirrored directory and a service, and waits until the replicas are equal.
-fn start_services(nodes: &[TestNode; 3], minority: bool) -> [RootProcess; 3] {
+pub(crate) fn start_services(nodes: &[TestNode; 3], minority: bool) -> [RootProcess; 3] {
     let roots = nodes.each_ref().map(|node| {
         declare_uploads(node);
         let path = node.folder.path().join("declared.toml");
@@ -83,14 +83,14 @@ fn wait_for_service(node: &TestNode) -> (i32, String) {
     })
 }
 
-fn confirm_upload(node: &TestNode, name: &str) {
+pub(crate) fn confirm_upload(node: &TestNode, name: &str) {
     write_upload(node, name);
     let path = node.folder.path().join("uploads").join(name);
     node.json(&["files", "wait", path.to_str().unwrap()]);
 }
 
 /// Ends all processes of a node at once.
-fn lose_machine(node: &mut TestNode, root: &mut RootProcess) {
+pub(crate) fn lose_machine(node: &mut TestNode, root: &mut RootProcess) {
     let services = service_pids(node);
     node.kill_daemon();
     root.kill();

@@ -469,7 +469,6 @@ pub(crate) fn become_source(
         state.epoch += 1;
     }
     let writer = ReplicaWriter::new(mirror);
-    let local = position::stray_paths(&mirror.state());
     let keeps_local = {
         let line = &mirror.state().line;
         // If the node was active before and has followed no source since, its local changes belong to its database
@@ -477,9 +476,10 @@ pub(crate) fn become_source(
         let was_active = line.unsettled != 0 && line.unsettled != generation;
         is_incomplete || line.position <= ChangeVersion::UNVERIFIED || was_active
     };
-    if !keeps_local && !local.is_empty() {
+    let stray = if keeps_local { Vec::new() } else { position::stray_paths(&mirror.state()) };
+    if !stray.is_empty() {
         let mut outcome = ReplicaWriteOutcome::default();
-        writer.remove(local, &mut outcome);
+        writer.remove(stray, &mut outcome);
         writer.finish(&mut outcome);
     }
     // These timestamps were changed by interrupted replication, not by a user on the source.

@@ -433,6 +433,7 @@ impl Node {
             tasks.spawn("service health", Arc::clone(&links.role_reporter).monitor_ability_to_run_services());
         }
         tasks.spawn("files", Arc::clone(&links.mirror).maintain_mirror_connection());
+        tasks.spawn("removal guard", Arc::clone(&links.removal_guard).monitor_pending_removals());
         tasks.spawn("address clients", Arc::clone(&links.address_clients).reset_and_share_connections());
         tasks.spawn("declarations", Arc::clone(&links.declarations).poll_declaration_hashes());
         tasks.spawn("declared health", Arc::clone(&links.declared_health).poll_declared_health());

@@ -55,6 +55,7 @@ use super::links::dsn::{build_dsn, probe_active_virtual_address};
 use super::links::files::MirrorProcessLink;
 use super::links::pool::{self, ConnectionPool};
 use super::links::relay::LocalRelayPorts;
+use super::links::removal_guard::RemovalGuard;
 use super::links::servers::ServerGroup;
 use super::links::switchover::SwitchoverCoordinator;
 use super::notify;
@@ -120,6 +121,7 @@ pub(crate) struct ApiRequestDispatcher {
     declared_health: Arc<DeclaredItemHealthMonitor>,
     declarations: Arc<DeclaredTomlComparer>,
     mirror: Arc<MirrorProcessLink>,
+    removal_guard: Arc<RemovalGuard>,
     switchovers: Arc<SwitchoverCoordinator>,
     backup: Arc<BackupParts>,
     pool: Arc<ConnectionPool>,
@@ -151,6 +153,7 @@ impl ApiRequestDispatcher {
             declared_health: Arc::clone(&links.declared_health),
             declarations: Arc::clone(&links.declarations),
             mirror: Arc::clone(&links.mirror),
+            removal_guard: Arc::clone(&links.removal_guard),
             switchovers: Arc::clone(&links.switchovers),
             backup: Arc::clone(backup),
             pool: Arc::clone(&links.pool),
@@ -243,10 +246,8 @@ impl ApiRequestDispatcher {
                 | NodeRequest::NodesReplace { .. }
                 | NodeRequest::TerminatedRemove { .. }
                 | NodeRequest::Leave
-        ) && !self.cluster.local_node.has_database
-            && self.declared_health.are_files_declared_anywhere()
-        {
-            self.mirror.require_finished_takeover().await?;
+        ) {
+            self.removal_guard.require_finished_takeover().await?;
         }
         match request {
             NodeRequest::Switchover { to, force } => {

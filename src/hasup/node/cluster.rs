@@ -151,6 +151,7 @@ impl Cluster {
                 is_exiting: AtomicBool::new(false),
                 writes_blocked: Mutex::default(),
                 are_services_blocked: AtomicBool::new(false),
+                finished_takeover: Mutex::default(),
             },
             signals: NodeWakeSignals {
                 wake_control_loop: resources.wake_control_loop,
@@ -378,6 +379,8 @@ pub(crate) struct PublishedNodeState {
     pub(crate) writes_blocked: Mutex<Option<WritesBlocked>>,
     /// In a cluster without a database, whether this node could not run what is declared for the active role.
     pub(crate) are_services_blocked: AtomicBool,
+    /// While a removal is pending, the generation whose active node is known to have all confirmed files.
+    pub(crate) finished_takeover: Mutex<Option<Generation>>,
 }
 
 /// The connections to the other members, and what this node knows about their addresses.

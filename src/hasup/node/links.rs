@@ -12,6 +12,7 @@ pub(crate) mod interrupted_jobs;
 pub(crate) mod mirror_status;
 pub(crate) mod pool;
 pub(crate) mod relay;
+pub(crate) mod removal_guard;
 pub(crate) mod servers;
 pub(crate) mod services;
 pub(crate) mod switchover;
@@ -32,6 +33,7 @@ use self::files::MirrorProcessLink;
 use self::mirror_status::MirrorStatusCache;
 use self::pool::ConnectionPool;
 use self::relay::LocalRelayPorts;
+use self::removal_guard::RemovalGuard;
 use self::services::RootProcessRoleReporter;
 use self::switchover::SwitchoverCoordinator;
 use super::cluster::Cluster;
@@ -63,6 +65,7 @@ pub(crate) struct LinkParts {
     pub(crate) declarations: Arc<DeclaredTomlComparer>,
     pub(crate) mirror: Arc<MirrorProcessLink>,
     pub(crate) mirror_status: Arc<MirrorStatusCache>,
+    pub(crate) removal_guard: Arc<RemovalGuard>,
     pub(crate) switchovers: Arc<SwitchoverCoordinator>,
     pub(crate) role_reporter: Arc<RootProcessRoleReporter>,
 }
@@ -92,6 +95,13 @@ impl LinkParts {
         let declarations = Arc::new(DeclaredTomlComparer::new(cluster, &root, &declared_health, settings.declared_dir));
         let mirror = Arc::new(MirrorProcessLink::new(cluster, &root, settings.services_dir));
         let mirror_status = Arc::new(MirrorStatusCache::new(cluster, &root, &declarations, &declared_health, &mirror));
+        let removal_guard = Arc::new(RemovalGuard {
+            cluster: Arc::clone(cluster),
+            root: root.clone(),
+            declarations: Arc::clone(&declarations),
+            declared_health: Arc::clone(&declared_health),
+            mirror: Arc::clone(&mirror),
+        });
         let switchovers = Arc::new(SwitchoverCoordinator::new(cluster, &declared_health, &mirror, &mirror_status));
         let role_reporter = Arc::new(RootProcessRoleReporter::new(
             cluster,
@@ -112,6 +122,7 @@ impl LinkParts {
             declarations,
             mirror,
             mirror_status,
+            removal_guard,
             switchovers,
             role_reporter,
         }

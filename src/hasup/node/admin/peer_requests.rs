@@ -33,6 +33,7 @@ use crate::node::links::declared::DeclaredTomlComparer;
 use crate::node::links::declared_health::DeclaredItemHealthMonitor;
 use crate::node::links::files::MirrorProcessLink;
 use crate::node::links::pool::{self, ConnectionPool};
+use crate::node::links::removal_guard::RemovalGuard;
 use crate::node::links::timers::read_local_timer_stamps;
 use crate::node::notify;
 use crate::node::recovery::auto_rejoin::check_cluster_has_excluded_nodes_data;
@@ -58,6 +59,7 @@ pub(crate) struct PeerDispatcher {
     declared_health: Arc<DeclaredItemHealthMonitor>,
     declarations: Arc<DeclaredTomlComparer>,
     mirror: Arc<MirrorProcessLink>,
+    removal_guard: Arc<RemovalGuard>,
     address_clients: Arc<AddressClients>,
     backup: Arc<BackupParts>,
     pool: Arc<ConnectionPool>,
@@ -84,6 +86,7 @@ impl PeerDispatcher {
             declared_health: Arc::clone(&links.declared_health),
             declarations: Arc::clone(&links.declarations),
             mirror: Arc::clone(&links.mirror),
+            removal_guard: Arc::clone(&links.removal_guard),
             address_clients: Arc::clone(&links.address_clients),
             backup: Arc::clone(backup),
             pool: Arc::clone(&links.pool),
@@ -183,7 +186,7 @@ impl PeerDispatcher {
                 Ok(PeerResponse::Salvage(serde_json::to_vec(&found).unwrap_or_default()))
             }
             PeerRequest::IsFileSource => {
-                self.mirror.check_is_source_of_all_directories().await.map_err(peer_refusal_because)?;
+                self.removal_guard.check_own_takeover().await.map_err(peer_refusal_because)?;
                 Ok(PeerResponse::Admin(Vec::new()))
             }
             PeerRequest::Backup(json) => Ok(PeerResponse::Admin(backup::peer::respond(&self.backup, &json).await)),

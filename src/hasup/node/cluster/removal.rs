@@ -21,6 +21,7 @@ use crate::api::response::ActionResponse;
 pub(crate) const STREAMING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a member that is being removed to leave the voter sets and the synchronous standby sets.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
+const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The delay after which the Raft leader completes a removal whose command was interrupted.
 const INTERRUPTED_REMOVAL_DELAY: Duration = Duration::from_secs(40);
 
@@ -39,6 +40,15 @@ pub(super) fn assignment_depends_on(record: &Assignment, node: NodeId) -> bool {
     let votes = record.voter_sets.iter().any(|set| set.contains(&node));
     let holds = record.commit_sets.iter().any(|set| set.members.iter().any(|member| member.node == node));
     votes || holds || record.node == node
+}
+
+/// Returns whether the last step of a removal may be taken: the current assignment does not depend on `node`, and its
+/// active node has all confirmed files (L31f). That node stays a member, so a failover after this check loses none.
+pub(super) fn is_ready_for_removal(cluster: &Cluster, node: NodeId) -> bool {
+    cluster.store.state().assignment.as_ref().is_none_or(|record| {
+        !assignment_depends_on(&record.value, node)
+            && (cluster.local_node.is_agent || *cluster.role.finished_takeover.lock() == Some(record.value.generation))
+    })
 }
 
 /// Removes a member that is not active. It first leaves the voter sets and the synchronous standby sets, so that
@@ -79,10 +89,11 @@ pub(crate) async fn remove_member(cluster: &Cluster, name: &str, cause: RemovalC
     let why = DecisionExplanation { facts: vec![fact], rule: rule.to_owned(), step: format!("removes {name}") };
     cluster.update_cluster_goals(None, |goals| goals.with_removal(id)).await?;
     // Wait until the Raft leader has taken the node out of the voter sets and the synchronous standby sets.
-    let mut states = cluster.store.records();
-    let is_out = states.wait_for(|applied| {
-        applied.state.assignment.as_ref().is_none_or(|record| !assignment_depends_on(&record.value, id))
-    });
+    let is_out = async {
+        while cluster.store.state().members.contains_key(&id) && !is_ready_for_removal(cluster, id) {
+            sleep(REMOVAL_POLL_INTERVAL).await;
+        }
+    };
     let waited = tokio::time::timeout(REMOVAL_TIMEOUT, is_out).await.is_ok();
     if !waited {
         return Err(ApiError::new(
@@ -209,7 +220,8 @@ pub(crate) async fn finish_interrupted_removals(
     };
     since.retain(|id, _| state.goals.value.removing.contains(id) && is_out(id));
     for id in state.goals.value.removing.iter().copied().filter(is_out) {
-        if now.since(*since.entry(id).or_insert(now)) < INTERRUPTED_REMOVAL_DELAY {
+        if now.since(*since.entry(id).or_insert(now)) < INTERRUPTED_REMOVAL_DELAY || !is_ready_for_removal(cluster, id)
+        {
             continue;
         }
         let name = member_name(id, state);

@@ -21,7 +21,7 @@ use hasup_net::tls::host_of;
 use hasup_store::tables::{Command, ReplicatedState};
 
 use super::errors::{ApiResult, refusal_error};
-use super::removal::assignment_depends_on;
+use super::removal::is_ready_for_removal;
 use super::version::require_all_versions_support_rebuild;
 use super::{Cluster, STORE_WRITE_TIMEOUT, find_member, member_name};
 use crate::api::error::ApiError;
@@ -177,8 +177,8 @@ pub(crate) async fn finish_member_replacements(cluster: &Cluster, state: &Replic
             None => !state.members.contains_key(lost) || cluster.current_heartbeat_report(*lost).is_some(),
             Some(next) => !state.members.contains_key(lost) || !state.members.contains_key(next),
         };
-        let is_out = view.members.get(lost).is_some_and(|member| member.is_leaving)
-            && state.assignment.as_ref().is_none_or(|record| !assignment_depends_on(&record.value, *lost));
+        let is_out =
+            view.members.get(lost).is_some_and(|member| member.is_leaving) && is_ready_for_removal(cluster, *lost);
         if is_over {
             tracing::info!("{} is not replaced any more: it is back, or was removed", member_name(*lost, state));
         } else if let Some(next) = next.filter(|_| is_out) {

@@ -84,6 +84,16 @@ impl DeclaredTomlComparer {
         self.file.is_some()
     }
 
+    /// Returns the names of the mirrored directories in this node's `declared.toml`, or `None` if that file is
+    /// unreadable or invalid.
+    pub(crate) async fn read_directory_names(&self) -> Option<Vec<String>> {
+        if self.file.is_none() {
+            return Some(Vec::new());
+        }
+        let declared = hasup_services::parse_declarations("", &self.read_local_declared_toml().await.ok()?).ok()?;
+        Some(declared.files.into_iter().map(|files| files.directory.name).collect())
+    }
+
     /// Returns a warning that names the nodes whose declarations differ from the active node's.
     pub(crate) fn declarations_mismatch_warning(&self, state: &ReplicatedState) -> Option<String> {
         let active = state.assignment.as_ref()?.value.node;

@@ -291,11 +291,15 @@ impl DeclaredItemHealthMonitor {
             }
     }
 
-    /// Returns whether any node is known to declare a mirrored directory.
-    pub(crate) fn are_files_declared_anywhere(&self) -> bool {
+    /// Returns the names of this node's mirrored directories, as of when its declarations were last known.
+    pub(crate) fn known_directories(&self) -> Vec<String> {
+        self.known.lock().files.iter().map(|directory| directory.name.clone()).collect()
+    }
+
+    /// Returns whether the last report of another node names a mirrored directory.
+    pub(crate) fn are_files_declared_elsewhere(&self) -> bool {
         let is_directory = |item: &DeclaredResourceStatus| item.kind == DeclarationKind::Files.as_str();
-        self.check_local_declared_items().iter().any(is_directory)
-            || self.others.lock().values().any(|report| report.items.iter().any(is_directory))
+        self.others.lock().values().any(|report| report.items.iter().any(is_directory))
     }
 
     /// Returns a required service of the active role that is known to be declared on this node.

@@ -7,7 +7,6 @@ use std::time::Duration;
 
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
-use hasup_files::DirectoryRole;
 use hasup_files::{
     DirectoryStatus, LocalMirrorRequest, LocalMirrorResponse, MuxConnection, MuxHandler, NOT_DECLARED,
     mirror_socket_path, start_mux,
@@ -177,49 +176,6 @@ impl MirrorProcessLink {
             .for_each(|one| one.node = self.cluster.local_node.name.to_string());
         files.sort_by(|one, other| (&one.name, &one.node).cmp(&(&other.name, &other.node)));
         Ok(files)
-    }
-
-    /// In a cluster without a database, refuses to remove a member unless the active node confirms that it has fetched
-    /// all files, as that member may be the only one to have them.
-    pub(crate) async fn require_finished_takeover(&self) -> Result<(), ApiError> {
-        let deadline = Instant::now() + PROCESS_START_TIMEOUT;
-        loop {
-            let active = self.cluster.store.state().assignment.as_ref().map(|record| record.value.node);
-            let checked = match active.filter(|node| *node != self.cluster.local_node.me) {
-                None => self.check_is_source_of_all_directories().await,
-                Some(node) => {
-                    let peers = &self.cluster.network.peers;
-                    match peers.call(node, MemberProtocol::Bulk, PeerRequest::IsFileSource, RESPONSE_TIMEOUT).await {
-                        Ok(PeerResponse::Admin(_)) => Ok(()),
-                        Ok(other) => Err(other.error_message()),
-                        Err(error) => Err(error.to_string()),
-                    }
-                }
-            };
-            match checked {
-                Ok(()) => return Ok(()),
-                Err(why) if Instant::now() > deadline => {
-                    let text = format!(
-                        "The active node is not known to have all confirmed files ({why}), and the node to remove may \
-                         be the only one that has them. Nothing was removed. `hasup status` on the active node shows \
-                         what is missing, and how to do without it"
-                    );
-                    return Err(ApiError::new(ErrorCode::Refused, text));
-                }
-                Err(_) => sleep(CONNECT_RETRY_DELAY).await,
-            }
-        }
-    }
-
-    /// Checks that this node is the source of every mirrored directory, or returns the reason why that is not known.
-    pub(crate) async fn check_is_source_of_all_directories(&self) -> Result<(), String> {
-        let me = self.cluster.local_node.name.as_str();
-        let files = self.query_mirrored_directory_statuses().await?;
-        match files.iter().find(|one| one.node == me && one.role != DirectoryRole::Source) {
-            Some(DirectoryStatus { name, .. }) => Err(format!("{me} has not taken over {name}")),
-            None if files.iter().any(|one| one.node == me) => Ok(()),
-            None => Err(format!("{me} mirrors nothing")),
-        }
     }
 
     /// Waits until a majority of the nodes has the contents of `path` on disk.

@@ -99,11 +99,10 @@ impl MirrorStatusCache {
                 (root.files.into_iter().map(|one| one.name).collect(), why)
             }
             None => {
-                let text = self.declarations.read_local_declared_toml().await.unwrap_or_default();
-                let declared = hasup_services::parse_declarations("", &text).unwrap_or_default();
+                let names = self.declarations.read_directory_names().await;
                 let why = "nothing is mirrored, as hasup-root does not run. `systemctl start hasup-root` starts it"
                     .to_owned();
-                (declared.files.into_iter().map(|files| files.directory.name).collect(), why)
+                (names.unwrap_or_else(|| self.declared_health.known_directories()), why)
             }
         };
         let told = |name| DirectoryStatus {
