@@ -28,8 +28,8 @@ use crate::node::cluster::errors::format_error_chain;
 
 /// The interval for checking the files and the contact with a majority.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// The interval for checking whether PostgreSQL has started, while rules await validation.
-const SERVER_POLL_INTERVAL: Duration = Duration::from_millis(25);
+/// The interval for checking whether PostgreSQL has started or a peer has answered, while clients may be waiting.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// The timeout of one linearizable read, and the delay after a failure to apply the rules.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval for validating refused rules again. Each attempt reloads PostgreSQL.
@@ -134,14 +134,16 @@ impl AccessRuleSync {
         let publish = |new| freshness.send_if_modified(|old| std::mem::replace(old, new) != new);
         loop {
             let (began, mut connected_since) = (Instant::now(), None);
-            while self.cluster.store.read_with_timeout(RETRY_INTERVAL).await.is_err() {
-                let election = self.cluster.consensus.timing().election_max;
-                let has_leader = self
-                    .cluster
-                    .consensus
-                    .time_since_leader_contact()
-                    .is_some_and(|ago| ago < CONTACT_TIMEOUT + election);
+            loop {
+                let consensus = &self.cluster.consensus;
+                let election = consensus.timing().election_max;
+                let has_leader =
+                    consensus.time_since_leader_message().is_some_and(|ago| ago < CONTACT_TIMEOUT + election);
                 let has_majority = self.hears_majority();
+                // A removed node must not keep connecting to its former leader.
+                if (has_leader || has_majority) && self.cluster.store.read_with_timeout(RETRY_INTERVAL).await.is_ok() {
+                    break;
+                }
                 connected_since = (has_leader && has_majority).then(|| connected_since.unwrap_or_else(Instant::now));
                 let limit = if has_leader || has_majority { election * ELECTIONS_TO_WAIT } else { CONTACT_TIMEOUT };
                 publish(match connected_since {
@@ -150,8 +152,7 @@ impl AccessRuleSync {
                     None if began.elapsed() >= limit => Freshness::NoQuorum,
                     Some(_) | None => Freshness::Unconfirmed,
                 });
-                // A read fails at once if Raft has stopped.
-                sleep(SERVER_POLL_INTERVAL).await;
+                sleep(POLL_INTERVAL).await;
             }
             publish(Freshness::Confirmed);
             sleep_at_least(CHECK_INTERVAL).await;
@@ -180,7 +181,7 @@ impl AccessRuleSync {
                 match result {
                     Err(Obstacle::NoServer) => {
                         while !access::can_validate(postgres) {
-                            sleep(SERVER_POLL_INTERVAL).await;
+                            sleep(POLL_INTERVAL).await;
                         }
                     }
                     Err(Obstacle::Failed(_)) => sleep(RETRY_INTERVAL).await,
