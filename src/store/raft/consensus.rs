@@ -454,7 +454,7 @@ impl Consensus {
     }
 
     /// Returns the time since this node last accepted a message from a Raft leader, or `None` if it never has.
-    pub(crate) fn time_since_leader_message(&self) -> Option<Duration> {
+    pub fn time_since_leader_message(&self) -> Option<Duration> {
         self.inner.server.leader_heard.borrow().map(|at| at.elapsed())
     }
 
