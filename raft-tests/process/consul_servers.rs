@@ -3,7 +3,7 @@
 use std::fs;
 
 use nix::sys::signal::Signal;
-use raft_tests::program::{acquire_test_slot, skip};
+use raft_tests::program::acquire_test_slot;
 use raft_tests::wait::wait_for_true;
 use serde_json::Value;
 
