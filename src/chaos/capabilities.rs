@@ -146,7 +146,7 @@ fn missing_postgres() -> Option<String> {
 /// Returns why `hasup root` would refuse to start `program`. It starts only programs that no user but root can modify.
 fn missing_service_support(program: &Path) -> Option<String> {
     let setpriv = Path::new("/usr/bin/setpriv");
-    if !setpriv.exists() {
+    if !setpriv.is_file() {
         return Some(format!("{} is missing: apt-get install util-linux", setpriv.display()));
     }
     let is_open = |path: &&Path| {

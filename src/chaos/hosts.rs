@@ -444,10 +444,10 @@ impl Freezer {
             Ok(()) => Ok(folder),
             Err(source) => Err(HostError::File { path: folder, source }),
         };
-        if Path::new(CGROUP_V1_FREEZER).join("cgroup.procs").exists() {
+        if Path::new(CGROUP_V1_FREEZER).join("cgroup.procs").is_file() {
             return make(Path::new(CGROUP_V1_FREEZER).join(name)).map(Self::V1);
         }
-        if Path::new(CGROUP_V2_ROOT).join("cgroup.controllers").exists() {
+        if Path::new(CGROUP_V2_ROOT).join("cgroup.controllers").is_file() {
             return make(Path::new(CGROUP_V2_ROOT).join(name)).map(Self::V2);
         }
         Ok(Self::Stop)
@@ -554,7 +554,7 @@ fn remove_stale() {
 fn is_stale(name: &str) -> bool {
     let number = name.strip_prefix("hasup").and_then(|rest| rest.split_once('-')).map(|(number, _)| number);
     let number = number.and_then(|number| number.parse::<u32>().ok());
-    number.is_some_and(|number| !Path::new(&format!("/proc/{number}")).exists())
+    number.is_some_and(|number| Path::new(&format!("/proc/{number}")).try_exists().is_ok_and(|exists| !exists))
 }
 
 fn enter(namespace: &str) -> Result<(), HostError> {

@@ -106,7 +106,7 @@ impl NodeUnderTest {
 
     /// Returns whether the node has stored its identity as a member of a cluster.
     pub(crate) fn has_identity(&self) -> bool {
-        self.local_path(&self.data_dir.join("identity.json")).exists()
+        self.local_path(&self.data_dir.join("identity.json")).is_file()
     }
 
     fn first_start_args(&self, first: &FirstStart) -> Vec<String> {

@@ -57,7 +57,7 @@ impl DemoCluster {
     ) -> anyhow::Result<Self> {
         let (dir, dir_is_ours) = match dir {
             Some(dir) => {
-                let is_new = !dir.exists();
+                let is_new = dir.try_exists().is_ok_and(|exists| !exists);
                 fs::create_dir_all(dir).with_context(|| format!("make {}", dir.display()))?;
                 if fs::read_dir(dir).is_ok_and(|mut entries| entries.next().is_some()) {
                     bail!(

@@ -31,5 +31,5 @@ pub(super) fn create_v2_cgroup(host: &str) -> Option<PathBuf> {
 pub(super) fn remove(folder: &Path) -> bool {
     let inner = fs::read_dir(folder).into_iter().flatten().flatten().map(|entry| entry.path());
     inner.filter(|path| path.is_dir()).for_each(|path| drop(fs::remove_dir(path)));
-    fs::remove_dir(folder).is_ok() || !folder.exists()
+    fs::remove_dir(folder).is_ok() || folder.try_exists().is_ok_and(|exists| !exists)
 }

@@ -37,7 +37,7 @@ impl Resource {
     fn root_cgroup(self) -> Option<LimitCgroup> {
         let (old, file, new) = self.controller_names();
         let folder = Path::new(CGROUP_V1_FREEZER).with_file_name(old);
-        if folder.join(file).exists() {
+        if folder.join(file).is_file() {
             return Some(LimitCgroup { folder, is_unified: false });
         }
         let there = fs::read_to_string(Path::new(CGROUP_V2_ROOT).join("cgroup.controllers")).unwrap_or_default();
@@ -113,7 +113,7 @@ impl HostLimitCgroups {
                 // In cgroup v1, a new group has no real-time budget. If none is left, the daemons run without it and
                 // log that.
                 let share = group.folder.join("cpu.rt_runtime_us");
-                if resource == Resource::Processor && share.exists() {
+                if resource == Resource::Processor && share.is_file() {
                     let _ = write_file(&share, &REAL_TIME_BUDGET_US.to_string());
                 }
                 self.groups.push((resource, group));

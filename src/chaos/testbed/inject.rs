@@ -173,7 +173,7 @@ pub(super) async fn apply_step(
             let folder = remove_node(testbed, name).await?;
             let host = find_host(testbed, name)?;
             let processes_after = host.processes(&clients).len();
-            FaultEvidence::Gone { processes_before, processes_after, folder: folder.exists() }
+            FaultEvidence::Gone { processes_before, processes_after, folder: folder.try_exists().unwrap_or(true) }
         }
         ChaosFault::Join => {
             join_node(testbed, name).await?;

@@ -26,7 +26,7 @@ const KEY_BYTES: std::ops::RangeInclusive<usize> = 3..=64;
 /// Fails if an existing file or directory cannot be read.
 pub fn scan_salvaged_wal_for_row_keys(salvage: &Path) -> anyhow::Result<BTreeSet<String>> {
     let mut found = BTreeSet::new();
-    if !salvage.exists() {
+    if salvage.try_exists().is_ok_and(|exists| !exists) {
         return Ok(found);
     }
     let listed = |path: &Path| -> anyhow::Result<Vec<_>> {
