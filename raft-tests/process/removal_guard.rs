@@ -4,6 +4,7 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
+use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::Value;
 
@@ -79,6 +80,9 @@ fn pending_replacement_waits_for_the_takeover_after_a_failover() {
         poll_delay();
     }
     roots[0] = RootProcess::start(&nodes[0]);
+    let home = nodes[1].folder.path();
+    wait_until(Duration::from_secs(60), || require!(home.join("uploads/confirmed").exists(), "it was not fetched"));
+    // As the members have changed, the takeover may wait for the lost node too.
+    nodes[1].hasup(&["files", "proceed", "uploads", "--services-dir", home.join("r-root").to_str().unwrap()]);
     nodes[1].wait_for_status("the removal", |status| member_count(status) == 3);
-    assert!(nodes[1].folder.path().join("uploads/confirmed").exists());
 }
