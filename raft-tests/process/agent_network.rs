@@ -23,7 +23,8 @@ impl AgentNetwork {
         let server = format!("server = true\nbootstrap_expect = {servers}\nautopilot {{ min_quorum = {servers} }}\n");
         let agents = [1, 2, 3, 4].map(|number: u8| {
             let machine = usize::from(number);
-            let settings = [join.as_str(), if machine <= servers { &server } else { "" }, settings[machine - 1]].concat();
+            let settings =
+                [join.as_str(), if machine <= servers { &server } else { "" }, settings[machine - 1]].concat();
             let mut agent = TestAgent::at(network.host(machine), number, &settings);
             agent.start_program(&network.write_wrapper(agent.config_dir().parent().unwrap(), machine));
             agent

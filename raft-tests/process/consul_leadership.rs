@@ -154,7 +154,7 @@ fn server_whose_raft_has_stopped_on_a_full_disk_is_not_healthy() {
     assert_server_reports_no_leader(&servers[2].host);
     for server in &servers[..2] {
         wait_until(TIMEOUT, || {
-            let health = get(&server.host, "operator/autopilot/health").json();
+            let health: Value = serde_json::from_slice(&get(&server.host, "operator/autopilot/health").body).unwrap();
             let summary =
                 json!([health["Healthy"], health["FailureTolerance"], count(&health["Servers"], "Healthy", true)]);
             require!(summary == json!([false, 0, 2]), "{health}")

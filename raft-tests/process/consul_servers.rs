@@ -219,6 +219,8 @@ fn servers_with_consuls_data_import_once_and_hand_it_back() {
 #[test]
 fn member_whose_state_is_unreadable_does_not_start_as_an_empty_server() {
     let mut server = TestAgent::new(62, 1, "server = true\nbootstrap_expect = 1\n");
+    // A standalone agent would refuse the default name.
+    fs::write(server.config_dir().join("name.hcl"), "node_name = \"one\"").unwrap();
     fs::create_dir_all(server.data_dir().join("hasup")).unwrap();
     // A link to itself fails for root too.
     std::os::unix::fs::symlink("cluster", server.data_dir().join("hasup/cluster")).unwrap();

@@ -740,7 +740,7 @@ async fn dns_uses_the_agents_token_domain_and_recursors() {
     assert_eq!(resolve("outside.node.corp.").await, "NoError 7 db.example.org. 9 10.2.2.2");
     server.network.set_down(true);
     wait_for(async || agent.agent.client.link.current().is_none(), true).await;
-    agent.agent.client.link.status.send_modify(|status| status.lost_at -= Duration::from_secs(10));
+    agent.agent.client.link.status.send_modify(|status| status.hold_until -= Duration::from_secs(10));
     assert_eq!(resolve("inside.node.corp.").await, "ServFail");
     assert_eq!(resolve("www.example.org.").await, "NoError 9 10.2.2.2");
 }
