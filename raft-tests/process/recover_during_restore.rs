@@ -38,7 +38,7 @@ fn lose_quorum_during_restore(number: u8, file: &str) -> ([TestNode; 3], TempDir
     one.sql("insert into kept values (2)");
     wait_for_rows(&last, "1,2");
     let mut command = one.command(&["restore", "--at", &format_time(at_ms), "--in-place", "--yes"]);
-    let mut command = command.stdout(Stdio::null()).spawn().unwrap();
+    let mut command = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
     wait_for_file(&last.data_dir().join(file));
     one.kill_daemon();
     two.kill();
@@ -93,6 +93,7 @@ fn restore_that_is_being_prepared_is_abandoned() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn committed_restore_completes_before_the_first_write() {
     if let Some(why) = backup_skip_reason() {
         return skip("committed_restore_completes_before_the_first_write", &why);
@@ -110,6 +111,7 @@ fn committed_restore_completes_before_the_first_write() {
 
 /// The machine crashes after the request is saved, and its Raft log ends with the restore's commit.
 #[test]
+#[ignore = "extended"]
 fn survivor_switches_only_if_the_preview_said_so() {
     if let Some(why) = backup_skip_reason() {
         return skip("survivor_switches_only_if_the_preview_said_so", &why);

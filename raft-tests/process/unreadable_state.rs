@@ -88,8 +88,9 @@ fn unreadable_acl_record_grants_nothing() {
     let _place = acquire_test_slot();
     const ANONYMOUS: &str = "00000000-0000-0000-0000-000000000002";
     let mut node = start_node(8);
-    let address = hostport(&node.host, free_ports(&node.host)[0]);
-    fs::write(node.folder.path().join("node.toml"), format!("[consul]\nlisten = \"{address}\"\n")).unwrap();
+    let (host, port) = (&node.host, free_ports(&node.host)[0]);
+    let address = hostport(host, port);
+    fs::write(node.folder.path().join("node.toml"), format!("[consul]\nlisten = \"{host}\"\nport = {port}\n")).unwrap();
     let records = [
         ("setting", "mode", json!("allow")),
         ("token", ANONYMOUS, json!({"secret": "anonymous", "roles": ["r"]})),
@@ -117,9 +118,9 @@ fn unreadable_acl_record_grants_nothing() {
 }
 
 #[test]
-fn node_that_may_have_been_excluded_does_not_start() {
+fn node_with_a_damaged_state_file_does_not_start() {
     if let Some(why) = postgres_skip_reason() {
-        return skip("node_that_may_have_been_excluded_does_not_start", &why);
+        return skip("node_with_a_damaged_state_file_does_not_start", &why);
     }
     let _place = acquire_test_slot();
     let mut node = start_node(9);
@@ -129,9 +130,11 @@ fn node_that_may_have_been_excluded_does_not_start() {
         ("left-behind.json", &b"{"[..]),
         ("left-behind.json", wrong_mac),
         ("addresses.json", b"["),
+        ("postgres/in-place.json", b"{"),
         ("parted", b"\xff"),
     ] {
         let path = node.data_dir().join(file);
+        fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(&path, contents).unwrap();
         node.hasup(&["run", "--foreground"]).assert_fails(1, &[file, "did not start"]);
         fs::remove_file(path).unwrap();
@@ -189,12 +192,13 @@ fn backup_fails_if_it_is_unknown_whether_files_are_declared() {
 }
 
 #[test]
+#[ignore = "extended"]
 fn rejoin_refuses_if_the_database_cannot_be_inspected() {
     if let Some(why) = postgres_skip_reason() {
         return skip("rejoin_refuses_if_the_database_cannot_be_inspected", &why);
     }
     let _place = acquire_test_slot();
-    let [mut one, mut two, mut last] = start_cluster(148, &[]);
+    let [mut one, mut two, mut last] = start_cluster(148, &["--options", "check_ttl_multiplier=3"]);
     last.kill();
     one.sql("create table only_here as select 1");
     one.kill();

@@ -208,6 +208,13 @@ pub enum NodeStartError {
          file readable. If it is damaged, write today's date into it"
     )]
     DivergenceId(std::io::Error),
+    /// The journal of the node's latest in-place restore cannot be read.
+    #[error(
+        "it is unknown whether this node's database is the one that was restored in place, so the node did not start. \
+         Make the journal readable. If it is damaged, delete it: the node then keeps its database as salvage, and \
+         needs a base backup from another node"
+    )]
+    SwitchJournal(#[source] hasup_postgres::PgError),
     /// The UDP port for heartbeats cannot be bound.
     #[error(
         "open the UDP port for heartbeats; without it, the node does not take part. Is another hasup running here?"
@@ -360,7 +367,8 @@ impl Node {
         let cluster = Arc::new(Cluster::new(local_node, resources));
         let root = early.root;
         let database =
-            DatabaseParts::new(&cluster, parts.postgres, early.guard, &root, &parts.services_dir, parts.password_file);
+            DatabaseParts::new(&cluster, parts.postgres, early.guard, &root, &parts.services_dir, parts.password_file)
+                .map_err(NodeStartError::SwitchJournal)?;
         let (local_ports, relay_task) = LocalRelayPorts::new(&cluster, &database.local, parts.local, parts.relay);
         let link_settings = LinkSettings {
             consul: &parts.consul,

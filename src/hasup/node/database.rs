@@ -120,7 +120,7 @@ pub(crate) struct LocalDatabase {
 
 impl LocalDatabase {
     /// Creates the model of the local PostgreSQL, restoring its persisted state.
-    pub(crate) fn new(postgres: Arc<Postgres>, control_loop_wakeup: Arc<Notify>) -> Self {
+    pub(crate) fn new(postgres: Arc<Postgres>, control_loop_wakeup: Arc<Notify>) -> Result<Self, PgError> {
         let tracker = Arc::new(PostgresStateTracker::new(control_loop_wakeup));
         let failures = Arc::new(PostgresFailureTracker::new(Arc::clone(&tracker)));
         let server_log = Arc::new(ServerLog::new(Arc::clone(&postgres)));
@@ -151,7 +151,7 @@ impl LocalDatabase {
             Arc::clone(&maintenance),
         ));
         let database = Self {
-            switch_journal: SwitchJournalFile::load(Arc::clone(&postgres)),
+            switch_journal: SwitchJournalFile::load(Arc::clone(&postgres))?,
             postgres,
             began_at: boot_now(),
             tracker,
@@ -175,7 +175,7 @@ impl LocalDatabase {
         database.source.load_replication_source();
         database.history.load_rebuild_source();
         database.foreign_timelines.load_foreign_timeline();
-        database
+        Ok(database)
     }
 
     /// Converts a `standby.signal` file left by an earlier release to the current form. PostgreSQL may run for months
@@ -498,5 +498,6 @@ pub(crate) mod tests {
         layout.prepare().unwrap();
         let programs = PostgresPrograms { bin_dir: file("bin"), major: 15 };
         LocalDatabase::new(Arc::new(Postgres::new(PostgresSetup { layout, programs, settings })), Arc::default())
+            .unwrap()
     }
 }

@@ -294,7 +294,7 @@ mod tests {
         state.shut_out.insert(NodeId(9));
         exclusion::overrule(&mut state, ClusterEpoch(7), NodeId(8));
         let digests: Vec<_> = (1..=DIGEST_VERSION).map(|it| compute_state_digest(&state, it).to_string()).collect();
-        assert_eq!(digests, ["70b8dc6f04660b1b", "PINME"]);
+        assert_eq!(digests, ["70b8dc6f04660b1b", "d77b68a04c5fd3fe"]);
     }
 
     #[test]

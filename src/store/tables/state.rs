@@ -135,7 +135,7 @@ pub struct ReplicatedState {
     pub catalog: Catalog,
     /// The [named records](records) as JSON. A deleted one stays with an empty value, which keeps its index. Since
     /// 0.14.0.
-    pub(super) records: OrdMap<String, Versioned<Bytes>>,
+    pub records: OrdMap<String, Versioned<Bytes>>,
     /// The timestamp of the newest command, in milliseconds since the Unix epoch. Not monotonic: an earlier proposer's
     /// clock may have been ahead, even by years.
     pub clock_ms: u64,

@@ -2,7 +2,6 @@
 //! the output once it is up.
 
 use std::ffi::OsString;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Child;
 use std::time::Duration;
@@ -602,6 +601,8 @@ async fn wait_for_start_failure(config: &NodeConfig) -> CliError {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use clap::Parser;
 
     use super::*;

@@ -39,10 +39,10 @@ impl DatabaseParts {
         root: &RootClient,
         services_dir: &Path,
         password_file: PathBuf,
-    ) -> Self {
-        let local = Arc::new(LocalDatabase::new(postgres, Arc::clone(&cluster.signals.wake_control_loop)));
+    ) -> Result<Self, hasup_postgres::PgError> {
+        let local = Arc::new(LocalDatabase::new(postgres, Arc::clone(&cluster.signals.wake_control_loop))?);
         let access_rules = Arc::new(AccessRuleSync::new(cluster, &local));
-        Self {
+        Ok(Self {
             cluster_settings: Arc::new(ClusterSettingsSync::new(cluster, &local, &access_rules)),
             access_rules,
             app_password: Arc::new(AppPasswordSync::new(cluster, &local, password_file)),
@@ -55,7 +55,7 @@ impl DatabaseParts {
             reachability: Arc::new(PostgresReachability::new(cluster, &local, &guard, root)),
             local,
             guard,
-        }
+        })
     }
 }
 

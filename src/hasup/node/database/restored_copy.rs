@@ -10,8 +10,6 @@ use hasup_postgres::{PgError, Postgres, PostgresLayout};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::node::cluster::errors::format_error_chain;
-
 /// A complete and durable copy of the restored database, in the staging directory.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct PreparedCopy {
@@ -84,17 +82,10 @@ impl SwitchJournalFile {
         layout.config_dir().join("in-place.json")
     }
 
-    /// Loads the journal. Without a readable one, the database counts as older than any restore.
-    pub(super) fn load(postgres: Arc<Postgres>) -> Self {
-        let journal = read_json(&Self::path(postgres.layout())).unwrap_or_else(|error| {
-            let error = format_error_chain(&error);
-            tracing::error!(
-                error,
-                "could not read whether this node's database is the restored one; it is copied again"
-            );
-            None
-        });
-        Self { postgres, journal: Mutex::new(journal) }
+    /// Loads the journal. Without one, the database counts as older than any restore.
+    pub(super) fn load(postgres: Arc<Postgres>) -> Result<Self, PgError> {
+        let journal = read_json(&Self::path(postgres.layout()))?;
+        Ok(Self { postgres, journal: Mutex::new(journal) })
     }
 
     pub(crate) fn get(&self) -> Option<SwitchJournal> {

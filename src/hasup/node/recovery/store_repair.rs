@@ -561,7 +561,7 @@ fn has_repaired_too_often(data_dir: &Path) -> bool {
         parse_salvaged_store_timestamp(name).is_some_and(|at| at.abs_diff(wall_now().as_secs()) < 3600)
     };
     // After an error the repair starts, as it first stops the node from serving, and then waits for the disk.
-salvaged_stores(data_dir).is_ok_and(|stores| stores.iter().filter(is_recent).count() >= MAX_REPAIRS_PER_HOUR)
+    salvaged_stores(data_dir).is_ok_and(|stores| stores.iter().filter(is_recent).count() >= MAX_REPAIRS_PER_HOUR)
 }
 
 /// Repeats `step` until it succeeds, and logs each new error once.

@@ -1,7 +1,6 @@
 //! Derives the status and the warnings of system updates from the store's record, so that all nodes show the same.
 //! Only the failure of a job that never reached the store is a local warning.
 
-
 use hasup_base::sys::optional;
 use hasup_base::types::NodeId;
 use hasup_store::tables::ReplicatedState;
