@@ -97,7 +97,7 @@ def rust_tests(build: list[str]) -> Iterator[Job]:
                 Harness.LIBTEST,
                 Path(artifact["manifest_path"]).parent,
                 # The chaos harness creates its own namespaces, and checks that it leaves none on the machine.
-                is_isolated=suite not in ("cluster", "sim"),
+                is_isolated=suite in ("process", "clients", "postgres"),
                 after=f"build::0.{release[1]}.0" if release else None,
             )
             if suite == "sim":

@@ -11,9 +11,14 @@ from pathlib import Path
 
 from jobs import Job, Lane, Result, Status, read_results
 
-# PostgreSQL names its socket after the port, so the socket directory must be as private as the network.
+# hasup derives its default address from the default route. PostgreSQL names its socket after the port, so the socket
+# directory must be as private as the network.
 PRIVATE_NETWORK = """
     ip link set lo up
+    ip link add uplink up type veth peer name nowhere
+    ip link set nowhere up
+    ip address add 172.31.254.1/24 dev uplink
+    ip route add default dev uplink
     [ ! -d /run/postgresql ] || mount -t tmpfs -o "$(stat -c mode=%a,uid=%u,gid=%g /run/postgresql)" - /run/postgresql
     exec "$@"
 """
