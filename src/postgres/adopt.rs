@@ -561,7 +561,8 @@ impl AdoptionPlan {
         send_signal(postmaster, Signal::INT);
         while !find_postgres_processes(u32::MAX, Some(&self.pgdata)).is_ok_and(|found| found.is_empty()) {
             if boot_now().since(began) > limit {
-                let children: Vec<String> = children_of(postmaster).into_iter().map(|(_, line)| line).collect();
+                let children: Vec<String> =
+                    children_of(postmaster).unwrap_or_default().into_iter().map(|(_, line)| line).collect();
                 return Err(refused(format!(
                     "PostgreSQL did not stop within {limit:?} (processes left: {}). Wait for it, or end what blocks \
                      the shutdown, then run this again",

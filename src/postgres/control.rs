@@ -154,9 +154,10 @@ impl Postgres {
         let pgdata = &self.setup.layout.pgdata;
         let bytes = read_optional(&pgdata.join("postmaster.pid"))?.unwrap_or_default();
         let text = String::from_utf8_lossy(&bytes).into_owned();
-        let pid = text.lines().next().and_then(|line| line.trim().parse().ok());
+        let Some(pid) = text.lines().next().and_then(|line| line.trim().parse::<u32>().ok()) else { return Ok(None) };
         // After a crash, the PID in the file may belong to another process.
-        Ok(pid.filter(|pid| is_postgres_in_data_dir(*pid, pgdata)).map(|pid| (pid, text)))
+        let is_running = is_postgres_in_data_dir(pid, pgdata).map_err(file_error("find the server of", pgdata))?;
+        Ok(is_running.then_some((pid, text)))
     }
 
     pub(crate) async fn query_observation(&self, limit: Duration) -> Result<ServerObservation, PgError> {
@@ -432,7 +433,7 @@ impl Postgres {
         terminate_slot_sync_worker(postmaster, self.programs().major);
         let what = "stop its WAL receiver";
         loop {
-            let receivers = wal_receiver_pids(postmaster);
+            let receivers = wal_receiver_pids(postmaster)?;
             if receivers.is_empty() {
                 break;
             }
@@ -449,13 +450,13 @@ impl Postgres {
         // it.
         loop {
             match self.is_wal_receiver_stopped(limit.saturating_sub(began.elapsed()).max(POLL_INTERVAL)).await {
-                Ok(true) if wal_receiver_pids(postmaster).is_empty() => return Ok(()),
+                Ok(true) if wal_receiver_pids(postmaster)?.is_empty() => return Ok(()),
                 // PostgreSQL accepts no connections before it is consistent. The process list decides then.
                 Err(error) if error.is_not_ready() || error.is_too_many_connections() => return Ok(()),
                 Err(_) if self.postmaster_file()?.is_none() => return Ok(()),
                 Err(error) => return Err(error),
                 Ok(_) if began.elapsed() >= limit => return Err(PgError::Timeout { what, limit }),
-                Ok(_) => wal_receiver_pids(postmaster).iter().for_each(|pid| send_signal(*pid, Signal::TERM)),
+                Ok(_) => wal_receiver_pids(postmaster)?.iter().for_each(|pid| send_signal(*pid, Signal::TERM)),
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -784,9 +785,9 @@ const WAL_FILE_IF_PRIMARY_QUERY: &str =
     "select case when pg_is_in_recovery() then '' else pg_walfile_name(pg_current_wal_lsn()) end";
 
 /// Returns the PIDs of the postmaster's children that are WAL receivers or too new to have set their process title.
-fn wal_receiver_pids(postmaster: u32) -> Vec<u32> {
-    let children = children_of(postmaster).into_iter();
-    children.filter(|(_, line)| is_receiver_or_unnamed(line)).map(|(pid, _)| pid).collect()
+fn wal_receiver_pids(postmaster: u32) -> Result<Vec<u32>, PgError> {
+    let children = children_of(postmaster).map_err(file_error("read", Path::new("/proc")))?.into_iter();
+    Ok(children.filter(|(_, line)| is_receiver_or_unnamed(line)).map(|(pid, _)| pid).collect())
 }
 
 /// Returns whether a command line is that of a WAL receiver or of a new child. Children set their title to

@@ -42,12 +42,13 @@ pub async fn range(postgres: &Postgres) -> Result<Option<ReplayRange>, PgError> 
 pub fn is_waiting_for_wal(postgres: &Postgres) -> bool {
     postgres
         .postmaster()
-        .is_some_and(|postmaster| children_of(postmaster).iter().any(|(_, title)| is_waiting_title(title)))
+        .and_then(|postmaster| children_of(postmaster).ok())
+        .is_some_and(|children| children.iter().any(|(_, title)| is_waiting_title(title)))
 }
 
 /// Returns the PID of the startup process, which replays the WAL.
 fn startup_process_pid(postgres: &Postgres) -> Option<u32> {
-    let children = children_of(postgres.postmaster()?);
+    let children = children_of(postgres.postmaster()?).ok()?;
     children.into_iter().find(|(_, title)| title.contains("startup")).map(|(pid, _)| pid)
 }
 
@@ -80,8 +81,10 @@ pub fn is_idle(postgres: &Postgres) -> bool {
 /// for more WAL.
 pub fn position(postgres: &Postgres, span: &ReplayRange) -> Option<Lsn> {
     let postmaster = postgres.postmaster().filter(|postmaster| *postmaster == span.postmaster)?;
-    let number =
-        children_of(postmaster).iter().find_map(|(_, title)| parse_recovering_segment(title, span.segment_bytes))?;
+    let number = children_of(postmaster)
+        .ok()?
+        .iter()
+        .find_map(|(_, title)| parse_recovering_segment(title, span.segment_bytes))?;
     Some(Lsn(number.saturating_mul(span.segment_bytes)).clamp(span.from, span.end))
 }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::{fs, io};
 
+use hasup_base::sys::optional;
 use rustix::fs::{AtFlags, CWD, StatxFlags, statx};
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
@@ -32,16 +33,14 @@ pub fn processes() -> io::Result<Vec<ProcEntry>> {
 
 /// Returns `None` if the process has exited, or is hidden because it belongs to another user.
 fn read_process(pid: u32) -> io::Result<Option<ProcEntry>> {
-    match fs::read(format!("/proc/{pid}/stat")) {
-        Err(error)
-            if matches!(
-                Errno::from_io_error(&error),
-                Some(Errno::NOENT | Errno::SRCH | Errno::ACCESS | Errno::PERM)
-            ) =>
-        {
-            Ok(None)
-        }
-        stat => Ok(parse_stat(pid, &stat?)),
+    Ok(visible(fs::read(format!("/proc/{pid}/stat")))?.and_then(|stat| parse_stat(pid, &stat)))
+}
+
+/// Turns the errors for a process that has exited or belongs to another user into `None`, and keeps all others.
+fn visible<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result.as_ref().err().and_then(Errno::from_io_error) {
+        Some(Errno::NOENT | Errno::SRCH | Errno::ACCESS | Errno::PERM) => Ok(None),
+        _ => result.map(Some),
     }
 }
 
@@ -90,16 +89,18 @@ fn parse_stat(pid: u32, stat: &[u8]) -> Option<ProcEntry> {
 pub fn find_postgres_processes(root: u32, pgdata: Option<&Path>) -> io::Result<BTreeSet<u32>> {
     let entries = processes()?;
     let parents: BTreeMap<u32, u32> = entries.iter().map(|entry| (entry.pid, entry.parent)).collect();
-    let pgdata = pgdata.and_then(DirectoryId::from_path);
-    Ok(entries
-        .iter()
-        .filter(|entry| entry.pid != root && !entry.is_zombie)
-        .filter(|entry| {
-            descends_from(entry.pid, root, &parents)
-                || pgdata.is_some_and(|pgdata| is_postgres_in_directory(entry.pid, pgdata))
-        })
-        .map(|entry| entry.pid)
-        .collect())
+    // Fencing must still find the descendants if the disk of the data directory has failed.
+    let pgdata = pgdata.and_then(|pgdata| DirectoryId::from_path(pgdata).ok());
+    let mut found = BTreeSet::new();
+    for entry in entries.iter().filter(|entry| entry.pid != root && !entry.is_zombie) {
+        // The failed disk of an unrelated server must not prevent fencing either.
+        if descends_from(entry.pid, root, &parents)
+            || (pgdata.is_some() && is_named_postgres(entry.pid)? && working_directory(entry.pid).ok() == pgdata)
+        {
+            found.insert(entry.pid);
+        }
+    }
+    Ok(found)
 }
 
 fn descends_from(pid: u32, root: u32, parents: &BTreeMap<u32, u32>) -> bool {
@@ -125,36 +126,42 @@ struct DirectoryId {
 impl DirectoryId {
     /// Returns the identity of the directory at `path`. Uses the kernel's cached attributes, so an unreachable network
     /// file server cannot block the call.
-    fn from_path(path: &Path) -> Option<Self> {
-        let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO).ok()?;
-        Some(Self { device: (found.stx_dev_major, found.stx_dev_minor), inode: found.stx_ino })
+    fn from_path(path: &Path) -> io::Result<Self> {
+        let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO)?;
+        Ok(Self { device: (found.stx_dev_major, found.stx_dev_minor), inode: found.stx_ino })
     }
 }
 
 /// Returns whether `pid` is a PostgreSQL process whose working directory is `pgdata`.
-pub fn is_postgres_in_data_dir(pid: u32, pgdata: &Path) -> bool {
-    DirectoryId::from_path(pgdata).is_some_and(|pgdata| is_postgres_in_directory(pid, pgdata))
+/// Fails if that is unknown.
+pub fn is_postgres_in_data_dir(pid: u32, pgdata: &Path) -> io::Result<bool> {
+    if !is_named_postgres(pid)? {
+        return Ok(false);
+    }
+    let Some(directory) = visible(working_directory(pid))? else { return Ok(false) };
+    Ok(optional::found(DirectoryId::from_path(pgdata))? == Some(directory))
 }
 
-/// Returns whether `pid` is named `postgres` and runs in `pgdata`. The name check excludes an operator's shell in that
-/// directory.
-fn is_postgres_in_directory(pid: u32, pgdata: DirectoryId) -> bool {
-    let is_postgres = fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name.trim_end() == "postgres");
-    is_postgres && DirectoryId::from_path(Path::new(&format!("/proc/{pid}/cwd"))) == Some(pgdata)
+/// Returns whether `pid` is named `postgres`, unlike an operator's shell in the data directory.
+fn is_named_postgres(pid: u32) -> io::Result<bool> {
+    Ok(visible(fs::read(format!("/proc/{pid}/comm")))?.is_some_and(|name| name.trim_ascii_end() == b"postgres"))
+}
+
+fn working_directory(pid: u32) -> io::Result<DirectoryId> {
+    DirectoryId::from_path(Path::new(&format!("/proc/{pid}/cwd")))
 }
 
 /// Returns the live children of `parent` with their command lines, with NUL replaced by spaces.
-pub fn children_of(parent: u32) -> Vec<(u32, String)> {
-    listed_children(parent)
-        .unwrap_or_else(|| processes().unwrap_or_default())
-        .into_iter()
-        .filter(|entry| entry.parent == parent && !entry.is_zombie)
-        .filter_map(|entry| {
-            let line = fs::read(format!("/proc/{}/cmdline", entry.pid)).ok()?;
-            let text = String::from_utf8_lossy(&line).replace('\0', " ");
-            Some((entry.pid, text.trim_end().to_owned()))
-        })
-        .collect()
+/// Fails if the list may be incomplete.
+pub fn children_of(parent: u32) -> io::Result<Vec<(u32, String)>> {
+    let entries = listed_children(parent).map_or_else(processes, Ok)?;
+    let mut children = Vec::new();
+    for entry in entries.iter().filter(|entry| entry.parent == parent && !entry.is_zombie) {
+        if let Some(line) = visible(fs::read(format!("/proc/{}/cmdline", entry.pid)))? {
+            children.push((entry.pid, String::from_utf8_lossy(&line).replace('\0', " ").trim_end().to_owned()));
+        }
+    }
+    Ok(children)
 }
 
 /// Sends `signal` to `pid`, ignoring the error if the process has already exited.
@@ -201,13 +208,14 @@ mod tests {
         }
         // The shell needs a moment to exec the program.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
-        while !is_postgres_in_data_dir(child.id(), &data) {
+        while !is_postgres_in_data_dir(child.id(), &data).unwrap() {
             assert!(std::time::Instant::now() < deadline, "{:?}", fs::read_link(format!("/proc/{}/cwd", child.id())));
             std::thread::yield_now();
         }
         assert!(find_postgres_processes(u32::MAX, Some(&data)).unwrap().contains(&child.id()));
         assert!(
-            !is_postgres_in_data_dir(child.id(), &mounted) && !is_postgres_in_data_dir(child.id(), &empty),
+            !is_postgres_in_data_dir(child.id(), &mounted).unwrap()
+                && !is_postgres_in_data_dir(child.id(), &empty).unwrap(),
             "the mount point is an empty directory in this namespace"
         );
         child.kill().unwrap();
@@ -224,7 +232,7 @@ mod tests {
         let lasting: BTreeSet<u32> = lines.take(8).map(|line| line.unwrap().parse().unwrap()).collect();
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(10);
         let found = loop {
-            let found: BTreeSet<u32> = children_of(parent.id()).into_iter().map(|(pid, _)| pid).collect();
+            let found: BTreeSet<u32> = children_of(parent.id()).unwrap().into_iter().map(|(pid, _)| pid).collect();
             if found == lasting || !found.is_superset(&lasting) || std::time::Instant::now() > deadline {
                 break found;
             }
@@ -235,13 +243,19 @@ mod tests {
     }
 
     #[test]
+    fn lack_of_file_descriptors_is_not_an_exited_process() {
+        assert!(visible::<()>(Err(Errno::MFILE.into())).is_err());
+        assert!(!is_postgres_in_data_dir(u32::MAX, Path::new("/")).unwrap());
+    }
+
+    #[test]
     fn own_children_are_found() {
         let mut child = std::process::Command::new("sleep").arg("60").spawn().unwrap();
         let me = std::process::id();
         assert!(find_postgres_processes(me, None).unwrap().contains(&child.id()));
         assert!((0..100).any(|_| own_children().is_none_or(|own| own.contains(&child.id()))));
         // The command line appears in `/proc` shortly after the process starts.
-        let is_named = |_| children_of(me).iter().any(|(pid, line)| *pid == child.id() && !line.is_empty());
+        let is_named = |_| children_of(me).unwrap().iter().any(|(pid, line)| *pid == child.id() && !line.is_empty());
         assert!((0..100).any(is_named));
         send_signal(child.id(), Signal::KILL);
         child.wait().unwrap();

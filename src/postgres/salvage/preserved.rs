@@ -215,7 +215,7 @@ pub(super) fn has_postmaster(pgdata: &Path) -> Result<bool, PgError> {
     };
     // The file contains paths, which need not be UTF-8.
     let pid = String::from_utf8_lossy(&bytes).lines().next().and_then(|pid| pid.trim().parse().ok());
-    Ok(pid.is_some_and(|pid| is_postgres_in_data_dir(pid, pgdata)))
+    pid.map_or(Ok(false), |pid| is_postgres_in_data_dir(pid, pgdata)).map_err(file_error("find the server of", pgdata))
 }
 
 fn in_use_error() -> PgError {

@@ -41,7 +41,8 @@ pub(crate) fn terminate_slot_sync_worker(postmaster: u32, major: u32) {
     if major < SLOT_SYNC_MIN_MAJOR {
         return;
     }
-    for (pid, title) in children_of(postmaster) {
+    // A worker that is missed only delays the promotion.
+    for (pid, title) in children_of(postmaster).unwrap_or_default() {
         if title.contains("slotsync worker") {
             send_signal(pid, Signal::TERM);
         }

@@ -223,7 +223,12 @@ impl SalvageServer {
             if self.is_ready() && self.query_value(HAS_REPLAYED_ALL_QUERY).await? == "t" {
                 return Ok(true);
             }
-            if !children_of(postmaster).iter().any(|(_, title)| title.contains("startup waiting for ")) {
+            // Without a list of processes, recovery is not known to be stuck.
+            if !children_of(postmaster)
+                .unwrap_or_default()
+                .iter()
+                .any(|(_, title)| title.contains("startup waiting for "))
+            {
                 stuck_at = Instant::now() + STUCK_TIMEOUT;
             } else if Instant::now() > stuck_at {
                 return Ok(false);
