@@ -162,6 +162,23 @@ fn destroy_deletes_nothing_unless_the_node_is_known_to_have_stopped() {
 }
 
 #[test]
+fn start_takes_over_an_empty_directory_that_only_root_can_enter() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("start_takes_over_an_empty_directory_that_only_root_can_enter", &why);
+    }
+    let _place = acquire_test_slot();
+    let mut node = TestNode::new(29);
+    // Root hands a directory over only if no other user could have replaced it.
+    let parent = node.data_dir().parent().unwrap().to_owned();
+    std::os::unix::fs::chown(&parent, Some(0), Some(0)).unwrap();
+    fs::set_permissions(&parent, Permissions::from_mode(0o755)).unwrap();
+    fs::create_dir_all(node.data_dir().join("lost+found")).unwrap();
+    fs::set_permissions(node.data_dir(), Permissions::from_mode(0o700)).unwrap();
+    node.start(&[]);
+    assert_eq!(node.sql("select 1"), "1");
+}
+
+#[test]
 fn check_reports_a_disk_that_cannot_be_checked() {
     if let Some(why) = postgres_skip_reason() {
         return skip("check_reports_a_disk_that_cannot_be_checked", &why);

@@ -130,10 +130,19 @@ pub(crate) enum NodeRunOutcome {
 /// A directory that cannot be inspected counts as a member's, so that nothing initializes it again. Opening the node
 /// then reports the error.
 pub fn is_member(data_dir: &Path) -> bool {
-    unprivileged::run_unprivileged(|| {
-        optional::exists(SavedNodeIdentity::path(data_dir)).unwrap_or(true)
-            || recovery::rejoin::is_rejoin_in_progress(data_dir).unwrap_or(true)
-    })
+    let found = unprivileged::run_unprivileged(|| -> anyhow::Result<bool> {
+        Ok(optional::exists(SavedNodeIdentity::path(data_dir))? || recovery::rejoin::is_rejoin_in_progress(data_dir)?)
+    });
+    found.unwrap_or_else(|_| !is_vacant(data_dir))
+}
+
+/// Returns whether `directory` is known to contain nothing. Uses the caller's privileges, because hasup's user may be
+/// unable to enter a directory that root has prepared and not yet handed over.
+pub(crate) fn is_vacant(directory: &Path) -> bool {
+    match optional::read_dir(directory) {
+        Ok(entries) => entries.iter().all(|entry| entry.file_name() == "lost+found"),
+        Err(error) => error.kind() == std::io::ErrorKind::NotADirectory,
+    }
 }
 
 /// Returns whether a daemon holds the lock on `data_dir`.

@@ -40,6 +40,7 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
     let config = local.config;
     let data_dir = &config.data_dir;
     if !unprivileged::run_unprivileged(|| optional::exists(data_dir.join(SAVED_FLAGS_FILE)))
+        .or_else(|error| if daemon::is_vacant(data_dir) { Ok(false) } else { Err(error) })
         .context("look for the node")?
     {
         let text = format!(

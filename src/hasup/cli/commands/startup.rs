@@ -194,6 +194,19 @@ fn prepare_start_or_join(
     let local = LocalSettings::load_for_start_or_join(&cli.reach, node)?;
     let config = &local.config;
     let begin_before = InitRequest::load(&config.data_dir).context("read how this node was started")?;
+    let has_flags = match unprivileged::run_unprivileged(|| optional::exists(config.data_dir.join(SAVED_FLAGS_FILE))) {
+        Ok(has_flags) => Some(has_flags),
+        // The directory is handed over to hasup's user below, and has nothing to inspect.
+        Err(_) if daemon::is_vacant(&config.data_dir) => None,
+        Err(error) => {
+            return Err(CliError::Usage(format!(
+                "the directory {} belongs to another user or is unreadable ({error}). Nothing was started. Give it to \
+                 user {} with chown, or choose another directory",
+                config.data_dir.display(),
+                config.user
+            )));
+        }
+    };
     if matches!(begin_before, InitRequest::Run | InitRequest::Anew) && daemon::is_member(&config.data_dir) {
         let found = runtime()?.block_on(async {
             let socket = config.admin_socket();
@@ -218,10 +231,11 @@ fn prepare_start_or_join(
         return Err(CliError::Refused(text));
     }
     let is_restore = matches!(&cli.command, Command::Start { restore, .. } if restore.from.is_some());
-    start_from::refuse_mixed_attempts(&config.data_dir, &begin_before, is_restore)?;
+    if has_flags.is_some() {
+        start_from::refuse_mixed_attempts(&config.data_dir, &begin_before, is_restore)?;
+    }
     // An earlier attempt may have been killed at any point.
-    if !unprivileged::run_unprivileged(|| optional::exists(config.data_dir.join(SAVED_FLAGS_FILE)))
-        .context("inspect the data directory")?
+    if has_flags == Some(false)
         && begin_before == InitRequest::Run
         && let Some(found) = first_unexpected_entry(&config.data_dir)?
     {
@@ -259,7 +273,9 @@ fn prepare_start_or_join(
         InitRequest::Start { restore: true, .. } => None,
         InitRequest::Start { .. } => {
             let looked = unprivileged::run_unprivileged(|| daemon::refuse_foreign_database(&config));
-            looked.map_err(|error| CliError::Refused(error.to_string()))?;
+            if let Some(error) = looked.err().filter(|_| !daemon::is_vacant(&config.postgres.data_dir)) {
+                return Err(CliError::Refused(error.to_string()));
+            }
             None
         }
         InitRequest::Join { .. } | InitRequest::Run | InitRequest::Anew => None,
