@@ -184,19 +184,27 @@ fn node_that_cannot_apply_a_rejection_admits_nobody_and_is_not_healthy() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let [one, two, three] = start_cluster(237, &[]);
+    let [one, two, mut three] = start_cluster(237, &[]);
     create_roles(&one);
     let provide_list = |node: &TestNode| fs::write(node.data_dir().join("postgres/guests"), "second\n").unwrap();
     provide_list(&two);
     succeed(&two, &["postgres", "access", "add", "hostssl all @guests all scram-sha-256"]);
     assert!(admits(&one, "staff"), "a rule that only one node accepts causes no outage");
 
-    reject(&two, "first");
-    assert_eq!([&one, &two, &three].map(|node| admits(node, "first")), [false; 3]);
-    wait_for_check(&two, "a critical result", |check| check.code == Some(2) && check.out.contains("admits no clients"));
-    assert_eq!([probe(&one, "/primary"), probe(&two, "/replica"), probe(&three, "/replica")], [503, 200, 503]);
+    let refused = two.hasup(&["postgres", "access", "add", "host all first all reject"]);
+    refused.assert_fails(2, &["Nothing was changed", "would admit no clients"]);
+    assert!(admits(&one, "staff"));
+
+    // A node that is down cannot object.
     provide_list(&one);
-    wait_for_true("the active node serves again", TIMEOUT, || admits(&one, "staff") && probe(&one, "/primary") == 200);
+    three.stop();
+    reject(&two, "first");
+    three.run();
+    assert_eq!([&one, &two, &three].map(|node| admits(node, "first")), [false; 3]);
+    wait_for_check(&two, "a critical result", |check| {
+        check.code == Some(2) && check.out.contains("admits no clients, because")
+    });
+    assert_eq!([probe(&one, "/primary"), probe(&two, "/replica"), probe(&three, "/replica")], [200, 200, 503]);
     let switchover = one.hasup(&["switchover", "--to", &three.name]);
     assert!(switchover.code != Some(0) && switchover.err.contains("admits no clients"), "{switchover:?}");
 

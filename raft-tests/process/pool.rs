@@ -41,6 +41,12 @@ fn pooled_session_survives_a_switchover() {
     one.json(&["switchover"]);
     assert_eq!(server(), format!("{}|f", two.host));
 
+    // The pool has an idle server connection that PostgreSQL admitted before the rule.
+    one.json(&["postgres", "access", "add", "host app all all reject"]);
+    let mut late = Command::new("timeout");
+    late.args(["2", "psql", "-XAtwc", "select 1", "-d", dsn["uri"].as_str().unwrap()]);
+    assert!(!late.env_remove("PGPASSFILE").env_remove("PGPASSWORD").output().unwrap().status.success());
+
     one.json(&["pool", "disable"]);
     assert!(std::net::TcpStream::connect((two.host.as_str(), 6434)).is_err());
     drop(input);

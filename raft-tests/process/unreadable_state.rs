@@ -168,10 +168,6 @@ fn start_takes_over_an_empty_directory_that_only_root_can_enter() {
     }
     let _place = acquire_test_slot();
     let mut node = TestNode::new(29);
-    // Root hands a directory over only if no other user could have replaced it.
-    let parent = node.data_dir().parent().unwrap().to_owned();
-    std::os::unix::fs::chown(&parent, Some(0), Some(0)).unwrap();
-    fs::set_permissions(&parent, Permissions::from_mode(0o755)).unwrap();
     fs::create_dir_all(node.data_dir().join("lost+found")).unwrap();
     fs::set_permissions(node.data_dir(), Permissions::from_mode(0o700)).unwrap();
     node.start(&[]);

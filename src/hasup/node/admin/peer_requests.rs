@@ -22,6 +22,7 @@ use crate::node::cluster::notice::PeerNotice;
 use crate::node::cluster::peer_service::{PeerServiceExtension, peer_refusal_because};
 use crate::node::cluster::{Cluster, member_name};
 use crate::node::database::LocalDatabase;
+use crate::node::database::access_rules::predict_lockout;
 use crate::node::database::cluster_settings::ClusterSettingsSync;
 use crate::node::database::parts::DatabaseParts;
 use crate::node::database::password::AppPasswordSync;
@@ -193,10 +194,19 @@ impl PeerDispatcher {
             PeerRequest::Notify(json) => Ok(PeerResponse::Admin(notify::requests::respond(&self.cluster, &json).await)),
             PeerRequest::Pool(json) => Ok(PeerResponse::Admin(pool::peer::respond(&self.pool, &json).await)),
             PeerRequest::Notice(json) => {
-                let PeerNotice::AddressClients(connections) =
-                    serde_json::from_slice(&json).map_err(|error| peer_refusal_because(error.to_string()))?;
-                self.address_clients.record(from, connections);
-                Ok(PeerResponse::Admin(Vec::new()))
+                match serde_json::from_slice::<PeerNotice>(&json)
+                    .map_err(|error| peer_refusal_because(error.to_string()))?
+                {
+                    PeerNotice::AddressClients(connections) => {
+                        self.address_clients.record(from, connections);
+                        Ok(PeerResponse::Admin(Vec::new()))
+                    }
+                    PeerNotice::ProposedAccessRules(rules) => {
+                        let why =
+                            predict_lockout(&self.database.postgres, rules).await.map_err(peer_refusal_because)?;
+                        Ok(PeerResponse::Admin(why.unwrap_or_default().into_bytes()))
+                    }
+                }
             }
             PeerRequest::Admin(bytes) => {
                 self.app_password.handle_forwarded_password_change(&bytes).await?;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use hasup_base::config::{ClusterPostgresConfig, ClusterPostgresConfigError, SharedReport};
 use hasup_base::types::NodeId;
 use hasup_ha::record::{DecisionExplanation, EventKind, MemberKind, OperatorGoals, SwitchoverGoal};
@@ -22,6 +23,7 @@ use crate::api::error::{ApiError, ErrorCode};
 use crate::api::postgres::PostgresConfigInfo;
 use crate::api::response::{ActionResponse, ApiResponse};
 use crate::node::cluster::errors::{ApiResult, format_error_chain, refusal_error};
+use crate::node::cluster::notice::PeerNotice;
 use crate::node::cluster::pause::require_not_paused;
 use crate::node::cluster::update_lock::{updating_node, updating_node_refusal};
 use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT, member_name};
@@ -34,6 +36,7 @@ use crate::node::database::parts::DatabaseParts;
 use crate::node::database::user_slots::UserSlotSync;
 use crate::node::links::LinkParts;
 use crate::node::links::declared_health::SwitchoverRequirement;
+use crate::node::links::pool::{self, ConnectionPool};
 use crate::node::links::switchover::SwitchoverCoordinator;
 
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -149,6 +152,7 @@ pub(crate) struct PostgresAdmin {
     cluster_settings: Arc<ClusterSettingsSync>,
     user_slots: Arc<UserSlotSync>,
     switchovers: Arc<SwitchoverCoordinator>,
+    pool: Arc<ConnectionPool>,
 }
 
 impl PostgresAdmin {
@@ -160,6 +164,7 @@ impl PostgresAdmin {
             cluster_settings: Arc::clone(&database.cluster_settings),
             user_slots: Arc::clone(&database.user_slots),
             switchovers: Arc::clone(&links.switchovers),
+            pool: Arc::clone(&links.pool),
         }
     }
 
@@ -247,6 +252,7 @@ impl PostgresAdmin {
             }
             Err(error) => return Err(validation_unavailable_error(&error)),
         }
+        self.refuse_lockout(&wanted.access).await?;
         let index = self.update_shared_postgres_config(change).await?;
         let reports = self.cluster_settings.collect_settings_reports(index).await;
         let state = self.cluster.store.state();
@@ -263,7 +269,56 @@ impl PostgresAdmin {
                 told += &format!("\n{}", rejected_setting_message(&member_name(*node, &state), HBA_RULES_KEY, &why));
             }
         }
+        let late = pool::requests::apply_access_rules(&self.pool).await;
+        if !late.is_empty() {
+            told += &format!(
+                "\nThe pool on {} may still use the former rules. See `hasup pool status`",
+                join_with_and(&late)
+            );
+        }
         Ok(ApiResponse::Postgres(build_postgres_info(&state, &reports, Some(told))))
+    }
+
+    /// Refuses `rules` if another running node would have to reject all clients, because its PostgreSQL refuses them.
+    async fn refuse_lockout(&self, rules: &[String]) -> Result<(), ApiError> {
+        let (cluster, state) = (&self.cluster, self.cluster.store.state());
+        let json = serde_json::to_vec(&PeerNotice::ProposedAccessRules(rules.to_vec()))
+            .expect("strings are representable as JSON");
+        let active = state.assignment.as_ref().map(|record| record.value.node);
+        let mut calls = Vec::new();
+        for member in state.members.values() {
+            let node = member.id;
+            // Earlier releases keep their former rules instead.
+            let may_lock_out = member.kind == MemberKind::Data && member.runs_at_least([0, 16, 0]);
+            if may_lock_out && node != cluster.local_node.me && cluster.current_heartbeat_report(node).is_some() {
+                let request = PeerRequest::Notice(json.clone());
+                calls.push(async move {
+                    (node, cluster.network.peers.call(node, MemberProtocol::Bulk, request, SQL_TIMEOUT).await)
+                });
+            }
+        }
+        for (node, response) in join_all(calls).await {
+            let name = member_name(node, &state);
+            match response {
+                Ok(PeerResponse::Admin(why)) if why.is_empty() => {}
+                Ok(PeerResponse::Admin(why)) => {
+                    let text = format!(
+                        "PostgreSQL on {name} refuses {}. Nothing was changed, as {name} would admit no clients. \
+                         Correct or remove that rule, or provide what it needs on {name}",
+                        String::from_utf8_lossy(&why)
+                    );
+                    return Err(ApiError::new(ErrorCode::BadRequest, text));
+                }
+                Ok(_) | Err(_) if active == Some(node) => {
+                    let text =
+                        format!("The active node {name} could not check the rules. Nothing was changed. Try again");
+                    return Err(ApiError::new(ErrorCode::Unavailable, text));
+                }
+                // A standby in trouble must not delay a `reject` rule.
+                Ok(_) | Err(_) => {}
+            }
+        }
+        Ok(())
     }
 
     /// Applies `change` to the cluster-wide PostgreSQL configuration in the store. Returns the Raft log index of the

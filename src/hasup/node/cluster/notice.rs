@@ -16,12 +16,15 @@ const FIRST_RELEASE_WITH_NOTICES: [u32; 3] = [0, 15, 0];
 /// Timeout for delivering a notice. A later one would be of no use.
 const NOTICE_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// A notice from the active node to the other data nodes.
+/// A notice from one node to the other data nodes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum PeerNotice {
     /// The TCP connections to the virtual IP addresses of the active role.
     AddressClients(Vec<ClientConnection>),
+    /// The `pg_hba.conf` rules that an operator is about to set. The response is empty, or else the text of the error
+    /// for which the node would reject all clients. Releases before 0.16.0 refuse this notice.
+    ProposedAccessRules(Vec<String>),
 }
 
 /// Sends `notice` to every other data node that understands it.

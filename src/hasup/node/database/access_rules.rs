@@ -88,16 +88,24 @@ pub(crate) struct AccessRuleSync {
     pub(super) applied: watch::Sender<AppliedRules>,
     /// The time since which a responding server has been rejecting clients.
     rejecting_since: Mutex<Option<Instant>>,
+    /// The rules that a release before 0.16.0 left in force. Their copy has no checksum, so `hba.conf` must agree.
+    before_upgrade: Option<RuleSet>,
 }
 
 impl AccessRuleSync {
     pub(super) fn new(cluster: &Arc<Cluster>, database: &Arc<LocalDatabase>) -> Self {
         access::inherit(&database.postgres);
+        // This must precede the start of PostgreSQL, which replaces `hba.conf`.
+        let before_upgrade = optional::read_to_string(database.postgres.layout().shared_access_file())
+            .ok()
+            .map(|text| RuleSet { index: 0, rules: text.unwrap_or_default().lines().map(str::to_owned).collect() })
+            .filter(|set| access::are_written(&database.postgres, &set.rules));
         Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(database),
             applied: watch::Sender::default(),
             rejecting_since: Mutex::default(),
+            before_upgrade,
         }
     }
 
@@ -169,7 +177,8 @@ impl AccessRuleSync {
 
     async fn follow_store(&self, mut freshness: watch::Receiver<Freshness>, is_in_repair: &(impl Fn() -> bool + Sync)) {
         let postgres = &*self.database.postgres;
-        let (mut records, mut applier) = (self.cluster.store.records(), RuleApplier::load(&self.cluster, postgres));
+        let (mut records, mut applier) =
+            (self.cluster.store.records(), RuleApplier::load(&self.cluster, postgres, self.before_upgrade.as_ref()));
         loop {
             // Read the store second, so that it is at least as new as the confirmation.
             let current = *freshness.borrow_and_update();
@@ -222,6 +231,20 @@ impl AccessRuleSync {
     }
 }
 
+/// Returns PostgreSQL's error if this node admits clients now, and would have to reject them all under `rules`.
+pub(crate) async fn predict_lockout(postgres: &Postgres, rules: Vec<String>) -> Result<Option<String>, PgError> {
+    let wanted = RuleSet { index: 0, rules };
+    let current = access::rules_in_force(postgres).map(|rules| RuleSet { index: 0, rules });
+    let is_serving = access::admits_clients(postgres) && access::can_validate(postgres);
+    if !is_serving || current.is_some_and(|current| current.may_substitute_for(&wanted)) {
+        return Ok(None);
+    }
+    match access::validate(postgres, &wanted.rules, SQL_TIMEOUT).await {
+        Err(PgError::Refused(why)) => Ok(Some(why)),
+        result => result.map(|()| None),
+    }
+}
+
 /// Chooses the rules, passes them to PostgreSQL, and keeps their local copy.
 struct RuleApplier<'a> {
     cluster: &'a Cluster,
@@ -230,6 +253,8 @@ struct RuleApplier<'a> {
     owner: String,
     /// The rules that were last in force on this node.
     last: Option<RuleSet>,
+    /// The substitute for refused rules while `last` is unknown.
+    before_upgrade: Option<&'a RuleSet>,
     /// The lines of the local copy, if it is readable. Without a checksum, they count only if the store agrees.
     unverified: Option<Vec<String>>,
     /// Whether a quorum has confirmed the store since the daemon started.
@@ -237,7 +262,7 @@ struct RuleApplier<'a> {
 }
 
 impl<'a> RuleApplier<'a> {
-    fn load(cluster: &'a Cluster, postgres: &'a Postgres) -> Self {
+    fn load(cluster: &'a Cluster, postgres: &'a Postgres, before_upgrade: Option<&'a RuleSet>) -> Self {
         let node = &cluster.local_node;
         let owner = format!("{} {} {}", node.cluster_id, node.cluster_generation.0, node.me.0);
         // Earlier releases write no file until there is a rule.
@@ -247,7 +272,7 @@ impl<'a> RuleApplier<'a> {
         let inherited = unverified.clone().filter(|rules| access::are_in_force(postgres, rules));
         let verified = text.and_then(|text| RuleSet::decode(&text, &owner));
         let last = verified.or(inherited.map(|rules| RuleSet { index: 0, rules }));
-        Self { cluster, postgres, owner, last, unverified, has_caught_up: false }
+        Self { cluster, postgres, owner, last, before_upgrade, unverified, has_caught_up: false }
     }
 
     /// Puts the newest known rules in force, or else rejects clients.
@@ -270,8 +295,9 @@ impl<'a> RuleApplier<'a> {
         let (result, is_open) = match wanted {
             Ok(wanted) => {
                 let result = self.enforce(&wanted).await;
-                let is_open = match (&result, self.last.clone().filter(|last| last.may_substitute_for(&wanted))) {
-                    (Err(Obstacle::Refused(_)), Some(last)) => self.enforce(&last).await.is_ok(),
+                let former = self.last.as_ref().or(self.before_upgrade).cloned();
+                let is_open = match (&result, former.filter(|last| last.may_substitute_for(&wanted))) {
+                    (Err(Obstacle::Refused(_) | Obstacle::Failed(_)), Some(last)) => self.enforce(&last).await.is_ok(),
                     _ => result.is_ok(),
                 };
                 (result, is_open)

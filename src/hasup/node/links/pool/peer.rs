@@ -28,6 +28,8 @@ pub(crate) enum PoolPeerRequest {
     Pause { promoted: Generation },
     /// End that pause, as the handover did not begin. Answered with `()`.
     Resume { promoted: Generation },
+    /// Store the hash of the primary's access rules now. Answered with `()`. Releases before 0.16.0 refuse it.
+    ShareAccessHash,
 }
 
 /// The facts from a node that could run a pool.
@@ -66,6 +68,9 @@ pub(crate) async fn respond(pool: &ConnectionPool, request: &[u8]) -> Vec<u8> {
         Ok(PoolPeerRequest::Resume { promoted }) => {
             pool.pause.resume(promoted);
             encode(Ok(()))
+        }
+        Ok(PoolPeerRequest::ShareAccessHash) => {
+            encode(provision::share_access_hash(&pool.cluster, &pool.database.postgres).await)
         }
         Err(error) => encode::<()>(Err(refusal_error(format!("its release cannot read the request: {error}")))),
     }

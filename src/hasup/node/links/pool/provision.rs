@@ -15,18 +15,22 @@ use hasup_postgres::password::{self, RoleLogin};
 use hasup_postgres::{PgError, Postgres, connection_usage};
 use hasup_store::tables::ReplicatedState;
 use ring::rand::{SecureRandom, SystemRandom};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::derive_password;
 use super::records::{PoolReports, PoolSettings};
+use crate::api::error::ApiError;
 use crate::node::cluster::Cluster;
-use crate::node::cluster::errors::format_error_chain;
+use crate::node::cluster::errors::{format_error_chain, refusal_error};
 use crate::node::database::{LocalDatabase, SHORT_QUERY_TIMEOUT};
 
 /// The interval of the checks, and so the delay until a database that was not copied from a prepared one can be used.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for the statements that change the catalog.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for PostgreSQL to load changed access rules, and for their hash to be stored.
+pub(super) const SHARE_TIMEOUT: Duration = Duration::from_secs(3);
+const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of consecutive failures that are reported. One alone is normal if a database is being dropped.
 const FAILURES_TO_REPORT: u32 = 3;
 const SESSION_DEFAULTS_SQL: &str = "\
@@ -172,6 +176,26 @@ async fn prepare(cluster: &Cluster, postgres: &Postgres, verified: &mut Verified
     };
     share(cluster, change).await;
     result
+}
+
+/// Stores the hash of the access rules as soon as this primary has loaded them, which makes the pools reconnect.
+pub(super) async fn share_access_hash(cluster: &Cluster, postgres: &Postgres) -> Result<(), ApiError> {
+    let shared = async {
+        while is_active(cluster) {
+            if access::are_in_force(postgres, &cluster.store.state().postgres.access)
+                && let Ok(Some(hash)) = hash_login_settings(postgres).await
+            {
+                let change = |reports: &mut PoolReports| reports.access_hash.clone_from(&hash);
+                return PoolReports::update(cluster, change).await.is_ok();
+            }
+            sleep(RELOAD_POLL_INTERVAL).await;
+        }
+        false
+    };
+    match timeout(SHARE_TIMEOUT, shared).await {
+        Ok(true) => Ok(()),
+        Ok(false) | Err(_) => Err(refusal_error("it could not confirm that the primary has loaded the access rules")),
+    }
 }
 
 /// Chooses a salt for the role's password if there is none, or a node that knows it is no longer a member.

@@ -9,6 +9,7 @@ use hasup_store::tables::releases::all_members_run_at_least;
 use tokio::time::{Instant, sleep};
 
 use super::peer::{self, PoolPeerRequest, Readiness};
+use super::provision::{SHARE_TIMEOUT, share_access_hash};
 use super::records::{PoolReports, PoolSettings};
 use super::supervisor::FRESH_STATUS_TIMEOUT;
 use super::{ConnectionPool, build_status};
@@ -130,6 +131,22 @@ async fn disable(pool: &ConnectionPool) -> ApiResult {
                  to PgBouncer for a minute after each boot.";
     }
     Ok(ActionResponse::response(text))
+}
+
+/// Has all pools replace the server connections that PostgreSQL admitted under former rules. Returns the names of
+/// the nodes that did not confirm it. Their pools follow on their own.
+pub(crate) async fn apply_access_rules(pool: &ConnectionPool) -> Vec<String> {
+    let (cluster, state) = (&pool.cluster, pool.cluster.store.state());
+    if PoolSettings::of(&state).is_none() {
+        return Vec::new();
+    }
+    let active = state.assignment.as_ref().map(|record| record.value.node);
+    let shared = match active.filter(|node| *node != cluster.local_node.me) {
+        Some(node) => peer::call::<()>(cluster, node, &PoolPeerRequest::ShareAccessHash, SHARE_TIMEOUT).await,
+        None => share_access_hash(cluster, &pool.database.postgres).await,
+    };
+    let nodes = query_nodes(pool).await;
+    nodes.into_iter().filter(|node| shared.is_err() || node.state != PoolState::Running).map(|node| node.name).collect()
 }
 
 fn unreachable_notes(nodes: &[NodePoolStatus], verb: &str) -> Vec<String> {
