@@ -5,7 +5,8 @@
 //!
 //! - A node that adopts a newer source's history may have overwritten or deleted files by changes that this source
 //!   discarded. Its position is unverified until it has compared all files.
-//! - Files that vanish from a former source while no service runs are lost, for example with an unmounted disk.
+//! - Files that vanish from a former source while no service runs are lost, for example with an unmounted disk. With a
+//!   database, that applies only to those that the first scan misses.
 //! - A local change on a replica lowers the position below the version that it has replaced.
 //!
 //! Without a database, a node that has lost most of its files also stops counting towards the majority of a takeover.

@@ -722,7 +722,12 @@ impl DirectoryWatcher {
         if !position::holds_mass_deletions(&self.mirror.state()) {
             return self.remove_vanished(vec![path]);
         }
-        let state = self.mirror.state();
+        let is_new_deletion = !self.deletions.has_pending_or_held_paths() && !self.mirror.is_gone(b"");
+        let mut state = self.mirror.state();
+        if state.is_scanned && !state.line.is_sole_data && is_new_deletion {
+            // The first scan still found the path, so it was deleted and not lost, as by a deployment during a pause.
+            state.claims.treats_missing_as_lost = false;
+        }
         let below = state.tree.subtree_paths(&path).into_iter().map(|path| {
             let is_leaf = !state.tree.is_dir(&path);
             (path, is_leaf)

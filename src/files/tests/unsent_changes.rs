@@ -252,3 +252,16 @@ async fn emptied_source_with_database_holds_the_deletion_after_a_restart() {
     cluster.wait_until("the deletion is held", || cluster.status("n1").held == 3).await;
     assert_eq!(read(&cluster, "n2", "deleted").as_deref(), Some("first"));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn deletion_after_a_restart_during_a_pause_stays() {
+    let mut cluster = replicated(3, None, ["first"; 2]).await;
+    cluster.kill("n1").await;
+    cluster.start("n1").await;
+    cluster.configure_node_role("n1", "n1", 1, RoleKind::Unknown);
+    cluster.wait_until("n1 has scanned its files", || cluster.status("n1").compared_at_ms.is_some()).await;
+    fs::remove_file(cluster.dir("n1").join("deleted")).unwrap();
+    cluster.wait_until("n1 has indexed the deletion", || cluster.status("n1").files == 2).await;
+    activate(&cluster, "n1", 2).await;
+    assert_eq!(read(&cluster, "n1", "deleted"), None);
+}
