@@ -22,9 +22,10 @@ pub(crate) enum ReconcileRule {
 
 impl ReconcileRule {
     /// Returns the rule by which a node with the lineage `own` merges the entries of a node with the lineage `theirs`.
-    /// Only a node that knows the newest source can prove a deletion, and none can to that source itself.
+    /// Only a node that knows the newest source can prove a deletion, and to that source itself only if it has lost
+    /// files: it then also fetches the files that it had deleted from a replica that lags.
     pub(crate) fn merge(own: &VersionLineage, theirs: &VersionLineage) -> Self {
-        let proves_deletions = !own.is_own && theirs.takeover_rank() == own.takeover_rank();
+        let proves_deletions = (!own.is_own || own.has_gaps) && theirs.takeover_rank() == own.takeover_rank();
         Self::Merge { theirs: if proves_deletions { theirs.position } else { ChangeVersion::default() } }
     }
 }

@@ -32,6 +32,7 @@ in_both_modes!(
     write_during_takeover_keeps_the_file,
     locally_changed_file_stays_if_no_node_can_replace_it,
     file_lost_while_the_source_was_down_is_fetched,
+    fetching_a_lost_file_keeps_a_confirmed_deletion,
     ordinary_changes_after_a_failover_preserve_nothing,
 );
 
@@ -224,6 +225,27 @@ async fn file_lost_while_the_source_was_down_is_fetched(membership: Option<u64>)
         activate(&cluster, next, generation).await;
         assert_eq!(read(&cluster, next, "deleted").as_deref(), Some("first"), "{next}, {generation}");
     }
+}
+
+/// With five nodes, the takeover stays open after it has merged the files of the lagging n5.
+async fn fetching_a_lost_file_keeps_a_confirmed_deletion(membership: Option<u64>) {
+    let mut cluster = replicated(5, membership, ["first"; 2]).await;
+    cluster.kill("n4").await;
+    cluster.kill("n5").await;
+    fs::remove_file(cluster.dir("n1").join("deleted")).unwrap();
+    cluster.wait_until("n1 has indexed the deletion", || cluster.status("n1").files == 2).await;
+    confirm(&cluster, "n1").await;
+    cluster.kill("n1").await;
+    ["n2", "n3"].iter().for_each(|node| cluster.partition(node));
+    fs::remove_file(cluster.dir("n1").join("other")).unwrap();
+    cluster.start("n1").await;
+    cluster.start("n5").await;
+    cluster.configure_node("n5", "n1", 2);
+    cluster.configure_node("n1", "n1", 2);
+    cluster.wait_until("n1 has fetched the lost file", || read(&cluster, "n1", "other").is_some()).await;
+    cluster.heal("n2");
+    cluster.wait_until_source("n1").await;
+    assert_eq!(read(&cluster, "n1", "deleted"), None);
 }
 
 async fn ordinary_changes_after_a_failover_preserve_nothing(membership: Option<u64>) {
