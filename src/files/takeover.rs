@@ -150,8 +150,10 @@ pub(crate) async fn take_over_as_source(
     mirror.notify_change();
     wait_for_local_changes(mirror, watch, scan_deadline).await;
     find_lost_files(mirror, watch).await;
-    // A former source that has lost files needs another node, even if it meets every majority by itself.
-    let needed = nodes_to_query(others.len()).max(usize::from(mirror.state().line.has_gaps)).min(others.len());
+    // The scan and the other nodes share one time limit, but a slow scan must leave those time to respond.
+    let quorum_timeout = scan_deadline
+        .map_or(NO_QUORUM_TIMEOUT, |deadline| deadline.saturating_duration_since(Instant::now()).max(SWITCHOVER_GRACE));
+    let has_gaps = mirror.state().line.has_gaps;
     let is_complete = membership.is_some_and(|number| mirror.state().line.has_files_before_membership(number));
     let mut merges = JoinSet::new();
     let turn = Arc::new(Mutex::new(()));
@@ -185,7 +187,7 @@ pub(crate) async fn take_over_as_source(
         let complete = merging.iter().filter(|one| one.merged.is_some_and(|merged| merged.is_complete)).count();
         let is_enough = match membership {
             Some(_) => done == others.len() || is_complete && complete >= nodes_to_query(others.len()),
-            None => done >= needed,
+            None => done >= nodes_to_query(others.len()),
         };
         let must_wait = membership.is_some() && !is_enough;
         if must_wait && mirror.state().proceed_epoch == Some(epoch) {
@@ -204,7 +206,7 @@ pub(crate) async fn take_over_as_source(
                 others.iter().zip(&merging).filter(|(_, one)| one.merged.is_none()).map(|(node, _)| node.as_str());
             report_blocked_takeover(mirror, is_blocked.then(|| awaited.collect()));
         }
-        let limit = if is_enough { grace } else { NO_QUORUM_TIMEOUT };
+        let limit = if is_enough { grace } else { quorum_timeout };
         let is_over = |one: &mut MergeProgress| {
             let has_failed = one.has_failed.load(Ordering::Relaxed);
             let is_awaited = awaits_former_source && !has_failed;
@@ -221,7 +223,8 @@ pub(crate) async fn take_over_as_source(
                     mirror.disk.path().display()
                 );
             }
-            break !is_enough || merging.iter().any(|one| one.merged.is_some_and(|merged| merged.is_abandoned));
+            let is_abandoned = merging.iter().any(|one| one.merged.is_some_and(|merged| merged.is_abandoned));
+            break !is_enough || is_abandoned || has_gaps && done == 0;
         }
         if let Ok(Some(Ok((place, merged)))) = timeout(RETRY_DELAY, merges.join_next()).await {
             awaits_former_source &= !merged.was_source;

@@ -287,3 +287,17 @@ async fn deletion_after_a_restart_during_a_pause_stays() {
     activate(&cluster, "n1", 2).await;
     assert_eq!(read(&cluster, "n1", "deleted"), None);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn source_with_a_lost_file_does_not_wait_for_its_only_replica() {
+    let mut cluster = replicated(2, None, ["first"; 2]).await;
+    cluster.kill("n2").await;
+    cluster.kill("n1").await;
+    fs::remove_file(cluster.dir("n1").join("deleted")).unwrap();
+    cluster.start("n1").await;
+    tokio::time::timeout(std::time::Duration::from_secs(50), activate(&cluster, "n1", 2)).await.unwrap();
+    cluster.start("n2").await;
+    cluster.set_active_node("n1", 2);
+    cluster.wait_until_in_sync("n1", "n2").await;
+    assert_eq!(preserved(&cluster, "n2", "deleted").as_deref(), Some("first"));
+}
