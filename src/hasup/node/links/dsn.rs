@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_base::sys::optional;
 use hasup_base::types::percent;
 use hasup_ha::record::{Member, MemberKind};
 use hasup_ha::timing::ProtocolTiming;
@@ -77,7 +78,8 @@ pub(crate) async fn probe_active_virtual_address(
 pub(crate) fn ca_file_for_clients(cluster: &Cluster, database: &LocalDatabase) -> PathBuf {
     // A server with its own TLS settings may present a certificate from another CA.
     let of_servers = database.postgres.layout().servers_ca_file();
-    if of_servers.exists() { of_servers } else { cluster.local_node.ca_file.clone() }
+    // If the file cannot be examined, the client reports why, instead of trusting the wrong CA.
+    if optional::exists(&of_servers).unwrap_or(true) { of_servers } else { cluster.local_node.ca_file.clone() }
 }
 
 /// Builds the connection strings from the current members and lease duration. `warning` explains why clients cannot
