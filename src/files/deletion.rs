@@ -34,8 +34,8 @@ pub(crate) struct DeletionTracker {
     first: Option<Instant>,
     last: Option<Instant>,
     held: VanishedPaths,
-    /// Whether the previous mirroring process held back a mass deletion. If so, the paths that are found missing now
-    /// are held back too.
+    /// Whether the previous mirroring process held back a mass deletion, or the first scan is overdue. If so, the paths
+    /// that are found missing now are held back, however few they are.
     pub(crate) has_held: bool,
     recent: Option<RecentDeletions>,
     /// Whether the pending deletion would have been held back if it had been evaluated at once.

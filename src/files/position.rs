@@ -26,6 +26,9 @@ use super::mirror::MirrorState;
 pub(crate) struct PositionState {
     /// Whether files that vanish from this former source are fetched again instead of deleted on the replicas.
     pub(crate) treats_missing_as_lost: bool,
+    /// Whether this node became the source before its first scan ended. A file that the scan misses may then be lost
+    /// rather than deleted, and can no longer be fetched, so its deletion is held for an operator.
+    pub(crate) is_first_scan_overdue: bool,
     /// The number of files that were lost since this node was last complete.
     lost_files: u64,
     /// The highest position that the local changes since the start of the current comparison allow, if there were any.
@@ -59,6 +62,12 @@ pub(crate) fn init(state: &mut MirrorState, config: &MirrorConfig) {
         || config.standing.is_active() && config.taken.0 == state.line.generation;
     state.line.is_sole_data |= config.membership.is_some();
     state.claims.treats_missing_as_lost = !runs_services;
+}
+
+/// Records that this node is now the source, so that files that vanish from now on count as deleted.
+pub(crate) fn end_takeover(state: &mut MirrorState) {
+    let may_have_lost_files = std::mem::take(&mut state.claims.treats_missing_as_lost) && !state.is_new;
+    state.claims.is_first_scan_overdue |= may_have_lost_files && !state.is_scanned;
 }
 
 /// Returns whether vanished files stay in the index until it is clear that they are no mass deletion.

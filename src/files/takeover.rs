@@ -134,7 +134,7 @@ pub(crate) async fn take_over_as_source(
         let mut state = mirror.state();
         if state.line.is_own && state.line.generation == generation && !state.line.has_gaps {
             // The process was restarted while this node was already the source.
-            state.claims.treats_missing_as_lost = false;
+            position::end_takeover(&mut state);
             position::number_top_directory(&mut state);
             state.status.role = DirectoryRole::Source;
             drop(state);
@@ -492,7 +492,7 @@ pub(crate) fn become_source(
         state.line.position = state.tree.newest();
     }
     let also = state.tree.versions_after(state.line.position).collect();
-    state.claims.treats_missing_as_lost = false;
+    position::end_takeover(&mut state);
     let since = ChangeVersion::start_of_generation(generation);
     position::record_complete(&mut state, membership.map(|number| MembershipMark { number, since }));
     let local = state.tree.locally_changed_paths();

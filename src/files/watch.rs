@@ -892,7 +892,14 @@ impl DirectoryWatcher {
     }
 
     fn evaluate_deletions(&mut self) {
-        let leaves = self.mirror.state().tree.non_dir_count();
+        let leaves = {
+            let mut state = self.mirror.state();
+            if state.claims.is_first_scan_overdue {
+                self.deletions.has_held |= self.deletions.pending_since().is_some();
+                state.claims.is_first_scan_overdue = !state.is_scanned;
+            }
+            state.tree.non_dir_count()
+        };
         match self.deletions.evaluate(leaves, Instant::now()) {
             None => return,
             Some(DeletionVerdict::Delete(paths)) => {

@@ -18,6 +18,7 @@ use super::super::peer_protocol::{MirrorRequestKind, MirrorResponse, ReplicaProg
 use super::super::source::{are_changes_replicated_up_to, serve_mirror_peer_request};
 use super::super::takeover::become_source;
 use super::super::tree::StatFingerprint;
+use super::super::watch::{ScanDepth, WatcherHandle};
 use super::super::write::{ReplicaWriteOutcome, ReplicaWriter, WrittenFile};
 use super::aside::open_test_mirror;
 use crate::tree::pages;
@@ -158,4 +159,19 @@ async fn handover_waits_for_all_changes_not_only_the_newest() {
     assert!(!says(first.previous(), Vec::new()).await);
     let newest = mirror.state().tree.newest();
     assert!(says(newest, Vec::new()).await);
+}
+
+#[tokio::test]
+async fn file_that_the_first_scan_misses_after_the_takeover_is_not_deleted() {
+    let (_homes, mirror, _) = new_replica();
+    {
+        let mut state = mirror.state();
+        state.put(&own_entry("d/lost", Some(b"x"), 2), StatFingerprint::default());
+        (state.is_new, state.claims.treats_missing_as_lost) = (false, true);
+    }
+    make_source(&mirror);
+    let watcher = WatcherHandle::spawn(Arc::clone(&mirror)).unwrap();
+    watcher.scan(ScanDepth::Full).await;
+    assert!(mirror.state().tree.contains(b"d/lost"));
+    assert_eq!(mirror.state().status.held, 1);
 }
