@@ -134,6 +134,25 @@ fn follower_has_no_leader_although_it_hears_one_that_it_cannot_use() {
 }
 
 #[test]
+#[ignore = "full"]
+fn session_outlasts_a_loss_of_quorum_that_is_longer_than_its_ttl() {
+    if let Some(why) = namespace_skip_reason() {
+        return skip("session_outlasts_a_loss_of_quorum_that_is_longer_than_its_ttl", &why);
+    }
+    let _slot = acquire_test_slot();
+    let cluster = AgentNetwork::start(168, 3, [""; 4]);
+    let server = &cluster.agents[0];
+    let session = server.call("PUT session/create", r#"{"TTL": "10s"}"#).json();
+    [0, 1].into_iter().for_each(|index| cluster.cut_off(&[index]));
+    wait_for_true("an outage of twice the TTL", TIMEOUT, || {
+        let response = get(&server.host, "catalog/nodes?stale");
+        response.header("x-consul-lastcontact").unwrap().parse::<u64>().unwrap() > 22_000
+    });
+    cluster.heal(&[0, 1]);
+    server.call(&format!("PUT session/renew/{}", session["ID"].as_str().unwrap()), "");
+}
+
+#[test]
 fn server_whose_raft_has_stopped_on_a_full_disk_is_not_healthy() {
     let _slot = acquire_test_slot();
     let mut servers = [1, 2, 3].map(|number| TestAgent::new(61, number, &server_settings(61, 3)));

@@ -99,6 +99,11 @@ struct LeaderTimers {
 }
 
 impl LeaderTimers {
+    /// Restarts the TTLs of all sessions, except those whose expiry is already being written.
+    fn restart_ttls(&mut self) {
+        self.renewed.retain(|id, _| self.ending.contains(id));
+    }
+
     /// Returns the ID of a staged snapshot whose restore has been abandoned because no part has arrived in time.
     fn abandoned_restore(&mut self, staged: Option<(u128, usize)>, now: Instant) -> Option<u128> {
         let since = staged.map(|staged| match self.staged {
@@ -173,8 +178,10 @@ async fn run_as_leader(consul: &Consul) {
     let mut began = Instant::now();
     loop {
         // The silence of the other members does not count against them while this node is the one that is cut off.
+        // Nor can a session be renewed. This node may regain its quorum without an election, which would restart TTLs.
         if consul.store().leader_contact().leader.is_none() {
             began = Instant::now();
+            consul.inner.clerk.0.lock().restart_ttls();
         }
         let state = consul.store().state();
         let seen = state.watch_index(&WatchTarget::Catalog);
