@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use hasup_store::tables::WatchTarget;
 use hasup_store::tables::catalog::{CatalogName, Health};
 use hyper::StatusCode;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::link::CallError;
 use super::{ClientState, apply_locally, jitter, set_status_step};
@@ -17,7 +17,7 @@ use crate::{Consul, check_runner};
 
 /// Timeout for one query. A server responds after five minutes even if nothing has changed.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(330);
-/// Minimum delay after a query that failed. The check keeps its status meanwhile.
+/// Minimum delay after a query that failed. The check keeps its status until the agent stops holding requests.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Returns the query and the log index of creation of each alias check that names a node.
@@ -42,6 +42,11 @@ async fn follow(consul: &Consul, client: &ClientState, id: &CatalogName, alias: 
             Ok(result) => (Some(result), false),
             Err(CallError::Refused(error)) if error.status == StatusCode::FORBIDDEN => {
                 (Some(AliasResponse { health: Health::Critical, output: error.text }), true)
+            }
+            // As in Consul, a target that cannot be observed is not healthy.
+            Err(error) if client.link.status.borrow().hold_until <= Instant::now() => {
+                let output = format!("Failure checking aliased node or service: {error}");
+                (Some(AliasResponse { health: Health::Critical, output }), true)
             }
             Err(_) => (None, true),
         };

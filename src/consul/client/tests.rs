@@ -672,6 +672,20 @@ async fn alias_events_and_nearness_refer_to_the_agents_node() {
 }
 
 #[tokio::test]
+async fn alias_of_another_node_is_critical_while_no_server_is_reachable() {
+    let server = Server::start(AclSettings::default()).await;
+    let agent = Agent::start(&server, settings_of("c1", NODE_ID)).await;
+    agent.wait_for_standing(true).await;
+    agent.send("PUT agent/check/register", json!({ "Name": "alias", "AliasNode": "n1" })).await;
+    let status = async || agent.send("GET agent/checks", Value::Null).await["alias"]["Status"].clone();
+    wait_for(&status, json!("passing")).await;
+    server.network.set_down(true);
+    wait_for(&status, json!("critical")).await;
+    server.network.set_down(false);
+    wait_for(&status, json!("passing")).await;
+}
+
+#[tokio::test]
 async fn ttl_that_ends_while_the_agent_is_stopped_has_expired_at_its_start() {
     let server = Server::start(AclSettings::default()).await;
     let agent = Agent::open(&server, settings_of("c1", NODE_ID), TempDir::new().unwrap()).await;
