@@ -308,7 +308,8 @@ type PartialAnswer = (DnsAnswer, BTreeSet<Name>);
 /// Looks up a query in this node's tables. Returns `None` if the catalog is not authoritative for it.
 async fn look_up_in_tables(consul: &Consul, query: &Query, inputs: &LookupInputs<'_>) -> Option<PartialAnswer> {
     let store = consul.store();
-    let is_too_stale = inputs.settings.max_stale.is_some_and(|bound| !store.leader_contact().is_within(bound));
+    let is_too_stale = crate::servers::is_joining(consul)
+        || inputs.settings.max_stale.is_some_and(|bound| !store.leader_contact().is_within(bound));
     let (mut state, mut is_present) = (store.state(), false);
     loop {
         let rights = acl::dns_authorizer(consul, &state, inputs.token.as_ref());

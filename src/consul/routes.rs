@@ -191,6 +191,9 @@ async fn dispatch(
 ) -> Result<HttpReply, HttpError> {
     request.reject_enterprise_parameters()?;
     crate::servers::require_serving(consul, path)?;
+    if crate::servers::is_joining(consul) && !path.starts_with("status/") {
+        consul.read().await?;
+    }
     if kind != RouteKind::Plain {
         request.validate_read_parameters()?;
     }

@@ -135,6 +135,13 @@ pub fn is_serving(consul: &Consul, state: &ReplicatedState) -> bool {
     consul.settings().deployment != Deployment::Server || is_open(state) && has_record() && !is_retired(state)
 }
 
+/// Returns whether this is a node of `hasup start` that has not yet applied its own admission. Its tables are then empty
+/// or arbitrarily old, and may lack the ACL mode.
+pub(crate) fn is_joining(consul: &Consul) -> bool {
+    consul.settings().deployment == Deployment::Node
+        && !consul.store().state().members.contains_key(&consul.store().me())
+}
+
 /// Fails a request for the route `path` unless the server [is serving](is_serving) or the route is about the agent.
 pub(crate) fn require_serving(consul: &Consul, path: &str) -> Result<(), HttpError> {
     let is_about_agent = matches!(

@@ -71,6 +71,16 @@ pub(crate) async fn start_consul_and_raft(settings: ConsulSettings) -> (Consul, 
     (consul, folder, consensus)
 }
 
+#[tokio::test]
+async fn joining_node_does_not_serve_its_empty_tables() {
+    let folder = tempfile::tempdir().unwrap();
+    let opened = Consensus::open(folder.path(), NodeId(1), RaftTiming::default(), Arc::new(SingleNodeTransport)).await;
+    let (store, woken) = Store::new(opened.unwrap(), SingleNodeTransport);
+    tokio::spawn(woken);
+    let consul = Consul::new(ConsulSettings::default(), store, Arc::new(Default::default));
+    assert_eq!(send_request(&consul, "GET kv/a?stale", "").await.1, "No cluster leader");
+}
+
 /// Returns whether `found` matches `expected`. Objects in `found` may have additional fields.
 pub(crate) fn json_matches(expected: &Value, found: &Value) -> bool {
     match (expected, found) {
