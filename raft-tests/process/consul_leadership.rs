@@ -90,6 +90,15 @@ fn servers_without_a_quorum_and_their_client_agent_report_no_leader() {
     let (agents, hosts) = (&cluster.agents, cluster.agents.each_ref().map(|agent| agent.host.as_str()));
     agents[0].call("PUT kv/kept", "1");
     agents[0].call("PUT agent/check/register", r#"{"Name": "own", "TTL": "1h", "Status": "passing"}"#);
+    agents[0].call("PUT agent/service/register", r#"{"Name": "web"}"#);
+    for alias in
+        [json!({ "Name": "near", "AliasService": "web" }), json!({ "Name": "far", "AliasNode": agents[1].name })]
+    {
+        agents[0].call("PUT agent/check/register", &alias.to_string());
+    }
+    let statuses = || ["own", "near", "far"].map(|check| agents[0].get("agent/checks")[check]["Status"].clone());
+    let known_servers = || agents[3].get("agent/self")["Stats"]["consul"]["known_servers"].clone();
+    wait_for_true("passing checks", TIMEOUT, || statuses() == ["passing"; 3] && known_servers() == "3");
     wait_for_true("DNS answers", TIMEOUT, || agents.each_ref().map(dns_code) == [0; 4]);
 
     // Each server is alone, and the client agent reaches only the last.
@@ -102,8 +111,10 @@ fn servers_without_a_quorum_and_their_client_agent_report_no_leader() {
         let alive = agents.each_ref().map(|agent| count(&agent.get("agent/members"), "Status", 1));
         require!(alive == [1, 1, 2, 2], "{alive:?} members are alive")
     });
+    wait_for_true("one known server", TIMEOUT, || known_servers() == "1");
+    assert_eq!(statuses(), ["passing", "passing", "critical"]);
     agents[0].call("PUT agent/check/fail/own", "");
-    assert_eq!(agents[0].get("agent/checks")["own"]["Status"], "critical");
+    assert_eq!(statuses(), ["critical"; 3]);
 
     cluster.heal(&[0, 1]);
     assert_blocking_queries_fail(&hosts[3..], || cluster.cut_off(&[3]));

@@ -68,7 +68,28 @@ fn local_checks(consul: &Consul, state: &ReplicatedState) -> Vec<CheckView> {
             }
         }
     }
+    if consul.store().is_leader_lost() {
+        downgrade_aliases(&mut checks);
+    }
     checks
+}
+
+/// Corrects the alias checks among this node's `checks`, which were computed from a catalog that no longer changes.
+fn downgrade_aliases(checks: &mut [CheckView]) {
+    let is_alias = |check: &CheckView| matches!(check.record.upkeep(), Some(CheckMethod::Alias { .. }));
+    let (aliases, others): (Vec<_>, Vec<_>) = checks.iter_mut().partition(|check| is_alias(check));
+    for alias in aliases {
+        let Some(CheckMethod::Alias { node, service }) = alias.record.upkeep().cloned() else { continue };
+        let targets = others.iter().filter(|check| check.service_id.is_empty() || *check.service_id == *service);
+        if !node.is_empty() {
+            alias.health = Health::Critical;
+            alias.record.output = "Failure checking aliased node or service: No cluster leader".to_owned();
+        } else if let Some(worst) = targets.max_by_key(|check| check.health).filter(|it| it.health > alias.health) {
+            alias.health = worst.health;
+            alias.record.output =
+                format!("Aliased check {} failing: {}", quoted(&worst.record.name), worst.record.output);
+        }
+    }
 }
 
 /// Handles `/v1/agent/checks`: lists the health checks that were registered through this node's agent API.

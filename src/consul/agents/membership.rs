@@ -290,6 +290,7 @@ pub(super) async fn handle_heartbeat(consul: &Consul, heartbeat: &Heartbeat) -> 
         name: crate::servers::catalog_name(&state, member),
         host: member_host_port(member).0,
         port: lan_port(&state, member),
+        has_failed: !crate::leadership::is_alive_in_catalog(&state, member),
     });
     HeartbeatResponse {
         servers: servers.collect(),

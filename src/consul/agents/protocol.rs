@@ -101,6 +101,9 @@ pub(crate) struct KnownServer {
     pub(crate) name: String,
     pub(crate) host: String,
     pub(crate) port: u16,
+    /// Whether the server's `serfHealth` is critical. Since 0.16.0.
+    #[serde(default)]
+    pub(crate) has_failed: bool,
 }
 
 /// A request to remove the agent's node from the catalog.

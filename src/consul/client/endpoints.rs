@@ -68,7 +68,12 @@ fn own_member_json(consul: &Consul, client: &ClientState) -> Value {
 
 /// Turns a server's response to `/v1/agent/self` into that of a client agent.
 pub(crate) fn describe_as_client(consul: &Consul, client: &ClientState, description: &mut Value) {
-    let servers = client.link.current().map_or(0, |_| client.link.status.borrow().servers.len().max(1));
+    let servers = client.link.current().map_or(0, |_| {
+        let status = client.link.status.borrow();
+        // The list is updated only while there is a leader.
+        let is_current = status.hold_until > tokio::time::Instant::now();
+        status.servers.iter().filter(|server| is_current && !server.has_failed).count().max(1)
+    });
     description["Config"]["Server"] = false.into();
     description["DebugConfig"]["ServerMode"] = false.into();
     description["Member"] = own_member_json(consul, client);
