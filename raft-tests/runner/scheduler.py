@@ -20,7 +20,14 @@ PRIVATE_NETWORK = """
     ip address add 172.31.254.1/24 dev uplink
     ip route add default dev uplink
     [ ! -d /run/postgresql ] || mount -t tmpfs -o "$(stat -c mode=%a,uid=%u,gid=%g /run/postgresql)" - /run/postgresql
-    exec "$@"
+    trap : INT
+    "$@" && status=0 || status=$?
+    # An interrupted test leaves servers that have their own process groups.
+    cd /proc
+    for pid in [0-9]*; do
+        if [ "$pid" != $$ ] && [ "$pid/ns/ipc" -ef $$/ns/ipc ]; then kill -KILL "$pid" || :; fi
+    done
+    exit "$status"
 """
 ISOLATE = ["unshare", "--net", "--mount", "--ipc", "sh", "-ec", PRIVATE_NETWORK, "sh"]
 # If the kernel groups processes by session, a nice value has effect only within the group.
