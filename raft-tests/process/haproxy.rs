@@ -21,7 +21,7 @@ const MAX_MISROUTING_TIME: Duration = Duration::from_secs(1);
 const ROLE_PORT: u16 = 25_440;
 const SERVER_PORT: u16 = 25_441;
 
-const MANUAL: &str = include_str!("../../src/manual/consul.md");
+const MANUAL: &str = include_str!("../../src/manual/consul-dns.md");
 
 /// A running HAProxy process that uses the `resolvers` section from the manual.
 struct Haproxy {
@@ -88,7 +88,7 @@ fn collect_samples(is_over: &AtomicBool, who: impl Fn() -> Option<String>) -> Ve
 /// server that returns its node's name, which is fast even on a busy machine. Each node's role endpoint shows which one
 /// is the primary.
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn haproxy_follows_the_primary_through_dns() {
     let name = "haproxy_follows_the_primary_through_dns";
     if let Some(why) = postgres_skip_reason() {

@@ -43,7 +43,7 @@ MANY_SEEDS = {"HASUP_SIM_SEEDS": "250000", "HASUP_SIM_OUTSIDER_SEEDS": "50000", 
 MANY_SEEDS |= {"HASUP_SIM_FILE_SEEDS": "60"}
 
 # Tests that follow a schedule or measure durations.
-ALONE = r"cluster::|storage::compaction::"
+ALONE = r"cluster::|process::haproxy::|storage::compaction::"
 # Suites with long tests start first, so that short ones fill the end.
 ORDER = ["systemd", "clients", "process", "postgres"]
 
