@@ -71,7 +71,7 @@ async fn writable_primary_is_recognized_despite_settings_and_revoked_privileges(
     for sql in taken {
         first.postgres.run_sql("do what somebody does", sql, TEST_TIMEOUT).await.unwrap();
     }
-    assert_eq!(role_privileges::restore(&first.postgres, TEST_TIMEOUT).await.unwrap().len(), 5);
+    assert_eq!(role_privileges::restore(&first.postgres, TEST_TIMEOUT).await.unwrap().len(), 6);
     assert_eq!(role_privileges::restore(&first.postgres, TEST_TIMEOUT).await.unwrap(), Vec::<String>::new());
     assert_observed_writable(&first).await;
 
