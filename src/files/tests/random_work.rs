@@ -627,7 +627,7 @@ const DETECTING_TESTS: [(MirrorMutation, &str); 14] = [
     (MirrorMutation::ForgetNames, RANDOM_SCENARIO_TEST),
     (MirrorMutation::KeepInside, RANDOM_SCENARIO_TEST),
     (MirrorMutation::TrustInodes, "content::deleted_and_unpacked_release_is_read_again"),
-    (MirrorMutation::LeaveEarly, RANDOM_SCENARIO_TEST),
+    (MirrorMutation::LeaveEarly, "takeover::file_that_replaced_directory_is_replicated_before_handover"),
     (MirrorMutation::SayEqualEarly, "random_work::file_being_written_is_not_reported_as_equal"),
     (MirrorMutation::DropRoots, "replicas_keep_last_version_of_files_that_root_takes_over"),
     (MirrorMutation::DropSetgid, "feature_level::setgid_bit_matches_source_across_changes_and_restarts"),
