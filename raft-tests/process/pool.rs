@@ -4,6 +4,8 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use hasup_chaos::process::send_signal;
+use nix::sys::signal::Signal;
 use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
 
 use crate::node::TestNode;
@@ -47,8 +49,38 @@ fn pooled_session_survives_a_switchover() {
     late.args(["2", "psql", "-XAtwc", "select 1", "-d", dsn["uri"].as_str().unwrap()]);
     assert!(!late.env_remove("PGPASSFILE").env_remove("PGPASSWORD").output().unwrap().status.success());
 
+    // A frozen PgBouncer cannot reload, although its last status says that it runs.
+    let is_pool = |pid: &i32| std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"pgbouncer\n");
+    let pool = one.processes().into_iter().find(is_pool).unwrap();
+    send_signal([pool], Signal::SIGSTOP);
+    let changed = one.hasup(&["postgres", "access", "add", "host postgres nobody all reject"]);
+    send_signal([pool], Signal::SIGCONT);
+    assert!(changed.out.contains("The pool on n246"), "{changed:?}");
+
     one.json(&["pool", "disable"]);
     assert!(std::net::TcpStream::connect((two.host.as_str(), 6434)).is_err());
     drop(input);
     psql.wait().unwrap();
+}
+
+#[test]
+#[ignore = "full"]
+fn pool_whose_supervisor_stalls_does_not_confirm_new_access_rules() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("pool_whose_supervisor_stalls_does_not_confirm_new_access_rules", &why);
+    }
+    let _slot = acquire_test_slot();
+    let mut node = TestNode::new(248);
+    node.start(&["--options", "check_ttl_multiplier=4"]);
+    // The local port opens shortly after the start.
+    node.wait_for_status("the pool", |_| node.hasup(&["pool", "enable"]).code == Some(0));
+    // Reading a FIFO blocks like reading from a stalled disk.
+    let (fifo, marker) = (node.data_dir().join("pool/fifo"), node.data_dir().join("pool/loaded"));
+    assert!(Command::new("mkfifo").arg(&fifo).status().unwrap().success());
+    let writer = std::fs::File::options().read(true).write(true).open(&fifo).unwrap();
+    std::fs::rename(fifo, &marker).unwrap();
+    let changed = node.hasup(&["postgres", "access", "add", "host app all all reject"]);
+    std::fs::remove_file(marker).unwrap();
+    drop(writer);
+    assert!(changed.out.contains("The pool on n248"), "{changed:?}");
 }

@@ -30,6 +30,8 @@ pub(crate) enum PoolPeerRequest {
     Resume { promoted: Generation },
     /// Store the hash of the primary's access rules now. Answered with `()`. Releases before 0.16.0 refuse it.
     ShareAccessHash,
+    /// Confirm that the pool runs with the store's latest settings. Answered with a `bool`. Since 0.16.0.
+    ConfirmCurrent,
 }
 
 /// The facts from a node that could run a pool.
@@ -72,6 +74,7 @@ pub(crate) async fn respond(pool: &ConnectionPool, request: &[u8]) -> Vec<u8> {
         Ok(PoolPeerRequest::ShareAccessHash) => {
             encode(provision::share_access_hash(&pool.cluster, &pool.database.postgres).await)
         }
+        Ok(PoolPeerRequest::ConfirmCurrent) => encode(Ok(pool.supervisor.confirm_current().await)),
         Err(error) => encode::<()>(Err(refusal_error(format!("its release cannot read the request: {error}")))),
     }
 }

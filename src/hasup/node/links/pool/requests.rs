@@ -145,8 +145,17 @@ pub(crate) async fn apply_access_rules(pool: &ConnectionPool) -> Vec<String> {
         Some(node) => peer::call::<()>(cluster, node, &PoolPeerRequest::ShareAccessHash, SHARE_TIMEOUT).await,
         None => share_access_hash(cluster, &pool.database.postgres).await,
     };
-    let nodes = query_nodes(pool).await;
-    nodes.into_iter().filter(|node| shared.is_err() || node.state != PoolState::Running).map(|node| node.name).collect()
+    let confirmed = join_all(state.members.values().map(|member| confirm_node(pool, member))).await;
+    let unconfirmed = state.members.values().zip(confirmed).filter(|(_, is_current)| shared.is_err() || !is_current);
+    unconfirmed.map(|(member, _)| member.name.to_string()).collect()
+}
+
+async fn confirm_node(pool: &ConnectionPool, member: &Member) -> bool {
+    if member.id == pool.cluster.local_node.me {
+        return pool.supervisor.confirm_current().await;
+    }
+    let limit = FRESH_STATUS_TIMEOUT + Duration::from_secs(1);
+    peer::call(&pool.cluster, member.id, &PoolPeerRequest::ConfirmCurrent, limit).await.unwrap_or(false)
 }
 
 fn unreachable_notes(nodes: &[NodePoolStatus], verb: &str) -> Vec<String> {

@@ -153,15 +153,26 @@ impl PoolSupervisor {
 
     /// Returns the state from a round that begins after this call, or an older one if that takes too long.
     pub(super) async fn fresh_status(&self) -> NodePoolStatus {
+        self.refresh().await;
+        self.status()
+    }
+
+    /// Returns whether the pool is known to run with everything that the store had committed before this call.
+    pub(super) async fn confirm_current(&self) -> bool {
+        self.refresh().await && self.status().state == PoolState::Running
+    }
+
+    /// Waits for a new round, and returns whether it ended in time and used a store that a quorum had confirmed.
+    async fn refresh(&self) -> bool {
         let fresh = async {
             // Without a majority, the local copy of the settings has to do.
-            let _may_be_stale = timeout(FRESH_STATUS_TIMEOUT / 2, self.cluster.store.read()).await;
+            let is_confirmed = matches!(timeout(FRESH_STATUS_TIMEOUT / 2, self.cluster.store.read()).await, Ok(Ok(_)));
             let asked_at = Instant::now();
             self.wake.notify_one();
             drop(self.status.subscribe().wait_for(|(_, began_at)| *began_at >= Some(asked_at)).await);
+            is_confirmed
         };
-        let _may_be_stale = timeout(FRESH_STATUS_TIMEOUT, fresh).await;
-        self.status()
+        timeout(FRESH_STATUS_TIMEOUT, fresh).await.unwrap_or(false)
     }
 
     /// Checks that a pool could run on `port`, and returns the version of the installed PgBouncer.
