@@ -79,10 +79,20 @@ fn real_consul(test: &str) -> Option<PathBuf> {
 #[test]
 #[ignore = "extended"]
 fn holder_that_is_cut_off_stops_before_the_next_one_starts() {
-    let Some(consul) = real_consul("holder_that_is_cut_off_stops_before_the_next_one_starts") else { return };
+    cut_off_holders("holder_that_is_cut_off_stops_before_the_next_one_starts", 161, ["leader", "client"]);
+}
+
+#[test]
+#[ignore = "full"]
+fn holder_on_a_follower_stops_first_in_a_full_or_one_way_partition() {
+    cut_off_holders("holder_on_a_follower_stops_first_in_a_full_or_one_way_partition", 169, ["follower", "one-way"]);
+}
+
+fn cut_off_holders(test: &str, subnet: u8, cases: [&str; 2]) {
+    let Some(consul) = real_consul(test) else { return };
     let _slot = acquire_test_slot();
-    let cluster = AgentNetwork::start(161, 3, [""; 4]);
-    for case in ["follower", "leader", "client", "one-way"] {
+    let cluster = AgentNetwork::start(subnet, 3, [""; 4]);
+    for case in cases {
         let leader = cluster.leader();
         let victim = match case {
             "leader" => leader,

@@ -25,10 +25,10 @@ const THREE_FAULTS: &str = "
     option check_ttl_multiplier=0.5
     pace 10ms
     at 0s  switchover
-    at 2s  split active
-    at 5s  heal
-    at 10s crash active
-    end 13s";
+    at 5s  split active
+    at 10s heal
+    at 15s crash active
+    end 20s";
 
 /// Copies the example to `place`, with the paths and the address of the test hosts.
 fn install(example: &Path, place: &Path) {

@@ -45,7 +45,8 @@
 //! `active_standby.rs` into `examples/active-standby`. That and `no_postgres.rs` run with PostgreSQL hidden.
 //!
 //! The module `timed` runs every schedule and requires an idle machine. The module `untimed` runs a few in the first two
-//! tiers, and does not judge write gaps or throughput.
+//! tiers, and does not judge write gaps or throughput. Their `writes` intervals still show that a failover happens
+//! during the fault, so each lasts at least 3 s and ends at least 5 s after the lease.
 //!
 //! These tests use real servers without hosts and always run: `postgres/roles.rs` kills a rewind of 10,000 rows at each
 //! step, `postgres/rejoin.rs` reaches one timeline number twice, `process/switchover.rs` moves the role by command, and

@@ -208,19 +208,26 @@ class Notifications(unittest.TestCase):
 
     @extended
     def test_death_of_the_sender_or_the_active_node_loses_nothing(self):
-        with Network("trixie") as net:
+        self.lose_active_node_and_sender("trixie", group="5s")
+
+    def test_one_failure_gives_one_message_that_outlasts_its_sender(self):
+        first_post = self.lose_active_node_and_sender("bookworm", group="20s")
+        self.assertEqual([it["kind"] for it in first_post["events"]], ["active_node", "problem"])
+
+    def lose_active_node_and_sender(self, suite, group):
+        """Asserts that every event arrives, and returns the webhook's first request."""
+        with Network(suite) as net:
             hosts = net.cluster("--options check_ttl_multiplier=2")
             receivers = Receivers(net)
-            receivers.add_to(hosts[0], group="20s")
+            receivers.add_to(hosts[0], group)
 
-            # One failure gives one message. Both receivers take it, and its sender dies before they confirm.
+            # Both receivers take the first message, and its sender dies before they confirm.
             lost = active_host(hosts)
             receivers.confirming.clear()
             lost.power_off()
             change = receivers.expect("active_node", f"has taken over from {lost.name}. Cause: .+")
             others = [host for host in hosts if host is not lost]
             self.assertTrue(change["text"].startswith(active_host(others).name), change)
-            self.assertEqual([it["kind"] for it in receivers.posts[0]["events"]], ["active_node", "problem"])
             leader = raft_leader(others)
             leader.power_off()
             receivers.confirming.set()
@@ -244,6 +251,7 @@ class Notifications(unittest.TestCase):
             sent = lambda: [it["text"].split()[0] for it in receivers.events() if it["kind"] == "active_node"]
             wait_for("every change", lambda: sent() == [it["why"]["step"].split()[0] for it in changes])
             print(*(mail["Subject"] for mail in receivers.mails), receivers.mails[0].get_content(), sep="\n")
+            return first_post
 
     def test_failing_receiver_is_reported_and_gets_everything_later(self):
         with Network() as net:

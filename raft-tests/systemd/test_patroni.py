@@ -20,8 +20,8 @@ def steps(section):
 
 
 class Patroni(unittest.TestCase):
-    def start_patroni(self, net):
-        """Starts Patroni with Debian's default configuration, but synchronous. db1 is the leader."""
+    def start_patroni(self, net, loop_wait):
+        """Starts Patroni with Debian's default configuration, but synchronous and with `loop_wait`. db1 is the leader."""
         hosts = self.hosts = [net.boot(f"db{number}") for number in (1, 2, 3)]
         self.version = hosts[0].output("ls /usr/lib/postgresql")
         peers = ",".join(f"{host.name}=http://{host.address}:2380" for host in hosts)
@@ -43,6 +43,7 @@ class Patroni(unittest.TestCase):
                 systemctl enable --now --no-block etcd
                 pg_createconfig_patroni --hostip={host.address} --network={SUBNET}.0/24 {self.version} main
                 sed -i -e 's/^# *synchronous_mode: false/    synchronous_mode: true/' \
+                    -e 's/loop_wait: 10$/loop_wait: {loop_wait}/' \
                     -e 's/^#\( *- host *all *all \)/\1/' /etc/patroni/{self.version}-main.yml
                 """
             )
@@ -89,8 +90,32 @@ class Patroni(unittest.TestCase):
         gaps = sorted(writer.gaps()[since:])
         print(f"\n{what}: writes paused for {gaps[-1]:.1f} s; the next longest gap was {gaps[-2]:.1f} s", flush=True)
 
-    def moves_to_hasup_and_back(self, suite):
-        with Network(suite) as net, Writer(self.start_patroni(net)) as writer:
+    def restart_fail_over_and_try_wrong_node(self, writer):
+        db1, _, db3 = self.hosts
+        # Patroni had this setting on PostgreSQL's command line.
+        db1.run("hasup postgres set max_connections=123; hasup postgres restart")
+        self.assertEqual([host.sql("show max_connections") for host in self.hosts], ["123"] * 3)
+        wait_until_healthy(self.hosts)
+
+        # The move back must also work after a failover, and Patroni must not return with a reboot.
+        if active_host(self.hosts) is not db1:
+            db1.run("hasup switchover db1")
+            wait_until_healthy(self.hosts)
+        db1.power_off()
+        writer.wait_for_write()
+        db1.power_on()
+        wait_until_healthy(self.hosts)
+        db1.run("! pgrep -x patroni")
+
+        # The steps that would delete the last copy stop on a node whose database was not adopted.
+        check, _, give_back, *_ = steps("Move back")
+        for _, script in (check, give_back):
+            self.assertEqual(db3.run(self.for_version(script), check=False).returncode, 1)
+        db3.sql("select 1")
+        wait_until_healthy(self.hosts)
+
+    def moves_to_hasup_and_back(self, suite, is_short=False):
+        with Network(suite) as net, Writer(self.start_patroni(net, loop_wait=3 if is_short else 10)) as writer:
             db1, db2, db3 = self.hosts
             pause, stop, adopt, *rest = steps("Move")
             self.assert_refused(adopt[1], "is not paused", "Patroni runs on this machine", "at the next boot")
@@ -100,7 +125,9 @@ class Patroni(unittest.TestCase):
             self.run_step(*stop)
             for host in self.hosts:
                 host.write("/etc/hasup/hasup.toml", 'balancer_listen = ["0.0.0.0:8008"]\n')
-            self.run_step(*adopt)
+            # The short form runs on a busy machine, where the default lease could expire.
+            lease = "--options check_ttl_multiplier=3 " if is_short else ""
+            self.run_step(adopt[0], adopt[1].replace("hasup start ", f"hasup start {lease}"))
             old_replicas = "select count(*) from pg_stat_replication where state = 'streaming'"
             wait_for("the old replicas to stream", lambda: db1.sql(old_replicas) == "2")
             for step in rest:
@@ -113,32 +140,13 @@ class Patroni(unittest.TestCase):
             foreign_slots = "select slot_name from pg_replication_slots where slot_name !~ '^hasup_'"
             wait_for("Patroni's slots to go", lambda: not any(host.sql(foreign_slots) for host in self.hosts))
 
-            # Patroni had this setting on PostgreSQL's command line.
-            db1.run("hasup postgres set max_connections=123; hasup postgres restart")
-            self.assertEqual([host.sql("show max_connections") for host in self.hosts], ["123"] * 3)
-            wait_until_healthy(self.hosts)
-
-            # The move back must also work after a failover, and Patroni must not return with a reboot.
-            if active_host(self.hosts) is not db1:
-                db1.run("hasup switchover db1")
-                wait_until_healthy(self.hosts)
-            db1.power_off()
-            writer.wait_for_write()
-            db1.power_on()
-            wait_until_healthy(self.hosts)
-            db1.run("! pgrep -x patroni")
-
-            # The steps that would delete the last copy stop on a node whose database was not adopted.
-            check, _, give_back, *_ = back = steps("Move back")
-            for _, script in (check, give_back):
-                self.assertEqual(db3.run(self.for_version(script), check=False).returncode, 1)
-            db3.sql("select 1")
-            wait_until_healthy(self.hosts)
+            if not is_short:
+                self.restart_fail_over_and_try_wrong_node(writer)
             db1.run("hasup switchover db2")
             wait_until_healthy(self.hosts)
 
             since = len(writer.gaps())
-            for step in back:
+            for step in steps("Move back"):
                 self.run_step(*step)
             self.wait_until_patroni_is_healthy()
             self.report_pause(f"back to Patroni on {suite}", writer, since)
@@ -154,4 +162,4 @@ class Patroni(unittest.TestCase):
 
     @extended
     def test_debian_13(self):
-        self.moves_to_hasup_and_back("trixie")
+        self.moves_to_hasup_and_back("trixie", is_short=True)

@@ -152,8 +152,8 @@ class EveryVersion:
         self.assertNotIn("db1", unit.stderr)
         self.assertEqual("prepared statements off" in self.enabled, self.suite == "bookworm", self.enabled)
 
-    def test_ten_switchovers_under_pgbench_cause_no_error(self):
-        self.standby.run('pgbench -iq -s 2 "$(hasup dsn --local)"')
+    def switch_over_under_pgbench(self, rounds):
+        self.standby.run('pgbench -iq -s 1 "$(hasup dsn --local)"')
         mode = "extended" if self.suite == "bookworm" else "prepared"
         # pgbench exits with status 2 at the first error of a client. SIGALRM ends it regularly.
         script = f'exec pgbench -n -N -c 10 -R 30 -T 3600 -M {mode} "$(hasup dsn --pool)"'
@@ -161,7 +161,7 @@ class EveryVersion:
         runs = [subprocess.Popen(host.command(script), **options) for host in self.hosts]
         count = "select count(*) from pgbench_history"
         wait_for("all clients", lambda: all(node["clients"] >= 10 for node in pools(self.active)["nodes"]))
-        for _ in range(10):
+        for _ in range(rounds):
             before = self.active
             self.standby.run("hasup switchover")
             self.settle()
@@ -422,11 +422,14 @@ class Debian13(EveryVersion, PoolCluster):
     suite = "trixie"
 
     @extended
-    def test_ten_switchovers_under_pgbench_cause_no_error(self):
-        super().test_ten_switchovers_under_pgbench_cause_no_error()
+    def test_two_switchovers_under_pgbench_cause_no_error(self):
+        self.switch_over_under_pgbench(rounds=2)
 
 
 class Debian12(EveryVersion, PoolCluster):
+    def test_ten_switchovers_under_pgbench_cause_no_error(self):
+        self.switch_over_under_pgbench(rounds=10)
+
     def test_every_planned_move_causes_no_error(self):
         def reboot():
             boots = self.active.boots

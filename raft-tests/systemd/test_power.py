@@ -7,9 +7,9 @@ from tiers import extended
 
 
 class Power(unittest.TestCase):
-    def survives_power_loss_and_reboot(self, suite):
+    def survives_power_loss_and_reboot(self, suite, start_flags=""):
         with Network(suite) as net:
-            hosts = net.cluster()
+            hosts = net.cluster(start_flags)
             with Writer(net.dsn(hosts[0])) as writer:
                 lost = active_host(hosts)
                 lost.power_off()
@@ -31,4 +31,5 @@ class Power(unittest.TestCase):
 
     @extended
     def test_debian_13(self):
-        self.survives_power_loss_and_reboot("trixie")
+        # On a busy machine, the default lease could expire while the cluster forms.
+        self.survives_power_loss_and_reboot("trixie", "--options check_ttl_multiplier=2")

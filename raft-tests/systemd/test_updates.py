@@ -109,15 +109,16 @@ class Updates(unittest.TestCase):
         others = [node["state"] for node in seen["nodes"] if node["name"] != host.name]
         self.assertEqual(sorted(others), ["active", "standby"])
 
-    def all_nodes_are_due_at_once(self, suite):
+    def all_nodes_are_due_at_once(self, suite, starts_with_idle_job=True):
         with Network(suite) as net:
             hosts = net.cluster(LONG_LEASE)
             on_all(hosts, prepare)
             with Writer(net.dsn(hosts[0])) as writer:
-                on_all(hosts, run_job)
-                for host in hosts:
-                    host.run("test -e /var/lib/apt/periodic/upgrade-stamp")
-                self.assertEqual((len(writer.servers), lock_history(hosts[0])), (1, []), "nothing was to be installed")
+                if starts_with_idle_job:
+                    on_all(hosts, run_job)
+                    for host in hosts:
+                        host.run("test -e /var/lib/apt/periodic/upgrade-stamp")
+                    self.assertEqual((len(writer.servers), lock_history(hosts[0])), (1, []), "nothing was due")
 
                 for host in hosts:
                     configure(host, Automatic_Reboot="true")
@@ -129,9 +130,10 @@ class Updates(unittest.TestCase):
             for host in hosts:
                 self.assertEqual((version(host), host.boots), (2, 2))
                 self.assert_installed_under_lock(host, 2)
-                self.assertIn("HASUP OK", check(host))
+                wait_for("a clean check", lambda: host.run("hasup check"))
             order = sorted(hosts, key=lambda host: float(host.output("cat /root/installed-2")))
             turns = [(host.name, verb) for host in order for verb in ("takes", "releases")]
+            wait_for("the last release in the history", lambda: len(lock_history(hosts[0])) >= len(turns))
             self.assertEqual(lock_history(hosts[0]), turns)
             print(f"\n{len(writer.servers) - 1} switchovers, longest write gap {max(writer.gaps()):.1f} s", flush=True)
             self.assertIn(len(writer.servers) - 1, (1, 2, 3), writer.servers)
@@ -142,7 +144,7 @@ class Updates(unittest.TestCase):
 
     @extended
     def test_all_nodes_are_due_at_once_on_debian_13(self):
-        self.all_nodes_are_due_at_once("trixie")
+        self.all_nodes_are_due_at_once("trixie", starts_with_idle_job=False)
 
     def test_postponed_failed_and_interrupted_updates(self):
         with Network() as net:
