@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hasup_base::types::NodeId;
+use hasup_ha::quorum::voter_failure_tolerance;
 use hasup_ha::record::Member;
 use hasup_store::leader_contact::contact_timeout;
 use hasup_store::raft::RaftStatus;
@@ -34,9 +35,12 @@ fn member_uuid(consul: &Consul, state: &ReplicatedState, member: &Member) -> Str
     consul.node_uuid(state, &servers::catalog_name(state, member))
 }
 
-fn is_voter(known: &RaftStatus, id: NodeId) -> bool {
-    // Operators wait for this before they stop the next server, so a change of the voters must be complete.
-    !known.voters.is_empty() && known.voters.iter().all(|voters| voters.contains(&id))
+/// Returns whether `id` votes, and the change that made it a voter is complete. Operators wait for this before they stop
+/// the next server.
+fn is_voter(state: &ReplicatedState, known: &RaftStatus, id: NodeId) -> bool {
+    // The assignment drops the former voters after Raft does, and cannot do so without a majority of them (L22).
+    let former = state.assignment.as_ref().and_then(|record| record.voter_sets.first());
+    !known.voters.is_empty() && known.voters.iter().chain(former).all(|voters| voters.contains(&id))
 }
 
 /// Returns the address of the Raft leader, or an empty string if there is none.
@@ -55,7 +59,7 @@ pub(crate) async fn leader(consul: &Consul, request: Request) -> Result<HttpRepl
 pub(crate) async fn peers(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     read::check_datacenter(consul.settings(), &request)?;
     let (state, known) = (consul.store().state(), consul.store().leadership().borrow().clone());
-    let voters = state.members.values().filter(|member| is_voter(&known, member.id));
+    let voters = state.members.values().filter(|member| is_voter(&state, &known, member.id));
     Ok(HttpReply::json(&voters.map(|member| member_address(member)).collect::<Vec<_>>()))
 }
 
@@ -76,7 +80,7 @@ pub(crate) async fn handle_get_raft_configuration(consul: &Consul, request: Requ
     let servers = state.members.values().map(|member| {
         json!({
             "ID": member_uuid(consul, &state, member), "Node": servers::catalog_name(&state, member), "Address": member_address(member),
-            "Leader": leader == Some(member.id), "ProtocolVersion": "3", "Voter": is_voter(&known, member.id),
+            "Leader": leader == Some(member.id), "ProtocolVersion": "3", "Voter": is_voter(&state, &known, member.id),
         })
     });
     // Consul reports no index here either.
@@ -121,7 +125,7 @@ pub(crate) async fn handle_transfer_raft_leadership(consul: &Consul, request: Re
         "" => known.leader != Some(member.id),
         wanted => member_uuid(consul, &state, member) == wanted,
     };
-    let members = state.members.values().filter(|member| is_voter(&known, member.id) && is_wanted(member));
+    let members = state.members.values().filter(|member| is_voter(&state, &known, member.id) && is_wanted(member));
     // Avoid the active node, which would pass leadership on immediately.
     let active = state.assignment.as_ref().map(|record| record.node);
     let to = members.max_by_key(|member| (active != Some(member.id), known.matched.get(&member.id)));
@@ -158,7 +162,7 @@ pub(crate) async fn servers_health(consul: &Consul) -> ServersHealth {
     let log_end = progress.values().map(|member| member.last_index).max().unwrap_or(0);
     let trailing_max = AutopilotConfig::load(&state.catalog.access).max_trailing_logs;
     let own_silence = last_contact(consul, consul.store().leader_contact());
-    let mut healthy_voters = 0;
+    let mut healthy_voters = Vec::new();
     let mut servers: Vec<Value> = Vec::new();
     for member in state.members.values() {
         let (is_alive, progress) = (liveness.is_alive(&state, member), progress.get(&member.id));
@@ -166,18 +170,21 @@ pub(crate) async fn servers_health(consul: &Consul) -> ServersHealth {
         let last_index = progress.map_or(own_index, |progress| progress.last_index);
         let responds = progress.is_some_and(|progress| progress.silence < contact_timeout(consul.store().timing()));
         let is_healthy = is_alive && responds && last_index.saturating_add(trailing_max) >= log_end;
-        healthy_voters += usize::from(is_healthy && is_voter(&known, member.id));
+        healthy_voters.extend((is_healthy && is_voter(&state, &known, member.id)).then_some(member.id));
         let silence = progress.map_or(liveness.silence(member).max(own_silence), |progress| progress.silence);
         servers.push(json!({
             "ID": member_uuid(consul, &state, member), "Name": servers::catalog_name(&state, member), "Address": member_address(member),
             "SerfStatus": if is_alive { "alive" } else { "failed" }, "Version": CONSUL_VERSION,
             "Leader": liveness.leader == Some(member.id), "LastContact": duration::format_duration(silence), "LastTerm": known.term,
-            "LastIndex": last_index, "Healthy": is_healthy, "Voter": is_voter(&known, member.id),
+            "LastIndex": last_index, "Healthy": is_healthy, "Voter": is_voter(&state, &known, member.id),
             "StableSince": host_info::now_rfc3339(),
         }));
     }
-    let voters = state.members.values().filter(|member| is_voter(&known, member.id)).count();
-    let tolerated = healthy_voters.saturating_sub(voters / 2 + 1);
+    let voters = state.members.values().filter(|member| is_voter(&state, &known, member.id)).count();
+    let mut tolerated = healthy_voters.len().saturating_sub(voters / 2 + 1);
+    if let Some(record) = &state.assignment {
+        tolerated = tolerated.min(voter_failure_tolerance(record, |node| healthy_voters.contains(&node)));
+    }
     let is_healthy = liveness.leader.is_some() && servers.iter().all(|server| server["Healthy"] == json!(true));
     ServersHealth { is_healthy, failure_tolerance: tolerated, servers }
 }

@@ -237,8 +237,9 @@ pub async fn announce(consul: &Consul, retry_join: Vec<String>) -> Result<(), St
 pub(crate) async fn wait_until_open(consul: &Consul) {
     while consul.settings().deployment == Deployment::Server && !is_open(&consul.store().state()) {
         let (state, raft) = (consul.store().state(), consul.store().leadership().borrow().clone());
+        let is_changing = state.assignment.as_ref().is_some_and(|assignment| assignment.voter_sets.len() > 1);
         let is_complete = |record: &FormationRecord| match &raft.voters[..] {
-            [voters] if raft.is_leader && raft.is_settled => {
+            [voters] if raft.is_leader && raft.is_settled && !is_changing => {
                 voters.iter().filter(|voter| server_record(&state, **voter).is_some()).count() as u64 >= record.servers
             }
             _ => false,

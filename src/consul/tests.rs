@@ -11,8 +11,8 @@ mod txn;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hasup_base::types::NodeId;
-use hasup_ha::record::MemberKind;
+use hasup_base::types::{DataIncarnation, Generation, NodeId, Timeline, WalPosition};
+use hasup_ha::record::{Assignment, AssignmentReason, MemberKind, SyncStandbySet};
 use hasup_store::raft::{Consensus, RaftTiming};
 use hasup_store::tables::{Command, NewMember, WatchTarget};
 use hasup_store::{SingleNodeTransport, Store};
@@ -43,6 +43,23 @@ pub(crate) fn test_member(name: &str) -> NewMember {
         priority: 0,
         nofailover: true,
         version: env!("CARGO_PKG_VERSION").to_owned(),
+    }
+}
+
+pub(crate) fn assignment(generation: u64, node: NodeId, opened: bool) -> Assignment {
+    let generation = Generation(generation);
+    Assignment {
+        generation,
+        node,
+        incarnation: DataIncarnation(1),
+        promoted: generation,
+        timeline: Timeline(1),
+        start: WalPosition::default(),
+        why: AssignmentReason::Bootstrap,
+        voter_sets: vec![[node].into()],
+        commit_sets: vec![SyncStandbySet::none()],
+        opened,
+        since_opened: Vec::new(),
     }
 }
 
@@ -79,6 +96,26 @@ async fn joining_node_does_not_serve_its_empty_tables() {
     tokio::spawn(woken);
     let consul = Consul::new(ConsulSettings::default(), store, Arc::new(Default::default));
     assert_eq!(send_request(&consul, "GET kv/a?stale", "").await.1, "No cluster leader");
+}
+
+#[tokio::test]
+async fn raft_voter_is_listed_only_once_the_lease_no_longer_needs_the_former_voters() {
+    let (consul, _folder) = start_consul().await;
+    let write = async |command| consul.store().write(command, None, WRITE_TIMEOUT).await.unwrap();
+    let member = NewMember { kind: MemberKind::Data, ..test_member("n2") };
+    let member = NewMember { peer_addresses: vec!["127.0.0.2:8300".to_owned()], ..member };
+    write(Command::AddMember { member, token: None }).await;
+    let (former, new) = ([NodeId(2)], [NodeId(1), NodeId(2)]);
+    let steps = [(1, vec![former.into(), new.into()], false), (2, vec![new.into()], true)];
+    for (generation, voter_sets, is_listed) in steps {
+        let assignment = Assignment { voter_sets, ..assignment(generation, NodeId(2), true) };
+        write(Command::SetAssignment { expected: consul.store().state().assignment_index(), assignment }).await;
+        assert_eq!(send_request(&consul, "GET status/peers", "").await.1.contains("127.0.0.1"), is_listed);
+        for request in ["GET operator/raft/configuration", "GET operator/autopilot/health"] {
+            let response: Value = serde_json::from_str(&send_request(&consul, request, "").await.1).unwrap();
+            assert_eq!(response["Servers"][0]["Voter"], is_listed, "{request}: {response}");
+        }
+    }
 }
 
 /// Returns whether `found` matches `expected`. Objects in `found` may have additional fields.

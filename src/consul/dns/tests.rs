@@ -3,8 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use hasup_base::types::{DataIncarnation, Generation, NodeId, Timeline, WalPosition};
-use hasup_ha::record::{Assignment, AssignmentReason, MemberKind, SyncStandbySet};
+use hasup_ha::record::MemberKind;
 use hasup_store::tables::{Command, CommandReply, NewMember};
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::A;
@@ -16,7 +15,7 @@ use tokio::net::UdpSocket;
 
 use super::{DnsSettings, Transport};
 use crate::dns;
-use crate::tests::{send_request, start_consul_with, test_member, wait_for_catalog};
+use crate::tests::{assignment, send_request, start_consul_with, test_member, wait_for_catalog};
 use crate::{Consul, ConsulSettings, ManagedCatalogEntries, ManagedServicePlacement};
 
 /// Services that the tests register through the agent of `n1`. The next constant holds the catalog registrations.
@@ -355,23 +354,6 @@ async fn managed_service_resolves_by_role_and_hides_client_registrations() {
 }
 
 /// Builds the assignment that makes `node` active.
-fn assignment(generation: u64, node: NodeId, opened: bool) -> Assignment {
-    let generation = Generation(generation);
-    Assignment {
-        generation,
-        node,
-        incarnation: DataIncarnation(1),
-        promoted: generation,
-        timeline: Timeline(1),
-        start: WalPosition::default(),
-        why: AssignmentReason::Bootstrap,
-        voter_sets: vec![[node].into()],
-        commit_sets: vec![SyncStandbySet::none()],
-        opened,
-        since_opened: Vec::new(),
-    }
-}
-
 #[tokio::test]
 async fn answers_by_role_follow_a_failover_at_once() {
     let service_ttl = [("*".to_owned(), Duration::from_secs(60))].into();
