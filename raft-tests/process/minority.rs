@@ -8,16 +8,19 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use raft_tests::http::HttpRequest;
 use raft_tests::program::{acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip};
+use raft_tests::require;
+use raft_tests::wait::wait_until;
 use serde_json::Value;
 
 use crate::network::TestNetwork;
 use crate::node::{
-    TestNode, find_active, form_cluster, is_healthy_cluster, poll_delay, start_cluster, subnet_skip_reason,
+    TOLERANT_LEASE, TestNode, find_active, form_cluster, is_healthy_cluster, poll_delay, start_cluster,
+    subnet_skip_reason,
 };
 use crate::services::{RootProcess, WORKER_SCRIPT, declare_services, worker_timestamps};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
-const MINORITY_BUDGET: Duration = Duration::from_secs(5);
+const MINORITY_BUDGET: Duration = Duration::from_secs(10);
 
 /// Tries to insert a row on `node`, and returns whether the insert was acknowledged.
 fn try_insert(node: &TestNode, row: u64) -> bool {
@@ -45,7 +48,7 @@ fn partitioned_node_writes_for_its_budget_and_its_rows_are_salvaged() {
         node
     });
     let [one, two, last] = &mut nodes;
-    let started = one.start(&[]);
+    let started = one.start(&TOLERANT_LEASE);
     let token = started["join_token"].as_str().unwrap();
     two.join(one, token);
     last.join(one, token);
@@ -56,28 +59,17 @@ fn partitioned_node_writes_for_its_budget_and_its_rows_are_salvaged() {
     one.wait_for_status("a whole cluster", is_healthy_cluster);
 
     network.disconnect(1);
-    let began = Instant::now();
-    let (mut acknowledged, mut row) = (Vec::new(), 1);
-    let (mut last_at, mut gap, mut first) = (Duration::ZERO, Duration::ZERO, Duration::ZERO);
-    while began.elapsed() < MINORITY_BUDGET * 3 {
+    // `minority_writes_last_as_long_as_the_budget` asserts the duration, on an idle machine.
+    let (mut acknowledged, mut row, mut last_at) = (Vec::new(), 0, Instant::now());
+    wait_until(WAIT_TIMEOUT, || {
+        row += 1;
         if try_insert(one, row) {
             acknowledged.push(row);
-            let now = began.elapsed();
-            if now - last_at > gap {
-                // The longest gap lies between the resignation and the restart for minority writes.
-                (gap, first) = (now - last_at, now);
-            }
-            last_at = now;
+            last_at = Instant::now();
         }
-        row += 1;
-        poll_delay();
-    }
-    println!(
-        "after the partition, writes paused for {gap:?}, then continued as minority writes from {first:?} to \
-         {last_at:?}"
-    );
-    assert!(last_at - first < MINORITY_BUDGET + Duration::from_secs(1), "{first:?} to {last_at:?}");
-    assert!(last_at - first > MINORITY_BUDGET / 2, "{first:?} to {last_at:?}");
+        let has_stopped = !acknowledged.is_empty() && last_at.elapsed() > MINORITY_BUDGET / 2;
+        require!(has_stopped && one.accepts_connections(), "no end of writes after {} rows", acknowledged.len())
+    });
     assert!(one.sql("select pg_is_in_recovery()") == "t", "it serves reads again");
     let others = [&*two, &*last];
     let next = others[find_active(&others)];

@@ -7,7 +7,7 @@ use raft_tests::http::{HttpRequest, HttpResponse};
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use serde_json::{Value, json};
 
-use crate::node::{TestNode, is_healthy_cluster};
+use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster};
 
 /// Sends a request with the API token to `node`, and returns the response.
 fn api_request(node: &TestNode, request: &str, form: &str) -> HttpResponse {
@@ -48,7 +48,7 @@ fn node_follows_its_mode_until_an_operator_overrides_it() {
     one.try_start(&["start", "--mode", "leader"])
         .assert_fails(2, &["auto, master, standby, hot_standby, hot_backup or witness"]);
     one.try_start(&["start", "--mode", "master", "--witness"]).assert_fails(2, &["contradicts witness = true"]);
-    let started = one.start(&["--mode", "Auto"]);
+    let started = one.start(&[["--mode", "Auto"], TOLERANT_LEASE].concat());
     let token = started["join_token"].as_str().unwrap();
     two.join_with(&one, token, &["--mode", "HOT_BACKUP"]);
     three.join(&one, token);
@@ -117,17 +117,19 @@ fn node_follows_its_mode_until_an_operator_overrides_it() {
     let left = one.json(&["nodes", "list"]);
     assert_eq!(left.as_array().unwrap().iter().map(|node| &node["name"]).collect::<Vec<_>>(), ["n201", "n202"]);
 
-    // Without an active node, the remaining node responds with `Retry-After`.
+    // Without an active node, the remaining node responds with `Retry-After`: the lease plus one second.
     let response = api_request(&two, "GET /primary", "");
     assert!(response.status == 503 && response.header("Retry-After").is_none(), "{response:?}");
     one.kill();
     two.wait_for_status("that nobody is active", |status| status["cluster"]["majority"] == false);
     for (path, code) in [("/primary", 503), ("/api/v3.1/status", 400)] {
-        let response = api_request(&two, &format!("GET {path}"), "");
-        assert!(response.status == code && response.header("Retry-After") == Some("2"), "{path}: {response:?}");
+        two.wait_for_status(&format!("{code} with Retry-After for {path}"), |_| {
+            let response = api_request(&two, &format!("GET {path}"), "");
+            response.status == code && response.header("Retry-After") == Some("5")
+        });
     }
     let response = api_request(&two, "PUT /v1/kv/a", "1");
     let code = serde_json::from_slice::<Value>(&response.body).unwrap()["code"].clone();
     assert_eq!(code, json!("no_majority"), "{response:?}");
-    assert_eq!(response.header("Retry-After"), Some("2"), "{response:?}");
+    assert_eq!(response.header("Retry-After"), Some("5"), "{response:?}");
 }

@@ -119,7 +119,7 @@ fn cluster_without_postgres_serves_keys_and_roles_and_never_speaks_of_a_database
         assert_eq!(nix::unistd::User::from_uid(owner.into()).unwrap().unwrap().name, "hasup");
     }
     wait_for_check(&nodes[1], "OK", |check| check.code == Some(0));
-    assert_eq!(nodes[1].json(&["status"])["cluster"]["losses_survived"], 1);
+    nodes[1].wait_for_status("redundancy", |status| status["cluster"]["losses_survived"] == 1);
     assert_eq!(nodes.each_ref().map(|node| http_status(node, "/primary")), [200, 503, 503]);
     assert_eq!(nodes.each_ref().map(|node| http_status(node, "/replica")), [503, 200, 200]);
     assert_eq!(nodes.each_ref().map(|node| http_status(node, "/health")), [200; 3]);
@@ -141,7 +141,7 @@ fn cluster_without_postgres_serves_keys_and_roles_and_never_speaks_of_a_database
     nodes[2].kill();
     assert_eq!(find_active(&nodes), 1);
     assert_eq!(get(&nodes[0], "kv/a?raw").text(), "1");
-    assert_eq!(nodes[0].json(&["status"])["cluster"]["losses_survived"], 0);
+    nodes[0].wait_for_status("no redundancy", |status| status["cluster"]["losses_survived"] == 0);
     nodes[2].run();
     nodes[0].wait_for_status("a whole cluster", is_healthy_cluster);
 

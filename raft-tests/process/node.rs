@@ -24,6 +24,9 @@ const POSTGRES_READY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for one hasup command, in seconds, as an argument for `timeout`.
 const COMMAND_TIMEOUT_SECS: &str = "70";
 
+/// Flags for a lease of 4 s. With the default of 1 s, a stall on a busy machine causes a failover.
+pub(crate) const TOLERANT_LEASE: [&str; 2] = ["--options", "check_ttl_multiplier=2"];
+
 /// A well-formed join token that no cluster accepts: the prefix, an id, a secret and a fingerprint.
 pub(crate) const DUMMY_JOIN_TOKEN: &str =
     "hasup1-00000000-00000000000000000000000000000000-0000000000000000000000000000000000000000000000000000000000000000";
@@ -571,7 +574,7 @@ pub(crate) fn form_cluster([mut one, mut two, mut three]: [TestNode; 3], more: &
 /// peer responds in place of a dead node, and a peer's view may be stale.
 #[track_caller]
 pub(crate) fn find_active<N: std::borrow::Borrow<TestNode>>(nodes: &[N]) -> usize {
-    wait_until(POSTGRES_READY_TIMEOUT, || {
+    wait_until(START_TIMEOUT, || {
         let is_active = |node: &N| {
             let node: &TestNode = node.borrow();
             let status: Value = serde_json::from_str(&node.hasup(&["status", "--json"]).out).unwrap_or_default();

@@ -114,7 +114,7 @@ fn recovered_clone_is_overruled_and_either_side_can_continue() {
     wait_until_stopped(&clone, "The recovery of n3 was overruled");
     one.sql("insert into t values (2)");
     assert_eq!(primary_start(), started, "the primary was never interrupted");
-    assert!(is_healthy_cluster(&one.json(&["status"])));
+    one.wait_for_status("a healthy cluster", is_healthy_cluster);
 
     follow_advice_to_continue(&clone);
     assert_eq!(clone.sql("select sum(n) from t"), "-3");

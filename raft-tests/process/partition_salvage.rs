@@ -1,4 +1,4 @@
-//! Test of a one-minute network partition during which clients write to the same rows on both sides. `hasup salvage`
+//! Test of a network partition during which clients write to the same rows on both sides. `hasup salvage`
 //! contains exactly the minority writes of the isolated node.
 
 use std::collections::BTreeSet;
@@ -10,12 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use raft_tests::program::{acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip};
+use raft_tests::wait::wait_until;
 
 use crate::network::TestNetwork;
-use crate::node::{TestNode, find_active, is_healthy_cluster, poll_delay};
+use crate::node::{TOLERANT_LEASE, TestNode, find_active, is_healthy_cluster, poll_delay};
 
-const PARTITION_DURATION: Duration = Duration::from_secs(60);
-const MINORITY_BUDGET: Duration = Duration::from_secs(45);
+/// The time by which the partition outlasts the budget for minority writes.
+const PARTITION_MARGIN: Duration = Duration::from_secs(15);
 const REJOIN_TIMEOUT: Duration = Duration::from_secs(240);
 const TABLES: [&str; 5] = ["client", "job", "note", "kinds", "done"];
 
@@ -107,7 +108,17 @@ fn run_writer(node: &TestNode, first: u64, meets: &str, is_over: &AtomicBool) ->
 #[test]
 #[ignore = "extended"]
 fn minority_writes_during_a_partition_are_salvaged_row_by_row() {
-    let name = "minority_writes_during_a_partition_are_salvaged_row_by_row";
+    partition_and_salvage("minority_writes_during_a_partition_are_salvaged_row_by_row", false);
+}
+
+#[test]
+#[ignore = "full"]
+fn minority_writes_last_as_long_as_the_budget() {
+    partition_and_salvage("minority_writes_last_as_long_as_the_budget", true);
+}
+
+/// With `is_timed`, partitions for a minute with the default lease and asserts durations, which needs an idle machine.
+fn partition_and_salvage(name: &str, is_timed: bool) {
     if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip(name, &why);
     }
@@ -119,13 +130,14 @@ fn minority_writes_during_a_partition_are_salvaged_row_by_row() {
         node
     });
     let [one, two, last] = &mut nodes;
-    let started = one.start(&[]);
+    let budget = Duration::from_secs(if is_timed { 45 } else { 12 });
+    let started = one.start(if is_timed { &[] } else { &TOLERANT_LEASE });
     let token = started["join_token"].as_str().unwrap();
     two.join(one, token);
     last.join(one, token);
     let [one, two, last] = &nodes;
     one.wait_for_status("a whole cluster", is_healthy_cluster);
-    one.json(&["options", "set", "minority=active", &format!("minority_budget={}s", MINORITY_BUDGET.as_secs())]);
+    one.json(&["options", "set", "minority=active", &format!("minority_budget={}s", budget.as_secs())]);
     one.sql("create database shop");
     one.sql_in("shop", SETUP_SQL);
     one.sql("create database as_of_the_cut template shop");
@@ -139,7 +151,7 @@ fn minority_writes_during_a_partition_are_salvaged_row_by_row() {
         let alone = scope.spawn(|| run_writer(one, 10_000, "current_setting('hasup.minority', true) = 'on'", &is_over));
         let next = [two, last][find_active(&[two, last])];
         let others = scope.spawn(|| run_writer(next, 1_000_000_000, "true", &is_over));
-        while began.elapsed() < PARTITION_DURATION {
+        while began.elapsed() < budget + PARTITION_MARGIN {
             poll_delay();
         }
         is_over.store(true, Ordering::Relaxed);
@@ -147,10 +159,12 @@ fn minority_writes_during_a_partition_are_salvaged_row_by_row() {
     });
     let (from, to) = (alone.acknowledged[0].1 - began, alone.acknowledged.last().unwrap().1 - began);
     println!("{} minority transactions, from {from:.1?} to {to:.1?} after the partition", alone.acknowledged.len());
-    assert!(
-        to - from < MINORITY_BUDGET + Duration::from_secs(1) && to - from > MINORITY_BUDGET / 2,
-        "{from:?} to {to:?}"
-    );
+    if is_timed {
+        assert!(to - from < budget + Duration::from_secs(1) && to - from > budget / 2, "{from:?} to {to:?}");
+    }
+    one.wait_for_status("the end of the budget", |status| {
+        status["state"] != "active_minority" && one.accepts_connections()
+    });
     let (on_its_side, with_a_majority) = (table_digests(one), table_digests(next));
 
     network.reconnect(1);
@@ -174,10 +188,12 @@ fn minority_writes_during_a_partition_are_salvaged_row_by_row() {
     next.sql_in("shop", "delete from done where id > 2000000000");
     assert_eq!(table_digests(next), with_a_majority);
 
-    let listed = next.json(&["salvage"]);
+    let found = wait_until(REJOIN_TIMEOUT, || {
+        let listed = next.json(&["salvage"]);
+        let found = listed["found"].as_array().unwrap().iter().find(|found| found["tables"][0].is_object());
+        found.cloned().ok_or_else(|| format!("no rows were salvaged: {listed}\n{}", one.log()))
+    });
     println!("{}", next.hasup(&["salvage"]).out);
-    let found = listed["found"].as_array().unwrap().iter().find(|found| found["tables"][0].is_object());
-    let found = found.unwrap_or_else(|| panic!("no rows were salvaged: {listed}\n{}", one.log()));
     assert_eq!(found["besides"], serde_json::json!([]));
     let shown = one.json(&["salvage", "show", found["id"].as_str().unwrap()]);
     let rows = shown["rows"].as_array().unwrap().iter().filter(|row| row["table"] == "public.done");

@@ -6,7 +6,9 @@ use nix::sys::signal::Signal;
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use serde_json::Value;
 
-use crate::node::{TestNode, is_healthy_cluster, postgres_bin_dir, run_as_postgres, start_cluster, wait_for_check};
+use crate::node::{
+    TOLERANT_LEASE, TestNode, is_healthy_cluster, postgres_bin_dir, run_as_postgres, start_cluster, wait_for_check,
+};
 
 fn pg_ctl(node: &TestNode, words: &[&str]) {
     let pgdata = node.data_dir().join("pgdata").display().to_string();
@@ -53,7 +55,7 @@ fn paused_cluster_leaves_postgresql_to_the_operator() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let [one, two, mut three] = start_cluster(221, &[]);
+    let [one, two, mut three] = start_cluster(221, &TOLERANT_LEASE);
     one.sql("create table kept as select 1 as row");
     let told = two.json(&["pause", "--for", "1h"])["message"].to_string();
     assert!(

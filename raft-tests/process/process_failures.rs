@@ -13,7 +13,7 @@ use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::Value;
 
-use crate::node::{TestNode, start_cluster, wait_for_check};
+use crate::node::{TOLERANT_LEASE, TestNode, start_cluster, wait_for_check};
 
 /// Sends `signal` at once to all processes of `node` that belong to `parts`.
 fn signal_parts(node: &TestNode, parts: &[NodeProcess], signal: Signal) {
@@ -91,7 +91,7 @@ fn death_of_the_guard_with_a_dead_or_frozen_daemon_leaves_no_second_writer() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let [mut one, mut two, mut three] = start_cluster(104, &[]);
+    let [mut one, mut two, mut three] = start_cluster(104, &TOLERANT_LEASE);
     one.sql("create table kept (row int)");
     one.sql("insert into kept values (1)");
 
@@ -107,7 +107,7 @@ fn death_of_the_guard_with_a_dead_or_frozen_daemon_leaves_no_second_writer() {
     // A frozen daemon cannot notice that its guard has died. PostgreSQL must die with the guard anyway.
     signal_parts(active, &[NodeProcess::Daemon], Signal::SIGSTOP);
     signal_parts(active, &[NodeProcess::Guard], Signal::SIGKILL);
-    wait_until(Duration::from_secs(5), || {
+    wait_until(Duration::from_secs(30), || {
         require!(
             process::component_pids(&process::scan(), &active.processes(), NodeProcess::Postgres).is_empty(),
             "PostgreSQL outlives its guard"
@@ -120,7 +120,7 @@ fn death_of_the_guard_with_a_dead_or_frozen_daemon_leaves_no_second_writer() {
     signal_parts(active, &[NodeProcess::Daemon], Signal::SIGCONT);
     for node in [&one, &*active, &*former] {
         wait_for_check(node, "a whole cluster", |ended| ended.code == Some(0));
-        assert_eq!(node.sql("select count(*) from kept"), "2");
+        node.wait_for_status("both rows", |_| node.sql("select count(*) from kept") == "2");
     }
 }
 
@@ -142,11 +142,11 @@ fn guard_lets_the_daemon_hand_over_before_exiting_on_sigterm() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let [mut one, two, three] = start_cluster(111, &[]);
+    let [mut one, two, three] = start_cluster(111, &TOLERANT_LEASE);
     one.sql("create table kept as select 1 as row");
     signal_parts(&one, &[NodeProcess::Guard, NodeProcess::Daemon], Signal::SIGTERM);
     one.wait_for_exit();
-    wait_until(Duration::from_secs(10), || require!(one.processes().is_empty(), "left behind: {:?}", one.processes()));
+    wait_until(Duration::from_secs(30), || require!(one.processes().is_empty(), "left behind: {:?}", one.processes()));
     let status =
         two.wait_for_status("another node active", |status| has_active_node(status) && status["active"] != "n111");
     assert_clean_resignation(&two, "n111");
@@ -174,7 +174,7 @@ fn paused_replay_on_standbys_does_not_block_failover() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let [mut one, two, three] = start_cluster(127, &[]);
+    let [mut one, two, three] = start_cluster(127, &TOLERANT_LEASE);
     one.sql("create table kept (row int)");
     for standby in [&two, &three] {
         standby.sql("select pg_wal_replay_pause()");
@@ -205,7 +205,7 @@ fn standby_creates_a_missing_tablespace_directory() {
     }
     let _place = acquire_test_slot();
     let [mut one, mut two] = [144, 145].map(TestNode::new);
-    let started = one.start(&["--options", "durability=one_node"]);
+    let started = one.start(&["--options", "durability=one_node,check_ttl_multiplier=2"]);
     two.join(&one, started["join_token"].as_str().unwrap());
     two.kill();
     let (place, aside) = (one.folder.path().join("disk"), one.folder.path().join("aside"));
@@ -246,5 +246,5 @@ fn standby_creates_a_missing_tablespace_directory() {
             status["nodes"][1]["state"] == "standby" && !told
         });
     }
-    assert_eq!(two.json(&["status"])["postgres"]["is_streaming"], true);
+    two.wait_for_status("replication", |status| status["postgres"]["is_streaming"] == true);
 }

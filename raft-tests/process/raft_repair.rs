@@ -8,7 +8,7 @@ use std::process::Stdio;
 
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 
-use crate::node::{TestNode, find_active, is_healthy_cluster, start_cluster};
+use crate::node::{TOLERANT_LEASE, TestNode, find_active, is_healthy_cluster, start_cluster};
 
 /// Deletes or damages the Raft log of the stopped `node`, and asserts that the daemon then refuses to start.
 fn break_raft_log(node: &TestNode, is_damaged: bool) {
@@ -35,7 +35,7 @@ fn repair_restores_the_raft_log_from_peers_and_keeps_the_database() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let [mut one, mut two, mut three] = start_cluster(221, &[]);
+    let [mut one, mut two, mut three] = start_cluster(221, &TOLERANT_LEASE);
     one.sql("create table kept (row int)");
     three.hasup(&["repair"]).assert_fails(3, &["already runs", "for a node that does not start"]);
     let folder = |node: &TestNode| fs::metadata(node.data_dir().join("pgdata")).unwrap().ino();

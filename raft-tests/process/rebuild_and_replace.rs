@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use serde_json::Value;
 
-use crate::node::{TestNode, is_healthy_cluster, poll_delay, start_cluster, wait_for_check};
+use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster, poll_delay, start_cluster, wait_for_check};
 
 /// The bytes that the test writes into a table page to corrupt it.
 const CORRUPT_BYTES: [u8; 64] = [0xA5; 64];
@@ -30,7 +30,7 @@ fn rebuild_removes_undetected_corruption_without_stalling_writes() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let [one, two, three] = start_cluster(191, &[]);
+    let [one, two, three] = start_cluster(191, &TOLERANT_LEASE);
     one.sql("create table kept as select n as row, repeat('x', 500) as filler from generate_series(1, 2000) n");
     one.sql("create table written (row int)");
     let sum = "select count(*) || ' ' || sum(hashtextextended(kept::text, 0)) from kept";
@@ -95,7 +95,7 @@ fn replacing_a_lost_node_keeps_its_name_priority_and_redundancy() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let [one, two, mut three] = start_cluster(194, &[]);
+    let [one, two, mut three] = start_cluster(194, &TOLERANT_LEASE);
     one.sql("create table kept as select generate_series(1, 1000) as row");
     one.json(&["nodes", "set", "n196", "priority=150"]);
     one.hasup(&["nodes", "replace", "n196"])

@@ -12,7 +12,7 @@ use raft_tests::wait::wait_until;
 use serde_json::Value;
 
 use crate::files::{declare_uploads, write_upload};
-use crate::node::{TestNode, is_healthy_cluster, poll_delay, start_cluster};
+use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster, poll_delay, start_cluster};
 use crate::services::RootProcess;
 
 /// Timeout for writes to resume after `hasup recover`. The tests also use it for replication to catch up.
@@ -50,7 +50,7 @@ fn excluded_nodes_without_extra_data_rejoin_automatically() {
     if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
-    let [mut one, mut two, last] = start_cluster(236, &[]);
+    let [mut one, mut two, last] = start_cluster(236, &TOLERANT_LEASE);
     let rebuilds = || last.hasup(&["history"]).out.matches(" rebuilt: ").count();
     let before = rebuilds();
     one.sql("create table kept as select generate_series(1, 1000) as n");
@@ -121,7 +121,7 @@ fn after_recovery_excluded_nodes_with_extra_data_never_serve_until_rejoined() {
     if let Some(why) = postgres_skip_reason() {
         return skip(name, &why);
     }
-    let [mut one, mut two, mut last] = start_cluster(211, &[]);
+    let [mut one, mut two, mut last] = start_cluster(211, &TOLERANT_LEASE);
     last.hasup(&["recover"]).assert_fails(3, &["A majority of the nodes answers", "Nothing was done"]);
     one.sql("create table kept (n int)");
     one.sql("insert into kept select generate_series(1, 1000)");

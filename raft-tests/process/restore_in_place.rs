@@ -14,7 +14,7 @@ use serde_json::Value;
 use tempfile::TempDir;
 
 use crate::backup::{backup_skip_reason, enable_backups, format_time, now_ms};
-use crate::node::{TestNode, is_healthy_cluster, read_tree, start_cluster};
+use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster, read_tree, start_cluster};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 const ROWS: &str = "select string_agg(n::text, ',' order by n) from kept";
@@ -84,9 +84,7 @@ fn spawn_restore(node: &TestNode, moment: &Moment) -> Child {
 
 impl Bench {
     fn start(number: u8) -> Self {
-        let nodes = start_cluster(number, &[]);
-        // Three restores at once keep a small machine busy.
-        nodes[0].json(&["options", "set", "check_ttl_multiplier=2"]);
+        let nodes = start_cluster(number, &TOLERANT_LEASE);
         nodes[0].sql("create table kept (n int primary key)");
         let target = enable_backups(&nodes[0], &[]);
         wait_until(WAIT_TIMEOUT, || {

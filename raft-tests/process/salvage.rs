@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use serde_json::Value;
 
-use crate::node::{TestNode, is_healthy_cluster, poll_delay, start_cluster};
+use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster, poll_delay, start_cluster};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 const DATABASE: &str = "my 'shop'";
@@ -96,7 +96,7 @@ fn salvage_export_reproduces_the_tables_of_the_lost_node() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let [mut one, two, last] = start_cluster(221, &[]);
+    let [mut one, two, last] = start_cluster(221, &TOLERANT_LEASE);
     one.json(&["options", "set", "durability=one_node"]);
     one.sql(&format!("create database \"{DATABASE}\""));
     let sql = |statement: &str| one.sql_in(DATABASE, statement);

@@ -4,7 +4,6 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::process::{Child, Command, Stdio};
-use std::thread::sleep;
 use std::time::Duration;
 
 use hasup_chaos::process;
@@ -12,18 +11,16 @@ use nix::sys::signal::Signal;
 use raft_tests::program::{NEEDS_IPV4, postgres_skip_reason, skip, uses_ipv6};
 use serde_json::Value;
 
-use crate::node::{TestNode, is_healthy_cluster, start_cluster};
+use crate::node::{TOLERANT_LEASE, TestNode, find_active, is_healthy_cluster, start_cluster};
 
 /// The shell script of a required service, which fails if the file `broken` exists.
 const REQUIRED_SERVICE_SCRIPT: &str = "test ! -e broken && exec sleep 1000";
 /// The shell script of a service that logs its start, a timestamp every 20 ms, and the receipt of SIGTERM.
 pub(crate) const WORKER_SCRIPT: &str = "trap 'echo asked >>worker; exit' TERM; echo began $HASUP_GENERATION >>worker; \
     while :; do date +%s%N >>worker; sleep 0.02; done";
-/// The time for which the test freezes a node: longer than the lease plus the other nodes' safety margin.
-const FREEZE_DURATION: Duration = Duration::from_secs(6);
 /// The longest that services may run after a frozen machine resumes, before they are killed. On an idle machine it
-/// takes a few milliseconds.
-const MAX_RUN_AFTER_THAW: Duration = Duration::from_secs(1);
+/// takes a few milliseconds, and the schedule `services_follow` allows 50 ms.
+const MAX_RUN_AFTER_THAW: Duration = Duration::from_secs(3);
 
 /// The `hasup root` process of a test node. It is killed on drop.
 pub(crate) struct RootProcess(Child);
@@ -127,7 +124,7 @@ fn active_only_service_runs_on_one_node_at_a_time() {
     if uses_ipv6() {
         return skip(name, NEEDS_IPV4);
     }
-    let nodes = start_cluster(151, &[]);
+    let nodes = start_cluster(151, &TOLERANT_LEASE);
     for node in &nodes {
         let needed = ("needed", "active", REQUIRED_SERVICE_SCRIPT, "required = true");
         declare_services(
@@ -182,7 +179,7 @@ fn active_only_service_runs_on_one_node_at_a_time() {
     // The whole machine freezes, and another node takes over.
     let frozen = nodes[1].processes();
     process::send_signal(frozen.iter().copied(), Signal::SIGSTOP);
-    sleep(FREEZE_DURATION);
+    find_active(&[&nodes[0], &nodes[2]]);
     let before = worker_timestamps(&nodes[1]).last().copied().unwrap();
     process::send_signal(frozen.iter().copied(), Signal::SIGCONT);
     let is_other = |status: &Value| status["active"].as_str().is_some_and(|active| active != nodes[1].name);

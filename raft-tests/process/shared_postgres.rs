@@ -5,7 +5,7 @@ use std::process::Command;
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use serde_json::Value;
 
-use crate::node::{TestNode, is_healthy_cluster, start_cluster};
+use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster, start_cluster};
 
 /// Returns the value of the PostgreSQL setting `name` on each node.
 fn setting_values(nodes: &[TestNode], name: &str) -> Vec<String> {
@@ -21,7 +21,7 @@ fn one_command_changes_settings_and_access_rules_on_all_nodes() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let nodes = start_cluster(171, &[]);
+    let nodes = start_cluster(171, &TOLERANT_LEASE);
     let [one, two, _] = &nodes;
     one.sql("create role visitor login");
     let set = two.hasup(&["postgres", "set", "Work_Mem = '17MB'", "max_connections=150"]);

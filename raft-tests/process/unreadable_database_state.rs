@@ -4,7 +4,7 @@ use std::fs;
 
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 
-use crate::node::{start_cluster, wait_until_all_are_healthy};
+use crate::node::{TOLERANT_LEASE, start_cluster, wait_until_all_are_healthy};
 
 #[test]
 fn standby_with_a_damaged_record_of_foreign_timelines_waits_for_a_rebuild() {
@@ -13,7 +13,7 @@ fn standby_with_a_damaged_record_of_foreign_timelines_waits_for_a_rebuild() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let mut nodes = start_cluster(227, &[]);
+    let mut nodes = start_cluster(227, &TOLERANT_LEASE);
     // An unknown replication source needs no operator.
     nodes[2].kill_daemon();
     fs::write(nodes[2].data_dir().join("postgres/follows.json"), "{").unwrap();

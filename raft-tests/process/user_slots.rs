@@ -12,7 +12,7 @@ use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 
-use crate::node::{TestNode, is_healthy_cluster, poll_delay, postgres_bin_dir, start_cluster};
+use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster, poll_delay, postgres_bin_dir, start_cluster};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -98,7 +98,7 @@ fn wal_receiver_continues_after_switchover_and_failover() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let mut nodes = start_cluster(211, &[]);
+    let mut nodes = start_cluster(211, &TOLERANT_LEASE);
     nodes[0].sql("create role barman login replication password 'b'");
     nodes[0].sql("create table kept (text text)");
     let folder = nodes[0].folder.path().join("received");

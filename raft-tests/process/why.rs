@@ -9,7 +9,7 @@ use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::wait::wait_until;
 use serde_json::Value;
 
-use crate::node::{TestNode, find_active, is_healthy_cluster, start_cluster};
+use crate::node::{TOLERANT_LEASE, TestNode, find_active, is_healthy_cluster, start_cluster};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -38,7 +38,7 @@ fn why_reports_the_fault_that_caused_each_role_change() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let mut nodes = start_cluster(224, &[]);
+    let mut nodes = start_cluster(224, &TOLERANT_LEASE);
     nodes[0].json(&["switchover", "--to", &nodes[1].name]);
     let ordered = wait_for_explanation(&nodes[2], "cause", "an operator ordered a switchover");
     assert_eq!(

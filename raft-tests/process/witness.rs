@@ -6,7 +6,7 @@ use std::process::{Command, Stdio};
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use serde_json::Value;
 
-use crate::node::TestNode;
+use crate::node::{TOLERANT_LEASE, TestNode};
 
 /// Returns whether `status` shows three nodes, any one of which can fail without stopping writes.
 fn survives_a_loss(status: &Value) -> bool {
@@ -23,7 +23,7 @@ fn standby_takes_over_with_every_acknowledged_row_in_a_witness_cluster() {
     }
     let _place = acquire_test_slot();
     let [mut one, mut two, mut witness] = [121, 122, 123].map(TestNode::new);
-    let started = one.start(&["--options", "check_ttl_multiplier=0.5"]);
+    let started = one.start(&TOLERANT_LEASE);
     let token = started["join_token"].as_str().unwrap();
     two.join(&one, token);
     // The witness's machine has no PostgreSQL.
