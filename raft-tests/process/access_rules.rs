@@ -11,7 +11,7 @@ use raft_tests::program::{acquire_test_slot, namespace_skip_reason, postgres_ski
 use raft_tests::wait::wait_for_true;
 
 use crate::network::TestNetwork;
-use crate::node::{TestNode, form_cluster, start_cluster, wait_for_check};
+use crate::node::{TOLERANT_LEASE, TestNode, form_cluster, start_cluster, wait_for_check};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -81,7 +81,7 @@ fn rules_apply_from_the_first_connection_after_a_join_a_return_and_a_rebuild() {
     }
     let _place = acquire_test_slot();
     let [mut one, mut two, mut three] = [231, 232, 233].map(TestNode::new);
-    let started = one.start(&[]);
+    let started = one.start(&TOLERANT_LEASE);
     create_roles(&one);
     reject(&one, "first");
     for node in [&mut two, &mut three] {
@@ -114,7 +114,7 @@ fn node_without_a_quorum_admits_clients_only_with_an_intact_copy_of_the_rules() 
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let [mut one, mut two, mut three] = start_cluster(234, &[]);
+    let [mut one, mut two, mut three] = start_cluster(234, &TOLERANT_LEASE);
     create_roles(&one);
     reject(&one, "first");
     wait_for_true("the roles have replicated", TIMEOUT, || admits(&three, "third"));
@@ -157,7 +157,7 @@ fn partitioned_node_keeps_its_rules_and_applies_missed_ones_on_its_return() {
         network.attach(&mut node, number.into());
         node
     });
-    let [one, two, _three] = form_cluster(nodes, &[]);
+    let [one, two, _three] = form_cluster(nodes, &TOLERANT_LEASE);
     create_roles(&one);
     reject(&one, "first");
     let is_admitted = |role| {
@@ -184,7 +184,7 @@ fn node_that_cannot_apply_a_rejection_admits_nobody_and_is_not_healthy() {
         return skip(name, &why);
     }
     let _place = acquire_test_slot();
-    let [one, two, mut three] = start_cluster(237, &[]);
+    let [one, two, mut three] = start_cluster(237, &TOLERANT_LEASE);
     create_roles(&one);
     let provide_list = |node: &TestNode| fs::write(node.data_dir().join("postgres/guests"), "second\n").unwrap();
     provide_list(&two);

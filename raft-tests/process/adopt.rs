@@ -10,7 +10,7 @@ use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 
-use crate::node::{TestNode, postgres_bin_dir, read_tree, run_as_postgres, wait_for_check};
+use crate::node::{TOLERANT_LEASE, TestNode, postgres_bin_dir, read_tree, run_as_postgres, wait_for_check};
 
 /// A PostgreSQL server with Debian's layout inside a test node's directory: data, configuration and socket are in
 /// separate directories.
@@ -142,7 +142,7 @@ fn adoption_preserves_data_settings_and_access_rules_on_all_nodes() {
         .assert_fails(3, &["--adopt", "Nothing in it was changed"]);
     assert!(read_tree(Path::new(&pgdata)) == before, "a refusal touched the data");
 
-    let started = node.start(&["--adopt", &pgdata]);
+    let started = node.start(&[["--adopt", pgdata.as_str()], TOLERANT_LEASE].concat());
     let log = node.log();
     for told in
         ["adopting PostgreSQL", "hasup overrides", "synchronous_commit = on (was off)", "pg_hba.conf", "checksums"]
@@ -184,8 +184,7 @@ fn adoption_preserves_data_settings_and_access_rules_on_all_nodes() {
     let warned = |text: &str| text.contains("ICU 1.5") && text.contains("REINDEX DATABASE") && text.contains(cure);
     assert!(warned(joined["warnings"][0].as_str().unwrap()), "{joined}");
     for member in [&node, &second] {
-        let checked = member.hasup(&["check"]);
-        assert!(checked.code == Some(1) && warned(&checked.out), "{checked:?}");
+        wait_for_check(member, "the collation warning", |checked| checked.code == Some(1) && warned(&checked.out));
         assert!(warned(&member.hasup(&["status"]).out), "{:?}", member.hasup(&["status"]));
     }
     server.sql("tales", "alter database tales refresh collation version");

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 use raft_tests::http::HttpRequest;
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::require;
-use raft_tests::wait::wait_until;
+use raft_tests::wait::{wait_for_true, wait_until};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -130,11 +130,11 @@ fn wal_that_a_dead_active_node_did_not_archive_is_archived_by_the_next() {
         return skip("wal_that_a_dead_active_node_did_not_archive_is_archived_by_the_next", &why);
     }
     let _slot = acquire_test_slot();
-    let mut nodes = start_cluster(31, &[]);
+    let mut nodes = start_cluster(31, &LONG_LEASE);
     nodes[0].sql("create table rows (n int)");
     nodes[1].hasup(&["backup", "now"]).assert_fails(3, &["no backups", "hasup backup enable"]);
     let target = enable_backups(&nodes[1], &["--wal-within", "2s"]);
-    assert_eq!(metric(&nodes[2], "hasup_backup_ok"), Some(1));
+    wait_for_true("the backup metric", BACKUP_TIMEOUT, || metric(&nodes[2], "hasup_backup_ok") == Some(1));
 
     let unmounted = Unmounted::new(target.path());
     nodes[0].sql("insert into rows values (1); select pg_switch_wal()");
@@ -154,5 +154,5 @@ fn wal_that_a_dead_active_node_did_not_archive_is_archived_by_the_next() {
     assert_eq!(active.json(&["backup", "list"])["restorable"].as_array().unwrap().len(), 1);
     assert_eq!(restore_rows_by_hand(target.path(), between), [1, 2].into());
     assert_eq!(restore_rows_by_hand(target.path(), end), [1, 2, 3, 4].into());
-    assert_eq!(metric(active, "hasup_backup_archiving"), Some(1));
+    wait_for_true("the archiving metric", BACKUP_TIMEOUT, || metric(active, "hasup_backup_archiving") == Some(1));
 }

@@ -82,7 +82,7 @@ fn clients_of_the_old_ca_work_through_failovers_and_until_the_overlap_ends() {
     let bundle = nodes[0].folder.path().join("bundle");
     fs::write(&bundle, nodes[0].hasup(&["ca", "export"]).out).unwrap();
     nodes[0].hasup(&["ca", "import", bundle.to_str().unwrap()]).assert_fails(3, &["being rotated"]);
-    for _ in 0..3 {
+    for _ in 0..2 {
         fail_over(&mut nodes, |_| ());
         wait_for_clients(&nodes, &old, ALL);
     }

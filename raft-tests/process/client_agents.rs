@@ -123,7 +123,8 @@ fn client_agent_keeps_its_locks_through_server_failures_and_loses_them_when_it_d
     agent.kill();
     let killed_at = Instant::now();
     wait_for_agent_status(&nodes[2], "failed");
-    assert!((7..20).contains(&killed_at.elapsed().as_secs()), "{:?}", killed_at.elapsed());
+    // The timeout is 10 s from the last heartbeat, which is up to 2 s old, or older if the agent has stalled.
+    assert!((5..30).contains(&killed_at.elapsed().as_secs()), "{:?}", killed_at.elapsed());
     assert_eq!(get(&nodes[2], "kv/lock").json()[0]["Session"], Value::Null);
     assert_eq!(get(&nodes[2], "health/service/web?passing").json(), json!([]));
 

@@ -12,7 +12,7 @@ use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::Value;
 
-use crate::node::{TestNode, hostport, poll_delay, read_tree, run_hasup, wait_for_check};
+use crate::node::{TOLERANT_LEASE, TestNode, hostport, poll_delay, read_tree, run_hasup, wait_for_check};
 
 fn json_str(value: &Value) -> &str {
     value.as_str().unwrap_or_else(|| panic!("{value} is no text"))
@@ -383,7 +383,7 @@ fn cluster_grows_to_three_nodes_and_shrinks_by_command() {
     }
     let _place = acquire_test_slot();
     let (mut first, mut second, mut third) = (TestNode::new(61), TestNode::new(62), TestNode::new(63));
-    let started = first.start(&[]);
+    let started = first.start(&TOLERANT_LEASE);
     let ca = first.data_dir().join("tls/ca.crt");
     let shown = Command::new("openssl").args(["x509", "-noout", "-fingerprint", "-sha256", "-in"]).arg(ca).output();
     let shown = String::from_utf8_lossy(&shown.unwrap().stdout).into_owned();

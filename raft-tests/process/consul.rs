@@ -11,7 +11,7 @@ use raft_tests::program::{NEEDS_IPV4, postgres_skip_reason, skip, uses_ipv6};
 use raft_tests::wait::wait_for;
 use serde_json::{Value, json};
 
-use crate::node::{TestNode, is_healthy_cluster, poll_delay, start_cluster};
+use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster, poll_delay, start_cluster};
 
 /// Timeout for a request to Consul's API, in addition to any wait that the request itself specifies.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -101,7 +101,7 @@ fn every_node_serves_consul_clients_through_restarts_and_a_switchover() {
     if uses_ipv6() {
         return skip(name, NEEDS_IPV4);
     }
-    let mut nodes = start_cluster(96, &[]);
+    let mut nodes = start_cluster(96, &TOLERANT_LEASE);
     for (node, value) in nodes.iter().zip(["1", "2", "3"]) {
         assert_eq!(put(node, "kv/a", value).text(), "true");
         let read = nodes.each_ref().map(|node| get(node, "kv/a?raw").text());
@@ -111,7 +111,7 @@ fn every_node_serves_consul_clients_through_restarts_and_a_switchover() {
 
     // A lock whose session was created on the first node.
     let session =
-        put(&nodes[0], "session/create", r#"{"TTL":"10s","LockDelay":"0s"}"#).json()["ID"].as_str().unwrap().to_owned();
+        put(&nodes[0], "session/create", r#"{"TTL":"90s","LockDelay":"0s"}"#).json()["ID"].as_str().unwrap().to_owned();
     assert_eq!(put(&nodes[0], &format!("kv/lock?acquire={session}"), "mine").text(), "true");
     for number in 0..3 {
         nodes[number].kill_daemon();
@@ -131,8 +131,10 @@ fn every_node_serves_consul_clients_through_restarts_and_a_switchover() {
 
     const PRIMARY: &str = "health/service/postgresql?tag=primary&passing";
     let [one, two, _] = &nodes;
-    let first = get(two, PRIMARY);
-    assert_eq!(node_names(&first), [one.name.as_str()]);
+    let first = wait_for("the primary in the catalog", RESPONSE_TIMEOUT, || {
+        let response = get(two, PRIMARY);
+        (node_names(&response) == [one.name.as_str()]).then_some(response)
+    });
     scope(|scope| {
         // The query may first return an empty result, while there is no primary.
         let waiting = scope.spawn(|| {

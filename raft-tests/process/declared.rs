@@ -7,7 +7,7 @@ use std::os::unix::fs::PermissionsExt;
 use raft_tests::program::{NEEDS_IPV4, postgres_skip_reason, skip, uses_ipv6};
 use serde_json::Value;
 
-use crate::node::{TestNode, is_healthy_cluster, read_tree, wait_for_check};
+use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster, read_tree, wait_for_check};
 use crate::services::RootProcess;
 
 const READER_SERVICE: &str =
@@ -40,7 +40,7 @@ fn declarations_are_copied_on_join_and_by_config_pull() {
         return skip(name, NEEDS_IPV4);
     }
     let [mut one, mut two, mut three] = [172, 173, 174].map(node_with_own_declarations);
-    let started = one.start(&[]);
+    let started = one.start(&TOLERANT_LEASE);
     fs::write(one.folder.path().join("declared.toml"), READER_SERVICE.replace("runs", "rins")).unwrap();
     let root_of_one = RootProcess::start(&one);
     one.wait_for_status("the mistake", |status| status["mistakes"].as_array().is_some_and(|all| !all.is_empty()));

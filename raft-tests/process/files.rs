@@ -16,7 +16,7 @@ use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::Value;
 
-use crate::node::{CommandOutput, TestNode, is_healthy_cluster, start_cluster, wait_for_check};
+use crate::node::{CommandOutput, TOLERANT_LEASE, TestNode, is_healthy_cluster, start_cluster, wait_for_check};
 use crate::services::RootProcess;
 
 /// Declares a mirrored directory with an `on_change` command, and a service that records the directory's contents when
@@ -110,7 +110,7 @@ fn confirmed_upload_is_present_when_another_node_takes_over() {
     if uses_ipv6() {
         return skip(name, NEEDS_IPV4);
     }
-    let mut nodes = start_cluster(184, &[]);
+    let mut nodes = start_cluster(184, &TOLERANT_LEASE);
     nodes.iter().for_each(declare_uploads);
     let mut roots = nodes.each_ref().map(RootProcess::start);
     write_upload(&nodes[0], "first");
@@ -125,10 +125,11 @@ fn confirmed_upload_is_present_when_another_node_takes_over() {
     assert!(response.status == 200 && response.text().contains("waited_ms"), "{response:?}");
     assert_eq!(request_file_wait(&nodes[0], "nothing").status, 404);
     nodes[1].wait_for_status("the copies", is_equal);
-    let told = nodes[1].hasup(&["files"]);
-    assert!(told.out.matches("equal").count() == 2 && told.out.contains("source"), "{told:?}");
     let left_out = format!("Not mirrored of uploads on {}: 1 file that `exclude` names.", nodes[0].name);
-    assert!(told.out.contains(&left_out), "{told:?}");
+    wait_until(Duration::from_secs(60), || {
+        let out = nodes[1].hasup(&["files"]).out;
+        require!(out.matches("equal").count() == 2 && out.contains("source") && out.contains(&left_out), "{out}")
+    });
     let listed = &nodes[1].json(&["files"])["left_out"][0]["paths"];
     assert_eq!(listed[0]["path"], path(&nodes[0], "left.tmp").as_str(), "{listed}");
     let on_copy = nodes[1].hasup(&["files", "wait", &path(&nodes[1], "first")]);

@@ -175,7 +175,7 @@ fn https_is_open_to_other_machines_only_while_acls_are_enabled() {
     assert_eq!(get(&format!("{shown} CONSUL_HTTP_TOKEN={token}")).as_deref(), Some("1\n"));
     assert_eq!(get(shown), None, "a client without a token can read nothing");
     assert_eq!(get(&format!("CONSUL_HTTP_TOKEN={token}")), None, "a client without a certificate can read nothing");
-    assert!(!told().contains("other machines reach that address"));
+    wait_for_true("the end of the warning", WAIT_TIMEOUT, || !told().contains("other machines reach that address"));
 
     node.json(&["acl", "disable"]);
     wait_for_true("the end of the port for other machines", WAIT_TIMEOUT, || !is_open());

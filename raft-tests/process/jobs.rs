@@ -10,7 +10,7 @@ use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, postgres_skip_reason, s
 use raft_tests::wait::wait_for;
 use serde_json::{Value, json};
 
-use crate::node::{TestNode, find_active, is_healthy_cluster, start_cluster};
+use crate::node::{TOLERANT_LEASE, TestNode, find_active, is_healthy_cluster, start_cluster};
 use crate::services::RootProcess;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -63,7 +63,7 @@ fn jobs_interrupted_by_a_failover_are_resumed_or_marked_failed() {
         return skip(name, NEEDS_IPV4);
     }
     let _place = acquire_test_slot();
-    let mut nodes = start_cluster(245, &[]);
+    let mut nodes = start_cluster(245, &TOLERANT_LEASE);
     nodes.iter().for_each(install_jobs_example);
     let mut roots = nodes.each_ref().map(RootProcess::start);
     wait_for_worker(&nodes[0]);

@@ -67,17 +67,23 @@ fn local_port_reaches_the_primary_through_daemon_restarts_and_switchovers() {
     drop(other);
 
     // Open connections survive a restart of the daemon on both the client's and the server's node.
-    let open = [&one, &two, &witness].map(|node| spawn_local_client(node, "select 'slept' from pg_sleep(2)"));
+    let sleep_until_third_row = "do $$ begin while (select count(*) from kept) < 3 loop perform pg_sleep(0.1); \
+                                 end loop; end $$; select 'slept'";
+    let open = [&one, &two, &witness].map(|node| spawn_local_client(node, sleep_until_third_row));
+    one.wait_for_status("three open connections", |_| {
+        one.sql("select count(*) from pg_stat_activity where query like 'do $$ begin while%'") == "3"
+    });
     for node in [&mut one, &mut two, &mut witness] {
         node.kill_daemon();
         node.run();
     }
-    for client in open {
-        assert_eq!(client_output(client), "slept");
-    }
     one.wait_for_status("the active node's own word", |status| {
         status["active_ready"] == true && status["cluster"]["losses_survived"] == 1
     });
+    one.sql_in("app", "insert into kept values ('restarted')");
+    for client in open {
+        assert_eq!(client_output(client), "slept");
+    }
 
     let mut open = [&one, &two, &witness].map(|node| spawn_local_client(node, "select pg_sleep(60)"));
     one.wait_for_status("three that sleep", |_| {
@@ -95,5 +101,5 @@ fn local_port_reaches_the_primary_through_daemon_restarts_and_switchovers() {
 
     let relays = |node: &TestNode| node.processes().len();
     witness.stop();
-    wait_until(Duration::from_secs(10), || require!(relays(&witness) == 0, "left behind: {:?}", witness.processes()));
+    wait_until(Duration::from_secs(60), || require!(relays(&witness) == 0, "left behind: {:?}", witness.processes()));
 }

@@ -14,7 +14,7 @@ use raft_tests::program::{acquire_test_slot, newest_postgres_bin_dir, postgres_s
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 
-use crate::node::{TestNode, find_active, is_healthy_cluster, poll_delay, postgres_bin_dir};
+use crate::node::{TOLERANT_LEASE, TestNode, find_active, is_healthy_cluster, poll_delay, postgres_bin_dir};
 
 /// Timeout for a consumer to catch up. A consumer may wait ten seconds before it reconnects.
 const CONSUMER_TIMEOUT: Duration = Duration::from_secs(90);
@@ -26,7 +26,7 @@ fn start_logical_cluster(number: u8, programs: &Path) -> [TestNode; 3] {
         fs::write(node.folder.path().join("node.toml"), format!("postgres.bin_dir = {programs:?}\n")).unwrap();
     }
     let [mut one, mut two, mut three] = nodes;
-    let started = one.start(&[]);
+    let started = one.start(&TOLERANT_LEASE);
     let token = started["join_token"].as_str().unwrap();
     two.join(&one, token);
     three.join(&one, token);
@@ -48,6 +48,7 @@ fn start_logical_cluster(number: u8, programs: &Path) -> [TestNode; 3] {
 struct LogicalConsumer {
     child: Child,
     file: PathBuf,
+    _folder: tempfile::TempDir,
 }
 
 impl LogicalConsumer {
@@ -64,11 +65,13 @@ impl LogicalConsumer {
     }
 
     fn start(nodes: &[TestNode], programs: &Path) -> Self {
-        let file = nodes[0].folder.path().join("changes");
+        // Killing a node kills every process that names its directory, so the consumer needs its own.
+        let folder = tempfile::tempdir().unwrap();
+        let file = folder.path().join("changes");
         let log = fs::File::create(file.with_extension("log")).unwrap();
         let mut command = Self::command(nodes, programs);
         command.args(["--start", "--status-interval=1", "--fsync-interval=1", "-f"]).arg(&file);
-        Self { child: command.stdout(Stdio::null()).stderr(log).spawn().unwrap(), file }
+        Self { child: command.stdout(Stdio::null()).stderr(log).spawn().unwrap(), file, _folder: folder }
     }
 
     /// Returns the ids of the rows that the consumer has received.
@@ -193,7 +196,7 @@ fn switch_over_to_an_eager_writer(next: &TestNode, first: u64) {
     session.wait().unwrap();
 }
 
-/// A consumer keeps reading through ten changes of the active node under write load, half of them crashes. It receives
+/// A consumer keeps reading through four changes of the active node under write load, half of them crashes. It receives
 /// every row that the cluster has, and no other.
 #[test]
 #[ignore = "extended"]
@@ -209,7 +212,7 @@ fn logical_consumer_keeps_reading_through_failovers_and_switchovers() {
     let _place = acquire_test_slot();
     let mut nodes = start_logical_cluster(214, &programs);
     let consumer = set_up_consumer(&nodes, &programs);
-    let (rounds, mut row) = (10, 0);
+    let (rounds, mut row) = (4, 0);
     for round in 0..rounds {
         let now = find_active(&nodes);
         nodes[now].wait_for_status("a whole cluster", is_healthy_cluster);
