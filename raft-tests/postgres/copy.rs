@@ -293,12 +293,12 @@ impl SmallDisk {
         PathBuf::from(format!("/tmp/hs-small-{process}"))
     }
 
-    fn mount() -> Self {
+    fn mount() -> Option<Self> {
         let disk = Self(Self::mount_path(std::process::id()));
         fs::create_dir(&disk.0).unwrap();
         let words = ["-t", "tmpfs", "-o", "size=400m,mode=1777", "tmpfs"];
-        assert!(Command::new("mount").args(words).arg(&disk.0).status().unwrap().success());
-        disk
+        let is_mounted = Command::new("mount").args(words).arg(&disk.0).status().is_ok_and(|status| status.success());
+        is_mounted.then_some(disk)
     }
 }
 
@@ -313,7 +313,10 @@ impl Drop for SmallDisk {
 /// for the WAL.
 #[tokio::test(flavor = "multi_thread")]
 async fn rebuild_reuses_the_old_data_if_there_is_no_space_for_both() {
-    let _disk = rustix::process::geteuid().is_root().then(SmallDisk::mount);
+    let mounted = rustix::process::geteuid().is_root().then(SmallDisk::mount);
+    if matches!(mounted, Some(None)) {
+        return eprintln!("SKIPPED {}: mounting a small disk needs CAP_SYS_ADMIN", crate::fixture::test_name());
+    }
     if !should_run() {
         return;
     }

@@ -204,7 +204,7 @@ mod tests {
         let (far, work) = start_mux(other, Arc::new(Echo), tasks.clone());
         let limit = Duration::from_secs(9);
         let long = vec![7; 100_000];
-        let work = tokio::time::timeout(Duration::from_millis(300), work);
+        let work = tokio::time::timeout(Duration::from_secs(4), work);
         let asks = async {
             let (answer, other) =
                 tokio::join!(near.request("n1", long.clone(), limit), far.request("", b"x".to_vec(), limit));

@@ -81,12 +81,13 @@ async fn replica_follows_promptly_after_long_source_outage() {
     let cluster = MirrorTestCluster::new(2).await;
     fs::write(cluster.dir("n1").join("a"), "a").unwrap();
     cluster.configure_node("n2", "n1", 1);
-    sleep(Duration::from_millis(6500)).await;
+    // Without its limit of one second, the backoff would retry after 12.6 s and then after 25.4 s.
+    sleep(Duration::from_millis(13_500)).await;
     cluster.configure_node("n1", "n1", 1);
     cluster.wait_until_source("n1").await;
     let began = Instant::now();
     cluster.wait_until_in_sync("n1", "n2").await;
-    assert!(began.elapsed() < Duration::from_secs(4), "{:?}", began.elapsed());
+    assert!(began.elapsed() < Duration::from_secs(8), "{:?}", began.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

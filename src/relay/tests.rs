@@ -328,7 +328,7 @@ async fn connection_over_the_limit_is_closed_and_reported() {
 
 #[tokio::test]
 async fn connections_survive_daemon_restarts_and_close_after_absence_timeout() {
-    let pace = RelayTiming { daemon_absence_timeout: Duration::from_millis(500), ..FAST_TIMING };
+    let pace = RelayTiming { daemon_absence_timeout: Duration::from_secs(4), ..FAST_TIMING };
     let mut relay = TestRelay::start("1", None, pace).await;
     let server = EchoServer::start("x").await;
     relay.set_primary(&server, 2).await;

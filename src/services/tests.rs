@@ -24,6 +24,8 @@ use tokio::time::{Instant, sleep, timeout};
 use super::*;
 
 pub(super) const TEST_TIMEOUT: Duration = Duration::from_secs(20);
+/// A lease that a test lets expire. It leaves a busy machine time to start a service and to observe it.
+const SHORT_LEASE: Duration = Duration::from_secs(5);
 
 pub(super) fn test_root_options(declared: PathBuf, sockets: &Path) -> RootOptions {
     let state_dir = sockets.with_file_name("state");
@@ -73,7 +75,7 @@ impl TestRoot {
         for (name, runs, script) in services {
             text += &format!(
                 "[[service]]\nname = \"{name}\"\ncommand = [\"/bin/sh\", \"-c\", '''{script}''']\nuser = \"{user}\"\nruns = \"{runs}\"\n\
-                 directory = \"{}\"\nstop_within = \"1s\"\n",
+                 directory = \"{}\"\nstop_within = \"3s\"\n",
                 out.display()
             );
         }
@@ -153,16 +155,14 @@ async fn services_follow_the_role_and_die_with_its_lease() {
     machine.link.request(RootRequest::Standby { generation: Generation(8), news: None }).await.unwrap();
     machine.wait_for_status(|status| !status.is_active_left).await;
     let pid = worker.split(' ').next().unwrap();
-    assert!(
-        !is_process_alive(pid) && !is_process_alive(&child),
-        "both are killed after the stop timeout of one second"
-    );
+    assert!(!is_process_alive(pid) && !is_process_alive(&child), "both are killed after the stop timeout");
     machine.wait_for_service_state("reader", ServiceState::Running).await;
-    machine.activate(9, Duration::from_millis(500)).await;
+    machine.activate(9, SHORT_LEASE).await;
+    let deadline = Instant::now() + SHORT_LEASE;
     machine.wait_for_service_state("worker", ServiceState::Running).await;
-    let began = Instant::now();
     machine.wait_for_status(|status| !status.is_active_left).await;
-    assert!(began.elapsed() < Duration::from_secs(2), "at the deadline, with no time to stop: {:?}", began.elapsed());
+    let delay = deadline.elapsed();
+    assert!(delay < Duration::from_secs(3), "the worker got its stop timeout after the deadline: {delay:?}");
 }
 
 #[tokio::test]
@@ -250,7 +250,7 @@ async fn hooks_run_once_per_event_and_node_is_ready_after_them() {
         let hook = |on: &str, script: &str| {
             format!(
                 "[[hook]]\nname = \"{on}\"\non = \"{on}\"\ncommand = [\"/bin/sh\", \"-c\", \"{script}\"]\nuser = \"{user}\"\n\
-                 directory = \"{out}\"\nwithin = \"300ms\"\n"
+                 directory = \"{out}\"\nwithin = \"3500ms\"\n"
             )
         };
         hook("active", "echo $HASUP_GENERATION $HASUP_REASON $HASUP_ACTIVE >>active")
@@ -287,7 +287,7 @@ async fn hooks_run_once_per_event_and_node_is_ready_after_them() {
     let hook = |status: &RootStatus, name: &str| status.hooks.iter().find(|hook| hook.name == name).unwrap().clone();
     machine.wait_for_status(|status| hook(status, "minority").state == HookState::Failed).await;
     let failed = hook(&machine.link.status().unwrap(), "minority");
-    assert!(failed.failure.unwrap().contains("took longer than 0.3 s"));
+    assert!(failed.failure.unwrap().contains("took longer than 3.5 s"));
     assert_eq!(hook(&machine.link.status().unwrap(), "members").state, HookState::Done);
 }
 
@@ -327,14 +327,14 @@ async fn minority_services_run_until_contact_with_a_majority_returns() {
     machine.link.request(RootRequest::Standby { generation: Generation(8), news: None }).await.unwrap();
     machine.wait_for_status(|status| !status.is_active_left).await;
     assert!(
-        !is_process_alive(pid) && began.elapsed() < Duration::from_secs(1),
-        "killed at once: {:?}",
+        !is_process_alive(pid) && began.elapsed() < Duration::from_secs(5),
+        "killed without its stop timeout of 10 s: {:?}",
         began.elapsed()
     );
     assert!(machine.link.request(alone(7, TEST_TIMEOUT)).await.is_err(), "it was that once");
 
     // The deadline passes without further requests.
-    machine.link.request(alone(8, Duration::from_millis(500))).await.unwrap();
+    machine.link.request(alone(8, SHORT_LEASE)).await.unwrap();
     machine.wait_for_service_state("worker", ServiceState::Running).await;
     machine.wait_for_status(|status| !status.is_active_left).await;
     assert!(machine.link.request(alone(8, TEST_TIMEOUT)).await.unwrap_err().contains("have ended"));

@@ -12,7 +12,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::fence::{RootThread, ThreadedRoot};
-use super::test_root_options;
+use super::{SHORT_LEASE, test_root_options};
 use crate::network::list_interfaces;
 use crate::*;
 
@@ -58,7 +58,7 @@ impl PeerNamespace {
     }
 }
 
-async fn assert_address_follows_role(ip: &str, other: &PeerNamespace) {
+async fn assert_address_follows_role(ip: &str, other: &PeerNamespace, tolerance: Duration) {
     let ip: IpAddr = ip.parse().unwrap();
     let folder = tempfile::tempdir().unwrap();
     let declared = folder.path().join("declared.toml");
@@ -92,7 +92,7 @@ async fn assert_address_follows_role(ip: &str, other: &PeerNamespace) {
     let began = Instant::now();
     until(AddressState::Here).await;
     let took = began.elapsed();
-    assert!(is_here() && took < Duration::from_secs(1), "{took:?}");
+    assert!(is_here() && took < Duration::from_secs(1) + tolerance, "{took:?}");
     if ip.is_ipv4() {
         // The peer never sent an ARP request, so its entry comes from the announcement.
         let hardware =
@@ -113,7 +113,7 @@ async fn assert_address_follows_role(ip: &str, other: &PeerNamespace) {
     link.end_active_role(Generation(1), Duration::from_secs(5)).await.unwrap();
     assert!(!is_here());
 
-    active(2, 300).await;
+    active(2, 4000).await;
     until(AddressState::Here).await;
     until(AddressState::Absent).await;
     assert!(!is_here(), "it ends with the lease");
@@ -152,11 +152,9 @@ async fn assert_address_follows_role(ip: &str, other: &PeerNamespace) {
     until(AddressState::Here).await;
     server.stop();
     keeping.abort();
-    let began = Instant::now();
     // After the process is killed, the address has a finite lifetime and will expire.
     let left = format!("ip -o addr show dev a0 to {ip}/{prefix}");
     assert!(sh(&left).contains("valid_lft") && !sh(&left).contains("forever"), "{}", sh(&left));
-    assert!(began.elapsed() < TEST_TIMEOUT);
     // Simulate the expiry, after which a foreign host takes the address.
     sh(&format!("ip addr del {ip}/{prefix} dev a0"));
     other.sh(&format!("ip addr add {ip}/{prefix} dev b0 {}", if ip.is_ipv4() { "" } else { hears }));
@@ -175,16 +173,18 @@ async fn assert_address_follows_role(ip: &str, other: &PeerNamespace) {
 
 /// Checks that the fence removes an address at the lease deadline despite a stalled disk. The kernel alone would drop
 /// it seconds later.
-async fn assert_address_removed_despite_stalled_disk() {
+async fn assert_address_removed_despite_stalled_disk(tolerance: Duration) {
     let machine = ThreadedRoot::start("[[address]]\nname = \"front\"\nip = \"10.9.0.101/24\"\n", None).await;
-    let until = machine.activate(1, Duration::from_secs(2)).await;
+    let until = machine.activate(1, SHORT_LEASE).await;
     machine.wait_for_status(|status| status.addresses[0].state == AddressState::Here).await;
     machine.hang().await;
+    // Disable the kernel's expiry, so that only the fence can remove the address.
+    sh("ip addr change 10.9.0.101/32 dev a0 valid_lft forever preferred_lft forever");
     let ip = "10.9.0.101".parse().unwrap();
     let is_here = || list_interfaces().unwrap().iter().any(|link| link.has_address(ip));
     assert!(is_here() && boot_now() < until);
     while is_here() {
-        assert!(boot_now().since(until) < Duration::from_secs(1), "it outlives its lease");
+        assert!(boot_now().since(until) < Duration::from_secs(1) + tolerance, "it outlives its lease");
         sleep(Duration::from_millis(2)).await;
     }
     assert!(boot_now() >= until, "it had its lease");
@@ -193,7 +193,7 @@ async fn assert_address_removed_despite_stalled_disk() {
 
 /// Checks that a node accepting minority writes never takes an address that is in use, and yields it to a later owner,
 /// including a node of the majority.
-async fn assert_minority_writer_yields_address(other: &PeerNamespace) {
+async fn assert_minority_writer_yields_address(other: &PeerNamespace, tolerance: Duration) {
     let address =
         |name: &str, ip: &str, more: &str| format!("[[address]]\nname = \"{name}\"\nip = \"{ip}/24\"\n{more}\n");
     let declared = address("front", "10.9.0.102", "minority = true") + &address("other", "10.9.0.103", "");
@@ -216,7 +216,7 @@ async fn assert_minority_writer_yields_address(other: &PeerNamespace) {
     other.sh("ip addr add 10.9.0.102/32 dev b0");
     let began = Instant::now();
     while has("10.9.0.102") {
-        assert!(began.elapsed() < Duration::from_secs(2), "two machines have it");
+        assert!(began.elapsed() < Duration::from_secs(2) + tolerance, "two machines have it");
         sleep(Duration::from_millis(5)).await;
     }
     until_front(AddressState::Refused).await;
@@ -266,19 +266,32 @@ async fn assert_clients_of_previous_owner_are_reset(ip: &str, other: &PeerNamesp
 
 #[test]
 fn address_follows_the_role_and_is_never_taken_from_a_foreign_host() {
-    if !rustix::process::geteuid().is_root() {
-        println!("SKIPPED address_follows_the_role_and_is_never_taken_from_a_foreign_host: it needs root");
+    run_address_scenarios(TEST_TIMEOUT);
+}
+
+/// Needs an idle machine.
+#[test]
+#[ignore = "full"]
+fn address_is_acquired_and_released_promptly() {
+    run_address_scenarios(Duration::ZERO);
+}
+
+/// Runs all scenarios in new network namespaces, with `tolerance` added to each limit on a duration.
+fn run_address_scenarios(tolerance: Duration) {
+    let probe = Command::new("unshare").args(["--net", "ip", "link", "add", "type", "veth"]).output();
+    if !probe.as_ref().is_ok_and(|output| output.status.success()) {
+        println!("SKIPPED: a veth pair in a namespace needs iproute2, CAP_SYS_ADMIN and CAP_NET_ADMIN: {probe:?}");
         return;
     }
-    let played = std::thread::spawn(|| {
+    let played = std::thread::spawn(move || {
         let other = PeerNamespace::connect_to_current_thread();
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         runtime.block_on(async {
             // Test IPv6 first, because the kernel sends no neighbour solicitation just after the interface comes up.
-            assert_address_follows_role("fd09::100", &other).await;
-            assert_address_follows_role("10.9.0.100", &other).await;
-            assert_address_removed_despite_stalled_disk().await;
-            assert_minority_writer_yields_address(&other).await;
+            assert_address_follows_role("fd09::100", &other, tolerance).await;
+            assert_address_follows_role("10.9.0.100", &other, tolerance).await;
+            assert_address_removed_despite_stalled_disk(tolerance).await;
+            assert_minority_writer_yields_address(&other, tolerance).await;
             assert_clients_of_previous_owner_are_reset("10.9.0.104", &other).await;
             assert_clients_of_previous_owner_are_reset("fd09::104", &other).await;
         });

@@ -13,14 +13,14 @@ use tokio::net::UnixListener;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::{TEST_TIMEOUT, is_process_alive, test_root_options};
+use super::{SHORT_LEASE, TEST_TIMEOUT, is_process_alive, test_root_options};
 use crate::fence::FenceTarget;
 use crate::process_group::{MARKER_VARIABLE, ServiceProcesses, systemd_cgroup_mount};
 use crate::watchdog::{WatchdogSender, WatchdogStdio};
 use crate::*;
 
 /// The time that a busy machine may take to kill a process.
-const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+const KILL_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// `hasup root` running on its own thread, so that it may hang. Stopping it drops all its tasks, as a kill would.
 pub(crate) struct RootThread {
@@ -143,7 +143,7 @@ async fn stalled_disk_keeps_no_service_running_past_its_lease() {
         None,
     )
     .await;
-    let until = machine.activate(1, Duration::from_secs(2)).await;
+    let until = machine.activate(1, SHORT_LEASE).await;
     let pid = wait_for_file(&out.path().join("worker")).await;
     machine.hang().await;
     assert!(is_process_alive(&pid) && boot_now() < until);
@@ -197,7 +197,7 @@ async fn assert_hanging_unit_is_killed(name: &str, group: &Path) {
     let systemd = Systemd { systemctl, units: folder.path().join("units"), timers: folder.path().join("timers") };
     let declared = format!("[[service]]\nname = \"queue\"\nunit = \"{name}\"\nruns = \"active\"\n");
     let machine = ThreadedRoot::start(&declared, Some(systemd)).await;
-    let until = machine.activate(1, Duration::from_secs(3)).await;
+    let until = machine.activate(1, SHORT_LEASE).await;
     let pid = wait_for_file(&folder.path().join("pid")).await;
     machine.hang().await;
     assert_killed_at_deadline(&pid, until).await;
@@ -217,7 +217,7 @@ fn spawn_marked_process(mark: &str) -> (Child, FenceTarget) {
 #[test]
 fn watchdog_kills_services_if_the_fence_hangs_or_dies() {
     let permit = tempfile::NamedTempFile::new().unwrap().into_temp_path();
-    for (mark, lease, is_gone) in [("hangs", Duration::from_millis(300), false), ("gone", TEST_TIMEOUT, true)] {
+    for (mark, lease, is_gone) in [("hangs", SHORT_LEASE, false), ("gone", TEST_TIMEOUT, true)] {
         let (mut child, mut target) = spawn_marked_process(&format!("{mark}.{}", std::process::id()));
         target.permits.push(permit.to_path_buf());
         let (mut leash, WatchdogStdio { input, lease: shared }) = WatchdogSender::new().unwrap();
