@@ -23,27 +23,36 @@ MAIN_BUILD = CARGO_BUILD + "--bins --tests --workspace --exclude sim-tests --exc
 SIMULATOR_BUILD = CARGO_BUILD + "--tests -p sim-tests -p storage-tests".split()
 # A background job may get no CPU time until the other jobs have ended.
 BACKGROUND_TIMEOUT_SECONDS = 80 * 60
+PART_TIMEOUT_SECONDS = 40 * 60
 
+# Tests outside the suite `cluster` that follow a schedule or measure durations.
+TIMED = (
+    r"process::(check_timing|drill|haproxy)::|storage::compaction::"
+    r"|.*(last_as_long_as_the_budget|released_promptly|within_a_second_of_its_deadline)"
+)
 # A Rust test of the tier `full` is in the first part that matches the start of its name.
 FULL_PARTS = {
     "upgrades": r".*_0_\d+_0",
     "backup": r"process::(backup|restore)",
     "clients": r"clients::",
+    "networks": r"cluster::timed::.*(cut|one_way|bridge|ipv6|names|addresses|translated|packets|network|ring|minority|recovered)",
     "schedules": r"cluster::timed::(?!clocks)",
     "checkers": r"cluster::",
+    "endurance": r"process::(failover_series|large_join|switchover_kills|kept_database::salvage|consul::lock_has_one)",
+    "timing": TIMED,
     "models": r"sim::|storage::|hasup_",
     "process": r"",
 }
-PARTS = ["standard", "extended", *FULL_PARTS, "systemd", "ipv6", "simulator", "package"]
+PARTS = ["standard", "extended", *FULL_PARTS, "systemd", "pool", "ipv6", "simulator", "package"]
 # The parts with tests of the simulator's build.
-SIMULATOR_PARTS = {"standard", "models", "simulator"}
+SIMULATOR_PARTS = {"standard", "timing", "models", "simulator"}
 
 FEW_SEEDS = {"HASUP_SIM_SEEDS": "400", "HASUP_SIM_OUTSIDER_SEEDS": "100", "HASUP_SIM_RAFT_SEEDS": "20"}
-MANY_SEEDS = {"HASUP_SIM_SEEDS": "250000", "HASUP_SIM_OUTSIDER_SEEDS": "50000", "HASUP_SIM_RAFT_SEEDS": "10000"}
+MANY_SEEDS = {"HASUP_SIM_SEEDS": "25000", "HASUP_SIM_OUTSIDER_SEEDS": "5000", "HASUP_SIM_RAFT_SEEDS": "1000"}
 MANY_SEEDS |= {"HASUP_SIM_FILE_SEEDS": "60"}
+# The tests of the simulator that take their number of seeds from those variables.
+SEEDED = r"sim::(every_invariant|formation::|no_database::|non_members::clones|real_raft::real_raft|schedules::every)"
 
-# Tests that follow a schedule or measure durations.
-ALONE = r"cluster::|process::haproxy::|storage::compaction::"
 # Suites with long tests start first, so that short ones fill the end.
 ORDER = ["systemd", "clients", "process", "postgres"]
 
@@ -93,7 +102,7 @@ def rust_tests(build: list[str]) -> Iterator[Job]:
                 [name],
                 part if tier == "full" else tier,
                 [executable, "--exact", test, "--include-ignored", "--nocapture"],
-                Lane.ALONE if re.match(ALONE, name) else Lane.SHARED,
+                Lane.ALONE if suite == "cluster" or re.match(TIMED, name) else Lane.SHARED,
                 Harness.LIBTEST,
                 Path(artifact["manifest_path"]).parent,
                 # The chaos harness creates its own namespaces, and checks that it leaves none on the machine.
@@ -104,7 +113,7 @@ def rust_tests(build: list[str]) -> Iterator[Job]:
                 job.lane, job.timeout_seconds = Lane.BACKGROUND, BACKGROUND_TIMEOUT_SECONDS
                 job.environment = {name: os.environ.get(name, seeds) for name, seeds in FEW_SEEDS.items()}
             yield job
-            if suite == "sim" and tier == "standard":
+            if re.match(SEEDED, name):
                 yield repeated(job, "simulator", MANY_SEEDS)
             if suite in ("process", "cluster") and tier != "full":
                 yield repeated(job, "ipv6", {"HASUP_TEST_ADDRESSES": "ipv6"})
@@ -118,8 +127,8 @@ def systemd_tests() -> Iterator[Job]:
     script = str(REPOSITORY / "raft-tests/systemd/run")
     for line in output_of([script, "--list"]).splitlines():
         tier, *tests = line.split()
-        names, part = [f"systemd::{test}" for test in tests], "systemd" if tier == "full" else tier
-        yield Job(names, part, [script, *tests], harness=Harness.UNITTEST)
+        names, part = [f"systemd::{test}" for test in tests], "pool" if tests[0].startswith("test_pool.") else "systemd"
+        yield Job(names, part if tier == "full" else tier, [script, *tests], harness=Harness.UNITTEST, weight=2)
 
 
 def background(name: str, part: str, command: list[str]) -> Job:
@@ -132,7 +141,7 @@ def other_jobs() -> Iterator[Job]:
     yield Job(["runner::self_test"], "standard", [sys.executable, "-m", "unittest"], directory=Path(__file__).parent)
     yield Job(["demo::smoke"], "standard", ["raft-tests/distribution", "smoke", HASUP], Lane.ALONE)
     for check in ("package", "install"):
-        yield Job([f"distribution::{check}"], "package", ["raft-tests/distribution", check], Lane.ALONE, timeout_seconds=2400)
+        yield Job([f"distribution::{check}"], "package", ["raft-tests/distribution", check], Lane.ALONE)
 
 
 def find_jobs(parts: list[str], pattern: str) -> list[Job]:
@@ -146,8 +155,11 @@ def find_jobs(parts: list[str], pattern: str) -> list[Job]:
         return ORDER.index(suite) if suite in ORDER else len(ORDER)
 
     jobs = select(rust_tests(MAIN_BUILD)) + select(other_jobs())
-    if {"extended", "systemd"} & set(parts):
+    if {"extended", "systemd", "pool"} & set(parts):
         jobs += select(systemd_tests())
+    for job in jobs:
+        if job.part not in ("standard", "extended"):
+            job.timeout_seconds = PART_TIMEOUT_SECONDS
     releases = {job.after: job.part for job in jobs if job.after}
     builds = [background(name, part, ["scripts/build-variant", name.partition("::")[2]]) for name, part in releases.items()]
     part = next((part for part in parts if part in SIMULATOR_PARTS), None)

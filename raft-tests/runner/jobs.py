@@ -58,6 +58,8 @@ class Job:
     after: str | None = None
     # For a build, returns the tests that it has compiled.
     successors: Callable[[], list["Job"]] = list
+    # The number of ordinary jobs that this one counts as. Hosts with systemd have long lulls between bursts of load.
+    weight: int = 1
     timeout_seconds: float = 20 * 60
 
     @property

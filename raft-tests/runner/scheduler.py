@@ -37,6 +37,9 @@ DEPRIORITIZE = ["sh", "-c", '{ echo 19 >/proc/self/autogroup; } 2>/dev/null; exe
 SAMPLE_SECONDS = 2
 # The share of CPU time that must be spare for one more job. With less, leases expire in the running clusters.
 MIN_SPARE_CPU = 0.45
+# The same for the moving average of the samples. Otherwise each lull admits a job, until long ones overload the machine.
+MIN_AVERAGE_SPARE_CPU = 0.25
+AVERAGED_SAMPLES = 5
 MEMORY_PER_JOB = 2 << 30
 STOP_TIMEOUT_SECONDS = 30
 
@@ -45,6 +48,7 @@ class CpuMeter:
     """Measures the share of CPU time that is idle or used by background jobs."""
 
     def __init__(self) -> None:
+        self.average = 1.0
         self.restart()
 
     def restart(self) -> None:
@@ -58,7 +62,9 @@ class CpuMeter:
             return False
         spare, total = self.spare, self.total
         self.restart()
-        return self.spare - spare >= MIN_SPARE_CPU * (self.total - total)
+        share = (self.spare - spare) / max(1, self.total - total)
+        self.average += (share - self.average) / AVERAGED_SAMPLES
+        return share >= MIN_SPARE_CPU and self.average >= MIN_AVERAGE_SPARE_CPU
 
 
 class Run:
@@ -136,8 +142,8 @@ class Scheduler:
             return not lanes
         if lane is Lane.BACKGROUND:
             return lane not in lanes
-        count = lanes.count(lane)
-        return count < self.min_shared or (self.meter.has_spare_time() and count < self.max_shared)
+        weight = sum(run.job.weight for run in self.running if run.job.lane is lane)
+        return lanes.count(lane) < self.min_shared or (self.meter.has_spare_time() and weight < self.max_shared)
 
     def _next(self, lane: Lane) -> Job | None:
         unfinished = {job.name for job in self.waiting} | {run.job.name for run in self.running}

@@ -537,7 +537,7 @@ class Debian12(EveryVersion, PoolCluster):
                     finally:
                         self.other.run(f"kill -CONT {process}", check=False)
                 self.assertEqual(writer.errors, [])
-                # The lease is 4 s, and a pause ends by itself after 15 s.
+                # The lease is 8 s, and a pause ends by itself after 15 s.
                 self.assertLess(max(writer.gaps()), 12)
         self.settle()
         self.assertIsNone(login_error(self.other, "app", self.password))
