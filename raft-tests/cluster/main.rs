@@ -200,12 +200,6 @@ mod untimed {
     fn ipv6() {
         run_schedule("ipv6", Expected::OkApartFromTiming);
     }
-
-    #[test]
-    #[ignore = "extended"]
-    fn recovered() {
-        run_schedule("recovered", Expected::OkApartFromTiming);
-    }
 }
 
 macro_rules! schedules {

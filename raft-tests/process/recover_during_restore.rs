@@ -111,7 +111,7 @@ fn committed_restore_completes_before_the_first_write() {
 
 /// The machine crashes after the request is saved, and its Raft log ends with the restore's commit.
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn survivor_switches_only_if_the_preview_said_so() {
     if let Some(why) = backup_skip_reason() {
         return skip("survivor_switches_only_if_the_preview_said_so", &why);

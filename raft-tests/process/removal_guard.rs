@@ -20,7 +20,7 @@ fn member_count(status: &Value) -> usize {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn removal_is_refused_although_no_node_has_reported_its_directories() {
     if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned())) {
         return skip("removal_is_refused_although_no_node_has_reported_its_directories", &why);

@@ -205,7 +205,7 @@ fn backup_fails_if_it_is_unknown_whether_files_are_declared() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn rejoin_refuses_if_the_database_cannot_be_inspected() {
     if let Some(why) = postgres_skip_reason() {
         return skip("rejoin_refuses_if_the_database_cannot_be_inspected", &why);
