@@ -166,32 +166,3 @@ fn backup_is_completed_although_the_active_node_dies_in_each_step() {
         wait_for_both_standbys(&nodes[next]);
     }
 }
-
-#[test]
-#[ignore = "full"]
-fn next_backup_repairs_or_reports_what_has_vanished_from_the_archive() {
-    if let Some(why) = backup_skip_reason() {
-        return skip("next_backup_repairs_or_reports_what_has_vanished_from_the_archive", &why);
-    }
-    let _slot = acquire_test_slot();
-    let mut node = TestNode::new(67);
-    node.start(&LONG_LEASE);
-    node.sql("create table rows (n int)");
-    let target = enable_backups(&node, &[]);
-    let segment = node.sql("insert into rows values (1); select pg_walfile_name(pg_switch_wal())");
-    node.sql("insert into rows values (2)");
-    node.json(&["backup", "verify"]);
-    let names = ["-name", &format!("{segment}-*"), "-o", "-name", "*.history"];
-    let deleted =
-        Command::new("find").arg(target.path()).arg("(").args(names).args([")", "-print", "-delete"]).output();
-    assert!(String::from_utf8(deleted.unwrap().stdout).unwrap().lines().count() >= 2);
-    node.hasup(&["backup", "verify"]).assert_fails(1, &["test restore failed"]);
-
-    let status = node.json(&["backup", "now"]);
-    assert_eq!(status["last_backup"]["kind"], "full");
-    let from = status["restorable"][0]["from"].as_u64().unwrap();
-    assert!(from >= status["last_backup"]["started_at"].as_u64().unwrap(), "{status}");
-    assert_eq!(restore_rows_by_hand(target.path(), from * 1000), [1, 2].into());
-    assert!(node.hasup(&["history"]).out.contains("is missing in the target"));
-    node.json(&["backup", "verify"]);
-}

@@ -10,6 +10,7 @@ mod backup;
 mod backup_archive;
 mod backup_faults;
 mod backup_files;
+mod backup_target_truth;
 mod blocked_writes;
 mod browser;
 mod ca_rotation;

@@ -264,8 +264,8 @@ fn shell_leaves_live_tablespaces_alone_and_is_removed_after_a_kill() {
 
 #[test]
 #[ignore = "extended"]
-fn test_restore_fails_exactly_while_the_target_is_damaged() {
-    let Some(_slot) = begin("test_restore_fails_exactly_while_the_target_is_damaged") else { return };
+fn test_restore_fails_for_a_damaged_backup_until_a_new_one_is_made() {
+    let Some(_slot) = begin("test_restore_fails_for_a_damaged_backup_until_a_new_one_is_made") else { return };
     let node = start_single_node(58);
     node.sql("create table rows as select generate_series(1, 1000) as n");
     let target = enable_backups(&node, &[]);
@@ -277,35 +277,25 @@ fn test_restore_fails_exactly_while_the_target_is_damaged() {
         assert_eq!(metric(&node, "hasup_backup_test_ok"), Some(1));
         assert!(node.hasup(&["status"]).out.contains("last tested today; a restore takes"));
     };
-    let assert_fails = |words: &[&str]| {
-        verify().assert_fails(1, words);
-        wait_for_check(&node, "a warning", |check| check.out.contains("may not be restorable"));
-        assert_eq!(metric(&node, "hasup_backup_test_ok"), Some(0));
-        assert_eq!(copies(&node), 0);
-    };
     assert!(node.hasup(&["backup", "status"]).out.contains("not tested yet"));
     node.sql("insert into rows values (0)");
     assert_passes();
 
-    let is_segment = |path: &PathBuf| path.file_name().unwrap().to_str().unwrap().chars().nth(24) == Some('-');
-    let segment = files_below(&target.path().join("database/archive")).into_iter().rfind(is_segment).unwrap();
-    let aside = target.path().join("aside");
-    fs::rename(&segment, &aside).unwrap();
-    assert_fails(&["WAL segment may be missing"]);
-    fs::rename(&aside, &segment).unwrap();
-
     let files = files_below(&target.path().join("database/backup"));
     let data = files.iter().filter(|path| !path.to_str().unwrap().contains("manifest"));
     let largest = data.max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap();
-    for (file, words) in [(largest, "could not restore the backup"), (&segment, "could not recover the backup")] {
-        let intact = fs::read(file).unwrap();
-        let mut damaged = intact.clone();
-        damaged[intact.len() / 2..][..16].iter_mut().for_each(|byte| *byte ^= 0xff);
-        fs::write(file, damaged).unwrap();
-        assert_fails(&[words]);
-        fs::write(file, intact).unwrap();
-    }
-    assert_passes();
+    let mut damaged = fs::read(largest).unwrap();
+    let middle = damaged.len() / 2;
+    damaged[middle..][..16].iter_mut().for_each(|byte| *byte ^= 0xff);
+    fs::write(largest, damaged).unwrap();
+    verify().assert_fails(1, &["could not restore the backup"]);
+    wait_for_check(&node, "a warning", |check| check.out.contains("may not be restorable"));
+    assert_eq!(metric(&node, "hasup_backup_test_ok"), Some(0));
+
+    // A full backup and the next test follow without a command.
+    wait_for_true("the repair", BACKUP_TIMEOUT, || metric(&node, "hasup_backup_test_ok") == Some(1));
+    assert!(node.hasup(&["backup", "list"]).out.contains("F (damaged)"));
+    assert_eq!(copies(&node), 0);
 }
 
 #[test]

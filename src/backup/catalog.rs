@@ -4,11 +4,20 @@
 //! covers a period of time. A failover continues a span. A new one starts if WAL was lost before it was archived, or if
 //! the database continues from an earlier point than the archive's end, as after an in-place restore. The earlier span
 //! then stays restorable on its own timeline.
+//!
+//! If the database continues in a way whose WAL could have the names of archived WAL, as after all machines were put
+//! back to snapshots, the archive continues in a new [`Stanza`].
 
-use std::collections::HashSet;
+mod expiry;
+mod inspection;
+
+use std::collections::BTreeSet;
 
 use hasup_base::types::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
+
+pub use self::expiry::{Expiry, plan_expiry, retention_cutoff_ms};
+pub use self::inspection::{ChecksumReport, ExpectedExpiry, record_inspection};
 
 /// The key of the catalog in the target, as JSON.
 pub const CATALOG_KEY: &str = "database.json";
@@ -23,6 +32,18 @@ pub struct DatabaseCatalog {
     pub backups: Vec<DatabaseBackup>,
     /// The spans of archived WAL, oldest first. The last one is being extended.
     pub spans: Vec<ArchiveSpan>,
+    /// The number of times that the catalog was written. Releases before 0.16.0 reset it to 0.
+    #[serde(default)]
+    pub revision: u64,
+    /// The time of the last complete listing of the target, in Unix milliseconds.
+    #[serde(default)]
+    pub listed_at_ms: Option<u64>,
+    /// The damage that the backups and spans are marked with.
+    #[serde(default)]
+    pub checksums: ChecksumReport,
+    /// The reason why a new full backup is needed, until one is complete.
+    #[serde(default)]
+    pub repair: Option<String>,
 }
 
 /// Whether a backup stands alone or holds only the changes since the one before it.
@@ -64,6 +85,39 @@ pub struct DatabaseBackup {
     pub stored_bytes: u64,
     /// Whether data pages with a wrong checksum were found.
     pub has_page_errors: bool,
+    #[serde(default)]
+    pub stanza: Stanza,
+    /// Whether an inspection has found a file that the backup needs to be missing or damaged.
+    #[serde(default)]
+    pub is_damaged: bool,
+}
+
+/// A separate set of backups and archived WAL in the engine's repository, counted from 0.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub struct Stanza(pub u32);
+
+impl Stanza {
+    pub fn is_first(self) -> bool {
+        self.0 == 0
+    }
+
+    /// Returns the engine's name for the stanza: `hasup`, `hasup-2`, `hasup-3` and so on.
+    pub fn name(self) -> String {
+        if self.is_first() { "hasup".to_owned() } else { format!("hasup-{}", u64::from(self.0) + 1) }
+    }
+
+    /// Returns the stanza with the engine's name `name`, or `None` if that is not one of hasup's.
+    pub fn from_name(name: &str) -> Option<Self> {
+        let number = name.strip_prefix("hasup-").map_or(Some(1), |number| number.parse::<u32>().ok())?;
+        Some(Self(number.checked_sub(1)?)).filter(|stanza| stanza.name() == name)
+    }
+}
+
+impl DatabaseBackup {
+    /// Returns whether both values describe one backup, perhaps in different conditions.
+    pub fn is_same(&self, other: &Self) -> bool {
+        (self.stanza, &self.label) == (other.stanza, &other.label)
+    }
 }
 
 /// A PostgreSQL timeline with its ancestors.
@@ -104,18 +158,32 @@ pub struct ArchiveSpan {
     pub from_ms: u64,
     /// The latest time after which the span is known to have a commit, in Unix milliseconds.
     pub until_ms: u64,
-    /// The start and the end of each run of segments that have vanished from the target, in order.
+    /// The start and the end of each run of segments that are missing or damaged in the target, in order.
     #[serde(default)]
     pub holes: Vec<(Lsn, Lsn)>,
+    #[serde(default)]
+    pub stanza: Stanza,
 }
 
 impl ArchiveSpan {
-    /// Returns whether the span has all the WAL that `backup` needs, and continues it.
-    fn continues(&self, backup: &DatabaseBackup) -> bool {
-        self.start <= backup.start_lsn
+    /// Returns whether the span was archived with all the WAL that `backup` needs, whatever the target has lost since.
+    fn follows(&self, backup: &DatabaseBackup) -> bool {
+        self.stanza == backup.stanza
+            && self.start <= backup.start_lsn
             && backup.stop_lsn <= self.end
             && self.history.timeline_before(backup.stop_lsn) == backup.timeline
+    }
+
+    /// Returns whether `backup` and the WAL that it needs are intact, and the span continues it.
+    fn continues(&self, backup: &DatabaseBackup) -> bool {
+        self.follows(backup)
+            && !backup.is_damaged
             && self.holes.iter().all(|(start, end)| *end <= backup.start_lsn || backup.stop_lsn <= *start)
+    }
+
+    /// Returns whether all of the span's WAL is part of `history`.
+    pub fn is_part_of(&self, history: &WalHistory) -> bool {
+        self.end_on(history) == Some(self.end)
     }
 
     /// Returns the LSN up to which the span has the WAL of `history`, if it has any.
@@ -182,7 +250,32 @@ pub fn format_utc(at_ms: u64) -> String {
 impl DatabaseCatalog {
     /// Returns the catalog of an empty target.
     pub fn new(postgres_major: u32, segment_bytes: u64) -> Self {
-        Self { postgres_major, segment_bytes, backups: Vec::new(), spans: Vec::new() }
+        Self {
+            postgres_major,
+            segment_bytes,
+            backups: Vec::new(),
+            spans: Vec::new(),
+            revision: 0,
+            listed_at_ms: None,
+            checksums: ChecksumReport::default(),
+            repair: None,
+        }
+    }
+
+    /// Returns the stanza that is being extended.
+    pub fn stanza(&self) -> Stanza {
+        self.spans.last().map(|span| span.stanza).unwrap_or_default()
+    }
+
+    /// Returns the stanzas with backups, and the current one.
+    pub fn stanzas(&self) -> BTreeSet<Stanza> {
+        self.backups.iter().map(|backup| backup.stanza).chain([self.stanza()]).collect()
+    }
+
+    /// Returns the LSN up to which each span of the current stanza has the WAL of `history`, with the span's index.
+    fn ends_on<'a>(&'a self, history: &'a WalHistory) -> impl Iterator<Item = (Lsn, usize)> + 'a {
+        let spans = self.spans.iter().enumerate().filter(|(_, span)| span.stanza == self.stanza());
+        spans.filter_map(|(index, span)| Some((span.end_on(history)?, index)))
     }
 
     /// Returns the start of the WAL segment that holds `lsn`.
@@ -193,7 +286,7 @@ impl DatabaseCatalog {
     /// Returns the start of the first segment of `history` that the archive lacks, or `None` if the archive has nothing
     /// of that history.
     pub fn next_segment(&self, history: &WalHistory) -> Option<Lsn> {
-        self.spans.iter().filter_map(|span| span.end_on(history)).max().map(|end| self.segment_start(end))
+        self.ends_on(history).max().map(|(end, _)| self.segment_start(end))
     }
 
     /// Makes the last span follow `history`, and starts a new one if the archive has left that history. Returns `false`
@@ -202,14 +295,14 @@ impl DatabaseCatalog {
     /// After a failover, the new history has every acknowledged commit, so it covers the time since the archive's end.
     /// After a rollback it does not, and `rolled_back_until_ms` must be a time at which it was in effect.
     pub fn follow(&mut self, history: &WalHistory, rolled_back_until_ms: Option<u64>) -> bool {
-        let ends = self.spans.iter().enumerate().filter_map(|(index, span)| Some((span.end_on(history)?, index)));
-        let Some((end, index)) = ends.max() else { return false };
+        let Some((end, index)) = self.ends_on(history).max() else { return false };
         if index + 1 < self.spans.len() || end < self.spans[index].end {
             let from_ms =
                 self.spans.iter().map(|span| span.until_ms).chain(rolled_back_until_ms).max().unwrap_or_default();
             let (start, end) = (self.spans[index].start, self.segment_start(end));
             let holes = self.spans[index].holes.iter().copied().filter(|(hole, _)| *hole < end).collect();
-            self.spans.push(ArchiveSpan { history: history.clone(), start, end, from_ms, until_ms: from_ms, holes });
+            let (history, stanza) = (history.clone(), self.stanza());
+            self.spans.push(ArchiveSpan { history, start, end, from_ms, until_ms: from_ms, holes, stanza });
         }
         let last = self.spans.last_mut().expect("a span with this history was found");
         last.history = history.clone();
@@ -219,10 +312,13 @@ impl DatabaseCatalog {
 
     /// Starts a span at the segment that holds `lsn`, without a connection to earlier WAL.
     pub fn start_span(&mut self, history: &WalHistory, lsn: Lsn, now_ms: u64) {
-        // A span that no backup has followed restores nothing.
-        if self.current_backups().next().is_none() {
-            self.spans.pop();
-        }
+        self.start_span_in(self.stanza(), history, lsn, now_ms);
+    }
+
+    /// Like [`Self::start_span`], and makes `stanza` the current one.
+    pub fn start_span_in(&mut self, stanza: Stanza, history: &WalHistory, lsn: Lsn, now_ms: u64) {
+        // A span that follows no backup restores nothing.
+        self.spans.pop_if(|span| !self.backups.iter().any(|backup| span.follows(backup)));
         let start = self.segment_start(lsn);
         let mut span = ArchiveSpan {
             history: history.clone(),
@@ -231,18 +327,19 @@ impl DatabaseCatalog {
             from_ms: now_ms,
             until_ms: now_ms,
             holes: Vec::new(),
+            stanza,
         };
         span.trim_history();
         self.spans.push(span);
     }
 
     /// Replaces the list of backups, and forgets the spans and the WAL that have expired with earlier backups.
-    pub fn set_backups(&mut self, backups: Vec<DatabaseBackup>) {
+    fn set_backups(&mut self, backups: Vec<DatabaseBackup>) {
         self.backups = backups;
         let last = self.spans.len().saturating_sub(1);
         let mut spans = std::mem::take(&mut self.spans);
         for (index, mut span) in spans.drain(..).enumerate() {
-            let oldest = self.backups.iter().filter(|backup| span.continues(backup)).map(|it| it.start_lsn).min();
+            let oldest = self.backups.iter().filter(|backup| span.follows(backup)).map(|it| it.start_lsn).min();
             if let Some(oldest) = oldest {
                 span.start = self.segment_start(oldest);
                 span.trim_history();
@@ -253,9 +350,12 @@ impl DatabaseCatalog {
         }
     }
 
-    /// Returns the backups that the WAL being archived continues, oldest first.
+    /// Returns the intact backups from which the archive leads to its end without a hole, oldest first.
     pub fn current_backups(&self) -> impl Iterator<Item = &DatabaseBackup> {
-        self.backups.iter().filter(|backup| self.spans.last().is_some_and(|span| span.continues(backup)))
+        let leads_to_end = |span: &ArchiveSpan, backup: &DatabaseBackup| {
+            span.continues(backup) && span.holes.iter().all(|(_, end)| *end <= backup.start_lsn)
+        };
+        self.backups.iter().filter(move |backup| self.spans.last().is_some_and(|span| leads_to_end(span, backup)))
     }
 
     fn range_of(&self, span: &ArchiveSpan) -> Option<RestorableRange> {
@@ -263,20 +363,6 @@ impl DatabaseCatalog {
         let range = RestorableRange { from_ms: first.max(span.from_ms), until_ms: span.until_ms };
         // A new span has no commit at which recovery could stop until it has been extended in time.
         (range.from_ms <= range.until_ms && span.from_ms < span.until_ms).then_some(range)
-    }
-
-    /// Returns the runs of segments of `span` that are not among `archived`, which has their timelines and starts.
-    pub fn find_holes(&self, span: &ArchiveSpan, archived: &HashSet<(Timeline, Lsn)>) -> Vec<(Lsn, Lsn)> {
-        let mut holes: Vec<(Lsn, Lsn)> = Vec::new();
-        for start in (span.start.0..span.end.0).step_by(self.segment_bytes.max(1) as usize) {
-            let (start, end) = (Lsn(start), Lsn(start + self.segment_bytes));
-            match holes.last_mut() {
-                _ if archived.contains(&(span.history.timeline_before(end), start)) => {}
-                Some(last) if last.1 == start => last.1 = end,
-                _ => holes.push((start, end)),
-            }
-        }
-        holes
     }
 
     /// Returns the parts of the span's range that no hole affects. The time of a hole is not known, so everything
@@ -344,6 +430,12 @@ impl DatabaseCatalog {
                 (Some(before_ms), Some(after_ms)) => PlanError::InGap { before_ms, after_ms },
             }
         })
+    }
+
+    /// Forgets the backups and the WAL of a stanza that has been deleted.
+    pub fn forget_stanza(&mut self, stanza: Stanza) {
+        self.backups.retain(|backup| backup.stanza != stanza);
+        self.spans.retain(|span| span.stanza != stanza);
     }
 }
 

@@ -5,6 +5,7 @@
 
 mod config;
 mod info;
+pub mod inspect;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -13,10 +14,9 @@ use std::{fmt, fs, io};
 
 use hasup_base::sys::exec::{ExecError, ExternalCommand, OperationLock};
 use hasup_base::sys::fs::{remove_durably, write_durably};
-use hasup_base::types::{Lsn, Timeline};
 
 pub use self::config::LocalPostgres;
-use crate::catalog::{BackupKind, DatabaseBackup, RestorePlan};
+use crate::catalog::{BackupKind, DatabaseBackup, RestorePlan, Stanza};
 use crate::target::{Location, Target};
 
 const PROGRAM: &str = "pgbackrest";
@@ -28,6 +28,8 @@ const STANZA: &str = "hasup";
 const SHORT_TIMEOUT: Duration = Duration::from_secs(40);
 /// Timeout for archiving one WAL segment. With 16 MB segments, it allows for a target as slow as 100 kB/s.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(180);
+/// Timeout for deleting backups, which takes a request for each object on an SFTP server.
+const EXPIRY_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
 /// Timeout for a backup or a restore as a whole.
 const TRANSFER_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// The longest time without a finished file in a backup or a restore. Files have at most 1 GB.
@@ -83,12 +85,15 @@ fn file_error(path: &Path) -> impl FnOnce(io::Error) -> EngineError {
 #[derive(Debug, Clone)]
 pub struct Engine {
     dir: PathBuf,
+    stanza: Stanza,
+    /// The server that is backed up. The configuration file names it only for the first stanza.
+    source: Option<LocalPostgres>,
 }
 
 impl Engine {
     /// Returns the engine whose configuration and locks are in the private directory `dir`.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
-        Self { dir: dir.into() }
+        Self { dir: dir.into(), stanza: Stanza::default(), source: None }
     }
 
     /// Returns the engine that the daemon keeps configured for the cluster's target.
@@ -99,6 +104,18 @@ impl Engine {
     /// Returns the directory with the engine's configuration.
     pub fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    /// Returns an engine that can write the backups and the WAL of `source` to any stanza.
+    #[must_use]
+    pub fn with_source(self, source: Option<LocalPostgres>) -> Self {
+        Self { source, ..self }
+    }
+
+    /// Returns an engine that works on `stanza` instead of the first one.
+    #[must_use]
+    pub fn in_stanza(&self, stanza: Stanza) -> Self {
+        Self { stanza, ..self.clone() }
     }
 
     fn config_file(&self) -> PathBuf {
@@ -160,17 +177,7 @@ impl Engine {
         self.run(invocation, |_| {}).await.map(drop)
     }
 
-    /// Returns the names of the timeline history files in the archive.
-    ///
-    /// # Errors
-    /// The target cannot be listed.
-    pub async fn archived_histories(&self, postgres_major: u32) -> Result<Vec<String>, EngineError> {
-        let mut invocation = Invocation::new("list the archive", "repo-ls", SHORT_TIMEOUT);
-        invocation.args.extend([r"--filter=\.history$".into(), format!("archive/{STANZA}/{postgres_major}-1").into()]);
-        Ok(self.run(invocation, |_| {}).await?.lines().map(str::to_owned).collect())
-    }
-
-    /// Backs up the running primary at low priority, and then expires old backups. Reports the percentage done. The
+    /// Backs up the running primary at low priority. Reports the percentage done. The
     /// caller must archive the WAL that the backup needs. Dropping the future stops the backup; the next full one
     /// resumes it.
     ///
@@ -183,11 +190,35 @@ impl Engine {
         let mut invocation = Invocation::transfer(action, "backup");
         invocation.lock = Some(lock.map_err(|error| EngineError::Failed { action, message: error.to_string() })?);
         invocation.is_low_priority = true;
+        invocation.args.push("--no-expire-auto".into());
         invocation.args.push(match kind {
             BackupKind::Full => "--type=full".into(),
             BackupKind::Incremental => "--type=incr".into(),
         });
         self.run(invocation, progress).await.map(drop)
+    }
+
+    /// Deletes the backups and the WAL before the newest full backup that is older than `retention_days`.
+    ///
+    /// # Errors
+    /// The target cannot be read or changed.
+    pub async fn expire(&self, retention_days: u32) -> Result<(), EngineError> {
+        let mut invocation = Invocation::new("expire old backups", "expire", EXPIRY_TIMEOUT);
+        invocation.args.push(format!("--repo1-retention-full={retention_days}").into());
+        self.run(invocation, |_| {}).await.map(drop)
+    }
+
+    /// Deletes the stanza with all of its backups and WAL.
+    ///
+    /// # Errors
+    /// The target cannot be read or changed.
+    pub async fn delete_stanza(&self) -> Result<(), EngineError> {
+        let action = "delete an expired stanza";
+        self.run(Invocation::new(action, "stop", SHORT_TIMEOUT), |_| {}).await?;
+        let mut invocation = Invocation::new(action, "stanza-delete", EXPIRY_TIMEOUT);
+        // The engine would otherwise wait for PostgreSQL to stop, which no longer uses this stanza.
+        invocation.args.push("--force".into());
+        self.run(invocation, |_| {}).await.map(drop)
     }
 
     /// Lists the completed backups in the target, oldest first.
@@ -198,7 +229,7 @@ impl Engine {
         let action = "list the backups";
         let mut invocation = Invocation::new(action, "info", SHORT_TIMEOUT);
         invocation.args.push("--output=json".into());
-        info::parse_backups(&self.run(invocation, |_| {}).await?)
+        info::parse_backups(&self.run(invocation, |_| {}).await?, self.stanza)
             .map_err(|message| EngineError::Failed { action, message })
     }
 
@@ -225,7 +256,7 @@ impl Engine {
             path_flag("--lock-path=", &destination.with_extension("lock")),
         ]);
         invocation.args.extend(options.tablespaces.as_ref().map(|dir| path_flag("--tablespace-map-all=", dir)));
-        let restored = self.run(invocation, progress).await;
+        let restored = self.in_stanza(plan.backup.stanza).run(invocation, progress).await;
         let _absent = fs::remove_dir_all(destination.with_extension("lock"));
         restored?;
         let (signal, settings) = (destination.join("recovery.signal"), destination.join("postgresql.auto.conf"));
@@ -251,7 +282,7 @@ impl Engine {
             find_program()?.into(),
             path_flag("--config=", &self.config_file()),
             path_flag("--pg1-path=", destination),
-            format!("--stanza={STANZA}").into(),
+            format!("--stanza={}", plan.backup.stanza.name()).into(),
         ];
         // PostgreSQL takes any exit status up to 125 for the end of the archive. The engine exits with 1 only for a
         // missing file, so every other failure is made fatal.
@@ -267,22 +298,37 @@ impl Engine {
     }
 
     async fn run(&self, invocation: Invocation, mut progress: impl FnMut(f64)) -> Result<String, EngineError> {
-        let Invocation { action, command, args, timeout, progress_timeout, is_low_priority, lock } = invocation;
+        self.run_logged(invocation, |line| info::parse_percent(line).into_iter().for_each(&mut progress)).await
+    }
+
+    /// Runs the engine, passes each line of its log to `on_log`, and returns its output.
+    async fn run_logged(&self, invocation: Invocation, mut on_log: impl FnMut(&str)) -> Result<String, EngineError> {
+        let Invocation { action, command, args, timeout, progress_timeout, is_low_priority, lock, output_file } =
+            invocation;
         // Variables in the environment would override the configuration file. An operator's timeouts for sessions must
         // not end a backup.
         let sessions = "PGOPTIONS=-c statement_timeout=0 -c lock_timeout=0 -c idle_session_timeout=0";
         let mut words: Vec<OsString> = vec!["-i".into(), format!("PATH={SEARCH_PATH}").into(), sessions.into()];
+        if let Some(source) = &self.source {
+            words.push(path_flag("PGBACKREST_PG1_PATH=", &source.data_dir));
+            words.push(path_flag("PGBACKREST_PG1_SOCKET_PATH=", &source.socket_dir));
+            words.push(format!("PGBACKREST_PG1_PORT={}", source.port).into());
+            words.push(format!("PGBACKREST_PG1_USER={}", source.superuser).into());
+        }
         if is_low_priority {
             words.extend(["nice", "-n", "10", "ionice", "-t", "-c", "2", "-n", "7"].map(OsString::from));
         }
+        if let Some(file) = output_file {
+            words.extend(["sh".into(), "-c".into(), r#"exec "$@" >"$0""#.into(), file.into()]);
+        }
         words.extend([find_program()?.into(), path_flag("--config=", &self.config_file())]);
-        words.extend([format!("--stanza={STANZA}").into(), command.into()]);
+        words.extend([format!("--stanza={}", self.stanza.name()).into(), command.into()]);
         words.extend(args.iter().cloned());
         let program = ExternalCommand { progress_timeout, ..ExternalCommand::new("/usr/bin/env", words, timeout) };
         let mut error = info::ErrorLines::default();
         let on_line = |line: &str| {
             error.add(line);
-            info::parse_percent(line).into_iter().for_each(&mut progress);
+            on_log(line);
         };
         let result = program.run_with(lock.as_ref(), on_line).await;
         result.map_err(|failure| match failure {
@@ -304,16 +350,6 @@ impl Engine {
     }
 }
 
-/// The prefix of the keys of archived WAL in a target.
-pub const ARCHIVE_PREFIX: &str = "database/archive/";
-
-/// Returns the timeline and the start of the WAL segment that the object `key` below [`ARCHIVE_PREFIX`] holds, if any.
-pub fn archived_segment(key: &str, segment_bytes: u64) -> Option<(Timeline, Lsn)> {
-    let (name, _checksum) = key.rsplit('/').next().filter(|file| !file.ends_with(".tmp"))?.split_once('-')?;
-    let part = |at: usize| u32::from_str_radix(name.get(at..at + 8).filter(|_| name.len() == 24)?, 16).ok();
-    Some((Timeline(part(0)?), Lsn((u64::from(part(8)?) << 32) + u64::from(part(16)?) * segment_bytes)))
-}
-
 /// The choices of a restore.
 #[derive(Debug, Clone, Default)]
 pub struct RestoreOptions {
@@ -333,11 +369,22 @@ struct Invocation {
     progress_timeout: Option<Duration>,
     is_low_priority: bool,
     lock: Option<OperationLock>,
+    /// The file that receives the output, which need not be text then.
+    output_file: Option<PathBuf>,
 }
 
 impl Invocation {
     fn new(action: &'static str, command: &'static str, timeout: Duration) -> Self {
-        Self { action, command, args: Vec::new(), timeout, progress_timeout: None, is_low_priority: false, lock: None }
+        Self {
+            action,
+            command,
+            args: Vec::new(),
+            timeout,
+            progress_timeout: None,
+            is_low_priority: false,
+            lock: None,
+            output_file: None,
+        }
     }
 
     /// Returns a run that copies a database, and logs each file.

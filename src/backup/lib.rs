@@ -5,6 +5,7 @@
 
 pub mod catalog;
 pub mod engine;
+pub mod inventory;
 pub mod keys;
 pub mod schedule;
 pub mod storage;

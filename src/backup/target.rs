@@ -252,8 +252,10 @@ pub struct TargetMarker {
 }
 
 impl TargetMarker {
-    /// The layout version that this release writes, and the newest that it reads.
-    pub const FORMAT: u32 = 1;
+    /// The layout version of a new target, which all releases with backups read.
+    pub const FIRST_FORMAT: u32 = 1;
+    /// The newest layout version that this release reads.
+    pub const FORMAT: u32 = 2;
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Temporary copies of the database, restored from backups, and the ways to use them.
 //!
 //! ```text
+//! catalog.rs            reads the catalog of a target, and rebuilds a lost one
 //! copy.rs               restores a backup to a time, and serves it read-only
 //! copy_dir.rs           the directory of a copy, its disk space, and the removal of abandoned copies
 //! dump.rs               reads the output of pg_dump
@@ -13,6 +14,7 @@
 //!
 //! The store and the other nodes are deliberately absent: callers supply the plan and the connection to the cluster.
 
+pub(crate) mod catalog;
 pub(crate) mod copy;
 pub(crate) mod copy_dir;
 pub(crate) mod database;

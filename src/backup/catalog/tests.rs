@@ -6,6 +6,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 
 use super::*;
+use crate::inventory::{ArchiveListing, Inventory};
 
 const SEGMENT: u64 = 4;
 
@@ -71,10 +72,27 @@ impl Model {
             database_bytes: 0,
             stored_bytes: 0,
             has_page_errors: false,
+            stanza: Stanza::default(),
+            is_damaged: false,
         });
         // The two oldest of six backups expire.
         let expired = if backups.len() == 6 { 2 } else { 0 };
         self.catalog.set_backups(backups.split_off(expired));
+    }
+
+    /// Records a listing of the archive and of the backups that the model still has, and returns the new losses.
+    fn inspect(&mut self, checksums: &ChecksumReport) -> Vec<String> {
+        let key = |(timeline, number): &(Timeline, u64)| format!("15-1/0/{:08X}{number:016X}-0.zst", timeline.0);
+        let keys = self.archive.keys().map(key).chain(["archive.info".to_owned()]);
+        let keys: Vec<_> = keys.map(|key| format!("database/archive/hasup/{key}")).collect();
+        let backups = self.catalog.backups.iter().filter(|backup| self.backups.contains_key(&backup.label));
+        let inventory = Inventory {
+            backups: backups.map(|backup| DatabaseBackup { is_damaged: false, ..backup.clone() }).collect(),
+            archive: ArchiveListing::parse(keys.iter().map(String::as_str)),
+        };
+        let expiry = ExpectedExpiry { cutoff_ms: 0, has_just_run: false };
+        let known = self.catalog.clone();
+        record_inspection(&mut self.catalog, &known, &inventory, checksums, expiry)
     }
 
     /// Promotes a node that lacks the last `lost` units of WAL.
@@ -207,8 +225,8 @@ fn no_listed_time_needs_a_segment_that_has_vanished() {
     for number in 0..12 {
         let mut model = with_three_backups();
         model.archive.remove(&(Timeline(1), number));
-        let archived = model.archive.keys().map(|(timeline, number)| (*timeline, Lsn(number * SEGMENT))).collect();
-        model.catalog.spans[0].holes = model.catalog.find_holes(&model.catalog.spans[0], &archived);
+        assert_eq!(model.inspect(&ChecksumReport::default()).len(), 1);
+        assert_eq!(model.inspect(&ChecksumReport::default()), [""; 0], "a loss is reported once");
         assert_eq!(model.catalog.spans[0].holes, [(Lsn(number * SEGMENT), Lsn((number + 1) * SEGMENT))]);
         let times: Vec<u64> = model.catalog.ranges().iter().flat_map(|range| range.from_ms..range.until_ms).collect();
         assert!(times.len() > 20, "segment {number}");
@@ -217,4 +235,49 @@ fn no_listed_time_needs_a_segment_that_has_vanished() {
             assert_eq!(restored.last(), model.wal.iter().rfind(|commit| **commit <= at));
         }
     }
+}
+
+#[test]
+fn damage_leaves_times_out_only_while_it_lasts() {
+    let mut model = with_three_backups();
+    let (intact, oldest) = (model.catalog.ranges(), model.catalog.backups[0].label.clone());
+    let contents = model.backups.remove(&oldest).unwrap();
+    assert_eq!(model.inspect(&ChecksumReport::default()).len(), 1);
+    assert_eq!(model.catalog.ranges()[0].from_ms, model.catalog.backups[1].finished_at_ms);
+    model.backups.insert(oldest, contents);
+
+    let mut checksums = ChecksumReport::default();
+    checksums.add_segment(Stanza(0), Timeline(1), Lsn(10 * SEGMENT), Lsn(11 * SEGMENT));
+    assert_eq!(model.inspect(&checksums).len(), 1);
+    assert_eq!(model.catalog.current_backups().count(), 0, "no backup leads past the damaged segment");
+    assert_eq!(plan_expiry(&model.catalog, 1, 9 * DAY_MS, None), None);
+
+    assert_eq!(model.inspect(&ChecksumReport::default()), [""; 0]);
+    assert_eq!(model.catalog.ranges(), intact);
+}
+
+const DAY_MS: u64 = 86_400_000;
+
+#[test]
+fn expiry_keeps_what_the_retention_needs_and_the_last_backup_that_restored() {
+    let mut catalog = with_three_backups().catalog;
+    for (backup, day) in catalog.backups.iter_mut().zip([1, 5, 9]) {
+        backup.finished_at_ms = day * DAY_MS;
+    }
+    let now = 10 * DAY_MS;
+    catalog.spans[0].until_ms = now;
+    let days = |catalog: &DatabaseCatalog, kept| plan_expiry(catalog, 3, now, kept).unwrap().retention_days;
+    assert_eq!(days(&catalog, None), 3, "the first backup expires");
+    assert_eq!(days(&catalog, Some(&catalog.backups[0])), 6);
+    let mut damaged = catalog.clone();
+    damaged.backups[1].is_damaged = true;
+    assert_eq!(days(&damaged, None), 6);
+
+    let history = catalog.spans[0].history.clone();
+    catalog.start_span_in(Stanza(1), &history, Lsn(0), now);
+    assert_eq!(plan_expiry(&catalog, 3, 99 * DAY_MS, None), None, "the new stanza has no backup yet");
+    catalog.spans[1].end = catalog.spans[0].end;
+    catalog.backups.push(DatabaseBackup { stanza: Stanza(1), finished_at_ms: now, ..catalog.backups[0].clone() });
+    let stanzas = |day: u64| plan_expiry(&catalog, 3, day * DAY_MS, None).unwrap().stanzas;
+    assert_eq!([stanzas(13), stanzas(14)], [vec![], vec![Stanza(0)]]);
 }

@@ -3,7 +3,7 @@
 use hasup_base::types::{Lsn, Timeline};
 use serde::Deserialize;
 
-use crate::catalog::{BackupKind, DatabaseBackup};
+use crate::catalog::{BackupKind, DatabaseBackup, Stanza};
 
 /// The status codes of a repository that can be read: with backups, and without any yet.
 const READABLE_STATUS_CODES: [u32; 2] = [0, 2];
@@ -13,7 +13,7 @@ const ERROR_LINES_MAX: usize = 40;
 const ERROR_CHARS_MAX: usize = 500;
 
 #[derive(Deserialize)]
-struct Stanza {
+struct StanzaInfo {
     status: Status,
     #[serde(default)]
     repo: Vec<Repository>,
@@ -64,8 +64,8 @@ struct StoredSizes {
 }
 
 /// Parses the output of `info --output=json`, which reports an unreadable repository only in its status.
-pub(super) fn parse_backups(json: &str) -> Result<Vec<DatabaseBackup>, String> {
-    let stanzas: Vec<Stanza> = serde_json::from_str(json).map_err(|error| format!("unexpected output: {error}"))?;
+pub(super) fn parse_backups(json: &str, listed: Stanza) -> Result<Vec<DatabaseBackup>, String> {
+    let stanzas: Vec<StanzaInfo> = serde_json::from_str(json).map_err(|error| format!("unexpected output: {error}"))?;
     let stanza = stanzas.into_iter().next().ok_or("the target has no database backups")?;
     if !READABLE_STATUS_CODES.contains(&stanza.status.code) {
         let status = stanza.repo.first().map_or(&stanza.status, |repository| &repository.status);
@@ -74,11 +74,11 @@ pub(super) fn parse_backups(json: &str) -> Result<Vec<DatabaseBackup>, String> {
     stanza
         .backup
         .into_iter()
-        .map(|backup| convert(&backup).ok_or(format!("unexpected WAL position in {}", backup.label)))
+        .map(|backup| convert(&backup, listed).ok_or(format!("unexpected WAL position in {}", backup.label)))
         .collect()
 }
 
-fn convert(backup: &Backup) -> Option<DatabaseBackup> {
+fn convert(backup: &Backup, stanza: Stanza) -> Option<DatabaseBackup> {
     Some(DatabaseBackup {
         label: backup.label.clone(),
         kind: if backup.kind == "full" { BackupKind::Full } else { BackupKind::Incremental },
@@ -91,6 +91,8 @@ fn convert(backup: &Backup) -> Option<DatabaseBackup> {
         database_bytes: backup.info.size,
         stored_bytes: backup.info.repository.delta,
         has_page_errors: backup.error,
+        stanza,
+        is_damaged: false,
     })
 }
 
@@ -147,7 +149,10 @@ mod tests {
     fn unreadable_repository_is_an_error_and_not_an_empty_list() {
         let info = |code: u32, message: &str| {
             let status = format!(r#"{{"code": {code}, "message": "{message}"}}"#);
-            parse_backups(&format!(r#"[{{"status": {status}, "repo": [{{"status": {status}}}], "backup": []}}]"#))
+            parse_backups(
+                &format!(r#"[{{"status": {status}, "repo": [{{"status": {status}}}], "backup": []}}]"#),
+                Stanza(0),
+            )
         };
         assert_eq!(info(2, "no valid backups"), Ok(Vec::new()));
         assert_eq!(info(1, "missing stanza path"), Err("missing stanza path".to_owned()));
@@ -155,7 +160,7 @@ mod tests {
             info(99, r"[FileOpenError] denied\nHINT: run stanza-create"),
             Err("[FileOpenError] denied".to_owned())
         );
-        assert!(parse_backups("[]").is_err());
+        assert!(parse_backups("[]", Stanza(0)).is_err());
     }
 
     #[test]

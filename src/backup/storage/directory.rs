@@ -120,7 +120,7 @@ impl DirectoryBackend {
 
     pub(super) async fn delete(&self, key: &str, deadline: Deadline) -> Result<(), Failure> {
         let path = self.root.join(key);
-        self.step(key, deadline, move || remove_durably(&path).map(drop)).await
+        self.step(key, deadline, move || hasup_base::sys::optional::found(remove_durably(&path)).map(drop)).await
     }
 }
 

@@ -143,6 +143,10 @@ pub struct BackupStatus {
     pub is_archiving: Option<bool>,
     /// The periods to any moment of which the database can be restored, oldest first.
     pub restorable: Vec<TimeRange>,
+    /// The time at which the database's backups and WAL were last seen in a listing of the target.
+    pub listed_at: Option<u64>,
+    /// The time at which their checksums were last read.
+    pub checksums_read_at: Option<u64>,
     /// The latest in-place restore, if there has been one.
     pub in_place_restore: Option<InPlaceRestoreStatus>,
     /// The test restores.
@@ -246,4 +250,7 @@ pub struct StoredBackup {
     pub size_bytes: Option<u64>,
     /// The bytes that the backup added to the target, if that is known.
     pub stored_bytes: Option<u64>,
+    /// Whether a file that the backup needs is known to be missing or damaged.
+    #[serde(default)]
+    pub is_damaged: bool,
 }

@@ -6,11 +6,13 @@
 
 pub(crate) mod archiver;
 pub(crate) mod catalog;
+mod continuity;
 mod copies;
 pub(crate) mod enable;
 pub(crate) mod files;
 pub(crate) mod health;
 mod in_place;
+mod inspection;
 pub(crate) mod keys;
 pub(crate) mod peer;
 pub(crate) mod probe;
@@ -38,6 +40,7 @@ use self::archiver::WalArchiver;
 use self::catalog::CatalogWriter;
 use self::copies::CopyJobs;
 use self::health::BackupHealth;
+use self::inspection::Inspector;
 use self::records::BackupSettings;
 use self::runner::BackupRunner;
 use self::sql_sessions::SqlSessions;
@@ -170,15 +173,19 @@ impl BackupParts {
         }
         let catalog =
             self.cluster.local_node.has_database.then(|| CatalogWriter::new(&self.cluster, &target, promoted));
+        let inspector = catalog.as_ref().map(|catalog| Inspector::new(&self.cluster, &target, catalog));
         let archive = async {
-            if let Some(catalog) = &catalog {
-                self.archiver.archive_continuously(&target, catalog).await;
+            if let Some(inspector) = &inspector {
+                tokio::join!(
+                    self.archiver.archive_continuously(&target, inspector.catalog),
+                    inspector.inspect_regularly()
+                );
             }
         };
         tokio::join!(
             archive,
             self.runner.keys.back_up_changes(&target),
-            self.runner.run_schedule(&target, catalog.as_ref(), promoted)
+            self.runner.run_schedule(&target, inspector.as_ref(), promoted)
         );
     }
 }

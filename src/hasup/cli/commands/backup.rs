@@ -259,6 +259,10 @@ pub(crate) fn format_status(status: &BackupStatus) -> String {
         None => lines.extend(status.next_backup_at.map(|at| ("next backup", format_time(at)))),
     }
     lines.extend(status.restorable.iter().map(|range| ("restorable", format_range(range))));
+    lines.extend(status.listed_at.map(|at| {
+        let read = status.checksums_read_at.map_or("not yet".to_owned(), |at| format!("at {}", format_time(at)));
+        ("inspected", format!("listed at {}; checksums read {read}", format_time(at)))
+    }));
     lines.push(("test restore", backup_verify::describe(&status.test)));
     format_lines("", lines.iter().map(|(name, value)| format!("{name:<13}{value}"))) + &warnings
 }
@@ -274,6 +278,7 @@ pub(crate) fn format_list(list: &BackupList) -> String {
         .iter()
         .map(|it| {
             let (part, kind, name) = (it.part.clone(), it.kind.clone(), it.name.clone());
+            let name = if it.is_damaged { format!("{name} (damaged)") } else { name };
             vec![format_time(it.finished_at), part, kind, size(it.size_bytes), size(it.stored_bytes), name]
         })
         .collect();
@@ -282,7 +287,7 @@ pub(crate) fn format_list(list: &BackupList) -> String {
         text += "\nThe database can be restored to any time from\n";
         text += &format_lines("  ", list.restorable.iter().map(format_range));
     } else if list.backups.iter().any(|backup| backup.part == "database") {
-        text += "\nThe database cannot be restored yet: the archive lacks the WAL that follows its backups\n";
+        text += "\nThe database cannot be restored: its backups are damaged, or the WAL that follows them is missing\n";
     }
     text
 }

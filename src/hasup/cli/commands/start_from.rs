@@ -4,6 +4,7 @@
 //! [`prepared_restore`]. It only reads the target, with the privileges of hasup's user, and keeps no credentials for
 //! it. After an interruption it starts over, unless everything has been fetched.
 
+mod catalog;
 mod database;
 
 use std::fs;

@@ -7,24 +7,29 @@
 //! lease archives the segments of its own history from there.
 
 use std::collections::VecDeque;
-use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
-use hasup_backup::catalog::{DatabaseCatalog, WalHistory, format_utc};
-use hasup_backup::engine::EngineError;
+use hasup_backup::catalog::{DatabaseCatalog, Stanza, WalHistory, format_utc};
+use hasup_backup::engine::{Engine, EngineError};
+use hasup_backup::inventory::{self, ArchiveListing};
 use hasup_backup::schedule::Failure;
+use hasup_backup::storage::StorageError;
+use hasup_backup::target::TargetMarker;
 use hasup_base::sys::optional;
 use hasup_base::types::{Lsn, Timeline};
 use hasup_ha::record::{DecisionExplanation, EventKind};
 use hasup_postgres::wal::archive::{self, PrimaryWal, WalMark};
 use hasup_postgres::wal::position::segment_name;
 use hasup_postgres::wal::timeline_history::history_file_name;
+use hasup_store::tables::{UnreadableRecord, releases};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use super::catalog::CatalogWriter;
+use super::catalog::{CatalogCopies, CatalogError, CatalogWriter};
+use super::continuity::{self, Break, Continuity, ContinuityError, OwnWal};
 use super::peer::{self, BackupPeerRequest};
 use super::records::BackupResults;
 use super::target::OpenTarget;
@@ -34,6 +39,7 @@ use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
 use crate::node::cluster::in_place::InPlaceRestore;
 use crate::node::database::LocalDatabase;
+use crate::restore::catalog::{RebuildError, rebuild};
 
 /// The interval at which complete segments are looked for.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -47,6 +53,38 @@ const PARALLEL_PUSHES: usize = 3;
 const SEGMENTS_PER_UPDATE: u64 = 32;
 /// The number of failed rounds in a row from which the failure is reported. One may be due to a switchover.
 const FAILURES_REPORTED: u32 = 2;
+/// The time beyond the configured delay within which a running copy of this cluster would extend the archive.
+const OTHER_WRITER_MARGIN_MS: u64 = 10_000;
+/// The first release that reads more than one stanza.
+const STANZAS_RELEASE: [u32; 3] = [0, 16, 0];
+/// The first format of a target with more than one stanza. Earlier releases would restore the abandoned one.
+const STANZAS_FORMAT: u32 = 2;
+
+/// The reason why the archiver cannot start to add the primary's WAL to the target.
+#[derive(Debug, thiserror::Error)]
+enum FollowError {
+    #[error(transparent)]
+    Storage(#[from] StorageError),
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    #[error(transparent)]
+    Catalog(#[from] CatalogError),
+    #[error(transparent)]
+    Continuity(#[from] ContinuityError),
+    #[error("the target has lost its catalog, which cannot be rebuilt")]
+    Rebuild(#[from] RebuildError),
+    #[error(transparent)]
+    Record(#[from] UnreadableRecord),
+    #[error("the target is not mounted, or is not this cluster's")]
+    NoMarker,
+    #[error(
+        "{0}, and was extended a moment ago. If the machines were put back to snapshots, archiving continues by \
+         itself. If a copy of this cluster is running, give the copy another target with `hasup backup enable`"
+    )]
+    OtherWriter(Break),
+    #[error("{0}. Upgrade all nodes, so that the archive can continue beside it, or enable backups to a new target")]
+    OldMember(Break),
+}
 
 /// The outcome of the latest round that began after a number of flush requests.
 #[derive(Debug, Clone)]
@@ -61,6 +99,8 @@ pub(crate) struct WalArchiver {
     database: Arc<LocalDatabase>,
     flush_requests: watch::Sender<u64>,
     flushed: watch::Sender<FlushOutcome>,
+    /// Whether the next round compares the archive with the primary again.
+    must_recheck: AtomicBool,
 }
 
 impl WalArchiver {
@@ -70,6 +110,7 @@ impl WalArchiver {
             database: Arc::clone(database),
             flush_requests: watch::Sender::new(0),
             flushed: watch::Sender::new(FlushOutcome { requests: 0, result: Ok(()) }),
+            must_recheck: AtomicBool::new(false),
         }
     }
 
@@ -84,6 +125,13 @@ impl WalArchiver {
         }
         self.cluster.store.read().await?;
         Ok(())
+    }
+
+    /// Like [`Self::flush_here`], but first compares the archive with the primary again, and replaces what a backup
+    /// needs besides WAL: the stanza and the history files.
+    pub(super) async fn recheck_and_flush(&self, limit: Duration) -> Result<(), ApiError> {
+        self.must_recheck.store(true, Ordering::SeqCst);
+        self.flush_here(limit).await
     }
 
     /// Waits until this node's archiver has archived all WAL written so far.
@@ -119,6 +167,7 @@ impl WalArchiver {
             let is_flush = number > self.flushed.borrow().requests;
             let mut result = session.archive_round(is_flush).await;
             if result.is_err() {
+                session.followed = None;
                 // For an unmounted or unreachable target, this error is clearer than the engine's.
                 result = probe::check_marker(&self.cluster, target).await.and(result);
             }
@@ -184,8 +233,7 @@ impl ArchiveSession<'_> {
         let primary_wal =
             async || archive::primary_wal(postgres, QUERY_TIMEOUT).await.map_err(|it| format_error_chain(&it));
         let mut wal = primary_wal().await?;
-        if is_flush {
-            // A backup follows, which is useless if a history file has vanished from the target.
+        if self.archiver.must_recheck.swap(false, Ordering::SeqCst) {
             self.followed = None;
         }
         let history = self.follow(&wal).await?;
@@ -208,45 +256,148 @@ impl ArchiveSession<'_> {
         Ok(())
     }
 
-    /// Archives the primary's timeline history and makes the catalog follow it, unless that is done.
+    /// Returns the primary's history, once the archive is ready for its WAL.
     async fn follow(&mut self, wal: &PrimaryWal) -> Result<WalHistory, String> {
         if let Some(history) = self.followed.as_ref().filter(|history| history.timeline == wal.timeline) {
             return Ok(history.clone());
         }
-        let postgres = &self.archiver.database.postgres;
-        let (history, major) = (retention::read_history(postgres, wal.timeline)?, postgres.programs().major);
-        self.catalog.load(DatabaseCatalog::new(major, wal.segment_bytes)).await?;
-        self.archive_history_files(&history, major).await.map_err(|error| error.to_string())?;
+        let history = retention::read_history(&self.archiver.database.postgres, wal.timeline)?;
+        self.prepare_archive(&history, wal).await.map_err(|error| format_error_chain(&error))?;
+        Ok(self.followed.insert(history).clone())
+    }
+
+    /// Compares the archive with the primary, makes the catalog follow `history`, and archives its files.
+    async fn prepare_archive(&self, history: &WalHistory, wal: &PrimaryWal) -> Result<(), FollowError> {
+        let (OpenTarget { storage, engine, .. }, postgres) = (self.target, &self.archiver.database.postgres);
+        let mut locked = self.catalog.lock().await;
+        let listing = ArchiveListing::read(storage).await?;
+        // This comes second, so that WAL of a successor in the listing is never taken for an abandoned history.
+        let copies = locked.read_copies().await?;
+        let mut catalog = match copies.newest() {
+            Some(catalog) => catalog.clone(),
+            None => rebuild(storage, engine, &listing, postgres.programs())
+                .await?
+                .unwrap_or_else(|| DatabaseCatalog::new(postgres.programs().major, wal.segment_bytes)),
+        };
+        let own = OwnWal { history, end: wal, directory: &postgres.layout().wal_dir() };
+        let continuity = match self.is_restored_from_former_stanza(&catalog)? {
+            true => Continuity::Broken(Break::RestoredFromFormerStanza),
+            false => continuity::check(self.target, &catalog, &copies, &listing, &own).await?,
+        };
+        if let Continuity::Broken(found) = &continuity {
+            locked.set(None);
+            self.allow_new_stanza(found, &catalog, &copies).await?;
+            let stanza = Stanza(listing.0.keys().fold(catalog.stanza(), |a, b| a.max(*b)).0 + 1);
+            catalog.start_span_in(stanza, history, wal.flushed, now_ms());
+            let reason = match found {
+                Break::LostInfo | Break::RestoredFromFormerStanza => found.to_string(),
+                Break::LaterStanza
+                | Break::LaterTimeline(_)
+                | Break::OtherHistory(_)
+                | Break::UnrecordedFork
+                | Break::OtherSegment(_)
+                | Break::UnknownSegment(_) => format!("{found}. The machines may have been put back to snapshots"),
+            };
+            catalog.repair = Some(reason.clone());
+            // Recorded before it is created, so that a failure from here on does not start yet another stanza.
+            catalog = locked.write(catalog).await?;
+            tracing::warn!(stanza = stanza.name(), "{reason}");
+            let step = format!("a full backup starts the stanza {}, and the former one stays", stanza.name());
+            let why = DecisionExplanation { facts: vec![reason], rule: "the archive has diverged".to_owned(), step };
+            let cluster = &self.archiver.cluster;
+            cluster.record_event(cluster.new_history_event(EventKind::Backup, cluster.current_generation(), why), true);
+        }
+        // A full target fails the writes below, and must still be able to expire backups.
+        locked.set(Some(catalog.clone()));
+        let (stanza, engine) = (catalog.stanza(), engine.in_stanza(catalog.stanza()));
+        if continuity != Continuity::Continues {
+            self.read_marker().await?;
+            if listing.0.get(&stanza).is_some_and(|archive| archive.has_info) {
+                inventory::remove_archive_info(storage, stanza).await?;
+            }
+            engine.prepare_target().await?;
+            if catalog.current_backups().next().is_some() {
+                catalog.backups.iter_mut().filter(|it| it.stanza == stanza).for_each(|it| it.is_damaged = true);
+                catalog.repair = Some("the target has lost all backups and WAL of the database".to_owned());
+            }
+        }
+        self.archive_history_files(&engine, history, |timeline| listing.has_history(stanza, timeline)).await?;
+        let rolled_back_until_ms = self.rolled_back_until_ms(&catalog, &copies)?;
+        if !catalog.follow(history, rolled_back_until_ms) {
+            catalog.start_span(history, wal.flushed, now_ms());
+        }
+        locked.write(catalog).await?;
+        Ok(())
+    }
+
+    /// Returns whether an in-place restore has brought back another stanza's history since the current one began. Its
+    /// timelines may have the numbers of the current one's, and the WAL that would tell them apart is not on this node.
+    fn is_restored_from_former_stanza(&self, catalog: &DatabaseCatalog) -> Result<bool, UnreadableRecord> {
+        let restore = InPlaceRestore::of(&self.archiver.cluster.store.state())?.filter(|it| it.id == it.committed);
+        let first = catalog.spans.iter().find(|span| span.stanza == catalog.stanza());
+        Ok(restore.zip(first).is_some_and(|(restore, first)| {
+            restore.plan.backup.stanza != first.stanza && restore.committed >= first.from_ms / 1000
+        }))
+    }
+
+    async fn read_marker(&self) -> Result<TargetMarker, FollowError> {
+        let marker = self.target.storage.read_marker().await?;
+        marker.filter(|marker| probe::check_owner(&self.archiver.cluster, marker).is_ok()).ok_or(FollowError::NoMarker)
+    }
+
+    /// Fails unless the archive may leave the stanza in which `found` was found. Raises the target's format.
+    async fn allow_new_stanza(
+        &self,
+        found: &Break,
+        catalog: &DatabaseCatalog,
+        copies: &CatalogCopies,
+    ) -> Result<(), FollowError> {
+        // Two copies of one cluster would take turns in starting stanzas.
+        let quiet_ms = u64::from(self.target.settings.policy.wal_delay_seconds) * 1000 + OTHER_WRITER_MARGIN_MS;
+        let is_fresh = catalog.spans.last().is_some_and(|span| now_ms().abs_diff(span.until_ms) < quiet_ms);
+        if copies.target_lead() > 0 && is_fresh {
+            return Err(FollowError::OtherWriter(found.clone()));
+        }
+        if !releases::all_members_run_at_least(&self.archiver.cluster.store.state(), STANZAS_RELEASE) {
+            return Err(FollowError::OldMember(found.clone()));
+        }
+        let marker = self.read_marker().await?;
+        let format = marker.format.max(STANZAS_FORMAT);
+        Ok(self.target.storage.create_marker(&TargetMarker { format, ..marker }).await?)
+    }
+
+    /// Returns a time at which the primary's history was in effect, if it may lack commits that were acknowledged
+    /// before that time.
+    fn rolled_back_until_ms(
+        &self,
+        catalog: &DatabaseCatalog,
+        copies: &CatalogCopies,
+    ) -> Result<Option<u64>, UnreadableRecord> {
         let state = self.archiver.cluster.store.state();
         // The first event of a generation is its assignment, by which time the former database has stopped.
         let promoted = state.assignment.as_ref().map(|assignment| assignment.promoted);
         let assigned_at = state.events.iter().find(|it| Some(it.event.generation) == promoted).map(|it| it.event.at_ms);
         // The id of an in-place restore is the time of its request, in seconds.
-        let restored_at =
-            InPlaceRestore::of(&state).map_err(|error| error.to_string())?.map_or(0, |restore| restore.committed);
-        let follow = |catalog: &mut DatabaseCatalog| {
-            let is_rollback = catalog.spans.last().is_some_and(|span| restored_at >= span.from_ms / 1000);
-            if !catalog.follow(&history, is_rollback.then(|| assigned_at.unwrap_or_else(now_ms))) {
-                catalog.start_span(&history, wal.flushed, now_ms());
-            }
-        };
-        self.catalog.update(follow).await?;
-        Ok(self.followed.insert(history).clone())
+        let restored_at = InPlaceRestore::of(&state)?.map_or(0, |restore| restore.committed);
+        let is_restored = catalog.spans.last().is_some_and(|span| restored_at >= span.from_ms / 1000);
+        Ok((is_restored || copies.target_lead() > 0).then(|| assigned_at.unwrap_or_else(now_ms)))
     }
 
-    /// Archives the history files that the archive lacks. They include the placeholders for unused timeline numbers,
-    /// without which a restore by hand would not find the latest timeline.
-    async fn archive_history_files(&self, history: &WalHistory, major: u32) -> Result<(), EngineError> {
-        let archived = self.target.engine.archived_histories(major).await?;
+    /// Archives the history files that the archive lacks, and never replaces one. They include the placeholders for
+    /// unused timeline numbers, without which a restore by hand would not find the latest timeline.
+    async fn archive_history_files(
+        &self,
+        engine: &Engine,
+        history: &WalHistory,
+        is_archived: impl Fn(Timeline) -> bool,
+    ) -> Result<(), EngineError> {
         let wal_dir = self.archiver.database.postgres.layout().wal_dir();
-        let timelines = (2..=history.timeline.0).map(Timeline);
-        // The current history is always compared, so that two databases with the same timeline number are noticed.
-        let is_needed =
-            |timeline: &Timeline| *timeline == history.timeline || !archived.contains(&history_file_name(*timeline));
-        let paths: Vec<PathBuf> = timelines.filter(is_needed).map(|it| wal_dir.join(history_file_name(it))).collect();
-        // Archiving a file that cannot be inspected fails with the reason.
-        for path in paths.iter().filter(|path| optional::exists(path).unwrap_or(true)) {
-            self.target.engine.archive(path).await?;
+        for timeline in (2..=history.timeline.0).map(Timeline) {
+            let path = wal_dir.join(history_file_name(timeline));
+            // Archiving a file that cannot be inspected fails with the reason.
+            if !is_archived(timeline) && optional::exists(&path).unwrap_or(true) {
+                engine.archive(&path).await?;
+            }
         }
         Ok(())
     }
@@ -254,13 +405,14 @@ impl ArchiveSession<'_> {
     /// Archives the segments from the catalog's end up to the last complete one.
     async fn archive_segments(&mut self, history: &WalHistory, wal: &PrimaryWal) -> Result<(), String> {
         loop {
-            let catalog = self.catalog.get().await;
-            let start = catalog.and_then(|it| Some(it.spans.last()?.end)).ok_or("the catalog has no WAL")?;
+            let catalog = self.catalog.get().await.map_err(|error| error.to_string())?;
+            let start = catalog.spans.last().map(|span| span.end).ok_or("the catalog has no WAL")?;
             let count = (wal.flushed.0.saturating_sub(start.0) / wal.segment_bytes).min(SEGMENTS_PER_UPDATE);
             if count == 0 {
                 return Ok(());
             }
-            let (end, error) = self.push_segments(history, start, count, wal.segment_bytes).await;
+            let engine = self.target.engine.in_stanza(catalog.stanza());
+            let (end, error) = self.push_segments(&engine, history, start, count, wal.segment_bytes).await;
             if end > start {
                 let until_ms = self.marks.iter().filter(|mark| mark.lsn <= end).map(|mark| mark.at_ms).max();
                 let extend = |catalog: &mut DatabaseCatalog| {
@@ -268,7 +420,7 @@ impl ArchiveSession<'_> {
                         (span.end, span.until_ms) = (end, until_ms.unwrap_or(span.until_ms));
                     }
                 };
-                self.catalog.update(extend).await?;
+                self.catalog.update(extend).await.map_err(|error| error.to_string())?;
                 self.marks.retain(|mark| mark.lsn > end);
             }
             match error {
@@ -280,9 +432,17 @@ impl ArchiveSession<'_> {
     }
 
     /// Archives `count` segments from `start` on. Returns the end of those that were archived without a hole.
-    async fn push_segments(&self, history: &WalHistory, start: Lsn, count: u64, size: u64) -> (Lsn, Option<PushError>) {
+    async fn push_segments(
+        &self,
+        engine: &Engine,
+        history: &WalHistory,
+        start: Lsn,
+        count: u64,
+        size: u64,
+    ) -> (Lsn, Option<PushError>) {
         let starts = (0..count).map(|number| Lsn(start.0 + number * size));
-        let mut pushes = stream::iter(starts).map(|at| self.push_segment(history, at, size)).buffered(PARALLEL_PUSHES);
+        let mut pushes =
+            stream::iter(starts).map(|at| self.push_segment(engine, history, at, size)).buffered(PARALLEL_PUSHES);
         let mut end = start;
         while let Some(pushed) = pushes.next().await {
             if let Err(error) = pushed {
@@ -293,7 +453,13 @@ impl ArchiveSession<'_> {
         (end, None)
     }
 
-    async fn push_segment(&self, history: &WalHistory, start: Lsn, size: u64) -> Result<(), PushError> {
+    async fn push_segment(
+        &self,
+        engine: &Engine,
+        history: &WalHistory,
+        start: Lsn,
+        size: u64,
+    ) -> Result<(), PushError> {
         // The segment in which a timeline starts also has the WAL of its ancestors.
         let timeline = history.timeline_before(Lsn(start.0 + size));
         let name = segment_name(timeline, start, size);
@@ -304,11 +470,12 @@ impl ArchiveSession<'_> {
             Err(error) => Err(PushError::Failed(format!("{}: {error}", path.display()))),
         };
         require_file()?;
-        let pushed = self.target.engine.archive(&path).await;
+        let pushed = engine.archive(&path).await;
         // If the slot was lost meanwhile, PostgreSQL may have recycled the file while it was read.
         require_file()?;
         match pushed {
-            // The former primary archived this segment. A standby's copy can differ in its unused tail.
+            // The former primary archived this segment, as `continuity` has shown. A standby's copy can differ in its
+            // unused tail.
             Err(EngineError::Duplicate { .. }) if timeline != history.timeline => Ok(()),
             pushed => pushed.map_err(|error| PushError::Failed(error.to_string())),
         }
@@ -318,7 +485,7 @@ impl ArchiveSession<'_> {
     /// backup.
     async fn skip_gap(&mut self, history: &WalHistory, wal: &PrimaryWal, missing: &str) -> Result<(), String> {
         let (cluster, settings) = (&self.archiver.cluster, &self.target.settings);
-        let until_ms = self.catalog.get().await.and_then(|it| it.ranges().last().map(|range| range.until_ms));
+        let until_ms = self.catalog.get().await.ok().and_then(|it| it.ranges().last().map(|range| range.until_ms));
         let since = until_ms.map(|until_ms| format!(" after {}", format_utc(until_ms))).unwrap_or_default();
         let message = format!("the WAL archive has a gap{since}: WAL was removed before it could be archived");
         let known = BackupResults::of(&cluster.store.state(), settings).map_err(|error| error.to_string())?.gap;
@@ -336,6 +503,7 @@ impl ArchiveSession<'_> {
             let record = |results: &mut BackupResults| results.gap = Some(gap.clone());
             BackupResults::update(cluster, settings, Some(event), record).await.map_err(|error| error.message)?;
         }
-        self.catalog.update(|catalog| catalog.start_span(history, wal.flushed, now_ms())).await.map(drop)
+        let started = self.catalog.update(|catalog| catalog.start_span(history, wal.flushed, now_ms())).await;
+        started.map(drop).map_err(|error| error.to_string())
     }
 }

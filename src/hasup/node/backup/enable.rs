@@ -48,6 +48,8 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
     let cluster = &parts.cluster;
     let state = cluster.store.read().await?;
     let old = state.record::<BackupSettings>()?;
+    // A shorter retention must be accepted although the target is full.
+    let keeps_target = body.target.is_none() && old.as_ref().is_some_and(|old| old.is_enabled);
     let mut settings = merge_settings(parts, old.as_ref(), body)?;
     let location = settings.location.clone();
     let unusable =
@@ -59,15 +61,16 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
     }
     let opened = probe::open_candidate(cluster, &parts.target, settings.clone()).await;
     let (target, _dir) = opened.map_err(|error| on_this_node(error.message))?;
-    let is_new = claim(parts, &state, &target).await.map_err(on_this_node)?;
-    if let Err(why) = check_from_all_nodes(parts, &state, &target).await {
+    let is_new = !keeps_target && claim(parts, &state, &target).await.map_err(on_this_node)?;
+    if !keeps_target && let Err(why) = check_from_all_nodes(parts, &state, &target).await {
         if is_new {
             // An empty mount point must stay unmarked.
             let _reported_on_retry = target.storage.delete(MARKER_KEY).await;
         }
         return Err(unusable(why));
     }
-    if cluster.local_node.has_database {
+    // The archiver looks after a target that is in use, whose first stanza may be damaged or have expired.
+    if is_new && cluster.local_node.has_database {
         target.engine.prepare_target().await.map_err(|error| on_this_node(error.to_string()))?;
     }
 
@@ -92,8 +95,8 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
     cluster.update_record(replace, event).await?;
 
     let is_working = same_target.is_some_and(|old| old.is_enabled) && {
-        let runs = BackupResults::of(&state, &settings)?.runs;
-        runs.last_success.is_some() && runs.failure.is_none()
+        let BackupResults { runs, archive_failure, .. } = BackupResults::of(&state, &settings)?;
+        runs.last_success.is_some() && runs.failure.is_none() && archive_failure.is_none()
     };
     let request = if is_working { None } else { Some(requests::request_run(cluster, &settings, false, None).await?) };
     let mut message = format!("Backups go to {location}: {schedule}");
@@ -149,7 +152,7 @@ async fn claim(parts: &BackupParts, state: &ReplicatedState, target: &OpenTarget
         return probe::check_owner(&parts.cluster, &marker).map(|()| false).map_err(|why| format!("{why}. {advice}"));
     }
     let marker = TargetMarker {
-        format: TargetMarker::FORMAT,
+        format: TargetMarker::FIRST_FORMAT,
         cluster_id: parts.cluster.local_node.cluster_id.clone(),
         cluster_name: state.identity.as_ref().map(|identity| identity.name.clone()).unwrap_or_default(),
         has_database: parts.cluster.local_node.has_database,

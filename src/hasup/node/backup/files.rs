@@ -203,6 +203,7 @@ pub(super) async fn list(storage: &Storage) -> Result<Vec<StoredBackup>, Reposit
         finished_at: backup.taken_at_ms / 1000,
         size_bytes: None,
         stored_bytes: None,
+        is_damaged: false,
     };
     Ok(repository::list(&FileStore(storage)).await?.into_iter().map(describe).collect())
 }

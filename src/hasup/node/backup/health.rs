@@ -17,6 +17,8 @@ use crate::node::cluster::Cluster;
 
 /// The time beyond the configured delay after which the archive counts as behind. It allows for a failover.
 const ARCHIVE_LAG_TOLERANCE_MS: u64 = 60_000;
+/// The age from which the last listing of the target proves nothing.
+const LISTING_AGE_MAX_MS: u64 = 24 * 3_600_000;
 
 /// Builds the [`BackupStatus`].
 pub(crate) struct BackupHealth {
@@ -96,6 +98,8 @@ impl BackupHealth {
             archived_until: facts.archived_until_ms().map(|until_ms| until_ms / 1000),
             is_archiving: has_database.then(|| settings.is_enabled && facts.archive_warning().is_none()),
             restorable: catalog.map(restorable_ranges).unwrap_or_default(),
+            listed_at: catalog.and_then(|catalog| catalog.listed_at_ms).map(|at_ms| at_ms / 1000),
+            checksums_read_at: catalog.and_then(|catalog| catalog.checksums.read_at_ms).map(|at_ms| at_ms / 1000),
             test,
             warnings,
         })
@@ -136,7 +140,25 @@ impl Facts<'_> {
                 backup.label
             )
         });
-        [self.archive_warning(), gap, self.backup_warning(), damage].into_iter().flatten().collect()
+        let repair = self.catalog.and_then(|catalog| catalog.repair.as_ref()).map(|reason| {
+            format!(
+                "a new full backup is needed, and starts by itself: {reason}. `hasup backup list` shows the times that \
+                 can be restored meanwhile"
+            )
+        });
+        let run = self.backup_warning().or_else(|| self.listing_warning());
+        [self.archive_warning(), gap, repair, run, damage].into_iter().flatten().collect()
+    }
+
+    fn listing_warning(&self) -> Option<String> {
+        let listed_at_ms = self.catalog?.listed_at_ms?.max(self.settings.enabled_at_ms);
+        (self.now_ms.saturating_sub(listed_at_ms) > LISTING_AGE_MAX_MS).then(|| {
+            format!(
+                "the backups were last seen in the target at {}, so it is unknown whether they can be restored. Run \
+                 `hasup backup list`",
+                format_utc(listed_at_ms)
+            )
+        })
     }
 
     fn archive_warning(&self) -> Option<String> {

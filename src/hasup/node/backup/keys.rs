@@ -179,6 +179,7 @@ pub(super) async fn list_daily(storage: &Storage) -> Result<Vec<StoredBackup>, K
         finished_at: object.taken_at_ms / 1000,
         size_bytes: None,
         stored_bytes: Some(object.bytes),
+        is_damaged: false,
     });
     Ok(listed.collect())
 }

@@ -8,17 +8,18 @@ use hasup_ha::record::{EventKind, HistoryEvent, MemberKind};
 use hasup_store::UnconfirmedRead;
 
 use super::in_place;
+use super::inspection::Inspection;
 use super::peer::{self, BackupPeerRequest};
-use super::records::{BackupResults, BackupSettings};
+use super::records::{BackupResults, BackupSettings, CatalogRecord};
 use super::target::no_target_error;
-use super::{BackupParts, catalog, enable, health, now_ms, probe};
+use super::{BackupParts, enable, health, now_ms, probe};
 use super::{copies, verify};
 use crate::api::backup::{BackupList, BackupRequest, BackupRequested, BackupStatus, StoredBackup};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::response::{ActionResponse, ApiResponse};
 use crate::api::restore_copy::CopyPlan;
 use crate::node::cluster::Cluster;
-use crate::node::cluster::errors::{ApiResult, refusal_error};
+use crate::node::cluster::errors::{ApiResult, format_error_chain, refusal_error};
 
 /// Timeout for asking the active node for its progress.
 const PROGRESS_TIMEOUT: Duration = Duration::from_millis(500);
@@ -89,7 +90,7 @@ async fn list(parts: &BackupParts, limit: Duration) -> Result<BackupList, ApiErr
     list_here(parts).await
 }
 
-/// Lists what the target holds now. The store's records are not used, as the target may have lost files.
+/// Lists what the target holds now. Only what is seen there counts, as the target may have lost files.
 pub(super) async fn list_here(parts: &BackupParts) -> Result<BackupList, ApiError> {
     let target = parts.target.require().await?;
     let unreadable = |why: String| ApiError::new(ErrorCode::Internal, format!("The backups cannot be listed: {why}"));
@@ -97,10 +98,12 @@ pub(super) async fn list_here(parts: &BackupParts) -> Result<BackupList, ApiErro
     let mut list =
         BackupList { target: target.settings.location.to_string(), restorable: Vec::new(), backups: Vec::new() };
     if parts.cluster.local_node.has_database {
-        let backups = target.engine.backups().await.map_err(|error| unreadable(error.to_string()))?;
-        list.backups.extend(backups.iter().map(stored_backup));
-        if let Some(mut catalog) = catalog::download(&target).await.map_err(unreadable)? {
-            catalog.backups.retain(|known| backups.iter().any(|found| found.label == known.label));
+        let stored = CatalogRecord::of(&parts.cluster.store.state(), &target.settings)?;
+        let uploaded = crate::restore::catalog::download(&target.storage).await;
+        if let Some(known) = uploaded.map_err(|error| unreadable(error.to_string()))?.or(stored) {
+            let inspection = Inspection::take(&parts.cluster, &target, known).await;
+            let catalog = inspection.map_err(|error| unreadable(format_error_chain(&error)))?.catalog();
+            list.backups.extend(catalog.backups.iter().map(stored_backup));
             list.restorable = health::restorable_ranges(&catalog);
         }
     }
@@ -118,6 +121,7 @@ fn stored_backup(backup: &DatabaseBackup) -> StoredBackup {
         finished_at: backup.finished_at_ms / 1000,
         size_bytes: Some(backup.database_bytes),
         stored_bytes: Some(backup.stored_bytes),
+        is_damaged: backup.is_damaged,
     }
 }
 

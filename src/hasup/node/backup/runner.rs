@@ -3,19 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hasup_backup::catalog::{BackupKind, DatabaseCatalog};
-use hasup_backup::engine::{ARCHIVE_PREFIX, archived_segment};
+use hasup_backup::catalog::{BackupKind, DatabaseBackup, DatabaseCatalog};
 use hasup_backup::schedule::{self, CompletedRun, Failure, FullBackup};
 use hasup_base::types::Generation;
 use hasup_base::types::units::format_seconds;
-use hasup_ha::record::{DecisionExplanation, EventKind};
 use jiff::tz::TimeZone;
 use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 
 use super::archiver::WalArchiver;
-use super::catalog::CatalogWriter;
 use super::files::FilesBackupWriter;
+use super::inspection::Inspector;
 use super::keys::KeysBackupWriter;
 use super::now_ms;
 use super::records::{BackupResults, CatalogRecord, StartedRun};
@@ -35,7 +33,12 @@ const BAR_WIDTH: usize = 20;
 
 /// Returns the state of the database's full backups for the schedule. `catalog` is `None` if nothing is archived yet.
 pub(super) fn full_backup_state(has_database: bool, catalog: Option<&DatabaseCatalog>) -> FullBackup {
-    let current = catalog.into_iter().flat_map(DatabaseCatalog::current_backups);
+    // An incremental backup would depend on the files of the newest one.
+    let is_sound = |catalog: &&DatabaseCatalog| {
+        let newest = catalog.backups.iter().rfind(|backup| backup.stanza == catalog.stanza());
+        catalog.repair.is_none() && newest.is_some_and(|backup| !backup.is_damaged)
+    };
+    let current = catalog.filter(is_sound).into_iter().flat_map(DatabaseCatalog::current_backups);
     match current.filter(|backup| backup.kind == BackupKind::Full).map(|backup| backup.started_at_ms).max() {
         Some(started_at_ms) => FullBackup::StartedAt(started_at_ms),
         None if has_database => FullBackup::Missing,
@@ -106,11 +109,11 @@ impl BackupRunner {
         *self.step.lock() = Some(Step { activity, started_at: Instant::now(), percent: None });
     }
 
-    /// Starts each backup when it is due, until the future is dropped. `catalog` is `None` without a database.
+    /// Starts each backup when it is due, until the future is dropped. `inspector` is `None` without a database.
     pub(super) async fn run_schedule(
         &self,
         target: &OpenTarget,
-        catalog: Option<&CatalogWriter>,
+        inspector: Option<&Inspector<'_>>,
         promoted: Generation,
     ) {
         let (settings, mut records) = (&target.settings, self.cluster.store.records());
@@ -123,13 +126,13 @@ impl BackupRunner {
             let (Ok(results), Ok(known), Ok(failed_at)) = (
                 BackupResults::of(&state, settings),
                 CatalogRecord::of(&state, settings),
-                RestoreTests::failed_at_ms(&state, settings),
+                RestoreTests::of(&state, settings).map(|tests| tests.failure.map(|(at_ms, _)| at_ms)),
             ) else {
                 // A run also expires backups, so none starts on a guess. The status reports the unreadable record.
                 tokio::time::sleep(SCHEDULE_POLL_INTERVAL).await;
                 continue;
             };
-            let full = full_backup_state(catalog.is_some(), known.as_ref());
+            let full = full_backup_state(inspector.is_some(), known.as_ref());
             let (now, zone) = (now_ms(), TimeZone::system());
             let (due, kind) = schedule::next_run(&settings.policy, &results.runs, full, now, &zone);
             // An incremental backup would depend on the files that a test may have found damaged.
@@ -138,7 +141,7 @@ impl BackupRunner {
             // A run that was interrupted on this or another node is repeated.
             let is_due = due <= now || results.running.is_some();
             let kind = results.running.map_or(kind, |interrupted| kind.max(interrupted.kind));
-            if is_due && self.run_and_record(target, catalog, promoted, kind, results.runs.requested).await {
+            if is_due && self.run_and_record(target, inspector, promoted, kind, results.runs.requested).await {
                 continue;
             }
             if matches!(timeout(SCHEDULE_POLL_INTERVAL, records.changed()).await, Ok(Err(_))) {
@@ -151,9 +154,9 @@ impl BackupRunner {
     async fn run_and_record(
         &self,
         target: &OpenTarget,
-        catalog: Option<&CatalogWriter>,
+        inspector: Option<&Inspector<'_>>,
         promoted: Generation,
-        kind: BackupKind,
+        mut kind: BackupKind,
         requested: u64,
     ) -> bool {
         let (node, started_at_ms) = (self.cluster.local_node.name.to_string(), now_ms());
@@ -163,7 +166,7 @@ impl BackupRunner {
         if BackupResults::update(&self.cluster, &target.settings, None, start).await.is_err() {
             return false;
         }
-        let (result, finished_at_ms) = (self.run_backup(target, catalog, kind).await, now_ms());
+        let (result, finished_at_ms) = (self.run_backup(target, inspector, &mut kind).await, now_ms());
         // A backup that a switchover has cut short did not fail. The caller drops this future, and the next active node
         // repeats the run.
         if result.is_err() {
@@ -186,17 +189,18 @@ impl BackupRunner {
         BackupResults::update(&self.cluster, &target.settings, None, finish).await.is_ok()
     }
 
-    /// Backs up every part of the cluster. A part that fails does not keep the others from being backed up.
+    /// Backs up every part of the cluster. A part that fails does not keep the others from being backed up. Raises
+    /// `kind` if only a full backup is of use.
     async fn run_backup(
         &self,
         target: &OpenTarget,
-        catalog: Option<&CatalogWriter>,
-        kind: BackupKind,
+        inspector: Option<&Inspector<'_>>,
+        kind: &mut BackupKind,
     ) -> Result<(), String> {
         super::probe::check_marker(&self.cluster, target).await?;
         let mut results = Vec::new();
-        if let Some(catalog) = catalog {
-            results.push(("database", self.back_up_database(target, catalog, kind).await));
+        if let Some(inspector) = inspector {
+            results.push(("database", self.back_up_database(target, inspector, kind).await));
         }
         self.begin_step("backing up keys and settings");
         results.push(("keys", self.keys.back_up(target).await));
@@ -207,50 +211,60 @@ impl BackupRunner {
         if failures.is_empty() { Ok(()) } else { Err(failures.join("; ")) }
     }
 
-    /// Compares the archive with the catalog, and records the WAL segments that have vanished from the target.
-    async fn record_holes(&self, target: &OpenTarget, catalog: &CatalogWriter) -> Result<(), String> {
-        let Some(known) = catalog.get().await else { return Ok(()) };
-        let objects = target.storage.list(ARCHIVE_PREFIX).await.map_err(|error| format_error_chain(&error))?;
-        let compare = move || {
-            let archived = objects.iter().filter_map(|it| archived_segment(&it.key, known.segment_bytes)).collect();
-            let spans = known.spans.iter().map(|span| (span, known.find_holes(span, &archived)));
-            spans.filter(|(span, holes)| span.holes != *holes).map(|(span, holes)| (span.clone(), holes)).collect()
-        };
-        let changed: Vec<_> = tokio::task::spawn_blocking(compare).await.map_err(|error| error.to_string())?;
-        for (span, holes) in changed {
-            let new = holes.iter().filter(|hole| !span.holes.contains(hole));
-            let facts: Vec<_> =
-                new.map(|(start, end)| format!("the WAL from {start} to {end} is missing in the target")).collect();
-            let record = |catalog: &mut DatabaseCatalog| {
-                if let Some(same) =
-                    catalog.spans.iter_mut().find(|it| (it.start, it.from_ms) == (span.start, span.from_ms))
-                {
-                    same.holes = holes;
-                }
-            };
-            catalog.update(record).await?;
-            if !facts.is_empty() {
-                let step = "`hasup backup list` leaves out the times that may need it".to_owned();
-                let why = DecisionExplanation { facts, rule: "a gap in the archive".to_owned(), step };
-                let event = self.cluster.new_history_event(EventKind::Backup, self.cluster.current_generation(), why);
-                self.cluster.record_event(event, true);
-            }
-        }
-        Ok(())
-    }
-
-    /// Backs up the database. Succeeds only if the backup and its WAL are in the target and in the catalog.
+    /// Backs up the database, and expires old backups. Succeeds only if the backup, the files of earlier ones that it
+    /// needs, and its WAL were seen in the target.
     async fn back_up_database(
         &self,
         target: &OpenTarget,
-        catalog: &CatalogWriter,
-        kind: BackupKind,
+        inspector: &Inspector<'_>,
+        kind: &mut BackupKind,
     ) -> Result<(), String> {
-        let flush = async || self.archiver.flush_here(WAL_TIMEOUT).await.map_err(|error| error.message);
-        // A backup is useless unless the archive continues it, so the archiver must work before it starts.
+        self.prepare_backup(target, inspector).await?;
+        let (mut catalog, newest) = loop {
+            let (catalog, newest) = self.copy_database(target, inspector, *kind).await?;
+            *kind = newest.kind.max(*kind);
+            if catalog.current_backups().any(|backup| backup.is_same(&newest)) {
+                break (catalog, newest);
+            }
+            if std::mem::replace(kind, BackupKind::Full) == BackupKind::Full {
+                return Err(format!("the target lacks files or WAL of the new backup {}", newest.label));
+            }
+        };
+        if newest.kind == BackupKind::Full && catalog.repair.is_some() {
+            let repaired = inspector.catalog.update(|catalog| catalog.repair = None).await;
+            catalog = repaired.map_err(|error| format_error_chain(&error))?;
+        }
+        self.begin_step("expiring old backups");
+        inspector.expire(Some(catalog)).await.map_err(|error| format_error_chain(&error))
+    }
+
+    /// Makes sure that the archiver works, as a backup is useless unless the archive continues it. After a failure, the
+    /// target may be full, so old backups expire first.
+    async fn prepare_backup(&self, target: &OpenTarget, inspector: &Inspector<'_>) -> Result<(), String> {
         self.begin_step("archiving WAL");
-        flush().await?;
+        let mut flushed = self.archiver.recheck_and_flush(WAL_TIMEOUT).await;
+        let results = BackupResults::of(&self.cluster.store.state(), &target.settings);
+        if flushed.is_err() || results.is_ok_and(|results| results.runs.failure.is_some()) {
+            self.begin_step("expiring old backups");
+            match inspector.expire(None).await {
+                Ok(()) if flushed.is_err() => flushed = self.archiver.flush_here(WAL_TIMEOUT).await,
+                Ok(()) => {}
+                Err(error) => tracing::warn!(error = format_error_chain(&error), "could not expire old backups"),
+            }
+        }
+        flushed.map_err(|error| error.message)
+    }
+
+    /// Makes one backup and archives its WAL. Returns the catalog after an inspection of the target, and the backup.
+    async fn copy_database(
+        &self,
+        target: &OpenTarget,
+        inspector: &Inspector<'_>,
+        kind: BackupKind,
+    ) -> Result<(DatabaseCatalog, DatabaseBackup), String> {
         self.begin_step("backing up the database");
+        let stanza = inspector.catalog.get().await.map_err(|error| error.to_string())?.stanza();
+        let engine = target.engine.in_stanza(stanza);
         // The engine reads the timeline from the last checkpoint, which after a promotion still has the former one.
         self.database.checkpoint().await.map_err(|error| format_error_chain(&error))?;
         let record_percent = |percent| {
@@ -258,24 +272,14 @@ impl BackupRunner {
                 step.percent = Some((percent, Instant::now()));
             }
         };
-        let backed_up = target.engine.back_up(kind, record_percent).await;
-        // The engine may have expired backups even if it failed afterwards.
-        let listed = target.engine.backups().await;
-        let newest = listed.as_ref().ok().and_then(|backups| backups.last().cloned());
-        if let Ok(backups) = &listed {
-            catalog.update(|catalog| catalog.set_backups(backups.clone())).await?;
-        }
-        backed_up.and(listed).map_err(|error| error.to_string())?;
+        engine.back_up(kind, record_percent).await.map_err(|error| error.to_string())?;
+        let newest = engine.backups().await.map_err(|error| error.to_string())?.pop();
         let newest = newest.ok_or("the target does not list the backup that was just made")?;
         self.begin_step("archiving WAL");
         // The backup is restorable from the full second after its end.
         tokio::time::sleep(Duration::from_millis((newest.finished_at_ms + 2).saturating_sub(now_ms()).min(1002))).await;
-        flush().await?;
-        self.begin_step("checking the archive");
-        self.record_holes(target, catalog).await?;
-        match catalog.get().await.is_some_and(|catalog| catalog.current_backups().any(|backup| *backup == newest)) {
-            true => Ok(()),
-            false => Err("WAL that the backup needs was removed before it could be archived".to_owned()),
-        }
+        self.archiver.flush_here(WAL_TIMEOUT).await.map_err(|error| error.message)?;
+        self.begin_step("checking the target");
+        Ok((inspector.inspect().await.map_err(|error| format_error_chain(&error))?, newest))
     }
 }

@@ -76,7 +76,7 @@ impl TargetHandle {
             retention_days: settings.policy.retention_days,
         });
         let open = move || {
-            let engine = Engine::new(&dir);
+            let engine = Engine::new(&dir).with_source(source.clone());
             hasup_base::sys::fs::ensure_dir(&dir, 0o700).map_err(|error| format!("{}: {error}", dir.display()))?;
             if source.is_some() {
                 engine.configure(&target, source.as_ref()).map_err(|error| error.to_string())?;

@@ -1,4 +1,5 @@
-//! Test restores: weekly and on request, one node restores the newest backups and reads them.
+//! Test restores: weekly and on request, one node restores the newest backups and reads them. It also reads all
+//! checksums of the database's repository, and restores one older backup in turn.
 //!
 //! A standby claims a test in the store, or the active node if there is no standby. It renews the claim with its
 //! progress. If it dies, the claim expires, and the test is still due for the next node.
@@ -7,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use hasup_backup::catalog::format_utc;
+use hasup_backup::catalog::{ChecksumReport, DatabaseBackup, DatabaseCatalog, RestorePlan, Stanza, format_utc};
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::NodeId;
 use hasup_ha::record::MemberKind;
@@ -18,6 +19,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::copies::{FLUSH_TIMEOUT, prepare_copy};
+use super::inspection::{self, Inspection};
 use super::records::{BackupResults, BackupSettings, CatalogRecord};
 use super::target::{OpenTarget, no_target_error};
 use super::{BackupParts, now_ms};
@@ -62,6 +64,19 @@ pub(crate) struct RestoreTests {
     pub(crate) restore_ms: Option<u64>,
     /// The end and the message of the last test, if it failed.
     pub(crate) failure: Option<(u64, String)>,
+    /// The newest backup of the database that a test has restored.
+    pub(crate) passed_backup: Option<(Stanza, String)>,
+    /// The end of the older backup that was restored last. The next test takes the one after it.
+    pub(crate) older_backup_at_ms: u64,
+    pub(crate) checksums: ChecksumReport,
+}
+
+/// The findings of a test of the database, which count even if a later step fails.
+#[derive(Debug, Default)]
+struct Findings {
+    passed_backup: Option<(Stanza, String)>,
+    older_backup_at_ms: Option<u64>,
+    checksums: Option<ChecksumReport>,
 }
 
 impl StoredRecord for RestoreTests {
@@ -95,12 +110,9 @@ impl RestoreTests {
         stored.filter(|tests| tests.target_id == settings.target_id).unwrap_or_else(empty)
     }
 
-    /// Returns the time at which the last test of the target of `settings` failed, if it did.
-    pub(super) fn failed_at_ms(
-        state: &ReplicatedState,
-        settings: &BackupSettings,
-    ) -> Result<Option<u64>, UnreadableRecord> {
-        Ok(Self::for_target(state.record()?, settings).failure.map(|(at_ms, _)| at_ms))
+    /// Returns the tests of the target of `settings`.
+    pub(super) fn of(state: &ReplicatedState, settings: &BackupSettings) -> Result<Self, UnreadableRecord> {
+        Ok(Self::for_target(state.record()?, settings))
     }
 
     async fn update(
@@ -276,10 +288,11 @@ async fn claim_and_test(
         }
     };
     let (report, mut copy) = (|step: &str, percent| *progress.lock() = RestoreStep::new(step, percent), None);
+    let mut findings = Findings::default();
     let result = match claimed.interruptions {
         INTERRUPTIONS_MAX.. => Ok(Err(format!("it was interrupted {INTERRUPTIONS_MAX} times, as its node stopped"))),
         _ => tokio::select! {
-            result = test(parts, &mut copy, &report) => Ok(result),
+            result = test(parts, &claimed, &mut copy, &mut findings, &report) => Ok(result),
             error = renew => Err(error),
         },
     };
@@ -294,6 +307,11 @@ async fn claim_and_test(
     let finish = |tests: &mut RestoreTests| {
         let request = tests.claim.as_mut().filter(is_own).ok_or_else(lost)?.request;
         tests.record_result(request, result.clone(), now_ms());
+        tests.passed_backup = findings.passed_backup.clone().or(tests.passed_backup.take());
+        tests.older_backup_at_ms = findings.older_backup_at_ms.unwrap_or(tests.older_backup_at_ms);
+        if let Some(checksums) = &findings.checksums {
+            tests.checksums = checksums.clone();
+        }
         Ok(())
     };
     loop {
@@ -304,8 +322,14 @@ async fn claim_and_test(
     }
 }
 
-/// Tests the newest backups. Returns the milliseconds that a restore takes.
-async fn test(parts: &BackupParts, copy: &mut Option<RestoredCopy>, progress: ProgressSink<'_>) -> Result<u64, String> {
+/// Tests the backups. Returns the milliseconds that a restore of the newest ones takes.
+async fn test(
+    parts: &BackupParts,
+    tests: &RestoreTests,
+    copy: &mut Option<RestoredCopy>,
+    findings: &mut Findings,
+    progress: ProgressSink<'_>,
+) -> Result<u64, String> {
     let target = parts.target.require().await.map_err(|error| error.message)?;
     super::probe::check_marker(&parts.cluster, &target).await?;
     progress("reading the backup of the keys", None);
@@ -315,7 +339,7 @@ async fn test(parts: &BackupParts, copy: &mut Option<RestoredCopy>, progress: Pr
     super::files::verify_newest(&target.storage).await.map_err(|error| format_error_chain(&error))?;
     let mut took = started.elapsed();
     if parts.cluster.local_node.has_database {
-        took += test_database(parts, &target, copy, progress).await?;
+        took += test_database(parts, &target, tests, copy, findings, progress).await?;
     }
     Ok(u64::try_from(took.as_millis()).unwrap_or(u64::MAX))
 }
@@ -323,29 +347,77 @@ async fn test(parts: &BackupParts, copy: &mut Option<RestoredCopy>, progress: Pr
 async fn test_database(
     parts: &BackupParts,
     target: &OpenTarget,
+    tests: &RestoreTests,
     copy: &mut Option<RestoredCopy>,
+    findings: &mut Findings,
     progress: ProgressSink<'_>,
 ) -> Result<Duration, String> {
     progress("archiving the latest WAL", None);
     // A failure to archive has its own warning, and what the archive holds can be tested all the same.
     let _reported = parts.archiver.flush(FLUSH_TIMEOUT).await;
     // A restore on new machines has only the target's catalog, so that one is tested.
-    let catalog = super::catalog::download(target).await?.ok_or("the target has lost its catalog of backups")?;
-    let plan = catalog.plan_restore(None).map_err(|error| error.to_string())?;
+    let catalog = crate::restore::catalog::download(&target.storage).await.map_err(|error| error.to_string())?;
+    let catalog = catalog.ok_or("the target has lost its catalog of backups")?;
     let known = CatalogRecord::of(&parts.cluster.store.state(), &target.settings).map_err(|error| error.to_string())?;
-    if known.is_some_and(|known| known.current_backups().next().is_none()) {
-        return Err("the archive does not continue any backup, so the current data cannot be restored".to_owned());
+    let newest = async {
+        if known.is_some_and(|known| known.current_backups().next().is_none()) {
+            return Err("the archive does not continue any backup, so the current data cannot be restored".to_owned());
+        }
+        let plan = catalog.plan_restore(None).map_err(|error| error.to_string())?;
+        restore_and_read(parts, target, &plan, copy, progress).await.map(|took| (plan.backup, took))
+    };
+    let newest = newest.await;
+    findings.passed_backup = newest.as_ref().ok().map(|(backup, _)| (backup.stanza, backup.label.clone()));
+
+    progress("verifying the checksums in the target", None);
+    let checksums = inspection::read_checksums(target, &catalog).await.map_err(|error| format_error_chain(&error));
+    findings.checksums = checksums.clone().ok();
+    let ((newest, took), checksums) = (newest?, checksums?);
+    if checksums.has_damage_beyond(&catalog.checksums) {
+        return Err("files in the target have a wrong checksum. `hasup backup list` shows what is left".to_owned());
     }
+
+    let listed = Inspection::take(&parts.cluster, target, catalog).await.map_err(|error| format_error_chain(&error))?;
+    if let Some(plan) = plan_older(&listed.catalog(), &newest, tests.older_backup_at_ms) {
+        restore_and_read(parts, target, &plan, copy, progress).await?;
+        tracing::info!(label = plan.backup.label, "an older backup restores");
+        findings.older_backup_at_ms = Some(plan.backup.finished_at_ms);
+    }
+    Ok(took)
+}
+
+/// Plans the restore of the first listed backup before `newest` that ended after `after_ms`, or else of the oldest. It
+/// replays only the backup's own WAL.
+fn plan_older(catalog: &DatabaseCatalog, newest: &DatabaseBackup, after_ms: u64) -> Option<RestorePlan> {
+    let ranges = catalog.ranges();
+    let ends = catalog.backups.iter().map(|backup| backup.finished_at_ms).filter(|at| *at < newest.finished_at_ms);
+    let ends = ends.filter(|at| ranges.iter().any(|range| (range.from_ms..=range.until_ms).contains(at)));
+    let plans = ends.filter_map(|at| catalog.plan_restore(Some(at)).ok());
+    plans.min_by_key(|plan| (plan.backup.finished_at_ms <= after_ms, plan.backup.finished_at_ms))
+}
+
+/// Restores `plan`, verifies the checksums of its pages and reads all rows. Returns the time that the restore took.
+async fn restore_and_read(
+    parts: &BackupParts,
+    target: &OpenTarget,
+    plan: &RestorePlan,
+    slot: &mut Option<RestoredCopy>,
+    progress: ProgressSink<'_>,
+) -> Result<Duration, String> {
     let run = async {
-        let (copy, started) = (copy.insert(prepare_copy(parts, &plan, true).await?), Instant::now());
-        copy.restore(&target.engine, &plan, progress).await?;
+        let (copy, started) = (slot.insert(prepare_copy(parts, plan, true).await?), Instant::now());
+        copy.restore(&target.engine, plan, progress).await?;
         let took = started.elapsed();
         progress("verifying checksums", None);
         copy.verify_checksums().await?;
         copy.start().await?;
         copy.read_everything(progress).await.map(|()| took)
     };
-    run.await.map_err(|error| format!("backup {}: {error}", plan.backup.label))
+    let result = run.await.map_err(|error| format!("backup {}: {error}", plan.backup.label));
+    if let Some(copy) = slot.take() {
+        copy.remove().await;
+    }
+    result
 }
 
 #[cfg(test)]

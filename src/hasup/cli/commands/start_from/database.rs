@@ -6,7 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, ensure};
-use hasup_backup::catalog::{CATALOG_KEY, DatabaseCatalog, RestorePlan};
+use hasup_backup::catalog::RestorePlan;
 use hasup_backup::engine::{Engine, RestoreOptions};
 use hasup_backup::storage::Storage;
 use hasup_backup::target::Target;
@@ -44,9 +44,10 @@ impl DatabaseRestore {
         config: &NodeConfig,
         at_ms: Option<u64>,
     ) -> anyhow::Result<Self> {
-        let bytes = storage.get(CATALOG_KEY).await?.context("the target has no database backup yet")?;
-        let catalog: DatabaseCatalog =
-            serde_json::from_slice(&bytes).with_context(|| format!("{CATALOG_KEY} in the target is damaged"))?;
+        let catalog = super::catalog::load(storage, target, config).await?;
+        if at_ms.is_none() {
+            super::catalog::require_current_history(&catalog)?;
+        }
         let (plan, major) = (catalog.plan_restore(at_ms)?, catalog.postgres_major);
         let programs = PostgresPrograms::find(config.postgres.bin_dir.as_deref(), Some(major))
             .with_context(|| format!("the backup can only be restored with PostgreSQL {major}"))?;

@@ -1,7 +1,7 @@
 //! Scenarios of the switch to a restored database. Node 1 was active in generation 5, with WAL up to 900 on timeline 4.
 //! The restored copies end at 100 on timeline 3.
 
-use hasup_backup::catalog::{BackupKind, DatabaseBackup};
+use hasup_backup::catalog::{BackupKind, DatabaseBackup, Stanza};
 use hasup_base::types::{BootTime, Generation, Lsn, Timeline};
 use hasup_ha::decide::decide;
 use hasup_ha::heartbeat::{HeartbeatView, NodeReport, PeerView};
@@ -28,6 +28,8 @@ fn committed_restore(switched: &[u64]) -> InPlaceRestore {
         database_bytes: 0,
         stored_bytes: 0,
         has_page_errors: false,
+        stanza: Stanza::default(),
+        is_damaged: false,
     };
     InPlaceRestore {
         id: 7,

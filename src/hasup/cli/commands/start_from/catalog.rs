@@ -1,0 +1,47 @@
+//! Obtains the catalog for `hasup start --from`. Everything here runs as hasup's user.
+
+use anyhow::{Context, ensure};
+use hasup_backup::catalog::{CATALOG_KEY, DatabaseCatalog, format_utc};
+use hasup_backup::engine::Engine;
+use hasup_backup::inventory::ArchiveListing;
+use hasup_backup::storage::Storage;
+use hasup_backup::target::Target;
+use hasup_base::config::NodeConfig;
+use hasup_postgres::PostgresPrograms;
+
+use crate::cli::output::responses::print_escaped_to_stderr;
+use crate::restore::catalog::{download, rebuild};
+
+/// Reads the target's catalog, or rebuilds a lost one in memory.
+pub(super) async fn load(storage: &Storage, target: &Target, config: &NodeConfig) -> anyhow::Result<DatabaseCatalog> {
+    if let Some(catalog) = download(storage).await? {
+        return Ok(catalog);
+    }
+    let listing = ArchiveListing::read(storage).await?;
+    let major = listing.0.values().rev().find_map(|archive| archive.postgres_major);
+    let major = major.context("the target has no database backup yet")?;
+    print_escaped_to_stderr(&format!(
+        "{CATALOG_KEY} in the target is missing or damaged; reading the backups instead"
+    ))?;
+    let programs = PostgresPrograms::find(config.postgres.bin_dir.as_deref(), Some(major))
+        .with_context(|| format!("the backup can only be restored with PostgreSQL {major}"))?;
+    Engine::check_installed(&target.location, major).await?;
+    let scratch = tempfile::tempdir().context("create a temporary directory")?;
+    let engine = Engine::new(scratch.path());
+    engine.configure(target, None)?;
+    let advice = "To restore with pgBackRest alone, see `hasup manual backup`";
+    let rebuilt = rebuild(storage, &engine, &listing, &programs).await.context(advice)?;
+    rebuilt.with_context(|| format!("no WAL in the target can be read. {advice}"))
+}
+
+/// Refuses to take the end of a history that the cluster has left for the latest state.
+pub(super) fn require_current_history(catalog: &DatabaseCatalog) -> anyhow::Result<()> {
+    let Some(last) = catalog.ranges().pop() else { return Ok(()) };
+    ensure!(
+        catalog.backups.iter().any(|backup| backup.stanza == catalog.stanza()),
+        "the cluster had left the history of its backups, as after a return to snapshots, and completed no backup \
+         since. To restore that former history, give a time up to {} with --at",
+        format_utc(last.until_ms)
+    );
+    Ok(())
+}
