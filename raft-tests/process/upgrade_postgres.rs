@@ -1,7 +1,9 @@
 //! Runs the commands of the manual's page `upgrade-postgres`, forward and back.
 
 use std::fs;
-use std::process::Command;
+use std::io::Write;
+use std::path::Path;
+use std::process::{Command, Output, Stdio};
 use std::time::Duration;
 
 use raft_tests::program::{acquire_test_slot, newest_postgres_bin_dir, skip};
@@ -26,21 +28,37 @@ struct Operator {
 }
 
 impl Operator {
-    fn shell(&self, node: &TestNode, script: &str) -> String {
+    /// Types `script` into an interactive shell, which continues after an error. Returns whether its last command
+    /// has succeeded, and the output.
+    fn type_in(&self, node: &TestNode, script: &str) -> (bool, Output) {
         let (folder, port) = (node.folder.path().display(), node.ports[2]);
         let script = format!(
-            "{} DATA={folder}/d NODE_FILE={folder}/node.toml\nexport PGPORT={port}\nhasup() {{ {} \"$@\"; }}\n{script}",
+            "{} DATA={folder}/d NODE_FILE={folder}/node.toml\nexport PGPORT={port}\nhasup() {{ {} \"$@\"; }}\n\
+             {script}\necho \"status $?\" >&2\n",
             self.variables,
             node.command_prefix()
         );
-        let ended = Command::new("bash").args(["-eo", "pipefail", "-c", &script]).current_dir("/").output().unwrap();
-        assert!(ended.status.success(), "{script}\n{ended:?}");
+        // In a session of its own, the shell cannot take the terminal of whoever runs the tests.
+        let mut shell = Command::new("setsid");
+        shell.args(["-w", "bash", "--norc", "--noediting", "-i"]).env("HISTFILE", "/dev/null").current_dir("/");
+        let mut shell = shell.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        shell.stdin.take().unwrap().write_all(script.as_bytes()).unwrap();
+        let ended = shell.wait_with_output().unwrap();
+        let messages = String::from_utf8_lossy(&ended.stderr);
+        let (_, status) = messages.rsplit_once("status ").unwrap_or_else(|| panic!("the shell was closed: {ended:?}"));
+        (status.starts_with("0\n"), ended)
+    }
+
+    fn shell(&self, node: &TestNode, script: &str) -> String {
+        let (has_succeeded, ended) = self.type_in(node, script);
+        assert!(has_succeeded, "{script}\n{ended:?}");
         String::from_utf8(ended.stdout).unwrap()
     }
 
     /// Runs a block of the page. Commands that start or stop the node only occur in a block's first line.
     fn run(&mut self, node: &mut TestNode, block: &str) {
         let (first, mut rest) = block.split_once('\n').unwrap();
+        let first = first.trim_end_matches(" &&");
         if first == "systemctl stop hasup" {
             node.stop();
         } else if first == "systemctl start hasup" {
@@ -102,6 +120,10 @@ fn manual_upgrades_to_a_new_major_version_and_back() {
     let [_variables, back_up, stop, convert, start, join, go_live, swap_back, start_old] = blocks[..] else {
         panic!("the page has other blocks: {blocks:?}");
     };
+    for block in &blocks[1..] {
+        let mut lines = block.lines().rev().skip(1);
+        assert!(lines.all(|line| line.ends_with(" &&") || line.ends_with(" |")), "an error does not stop:\n{block}");
+    }
     let (target, work) = (TestTarget::owned_by("postgres"), TestTarget::owned_by("postgres"));
     let mut nodes = start_cluster(217, &LONG_LEASE);
     nodes.iter().for_each(declare_uploads);
@@ -125,6 +147,13 @@ fn manual_upgrades_to_a_new_major_version_and_back() {
         // Debian's own directories would be found without this.
         fs::write(node.folder.path().join("node.toml"), format!("postgres.bin_dir = {new:?}\n")).unwrap();
     }
+    // `pg_upgrade` refuses a new cluster with another segment size.
+    let (has_succeeded, ended) = operator.type_in(&nodes[0], &convert.replace("--wal-segsize=4", "--wal-segsize=8"));
+    assert!(!has_succeeded && String::from_utf8_lossy(&ended.stdout).contains("WAL segment sizes"), "{ended:?}");
+    let converted = Path::new(&work.path).join("work");
+    assert!(converted.join("old/PG_VERSION").exists(), "the commands after pg_upgrade have run");
+    assert!(!converted.join("data").exists(), "step 4 could adopt an empty database");
+    fs::remove_dir_all(converted).unwrap();
     operator.run(&mut nodes[0], convert);
     operator.run(&mut nodes[0], start);
     nodes[1..].iter_mut().for_each(|node| operator.run(node, join));
