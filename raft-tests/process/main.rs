@@ -75,6 +75,7 @@ mod resource_limits;
 mod restore;
 mod restore_cluster;
 mod restore_in_place;
+mod restore_put_back;
 mod rewind;
 mod rolled_back;
 mod rolling_upgrade;

@@ -18,7 +18,7 @@ use crate::node::{CommandOutput, TestNode, poll_delay, start_cluster, wait_for_c
 const AS_ADMIN: &str = "set test.setup = on;";
 const SLOW_LEASE: [&str; 2] = ["--options", "check_ttl_multiplier=5"];
 
-fn begin(name: &str) -> Option<TestSlot> {
+pub(crate) fn begin(name: &str) -> Option<TestSlot> {
     if let Some(why) = backup_skip_reason() {
         skip(name, &why);
         return None;
@@ -26,7 +26,7 @@ fn begin(name: &str) -> Option<TestSlot> {
     Some(acquire_test_slot())
 }
 
-fn start_single_node(number: u8) -> TestNode {
+pub(crate) fn start_single_node(number: u8) -> TestNode {
     let mut node = TestNode::new(number);
     node.start(&SLOW_LEASE);
     node
@@ -39,7 +39,7 @@ fn create_shop(node: &TestNode) {
 }
 
 /// Returns a time after all earlier commits and before all later ones.
-fn moment() -> String {
+pub(crate) fn moment() -> String {
     let at_ms = now_ms() + 1;
     while now_ms() <= at_ms {
         poll_delay();
@@ -47,17 +47,17 @@ fn moment() -> String {
     format_time(at_ms)
 }
 
-fn spawn(node: &TestNode, words: &[&str]) -> Child {
+pub(crate) fn spawn(node: &TestNode, words: &[&str]) -> Child {
     node.command(words).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap()
 }
 
-fn finish(child: Child) -> CommandOutput {
+pub(crate) fn finish(child: Child) -> CommandOutput {
     let output = child.wait_with_output().unwrap();
     let [out, err] = [output.stdout, output.stderr].map(|bytes| String::from_utf8(bytes).unwrap());
     CommandOutput { code: output.status.code(), out, err }
 }
 
-fn restore(node: &TestNode, at: &str, more: &[&str]) -> CommandOutput {
+pub(crate) fn restore(node: &TestNode, at: &str, more: &[&str]) -> CommandOutput {
     finish(spawn(node, &[&["restore", "--at", at], more].concat()))
 }
 
@@ -116,6 +116,7 @@ fn dropped_table_comes_back_with_its_rows_rights_and_indexes() {
 
     let restored = restore_table(&node, &at, "public.orders", "orders");
     assert_eq!(restored["rows"], 5);
+    assert!(restored["advice"].as_str().unwrap().contains("definitions):\n- materialized view public.summary\n"));
     let (_, lacking) = restored["advice"].as_str().unwrap().split_once("run:\n").unwrap();
     node.sql_in("shop", &format!("{AS_ADMIN} {lacking}; comment on trigger stamp on orders is 'left out'"));
     assert_same_text(&dump(&node, "shop", &["--table=orders"]), &expected);
@@ -150,7 +151,7 @@ fn standby_restores_tables_and_databases_through_the_active_node() {
     assert_eq!(sql(&format!("set role reader; select count(*) from {name}")), "2");
     assert_eq!(sql(&format!("select has_table_privilege('reader', '{name}', 'delete')")), "f");
     sql(advice.split_once("run:\n").unwrap().1.split_once("\n\n").unwrap().0);
-    assert_eq!(sql(&format!("select count(*), to_regclass('{name}') from orders")), "4|");
+    assert_eq!(sql(&format!("select count(*), (select count(*) from {name}) from orders")), "4|4");
 
     assert_eq!(restore_table(standby, &at, "Odd \"schema.Log's.é", "log")["rows"], 60000);
     assert_eq!(sql(r#"insert into "Odd ""schema".log values (0) returning id > 60000"#), "t");

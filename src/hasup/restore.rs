@@ -8,7 +8,9 @@
 //! sql_text.rs           quoting, and renaming in SQL text
 //! sandbox.rs            runs statements in the cluster with only the rights of an object's owner
 //! load.rs               turns a dump into such statements
+//! staging.rs            the transactions and schemas in which a table is built, and their cleanup
 //! table.rs              restores one table under a new name
+//! put_back.rs           the SQL that puts a restored table or its rows back
 //! database.rs           restores one database under a new name
 //! ```
 //!
@@ -20,8 +22,10 @@ pub(crate) mod copy_dir;
 pub(crate) mod database;
 mod dump;
 pub(crate) mod load;
+mod put_back;
 pub(crate) mod sandbox;
 mod sql_text;
+pub(crate) mod staging;
 pub(crate) mod table;
 
 use std::io;
@@ -54,6 +58,12 @@ pub(crate) enum RestoreError {
     /// The active node rejected a statement, and its transaction is rolled back.
     #[error("{0}")]
     Rejected(String),
+    /// One object of the table or database could not be created or filled.
+    #[error(
+        "{0}.\nAdd --skip-failed to restore the rest, and to list what is left out. If a role is missing, create it \
+         instead. If a table's type or function is missing, restore the whole database"
+    )]
+    Unrestorable(String),
     /// The connection to the active node failed before anything was committed.
     #[error("the connection to the active node's PostgreSQL failed: {0}")]
     Disconnected(String),

@@ -35,6 +35,9 @@ pub struct CopyStartBody {
     /// The roles whose functions may run with the rights of the owners of the tables that use them.
     #[serde(default)]
     pub trusted_roles: Vec<String>,
+    /// Whether to leave out the objects that cannot be restored, instead of failing.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub skip_failed: bool,
 }
 
 /// The body of a request for the state of a restore. A restore that nobody asks about for 30 s is cancelled.
@@ -88,6 +91,9 @@ pub struct RestoredObject {
     pub rows: u64,
     /// Instructions for putting the data back, and notes on what the copy lacks.
     pub advice: String,
+    /// The objects that `skip_failed` has left out, each with the reason.
+    #[serde(default)]
+    pub skipped: Vec<String>,
 }
 
 /// The state of the test restores. Times are in Unix seconds.

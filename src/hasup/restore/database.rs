@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::copy::RestoredCopy;
 use super::dump::{Dump, Entry};
-use super::load::{ATTRIBUTES, LoadRequest, Loaded, load, omit, statement_for};
-use super::sandbox::{ClusterSession, ClusterSql, STAGING_PREFIX, Sandbox};
+use super::load::{ATTRIBUTES, LoadRequest, Loaded, label, load, omit, statement_for};
+use super::sandbox::{ClusterSession, ClusterSql, STAGING_PREFIX, Sandbox, Skipped};
 use super::sql_text::{quote_name, quote_text, rename_database, with_suffix};
 use super::{ProgressSink, RestoreError};
 
@@ -93,13 +93,12 @@ async fn restore_as(
     created?;
 
     let session = ClusterSession::open(cluster, staging).await?;
-    let rows = fill(&session, entries, &mut dump, progress).await;
+    let filled = fill(&session, entries, &mut dump, Skipped::new(request.skip_failed), progress).await;
     session.close().await;
-    let rows = rows?;
+    let (rows, mut skipped) = filled?;
 
-    let properties: String = properties.iter().map(|entry| rename_database(&entry.definition, old, &new)).collect();
     let session = ClusterSession::open_maintenance(cluster).await?;
-    let named = publish(&session, staging, (old, &new), &properties).await;
+    let named = publish(&session, staging, (old, &new), &properties, &mut skipped).await;
     session.close().await;
     let (name, mut advice) = named?;
     let lacking = replication.iter().filter(|entry| ["PUBLICATION", "SUBSCRIPTION"].contains(&&*entry.kind));
@@ -107,28 +106,33 @@ async fn restore_as(
     if !lacking.is_empty() {
         advice += &format!("\nThe copy takes no part in logical replication. It lacks: {}.\n", lacking.join(", "));
     }
-    Ok(Loaded { name, rows, advice })
+    Ok(Loaded { name, rows, advice, skipped: skipped.describe() })
 }
 
-/// Creates the contents of the database, and returns the number of rows.
+/// Creates the contents of the database, and returns the number of rows and what was left out.
 async fn fill(
     session: &ClusterSession<'_>,
     mut entries: Vec<Entry>,
     dump: &mut Dump,
+    skipped: Skipped,
     progress: ProgressSink<'_>,
-) -> Result<u64, RestoreError> {
+) -> Result<(u64, Skipped), RestoreError> {
     // Event triggers come last, so that none fires.
     let is_event_trigger = |entry: &mut Entry| {
         entry.kind == "EVENT TRIGGER"
             || (ATTRIBUTES.contains(&&*entry.kind) && entry.name.starts_with("EVENT TRIGGER "))
     };
     let event_triggers: Vec<_> = entries.extract_if(.., is_event_trigger).collect();
-    let mut sandbox = Sandbox::create(session).await?;
+    let mut sandbox = Sandbox::create(session, None, skipped).await?;
     let rows = load(&with_early_privileges(entries), None, dump, &mut sandbox, progress).await?;
-    sandbox.finish().await?;
-    let script: String = event_triggers.iter().map(|entry| statement_for(entry, &BTreeMap::new()).sql + ";").collect();
-    session.run(&script).await?;
-    Ok(rows)
+    let mut skipped = sandbox.finish().await?;
+    session.run("begin").await?;
+    for entry in &event_triggers {
+        skipped.attempt(session, &label(entry), &statement_for(entry, &BTreeMap::new()).sql).await?;
+    }
+    // Not `ClusterSession::commit`, as nothing becomes visible yet.
+    session.run("end").await?;
+    Ok((rows, skipped))
 }
 
 /// Moves the privileges on each object right behind it. Code that runs during the restore then has the access that it
@@ -156,7 +160,8 @@ async fn publish(
     session: &ClusterSession<'_>,
     staging: &str,
     (old, new): (&str, &str),
-    properties: &str,
+    properties: &[Entry],
+    skipped: &mut Skipped,
 ) -> Result<(String, String), RestoreError> {
     let names = [old, new, &with_suffix(old, "_replaced")].map(|name| format!("quote_ident({})", quote_text(name)));
     let names = session.values(&format!("select {}", names.join(","))).await?;
@@ -175,10 +180,12 @@ async fn publish(
     } else {
         format!("To put the database back, run:\n  {rename}\n")
     };
-    let script = format!(
-        "begin; alter database {staging} connection limit -1; alter database {staging} rename to {copy}; {properties}"
-    );
+    let script =
+        format!("begin; alter database {staging} connection limit -1; alter database {staging} rename to {copy}");
     session.run(&script).await?;
+    for entry in properties {
+        skipped.attempt(session, &label(entry), &rename_database(&entry.definition, old, new)).await?;
+    }
     session.commit(copy).await?;
     Ok((copy.clone(), advice))
 }

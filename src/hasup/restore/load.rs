@@ -6,7 +6,7 @@ use std::io;
 
 use super::copy::RestoredCopy;
 use super::dump::{Dump, Entry};
-use super::sandbox::{ClusterSession, Loan, Rights, Sandbox, Statement};
+use super::sandbox::{ClusterSession, Loan, Rights, STAGING_PREFIX, Sandbox, Statement};
 use super::sql_text::{NAME_BYTES_MAX, push_copy_row, quote_name, quote_text, with_suffix};
 use super::{ProgressSink, RestoreError};
 
@@ -124,6 +124,8 @@ pub(crate) struct LoadRequest {
     pub(crate) new_name: Option<String>,
     /// The roles whose code may run with the rights of the owners of tables that use it.
     pub(crate) trusted_roles: Vec<String>,
+    /// Whether to leave out the objects that cannot be restored.
+    pub(crate) skip_failed: bool,
 }
 
 impl LoadRequest {
@@ -158,16 +160,19 @@ impl LoadRequest {
         refuse_if_any(&rows.into_iter().flatten().flatten().collect::<Vec<_>>())
     }
 
-    /// Like [`Self::refuse_foreign_code`], for what the names that those tables use stand for in the live database,
-    /// where another role may have replaced them. Keeps them from being replaced until the transaction ends.
+    /// Returns the names of the functions, types and operators that the tables which satisfy `filter` use.
+    pub(super) async fn used_names(&self, copy: &RestoredCopy, filter: &str) -> Result<Vec<String>, RestoreError> {
+        let query = USED_OBJECTS.replace("{seeds}", &table_seeds(filter)) + USED_NAMES;
+        Ok(copy.query(&self.database, &query).await?.into_iter().flatten().flatten().collect())
+    }
+
+    /// Like [`Self::refuse_foreign_code`], for what the [`Self::used_names`] stand for in the live database, where
+    /// another role may have replaced them. Keeps them from being replaced until the transaction ends.
     pub(super) async fn refuse_replaced_code(
         &self,
-        copy: &RestoredCopy,
-        filter: &str,
+        names: &[String],
         session: &ClusterSession<'_>,
     ) -> Result<(), RestoreError> {
-        let query = USED_OBJECTS.replace("{seeds}", &table_seeds(filter)) + USED_NAMES;
-        let names: Vec<String> = copy.query(&self.database, &query).await?.into_iter().flatten().flatten().collect();
         if names.is_empty() {
             return Ok(());
         }
@@ -190,15 +195,14 @@ impl LoadRequest {
 
     /// Returns a statement that fails like [`Self::refuse_foreign_code`], for tables that have been created in the live
     /// database. They may have inherited constraints there.
-    pub(super) fn foreign_code_guard(&self, filter: &str) -> Statement {
+    pub(super) fn foreign_code_guard(&self, filter: &str) -> String {
         let block = format!(
             "declare message text; begin
                  for message in {} loop raise exception '%', message; end loop;
              end",
             self.foreign_code_query_for_tables(filter)
         );
-        let (label, sql) = ("the table".to_owned(), format!("do {}", quote_text(&block)));
-        Statement { label, sql, rights: Rights::Superuser, adds_object: false }
+        format!("do {}", quote_text(&block))
     }
 }
 
@@ -210,6 +214,8 @@ pub(crate) struct Loaded {
     pub(crate) rows: u64,
     /// Instructions for putting the data back, and notes on what the copy lacks.
     pub(crate) advice: String,
+    /// The objects that were left out, each with the reason.
+    pub(crate) skipped: Vec<String>,
 }
 
 /// Removes the entries for which `is_omitted` holds, with their attributes, and returns the former.
@@ -226,10 +232,17 @@ fn has_expression(definition: &str) -> bool {
     ["DEFAULT", "ATOMIC", "RETURN"].iter().any(|word| definition.replace("RETURNS", "").contains(word))
 }
 
+/// Returns the name of `entry` in messages.
+pub(super) fn label(entry: &Entry) -> String {
+    let label = format!("{} {}", entry.kind.to_lowercase(), entry.name);
+    let has_schema = !entry.schema.is_empty() && !entry.schema.starts_with(STAGING_PREFIX);
+    if has_schema { format!("{label} in schema {}", entry.schema) } else { label }
+}
+
 /// Returns the statement that creates `entry`. An unknown kind runs as its owner.
 pub(super) fn statement_for(entry: &Entry, entries: &BTreeMap<i64, &Entry>) -> Statement {
     let (kind, definition, owner) = (entry.kind.as_str(), &entry.definition, quote_name(&entry.owner));
-    let label = format!("{} {}", kind.to_lowercase(), entry.name);
+    let label = label(entry);
     let as_superuser = |sql| Statement { label: label.clone(), sql, rights: Rights::Superuser, adds_object: false };
     let handed_over = |object: &str| as_superuser(format!("{definition}\n;alter {object} owner to {owner}"));
     let dependencies = || entry.dependencies.iter().filter_map(|id| entries.get(id));
@@ -260,6 +273,7 @@ pub(super) fn statement_for(entry: &Entry, entries: &BTreeMap<i64, &Entry>) -> S
     loans.extend((!entry.tablespace.is_empty()).then(|| Loan::CreateInTablespace(entry.tablespace.clone())));
     loans.extend(dependencies().filter_map(|used| match (kind, used.object()?.split_once(' ')?) {
         ("FK CONSTRAINT", ("TABLE", table)) => Some(Loan::Table("references", table.to_owned())),
+        ("FOREIGN TABLE", ("SERVER", _)) => Some(Loan::UseServer(used.name.clone())),
         ("TABLE DATA", ("TABLE", table)) => Some(Loan::Table("insert", table.to_owned())),
         ("TRIGGER", ("FUNCTION", function)) if function.ends_with("()") => Some(Loan::Execute(function.to_owned())),
         _ => None,
@@ -290,7 +304,7 @@ impl From<io::Error> for DataError {
 /// of rows.
 pub(super) async fn load(
     entries: &[Entry],
-    mut guard: Option<Statement>,
+    mut guard: Option<String>,
     dump: &mut Dump,
     sandbox: &mut Sandbox<'_>,
     progress: ProgressSink<'_>,
@@ -300,7 +314,7 @@ pub(super) async fn load(
     for entry in entries {
         let statement = statement_for(entry, &by_id);
         if let Some(guard) = guard.take_if(|_| entry.has_data) {
-            sandbox.push(guard).await?;
+            sandbox.check(&guard).await?;
         }
         let loaded = if !entry.has_data {
             progress(if rows == 0 { "creating tables" } else { "creating indexes and constraints" }, None);
@@ -318,7 +332,7 @@ pub(super) async fn load(
     }
     dump.finish().await?;
     sandbox.flush().await?;
-    Ok(rows)
+    Ok(rows - sandbox.skipped.rows())
 }
 
 /// Loads the rows of a table with `INSERT`, as `COPY` from a client cannot run inside a function.
@@ -363,7 +377,10 @@ async fn load_rows(
                 0 => progress("loading rows", None),
                 millions => progress(&format!("loading rows, {millions} million so far"), None),
             }
-            sandbox.push(Statement { sql, ..template.clone() }).await.map_err(DataError::Load)?;
+            sandbox
+                .push_rows(Statement { sql, ..template.clone() }, lines.len() as u64)
+                .await
+                .map_err(DataError::Load)?;
         }
         buffer.drain(..std::mem::take(&mut complete));
     }

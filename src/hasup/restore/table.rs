@@ -1,15 +1,17 @@
 //! Restores one table, with its partitions, indexes and sequences, under a new name next to the current one.
 //!
-//! Everything happens in one transaction. The relations are created with their old names in staging schemas, so only
-//! the schema changes in `pg_dump`'s statements. They are renamed and moved at the end.
+//! The relations are created with their old names in [staging](super::staging) schemas, so only the schema changes in
+//! `pg_dump`'s statements. They are renamed and moved at the end.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::copy::RestoredCopy;
 use super::dump::{Dump, Entry};
-use super::load::{ATTRIBUTES, LoadRequest, Loaded, load, omit};
-use super::sandbox::{ClusterSession, ClusterSql, Loan, Rights, Sandbox, Statement};
+use super::load::{ATTRIBUTES, LoadRequest, Loaded, load, omit, statement_for};
+use super::put_back::{Parent, Renamed, RestoredTable, advise};
+use super::sandbox::{ClusterSession, ClusterSql, QUEUE_STATEMENTS_MAX, Sandbox, Skipped};
 use super::sql_text::{NAME_BYTES_MAX, QualifiedName, move_relations, parse_name, quote_name, quote_text, with_suffix};
+use super::staging::{Staging, cleanup_statement};
 use super::{ProgressSink, RestoreError};
 
 /// The kinds of entries that make up the copy, apart from [`ATTRIBUTES`].
@@ -42,7 +44,7 @@ relations(id, table_id) as (
     union select objid, id from pg_depend join tables on refobjid = id join pg_class on oid = objid
     where classid = 'pg_class'::regclass and refclassid = classid and deptype in ('a', 'i') and relkind = 'S')
 select nspname, relname, id, table_id, pg_get_userbyid(relowner), pg_get_userbyid(nspowner), pg_table_size(id),
-    relpersistence
+    relpersistence, relkind, relispartition
 from relations join pg_class c on c.oid = id join pg_namespace n on n.oid = relnamespace order by id <> {oid}, id";
 
 /// A relation of the copy.
@@ -56,6 +58,9 @@ struct Relation {
     schema_owner: String,
     bytes: u64,
     is_unlogged: bool,
+    /// Whether this is a table that is neither partitioned nor foreign.
+    holds_rows: bool,
+    is_partition: bool,
 }
 
 impl Relation {
@@ -90,16 +95,39 @@ pub(crate) async fn restore(
 ) -> Result<Loaded, RestoreError> {
     let relations = find_relations(copy, &request.database, table).await?;
     request.refuse_foreign_code(copy, &filter_for(&relations)).await?;
-    cluster.require_space(relations.iter().map(|relation| relation.bytes).sum()).await?;
     let session = ClusterSession::open(cluster, &request.database).await?;
-    let loaded = restore_in(&session, copy, request, &relations, progress).await;
+    let loaded = restore_in(cluster, &session, copy, request, &relations, progress).await;
+    let cleanup = cleanup_statement(&session.staging_name());
     session.close().await;
+    if loaded.as_ref().is_err_and(|error| !matches!(error, RestoreError::UnknownOutcome(_)))
+        && let Ok(session) = ClusterSession::open(cluster, &request.database).await
+    {
+        let _dropped_later = session.run(&cleanup).await;
+        session.close().await;
+    }
     loaded
+}
+
+fn list_oids<'a>(relations: impl IntoIterator<Item = &'a Relation>) -> String {
+    relations.into_iter().map(|relation| relation.oid.as_str()).collect::<Vec<_>>().join(",")
 }
 
 /// Returns the condition on the copy's `pg_class` that selects `relations`.
 fn filter_for(relations: &[Relation]) -> String {
-    format!("oid in ({})", relations.iter().map(|relation| relation.oid.as_str()).collect::<Vec<_>>().join(","))
+    format!("oid in ({})", list_oids(relations))
+}
+
+/// Returns the parents of the tables `oids` that are not among them, each with the OID of its child.
+async fn find_parents(copy: &RestoredCopy, database: &str, oids: &str) -> Result<Vec<(String, Parent)>, RestoreError> {
+    let sql = format!(
+        "select inhrelid, inhparent::regclass, pg_get_expr(relpartbound, oid) from pg_inherits join pg_class on oid = inhrelid
+         where inhrelid in ({oids}) and inhparent not in ({oids}) order by inhrelid, inhseqno"
+    );
+    let parent = |row: Vec<Option<String>>| {
+        let [child, name, bound] = <[_; 3]>::try_from(row).ok()?;
+        Some((child?, Parent { name: name?, bound }))
+    };
+    Ok(copy.query(database, &sql).await?.into_iter().filter_map(parent).collect())
 }
 
 /// Returns the relations to restore. The first is the table itself.
@@ -140,11 +168,14 @@ async fn find_relations(copy: &RestoredCopy, database: &str, text: &str) -> Resu
         schema_owner: column(row, 5),
         bytes: column(row, 6).parse().unwrap_or_default(),
         is_unlogged: column(row, 7) == "u",
+        holds_rows: column(row, 8) == "r",
+        is_partition: column(row, 9) == "t",
     };
     Ok(rows.iter().map(relation).collect())
 }
 
 async fn restore_in(
+    cluster: &dyn ClusterSql,
     session: &ClusterSession<'_>,
     copy: &RestoredCopy,
     request: &LoadRequest,
@@ -152,76 +183,164 @@ async fn restore_in(
     progress: ProgressSink<'_>,
 ) -> Result<Loaded, RestoreError> {
     let root = &relations[0];
-    let tables = || relations.iter().filter(|relation| relation.is_table());
+    let tables: Vec<_> = relations.iter().filter(|relation| relation.is_table()).collect();
+    let is_decoded = session.values("show wal_level").await? == ["logical"];
+    let bytes: u64 = relations.iter().map(|relation| relation.bytes).sum();
+    // See `hide_from_logical_decoding`.
+    cluster.require_space(if is_decoded { 2 * bytes } else { bytes }).await?;
     let new_names = choose_names(session, request, relations).await?;
-    let arguments: Vec<_> = tables().map(|table| format!("--table={}", table.name.quoted())).collect();
+    let oids = list_oids(tables.iter().copied());
+    let parents = find_parents(copy, &request.database, &oids).await?;
+    let used_names = request.used_names(copy, &filter_for(relations)).await?;
+    let arguments: Vec<_> = tables.iter().map(|table| format!("--table={}", table.name.quoted())).collect();
     let (mut dump, mut entries) = Dump::start(copy, &request.database, &arguments).await?;
-    let printed = select_entries(&mut entries, relations);
+    let lacking = select_entries(&mut entries, relations);
 
-    session.run("begin").await?;
-    request.refuse_replaced_code(copy, &filter_for(relations), session).await?;
-    let enable_event_triggers = disable_event_triggers(session).await?;
-    let mut sandbox = Sandbox::create(session).await?;
-    let schemas: BTreeMap<_, _> = relations.iter().map(|it| (&it.name.schema, &it.schema_owner)).collect();
-    let staging: BTreeMap<_, _> = schemas
-        .keys()
-        .zip(1..)
-        .map(|(schema, at)| (schema.as_str(), format!("{}_{at}", sandbox.unique_name())))
-        .collect();
-    let staged =
-        |relation: &Relation| format!("{}.{}", staging[&*relation.name.schema], quote_name(&relation.name.name));
-    session.run(&staging.values().map(|schema| format!("create schema {schema};")).collect::<String>()).await?;
-    let names: BTreeSet<_> = relations.iter().map(|relation| &relation.name).collect();
-    let new_schema = |name: &QualifiedName| names.contains(name).then(|| staging[&*name.schema].clone());
-    for entry in &mut entries {
-        for sql in [&mut entry.definition, &mut entry.drop_statement, &mut entry.copy_statement] {
-            *sql = move_relations(sql, &new_schema);
-        }
-        entry.schema = staging.get(&*entry.schema).cloned().unwrap_or_default();
+    let schemas: BTreeMap<_, _> = relations.iter().map(|it| (it.name.schema.as_str(), &it.schema_owner)).collect();
+    let staging = Staging::create(session, request, used_names, schemas.len()).await?;
+    let staged_schemas: StagedSchemas<'_> = schemas.keys().copied().zip(staging.schemas.iter().cloned()).collect();
+    let staged = |relation: &Relation, name: &str| staged_name(&staged_schemas, relation, name);
+    stage_entries(&mut entries, relations, &parents, &staged_schemas);
+    if is_decoded {
+        hide_from_logical_decoding(&mut entries, &tables, &staged_schemas);
     }
-    let privileges = entries.extract_if(.., |entry| entry.kind == "ACL").map(|entry| entry.definition);
-    let privileges: String = privileges.collect();
-    let staging_list = staging.values().map(|schema| format!("'{schema}'::regnamespace")).collect::<Vec<_>>().join(",");
-    let guard = request.foreign_code_guard(&format!("relnamespace in ({staging_list})"));
-    let rows = load(&entries, Some(guard), &mut dump, &mut sandbox, progress).await?;
+    let privileges: Vec<_> = entries.extract_if(.., |entry| entry.kind == "ACL").collect();
+    let list: Vec<_> = staging.schemas.iter().map(|schema| format!("'{schema}'::regnamespace")).collect();
+    let is_staged = format!("relnamespace in ({})", list.join(","));
+    let mut sandbox = Sandbox::create(session, Some(&staging), Skipped::new(request.skip_failed)).await?;
+    let rows = load(&entries, Some(request.foreign_code_guard(&is_staged)), &mut dump, &mut sandbox, progress).await?;
 
-    leave_live_parents(session, &mut sandbox, &staging_list).await?;
-    sandbox.finish().await?;
+    let sql = format!("select relnamespace::regnamespace || '.' || relname from pg_class where {is_staged}");
+    let created: BTreeSet<_> = session.values(&sql).await?.into_iter().collect();
+    let exists = |it: &Relation| created.contains(&format!("{}.{}", staged_schemas[&*it.name.schema], it.name.name));
+    if !exists(root) {
+        let reason = sandbox.skipped.describe().into_iter().next().unwrap_or_default();
+        return Err(RestoreError::Rejected(format!("could not restore {reason}")));
+    }
+    let restored: Vec<_> = relations.iter().zip(&new_names).filter(|(relation, _)| exists(relation)).collect();
     // The owner's default privileges have applied to the new relations, but the dump's grants start from none.
     let reset = format!(
         "select distinct format('revoke all on %s from %s;', oid::regclass,
              case grantee when 0 then 'public' else grantee::regrole::text end)
-         from pg_class, aclexplode(relacl) where relnamespace in ({staging_list}) and grantee <> relowner;
+         from pg_class, aclexplode(relacl) where {is_staged} and grantee <> relowner;
          select format('grant all on %s to %s;', oid::regclass, relowner::regrole)
-         from pg_class where relnamespace in ({staging_list}) and relacl is not null"
+         from pg_class where {is_staged} and relacl is not null"
     );
-    let mut script = session.values(&reset).await?.concat() + &privileges;
-    for (schema, owner) in schemas {
+    run_in_steps(session, &staging, &session.values(&reset).await?).await?;
+    for entry in &privileges {
+        sandbox.push(statement_for(entry, &BTreeMap::new())).await?;
+    }
+    let skipped = sandbox.finish().await?;
+    let mut renames = Vec::new();
+    for (relation, name) in restored.iter().filter(|(relation, name)| relation.name.name != **name) {
+        renames.push(format!("alter table {} rename to {};", staged(relation, &relation.name.name), quote_name(name)));
+    }
+    run_in_steps(session, &staging, &renames).await?;
+
+    // From here on, everything is in the last transaction.
+    let mut script = String::new();
+    for (schema, owner) in &schemas {
         if session.run(&format!("select from pg_namespace where nspname = {}", quote_text(schema))).await?.is_empty() {
             script += &format!("create schema {} authorization {};", quote_name(schema), quote_name(owner));
         }
     }
-    for (relation, name) in relations.iter().zip(&new_names).filter(|(relation, name)| relation.name.name != **name) {
-        script += &format!("alter table {} rename to {};", staged(relation), quote_name(name));
+    for (table, name) in restored.iter().filter(|(relation, _)| relation.is_table()) {
+        script += &format!("alter table {} set schema {};", staged(table, name), quote_name(&table.name.schema));
     }
-    for (table, name) in relations.iter().zip(&new_names).filter(|(relation, _)| relation.is_table()) {
-        let schema = &table.name.schema;
-        script +=
-            &format!("alter table {}.{} set schema {};", staging[&**schema], quote_name(name), quote_name(schema));
+    session.run(&script).await?;
+    staging.finish().await?;
+    let mut renamed = Vec::new();
+    for (relation, new) in restored {
+        let (QualifiedName { schema, name }, is_plain_table) =
+            (&relation.name, relation.holds_rows && !relation.is_partition);
+        renamed.push(Renamed { schema, old: name, new, is_plain_table });
     }
-    script.extend(staging.values().map(|schema| format!("drop schema {schema};")));
-    session.run(&(script + &enable_event_triggers)).await?;
-    let renames = rename_statements(session, &relations[1..], &new_names[1..]).await?;
-    let (name, mut advice) = advise(session, root, &new_names[0], &renames, &printed).await?;
+    let parents = parents.into_iter().filter_map(|(child, parent)| (child == root.oid).then_some(parent)).collect();
+    let (database, owner) = (&request.database, &root.owner);
+    let table = RestoredTable { database, owner, oids, relations: renamed, parents, lacking: &lacking };
+    let (name, mut advice) = advise(session, copy, &table).await?;
     if relations.iter().any(|relation| relation.is_unlogged) {
-        advice += "\nBackups hold no rows of unlogged tables.\n";
+        advice.insert_str(0, "Backups hold no rows of unlogged tables.\n\n");
     }
     session.commit(&name).await?;
-    Ok(Loaded { name, rows, advice })
+    Ok(Loaded { name, rows, advice, skipped: skipped.describe() })
 }
 
-/// Keeps the entries of the copy, and returns the statements of the triggers and other parts that it lacks.
-fn select_entries(entries: &mut Vec<Entry>, relations: &[Relation]) -> String {
+/// The staging schema for each schema of the copy.
+type StagedSchemas<'a> = BTreeMap<&'a str, String>;
+
+/// Returns the SQL name of `relation` in its staging schema, where it is called `name`.
+fn staged_name(schemas: &StagedSchemas<'_>, relation: &Relation, name: &str) -> String {
+    format!("{}.{}", schemas[&*relation.name.schema], quote_name(name))
+}
+
+async fn run_in_steps(
+    session: &ClusterSession<'_>,
+    staging: &Staging<'_>,
+    statements: &[String],
+) -> Result<(), RestoreError> {
+    for chunk in statements.chunks(QUEUE_STATEMENTS_MAX) {
+        session.run(&chunk.concat()).await?;
+        staging.limit_locks().await?;
+    }
+    Ok(())
+}
+
+/// Returns the entry that creates `table`, after [`stage_entries`] has changed its schema.
+fn find_entry<'a>(entries: &'a mut [Entry], table: &Relation, schemas: &StagedSchemas<'_>) -> Option<&'a mut Entry> {
+    let schema = &schemas[&*table.name.schema];
+    entries.iter_mut().find(|it| it.name == table.name.name && it.schema == *schema && it.kind.ends_with("TABLE"))
+}
+
+/// Directs the entries to the staging schemas.
+fn stage_entries(
+    entries: &mut [Entry],
+    relations: &[Relation],
+    parents: &[(String, Parent)],
+    schemas: &StagedSchemas<'_>,
+) {
+    let names: BTreeSet<_> = relations.iter().map(|relation| &relation.name).collect();
+    let new_schema = |name: &QualifiedName| names.contains(name).then(|| schemas[&*name.schema].clone());
+    for entry in entries.iter_mut() {
+        for sql in [&mut entry.definition, &mut entry.drop_statement, &mut entry.copy_statement] {
+            *sql = move_relations(sql, &new_schema);
+        }
+        entry.schema = schemas.get(&*entry.schema).cloned().unwrap_or_default();
+    }
+    // A child takes its columns from a live parent, and leaves it at once, as its rows would appear there.
+    for (oid, parent) in parents.iter().filter(|(_, parent)| parent.bound.is_none()) {
+        if let Some(child) = relations.iter().find(|relation| relation.oid == *oid)
+            && let Some(entry) = find_entry(entries, child, schemas)
+        {
+            let child = staged_name(schemas, child, &child.name.name);
+            entry.definition += &format!("alter table {child} no inherit {};", parent.name);
+        }
+    }
+}
+
+/// Has the rows loaded into unlogged tables, which are then made logged. Logical decoding skips that rewrite. It would
+/// otherwise send the rows to consumers of all tables, and a subscriber stops at a table that it does not have.
+fn hide_from_logical_decoding(entries: &mut Vec<Entry>, tables: &[&Relation], schemas: &StagedSchemas<'_>) {
+    let mut rewrites = Vec::new();
+    for table in tables.iter().filter(|table| table.holds_rows && !table.is_unlogged) {
+        let Some(entry) = find_entry(entries, table, schemas) else { continue };
+        entry.definition = entry.definition.replacen("CREATE TABLE ", "CREATE UNLOGGED TABLE ", 1);
+        rewrites.push(Entry {
+            kind: "LOGGING OF".to_owned(),
+            definition: format!("alter table if exists {} set logged", staged_name(schemas, table, &table.name.name)),
+            name: entry.name.clone(),
+            schema: entry.schema.clone(),
+            owner: entry.owner.clone(),
+            ..Entry::default()
+        });
+    }
+    // Before the indexes, which a rewrite would build again.
+    let later = entries.split_off(entries.iter().rposition(|entry| entry.has_data).map_or(entries.len(), |at| at + 1));
+    entries.extend(rewrites.into_iter().chain(later));
+}
+
+/// Keeps the entries of the copy, and returns the triggers and other parts that it lacks.
+fn select_entries(entries: &mut Vec<Entry>, relations: &[Relation]) -> Vec<Entry> {
     let root = &relations[0];
     // If the table is itself a partition, its copy stands alone.
     let attaches_root = |entry: &Entry| {
@@ -231,8 +350,7 @@ fn select_entries(entries: &mut Vec<Entry>, relations: &[Relation]) -> String {
     let is_kept = |kind: &str| RESTORED.contains(&kind) || ATTRIBUTES.contains(&kind);
     let omitted = omit(entries, |entry| !is_kept(&entry.kind) || attaches_root(entry));
     entries.retain(|entry| !entry.schema.is_empty());
-    let printed = omitted.iter().filter(|entry| PRINTED.contains(&&*entry.kind));
-    printed.flat_map(|entry| entry.definition.trim().lines()).map(|line| format!("  {line}\n")).collect()
+    omitted.into_iter().filter(|entry| PRINTED.contains(&&*entry.kind)).collect()
 }
 
 /// Returns a free name for each relation.
@@ -266,104 +384,4 @@ async fn choose_names(
         chosen.ok_or_else(|| RestoreError::Refused(format!("`{new}` exists already. Choose another name with --as")))
     };
     candidates.iter().zip(relations).map(choose).collect()
-}
-
-/// Disables the database's event triggers, which would run as the superuser, and returns the statements that enable
-/// them again. No other session sees the change.
-async fn disable_event_triggers(session: &ClusterSession<'_>) -> Result<String, RestoreError> {
-    let statements = async |action: &str| {
-        let sql = format!(
-            "select format('alter event trigger %I %s;', evtname, {action}) from pg_event_trigger where evtenabled <> 'D'"
-        );
-        session.values(&sql).await.map(|statements| statements.concat())
-    };
-    let mode = "case evtenabled when 'A' then 'enable always' when 'R' then 'enable replica' else 'enable' end";
-    let enable = statements(mode).await?;
-    session.run(&statements("'disable'").await?).await?;
-    Ok(enable)
-}
-
-/// Ends the inheritance from tables that are not restored, in which the copy's rows would otherwise appear.
-async fn leave_live_parents(
-    session: &ClusterSession<'_>,
-    sandbox: &mut Sandbox<'_>,
-    staging_list: &str,
-) -> Result<(), RestoreError> {
-    let sql = format!(
-        "select pg_get_userbyid(child.relowner), child.relnamespace::regnamespace,
-             format('alter table %s no inherit %s', inhrelid::regclass, inhparent::regclass)
-         from pg_inherits join pg_class child on child.oid = inhrelid join pg_class parent on parent.oid = inhparent
-         where child.relnamespace in ({staging_list}) and parent.relnamespace not in ({staging_list})"
-    );
-    for row in session.values(&sql).await?.chunks_exact(3) {
-        let loans = BTreeSet::from([Loan::UseSchema(row[1].clone())]);
-        let rights = Rights::Owner { role: row[0].clone(), loans };
-        let label = "the table without its parent".to_owned();
-        sandbox.push(Statement { label, sql: row[2].clone(), rights, adds_object: false }).await?;
-    }
-    Ok(())
-}
-
-/// Returns the statements that give indexes, sequences and partitions their old names, as far as those are free.
-async fn rename_statements(
-    session: &ClusterSession<'_>,
-    relations: &[Relation],
-    new_names: &[String],
-) -> Result<String, RestoreError> {
-    let query = |(relation, new): (&Relation, &String)| {
-        let [schema, old, new] = [&relation.name.schema, &relation.name.name, new].map(|name| quote_text(name));
-        format!(
-            "select format(E'  ALTER TABLE %I.%I RENAME TO %I;\\n', {schema}, {new}, {old})
-             where to_regclass(format('%I.%I', {schema}, {old})) is null;"
-        )
-    };
-    Ok(session.values(&relations.iter().zip(new_names).map(query).collect::<String>()).await?.concat())
-}
-
-/// Returns the copy's name as SQL, and the instructions for putting its rows back.
-async fn advise(
-    session: &ClusterSession<'_>,
-    root: &Relation,
-    new_name: &str,
-    renames: &str,
-    printed: &str,
-) -> Result<(String, String), RestoreError> {
-    let QualifiedName { schema, name } = &root.name;
-    let [schema, old, new, aside] = [schema, name, new_name, &with_suffix(name, "_replaced")].map(quote_text);
-    let sql = format!(
-        "with names as (select format('%I.%I', {schema}, {old}) as live, format('%I.%I', {schema}, {new}) as copy)
-         select live, copy, quote_ident({old}), quote_ident({aside}), to_regclass(live) is not null,
-             exists (select from pg_index where indrelid = to_regclass(live) and indisunique 
-                 and indimmediate and indpred is null),
-             coalesce((select string_agg(quote_ident(attname), ', ' order by attnum) from pg_attribute
-                 where attrelid = copy::regclass and attnum > 0 and not attisdropped and attgenerated = ''), '')
-         from names"
-    );
-    let values = session.values(&sql).await?;
-    let [live, copy, old, aside, exists, has_key, columns] = &values[..] else {
-        return Err(RestoreError::Disconnected("its response is incomplete".to_owned()));
-    };
-    let (owner, rename) = (&root.owner, format!("ALTER TABLE {copy} RENAME TO {old};"));
-    let mut advice = if live == copy {
-        String::new()
-    } else if exists == "t" {
-        let missing = match has_key.as_str() {
-            "t" => "ON CONFLICT DO NOTHING".to_owned(),
-            _ => format!("EXCEPT ALL SELECT {columns} FROM {live}"),
-        };
-        format!(
-            "To put missing rows back, connect as {owner} and run:\n  \
-             INSERT INTO {live} ({columns}) OVERRIDING SYSTEM VALUE\n    SELECT {columns} FROM {copy} {missing};\n  \
-             DROP TABLE {copy};\n\n\
-             Or, to replace the whole table (views and foreign keys keep pointing to the replaced one):\n  \
-             BEGIN; ALTER TABLE {live} RENAME TO {aside}; {rename} COMMIT;\n"
-        )
-    } else {
-        format!("To put the table back, run:\n  {rename}\n{renames}")
-    };
-    if !printed.is_empty() {
-        advice +=
-            &format!("\nThe copy lacks the following. To use it as {live}, connect as {owner} and run:\n{printed}");
-    }
-    Ok((copy.clone(), advice))
 }

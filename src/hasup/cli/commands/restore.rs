@@ -47,6 +47,9 @@ pub struct RestoreFlags {
     /// Let this role's functions run with the rights of the owners of the tables that use them
     #[arg(long, value_name = "ROLE", requires = "database", conflicts_with = "shell")]
     pub(crate) trust: Vec<String>,
+    /// Leave out the indexes, views, rows and other objects that cannot be restored, and list them
+    #[arg(long, requires = "database", conflicts_with = "shell")]
+    pub(crate) skip_failed: bool,
     /// Further arguments for psql, after `--`
     #[arg(last = true, value_name = "ARGS", requires = "shell")]
     pub(crate) arguments: Vec<String>,

@@ -41,7 +41,9 @@ pub(super) async fn run(cli: &Cli, flags: &RestoreFlags, at_ms: u64, out: Output
         None => open_shell(cli, &client, flags, at_ms).await,
         Some(database) => {
             let (table, new_name, trusted_roles) = (flags.table.clone(), flags.new_name.clone(), flags.trust.clone());
-            restore_beside(&client, CopyStartBody { at_ms, database, table, new_name, trusted_roles }, out).await
+            let body =
+                CopyStartBody { at_ms, database, table, new_name, trusted_roles, skip_failed: flags.skip_failed };
+            restore_beside(&client, body, out).await
         }
     }
 }
@@ -133,6 +135,10 @@ async fn restore_beside(client: &ApiClient, body: CopyStartBody, out: OutputWrit
         None => format!("the database {}", restored.name),
     };
     let rows = if restored.rows == 1 { "1 row".to_owned() } else { format!("{} rows", restored.rows) };
-    out.print(&restored, format!("Restored {rows} into {place}.\n\n{}", restored.advice.trim_start()).trim_end())?;
+    let mut text = format!("Restored {rows} into {place}.\n\n");
+    if !restored.skipped.is_empty() {
+        text += &format!("The copy is incomplete. Left out:\n- {}\n\n", restored.skipped.join("\n- "));
+    }
+    out.print(&restored, (text + restored.advice.trim_start()).trim_end())?;
     Ok(ExitCode::SUCCESS)
 }

@@ -78,6 +78,7 @@ fn node_requests() -> Vec<NodeRequest> {
             table: Some(text("orders")),
             new_name: None,
             trusted_roles: vec![text("app")],
+            skip_failed: true,
         }))),
         NodeRequest::Backup(BackupRequest::CopyPoll(CopyPollBody { id: text("17"), cancel: true })),
         NodeRequest::Backup(BackupRequest::Enable(Box::new(BackupEnableBody {

@@ -156,8 +156,8 @@ pub(super) async fn run_jobs(parts: Arc<BackupParts>) {
         parts.copies.update(|job| {
             job.is_running = false;
             match result {
-                Ok(Loaded { name, rows, advice }) => {
-                    job.state.restored = Some(RestoredObject { name, at_ms: request.at_ms, rows, advice });
+                Ok(Loaded { name, rows, advice, skipped }) => {
+                    job.state.restored = Some(RestoredObject { name, at_ms: request.at_ms, rows, advice, skipped });
                 }
                 Err(error) => job.failure = Some(error),
             }
@@ -171,8 +171,8 @@ async fn restore(
     copy: &mut Option<RestoredCopy>,
     body: &CopyStartBody,
 ) -> Result<Loaded, ApiError> {
-    let CopyStartBody { at_ms, database, table, new_name, trusted_roles } = body.clone();
-    let request = LoadRequest { at_ms, database, new_name, trusted_roles };
+    let CopyStartBody { at_ms, database, table, new_name, trusted_roles, skip_failed } = body.clone();
+    let request = LoadRequest { at_ms, database, new_name, trusted_roles, skip_failed };
     let progress =
         |step: &str, percent| parts.copies.update(|job| job.state.progress = RestoreStep::new(step, percent));
     let (plan, target) = (plan(parts, at_ms).await?, parts.target.require().await?);
@@ -216,7 +216,7 @@ pub(super) async fn clean_up_continuously(parts: Arc<BackupParts>) {
         let has_target = parts.cluster.store.state().record_index::<BackupSettings>() != 0;
         if round == 0 && has_target && parts.role.current().is_active_at(boot_now()) {
             // PostgreSQL's failures are reported elsewhere, and the next round tries again.
-            let _retried = parts.sql_sessions.drop_abandoned_databases().await;
+            let _retried = parts.sql_sessions.drop_abandoned_objects().await;
         }
         sleep(CLEANUP_INTERVAL).await;
     }
@@ -239,6 +239,7 @@ impl From<RestoreError> for ApiError {
             RestoreError::Engine(_)
             | RestoreError::Recovery(_)
             | RestoreError::Read { .. }
+            | RestoreError::Unrestorable(_)
             | RestoreError::Disconnected(_)
             | RestoreError::Postgres(_)
             | RestoreError::File { .. } => Self::new(ErrorCode::Internal, format!("Nothing was restored: {error}")),

@@ -24,7 +24,7 @@ use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
 use crate::node::database::LocalDatabase;
 use crate::restore::sandbox::ClusterSql;
-use crate::restore::{RestoreError, copy_dir, database};
+use crate::restore::{RestoreError, copy_dir, database, staging};
 
 /// The text in one request. JSON may make it six times as long, and a frame has at most 2 MiB.
 const PIECE_BYTES: usize = 256 << 10;
@@ -163,16 +163,23 @@ impl SqlSessions {
         self.sessions.lock().retain(|_, (_, used_at)| used_at.elapsed() < IDLE_TIMEOUT);
     }
 
-    /// Drops the unfinished databases of abandoned restores, unless a restore is running. Needs a primary.
-    pub(super) async fn drop_abandoned_databases(&self) -> Result<(), PgError> {
-        let (postgres, what) = (&self.database.postgres, "drop the database of an interrupted restore");
+    /// Drops the unfinished databases and tables of abandoned restores, unless a restore is running. Needs a primary.
+    pub(super) async fn drop_abandoned_objects(&self) -> Result<(), PgError> {
+        let (postgres, what) = (&self.database.postgres, "drop what an interrupted restore has left");
         let statements = postgres.run_sql(what, &database::abandoned_databases_query(), REQUEST_TIMEOUT).await?;
-        // Checked after the listing, so that it cannot have the database of a restore that has started since.
+        let tables = postgres.run_sql(what, &staging::unfinished_query(), REQUEST_TIMEOUT).await?;
+        // Checked after the listing, so that it cannot have the objects of a restore that has started since.
         if self.used_at.lock().elapsed() < IDLE_TIMEOUT {
             return Ok(());
         }
         for statement in statements.iter().flatten().flatten() {
             postgres.run_sql(what, statement, IDLE_TIMEOUT).await?;
+        }
+        for row in &tables {
+            let [Some(name), database] = &row[..] else { continue };
+            let mut session = self.connect(database.as_deref().unwrap_or("postgres")).await?;
+            // If this takes too long, the next call continues it.
+            session.query(what, &staging::cleanup_statement(name), IDLE_TIMEOUT).await?;
         }
         Ok(())
     }
