@@ -8,6 +8,7 @@ mod fixture;
 mod guard;
 mod left_slots;
 mod needs;
+mod offline_recovery;
 mod own_sessions;
 mod rejoin;
 mod required_settings;

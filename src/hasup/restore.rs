@@ -48,9 +48,7 @@ pub(crate) enum RestoreError {
     NoSpace { path: PathBuf, free: u64, needed: u64 },
     #[error(transparent)]
     Engine(#[from] EngineError),
-    #[error(
-        "PostgreSQL could not recover the backup. A WAL segment may be missing or damaged. Its log ends with:\n{0}"
-    )]
+    #[error("PostgreSQL could not recover the backup. A WAL segment may be missing or damaged. The cause:\n{0}")]
     Recovery(String),
     /// The copy could not be read.
     #[error("{program} could not read the restored copy: {message}")]

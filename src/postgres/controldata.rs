@@ -79,6 +79,8 @@ pub struct ControlData {
     /// The minimum values of settings that a server in recovery needs, by setting name. Settings missing from the
     /// output are absent.
     pub(crate) required: SettingValues,
+    /// The values of `wal_level` and `track_commit_timestamp` with which the WAL was written.
+    pub(crate) wal_settings: BTreeMap<&'static str, String>,
 }
 
 impl ControlData {
@@ -93,6 +95,13 @@ impl ControlData {
         tool.run_as = layout.owner;
         let output = tool.run().await?;
         Self::parse(&output).map_err(|detail| PgError::Malformed { path: program, what: "control data", detail })
+    }
+
+    /// Returns the lowest `max_locks_per_transaction` with which a standby starts, and can hold `locks` locks in all.
+    pub fn locks_per_transaction_for(&self, locks: u64) -> u64 {
+        let limit = |name| self.required.get(name).copied().unwrap_or_default();
+        let holders = limit("max_connections") + limit("max_prepared_transactions");
+        limit("max_locks_per_transaction").max(locks.div_ceil(holders.max(1)))
     }
 
     /// Parses the output of `pg_controldata` in the C locale.
@@ -124,6 +133,10 @@ impl ControlData {
             wal_block_bytes: number("WAL block size")?,
             is_standby: matches!(get("Database cluster state")?, "shut down in recovery" | "in archive recovery"),
             is_wal_level_minimal: fields.get("wal_level setting") == Some(&"minimal"),
+            wal_settings: ["wal_level", "track_commit_timestamp"]
+                .into_iter()
+                .filter_map(|name| Some((name, (*fields.get(format!("{name} setting").as_str())?).to_owned())))
+                .collect(),
             required: RECOVERY_REQUIRED_SETTINGS
                 .iter()
                 .filter_map(|(name, field)| Some((*name, fields.get(field)?.parse().ok()?)))

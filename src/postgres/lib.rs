@@ -54,6 +54,7 @@ pub mod salvage;
 pub mod server_log;
 pub mod slots;
 pub mod tablespaces;
+pub mod temporary_server;
 pub mod wal;
 
 #[cfg(test)]
@@ -180,6 +181,9 @@ pub enum PgError {
         /// The timeline that PostgreSQL created.
         made: Timeline,
     },
+    /// A temporary server could not recover a database. The text is the end of its log, or another cause.
+    #[error("PostgreSQL could not replay the archived WAL: {0}")]
+    Replay(String),
     /// The operation is not allowed in PostgreSQL's current state.
     #[error("{0}")]
     Refused(String),

@@ -1,62 +1,72 @@
 //! Archive recovery of a restored backup, by a PostgreSQL that accepts no connections.
 //!
-//! It uses none of the node's configuration, archives nothing and starts no subscription, so it has no effect outside
-//! the restored data directory. A tablespace that is created in the replayed WAL is
-//! [redirected](crate::wal::tablespace_record), as its original location may belong to a running database.
+//! A [temporary server](crate::temporary_server) does the work, so it has no effect outside the restored data
+//! directory. A tablespace that is created in the replayed WAL is [redirected](crate::wal::tablespace_record), as its
+//! original location may belong to a running database. PostgreSQL runs twice:
+//!
+//! 1. A postmaster replays the WAL, and exits without ending the recovery. Its restartpoints limit the WAL on disk, and
+//!    it leaves the source's latest settings in the control file.
+//! 2. A second run repeats the part since the last restartpoint with these settings, and stops in the required state.
+
+mod target_time;
 
 use std::collections::BTreeMap;
 use std::fs::{self, OpenOptions, Permissions};
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
-use hasup_base::sys::exec::{ExecError, ExternalCommand, OperationLock};
 use hasup_base::types::{Lsn, Timeline, WalPosition};
 
 use crate::layout::{PostgresLayout, is_symlink, put_standby_signal, remove_dir, remove_file, sync_dir};
 use crate::node_local_files::list_entries;
+use crate::temporary_server::{Durability, RunMode, TemporaryServer};
 use crate::wal::position::{parse_segment_name, segment_name};
 use crate::wal::tablespace_record::{CopyWal, failed_record};
 use crate::wal::timeline_history::{self, history_file_name};
 use crate::{ControlData, ControlState, PgError, PostgresPrograms, file_error};
 
-/// Timeout for replaying all WAL since a backup.
-const REPLAY_TIMEOUT: Duration = Duration::from_secs(7 * 24 * 3600);
-/// Timeout for a recovery that a killed daemon left running to exit.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(30);
-/// The number of prepared transactions that replay can hold beyond the backup's own limit, which may have been raised
-/// since.
-const EXTRA_PREPARED_TRANSACTIONS: u64 = 1000;
-/// The directory in the data directory with the WAL segments in which a tablespace was redirected.
+/// The directory in the data directory with the edited WAL segments, which recovery takes instead of the archive's.
 const EDITED_WAL_DIR: &str = "hasup_edited_wal";
-const PREPARED_SETTING: &str = "max_prepared_transactions";
-/// The settings of the recovery. They are passed on the command line to override `postgresql.auto.conf`.
-const SETTINGS: [(&str, &str); 22] = [
-    ("listen_addresses", ""),
-    // A postmaster needs one socket. This one is in the data directory, and every connection is refused.
-    ("unix_socket_directories", "."),
-    ("ssl", "off"),
-    ("hot_standby", "off"),
-    ("primary_conninfo", ""),
-    ("archive_mode", "off"),
-    ("archive_cleanup_command", ""),
-    ("recovery_end_command", ""),
-    ("recovery_min_apply_delay", "0"),
-    ("max_logical_replication_workers", "0"),
-    ("wal_level", "replica"),
-    ("wal_log_hints", "on"),
-    // Every segment in `pg_wal` must hold the WAL that its name stands for.
-    ("wal_recycle", "off"),
-    ("wal_keep_size", "0"),
-    ("fsync", "on"),
-    ("shared_buffers", "128MB"),
-    ("huge_pages", "off"),
-    ("external_pid_file", ""),
-    ("logging_collector", "off"),
-    ("log_destination", "stderr"),
-    ("log_min_messages", "warning"),
-    ("lc_messages", "C"),
-];
+const TARGET_SETTINGS: [&str; 5] =
+    ["recovery_target", "recovery_target_lsn", "recovery_target_name", "recovery_target_time", "recovery_target_xid"];
+/// The setting whose libraries are added to the backup's own.
+pub const LIBRARIES_SETTING: &str = "shared_preload_libraries";
+const STOPPED_AT_TARGET_MESSAGE: &str = "shutdown at recovery target";
+const END_OF_WAL_MESSAGE: &str = "recovery ended before configured recovery target was reached";
+
+/// The point at which a recovery has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RecoveryEnd {
+    /// The new timeline.
+    pub timeline: Timeline,
+    /// The end of the last replayed record, at which the new timeline begins.
+    pub lsn: Lsn,
+    /// The time of the last replayed commit or abort, in Unix milliseconds. `None` if the WAL had none.
+    pub last_commit_ms: Option<u64>,
+}
+
+/// What the log of a recovery has shown so far.
+#[derive(Debug, Default)]
+struct ReplayProgress {
+    /// The name of the last fetched segment without its timeline, and the number of different segments.
+    last_segment: String,
+    segments: u64,
+    last_commit_ms: Option<u64>,
+}
+
+impl ReplayProgress {
+    fn read_line(&mut self, line: &str, on_segment: &mut impl FnMut(u64)) {
+        let name = line.strip_prefix("LOG:  restored log file \"").and_then(|rest| rest.split('"').next());
+        if let Some(segment) = name.and_then(|name| name.get(8..24)).filter(|it| *it > self.last_segment.as_str()) {
+            (self.last_segment, self.segments) = (segment.to_owned(), self.segments + 1);
+            on_segment(self.segments);
+        }
+        let time = line.strip_prefix("LOG:  last completed transaction was at log time ");
+        if let Some(micros) = time.and_then(target_time::parse_time) {
+            self.last_commit_ms = u64::try_from((micros + target_time::EPOCH_MICROS) / 1000).ok();
+        }
+    }
+}
 
 /// The recovery of a backup whose files were restored to a directory.
 #[derive(Debug, Clone)]
@@ -68,38 +78,42 @@ pub struct OfflineRecovery {
     pub scratch_dir: PathBuf,
     /// The directory for the tablespaces that the replayed WAL creates.
     pub tablespaces_dir: PathBuf,
-    /// `restore_command`, the recovery target and any other setting that replay needs, with unquoted values.
+    /// `restore_command`, the recovery target and any other setting that replay needs, with unquoted values. A target
+    /// time must be in UTC, and needs a number as `recovery_target_timeline`. See also [`LIBRARIES_SETTING`].
     pub settings: Vec<(&'static str, String)>,
 }
 
 impl OfflineRecovery {
     /// Replays WAL up to the recovery target, or else to the end of the archive, and ends recovery on a new timeline.
-    /// The result is a cleanly stopped primary. Returns the position of its shutdown checkpoint.
+    /// The result is a cleanly stopped primary.
     ///
     /// Calls `on_segment` with the number of WAL segments read so far. Dropping the future stops PostgreSQL. After a
     /// failure, restore the files again.
     ///
     /// # Errors
     /// PostgreSQL fails, or the archive ends before the target.
-    pub async fn replay_and_end_recovery(&self, mut on_segment: impl FnMut(u64)) -> Result<WalPosition, PgError> {
-        let layout = self.prepare()?;
-        let control = ControlData::read(&self.programs, &layout).await?;
-        // The limits are written to the control file, and standbys must match them. So a second run takes back the room
-        // that replay gets for prepared transactions.
-        let with_prepared = |prepared: u64| {
-            let limits = control.required.iter().map(|(name, value)| (*name, value.to_string()));
-            let own = [("recovery_target_action", "promote".to_owned()), (PREPARED_SETTING, prepared.to_string())];
-            // A single-user backend starts no background process, and exits at the end of its empty input.
-            let settings = self.arguments(&layout, limits.chain(own));
-            ["--single".to_owned()].into_iter().chain(settings).chain(["template1".to_owned()]).collect::<Vec<_>>()
-        };
-        let prepared = control.required.get(PREPARED_SETTING).copied().unwrap_or_default();
-        self.replay(&with_prepared(prepared + EXTRA_PREPARED_TRANSACTIONS), None, &control, &mut on_segment).await?;
-        let pending = list_entries(&self.pgdata.join("pg_twophase"))?.len() as u64;
-        self.replay(&with_prepared(prepared.max(pending)), None, &control, &mut |_| {}).await?;
-        self.finish_tablespaces()?;
-        let control = self.read_control_data(&layout, ControlState::ShutDown).await?;
-        Ok(WalPosition { timeline: control.timeline, lsn: control.checkpoint })
+    pub async fn replay_and_end_recovery(&self, on_segment: impl FnMut(u64)) -> Result<RecoveryEnd, PgError> {
+        self.replay_and_end_recovery_with(&mut self.durable_server()?, on_segment).await
+    }
+
+    /// Like [`replay_and_end_recovery`](Self::replay_and_end_recovery), with a prepared `server` for `pgdata`.
+    ///
+    /// # Errors
+    /// PostgreSQL fails, or the archive ends before the target.
+    pub async fn replay_and_end_recovery_with(
+        &self,
+        server: &mut TemporaryServer,
+        mut on_segment: impl FnMut(u64),
+    ) -> Result<RecoveryEnd, PgError> {
+        let (expected, mut progress) = (self.prepare(server).await?, ReplayProgress::default());
+        self.replay(server, RunMode::Replay, |line| progress.read_line(line, &mut on_segment)).await?;
+        self.replay(server, RunMode::END_RECOVERY, |line| progress.read_line(line, &mut on_segment)).await?;
+        let timeline = self.finish(server, ControlState::ShutDown).await?.timeline;
+        let history = timeline_history::read_history(&server.layout.wal_dir(), timeline)?;
+        let lsn = history.and_then(|history| Some(history.ancestors.last()?.1));
+        let lsn = lsn.ok_or_else(|| PgError::Replay("recovery left no timeline history".to_owned()))?;
+        check_stop(lsn, expected)?;
+        Ok(RecoveryEnd { timeline, lsn, last_commit_ms: progress.last_commit_ms })
     }
 
     /// Replays WAL up to the recovery target, and removes all later WAL. The result is a cleanly stopped standby that
@@ -111,67 +125,81 @@ impl OfflineRecovery {
     /// # Errors
     /// PostgreSQL fails, there is no target, or the archive ends before it.
     pub async fn replay_to_standby(&self, mut on_segment: impl FnMut(u64)) -> Result<WalPosition, PgError> {
-        if !self.settings.iter().any(|(name, _)| *name == "recovery_target_time") {
-            return Err(PgError::Refused("a standby can only be recovered to a given time".to_owned()));
+        if !self.has_target() {
+            return Err(PgError::Refused("a standby can only be recovered to a recovery target".to_owned()));
         }
-        let layout = self.prepare()?;
-        let lock = OperationLock::acquire(&self.scratch_dir.join("recovery.lock"), "recovery", LOCK_TIMEOUT).await?;
-        let control = ControlData::read(&self.programs, &layout).await?;
-        let prepared = control.required.get(PREPARED_SETTING).copied().unwrap_or_default();
-        let own = [
-            ("recovery_target_action", "shutdown".to_owned()),
-            (PREPARED_SETTING, (prepared + EXTRA_PREPARED_TRANSACTIONS).to_string()),
-        ];
-        let args = self.arguments(&layout, own.into_iter());
-        self.replay(&args, Some(&lock), &control, &mut on_segment).await?;
+        let mut server = self.durable_server()?;
+        let (expected, mut progress) = (self.prepare(&server).await?, ReplayProgress::default());
+        self.replay(&mut server, RunMode::Replay, |line| progress.read_line(line, &mut on_segment)).await?;
         // A shutdown sets the minimum recovery point to the end of replay only if it has no restartpoint to make. The
         // second run starts at the last checkpoint before the target, and so has none.
-        self.replay(&args, Some(&lock), &control, &mut |_| {}).await?;
-        self.finish_tablespaces()?;
-        let control = self.read_control_data(&layout, ControlState::ShutDownInRecovery).await?;
+        self.replay(&mut server, RunMode::Replay, |_| {}).await?;
+        let control = self.finish(&server, ControlState::ShutDownInRecovery).await?;
+        check_stop(control.min_recovery_end, expected)?;
+        let layout = &server.layout;
         let history = timeline_history::newest_real_history(&timeline_history::read_all_histories(&layout.wal_dir())?);
         let lsn = control.min_recovery_end;
         let end = WalPosition { timeline: history.timeline_before(lsn), lsn };
         truncate_wal(&layout.wal_dir(), end, control.wal_segment_bytes)?;
-        for name in ["recovery.signal", "backup_label.old", "postmaster.opts"] {
+        for name in ["recovery.signal", "backup_label.old"] {
             remove_file(&self.pgdata.join(name))?;
         }
-        put_standby_signal(&layout, &self.pgdata)?;
+        put_standby_signal(layout, &self.pgdata)?;
         Ok(end)
     }
 
-    /// Writes the configuration and signal files, and returns a layout with the scratch directory as `data_dir`.
-    fn prepare(&self) -> Result<PostgresLayout, PgError> {
-        let layout = PostgresLayout { data_dir: self.scratch_dir.clone(), pgdata: self.pgdata.clone(), owner: None };
-        layout.make_dir(&layout.config_dir())?;
-        layout.write_volatile(&layout.config_file(), b"")?;
-        layout.write_volatile(&layout.ident_file(), b"")?;
-        layout.write_volatile(&layout.hba_file(), b"local all all reject\n")?;
-        for name in ["standby.signal", "promote", "postmaster.pid"] {
-            remove_file(&self.pgdata.join(name))?;
-        }
-        layout.write(&self.pgdata.join("recovery.signal"), b"")?;
-        remove_dir(&self.edited_wal_dir())?;
-        self.allow_new_tablespaces(false)?;
-        Ok(layout)
+    fn setting(&self, name: &str) -> Option<&str> {
+        self.settings.iter().rfind(|(it, _)| *it == name).map(|(_, value)| value.as_str()).filter(|it| !it.is_empty())
     }
 
-    fn arguments(&self, layout: &PostgresLayout, own: impl Iterator<Item = (&'static str, String)>) -> Vec<String> {
-        let mut settings: BTreeMap<&str, String> = SETTINGS.map(|(name, value)| (name, value.to_owned())).into();
-        let paths = [
-            ("config_file", layout.config_file()),
-            ("data_directory", layout.pgdata.clone()),
-            ("hba_file", layout.hba_file()),
-            ("ident_file", layout.ident_file()),
-        ];
-        settings.extend(paths.map(|(name, path)| (name, path.display().to_string())));
-        settings.extend(own.chain(self.settings.iter().cloned()));
-        if let Some(command) = settings.get_mut("restore_command") {
-            // The command runs in the data directory.
-            *command = format!("test -f {EDITED_WAL_DIR}/%f && exec cp {EDITED_WAL_DIR}/%f \"%p\"; {command}");
+    fn has_target(&self) -> bool {
+        TARGET_SETTINGS.iter().any(|name| self.setting(name).is_some())
+    }
+
+    fn durable_server(&self) -> Result<TemporaryServer, PgError> {
+        let layout = PostgresLayout { data_dir: self.scratch_dir.clone(), pgdata: self.pgdata.clone(), owner: None };
+        let mut server = TemporaryServer::new(self.programs.clone(), layout, Durability::Kept);
+        server.add_libraries(self.setting(LIBRARIES_SETTING).unwrap_or_default());
+        server.prepare()?;
+        Ok(server)
+    }
+
+    /// Prepares the data directory for archive recovery. Returns the LSN at which a recovery to a time must end.
+    async fn prepare(&self, server: &TemporaryServer) -> Result<Option<Lsn>, PgError> {
+        remove_file(&server.layout.standby_signal())?;
+        server.layout.write(&self.pgdata.join("recovery.signal"), b"")?;
+        let (edited, mut expected) = (self.edited_wal_dir(), None);
+        remove_dir(&edited)?;
+        if let Some(time) = self.setting("recovery_target_time") {
+            let timeline = self.setting("recovery_target_timeline").and_then(|it| it.parse().ok()).map(Timeline);
+            let refusal = || PgError::Refused(format!("a recovery to `{time}` needs a time in UTC and a timeline"));
+            let target = timeline.zip(target_time::parse_time(time)).ok_or_else(refusal)?;
+            let command = self.setting("restore_command").unwrap_or_default();
+            expected = target_time::mark_stop(server, command, target, &edited).await?;
         }
-        let settings = settings.into_iter().flat_map(|(name, value)| ["-c".to_owned(), format!("{name}={value}")]);
-        ["-D".to_owned(), layout.pgdata.display().to_string()].into_iter().chain(settings).collect()
+        self.allow_new_tablespaces(false)?;
+        Ok(expected)
+    }
+
+    fn overrides(&self, mode: &RunMode) -> Vec<(&'static str, String)> {
+        let mut settings: Vec<_> =
+            self.settings.iter().filter(|(name, _)| *name != LIBRARIES_SETTING).cloned().collect();
+        let command = self.setting("restore_command").unwrap_or_default();
+        settings.extend([
+            // The command runs in the data directory.
+            (
+                "restore_command",
+                format!("test -f {EDITED_WAL_DIR}/%f && exec cp {EDITED_WAL_DIR}/%f \"%p\"; {command}"),
+            ),
+            ("recovery_target_action", if *mode == RunMode::Replay { "shutdown" } else { "promote" }.to_owned()),
+            // The times in the log are parsed.
+            ("timezone", "UTC".to_owned()),
+        ]);
+        if *mode == RunMode::Replay && !self.has_target() {
+            // With a target that does not exist, the postmaster exits at the end of the WAL instead of being promoted.
+            settings.push(("recovery_target_name", format!("hasup {}", uuid::Uuid::new_v4())));
+        }
+        settings
     }
 
     fn edited_wal_dir(&self) -> PathBuf {
@@ -183,20 +211,29 @@ impl OfflineRecovery {
         fs::set_permissions(&links, Permissions::from_mode(mode)).map_err(file_error("protect", &links))
     }
 
-    /// Runs PostgreSQL until it succeeds, and redirects each new tablespace at which it stops.
+    /// Runs PostgreSQL up to the target or the end of the WAL, and redirects each new tablespace at which it stops.
     async fn replay(
         &self,
-        args: &[String],
-        lock: Option<&OperationLock>,
-        control: &ControlData,
-        on_segment: &mut impl FnMut(u64),
+        server: &mut TemporaryServer,
+        mode: RunMode,
+        mut on_line: impl FnMut(&str),
     ) -> Result<(), PgError> {
+        let overrides = self.overrides(&mode);
         loop {
-            let mut failure = String::new();
-            let Err(error) = self.run(args, lock, on_segment, &mut failure).await else { return Ok(()) };
+            let has_succeeded = server.run(mode.clone(), &overrides, &mut on_line).await?;
+            let log = server.recent_log();
+            let is_done = match (mode == RunMode::Replay, self.has_target()) {
+                (true, true) => has_succeeded && log.contains(STOPPED_AT_TARGET_MESSAGE),
+                (true, false) => log.contains(END_OF_WAL_MESSAGE),
+                (false, _) => has_succeeded,
+            };
+            if is_done {
+                return Ok(());
+            }
             // The caller must be able to delete the directory.
             self.allow_new_tablespaces(true)?;
-            self.redirect_tablespace(failed_record(&failure).ok_or(error)?, control)?;
+            let lsn = failed_record(&log).ok_or_else(|| server.replay_error())?;
+            self.redirect_tablespace(lsn, &ControlData::read(&self.programs, &server.layout).await?)?;
             self.allow_new_tablespaces(false)?;
         }
     }
@@ -232,43 +269,28 @@ impl OfflineRecovery {
         sync_dir(&links)
     }
 
-    /// Runs PostgreSQL once. `failure` gets its log from the first fatal error on.
-    async fn run(
-        &self,
-        args: &[String],
-        lock: Option<&OperationLock>,
-        on_segment: &mut impl FnMut(u64),
-        failure: &mut String,
-    ) -> Result<(), PgError> {
-        let (mut segments, mut errors) = (0, Vec::new());
-        let on_line = |line: &str| {
-            if !failure.is_empty() || line.contains("FATAL:") {
-                failure.extend([line, "\n"]);
-            }
-            if line.contains("restored log file") && !line.contains(".history") {
-                segments += 1;
-                on_segment(segments);
-            }
-            // The first errors name the cause. Later lines only describe the shutdown.
-            let cause = ["FATAL:", "PANIC:", "ERROR:"].iter().find_map(|level| line.split_once(level));
-            errors.extend(cause.filter(|_| errors.len() < 2).map(|(_, message)| message.trim().to_owned()));
-        };
-        let command = ExternalCommand::new(self.programs.path("postgres"), args, REPLAY_TIMEOUT);
-        match command.run_with(lock, on_line).await {
-            Err(ExecError::Failed { .. }) if !errors.is_empty() => {
-                Err(PgError::Refused(format!("PostgreSQL could not replay the archived WAL: {}", errors.join("; "))))
-            }
-            result => Ok(result.map(drop)?),
-        }
-    }
-
-    async fn read_control_data(&self, layout: &PostgresLayout, state: ControlState) -> Result<ControlData, PgError> {
-        let control = ControlData::read(&self.programs, layout).await?;
+    /// Removes what only recovery needed, checks that PostgreSQL has stopped in `state`, and returns the control file.
+    async fn finish(&self, server: &TemporaryServer, state: ControlState) -> Result<ControlData, PgError> {
+        self.finish_tablespaces()?;
+        // An adoption would take over the settings in it.
+        remove_file(&self.pgdata.join("postmaster.opts"))?;
+        let control = ControlData::read(&self.programs, &server.layout).await?;
         if control.state != state {
             let detail = "it did not shut down cleanly at the recovery target".to_owned();
             return Err(PgError::UnexpectedResult { what: "replay the archived WAL", detail });
         }
         Ok(control)
+    }
+}
+
+/// Fails if a recovery to a time has met a later commit before the `expected` end.
+fn check_stop(reached: Lsn, expected: Option<Lsn>) -> Result<(), PgError> {
+    match expected {
+        Some(expected) if reached < expected => Err(PgError::Refused(format!(
+            "that time occurs twice in the WAL, at the LSNs {reached} and {expected}, so a clock was set back. Nothing \
+             was restored. Restore to one of these LSNs, or to another time"
+        ))),
+        Some(_) | None => Ok(()),
     }
 }
 

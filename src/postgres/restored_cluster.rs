@@ -5,12 +5,11 @@
 //! the WAL, and ends without a restart.
 
 use std::collections::BTreeMap;
-use std::ffi::OsString;
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::time::Duration;
 
-use hasup_base::sys::exec::ExternalCommand;
 use rustix::process::Signal;
 use tokio::time::{Instant, sleep};
 
@@ -19,13 +18,11 @@ use super::config::settings::strip_settings;
 use super::control::{DEFAULT_DATABASE, POLL_INTERVAL, Postgres};
 use super::guard::procs::{processes, send_signal};
 use super::layout::{PostgresLayout, exists, put_standby_signal};
+use super::temporary_server::{Durability, RunMode, TemporaryServer};
 use super::{PgError, PostgresPrograms, file_error};
 
 /// The settings through which PostgreSQL archives WAL.
 pub const ARCHIVE_SETTINGS: [&str; 2] = ["archive_command", "archive_library"];
-/// Timeout for disabling the subscriptions, including a checkpoint.
-const PAUSE_TIMEOUT: Duration = Duration::from_secs(600);
-
 /// Timeout for killed programs to exit.
 const KILL_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -62,6 +59,8 @@ pub async fn stop_orphaned_programs(staged: &Path) -> Result<(), PgError> {
             .filter(works_there)
             .collect();
         if orphans.is_empty() {
+            // Recovery runs with this directory read-only, and the caller must be able to delete it.
+            let _absent = fs::set_permissions(staged.join("pg_tblspc"), fs::Permissions::from_mode(0o700));
             return Ok(());
         }
         if began.elapsed() > KILL_TIMEOUT {
@@ -123,31 +122,23 @@ fn pause_archiving(layout: &PostgresLayout) -> Result<BTreeMap<String, String>, 
 }
 
 async fn disable_subscriptions(programs: &PostgresPrograms, layout: &PostgresLayout) -> Result<(), PgError> {
-    // The database's own settings may name libraries and files that only the original's machines have.
-    let (conf, script) = (layout.data_dir.join("single-user.conf"), layout.data_dir.join("single-user.sql"));
-    let control = super::ControlData::read(programs, layout).await?;
-    let settings: String = control.required.iter().map(|(name, value)| format!("{name} = {value}\n")).collect();
-    layout.write(&conf, settings.as_bytes())?;
+    let mut server = TemporaryServer::new(programs.clone(), layout.clone(), Durability::Kept);
+    server.prepare()?;
+    let script = layout.data_dir.join("single-user.sql");
     layout.write(&script, PAUSE_SUBSCRIPTIONS_SQL.as_bytes())?;
-    let mut args: Vec<OsString> = ["-c", "exec \"$@\" <\"$0\""].map(OsString::from).into();
-    args.extend([script.into(), programs.path("postgres").into(), "--single".into(), "-D".into()]);
-    args.extend([layout.pgdata.clone().into(), "-c".into(), format!("config_file={}", conf.display()).into()]);
-    args.extend(["-c".into(), format!("data_directory={}", layout.pgdata.display()).into()]);
-    for setting in [
-        "exit_on_error=on",
-        "search_path=pg_catalog",
-        "default_transaction_read_only=off",
-        "synchronous_commit=local",
-        "wal_log_hints=on",
-        "archive_mode=off",
-        "shared_preload_libraries=",
-        "session_preload_libraries=",
-    ] {
-        args.extend(["-c".into(), setting.into()]);
+    let overrides = [
+        ("exit_on_error", "on"),
+        ("search_path", "pg_catalog"),
+        ("default_transaction_read_only", "off"),
+        // No extension may intercept the statements.
+        ("shared_preload_libraries", ""),
+        ("session_preload_libraries", ""),
+    ]
+    .map(|(name, value)| (name, value.to_owned()));
+    if server.run(RunMode::SingleUser { database: DEFAULT_DATABASE, script: Some(script) }, &overrides, |_| {}).await? {
+        return Ok(());
     }
-    args.push(DEFAULT_DATABASE.into());
-    ExternalCommand::new("/bin/sh", args, PAUSE_TIMEOUT).run().await?;
-    Ok(())
+    Err(PgError::UnexpectedResult { what: "disable the restored subscriptions", detail: server.log_summary() })
 }
 
 /// Enables the subscriptions that [`pause_outside_effects`] has disabled. Needs a primary; idempotent.

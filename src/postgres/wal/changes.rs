@@ -100,7 +100,7 @@ fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
 }
 
 /// Returns the main data of a record that refers to no block.
-fn main_data(record: &[u8]) -> Option<&[u8]> {
+pub(crate) fn main_data(record: &[u8]) -> Option<&[u8]> {
     let mut rest = record.get(RECORD_HEADER_BYTES..)?;
     loop {
         match rest.first()? {

@@ -41,6 +41,7 @@ pub(crate) struct WalSegmentReader<'a> {
     timelines: Vec<Timeline>,
     segment_bytes: u64,
     open: Option<(u64, Vec<u8>)>,
+    missing: Option<u64>,
 }
 
 /// An undecoded WAL record whose checksum is valid.
@@ -79,7 +80,12 @@ impl<'a> WalSegmentReader<'a> {
 
     /// Opens the WAL in `wal_dir` along the timelines `line`, given newest first.
     pub(crate) fn for_timelines(wal_dir: &'a Path, line: Vec<Timeline>, segment_bytes: u64) -> Self {
-        Self { wal_dir, timelines: line, segment_bytes, open: None }
+        Self { wal_dir, timelines: line, segment_bytes, open: None, missing: None }
+    }
+
+    /// Returns the number of the last segment that a read has not found in the directory.
+    pub(crate) fn missing_segment(&self) -> Option<u64> {
+        self.missing
     }
 
     /// Returns the position of the first record that starts in or after the page at `page`, or `None` if a page is
@@ -140,7 +146,10 @@ impl<'a> WalSegmentReader<'a> {
             let name =
                 |timeline: &Timeline| format!("{:08X}{:08X}{:08X}", timeline.0, segment / per_id, segment % per_id);
             let mut paths = self.timelines.iter().map(|timeline| self.wal_dir.join(name(timeline)));
-            let Some(bytes) = paths.find_map(|path| optional::read(path).transpose()) else { return Ok(None) };
+            let Some(bytes) = paths.find_map(|path| optional::read(path).transpose()) else {
+                self.missing = Some(segment);
+                return Ok(None);
+            };
             self.open = Some((segment, bytes?));
         }
         let from = usize::try_from(at % self.segment_bytes).unwrap_or(usize::MAX);

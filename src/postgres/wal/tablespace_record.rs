@@ -21,6 +21,11 @@ const TABLESPACE_RESOURCE_MANAGER: u8 = 5;
 const RECORD_BYTES_MAX: usize = 2048;
 const SEGMENT_HEADER_BYTES: u64 = 40;
 const PAGE_HEADER_BYTES: u64 = 24;
+/// The places in a page header of its flags, and of the length that remains of a record from the previous page.
+const PAGE_FLAGS_OFFSET: u64 = 2;
+const PAGE_REMAINDER_OFFSET: u64 = 16;
+const FIRST_IS_CONTRECORD: u16 = 1;
+const LONG_HEADER: u16 = 2;
 
 /// Returns the LSN of the `CREATE TABLESPACE` record at which recovery failed, according to the server's log.
 pub fn failed_record(log: &str) -> Option<Lsn> {
@@ -45,10 +50,28 @@ impl CopyWal<'_> {
         let length = self.read(lsn, 4)?.try_into().map(u32::from_ne_bytes).map_err(|_| invalid())? as usize;
         let mut record = self.read(lsn, length.min(RECORD_BYTES_MAX))?;
         let oid = empty_location_in(&mut record).ok_or_else(invalid)?;
-        for (position, byte) in self.positions(lsn).zip(record) {
-            self.open_segment(position)?.write_all_at(&[byte], position % self.segment_bytes)?;
+        self.write(lsn, &record).map(|()| oid)
+    }
+
+    /// Writes `record`, which is shorter than a page, over the one at `lsn`, and fills in its checksum. No valid record
+    /// follows it. Blocks on the disk.
+    pub(crate) fn replace_record(&self, lsn: Lsn, mut record: Vec<u8>) -> io::Result<()> {
+        let crc = checksum(&record);
+        record[CRC_OFFSET..RECORD_HEADER_BYTES].copy_from_slice(&crc);
+        let next_page = (lsn.0 + 1).next_multiple_of(self.page_bytes);
+        if let Ok(rest @ 1..) = u32::try_from((lsn.0 + record.len() as u64).saturating_sub(next_page)) {
+            let (file, header) = (self.open_segment(next_page)?, next_page % self.segment_bytes);
+            let flags = FIRST_IS_CONTRECORD | if header == 0 { LONG_HEADER } else { 0 };
+            file.write_all_at(&flags.to_ne_bytes(), header + PAGE_FLAGS_OFFSET)?;
+            file.write_all_at(&rest.to_ne_bytes(), header + PAGE_REMAINDER_OFFSET)?;
         }
-        Ok(oid)
+        self.write(lsn, &record)
+    }
+
+    fn write(&self, lsn: Lsn, record: &[u8]) -> io::Result<()> {
+        let write_byte =
+            |(at, byte): (u64, &u8)| self.open_segment(at)?.write_all_at(&[*byte], at % self.segment_bytes);
+        self.positions(lsn).zip(record).try_for_each(write_byte)
     }
 
     /// Returns the position of each byte of the record at `lsn`. Page headers interrupt a record.
@@ -125,6 +148,25 @@ mod tests {
         let crc = checksum(&record);
         record[CRC_OFFSET..RECORD_HEADER_BYTES].copy_from_slice(&crc);
         record
+    }
+
+    #[test]
+    fn a_replaced_record_is_valid_wherever_it_starts() {
+        let (page, segment) = (8192, 16384);
+        for start in [page - 40, page - 32, page - 8, page + 24, segment - 32, segment - 16] {
+            let directory = tempfile::tempdir().unwrap();
+            let (fetched, edited) = (directory.path(), &directory.path().join("edited"));
+            for number in 0..2_u64 {
+                let pages = [number * segment, number * segment + page];
+                let bytes = pages.map(|at| [&[0; 8][..], &at.to_ne_bytes(), &[0; 8176]].concat()).concat();
+                fs::write(fetched.join(format!("0000000200000000{number:08X}")), bytes).unwrap();
+            }
+            let wal = CopyWal { fetched, edited, segment_bytes: segment, page_bytes: page };
+            wal.replace_record(Lsn(start), record(b"abc\0")).unwrap();
+            let timelines = vec![hasup_base::types::Timeline(2)];
+            let mut reader = crate::wal::end::WalSegmentReader::for_timelines(edited, timelines, segment);
+            assert_eq!(reader.next_record(start, None).unwrap().map(|it| it.bytes), Some(record(b"abc\0")), "{start}");
+        }
     }
 
     #[test]

@@ -1,0 +1,338 @@
+//! Makes a recovery to a time stop just after the last commit at or before that time.
+//!
+//! PostgreSQL stops just before the next commit. By then it has replayed what that transaction did outside transaction
+//! control: `DROP DATABASE` has marked the database invalid and removed its files, and `DROP TABLESPACE` its directory.
+//!
+//! So the archive is searched first, which takes about 2 log n fetches for n segments. In recovery's own copy of the
+//! WAL, the record after the last commit is then replaced by an abort with a later time. PostgreSQL stops before that
+//! record, and never applies it. An LSN as the target would be simpler, but the search relies on commit times that
+//! increase. With the time as the target, PostgreSQL still checks every commit that the search has skipped.
+
+use std::fs;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use hasup_base::sys::exec::{ExecError, ExternalCommand};
+use hasup_base::types::{Lsn, Timeline};
+
+use crate::layout::{exists, remove_dir};
+use crate::node_local_files::list_entries;
+use crate::temporary_server::{SEARCH_PATH, TemporaryServer, run_on_new_thread};
+use crate::wal::changes::main_data;
+use crate::wal::end::{RawWalRecord, WalSegmentReader};
+use crate::wal::position::{parse_segment_name, segment_name};
+use crate::wal::tablespace_record::CopyWal;
+use crate::wal::timeline_history::{TimelineHistory, history_file_name, read_history};
+use crate::{ControlData, PgError, file_error};
+
+/// The directory in the data directory with the segments that the search has fetched.
+const SEARCH_DIR: &str = "hasup_searched_wal";
+const FETCH_TIMEOUT: Duration = Duration::from_secs(3600);
+/// The number of fetched segments that are kept on each side of the one being read.
+const CACHED_SEGMENTS: u64 = 4;
+/// How long before the target the record-by-record search begins, in microseconds. Commit times may be out of order by
+/// this much: they are taken before the record is written, and on the clocks of different nodes.
+const DISORDER_MICROS: i64 = 10_000_000;
+/// The Unix time of PostgreSQL's epoch, in microseconds.
+pub(super) const EPOCH_MICROS: i64 = 946_684_800_000_000;
+/// Resource managers, and the operations of their records.
+const XLOG: u8 = 0;
+const SWITCH: u8 = 0x40;
+const BACKUP_END: u8 = 0x50;
+const TRANSACTION: u8 = 1;
+const COMMIT: u8 = 0x00;
+const PREPARE: u8 = 0x10;
+const ABORT: u8 = 0x20;
+const COMMIT_PREPARED: u8 = 0x30;
+const ABORT_PREPARED: u8 = 0x40;
+
+/// Parses a time such as `2026-03-01 14:05:00.250+00` into microseconds since PostgreSQL's epoch.
+pub(super) fn parse_time(text: &str) -> Option<i64> {
+    let text = format!("{}Z", text.strip_suffix("+00")?.replacen(' ', "T", 1));
+    let time = time::OffsetDateTime::parse(&text, &time::format_description::well_known::Rfc3339).ok()?;
+    Some(i64::try_from(time.unix_timestamp_nanos() / 1000).ok()? - EPOCH_MICROS)
+}
+
+/// Makes the recovery of the unstarted backup of `server` stop after the last commit at or before `target_micros`, by
+/// writing segments to the directory `edited`. Returns the LSN at which replay must then end, or `None` if the time is
+/// before the end of the backup, which PostgreSQL reports.
+pub(super) async fn mark_stop(
+    server: &TemporaryServer,
+    restore_command: &str,
+    (timeline, target_micros): (Timeline, i64),
+    edited: &Path,
+) -> Result<Option<Lsn>, PgError> {
+    let control = ControlData::read(&server.programs, &server.layout).await?;
+    let (segment_bytes, page_bytes) = (control.wal_segment_bytes, control.wal_block_bytes);
+    let (dir, backup_start) = (server.layout.pgdata.join(SEARCH_DIR), read_backup_start(&server.layout.pgdata)?);
+    remove_dir(&dir)?;
+    server.layout.make_dir(&dir)?;
+    let history = TimelineHistory { timeline, ancestors: Vec::new(), is_placeholder: false };
+    let mut archive = Archive { server, restore_command, dir: dir.clone(), segment_bytes, history, is_probing: false };
+    if timeline != Timeline(1) {
+        archive.fetch_file(&history_file_name(timeline)).await?;
+    }
+    archive.history = read_history(&dir, timeline)?.unwrap_or(archive.history);
+
+    archive.is_probing = true;
+    let first = backup_start / segment_bytes;
+    let segment = archive.last_segment_before(first, target_micros - DISORDER_MICROS).await?;
+    archive.is_probing = false;
+    let from = if segment == first { Position::Record(backup_start) } else { Position::Page(segment * segment_bytes) };
+    let (scan, later) = archive.scan(Scan::new(from, target_micros, backup_start)).await?;
+    if let (Some((last, _)), Some(at)) = (scan.included, scan.first_excluded) {
+        let record = abort_record(last, later);
+        // The record may continue on the next page.
+        for byte in [at, at + record.len() as u64 - 1] {
+            archive.fetch_segment(byte / segment_bytes, at / segment_bytes).await?;
+        }
+        let wal = CopyWal { fetched: &dir, edited, segment_bytes, page_bytes };
+        wal.replace_record(Lsn(at), record).map_err(file_error("mark the end of recovery in", edited))?;
+    }
+    remove_dir(&dir)?;
+    Ok(scan.included.map(|(_, end)| Lsn(end)))
+}
+
+fn read_backup_start(pgdata: &Path) -> Result<u64, PgError> {
+    let path = pgdata.join("backup_label");
+    let label = fs::read(&path).map_err(file_error("read", &path))?;
+    let parse = |line: &str| line.strip_prefix("START WAL LOCATION: ")?.split(' ').next()?.parse::<Lsn>().ok();
+    let start = String::from_utf8_lossy(&label).lines().find_map(parse).map(|lsn| lsn.0);
+    start.ok_or_else(|| PgError::Malformed { path, what: "backup label", detail: "its start is missing".to_owned() })
+}
+
+/// The end of a transaction, or of its first phase.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct TransactionEnd {
+    xid: [u8; 4],
+    micros: i64,
+}
+
+impl TransactionEnd {
+    fn parse(record: &[u8]) -> Option<Self> {
+        let offset = match (*record.get(17)?, record.get(16)? & 0x70) {
+            (TRANSACTION, COMMIT | ABORT | COMMIT_PREPARED | ABORT_PREPARED) => 0,
+            (TRANSACTION, PREPARE) => 16,
+            _ => return None,
+        };
+        let micros = i64::from_ne_bytes(main_data(record)?.get(offset..offset + 8)?.try_into().ok()?);
+        Some(Self { xid: record.get(4..8)?.try_into().ok()?, micros })
+    }
+}
+
+/// Returns an abort record, without its checksum, that follows the record at `previous`.
+fn abort_record(previous: u64, end: TransactionEnd) -> Vec<u8> {
+    let header =
+        [&34_u32.to_ne_bytes()[..], &end.xid, &previous.to_ne_bytes(), &[ABORT, TRANSACTION], &[0; 6]].concat();
+    [&header[..], &[255, 8], &end.micros.to_ne_bytes()].concat()
+}
+
+/// The place at which a scan continues.
+#[derive(Debug, Clone, Copy)]
+enum Position {
+    /// The start of a page, which may be inside a record.
+    Page(u64),
+    Record(u64),
+}
+
+/// A search for the first transaction that ended after a time.
+#[derive(Debug, Clone, Copy)]
+struct Scan {
+    position: Position,
+    previous: Option<u64>,
+    limit_micros: i64,
+    backup_start: u64,
+    /// The start and the end of the last record that recovery must replay.
+    included: Option<(u64, u64)>,
+    /// The start of the record after that one.
+    first_excluded: Option<u64>,
+}
+
+impl Scan {
+    fn new(position: Position, limit_micros: i64, backup_start: u64) -> Self {
+        Self { position, previous: None, limit_micros, backup_start, included: None, first_excluded: None }
+    }
+
+    /// Reads as far as `wal` goes, or up to the first transaction after the limit, which it returns.
+    fn advance(&mut self, wal: &mut WalSegmentReader<'_>) -> io::Result<Option<TransactionEnd>> {
+        loop {
+            let next = match self.position {
+                Position::Page(page) => wal.first_record(page)?,
+                Position::Record(next) => Some(next),
+            };
+            let Some(next) = next else { return Ok(None) };
+            let Some(record) = wal.next_record(next, self.previous)? else { return Ok(None) };
+            if let Some(later) = self.visit(&record) {
+                return Ok(Some(later));
+            }
+        }
+    }
+
+    fn visit(&mut self, record: &RawWalRecord) -> Option<TransactionEnd> {
+        (self.position, self.previous) = (Position::Record(record.next), Some(record.at));
+        let end = TransactionEnd::parse(&record.bytes);
+        let is_included = match (record.bytes[17], record.bytes[16] & 0xF0) {
+            // No recovery can stop before the end of its backup.
+            (XLOG, BACKUP_END) => main_data(&record.bytes) == Some(&self.backup_start.to_ne_bytes()[..]),
+            // A switch changes nothing, and no valid page follows it on which a longer record could continue.
+            (XLOG, SWITCH) => self.included.is_some() && self.first_excluded.is_none(),
+            _ => end.is_some_and(|end| end.micros <= self.limit_micros),
+        };
+        if is_included {
+            (self.included, self.first_excluded) = (Some((record.at, record.next)), None);
+            return None;
+        }
+        self.first_excluded.get_or_insert(record.at);
+        end
+    }
+}
+
+/// The archived WAL of one timeline history, as `restore_command` provides it.
+struct Archive<'a> {
+    server: &'a TemporaryServer,
+    restore_command: &'a str,
+    dir: PathBuf,
+    segment_bytes: u64,
+    history: TimelineHistory,
+    /// Whether the fetches are samples that recovery may never need. The command learns that from `HASUP_WAL_PROBE`.
+    is_probing: bool,
+}
+
+impl Archive<'_> {
+    /// Returns the last segment from `first` on whose first transaction ended by `limit_micros`, or else `first`.
+    async fn last_segment_before(&self, first: u64, limit_micros: i64) -> Result<u64, PgError> {
+        let (mut low, mut step) = (first, 1);
+        while self.begins_by(low + step, limit_micros).await? {
+            (low, step) = (low + step, step * 2);
+        }
+        while step > 1 {
+            step /= 2;
+            if self.begins_by(low + step, limit_micros).await? {
+                low += step;
+            }
+        }
+        Ok(low)
+    }
+
+    async fn begins_by(&self, segment: u64, limit_micros: i64) -> Result<bool, PgError> {
+        match self.scan(Scan::new(Position::Page(segment * self.segment_bytes), i64::MIN, 0)).await {
+            Ok((_, first)) => Ok(first.micros <= limit_micros),
+            // The final scan then begins earlier, and reports the segment if recovery needs it.
+            Err(PgError::Replay(_)) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Completes `scan`, and returns it with the first transaction after its limit.
+    async fn scan(&self, mut scan: Scan) -> Result<(Scan, TransactionEnd), PgError> {
+        loop {
+            let (dir, segment_bytes) = (self.dir.clone(), self.segment_bytes);
+            let timelines = self.timelines().map(|(timeline, ..)| timeline).collect();
+            let advance = move || {
+                let mut wal = WalSegmentReader::for_timelines(&dir, timelines, segment_bytes);
+                scan.advance(&mut wal).map(|later| (scan, later, wal.missing_segment()))
+            };
+            let advanced = run_on_new_thread(advance).await.and_then(|result| result);
+            let (advanced, later, missing) = advanced.map_err(file_error("read the WAL in", &self.dir))?;
+            scan = advanced;
+            let (Position::Page(at) | Position::Record(at)) = scan.position;
+            match (later, missing) {
+                (Some(later), _) => return Ok((scan, later)),
+                (None, Some(segment)) => self.fetch_segment(segment, at / segment_bytes).await?,
+                (None, None) => {
+                    return Err(PgError::Replay(format!("the WAL is invalid at {}, before the target time", Lsn(at))));
+                }
+            }
+        }
+    }
+
+    /// Returns each timeline of the history, newest first, with its first and last segment.
+    fn timelines(&self) -> impl Iterator<Item = (Timeline, u64, u64)> {
+        let (mut spans, mut first) = (Vec::new(), 0);
+        for (timeline, end) in &self.history.ancestors {
+            spans.push((*timeline, first, end.0 / self.segment_bytes));
+            first = end.0 / self.segment_bytes;
+        }
+        spans.push((self.history.timeline, first, u64::MAX));
+        spans.into_iter().rev()
+    }
+
+    /// Fetches `segment` as recovery would, and deletes the segments that are far from `current..=segment`.
+    async fn fetch_segment(&self, segment: u64, current: u64) -> Result<(), PgError> {
+        let wanted = current.saturating_sub(CACHED_SEGMENTS)..=segment + CACHED_SEGMENTS;
+        for (name, path) in list_entries(&self.dir)? {
+            match parse_segment_name(&name, self.segment_bytes) {
+                Some((_, number)) if number == segment => return Ok(()),
+                Some((_, number)) if !wanted.contains(&number) => {
+                    fs::remove_file(&path).map_err(file_error("remove", &path))?;
+                }
+                Some(_) | None => {}
+            }
+        }
+        let mut absences = Vec::new();
+        for (timeline, ..) in self.timelines().filter(|(_, first, last)| (*first..=*last).contains(&segment)) {
+            let name = segment_name(timeline, Lsn(segment * self.segment_bytes), self.segment_bytes);
+            let Some(output) = self.fetch_file(&name).await? else { return Ok(()) };
+            absences.push(format!("the archive does not provide {name}, which the target time needs. {output}"));
+        }
+        Err(PgError::Replay(absences.first().map_or("", |text| text.trim_end()).to_owned()))
+    }
+
+    /// Runs `restore_command` for the file `name`. Returns its error output if the archive lacks the file.
+    async fn fetch_file(&self, name: &str) -> Result<Option<String>, PgError> {
+        let (relative, pgdata) = (format!("{SEARCH_DIR}/fetching"), &self.server.layout.pgdata);
+        let parts = self.restore_command.split("%%").map(|part| part.replace("%f", name).replace("%p", &relative));
+        let mut args = vec!["-i".to_owned(), format!("--chdir={}", pgdata.display()), format!("PATH={SEARCH_PATH}")];
+        args.extend(self.is_probing.then(|| "HASUP_WAL_PROBE=1".to_owned()));
+        args.extend(self.server.priority_prefix().iter().chain(&["/bin/sh", "-c"]).map(|word| (*word).to_owned()));
+        args.push(parts.collect::<Vec<_>>().join("%"));
+        let fetched = pgdata.join(&relative);
+        match ExternalCommand::new("/usr/bin/env", args, FETCH_TIMEOUT).run().await {
+            Ok(_) if !exists(&fetched)? => Ok(Some(String::new())),
+            Ok(_) => fs::rename(&fetched, self.dir.join(name)).map(|()| None).map_err(file_error("rename", &fetched)),
+            // PostgreSQL draws the same line between absence and failure.
+            Err(ExecError::Failed { status, last_lines, .. }) if status.code().is_some_and(|code| code <= 125) => {
+                Ok(Some(last_lines))
+            }
+            Err(ExecError::Failed { last_lines, .. }) => {
+                Err(PgError::Replay(format!("could not restore file \"{name}\" from archive: {last_lines}")))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the index of the last record that a recovery to the time 5 replays.
+    fn last_replayed(records: &[(u8, u8, i64)]) -> Option<u64> {
+        let mut scan = Scan::new(Position::Record(0), 5, 77);
+        let later = records.iter().zip(0..).find_map(|((manager, info, value), at)| {
+            let padding = if (*manager, *info) == (TRANSACTION, PREPARE) { 16 } else { 0 };
+            let data = [&[0; 16][..padding], &value.to_ne_bytes()].concat();
+            let bytes = [&[0; 16][..], &[*info, *manager], &[0; 6], &[255, 0], &data].concat();
+            scan.visit(&RawWalRecord { at, bytes, next: at + 1 })
+        });
+        assert!(later.is_some());
+        scan.included.map(|(at, _)| at)
+    }
+
+    #[test]
+    fn replay_ends_with_the_last_record_that_is_known_to_precede_the_time() {
+        let (drop_database, switch, commit) = ((4, 0x20, 0), (XLOG, SWITCH, 0), |at| (TRANSACTION, COMMIT, at));
+        assert_eq!(last_replayed(&[commit(4), commit(5), drop_database, switch, commit(6), commit(5)]), Some(1));
+        assert_eq!(last_replayed(&[(XLOG, BACKUP_END, 77), switch, drop_database, commit(6)]), Some(1));
+        assert_eq!(last_replayed(&[commit(4), drop_database, (XLOG, BACKUP_END, 99), commit(6)]), Some(0));
+        assert_eq!(last_replayed(&[commit(4), (TRANSACTION, PREPARE, 5), (TRANSACTION, PREPARE, 6)]), Some(1));
+        assert_eq!(last_replayed(&[switch, commit(6)]), None);
+    }
+
+    #[test]
+    fn times_are_parsed_in_utc_only() {
+        let parsed = ["2000-01-01 00:00:01.250+00", "2000-01-01 00:01:00+00", "2000-01-01 00:00:00+01"].map(parse_time);
+        assert_eq!(parsed, [Some(1_250_000), Some(60_000_000), None]);
+    }
+}
