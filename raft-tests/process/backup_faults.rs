@@ -11,10 +11,10 @@ use raft_tests::wait::{wait_for, wait_for_true};
 use tempfile::TempDir;
 
 use crate::backup::{
-    BACKUP_TIMEOUT, LONG_LEASE, backup_skip_reason, enable_backups, metric, now_ms, postgres_dir, restore_rows_by_hand,
-    wait_for_both_standbys, wait_until_restorable,
+    BACKUP_TIMEOUT, LONG_LEASE, Unmounted, backup_skip_reason, enable_backups, metric, now_ms, postgres_dir,
+    restore_rows_by_hand, wait_for_both_standbys, wait_until_restorable,
 };
-use crate::node::{TestNode, find_active, read_tree, start_cluster, wait_for_check};
+use crate::node::{TestNode, find_active, read_tree, run_as_postgres, start_cluster, wait_for_check};
 
 /// A small file system of its own, which is unmounted when it is dropped.
 struct SmallDisk(TempDir);
@@ -94,6 +94,50 @@ fn unusable_target_is_refused_and_left_untouched() {
     refuse(read_only.0.path(), &["n43: ", "ead-only"]);
     one.hasup(&["backup", "enable"]).assert_fails(2, &["Name a target"]);
     one.hasup(&["backup", "enable", "/b", "--keep", "0"]).assert_fails(2, &["retention"]);
+}
+
+#[test]
+#[ignore = "full"]
+fn node_that_is_down_is_named_and_checks_a_new_target_when_it_returns() {
+    if let Some(why) = backup_skip_reason() {
+        return skip("node_that_is_down_is_named_and_checks_a_new_target_when_it_returns", &why);
+    }
+    let _slot = acquire_test_slot();
+    let (target, mut nodes) = (postgres_dir(), start_cluster(117, &LONG_LEASE));
+    nodes[2].kill();
+    let enabled = nodes[0].hasup(&["backup", "enable", target.path().to_str().unwrap()]);
+    assert!(enabled.code == Some(0) && enabled.err.contains("n119 is unreachable"), "{enabled:?}");
+    let warnings = |node: &TestNode| node.json(&["backup", "status"])["warnings"].to_string();
+    assert!(warnings(&nodes[0]).contains("checks the target when it returns"));
+
+    let unmounted = Unmounted::new(target.path());
+    nodes[2].run();
+    wait_for_true("the failed check", BACKUP_TIMEOUT, || {
+        warnings(&nodes[0]).split('"').any(|it| it.contains("cannot run on n119") && it.contains("not mounted"))
+    });
+    unmounted.mount();
+    wait_for_true("the passed check", BACKUP_TIMEOUT, || !warnings(&nodes[0]).contains("n119"));
+}
+
+#[test]
+#[ignore = "full"]
+fn backups_continue_after_a_label_from_a_time_zone_further_east() {
+    if let Some(why) = backup_skip_reason() {
+        return skip("backups_continue_after_a_label_from_a_time_zone_further_east", &why);
+    }
+    let _slot = acquire_test_slot();
+    let mut node = TestNode::new(120);
+    node.start(&LONG_LEASE);
+    let target = enable_backups(&node, &[]);
+    let time = Command::new("date").env("TZ", "UTC-14").arg("+%Y%m%d-%H%M%S").output().unwrap().stdout;
+    let time = String::from_utf8(time).unwrap().trim().to_owned();
+    let history = target.path().join("database/backup/hasup/backup.history").join(&time[..4]);
+    run_as_postgres(Path::new("mkdir"), &["-p", history.to_str().unwrap()]);
+    run_as_postgres(Path::new("touch"), &[&format!("{}/{time}F.manifest.gz", history.display())]);
+    for more in [&["--full"][..], &[], &["--full"]] {
+        node.json(&[&["backup", "now"], more].concat());
+    }
+    node.json(&["backup", "verify"]);
 }
 
 #[test]

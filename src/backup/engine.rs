@@ -6,6 +6,7 @@
 mod config;
 mod info;
 pub mod inspect;
+mod rerun;
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -54,6 +55,8 @@ const VERSIONS_FOR_POSTGRES: [(u32, EngineVersion); 4] =
     [(15, EngineVersion(2, 41)), (16, EngineVersion(2, 47)), (17, EngineVersion(2, 53)), (18, EngineVersion(2, 55))];
 /// The first release that supports SFTP and verifies the server's key against a file of known hosts.
 const VERSION_FOR_SFTP: EngineVersion = EngineVersion(2, 48);
+/// The first release that accepts a dot in the name of a bucket.
+const VERSION_FOR_DOTTED_BUCKET: EngineVersion = EngineVersion(2, 58);
 
 /// A failure of the engine.
 #[derive(Debug, thiserror::Error)]
@@ -286,10 +289,9 @@ impl Engine {
         ];
         // PostgreSQL takes any exit status up to 125 for the end of the archive. The engine exits with 1 only for a
         // missing file, so every other failure is made fatal.
-        let command = format!(
-            "/usr/bin/env -i {} archive-get %f \"%p\"; status=$?; [ $status -le 1 ] && exit $status; exit 126",
-            words.iter().map(quote).collect::<Vec<_>>().join(" ")
-        );
+        let words = words.iter().map(quote).collect::<Vec<_>>().join(" ");
+        let get = rerun::in_shell(&format!("/usr/bin/env -i {words} archive-get %f \"%p\""));
+        let command = format!("{get}; [ $status -le 1 ] && exit $status; exit 126");
         let mut settings =
             vec![("restore_command", command), ("recovery_target_timeline", plan.timeline.0.to_string())];
         let at = plan.at_ms.and_then(|ms| jiff::Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok());
@@ -301,10 +303,38 @@ impl Engine {
         self.run_logged(invocation, |line| info::parse_percent(line).into_iter().for_each(&mut progress)).await
     }
 
-    /// Runs the engine, passes each line of its log to `on_log`, and returns its output.
-    async fn run_logged(&self, invocation: Invocation, mut on_log: impl FnMut(&str)) -> Result<String, EngineError> {
-        let Invocation { action, command, args, timeout, progress_timeout, is_low_priority, lock, output_file } =
-            invocation;
+    /// Runs the engine, and again after the failures that [`rerun`] knows to pass. Passes each line of its log to
+    /// `on_log`, and returns its output.
+    async fn run_logged(&self, mut invocation: Invocation, mut on_log: impl FnMut(&str)) -> Result<String, EngineError> {
+        let (mut reruns, started_at) = (rerun::Reruns::default(), tokio::time::Instant::now());
+        let read_config = || async { tokio::fs::read(self.config_file()).await.ok().map(zeroize::Zeroizing::new) };
+        loop {
+            let (mut symptoms, config) = (rerun::Symptoms::default(), read_config().await);
+            let result = self.run_once(&invocation, reruns.zone_variable(), &mut symptoms, &mut on_log).await;
+            match &result {
+                // This command reports a target's failure only in its output.
+                Ok(output) if invocation.command == "info" => symptoms.observe(output),
+                Ok(_) => return result,
+                Err(_) => {}
+            }
+            let has_new_key = read_config().await != config;
+            let Some(pause) = reruns.next(&symptoms, started_at.elapsed(), has_new_key) else { return result };
+            if invocation.command == "restore" && !invocation.args.iter().any(|arg| arg == "--delta") {
+                invocation.args.push("--delta".into());
+            }
+            tokio::time::sleep(pause).await;
+        }
+    }
+
+    async fn run_once(
+        &self,
+        invocation: &Invocation,
+        zone: String,
+        symptoms: &mut rerun::Symptoms,
+        mut on_log: impl FnMut(&str),
+    ) -> Result<String, EngineError> {
+        let Invocation { action, command, ref args, timeout, progress_timeout, is_low_priority, ref lock, ref output_file } =
+            *invocation;
         // Variables in the environment would override the configuration file. An operator's timeouts for sessions must
         // not end a backup.
         let sessions = "PGOPTIONS=-c statement_timeout=0 -c lock_timeout=0 -c idle_session_timeout=0";
@@ -315,6 +345,7 @@ impl Engine {
             words.push(format!("PGBACKREST_PG1_PORT={}", source.port).into());
             words.push(format!("PGBACKREST_PG1_USER={}", source.superuser).into());
         }
+        words.push(zone.into());
         if is_low_priority {
             words.extend(["nice", "-n", "10", "ionice", "-t", "-c", "2", "-n", "7"].map(OsString::from));
         }
@@ -328,6 +359,7 @@ impl Engine {
         let mut error = info::ErrorLines::default();
         let on_line = |line: &str| {
             error.add(line);
+            symptoms.observe(line);
             on_log(line);
         };
         let result = program.run_with(lock.as_ref(), on_line).await;
@@ -420,6 +452,9 @@ fn check_version(installed: EngineVersion, location: &Location, postgres_major: 
     if matches!(location, Location::Sftp { .. }) {
         needs.push((VERSION_FOR_SFTP, "an SFTP target".to_owned()));
     }
+    if matches!(location, Location::S3 { bucket, .. } if bucket.contains('.')) {
+        needs.push((VERSION_FOR_DOTTED_BUCKET, "a bucket with dots in its name".to_owned()));
+    }
     match needs.into_iter().max() {
         Some((needed, feature)) if installed < needed => Err(EngineError::TooOld { installed, feature, needed }),
         _ => Ok(()),
@@ -445,6 +480,8 @@ mod tests {
         assert_eq!(refusal("pgBackRest 2.45", &sftp, 15).unwrap(), expected);
         let expected = "pgBackRest 2.45 is installed, but PostgreSQL 17 needs 2.53 or later";
         assert_eq!(refusal("pgBackRest 2.45", &sftp, 17).unwrap(), expected);
+        let dotted = "s3://backups.example.org".parse().unwrap();
+        assert!(refusal("pgBackRest 2.57", &dotted, 15).unwrap().contains("dots in its name needs 2.58"));
         assert_eq!(parse_version("no such command"), None);
     }
 }

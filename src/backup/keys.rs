@@ -9,6 +9,8 @@
 //! BLAKE3 hash of everything after this line, in hexadecimal
 //! the header, as JSON
 //! ```
+//!
+//! In an encrypted target, all of that is [encrypted](crate::encryption), under the first line `hasup keys 2`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,14 +19,17 @@ use hasup_base::config::ClusterPostgresConfig;
 use serde::{Deserialize, Serialize};
 
 use crate::catalog::format_utc;
+use crate::encryption::Passphrase;
 use crate::storage::{Storage, StorageError};
 
 const PREFIX: &str = "keys/";
 const SUFFIX: &str = ".keys";
 /// The start of an object's first line, which ends with the format's version.
 const MAGIC: &str = "hasup keys ";
-/// The format that this release writes, and the newest that it reads. A new header field needs no new version.
+/// The format of an object that is not encrypted. A new header field needs no new version.
 const FORMAT: u32 = 1;
+/// The format of an encrypted object, and the newest that this release reads.
+const ENCRYPTED_FORMAT: u32 = 2;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -73,6 +78,8 @@ pub enum FormatError {
     Damaged(&'static str),
     #[error("a later release of hasup wrote it, in format {0}. Install that release")]
     TooNew(u32),
+    #[error("it is encrypted, but the target is not marked as encrypted")]
+    Encrypted,
 }
 
 /// A failure to write or read backups of the store.
@@ -92,7 +99,28 @@ pub enum KeysError {
 }
 
 impl KeysBackup {
-    /// Returns the backup as it is stored.
+    /// Returns the backup as a target with `passphrase` stores it.
+    fn seal(&self, passphrase: Option<&Passphrase>) -> Vec<u8> {
+        match passphrase {
+            Some(passphrase) => passphrase.encrypt(&format!("{MAGIC}{ENCRYPTED_FORMAT}"), self.encode()),
+            None => self.encode(),
+        }
+    }
+
+    /// Reverses [`Self::seal`]. With a passphrase, an object that is not encrypted is refused: anybody can write one.
+    fn open(bytes: Bytes, passphrase: Option<&Passphrase>) -> Result<Self, FormatError> {
+        let Some(passphrase) = passphrase else { return Self::decode(bytes) };
+        match passphrase.decrypt(&format!("{MAGIC}{ENCRYPTED_FORMAT}"), &bytes) {
+            Some(plain) => Self::decode(plain.into()),
+            None => Err(match Self::decode(bytes) {
+                Ok(_) => FormatError::Damaged("it is not encrypted, unlike the target"),
+                Err(FormatError::Encrypted) => FormatError::Damaged("it was changed, or encrypted with another key"),
+                Err(error) => error,
+            }),
+        }
+    }
+
+    /// Returns the backup as it is stored without encryption.
     pub fn encode(&self) -> Vec<u8> {
         let mut header = serde_json::to_vec(&self.header).expect("the header is representable as JSON");
         header.push(b'\n');
@@ -112,7 +140,8 @@ impl KeysBackup {
         let first = take_line(&mut bytes)?;
         match str::from_utf8(&first).ok().and_then(|line| line.strip_prefix(MAGIC)?.parse().ok()) {
             Some(FORMAT) => {}
-            Some(format) if format > FORMAT => return Err(FormatError::TooNew(format)),
+            Some(ENCRYPTED_FORMAT) => return Err(FormatError::Encrypted),
+            Some(format) if format > ENCRYPTED_FORMAT => return Err(FormatError::TooNew(format)),
             _ => return Err(FormatError::Damaged("its first line is wrong")),
         }
         if take_line(&mut bytes)? != blake3::hash(&bytes).to_hex().as_bytes() {
@@ -163,7 +192,9 @@ pub async fn list(storage: &Storage) -> Result<Vec<KeysObject>, KeysError> {
 pub async fn download(storage: &Storage, object: &KeysObject) -> Result<KeysBackup, KeysError> {
     let key = object.key();
     let bytes = storage.get(&key).await?.ok_or(FormatError::Damaged("it has disappeared"));
-    bytes.and_then(KeysBackup::decode).map_err(|reason| KeysError::Unusable { key, reason })
+    bytes
+        .and_then(|bytes| KeysBackup::open(bytes, storage.passphrase()))
+        .map_err(|reason| KeysError::Unusable { key, reason })
 }
 
 /// Uploads `backup` as the newest one, and then deletes those that have expired.
@@ -172,7 +203,7 @@ pub async fn download(storage: &Storage, object: &KeysObject) -> Result<KeysBack
 /// The target cannot be written. No earlier backup is deleted unless the new one is stored.
 pub async fn upload(storage: &Storage, backup: &KeysBackup, retention_days: u32) -> Result<KeysObject, KeysError> {
     let mut objects = list(storage).await?;
-    let bytes = backup.encode();
+    let bytes = backup.seal(storage.passphrase());
     let sequence = objects.last().map_or(1, |last| last.sequence.saturating_add(1));
     let object = KeysObject { sequence, taken_at_ms: backup.header.taken_at_ms, bytes: bytes.len() as u64 };
     storage.put(&object.key(), bytes.into()).await?;
@@ -235,7 +266,23 @@ mod tests {
                 assert!(KeysBackup::decode(changed.into()).is_err(), "bit {bit} of byte {at}");
             }
         }
-        assert_eq!(KeysBackup::decode(Bytes::from_static(b"hasup keys 2\n")), Err(FormatError::TooNew(2)));
+        assert_eq!(KeysBackup::decode(Bytes::from_static(b"hasup keys 3\n")), Err(FormatError::TooNew(3)));
+    }
+
+    #[test]
+    fn encrypted_backup_opens_only_unchanged_and_with_its_passphrase() {
+        let [right, wrong] = ["a-1", "b-1"].map(Passphrase::from_recovery_key);
+        let open = |bytes: &[u8], passphrase| KeysBackup::open(bytes.to_vec().into(), passphrase);
+        let stored = example().seal(Some(&right));
+        assert_eq!(open(&stored, Some(&right)), Ok(example()));
+        assert!(stored != example().seal(Some(&right)) && !String::from_utf8_lossy(&stored).contains("deny"));
+        assert_eq!(open(&stored, None), Err(FormatError::Encrypted));
+        assert!(open(&stored, Some(&wrong)).is_err() && open(&example().encode(), Some(&right)).is_err());
+        for at in 0..stored.len() {
+            let mut changed = stored.clone();
+            changed[at] ^= 1;
+            assert!(open(&changed, Some(&right)).is_err() && open(&stored[..at], Some(&right)).is_err(), "byte {at}");
+        }
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! Deliberately absent: the schedule and all knowledge of roles, which belong to the node.
 
 pub mod catalog;
+pub mod encryption;
 pub mod engine;
 pub mod inventory;
 pub mod keys;

@@ -5,6 +5,7 @@
 
 mod directory;
 mod error;
+pub mod instance_role;
 mod s3;
 mod s3_tls;
 mod sftp;
@@ -26,6 +27,7 @@ pub use self::error::{StorageError, StorageErrorKind};
 use self::s3::S3Backend;
 use self::sftp::SftpBackend;
 use self::transfer::{Deadline, Sink, Source, temporary_name};
+use crate::encryption::Passphrase;
 use crate::target::{Credentials, Location, Target, TargetMarker};
 
 /// The key of the [`TargetMarker`].
@@ -57,6 +59,7 @@ pub struct Storage {
     backend: Arc<Backend>,
     location: Arc<str>,
     deadline: Deadline,
+    passphrase: Option<Passphrase>,
 }
 
 impl std::fmt::Debug for Storage {
@@ -77,9 +80,7 @@ impl Storage {
         let backend = target.location.validate().map_err(|error| invalid(error.to_string())).and_then(|()| {
             match (&target.location, &target.credentials) {
                 (Location::Directory { path }, _) => Ok(Backend::Directory(DirectoryBackend::new(path))),
-                (Location::S3 { .. }, Credentials::AccessKey { id, secret }) => {
-                    S3Backend::new(&target.location, id, secret).map(Backend::S3)
-                }
+                (Location::S3 { .. }, credentials) => S3Backend::new(&target.location, credentials).map(Backend::S3),
                 (Location::Sftp { user, host, port, path, host_keys }, Credentials::SshKey { private_key }) => {
                     let login = ssh::SshLogin {
                         user: user.clone(),
@@ -91,12 +92,16 @@ impl Storage {
                     };
                     Ok(Backend::Sftp(SftpBackend::new(login, path)))
                 }
-                (Location::S3 { .. }, _) => Err(invalid("S3 needs an access key".to_owned())),
                 (Location::Sftp { .. }, _) => Err(invalid("SFTP needs a private key".to_owned())),
             }
         });
         let backend = Arc::new(backend.map_err(|failure| failure.at(&location))?);
-        Ok(Self { backend, location, deadline: Deadline(STEP_TIMEOUT) })
+        Ok(Self { backend, location, deadline: Deadline(STEP_TIMEOUT), passphrase: target.passphrase.clone() })
+    }
+
+    /// Returns the passphrase of an encrypted target. Objects are stored as they are given, so the caller applies it.
+    pub(crate) fn passphrase(&self) -> Option<&Passphrase> {
+        self.passphrase.as_ref()
     }
 
     /// Returns a handle that allows `timeout` for each step, instead of 30 seconds.
@@ -210,11 +215,15 @@ impl Storage {
     /// Marks the target as belonging to a cluster. The directory or bucket must exist.
     ///
     /// # Errors
-    /// Also fails if the target has the marker of another cluster.
+    /// Also fails if the target has the marker of another cluster, or one with another encryption.
     pub async fn create_marker(&self, marker: &TargetMarker) -> Result<(), StorageError> {
-        if let Some(other) = self.read_marker().await?.filter(|other| other.cluster_id != marker.cluster_id) {
+        let old = self.read_marker().await?;
+        if let Some(other) = old.as_ref().filter(|other| other.cluster_id != marker.cluster_id) {
             let detail = format!("cluster {} with id {}", other.cluster_name, other.cluster_id);
             return self.locate(Err(Failure::new(StorageErrorKind::OtherCluster, detail)));
+        }
+        if let Some(Err(mismatch)) = old.map(|old| old.check_encryption(marker.encryption.as_ref())) {
+            return self.locate(Err(Failure::new(StorageErrorKind::Invalid, mismatch)));
         }
         let json = serde_json::to_vec_pretty(marker).expect("a marker has only strings and numbers");
         self.locate(self.write(MARKER_KEY, Source::Memory(json.into())).await)

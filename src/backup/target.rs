@@ -1,18 +1,23 @@
 //! The place that backups are written to, and the credentials for it.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
 
 use hasup_base::config::Secret;
 use serde::{Deserialize, Serialize};
 
+use crate::encryption::{Passphrase, PassphraseId};
+
 /// A backup target with everything that is needed to reach it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Target {
     pub location: Location,
     pub credentials: Credentials,
+    /// The passphrase of an encrypted target. A request carries it separately, as it may name no target.
+    #[serde(skip)]
+    pub passphrase: Option<Passphrase>,
 }
 
 /// The address of a backup target. Contains no secret.
@@ -235,6 +240,16 @@ pub enum Credentials {
         #[serde(serialize_with = "Secret::serialize_exposed")]
         private_key: Secret,
     },
+    /// An S3 access key that expires. Since 0.16.0.
+    TemporaryKey {
+        id: String,
+        #[serde(serialize_with = "Secret::serialize_exposed")]
+        secret: Secret,
+        #[serde(serialize_with = "Secret::serialize_exposed")]
+        session_token: Secret,
+    },
+    /// The IAM role of each machine, whose keys come from the metadata service at this address. Since 0.16.0.
+    InstanceRole { metadata_address: SocketAddr },
 }
 
 /// The contents of `hasup.json`, which marks a target as belonging to one cluster. A target without it is unused or not
@@ -249,13 +264,41 @@ pub struct TargetMarker {
     pub has_database: bool,
     /// The time at which backups to the target were first enabled, in Unix seconds.
     pub created_at: u64,
+    /// The passphrase with which the database and the keys are encrypted, if they are. It never changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<PassphraseId>,
 }
 
 impl TargetMarker {
-    /// The layout version of a new target, which all releases with backups read.
-    pub const FIRST_FORMAT: u32 = 1;
-    /// The newest layout version that this release reads.
+    /// The newest layout version that this release reads. A target gets it only once it holds something that releases
+    /// before 0.16.0 would misread, so that they refuse it.
     pub const FORMAT: u32 = 2;
+    /// The layout version of a new target without encryption.
+    pub const PLAIN_FORMAT: u32 = 1;
+
+    /// Checks that the target is encrypted with `passphrase`, or with `None` that it is not encrypted.
+    pub fn check_encryption(&self, passphrase: Option<&PassphraseId>) -> Result<(), EncryptionMismatch> {
+        let id = |passphrase: &PassphraseId| passphrase.recovery_key_id.clone();
+        match (&self.encryption, passphrase) {
+            (None, Some(_)) => Err(EncryptionMismatch::NotEncrypted),
+            (Some(needed), None) => Err(EncryptionMismatch::Encrypted { needed: id(needed) }),
+            (Some(needed), Some(given)) if needed != given => {
+                Err(EncryptionMismatch::OtherKey { needed: id(needed), given: id(given) })
+            }
+            (None, None) | (Some(_), Some(_)) => Ok(()),
+        }
+    }
+}
+
+/// The way in which a target's encryption differs from the expected one. Recovery keys are named by their ids.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum EncryptionMismatch {
+    #[error("it is not encrypted, and only a new target can be")]
+    NotEncrypted,
+    #[error("it is encrypted with the recovery key that ends in {needed}")]
+    Encrypted { needed: String },
+    #[error("it is encrypted with the recovery key that ends in {needed}, not with the one that ends in {given}")]
+    OtherKey { needed: String, given: String },
 }
 
 #[cfg(test)]

@@ -66,6 +66,7 @@ fn backup_settings() -> [(BackupSettings, Credentials); 3] {
         encrypted_credentials: text(),
         policy: BackupPolicy::default(),
         enabled_at_ms: 1,
+        encryption: None,
     };
     [
         (settings(Location::Directory { path: "/a".into() }), Credentials::None),

@@ -70,14 +70,22 @@ pub(super) fn render(
     };
     text.set("repo1-path", root.join(REPOSITORY_DIR).components().collect::<PathBuf>().display())?;
     match &target.credentials {
-        Credentials::None => {}
+        // Without a key, the engine fails. See `storage::instance_role::with_current_key`.
+        Credentials::None | Credentials::InstanceRole { .. } => {}
         Credentials::AccessKey { id, secret } => {
             text.set("repo1-s3-key", id)?.set("repo1-s3-key-secret", secret.expose())?;
+        }
+        Credentials::TemporaryKey { id, secret, session_token } => {
+            text.set("repo1-s3-key", id)?.set("repo1-s3-key-secret", secret.expose())?;
+            text.set("repo1-s3-token", session_token.expose())?;
         }
         Credentials::SshKey { private_key } => {
             text.set("repo1-sftp-private-key-file", ssh_key.0.display())?;
             ssh_key.1 = Some(private_key.expose().to_owned());
         }
+    }
+    if let Some(passphrase) = &target.passphrase {
+        text.set("repo1-cipher-type", "aes-256-cbc")?.set("repo1-cipher-pass", passphrase.expose())?;
     }
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     text.set("process-max", cores.min(PROCESSES_MAX))?.set("compress-type", "zst")?.set("repo1-bundle", "y")?;
@@ -108,7 +116,7 @@ mod tests {
     fn value_cannot_add_a_line_to_the_configuration() {
         let render = |path: &str, secret: &str| {
             let credentials = Credentials::AccessKey { id: "id".to_owned(), secret: Secret::new(secret) };
-            let target = Target { location: Location::Directory { path: path.into() }, credentials };
+            let target = Target { location: Location::Directory { path: path.into() }, credentials, passphrase: None };
             render(&Engine::new("/d"), &target, None).map(|mut files| files.remove(3).1.unwrap())
         };
         assert!(

@@ -20,6 +20,8 @@ pub enum StorageErrorKind {
     Slow,
     /// The server does not accept the credentials.
     WrongCredentials,
+    /// The metadata service gives no access key for the machine's role.
+    NoRoleKey,
     /// The server's certificate or host key is not the trusted one.
     Untrusted,
     /// The bucket or directory does not exist.
@@ -54,6 +56,10 @@ impl StorageErrorKind {
             Self::WrongCredentials => (
                 "does not accept the credentials",
                 "Check the S3 access key or the SSH user and key, and pass them again",
+            ),
+            Self::NoRoleKey => (
+                "needs an instance role, but the metadata service gave no key",
+                "Attach an IAM role to this machine, and let hasup's user reach the service",
             ),
             Self::Untrusted => (
                 "has an untrusted certificate or host key",

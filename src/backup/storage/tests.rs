@@ -19,7 +19,14 @@ const SHORT: Duration = Duration::from_millis(300);
 
 fn marker(cluster_id: &str) -> TargetMarker {
     let (cluster_id, cluster_name) = (cluster_id.to_owned(), "test".to_owned());
-    TargetMarker { format: TargetMarker::FORMAT, cluster_id, cluster_name, has_database: false, created_at: 1 }
+    TargetMarker {
+        format: TargetMarker::FORMAT,
+        cluster_id,
+        cluster_name,
+        has_database: false,
+        created_at: 1,
+        encryption: None,
+    }
 }
 
 #[track_caller]
@@ -36,7 +43,7 @@ fn run(dir: &Path, line: &str) -> bool {
 
 fn open_directory(path: &Path) -> Storage {
     let location = Location::Directory { path: path.to_owned() };
-    Storage::open(&Target { location, credentials: Credentials::None }, path).unwrap()
+    Storage::open(&Target { location, credentials: Credentials::None, passphrase: None }, path).unwrap()
 }
 
 /// Checks the operations on an unused target, whose objects are visible as files below `root`.
@@ -44,6 +51,8 @@ async fn check_objects(storage: &Storage, root: &Path, large_bytes: usize) {
     assert_eq!((storage.read_marker().await, storage.list("").await), (Ok(None), Ok(Vec::new())));
     storage.create_marker(&marker("one")).await.unwrap();
     assert_fails(storage.create_marker(&marker("other")).await, Kind::OtherCluster);
+    let encryption = Some(Passphrase::from_recovery_key("key").id());
+    assert_fails(storage.create_marker(&TargetMarker { encryption, ..marker("one") }).await, Kind::Invalid);
     assert_eq!(storage.read_marker().await, Ok(Some(marker("one"))));
 
     for (key, text) in [("a/b/c", "old"), ("a/b/c", "new!"), ("a/empty", ""), ("ab", "x")] {
@@ -213,11 +222,11 @@ fn open_s3(port: u16, bucket: &str, ca_pem: &str, secret: &str) -> Storage {
         ca_pem: Some(ca_pem.to_owned()),
     };
     let credentials = Credentials::AccessKey { id: "test-key".to_owned(), secret: Secret::new(secret) };
-    Storage::open(&Target { location, credentials }, Path::new("/")).unwrap()
+    Storage::open(&Target { location, credentials, passphrase: None }, Path::new("/")).unwrap()
 }
 
 /// Starts an HTTPS server with the certificate `name`. It answers with the status and the error code that the bucket's
-/// name consists of, such as `403-AccessDenied`.
+/// name consists of, such as `403-AccessDenied`. The code `Briefly` becomes `404-NoSuchKey` for every sixth request.
 fn start_failing_s3(dir: &Path, name: &str) -> u16 {
     let chain = vec![CertificateDer::from_pem_file(dir.join(format!("{name}.crt"))).unwrap()];
     let key = PrivateKeyDer::from_pem_file(dir.join(format!("{name}.key"))).unwrap();
@@ -226,12 +235,14 @@ fn start_failing_s3(dir: &Path, name: &str) -> u16 {
     let config = Arc::new(builder.with_single_cert(chain, key).unwrap());
     let (listener, port) = listen();
     std::thread::spawn(move || {
-        for stream in listener.incoming().flatten() {
+        for (count, stream) in (1..).zip(listener.incoming().flatten()) {
             let mut tls = rustls::StreamOwned::new(rustls::ServerConnection::new(Arc::clone(&config)).unwrap(), stream);
             let mut request = [0; 8192];
             let Ok(length) = tls.read(&mut request) else { continue };
             let request = String::from_utf8_lossy(&request[..length]);
             let (status, code) = request.split(['/', '?']).nth(1).unwrap().split_once('-').unwrap();
+            let (status, code) =
+                if code == "Briefly" && count % 6 == 0 { ("404", "NoSuchKey") } else { (status, code) };
             let body = format!("<Error><Code>{code}</Code><Message>a\x1b[2Jb</Message></Error>");
             let head = format!("HTTP/1.1 {status} X\r\nconnection: close\r\ncontent-length: {}", body.len());
             drop(write!(tls, "{head}\r\n\r\n{body}").and_then(|()| tls.flush()));
@@ -254,7 +265,6 @@ async fn s3_faults_are_told_apart() {
         ("403-AccessDenied", Kind::Denied),
         ("403-QuotaExceeded", Kind::Full),
         ("507-Unknown", Kind::Full),
-        ("503-SlowDown", Kind::Slow),
         ("400-AuthorizationHeaderMalformed", Kind::Invalid),
     ];
     for (bucket, kind) in faults {
@@ -265,6 +275,12 @@ async fn s3_faults_are_told_apart() {
         assert_fails(listed, kind);
     }
     assert_eq!(open_s3(port, "404-NoSuchKey", &ca, "secret").get("key").await, Ok(None));
+
+    assert_fails(open_s3(port, "503-SlowDown", &ca, "secret").with_timeout(SHORT).get("key").await, Kind::Slow);
+    for bucket in ["429-Briefly", "503-Briefly"] {
+        let storage = open_s3(start_failing_s3(home.path(), "server"), bucket, &ca, "secret");
+        assert_eq!(storage.get("key").await, Ok(None));
+    }
 
     let other = make_certificate(home.path(), "other", "127.0.0.2").unwrap();
     let (_silent, silent_port) = listen();
@@ -337,7 +353,7 @@ async fn sftp_stores_objects_in_sshd_and_names_its_faults() {
             host_keys: vec![read(host_key).split(' ').take(2).collect::<Vec<_>>().join(" ")],
         };
         let credentials = Credentials::SshKey { private_key: Secret::new(read(key)) };
-        Storage::open(&Target { location, credentials }, &scratch).unwrap()
+        Storage::open(&Target { location, credentials, passphrase: None }, &scratch).unwrap()
     };
     let storage = open(port, "host.pub", "user");
     check_objects(&storage, &root, STEP_BYTES + 1).await;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hasup_backup::encryption::Passphrase;
 use hasup_backup::target::Target;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
@@ -91,6 +92,19 @@ pub struct BackupEnableBody {
     pub minute_of_day: Option<u32>,
     /// The longest time until a commit is in the archive; default: 60.
     pub wal_delay_seconds: Option<u32>,
+    /// Whether a new target is encrypted: `"off"`, or `{"on": {"recovery_key_id": …, "text": PASSPHRASE}}`. Needed to
+    /// leave an encrypted target for another.
+    #[schema(value_type = Option<Object>)]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub encryption: Option<EncryptionChoice>,
+}
+
+/// An operator's explicit choice about the encryption of a target.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EncryptionChoice {
+    On(Passphrase),
+    Off,
 }
 
 /// The body of a request to record that a recovery key was printed.
@@ -126,6 +140,8 @@ pub struct BackupStatus {
     pub enabled: bool,
     /// The target's address, or `None` if backups were never enabled.
     pub target: Option<String>,
+    /// The last eight digits of the recovery key with which the database and the keys are encrypted, if they are.
+    pub encrypted_with: Option<String>,
     /// The schedule and the retention, as a sentence.
     pub schedule: String,
     /// The last backup in which every part succeeded.

@@ -12,7 +12,9 @@ use super::backup_target::TargetFlags;
 use super::backup_verify;
 use super::cluster::format_response;
 use super::recovery_key;
-use crate::api::backup::{BackupEnableBody, BackupList, BackupRequest, BackupRequested, BackupStatus, TimeRange};
+use crate::api::backup::{
+    BackupEnableBody, BackupList, BackupRequest, BackupRequested, BackupStatus, EncryptionChoice, TimeRange,
+};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::request::NodeRequest;
 use crate::api::response::ApiResponse;
@@ -44,7 +46,7 @@ enum BackupCommand {
     /// Waits for the first backup. Run it again to change the schedule, the target or its credentials. Without TARGET,
     /// the current one stays.
     ///
-    /// Example: hasup backup enable /mnt/backups/shop --keep 30d
+    /// Example: hasup backup enable /mnt/backups/shop --encrypt --keep 30d
     Enable(Box<EnableFlags>),
     /// Back up now, and wait until that is done
     Now {
@@ -55,9 +57,10 @@ enum BackupCommand {
         #[arg(long)]
         no_wait: bool,
     },
-    /// Print the recovery key of the backed-up files; needs root
+    /// Print the recovery key of the backups; needs root
     ///
-    /// A restore of declared.toml and the mirrored directories needs this key. Store it away from the cluster.
+    /// A restore of declared.toml, the mirrored directories or an encrypted target needs this key. Store it away from
+    /// the cluster.
     Key,
     /// List the backups in the target, and the times that can be restored
     List,
@@ -81,6 +84,15 @@ struct EnableFlags {
     /// A directory that all nodes mount, s3://BUCKET/PREFIX or sftp://USER@HOST/PATH; default: the current target
     #[arg(value_name = "TARGET")]
     location: Option<String>,
+    /// Encrypt the database, keys and settings in a new target; needs root
+    ///
+    /// Nothing can then be restored without the recovery key, which this command prints. A target stays encrypted when
+    /// you run the command again without this flag. See `hasup manual backup-encryption`.
+    #[arg(long)]
+    encrypt: bool,
+    /// Do not encrypt a new target, although the current one is encrypted
+    #[arg(long, conflicts_with = "encrypt", requires = "location")]
+    no_encrypt: bool,
     /// Keep every moment restorable for this many days; default: 14d
     #[arg(long, value_name = "DAYS", value_parser = parse_days)]
     keep: Option<u32>,
@@ -154,7 +166,12 @@ async fn enable(cli: &Cli, client: &ApiClient, flags: &EnableFlags, out: OutputW
     if flags.location.is_none() && flags.access != TargetFlags::default() {
         return Err(CliError::Usage("name the TARGET too, with all of its flags. Nothing was changed".to_owned()));
     }
+    let encryption = match flags.encrypt {
+        true => Some(EncryptionChoice::On(recovery_key::local_passphrase(cli)?)),
+        false => flags.no_encrypt.then_some(EncryptionChoice::Off),
+    };
     let body = BackupEnableBody {
+        encryption,
         target: flags.location.as_deref().map(|location| flags.access.resolve(location)).transpose()?,
         retention_days: flags.keep,
         full_every_days: flags.full_every,
@@ -162,7 +179,7 @@ async fn enable(cli: &Cli, client: &ApiClient, flags: &EnableFlags, out: OutputW
         wal_delay_seconds: flags.wal_within,
     };
     let response = client.request(&NodeRequest::Backup(BackupRequest::Enable(Box::new(body)))).await?;
-    if flags.location.is_some() {
+    if flags.location.is_some() || flags.encrypt {
         recovery_key::print_if_readable(cli, client).await?;
     }
     match response {
@@ -240,6 +257,9 @@ pub(crate) fn format_status(status: &BackupStatus) -> String {
         return format!("This cluster has no backups. Start them with `hasup backup enable TARGET`\n{warnings}");
     };
     let mut lines = vec![("target", target.clone())];
+    lines.extend(
+        status.encrypted_with.iter().map(|id| ("encrypted", format!("with the recovery key that ends in {id}"))),
+    );
     lines.push(("schedule", if status.enabled { status.schedule.clone() } else { "disabled".to_owned() }));
     lines.push((
         "last backup",

@@ -1,5 +1,6 @@
 //! The flags that complete a backup target with its server and credentials. No secret is passed on the command line.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -17,6 +18,8 @@ use crate::cli::host::prompt::{is_interactive, prompt_line, prompt_secret_line, 
 
 /// The largest CA file, since it is kept in the replicated store.
 const CA_BYTES_MAX: usize = 64 << 10;
+/// The address of the instance metadata service on Amazon EC2.
+const EC2_METADATA_ADDRESS: &str = "169.254.169.254";
 
 /// The place of the bucket's name in an S3 URL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -47,9 +50,15 @@ pub struct TargetFlags {
     /// Read the S3 access key from this file
     ///
     /// The file has the format of ~/.aws/credentials, or two lines: the key's id and its secret. Without it, the key is
-    /// taken from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or else asked for.
+    /// taken from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and AWS_SESSION_TOKEN, or else asked for.
     #[arg(long, value_name = "FILE", help_heading = "Backup target")]
     pub credentials_file: Option<PathBuf>,
+    /// Use each machine's IAM role instead of an access key
+    #[arg(long, conflicts_with = "credentials_file", help_heading = "Backup target")]
+    pub s3_instance_role: bool,
+    /// Ask this metadata service for the role's keys [default: that of Amazon EC2]
+    #[arg(long, value_name = "IP[:PORT]", requires = "s3_instance_role", help_heading = "Backup target")]
+    pub s3_metadata_address: Option<String>,
     /// Log in to the SFTP server with this private key
     ///
     /// The key must have no passphrase.
@@ -90,7 +99,7 @@ impl TargetFlags {
                 *is_path_style = self.s3_uri_style.map_or(by_default, |style| style == UriStyle::Path);
                 *ca_pem = self.s3_ca_file.as_deref().map(read_ca_file).transpose()?;
                 location.validate().map_err(usage)?;
-                self.access_key()?
+                if self.s3_instance_role { self.instance_role()? } else { self.access_key()? }
             }
             Location::Sftp { host, port, host_keys, .. } => {
                 let path = self.ssh_key_file.as_deref().ok_or_else(|| usage("SFTP needs --ssh-key-file"))?;
@@ -101,7 +110,7 @@ impl TargetFlags {
                 Credentials::SshKey { private_key: Secret::new(format!("{}\n", key.trim())) }
             }
         };
-        Ok(Target { location, credentials })
+        Ok(Target { location, credentials, passphrase: None })
     }
 
     fn refuse_unused_flags(&self, location: &Location) -> Result<(), CliError> {
@@ -112,6 +121,7 @@ impl TargetFlags {
             ("--s3-ca-file", self.s3_ca_file.is_some(), is_s3),
             ("--s3-uri-style", self.s3_uri_style.is_some(), is_s3),
             ("--credentials-file", self.credentials_file.is_some(), is_s3),
+            ("--s3-instance-role", self.s3_instance_role, is_s3),
             ("--ssh-key-file", self.ssh_key_file.is_some(), is_sftp),
             ("--ssh-host-key", !self.ssh_host_key.is_empty(), is_sftp),
         ];
@@ -121,28 +131,35 @@ impl TargetFlags {
         }
     }
 
+    fn instance_role(&self) -> Result<Credentials, CliError> {
+        let given = self.s3_metadata_address.as_deref().unwrap_or(EC2_METADATA_ADDRESS).trim();
+        let server = given.strip_prefix("http://").unwrap_or(given).trim_end_matches('/');
+        let address = parse_host_and_port(server, 80).ok();
+        let address = address.and_then(|(host, port)| Some(SocketAddr::new(host.parse().ok()?, port)));
+        let metadata_address = address.ok_or_else(|| usage("--s3-metadata-address takes an IP address and a port"))?;
+        Ok(Credentials::InstanceRole { metadata_address })
+    }
+
     fn access_key(&self) -> Result<Credentials, CliError> {
         let variable = |name| std::env::var(name).ok().filter(|value| !value.is_empty()).map(Zeroizing::new);
         if let Some(path) = &self.credentials_file {
             return parse_access_key(&read_secret_file(path)?)
                 .map_err(|problem| usage(format!("{} {problem}", path.display())));
         }
-        let (id, secret) = match (variable("AWS_ACCESS_KEY_ID"), variable("AWS_SECRET_ACCESS_KEY")) {
-            (Some(_), _) if variable("AWS_SESSION_TOKEN").is_some() => {
-                return Err(usage(format!("the environment {TEMPORARY_KEY}")));
-            }
-            (Some(id), Some(secret)) => (id, secret),
+        let (id, secret, token) = match (variable("AWS_ACCESS_KEY_ID"), variable("AWS_SECRET_ACCESS_KEY")) {
+            (Some(id), Some(secret)) => (id, secret, variable("AWS_SESSION_TOKEN")),
             (None, None) if is_interactive() => {
-                (prompt_line("Access key id: ")?.into(), prompt_secret_line("Secret access key: ", "the secret")?)
+                (prompt_line("Access key id: ")?.into(), prompt_secret_line("Secret access key: ", "the secret")?, None)
             }
             _ => {
                 return Err(usage(
-                    "S3 needs an access key. Pass --credentials-file, or set both AWS_ACCESS_KEY_ID and \
-                     AWS_SECRET_ACCESS_KEY",
+                    "S3 needs an access key. Pass --credentials-file or --s3-instance-role, or set both \
+                     AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
                 ));
             }
         };
-        new_access_key(&id, &secret).map_err(|problem| usage(format!("the input {problem}")))
+        new_access_key(&id, &secret, token.as_deref().map(String::as_str))
+            .map_err(|problem| usage(format!("the input {problem}")))
     }
 
     fn host_keys(&self, host: &str, port: u16) -> Result<Vec<String>, CliError> {
@@ -216,14 +233,17 @@ fn read_ca_file(path: &Path) -> Result<String, CliError> {
     }
 }
 
-const TEMPORARY_KEY: &str = "has a temporary access key with a session token, which would expire. Use a permanent key";
-
-fn new_access_key(id: &str, secret: &str) -> Result<Credentials, &'static str> {
-    let (id, secret) = (id.trim(), secret.trim());
-    if ![id, secret].iter().all(|text| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic())) {
-        return Err("has a key id or secret that is empty, or contains spaces or special characters");
+fn new_access_key(id: &str, secret: &str, session_token: Option<&str>) -> Result<Credentials, &'static str> {
+    let (id, secret, token) = (id.trim(), secret.trim(), session_token.map(str::trim));
+    let is_word = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_graphic());
+    if !is_word(id) || !is_word(secret) || !token.is_none_or(is_word) {
+        return Err("has a key id, secret or session token that is empty, or contains spaces or special characters");
     }
-    Ok(Credentials::AccessKey { id: id.to_owned(), secret: Secret::new(secret) })
+    let (id, secret) = (id.to_owned(), Secret::new(secret));
+    Ok(match token {
+        Some(token) => Credentials::TemporaryKey { id, secret, session_token: Secret::new(token) },
+        None => Credentials::AccessKey { id, secret },
+    })
 }
 
 /// Parses a credentials file. Of several profiles, `default` is used. The error completes a sentence about the file.
@@ -240,7 +260,7 @@ fn parse_access_key(text: &str) -> Result<Credentials, &'static str> {
     let profiles: Vec<&str> =
         settings.iter().filter(|(_, name, _)| name == "aws_access_key_id").map(|(profile, ..)| *profile).collect();
     let profile = match (profiles.as_slice(), lines.as_slice()) {
-        ([], [id, secret]) if !id.starts_with('[') => return new_access_key(id, secret),
+        ([], [id, secret]) if !id.starts_with('[') => return new_access_key(id, secret, None),
         ([], _) => return Err("must have aws_access_key_id and aws_secret_access_key, or two lines: id and secret"),
         ([only], _) => only,
         _ if profiles.contains(&"default") => "default",
@@ -248,8 +268,7 @@ fn parse_access_key(text: &str) -> Result<Credentials, &'static str> {
     };
     let get = |wanted: &str| settings.iter().find(|(of, name, _)| *of == profile && name == wanted).map(|row| row.2);
     match (get("aws_access_key_id"), get("aws_secret_access_key"), get("aws_session_token")) {
-        (Some(id), Some(secret), None) => new_access_key(id, secret),
-        (_, _, Some(_)) => Err(TEMPORARY_KEY),
+        (Some(id), Some(secret), token) => new_access_key(id, secret, token.filter(|token| !token.is_empty())),
         _ => Err("has no aws_secret_access_key"),
     }
 }
@@ -329,10 +348,13 @@ mod tests {
             ("ID\nse cret", "contains spaces"),
             ("[default]\naws_access_key_id=ID", "no aws_secret_access_key"),
             ("[a]\naws_access_key_id=A\n[b]\naws_access_key_id=B", "several profiles"),
-            ("aws_access_key_id=A\naws_secret_access_key=B\naws_session_token=C", "temporary"),
+            ("aws_access_key_id=A\naws_secret_access_key=B\naws_session_token=C D", "contains spaces"),
         ] {
             assert!(parse_access_key(text).unwrap_err().contains(problem), "{text}");
         }
+        let (id, secret, session_token) = ("A".to_owned(), Secret::new("B"), Secret::new("C=="));
+        let temporary = parse_access_key("aws_access_key_id=A\naws_secret_access_key=B\naws_session_token=C==");
+        assert_eq!(temporary, Ok(Credentials::TemporaryKey { id, secret, session_token }));
     }
 
     #[test]

@@ -13,16 +13,15 @@ use hasup_backup::target::Target;
 use hasup_base::config::NodeConfig;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::fs::{ensure_dir, write_durably};
-use hasup_base::sys::input::{read_text, read_verbatim};
+use hasup_base::sys::input::read_verbatim;
 use hasup_base::sys::unprivileged::run_unprivileged;
 use hasup_base::types::{ByteSize, text};
 use hasup_files::backup::repository::{self, ListedBackup, StoreError};
-use hasup_files::backup::{ChunkName, RecoveryKey, RestorePlan};
+use hasup_files::backup::{ChunkName, RestorePlan};
 use hasup_services::{Declarations, RootClient, RootRequest, mark_restore_hold, parse_declarations};
 use nix::unistd::geteuid;
 use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
-use zeroize::Zeroizing;
 
 use super::declared::declarations_dir;
 use crate::api::progress::{ProgressKind, ProgressStatus};
@@ -109,11 +108,11 @@ impl FilesRestore {
         let folder = declarations_dir(reach, config)
             .context("this node has its own services_dir. Name the directory of declared.toml with --declared-dir")?;
         let shown = key_file.display();
-        let key_text = read_text(key_file).map(Zeroizing::new).with_context(|| format!("read {shown}"))?;
-        let key: RecoveryKey = key_text.parse().with_context(|| format!("cannot use {shown}"))?;
         let reader = TargetReader::open(target)?;
         let backups = reader.run(async |store| repository::list(store).await)?;
-        let Some(backup) = choose(&backups, at_ms) else {
+        let backup = choose(&backups, at_ms);
+        let key = super::recovery_key::read_from_file(key_file, backup.map(|backup| backup.key_id.as_str()))?;
+        let Some(backup) = backup else {
             print_escaped_to_stderr("warning: the target has no backup of declared.toml or of mirrored directories")?;
             return Ok(None);
         };

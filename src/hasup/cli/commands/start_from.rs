@@ -28,8 +28,8 @@ use nix::unistd::geteuid;
 use self::database::DatabaseRestore;
 use super::backup_target::TargetFlags;
 use super::cluster::format_response;
-use super::declared;
 use super::restore_files::FilesRestore;
+use super::{declared, recovery_key};
 use crate::api::backup::BackupRequest;
 use crate::api::request::NodeRequest;
 use crate::api::restored::RestoreOrigin;
@@ -63,9 +63,12 @@ pub struct FromFlags {
     /// Restore the state at this time instead of the newest, like "2026-03-01 14:05" or "2 hours ago"
     #[arg(long, value_name = "TIME", requires = "from")]
     at: Option<String>,
-    /// File with the key that `hasup backup enable` printed, to restore declared.toml and the mirrored directories
+    /// File with the key that `hasup backup enable` printed, for an encrypted target, declared.toml and mirrored files
     #[arg(long, value_name = "FILE", requires = "from")]
     recovery_key_file: Option<PathBuf>,
+    /// Leave out declared.toml and the mirrored directories, and use the recovery key only for an encrypted target
+    #[arg(long, requires = "recovery_key_file")]
+    skip_files: bool,
     #[command(flatten)]
     access: TargetFlags,
 }
@@ -113,10 +116,12 @@ impl<'a> RestoreSource<'a> {
         }
         let at_ms = flags.at.as_deref().map(parse_past_time).transpose();
         let at_ms = at_ms.map_err(|error| CliError::Usage(format!("--at: {error}. Nothing was changed")))?;
-        let target = flags.access.resolve(text)?;
+        let mut target = flags.access.resolve(text)?;
         let marker = read_marker(cli, node, &target)?.ok_or_else(|| {
             refusal(format!("{} holds no backups of hasup. Check the path, and that it is mounted", target.location))
         })?;
+        let key_file = flags.recovery_key_file.as_deref();
+        target.passphrase = recovery_key::passphrase_of_target(cli, &config, &marker, key_file).map_err(refusal)?;
         if marker.has_database && !config.has_database {
             return Err(refusal("the backups are of a cluster with PostgreSQL, but no_postgres is set. Remove it"));
         }
@@ -155,6 +160,7 @@ impl<'a> RestoreSource<'a> {
     fn request(&self) -> String {
         let at = self.flags.at.as_ref().map(|at| format!(" --at {at:?}")).unwrap_or_default();
         let key = if self.flags.recovery_key_file.is_some() { " --recovery-key-file" } else { "" };
+        let key = if self.flags.skip_files { " --recovery-key-file --skip-files" } else { key };
         format!("--from {}{at}{key}{}", self.target.location, if self.is_adoption { " --adopt" } else { "" })
     }
 
@@ -179,6 +185,7 @@ impl<'a> RestoreSource<'a> {
         }
         let declared_dir = declared::declarations_dir(&cli.reach, config).filter(|_| geteuid().is_root());
         let files = match &self.flags.recovery_key_file {
+            Some(_) if self.flags.skip_files => Ok(None),
             Some(key_file) => FilesRestore::check(&self.target, key_file, self.at_ms, &cli.reach, config),
             None => super::restore_files::warn_if_left_behind(&self.target).map(|()| None),
         };

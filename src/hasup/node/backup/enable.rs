@@ -1,24 +1,27 @@
-//! Enables backups: checks the target from every data node, prepares it, and only then changes the store.
+//! Enables backups: checks the target from every reachable data node, prepares it, and only then changes the store.
 
 use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use hasup_backup::engine::Engine;
+use hasup_backup::keys::{self, FormatError, KeysError};
 use hasup_backup::schedule::BackupPolicy;
 use hasup_backup::storage::MARKER_KEY;
-use hasup_backup::target::{Location, TargetMarker};
+use hasup_backup::target::{Credentials, EncryptionMismatch, Location, TargetMarker};
+use hasup_base::types::NodeId;
 use hasup_ha::record::{EventKind, Member, MemberKind};
 use hasup_store::tables::{ReplicatedState, releases};
 
 use super::peer::{self, BackupPeerRequest};
 use super::probe::{self, SHARED_PROBE_KEY};
-use super::records::{BackupResults, BackupSettings};
+use super::records::{BackupResults, BackupSettings, StoredPassphrase};
 use super::target::OpenTarget;
 use super::{BackupParts, health, now_ms, requests};
-use crate::api::backup::{BackupEnableBody, BackupRequested};
+use crate::api::backup::{BackupEnableBody, BackupRequested, EncryptionChoice};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
+use crate::node::cluster::member_name;
 
 /// Timeout for one node's check of the target.
 const NODE_CHECK_TIMEOUT: Duration = Duration::from_secs(120);
@@ -27,6 +30,8 @@ const ENABLE_TIMEOUT: Duration = Duration::from_secs(280);
 
 /// Timeout for archiving the last WAL to the former target.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(15);
+/// The first release that supports encrypted targets, session tokens and instance roles.
+const ENCRYPTION_RELEASE: [u32; 3] = [0, 16, 0];
 
 /// Enables backups through the active node, whose PostgreSQL the engine needs to prepare the target.
 pub(super) async fn enable(parts: &BackupParts, body: BackupEnableBody) -> Result<BackupRequested, ApiError> {
@@ -35,11 +40,31 @@ pub(super) async fn enable(parts: &BackupParts, body: BackupEnableBody) -> Resul
         let text = format!("{} runs hasup {}, which has no backups. Upgrade all nodes first", old.name, old.version);
         return Err(refusal_error(text));
     }
+    require_support(&state, &body)?;
     match peer::other_active_node(&parts.cluster)? {
         None => enable_here(parts, body).await,
         Some(active) => {
             peer::call(&parts.cluster, active, &BackupPeerRequest::Enable(Box::new(body)), ENABLE_TIMEOUT).await
         }
+    }
+}
+
+/// Refuses what a member's release would misread.
+fn require_support(state: &ReplicatedState, body: &BackupEnableBody) -> Result<(), ApiError> {
+    let feature = match (&body.encryption, body.target.as_ref().map(|target| &target.credentials)) {
+        (Some(_), _) => "encrypted backups",
+        (None, Some(Credentials::TemporaryKey { .. })) => "session tokens",
+        (None, Some(Credentials::InstanceRole { .. })) => "instance roles",
+        (None, None | Some(Credentials::None | Credentials::AccessKey { .. } | Credentials::SshKey { .. })) => {
+            return Ok(());
+        }
+    };
+    match state.members.values().find(|member| !member.runs_at_least(ENCRYPTION_RELEASE)) {
+        Some(old) => Err(refusal_error(format!(
+            "{} runs hasup {}, which does not support {feature}. Nothing was changed. Upgrade all nodes first",
+            old.name, old.version
+        ))),
+        None => Ok(()),
     }
 }
 
@@ -50,6 +75,8 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
     let old = state.record::<BackupSettings>()?;
     // A shorter retention must be accepted although the target is full.
     let keeps_target = body.target.is_none() && old.as_ref().is_some_and(|old| old.is_enabled);
+    let has_temporary_key =
+        body.target.as_ref().is_some_and(|target| matches!(target.credentials, Credentials::TemporaryKey { .. }));
     let mut settings = merge_settings(parts, old.as_ref(), body)?;
     let location = settings.location.clone();
     let unusable =
@@ -62,13 +89,25 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
     let opened = probe::open_candidate(cluster, &parts.target, settings.clone()).await;
     let (target, _dir) = opened.map_err(|error| on_this_node(error.message))?;
     let is_new = !keeps_target && claim(parts, &state, &target).await.map_err(on_this_node)?;
-    if !keeps_target && let Err(why) = check_from_all_nodes(parts, &state, &target).await {
-        if is_new {
-            // An empty mount point must stay unmarked.
-            let _reported_on_retry = target.storage.delete(MARKER_KEY).await;
+    let checked = async {
+        if keeps_target {
+            return Ok(Vec::new());
         }
-        return Err(unusable(why));
-    }
+        if is_new {
+            check_leftovers(&target).await.map_err(|why| format!("{}: {why}", cluster.local_node.name))?;
+        }
+        check_from_all_nodes(parts, &state, &target).await
+    };
+    let unchecked = match checked.await {
+        Ok(unchecked) => unchecked,
+        Err(why) => {
+            if is_new {
+                // An empty mount point must stay unmarked.
+                let _reported_on_retry = target.storage.delete(MARKER_KEY).await;
+            }
+            return Err(unusable(why));
+        }
+    };
     // The archiver looks after a target that is in use, whose first stanza may be damaged or have expired.
     if is_new && cluster.local_node.has_database {
         target.engine.prepare_target().await.map_err(|error| on_this_node(error.to_string()))?;
@@ -93,6 +132,14 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
         )),
     };
     cluster.update_record(replace, event).await?;
+    if !unchecked.is_empty() {
+        let note = |results: &mut BackupResults| {
+            for node in &unchecked {
+                results.node_problems.entry(*node).or_insert_with(|| probe::UNCHECKED.to_owned());
+            }
+        };
+        BackupResults::update(cluster, &settings, None, note).await?;
+    }
 
     let is_working = same_target.is_some_and(|old| old.is_enabled) && {
         let BackupResults { runs, archive_failure, .. } = BackupResults::of(&state, &settings)?;
@@ -100,6 +147,18 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
     };
     let request = if is_working { None } else { Some(requests::request_run(cluster, &settings, false, None).await?) };
     let mut message = format!("Backups go to {location}: {schedule}");
+    if let Some(id) = settings.passphrase_id() {
+        message +=
+            &format!(".\nThey are encrypted. A restore needs the recovery key that ends in {}", id.recovery_key_id);
+    }
+    for name in unchecked.iter().map(|node| member_name(*node, &state)) {
+        message +=
+            &format!(".\nWarning: {name} is unreachable. It checks the target when it returns; see `hasup check`");
+    }
+    if has_temporary_key {
+        message +=
+            ".\nWarning: backups stop when the session token expires. Run this command with a new one before that";
+    }
     if is_on_own_disk(parts, &location).await {
         message +=
             ".\nWarning: that directory is on the same file system as this node's data, so both can be lost together";
@@ -141,18 +200,72 @@ fn merge_settings(
     {
         return Err(bad_request(format!("{location} is inside the node's own data")));
     }
-    let target_id = uuid::Uuid::new_v4().simple().to_string();
-    Ok(BackupSettings { is_enabled: true, target_id, location, encrypted_credentials, policy, enabled_at_ms: now_ms() })
+    let encryption = match body.encryption {
+        Some(EncryptionChoice::On(passphrase)) if !passphrase.is_well_formed() => {
+            return Err(bad_request("The passphrase must have 64 hexadecimal digits, and its key's id 8".to_owned()));
+        }
+        Some(EncryptionChoice::On(passphrase)) => Some(parts.target.encrypt_passphrase(&passphrase)?),
+        Some(EncryptionChoice::Off) => None,
+        None => kept_encryption(old, &location)?,
+    };
+    let (target_id, enabled_at_ms) = (uuid::Uuid::new_v4().simple().to_string(), now_ms());
+    Ok(BackupSettings {
+        is_enabled: true,
+        target_id,
+        location,
+        encrypted_credentials,
+        policy,
+        enabled_at_ms,
+        encryption,
+    })
+}
+
+/// Returns the encryption of `location` for a request that does not choose one. Encryption never ends by omission.
+fn kept_encryption(old: Option<&BackupSettings>, location: &Location) -> Result<Option<StoredPassphrase>, ApiError> {
+    match old.filter(|old| old.encryption.is_some()) {
+        Some(old) if old.location.to_string() != location.to_string() => Err(refusal_error(format!(
+            "The backups in {} are encrypted. Nothing was changed. Add --encrypt for {location} too, or --no-encrypt",
+            old.location
+        ))),
+        old => Ok(old.and_then(|old| old.encryption.clone())),
+    }
+}
+
+/// Fails if a target that has only lost its marker holds backups with another encryption than it is about to get.
+async fn check_leftovers(target: &OpenTarget) -> Result<(), String> {
+    let objects = keys::list(&target.storage).await.map_err(|error| format_error_chain(&error))?;
+    let Some(newest) = objects.last() else { return Ok(()) };
+    match keys::download(&target.storage, newest).await {
+        Err(KeysError::Unusable { reason, .. })
+            if reason == FormatError::Encrypted || target.settings.encryption.is_some() =>
+        {
+            Err("it holds earlier backups with another encryption. Choose an empty directory or prefix".to_owned())
+        }
+        Ok(_) | Err(KeysError::Unusable { .. }) => Ok(()),
+        Err(error) => Err(format_error_chain(&error)),
+    }
 }
 
 /// Marks the target as this cluster's, unless it is already. Returns whether it was unused.
 async fn claim(parts: &BackupParts, state: &ReplicatedState, target: &OpenTarget) -> Result<bool, String> {
     if let Some(marker) = target.storage.read_marker().await.map_err(|error| format_error_chain(&error))? {
         let advice = "Choose another directory or prefix. To restore that cluster, see `hasup manual restore-cluster`";
-        return probe::check_owner(&parts.cluster, &marker).map(|()| false).map_err(|why| format!("{why}. {advice}"));
+        probe::check_owner(&parts.cluster, &marker).map_err(|why| format!("{why}. {advice}"))?;
+        return marker.check_encryption(target.settings.passphrase_id()).map(|()| false).map_err(|why| {
+            let advice = match why {
+                EncryptionMismatch::NotEncrypted => "Name an empty directory or prefix",
+                EncryptionMismatch::Encrypted { .. } => "Add --encrypt, or name an empty directory or prefix",
+                EncryptionMismatch::OtherKey { .. } => {
+                    "The current target keeps its key if you omit --encrypt. A new key needs an empty directory or prefix"
+                }
+            };
+            format!("{why}. {advice}")
+        });
     }
+    let encryption = target.settings.passphrase_id().cloned();
     let marker = TargetMarker {
-        format: TargetMarker::FIRST_FORMAT,
+        format: if encryption.is_some() { TargetMarker::FORMAT } else { TargetMarker::PLAIN_FORMAT },
+        encryption,
         cluster_id: parts.cluster.local_node.cluster_id.clone(),
         cluster_name: state.identity.as_ref().map(|identity| identity.name.clone()).unwrap_or_default(),
         has_database: parts.cluster.local_node.has_database,
@@ -162,8 +275,13 @@ async fn claim(parts: &BackupParts, state: &ReplicatedState, target: &OpenTarget
     Ok(true)
 }
 
-/// Has every data node read a token from the target, and write there. The error has a line for each node that cannot.
-async fn check_from_all_nodes(parts: &BackupParts, state: &ReplicatedState, target: &OpenTarget) -> Result<(), String> {
+/// Has every data node read a token from the target, and write there. Returns the nodes that are unreachable. The error
+/// has a line for each other node that cannot use the target.
+async fn check_from_all_nodes(
+    parts: &BackupParts,
+    state: &ReplicatedState,
+    target: &OpenTarget,
+) -> Result<Vec<NodeId>, String> {
     let (cluster, token) = (&parts.cluster, uuid::Uuid::new_v4().to_string());
     let written = target.storage.put(SHARED_PROBE_KEY, token.clone().into()).await;
     written.map_err(|error| format!("{}: {}", cluster.local_node.name, format_error_chain(&error)))?;
@@ -173,19 +291,26 @@ async fn check_from_all_nodes(parts: &BackupParts, state: &ReplicatedState, targ
             let checked = if id == cluster.local_node.me {
                 probe::check_candidate(cluster, &parts.target, settings, &token).await
             } else if cluster.current_heartbeat_report(id).is_none() {
-                Err(refusal_error("it is unreachable. Bring it back or remove it first"))
+                Err(ApiError::new(ErrorCode::Unreachable, "it sends no heartbeats"))
             } else {
                 let request = BackupPeerRequest::CheckTarget { settings: Box::new(settings), token };
                 peer::call(cluster, id, &request, NODE_CHECK_TIMEOUT).await
             };
-            checked.err().map(|error| format!("{name}: {}", error.message))
+            checked.err().map(|error| (id, name, error))
         }
     };
     let data_nodes = state.members.values().filter(|member| member.kind == MemberKind::Data);
     let checks: Vec<_> = data_nodes.map(|member| check(member)).collect();
-    let failures: Vec<String> = join_all(checks).await.into_iter().flatten().collect();
+    let (mut unchecked, mut failures) = (Vec::new(), Vec::new());
+    for (id, name, error) in join_all(checks).await.into_iter().flatten() {
+        if error.code == ErrorCode::Unreachable {
+            unchecked.push(id);
+        } else {
+            failures.push(format!("{name}: {}", error.message));
+        }
+    }
     let _overwritten_next_time = target.storage.delete(SHARED_PROBE_KEY).await;
-    if failures.is_empty() { Ok(()) } else { Err(failures.join("\n")) }
+    if failures.is_empty() { Ok(unchecked) } else { Err(failures.join("\n")) }
 }
 
 /// Returns whether `location` is a directory on the file system of this node's data directory.

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::UnixStream;
 
 use super::now_ms;
+use super::records::BackupSettings;
 use super::target::OpenTarget;
 use crate::api::backup::StoredBackup;
 use crate::api::error::ApiError;
@@ -90,12 +91,18 @@ async fn update_key_ids(cluster: &Cluster, change: impl Fn(&mut RecoveryKeyIds))
     cluster.update_record(change, None).await
 }
 
-/// Returns a warning if the newest backup of the files needs a key that was never printed.
-pub(super) fn unsaved_key_warning(state: &ReplicatedState) -> Option<String> {
+/// Returns a warning if an encrypted target, or the newest backup of the files, needs a key that was never printed.
+pub(super) fn unsaved_key_warning(state: &ReplicatedState, settings: &BackupSettings) -> Option<String> {
     let ids = match state.record::<RecoveryKeyIds>() {
-        Ok(ids) => ids?,
+        Ok(ids) => ids.unwrap_or_default(),
         Err(error) => return Some(error.to_string()),
     };
+    if let Some(id) = settings.passphrase_id().map(|id| &id.recovery_key_id).filter(|id| !ids.shown.contains(id)) {
+        return Some(format!(
+            "the backups are encrypted with a recovery key that was never printed (it ends in {id}), so they would be \
+             lost with the machines. Run `sudo hasup backup key`, and store the key elsewhere"
+        ));
+    }
     let (id, node) = ids.used.filter(|(id, _)| !ids.shown.contains(id))?;
     Some(format!(
         "the backups of declared.toml and the mirrored directories need a recovery key that was never printed (it ends \

@@ -73,12 +73,13 @@ impl BackupHealth {
                 name.map(|name| format!("backups cannot run on {name}, as they must while it is active: {problem}")),
             );
         }
-        warnings.extend(settings.is_enabled.then(|| super::files::unsaved_key_warning(state)).flatten());
+        warnings.extend(settings.is_enabled.then(|| super::files::unsaved_key_warning(state, &settings)).flatten());
         let (test, test_warning) = verify::status(&self.cluster, self.tests.get(state), &settings);
         warnings.extend(test_warning);
         Some(BackupStatus {
             enabled: settings.is_enabled,
             target: Some(settings.location.to_string()),
+            encrypted_with: settings.passphrase_id().map(|id| id.recovery_key_id.clone()),
             schedule: describe_schedule(&settings.policy, has_database),
             last_backup: results.runs.last_success.map(|run| BackupRunInfo {
                 kind: run.kind.as_str().to_owned(),
@@ -243,6 +244,7 @@ mod tests {
             encrypted_credentials: String::new(),
             policy: BackupPolicy::default(),
             enabled_at_ms: 0,
+            encryption: None,
         };
         let mut results = BackupResults::default();
         results.runs.last_success =

@@ -25,6 +25,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 pub(super) const SHARED_PROBE_KEY: &str = "probe/shared";
 /// The prefix of the directories in the data directory that hold the configuration of a target that is being checked.
 const CANDIDATE_DIR_PREFIX: &str = "backup-check-";
+/// The problem of a node that could not be asked when the target was enabled. Its own check replaces it.
+pub(super) const UNCHECKED: &str =
+    "it was unreachable when the backup settings changed, and checks the target when it returns";
 
 /// Fails unless `marker` shows that the target belongs to this cluster.
 pub(super) fn check_owner(cluster: &Cluster, marker: &TargetMarker) -> Result<(), String> {
@@ -34,11 +37,13 @@ pub(super) fn check_owner(cluster: &Cluster, marker: &TargetMarker) -> Result<()
     Err(format!("it holds the backups of another cluster ({})", marker.cluster_id))
 }
 
-/// Fails unless the target is there and belongs to this cluster.
+/// Fails unless the target is there, belongs to this cluster, and is encrypted as the settings say.
 pub(super) async fn check_marker(cluster: &Cluster, target: &OpenTarget) -> Result<(), String> {
     let location = &target.settings.location;
     match target.storage.read_marker().await.map_err(|error| format_error_chain(&error))? {
-        Some(marker) => check_owner(cluster, &marker).map_err(|why| format!("{location} cannot be used: {why}")),
+        Some(marker) => check_owner(cluster, &marker)
+            .and_then(|()| marker.check_encryption(target.settings.passphrase_id()).map_err(|why| why.to_string()))
+            .map_err(|why| format!("{location} cannot be used: {why}")),
         None => Err(format!("{location} lacks this cluster's hasup.json: it is not mounted, or was emptied")),
     }
 }
@@ -101,10 +106,26 @@ pub(super) async fn check_candidate(
 /// Keeps the engine configured for the cluster's target, and records in the store whether this node can use it.
 pub(super) async fn monitor_target(cluster: Arc<Cluster>, handle: Arc<TargetHandle>) {
     remove_candidate_dirs(&cluster).await;
+    tokio::select! {
+        () = check_continuously(&cluster, &handle) => {}
+        () = handle.renew_role_key() => {}
+    }
+}
+
+/// Returns whether the store says that this node has yet to check the target.
+fn is_unchecked(cluster: &Cluster, state: &ReplicatedState) -> bool {
+    let Ok(Some(settings)) = BackupSettings::enabled_in(state) else { return false };
+    let results = BackupResults::of(state, &settings).unwrap_or_default();
+    results.node_problems.get(&cluster.local_node.me).is_some_and(|problem| problem == UNCHECKED)
+}
+
+async fn check_continuously(cluster: &Cluster, handle: &TargetHandle) {
     let version = |state: &ReplicatedState| state.record_index::<BackupSettings>();
     let (mut records, mut checked, mut failures) = (cluster.store.records(), 0, 0);
     loop {
-        let changed = records.wait_for(|applied| version(&applied.state) != checked);
+        let changed = records.wait_for(|applied| {
+            version(&applied.state) != checked || (failures == 0 && is_unchecked(cluster, &applied.state))
+        });
         if matches!(timeout(if failures > 0 { RETRY_DELAY } else { CHECK_INTERVAL }, changed).await, Ok(Err(_))) {
             return;
         }
@@ -114,7 +135,7 @@ pub(super) async fn monitor_target(cluster: Arc<Cluster>, handle: Arc<TargetHand
         let opened = handle.current().await;
         let Ok(Some(settings)) = BackupSettings::enabled_in(&state) else { continue };
         let problem = match opened {
-            Ok(Some(target)) => check_access(&cluster, &target, handle.postgres_major()).await.err(),
+            Ok(Some(target)) => check_access(cluster, &target, handle.postgres_major()).await.err(),
             Ok(None) => continue,
             Err(error) => Some(error.message),
         };
@@ -123,14 +144,15 @@ pub(super) async fn monitor_target(cluster: Arc<Cluster>, handle: Arc<TargetHand
         let results = BackupResults::of(&cluster.store.state(), &settings).unwrap_or_default();
         let (me, known) = (cluster.local_node.me, results.node_problems);
         // A single failure may be a lost request. The first message stays, as later ones may differ in details.
-        if failures == 1 || known.contains_key(&me) == problem.is_some() {
+        let is_recorded = known.get(&me).map_or(problem.is_none(), |known| problem.is_some() && known != UNCHECKED);
+        if failures == 1 || is_recorded {
             continue;
         }
         let record = |results: &mut BackupResults| {
             results.node_problems.remove(&me);
             results.node_problems.extend(problem.clone().map(|problem| (me, problem)));
         };
-        if BackupResults::update(&cluster, &settings, None, record).await.is_err() {
+        if BackupResults::update(cluster, &settings, None, record).await.is_err() {
             failures = failures.max(1);
         }
     }

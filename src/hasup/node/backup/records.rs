@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hasup_backup::catalog::{BackupKind, DatabaseCatalog};
+use hasup_backup::encryption::PassphraseId;
 use hasup_backup::schedule::{BackupPolicy, Failure, RunHistory};
 use hasup_backup::target::Location;
 use hasup_base::types::{Generation, NodeId};
@@ -28,6 +29,17 @@ pub(crate) struct BackupSettings {
     pub(crate) policy: BackupPolicy,
     /// The time at which backups were last enabled, in Unix milliseconds.
     pub(crate) enabled_at_ms: u64,
+    /// The passphrase of an encrypted target. Since 0.16.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) encryption: Option<StoredPassphrase>,
+}
+
+/// A target's passphrase as the store keeps it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct StoredPassphrase {
+    pub(crate) id: PassphraseId,
+    /// The passphrase as JSON, encrypted with the cluster secret, in Base64. It is not derived from that secret.
+    pub(crate) encrypted: String,
 }
 
 impl StoredRecord for BackupSettings {
@@ -35,6 +47,11 @@ impl StoredRecord for BackupSettings {
 }
 
 impl BackupSettings {
+    /// Returns the public name of the passphrase, if the target is encrypted.
+    pub(crate) fn passphrase_id(&self) -> Option<&PassphraseId> {
+        self.encryption.as_ref().map(|stored| &stored.id)
+    }
+
     /// Returns the settings if backups are enabled.
     pub(crate) fn enabled_in(state: &ReplicatedState) -> Result<Option<Self>, UnreadableRecord> {
         Ok(state.record::<Self>()?.filter(|settings| settings.is_enabled))

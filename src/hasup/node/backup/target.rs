@@ -5,14 +5,17 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use hasup_backup::encryption::Passphrase;
 use hasup_backup::engine::{Engine, LocalPostgres};
-use hasup_backup::storage::Storage;
+use hasup_backup::storage::{Storage, instance_role};
 use hasup_backup::target::{Credentials, Target};
 use hasup_postgres::config::settings::SUPERUSER;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::Mutex;
 use zeroize::Zeroizing;
 
-use super::records::BackupSettings;
+use super::records::{BackupSettings, StoredPassphrase};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
@@ -20,6 +23,8 @@ use crate::node::database::LocalDatabase;
 
 /// The key-derivation context for encrypting the target's credentials. It must never change.
 const ENCRYPTION_CONTEXT: &str = "hasup 2026 credentials of the backup target";
+/// The same for the target's passphrase.
+const PASSPHRASE_CONTEXT: &str = "hasup 2026 passphrase of the backup target";
 
 /// A backup target that is ready for use on this node.
 pub(crate) struct OpenTarget {
@@ -66,7 +71,8 @@ impl TargetHandle {
 
     /// Opens the target of `settings`, with its configuration files in `dir`.
     pub(super) async fn open(&self, settings: BackupSettings, dir: PathBuf) -> Result<OpenTarget, ApiError> {
-        let target = Target { location: settings.location.clone(), credentials: self.decrypt(&settings)? };
+        let (credentials, passphrase) = (self.credentials(&settings)?, self.passphrase(&settings)?);
+        let target = Target { location: settings.location.clone(), credentials, passphrase };
         let postgres = &self.database.postgres;
         let source = self.cluster.local_node.has_database.then(|| LocalPostgres {
             data_dir: postgres.layout().pgdata.clone(),
@@ -75,17 +81,39 @@ impl TargetHandle {
             superuser: SUPERUSER.to_owned(),
             retention_days: settings.policy.retention_days,
         });
+        let for_engine = instance_role::with_current_key(&target).await;
+        let for_engine = for_engine.map_err(|error| refusal_error(format_error_chain(&error)))?;
         let open = move || {
             let engine = Engine::new(&dir).with_source(source.clone());
             hasup_base::sys::fs::ensure_dir(&dir, 0o700).map_err(|error| format!("{}: {error}", dir.display()))?;
             if source.is_some() {
-                engine.configure(&target, source.as_ref()).map_err(|error| error.to_string())?;
+                engine.configure(&for_engine, source.as_ref()).map_err(|error| error.to_string())?;
             }
             let storage = Storage::open(&target, &dir).map_err(|error| format_error_chain(&error))?;
             Ok::<_, String>(OpenTarget { settings, storage, engine })
         };
         let opened = tokio::task::spawn_blocking(open).await.unwrap_or_else(|error| Err(error.to_string()));
         opened.map_err(refusal_error)
+    }
+
+    /// Keeps the key of an instance role current in the engine's configuration, until the future is dropped.
+    pub(super) async fn renew_role_key(&self) {
+        let mut is_failing = false;
+        loop {
+            tokio::time::sleep(instance_role::RENEWAL_INTERVAL).await;
+            // The lock keeps a former target's configuration from replacing the current one.
+            let opened = self.opened.lock().await;
+            let index = self.cluster.store.state().record_index::<BackupSettings>();
+            let Some((_, target)) = opened.as_ref().filter(|(opened_at, _)| *opened_at == index) else { continue };
+            if !matches!(self.credentials(&target.settings), Ok(Credentials::InstanceRole { .. })) {
+                continue;
+            }
+            let failure = self.open(target.settings.clone(), target.engine.dir().to_owned()).await.err();
+            if let Some(error) = failure.as_ref().filter(|_| !is_failing) {
+                tracing::warn!(error = error.message, "could not renew the instance role's key for backups");
+            }
+            is_failing = failure.is_some();
+        }
     }
 
     /// Returns PostgreSQL's major version, or `None` in a cluster without a database.
@@ -95,20 +123,39 @@ impl TargetHandle {
 
     /// Returns `credentials` in the form in which the store keeps them.
     pub(super) fn encrypt(&self, credentials: &Credentials) -> Result<String, ApiError> {
-        let json = Zeroizing::new(serde_json::to_vec(credentials).map_err(internal_error)?);
-        let encrypted = self.cluster.local_node.cluster_secret.encrypt(&json, ENCRYPTION_CONTEXT);
-        Ok(STANDARD.encode(encrypted.map_err(internal_error)?))
+        self.encrypt_json(credentials, ENCRYPTION_CONTEXT)
     }
 
-    fn decrypt(&self, settings: &BackupSettings) -> Result<Credentials, ApiError> {
-        let encrypted = STANDARD.decode(&settings.encrypted_credentials).ok();
-        let json =
-            encrypted.and_then(|it| self.cluster.local_node.cluster_secret.decrypt(&it, ENCRYPTION_CONTEXT).ok());
-        json.and_then(|json| serde_json::from_slice(&json).ok()).ok_or_else(|| {
+    /// Returns `passphrase` in the form in which the store keeps it.
+    pub(super) fn encrypt_passphrase(&self, passphrase: &Passphrase) -> Result<StoredPassphrase, ApiError> {
+        Ok(StoredPassphrase { id: passphrase.id(), encrypted: self.encrypt_json(passphrase, PASSPHRASE_CONTEXT)? })
+    }
+
+    fn credentials(&self, settings: &BackupSettings) -> Result<Credentials, ApiError> {
+        self.decrypt_json(&settings.encrypted_credentials, ENCRYPTION_CONTEXT).ok_or_else(|| {
             refusal_error(
                 "the credentials of the backup target cannot be decrypted. Run `hasup backup enable TARGET` again",
             )
         })
+    }
+
+    fn passphrase(&self, settings: &BackupSettings) -> Result<Option<Passphrase>, ApiError> {
+        let Some(stored) = &settings.encryption else { return Ok(None) };
+        self.decrypt_json(&stored.encrypted, PASSPHRASE_CONTEXT).map(Some).ok_or_else(|| {
+            refusal_error(
+                "the passphrase of the backup target cannot be decrypted. Run `hasup backup enable --encrypt` again",
+            )
+        })
+    }
+
+    fn encrypt_json(&self, value: &impl Serialize, context: &'static str) -> Result<String, ApiError> {
+        let json = Zeroizing::new(serde_json::to_vec(value).map_err(internal_error)?);
+        Ok(STANDARD.encode(self.cluster.local_node.cluster_secret.encrypt(&json, context).map_err(internal_error)?))
+    }
+
+    fn decrypt_json<T: DeserializeOwned>(&self, text: &str, context: &'static str) -> Option<T> {
+        let json = self.cluster.local_node.cluster_secret.decrypt(&STANDARD.decode(text).ok()?, context).ok()?;
+        serde_json::from_slice(&json).ok()
     }
 }
 

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 use hasup_backup::catalog::RestorePlan;
 use hasup_backup::engine::{Engine, RestoreOptions};
-use hasup_backup::storage::Storage;
+use hasup_backup::storage::{Storage, instance_role};
 use hasup_backup::target::Target;
 use hasup_base::config::NodeConfig;
 use hasup_base::sys::optional;
@@ -100,9 +100,10 @@ impl DatabaseRestore {
         staging.create(&layout)?;
         layout.make_dir(&staging.data())?;
         let engine = Engine::new(work.join("engine"));
-        engine.configure(target, None)?;
+        engine.configure(&instance_role::with_current_key(target).await?, None)?;
         let staged = PostgresLayout { data_dir: work, pgdata: staging.data(), owner: None };
-        let recovered = self.restore_and_recover(&engine, &staged, &tablespaces).await;
+        let work = self.restore_and_recover(&engine, &staged, &tablespaces);
+        let recovered = instance_role::while_renewing(&engine, target, work).await;
         // The configuration has the credentials of the original's target.
         remove_dir(engine.dir())?;
         recovered?;
