@@ -508,14 +508,115 @@ fn damaged_or_unsuitable_backup_starts_no_cluster() {
     let segments = target.files("*/archive/*/????????????????????????-*");
     let (segment, aside) = (&segments[segments.len() - 2], Path::new(&target.path).join("aside"));
     fs::rename(segment, &aside).unwrap();
-    start(&[]).assert_fails(1, &["a WAL file is missing", "no cluster was started"]);
+    start(&[]).assert_fails(1, &["is missing from the target", "--accept-damaged-wal", "no cluster was started"]);
     fs::rename(&aside, segment).unwrap();
-    for file in [segment.clone(), target.files("*/backup/*/bundle/*").swap_remove(0)] {
+    let bundle = target.files("*/backup/*/bundle/*").swap_remove(0);
+    for (file, problem) in [(segment.clone(), "is damaged in the target"), (bundle, "damaged or incomplete")] {
         let intact = fs::read(&file).unwrap();
         fs::write(&file, vec![0x55; intact.len()]).unwrap();
-        start(&[]).assert_fails(1, &["no cluster was started"]);
+        start(&[]).assert_fails(1, &[problem, "no cluster was started"]);
         fs::write(&file, intact).unwrap();
     }
     node.start(&["--from", &target.path]);
     assert_eq!(node.sql_in("app", "select count(*) from orders"), "400000");
+}
+
+/// A running node with two backups that matter, of which the newer one has lost its manifest.
+struct DamagedHistory {
+    node: TestNode,
+    target: TestTarget,
+    /// The label of the damaged backup, which has the rows 1 to 3 and the color green.
+    damaged: String,
+    /// The LSN between the rows 2 and 3. The restore point `two` is there too. The color is red.
+    lsn: String,
+    /// The archived segment with row 3, and the one before it.
+    segments: [PathBuf; 2],
+}
+
+impl DamagedHistory {
+    const ROWS: &str = "select string_agg(n::text, ',' order by n) from t";
+
+    fn create(number: u8) -> Self {
+        let (mut node, target) = (TestNode::new(number), TestTarget::owned_by("postgres"));
+        node.start(&LONG_LEASE);
+        node.sql_in("app", "create table t as select 1 as n");
+        put(&node, "kv/color", "red");
+        succeed(&node, &["backup", "enable", &target.path]);
+        node.sql_in("app", "insert into t values (2)");
+        node.sql("select pg_create_restore_point('two')");
+        let lsn = node.sql("select pg_current_wal_insert_lsn()");
+        node.sql("select pg_switch_wal()");
+        let name =
+            node.sql_in("app", "insert into t values (3) returning pg_walfile_name(pg_current_wal_insert_lsn())");
+        put(&node, "kv/color", "green");
+        succeed(&node, &["backup", "now"]);
+        let all = target.files("*/archive/*/????????????????????????-*");
+        let index = all.iter().position(|path| path.to_str().unwrap().contains(&name[..24])).unwrap();
+        let backup = target.files("*/backup.manifest").iter().map(|it| it.parent().unwrap().to_owned()).max().unwrap();
+        for name in ["backup.manifest", "backup.manifest.copy"] {
+            fs::remove_file(backup.join(name)).unwrap();
+        }
+        let damaged = backup.file_name().unwrap().to_str().unwrap().to_owned();
+        Self { node, target, damaged, lsn, segments: [all[index].clone(), all[index - 1].clone()] }
+    }
+
+    /// Replaces the segment with row 3 by one that only its checksum gives away.
+    fn damage_wal(&self) {
+        fs::write(&self.segments[0], fs::read(&self.segments[1]).unwrap()).unwrap();
+    }
+}
+
+#[test]
+#[ignore = "extended"]
+fn lost_cluster_returns_from_an_older_backup_and_stops_at_damaged_wal_only_if_told_to() {
+    if let Some(why) = skip_reason() {
+        return skip("lost_cluster_returns_from_an_older_backup_and_stops_at_damaged_wal_only_if_told_to", &why);
+    }
+    let _slot = acquire_test_slot();
+    let mut history = DamagedHistory::create(208);
+    history.node.kill();
+    history.damage_wal();
+    let (mut node, from) = (TestNode::new(209), &history.target.path);
+    node.try_start(&["start", "--from", from]).assert_fails(1, &["is damaged in the target", "--accept-damaged-wal"]);
+    node.start(&["--from", from, "--accept-damaged-wal"]);
+    assert!(["The older backup", "are lost"].iter().all(|text| node.log().contains(text)), "{}", node.log());
+    assert_eq!(node.sql_in("app", DamagedHistory::ROWS), "1,2");
+    assert_eq!(key(&node, "color", "").1, "red");
+}
+
+#[test]
+#[ignore = "full"]
+fn every_kind_of_restore_falls_back_and_stops_at_an_lsn_or_a_restore_point() {
+    if let Some(why) = skip_reason() {
+        return skip("every_kind_of_restore_falls_back_and_stops_at_an_lsn_or_a_restore_point", &why);
+    }
+    let _slot = acquire_test_slot();
+    let history = DamagedHistory::create(210);
+    let DamagedHistory { node, target, damaged, lsn, segments } = &history;
+    let shell =
+        |flags: &[&str]| node.hasup(&[&["restore", "--shell"], flags, &["--", "-Atc", DamagedHistory::ROWS]].concat());
+    let latest = shell(&["--at", "now"]);
+    assert!(latest.out.trim() == "1,2,3" && latest.err.contains("The older backup"), "{latest:?}");
+    shell(&["--at", "now", "--backup", damaged]).assert_fails(1, &["damaged or incomplete"]);
+    shell(&["--at", "now", "--backup", "other"]).assert_fails(3, &["no database backup `other`", damaged]);
+    shell(&["--restore-point", "absent"]).assert_fails(1, &["no restore point `absent`"]);
+    let table = node.hasup(&["restore", "--restore-point", "two", "--database", "app", "--table", "t"]);
+    assert!(table.out.contains("2 rows into the table public.t_20") && table.err.contains("older backup"), "{table:?}");
+
+    let intact = fs::read(&segments[0]).unwrap();
+    history.damage_wal();
+    shell(&["--at", "now"]).assert_fails(1, &["is damaged in the target"]);
+    node.hasup(&["restore", "--at", "now", "--in-place", "--yes"]).assert_fails(1, &["is damaged in the target"]);
+    let before_damage = shell(&["--lsn", lsn]);
+    assert_eq!(before_damage.out.trim(), "1,2", "{before_damage:?}");
+    fs::write(&segments[0], intact).unwrap();
+
+    let mut drill = TestNode::new(211);
+    drill.start(&["--from", &target.path, "--lsn", lsn]);
+    assert_eq!((drill.sql_in("app", DamagedHistory::ROWS), key(&drill, "color", "").1), ("1,2".into(), "red".into()));
+    drop(drill);
+
+    let rolled_back = node.hasup(&["restore", "--restore-point", "two", "--in-place", "--yes"]);
+    assert!(rolled_back.code == Some(0) && rolled_back.err.contains("The older backup"), "{rolled_back:?}");
+    wait_for_sql(node, "app", DamagedHistory::ROWS, "1,2");
 }

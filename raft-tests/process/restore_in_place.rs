@@ -347,7 +347,7 @@ fn refused_cancelled_or_failed_restore_changes_nothing() {
     bench.nodes[0].json(&["resume"]);
     bench.assert_healthy();
 
-    for (part, error) in [("archive", "replay the archived WAL"), ("backup", "restore the backup")] {
+    for (part, error) in [("archive", "is damaged in the target"), ("backup", "restore the backup")] {
         let stored = read_tree(&bench.target.path().join("database").join(part));
         for (path, bytes) in stored.into_iter().filter(|(_, bytes)| bytes.len() > 500) {
             let name = path.file_name().unwrap().to_string_lossy();

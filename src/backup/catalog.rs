@@ -10,6 +10,7 @@
 
 mod expiry;
 mod inspection;
+mod plan;
 
 use std::collections::BTreeSet;
 
@@ -18,6 +19,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::expiry::{Expiry, plan_expiry, retention_cutoff_ms};
 pub use self::inspection::{ChecksumReport, ExpectedExpiry, record_inspection};
+pub use self::plan::{PlanError, RestoreChoice, RestoreFault, RestorePlan, WalPoint};
 
 /// The key of the catalog in the target, as JSON.
 pub const CATALOG_KEY: &str = "database.json";
@@ -205,42 +207,6 @@ pub struct RestorableRange {
     pub until_ms: u64,
 }
 
-/// The backup and the WAL from which the database of a given time is restored.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestorePlan {
-    pub backup: DatabaseBackup,
-    /// The timeline that recovery follows.
-    pub timeline: Timeline,
-    /// The time at which recovery stops, in Unix milliseconds, or `None` for the end of the archive.
-    pub at_ms: Option<u64>,
-    /// The LSN up to which the archive has WAL. A recovery without a time must reach it, or a segment is missing.
-    pub archive_end: Lsn,
-    /// The latest time that the archive is known to cover on this timeline, in Unix milliseconds.
-    pub archived_until_ms: u64,
-}
-
-/// The reason why a time cannot be restored.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum PlanError {
-    #[error("the target has no complete database backup yet. `hasup backup status` shows why")]
-    NoBackup,
-    #[error(
-        "that time is before the oldest backup. The earliest time that can be restored is {}",
-        format_utc(.earliest_ms.div_ceil(1000) * 1000)
-    )]
-    TooEarly { earliest_ms: u64 },
-    #[error(
-        "the archive has a gap at that time. The nearest times that can be restored are {} and {}",
-        format_utc(*.before_ms), format_utc(.after_ms.div_ceil(1000) * 1000)
-    )]
-    InGap { before_ms: u64, after_ms: u64 },
-    #[error(
-        "the archive does not reach that time. The latest time that can be restored is {}",
-        format_utc(*.latest_ms)
-    )]
-    NotArchived { latest_ms: u64 },
-}
-
 /// Formats Unix milliseconds as a time in UTC, rounded down to the second.
 pub fn format_utc(at_ms: u64) -> String {
     let at = i64::try_from(at_ms).ok().and_then(|ms| jiff::Timestamp::from_millisecond(ms).ok());
@@ -276,6 +242,15 @@ impl DatabaseCatalog {
     fn ends_on<'a>(&'a self, history: &'a WalHistory) -> impl Iterator<Item = (Lsn, usize)> + 'a {
         let spans = self.spans.iter().enumerate().filter(|(_, span)| span.stanza == self.stanza());
         spans.filter_map(|(index, span)| Some((span.end_on(history)?, index)))
+    }
+
+    /// Chooses the newest backup and the timeline for the database as of `at_ms`, or as of the end of the archive. The
+    /// plan has no fallback, so it shows damage. An operator's restore uses [`RestorePlan::choose`].
+    ///
+    /// # Errors
+    /// The time cannot be restored.
+    pub fn plan_restore(&self, at_ms: Option<u64>) -> Result<RestorePlan, PlanError> {
+        RestorePlan::newest(self, at_ms)
     }
 
     /// Returns the start of the WAL segment that holds `lsn`.
@@ -394,42 +369,6 @@ impl DatabaseCatalog {
             }
         }
         ranges
-    }
-
-    /// Chooses the backup and the timeline for the database as of `at_ms`, or as of the end of the archive.
-    ///
-    /// # Errors
-    /// The time cannot be restored.
-    pub fn plan_restore(&self, at_ms: Option<u64>) -> Result<RestorePlan, PlanError> {
-        let plan = |span: &ArchiveSpan| {
-            let covers = |at| self.range_of(span).is_some_and(|range| (range.from_ms..=range.until_ms).contains(&at));
-            let is_usable = |backup: &&DatabaseBackup| {
-                span.continues(backup) && at_ms.is_none_or(|at| backup.finished_at_ms <= at && covers(at))
-            };
-            Some(RestorePlan {
-                backup: self.backups.iter().rfind(is_usable)?.clone(),
-                timeline: span.history.timeline,
-                at_ms,
-                archive_end: span.end,
-                archived_until_ms: span.until_ms,
-            })
-        };
-        // A time on the border of two spans belongs to the earlier one: it is the last moment before a rollback.
-        let found = match at_ms {
-            Some(_) => self.spans.iter().find_map(plan),
-            None => self.spans.iter().rev().find_map(plan),
-        };
-        found.ok_or_else(|| {
-            let (at, ranges) = (at_ms.unwrap_or(u64::MAX), self.ranges());
-            let before = ranges.iter().map(|range| range.until_ms).filter(|until| *until < at).max();
-            let after = ranges.iter().map(|range| range.from_ms).filter(|from| *from > at).min();
-            match (before, after) {
-                (None, None) => PlanError::NoBackup,
-                (None, Some(earliest_ms)) => PlanError::TooEarly { earliest_ms },
-                (Some(latest_ms), None) => PlanError::NotArchived { latest_ms },
-                (Some(before_ms), Some(after_ms)) => PlanError::InGap { before_ms, after_ms },
-            }
-        })
     }
 
     /// Forgets the backups and the WAL of a stanza that has been deleted.

@@ -163,7 +163,7 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
             commands::restore_in_place::cancel(cli, out).await.map(|()| ExitCode::SUCCESS)
         }
         Command::Restore(flags) if flags.in_place => {
-            commands::restore_in_place::run(cli, flags.at, flags.yes, out).await.map(|()| ExitCode::SUCCESS)
+            commands::restore_in_place::run(cli, flags, out).await.map(|()| ExitCode::SUCCESS)
         }
         Command::Restore(flags) => commands::restore::run(cli, flags, out).await,
         Command::Destroy { yes } => commands::destroy::run(cli, *yes, out).await,

@@ -4,6 +4,7 @@
 //! catalog.rs            reads the catalog of a target, and rebuilds a lost one
 //! copy.rs               restores a backup to a time, and serves it read-only
 //! copy_dir.rs           the directory of a copy, its disk space, and the removal of abandoned copies
+//! fallback.rs           tries older backups if one is damaged
 //! dump.rs               reads the output of pg_dump
 //! sql_text.rs           quoting, and renaming in SQL text
 //! sandbox.rs            runs statements in the cluster with only the rights of an object's owner
@@ -21,6 +22,7 @@ pub(crate) mod copy;
 pub(crate) mod copy_dir;
 pub(crate) mod database;
 mod dump;
+pub(crate) mod fallback;
 pub(crate) mod load;
 mod put_back;
 pub(crate) mod sandbox;

@@ -281,3 +281,60 @@ fn expiry_keeps_what_the_retention_needs_and_the_last_backup_that_restored() {
     let stanzas = |day: u64| plan_expiry(&catalog, 3, day * DAY_MS, None).unwrap().stanzas;
     assert_eq!([stanzas(13), stanzas(14)], [vec![], vec![Stanza(0)]]);
 }
+
+/// Returns the indexes in the catalog of the backups that a restore tries in turn if each one is damaged.
+fn tried_backups(
+    catalog: &DatabaseCatalog,
+    at_ms: Option<u64>,
+    choice: &RestoreChoice,
+) -> Result<Vec<usize>, PlanError> {
+    let fault = RestoreFault::DamagedBackup { label: String::new(), message: String::new() };
+    let first = RestorePlan::choose(catalog, at_ms, choice)?;
+    let plans = std::iter::successors(Some(first), |plan| Some(plan.fall_back(&fault)?.0));
+    Ok(plans.map(|plan| catalog.backups.iter().position(|it| *it == plan.backup).unwrap()).collect())
+}
+
+#[test]
+fn restore_falls_back_only_to_backups_that_lead_to_the_same_state() {
+    let mut catalog = with_three_backups().catalog;
+    let [_, second, third] = <[DatabaseBackup; 3]>::try_from(catalog.backups.clone()).unwrap();
+    let (any, end) = (RestoreChoice::default(), catalog.spans[0].end);
+    let lsn = |lsn| RestoreChoice { point: Some(WalPoint::Lsn(lsn)), ..RestoreChoice::default() };
+    let only = |label: &str| RestoreChoice { backup: Some(label.to_owned()), ..RestoreChoice::default() };
+    assert_eq!(tried_backups(&catalog, None, &any), Ok(vec![2, 1, 0]));
+    assert_eq!(tried_backups(&catalog, Some(second.finished_at_ms), &any), Ok(vec![1, 0]));
+    assert_eq!(tried_backups(&catalog, None, &lsn(third.start_lsn)), Ok(vec![1, 0]));
+    assert_eq!(tried_backups(&catalog, None, &lsn(end)), Err(PlanError::LsnNotArchived { end }));
+    assert_eq!(tried_backups(&catalog, None, &lsn(Lsn(0))), Err(PlanError::LsnNotCovered));
+    assert_eq!(tried_backups(&catalog, Some(9), &lsn(Lsn(9))), Err(PlanError::TwoStops));
+    assert_eq!(tried_backups(&catalog, None, &only(&second.label)), Ok(vec![1]));
+    let too_new = tried_backups(&catalog, Some(second.finished_at_ms), &only(&third.label));
+    assert_eq!(too_new, Err(PlanError::UnusableBackup { label: third.label.clone() }));
+    assert!(matches!(tried_backups(&catalog, None, &only("x")), Err(PlanError::UnknownBackup { .. })));
+    let unnamed = RestoreChoice { point: Some(WalPoint::RestorePoint(String::new())), ..RestoreChoice::default() };
+    assert_eq!(tried_backups(&catalog, None, &unnamed), Err(PlanError::InvalidRestorePoint));
+    assert_eq!(catalog.plan_restore(None).unwrap().fallbacks, [], "a test restore shows damage");
+
+    let plan = RestorePlan::choose(&catalog, None, &any).unwrap();
+    let damage = |start| RestoreFault::UnusableWal { name: String::new(), start, is_missing: false };
+    assert_eq!(plan.fall_back(&damage(third.start_lsn)), None);
+    assert_eq!(plan.fall_back_before_damage(&damage(third.start_lsn)).unwrap().0.backup, second);
+    assert_eq!(plan.fall_back_before_damage(&damage(third.stop_lsn)), None);
+
+    catalog.spans[0].holes = vec![(Lsn(8), Lsn(12))];
+    assert_eq!(tried_backups(&catalog, None, &any), Ok(vec![2, 1]));
+    catalog.spans[0].holes.push((Lsn(40), Lsn(44)));
+    assert_eq!(tried_backups(&catalog, None, &any), Err(PlanError::DamagedEnd { start: Lsn(40) }));
+    let accepting = RestoreChoice { accepts_damaged_wal: true, ..RestoreChoice::default() };
+    assert_eq!(tried_backups(&catalog, None, &accepting), Ok(vec![2, 1, 0]));
+}
+
+#[test]
+fn end_of_the_archive_is_not_in_a_history_of_which_nothing_is_archived() {
+    let mut model = with_three_backups();
+    model.promote(6);
+    assert_eq!(model.catalog.plan_restore(None).unwrap().timeline, Timeline(1));
+    (0..9).for_each(|_| model.commit());
+    model.archive();
+    assert_eq!(model.catalog.plan_restore(None).unwrap().timeline, Timeline(2));
+}

@@ -79,17 +79,10 @@ impl Reruns {
     }
 }
 
-/// Returns a shell command that runs the engine's `command`, again while the target asks for fewer requests, and
-/// leaves its exit status in `$status`. It is for `restore_command`, in which `%%` stands for `%`.
-pub(super) fn in_shell(command: &str) -> String {
-    let pattern = |texts: &[&str]| texts.iter().map(|text| format!("*\"{text}\"*")).collect::<Vec<_>>().join("|");
+/// Returns the shell assignments with which the script that fetches WAL treats a throttled run in the same way.
+pub(super) fn shell_variables() -> String {
     let (pause, patience) = (THROTTLING_PAUSE.as_secs(), THROTTLING_PATIENCE.as_secs());
-    format!(
-        "end=; while out=$({command} 2>&1); status=$?; [ -z \"$out\" ] || echo \"$out\" >&2; [ $status -gt 1 ]; do \
-         case $out in {}) ;; *) break;; esac; now=$(/bin/date +%%s); [ $now -lt ${{end:=$((now + {patience}))}} ] || \
-         break; /bin/sleep {pause}; done",
-        pattern(&THROTTLING_TEXTS)
-    )
+    format!("throttling='{}'\npause={pause}\npatience={patience}\n", THROTTLING_TEXTS.join("\n"))
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! The requests, responses and status of backups. Times are in Unix seconds.
 
+use hasup_backup::catalog::{RestoreChoice, WalPoint};
 use std::time::Duration;
 
 use hasup_backup::encryption::Passphrase;
@@ -172,11 +173,17 @@ pub struct BackupStatus {
 }
 
 /// The body of a request to roll the whole database back.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct InPlaceRestoreBody {
-    /// The time to go back to, in Unix milliseconds.
+    /// The time to go back to, in Unix milliseconds. Left out if `choice` has a point.
+    #[serde(default)]
     pub at_ms: u64,
+    /// The backup to use, and the LSN or restore point that replaces the time, like
+    /// `{"backup": "20260301-020000F", "point": {"lsn": "0/3000148"}}` or `{"point": {"restore_point": "name"}}`.
+    #[serde(default, skip_serializing_if = "RestoreChoice::is_empty")]
+    #[schema(value_type = Object)]
+    pub choice: RestoreChoice,
     /// Whether to check the request only.
     #[serde(default)]
     pub dry_run: bool,
@@ -187,11 +194,18 @@ pub struct InPlaceRestoreBody {
 pub struct InPlaceRestoreStatus {
     /// A number that increases with each restore.
     pub id: u64,
-    /// The time that the database goes back to, in Unix milliseconds.
+    /// The time that the database goes back to, in Unix milliseconds, or 0 if `point` is set.
     pub at_ms: u64,
+    /// The LSN or the restore point that the database goes back to.
+    #[serde(default)]
+    #[schema(value_type = Option<Object>)]
+    pub point: Option<WalPoint>,
     pub state: InPlaceRestoreState,
     /// The current step, or the reason why the restore was abandoned.
     pub detail: String,
+    /// The backups that could not be restored, each with the one that was used instead.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 /// The phases of an in-place restore.

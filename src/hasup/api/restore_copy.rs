@@ -1,6 +1,6 @@
 //! The requests and responses for restoring a table or a database beside the current one, and for test restores.
 
-use hasup_backup::catalog::RestorePlan;
+use hasup_backup::catalog::{RestoreChoice, RestorePlan};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -8,8 +8,14 @@ use utoipa::ToSchema;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CopyPlanBody {
-    /// The time to restore, in Unix milliseconds.
+    /// The time to restore, in Unix milliseconds. Left out if `choice` has a point.
+    #[serde(default)]
     pub at_ms: u64,
+    /// The backup to use, and the LSN or restore point that replaces the time, like
+    /// `{"backup": "20260301-020000F", "point": {"lsn": "0/3000148"}}` or `{"point": {"restore_point": "name"}}`.
+    #[serde(default, skip_serializing_if = "RestoreChoice::is_empty")]
+    #[schema(value_type = Object)]
+    pub choice: RestoreChoice,
 }
 
 /// The backup and the WAL from which a time is restored.
@@ -23,8 +29,14 @@ pub struct CopyPlan {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CopyStartBody {
-    /// The time to restore, in Unix milliseconds.
+    /// The time to restore, in Unix milliseconds. Left out if `choice` has a point.
+    #[serde(default)]
     pub at_ms: u64,
+    /// The backup to use, and the LSN or restore point that replaces the time, like
+    /// `{"backup": "20260301-020000F", "point": {"lsn": "0/3000148"}}` or `{"point": {"restore_point": "name"}}`.
+    #[serde(default, skip_serializing_if = "RestoreChoice::is_empty")]
+    #[schema(value_type = Object)]
+    pub choice: RestoreChoice,
     pub database: String,
     /// The table, as `name` or `schema.name`; default: the whole database.
     #[serde(default)]
@@ -57,6 +69,9 @@ pub struct CopyState {
     pub progress: RestoreStep,
     /// The result, once the restore is complete.
     pub restored: Option<RestoredObject>,
+    /// The backups that could not be restored, each with the one that was used instead.
+    #[serde(default)]
+    pub warnings: Vec<String>,
 }
 
 /// The current step of a restore.

@@ -30,6 +30,7 @@ pub(crate) mod rejoin;
 pub(crate) mod repair;
 pub(crate) mod replace;
 pub(crate) mod restore;
+mod restore_choice;
 pub(crate) mod restore_copy;
 pub(crate) mod restore_files;
 pub(crate) mod restore_in_place;

@@ -10,7 +10,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use hasup_backup::catalog::RestorePlan;
-use hasup_backup::engine::{Engine, RestoreOptions};
+use hasup_backup::engine::{Engine, EngineError, FetchedWal, RestoreOptions};
 use hasup_postgres::client::TextRows;
 use hasup_postgres::offline_recovery::{OfflineRecovery, RecoveryEnd};
 use hasup_postgres::temporary_server::{Durability, TemporaryServer, node_libraries, run_on_new_thread};
@@ -61,7 +61,7 @@ impl RestoredCopy {
         Ok(Self { server, directory })
     }
 
-    /// Copies the backup, and replays the archive up to the plan's time, or else as far as the archive is known to go.
+    /// Copies the backup, and replays the archive up to the plan's time or point, or else as far as the archive is known to go.
     /// Leaves the copy shut down, and returns where replay has ended.
     pub(crate) async fn restore(
         &mut self,
@@ -83,7 +83,6 @@ impl RestoredCopy {
         self.server.prepare()?;
         // The source's own settings, such as timeouts, must not affect reading the copy.
         layout.write_volatile(&layout.pgdata.join("postgresql.auto.conf"), b"")?;
-        let segment_bytes = ControlData::read(&self.server.programs, &layout).await?.wal_segment_bytes;
         let recovery = OfflineRecovery {
             programs: self.server.programs.clone(),
             settings: engine.recovery_settings(plan, &layout.pgdata)?,
@@ -91,13 +90,19 @@ impl RestoredCopy {
             scratch_dir: layout.data_dir,
             tablespaces_dir,
         };
-        let total = wal_bytes(plan).div_ceil(segment_bytes.max(1)).max(1);
+        let total = wal_bytes(plan).div_ceil(plan.segment_bytes.max(1)).max(1);
         let report = |segments: u64| progress("replaying WAL", Some((segments * 100 / total).min(100)));
         report(0);
-        tokio::select! {
-            end = recovery.replay_and_end_recovery_with(&mut self.server, report) => end.map_err(into_restore_error),
-            full = self.directory.wait_until_full() => Err(full),
+        let end = tokio::select! {
+            end = recovery.replay_and_end_recovery_with(&mut self.server, report) => end,
+            full = self.directory.wait_until_full() => return Err(full),
+        };
+        if end.is_err()
+            && let Some(fault) = FetchedWal::read(plan, &recovery.pgdata)?.explain_failure()
+        {
+            return Err(EngineError::from(fault).into());
         }
+        end.map_err(into_restore_error)
     }
 
     /// Starts the read-only server, and waits until it accepts connections.

@@ -4,6 +4,7 @@ use std::process::ExitCode;
 
 use clap::{ArgGroup, Args};
 
+use super::restore_choice::ChoiceFlags;
 use crate::cli::CliError;
 use crate::cli::args::Cli;
 use crate::cli::output::responses::OutputWriter;
@@ -16,10 +17,11 @@ pub struct RestoreFlags {
     /// The time to go back to, like "2026-03-01 14:05", "yesterday 14:05 UTC" or "10 minutes ago"
     ///
     /// A time without a zone is this machine's local time.
-    #[arg(long, value_name = "TIME", value_parser = parse_past_time, required = false)]
-    #[arg(required_unless_present_any = ["confirm_original_gone", "cancel"])]
-    #[arg(default_value_ifs([("confirm_original_gone", "true", "now"), ("cancel", "true", "now")]))]
-    pub(crate) at: u64,
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
+    #[arg(required_unless_present_any = ["confirm_original_gone", "cancel", "lsn", "restore_point"])]
+    pub(crate) at: Option<u64>,
+    #[command(flatten)]
+    pub(crate) choice: ChoiceFlags,
     /// Open psql on a read-only copy
     #[arg(long, group = "action", conflicts_with_all = ["table", "new_name"])]
     pub(crate) shell: bool,
@@ -33,7 +35,7 @@ pub struct RestoreFlags {
     #[arg(long = "as", value_name = "NAME", requires = "database")]
     pub(crate) new_name: Option<String>,
     /// End the hold after `hasup start --from`: start services, addresses, subscriptions and archiving
-    #[arg(long, group = "action", conflicts_with_all = ["at", "shell", "database", "in_place", "cancel"])]
+    #[arg(long, group = "action", conflicts_with_all = ["at", "choice", "shell", "database", "in_place", "cancel"])]
     pub(crate) confirm_original_gone: bool,
     /// Roll the whole database of the cluster back; see `hasup manual restore-in-place`
     #[arg(long, group = "action", conflicts_with_all = ["shell", "database"])]
@@ -42,7 +44,7 @@ pub struct RestoreFlags {
     #[arg(long, requires = "in_place", conflicts_with_all = ["shell", "database"])]
     pub(crate) yes: bool,
     /// Cancel the in-place restore that is being prepared
-    #[arg(long, group = "action", conflicts_with_all = ["at", "shell", "database", "in_place"])]
+    #[arg(long, group = "action", conflicts_with_all = ["at", "choice", "shell", "database", "in_place"])]
     pub(crate) cancel: bool,
     /// Let this role's functions run with the rights of the owners of the tables that use them
     #[arg(long, value_name = "ROLE", requires = "database", conflicts_with = "shell")]
@@ -57,5 +59,5 @@ pub struct RestoreFlags {
 
 /// Runs `hasup restore`.
 pub(crate) async fn run(cli: &Cli, flags: &RestoreFlags, out: OutputWriter) -> Result<ExitCode, CliError> {
-    super::restore_copy::run(cli, flags, flags.at, out).await
+    super::restore_copy::run(cli, flags, flags.at.unwrap_or_default(), out).await
 }

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::kept_database::{ClientProgram, TerminationSignals, signal_exit_code};
 use super::restore::RestoreFlags;
+use super::restore_choice::describe_stop;
 use crate::api::backup::BackupRequest;
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::request::NodeRequest;
@@ -22,27 +23,27 @@ use crate::cli::host::local::{self, LocalSettings};
 use crate::cli::host::privileges;
 use crate::cli::output::responses::{OutputWriter, print_escaped_to_stderr};
 use crate::cli::output::steps::StepLine;
-use crate::cli::past_time::format_utc_and_local;
 use crate::http::client::ApiClient;
-use crate::restore::copy::RestoredCopy;
+use crate::restore::fallback::CopyHost;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for which the command waits for a node that does not respond.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Restores a copy as of `at_ms`, and uses it as `flags` say.
+/// Restores a copy as of `at_ms` or of the point in `flags`, and uses it as `flags` say.
 pub(super) async fn run(cli: &Cli, flags: &RestoreFlags, at_ms: u64, out: OutputWriter) -> Result<ExitCode, CliError> {
     if !cli.reach.target.is_empty() {
         return Err(CliError::Refused("A copy is restored on a data node itself, without --target".to_owned()));
     }
     let client = local::client(cli)?;
-    print_escaped_to_stderr(&format!("Restoring a copy as of {}", format_utc_and_local(at_ms)))?;
+    let choice = flags.choice.to_choice();
+    print_escaped_to_stderr(&format!("Restoring a copy as of {}", describe_stop(at_ms, choice.point.as_ref())))?;
     match flags.database.clone().filter(|_| !flags.shell) {
         None => open_shell(cli, &client, flags, at_ms).await,
         Some(database) => {
             let (table, new_name, trusted_roles) = (flags.table.clone(), flags.new_name.clone(), flags.trust.clone());
-            let body =
-                CopyStartBody { at_ms, database, table, new_name, trusted_roles, skip_failed: flags.skip_failed };
+            let skip_failed = flags.skip_failed;
+            let body = CopyStartBody { at_ms, choice, database, table, new_name, trusted_roles, skip_failed };
             restore_beside(&client, body, out).await
         }
     }
@@ -52,8 +53,15 @@ fn unexpected_response() -> ApiError {
     ApiError::new(ErrorCode::Internal, "the node's response is not about a restore")
 }
 
+fn print_warning(line: &mut StepLine, warning: &str) {
+    line.finish();
+    // A closed terminal is no reason to stop the restore.
+    let _unseen = print_escaped_to_stderr(&format!("warning: {warning}"));
+}
+
 async fn open_shell(cli: &Cli, client: &ApiClient, flags: &RestoreFlags, at_ms: u64) -> Result<ExitCode, CliError> {
-    let request = NodeRequest::Backup(BackupRequest::CopyPlan(CopyPlanBody { at_ms }));
+    let request =
+        NodeRequest::Backup(BackupRequest::CopyPlan(CopyPlanBody { at_ms, choice: flags.choice.to_choice() }));
     let ApiResponse::CopyPlan(planned) = client.request(&request).await? else {
         return Err(unexpected_response().into());
     };
@@ -64,19 +72,22 @@ async fn open_shell(cli: &Cli, client: &ApiClient, flags: &RestoreFlags, at_ms: 
         let mut interruptions = TerminationSignals::listen().context("listen for signals")?;
         let programs = PostgresPrograms::find(config.postgres.bin_dir.as_deref(), data_dir_major_version(&node.pgdata));
         let programs = programs.context("find PostgreSQL's programs")?;
-        let mut copy = RestoredCopy::prepare(&node, programs, &planned.plan, false).await.map_err(ApiError::from)?;
+        let (engine, mut copy) = (Engine::of_node(&node.data_dir), None);
+        let host = CopyHost { layout: &node, programs: &programs, engine: &engine, is_low_priority: false };
         let line = Mutex::new(StepLine::default());
         let progress = |step: &str, percent| line.lock().update(&RestoreStep::new(step, percent));
+        let warn = |warning: String| print_warning(&mut line.lock(), &warning);
         let start = async {
-            copy.restore(&Engine::of_node(&node.data_dir), &planned.plan, &progress).await?;
+            let (copy, _) = host.restore(&mut copy, planned.plan.clone(), &progress, &warn).await?;
             copy.start().await?;
-            match &flags.database {
+            let database = match &flags.database {
                 Some(database) => copy.require_database(database).await.map(|()| database.clone()),
                 None => copy.database_names().await.map(|names| {
                     let usual = ["app", "postgres"].into_iter().find(|usual| names.iter().any(|name| name == usual));
                     usual.unwrap_or("template1").to_owned()
                 }),
-            }
+            };
+            database.map(|database| (database, copy.program("psql"), copy.client_environment()))
         };
         let started = tokio::select! {
             started = start => Ok(started),
@@ -86,13 +97,14 @@ async fn open_shell(cli: &Cli, client: &ApiClient, flags: &RestoreFlags, at_ms: 
         let result = match started {
             Err(signal) => Ok(signal_exit_code(signal.as_raw())),
             Ok(Err(error)) => Err(ApiError::from(error).into()),
-            Ok(Ok(database)) => {
+            Ok(Ok((database, path, environment))) => {
                 let arguments = ["--no-psqlrc".to_owned()].into_iter().chain(flags.arguments.iter().cloned()).collect();
-                let (path, environment) = (copy.program("psql"), copy.client_environment());
                 ClientProgram { path, arguments, environment, database }.run(&mut interruptions).await
             }
         };
-        copy.remove().await;
+        if let Some(copy) = copy {
+            copy.remove().await;
+        }
         result
     })
 }
@@ -108,12 +120,18 @@ async fn restore_beside(client: &ApiClient, body: CopyStartBody, out: OutputWrit
     let mut interruptions = TerminationSignals::listen().context("listen for signals")?;
     let id = request_state(client, BackupRequest::CopyStart(Box::new(body.clone()))).await?.id;
     let (mut poll, mut line, mut heard_at) = (CopyPollBody { id, cancel: false }, StepLine::default(), Instant::now());
+    let mut warned = 0;
     let restored = loop {
         tokio::select! {
             () = sleep(POLL_INTERVAL) => {}
             _ = interruptions.next() => poll.cancel = true,
         }
-        match request_state(client, BackupRequest::CopyPoll(poll.clone())).await {
+        let polled = request_state(client, BackupRequest::CopyPoll(poll.clone())).await;
+        for warning in polled.iter().flat_map(|state| &state.warnings).skip(warned) {
+            print_warning(&mut line, warning);
+            warned += 1;
+        }
+        match polled {
             Ok(CopyState { restored: Some(restored), .. }) => break Ok(restored),
             Ok(state) => {
                 heard_at = Instant::now();

@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use hasup_backup::catalog::format_utc;
+use hasup_backup::catalog::{WalPoint, format_utc};
 use hasup_base::types::escape::escape_line;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
 use super::cluster::format_response;
+use super::restore::RestoreFlags;
+use super::restore_choice::describe_stop;
 use crate::api::backup::{BackupRequest, BackupStatus, InPlaceRestoreBody, InPlaceRestoreState, InPlaceRestoreStatus};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::request::NodeRequest;
@@ -18,7 +20,6 @@ use crate::cli::args::Cli;
 use crate::cli::host::{local, prompt};
 use crate::cli::output::progress::ProgressLine;
 use crate::cli::output::responses::{OutputWriter, print_escaped_to_stderr};
-use crate::cli::past_time::format_utc_and_local;
 use crate::http::client::ApiClient;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -47,16 +48,23 @@ pub(crate) async fn cancel(cli: &Cli, out: OutputWriter) -> Result<(), CliError>
 }
 
 /// Runs `hasup restore --in-place`. If the same restore is already running, only follows it.
-pub(crate) async fn run(cli: &Cli, at_ms: u64, is_confirmed: bool, out: OutputWriter) -> Result<(), CliError> {
+pub(crate) async fn run(cli: &Cli, flags: &RestoreFlags, out: OutputWriter) -> Result<(), CliError> {
+    let (at_ms, choice, is_confirmed) = (flags.at.unwrap_or_default(), flags.choice.to_choice(), flags.yes);
+    let stop = (at_ms, choice.point.as_ref());
     let client = local::client(cli)?;
     let earlier = latest_restore(&client).await?;
-    if let Some(same) = earlier.as_ref().filter(|restore| restore.is_running() && restore.at_ms == at_ms) {
-        print_escaped_to_stderr(&format!("The database is already being restored to {}.", format_utc(at_ms)))?;
-        return follow(&client, at_ms, same.id, out).await;
+    if let Some(same) = earlier.as_ref().filter(|restore| restore.is_running() && stop_of(restore) == stop) {
+        print_escaped_to_stderr(&format!(
+            "The database is already being restored to {}.",
+            choice.describe_stop(at_ms)
+        ))?;
+        return follow(&client, stop, same.id, out).await;
     }
-    let start = |dry_run| request(&client, BackupRequest::RestoreInPlace(InPlaceRestoreBody { at_ms, dry_run }));
+    let start = |dry_run| {
+        request(&client, BackupRequest::RestoreInPlace(InPlaceRestoreBody { at_ms, choice: choice.clone(), dry_run }))
+    };
     let name = client.status().await?.cluster.name;
-    let time = format_utc_and_local(at_ms);
+    let time = describe_stop(at_ms, choice.point.as_ref());
     print_escaped_to_stderr(&format!("This rolls the database of {name} back to {time}.\n{CONSEQUENCES}"))?;
     if !is_confirmed {
         if !prompt::is_interactive() {
@@ -74,17 +82,30 @@ pub(crate) async fn run(cli: &Cli, at_ms: u64, is_confirmed: bool, out: OutputWr
         Err(error) if error.code == ErrorCode::Unknown => print_escaped_to_stderr(&error.message)?,
         Err(error) => return Err(error.into()),
     }
-    follow(&client, at_ms, earlier.map_or(0, |restore| restore.id + 1), out).await
+    follow(&client, stop, earlier.map_or(0, |restore| restore.id + 1), out).await
 }
 
-/// Shows the progress of the restore to `at_ms` whose id is `first_id` or higher, and then its outcome. An interrupt
+/// The time of a restore, or 0 and its point.
+type Stop<'a> = (u64, Option<&'a WalPoint>);
+
+fn stop_of(restore: &InPlaceRestoreStatus) -> Stop<'_> {
+    (restore.at_ms, restore.point.as_ref())
+}
+
+/// Shows the progress of the restore to `stop` whose id is `first_id` or higher, and then its outcome. An interrupt
 /// cancels the restore.
-async fn follow(client: &ApiClient, at_ms: u64, first_id: u64, out: OutputWriter) -> Result<(), CliError> {
+async fn follow(client: &ApiClient, stop: Stop<'_>, first_id: u64, out: OutputWriter) -> Result<(), CliError> {
     let mut interrupts = signal(SignalKind::interrupt()).context("handle Ctrl-C")?;
-    let (mut progress, mut seen_at) = (ProgressLine::default(), Instant::now());
+    let (mut progress, mut seen_at, mut warned) = (ProgressLine::default(), Instant::now(), 0);
     let restore = loop {
         let latest = latest_restore(client).await.ok().flatten();
-        match latest.filter(|restore| restore.id >= first_id && restore.at_ms == at_ms) {
+        let latest = latest.filter(|restore| restore.id >= first_id && stop_of(restore) == stop);
+        for warning in latest.iter().flat_map(|restore| &restore.warnings).skip(warned) {
+            progress.finish()?;
+            print_escaped_to_stderr(&format!("warning: {warning}"))?;
+            warned += 1;
+        }
+        match latest {
             Some(restore) if !restore.is_running() => break restore,
             Some(restore) => {
                 progress.show_step(&restore.detail)?;
@@ -114,7 +135,7 @@ async fn follow(client: &ApiClient, at_ms: u64, first_id: u64, out: OutputWriter
     let text = format!(
         "The database is restored to {}, and accepts writes. Keys and mirrored files are unchanged.\n\
          `hasup salvage` lists the former database, which takes disk space on each node until you drop it.",
-        format_utc_and_local(at_ms)
+        describe_stop(stop.0, stop.1)
     );
     out.print(&restore, &text)
 }
@@ -122,5 +143,6 @@ async fn follow(client: &ApiClient, at_ms: u64, first_id: u64, out: OutputWriter
 /// Formats the line of `hasup status` about a running in-place restore.
 pub(crate) fn format_summary(status: &BackupStatus) -> Option<String> {
     let restore = status.in_place_restore.as_ref().filter(|restore| restore.is_running())?;
-    Some(format!("In-place restore to {}: {}\n", format_utc(restore.at_ms), escape_line(&restore.detail)))
+    let stop = restore.point.as_ref().map_or_else(|| format_utc(restore.at_ms), ToString::to_string);
+    Some(format!("In-place restore to {}: {}\n", escape_line(&stop), escape_line(&restore.detail)))
 }

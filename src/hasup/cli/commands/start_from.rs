@@ -14,6 +14,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
+use hasup_backup::catalog::{RestoreChoice, WalPoint};
 use hasup_backup::keys::{self, FormatError, KeysBackup, KeysError};
 use hasup_backup::storage::Storage;
 use hasup_backup::target::{Location, Target, TargetMarker};
@@ -28,6 +29,7 @@ use nix::unistd::geteuid;
 use self::database::DatabaseRestore;
 use super::backup_target::TargetFlags;
 use super::cluster::format_response;
+use super::restore_choice::ChoiceFlags;
 use super::restore_files::FilesRestore;
 use super::{declared, recovery_key};
 use crate::api::backup::BackupRequest;
@@ -52,7 +54,7 @@ const NO_GROUP: u32 = 65_534;
 
 /// The flags of `hasup start` that restore a cluster from its backups.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Restore from a backup")]
+#[command(next_help_heading = "Restore from a backup", mut_group("choice", |group| group.requires("from")))]
 pub struct FromFlags {
     /// Restore the cluster whose backups are in this directory, s3:// or sftp:// target
     ///
@@ -63,6 +65,11 @@ pub struct FromFlags {
     /// Restore the state at this time instead of the newest, like "2026-03-01 14:05" or "2 hours ago"
     #[arg(long, value_name = "TIME", requires = "from")]
     at: Option<String>,
+    #[command(flatten)]
+    choice: ChoiceFlags,
+    /// If WAL is damaged or missing, restore what comes before it and lose all later commits
+    #[arg(long, requires = "from", conflicts_with_all = ["at", "lsn", "restore_point"])]
+    accept_damaged_wal: bool,
     /// File with the key that `hasup backup enable` printed, for an encrypted target, declared.toml and mirrored files
     #[arg(long, value_name = "FILE", requires = "from")]
     recovery_key_file: Option<PathBuf>,
@@ -71,6 +78,12 @@ pub struct FromFlags {
     skip_files: bool,
     #[command(flatten)]
     access: TargetFlags,
+}
+
+impl FromFlags {
+    fn to_choice(&self) -> RestoreChoice {
+        RestoreChoice { accepts_damaged_wal: self.accept_damaged_wal, ..self.choice.to_choice() }
+    }
 }
 
 fn refusal(problem: impl std::fmt::Display) -> CliError {
@@ -128,6 +141,11 @@ impl<'a> RestoreSource<'a> {
         if !marker.has_database && is_adoption {
             return Err(refusal("the backups are of a cluster without PostgreSQL, which cannot adopt a database"));
         }
+        if (is_adoption || !marker.has_database) && !flags.to_choice().is_empty() {
+            return Err(refusal(
+                "no database is restored, so --backup, --lsn, --restore-point and --accept-damaged-wal do not apply",
+            ));
+        }
         if !marker.has_database {
             node.no_postgres = true;
             select_unprivileged_user(cli, node)?;
@@ -136,7 +154,7 @@ impl<'a> RestoreSource<'a> {
     }
 
     /// Checks, without changing anything, that the restore can succeed on the node with the settings `config`.
-    pub(crate) fn check(self, cli: &Cli, config: &NodeConfig) -> Result<CheckedRestore<'a>, CliError> {
+    pub(crate) fn check(self, cli: &'a Cli, config: &NodeConfig) -> Result<CheckedRestore<'a>, CliError> {
         bootstrap::require_fit_as_first_node(config).map_err(|error| CliError::Usage(error.to_string()))?;
         if let Some(error) = daemon::ports::test_bind_node_ports(config).first() {
             return Err(CliError::Refused(error.to_string()));
@@ -154,42 +172,63 @@ impl<'a> RestoreSource<'a> {
             }
             None => Some(self.plan_steps(cli, config)?),
         };
-        Ok(CheckedRestore { source: self, steps })
+        Ok(CheckedRestore { cli, source: self, steps })
     }
 
     fn request(&self) -> String {
         let at = self.flags.at.as_ref().map(|at| format!(" --at {at:?}")).unwrap_or_default();
         let key = if self.flags.recovery_key_file.is_some() { " --recovery-key-file" } else { "" };
         let key = if self.flags.skip_files { " --recovery-key-file --skip-files" } else { key };
-        format!("--from {}{at}{key}{}", self.target.location, if self.is_adoption { " --adopt" } else { "" })
+        let RestoreChoice { backup, point, accepts_damaged_wal } = self.flags.to_choice();
+        let backup = backup.map(|label| format!(" --backup {label}")).unwrap_or_default();
+        let point = match point {
+            Some(WalPoint::Lsn(lsn)) => format!(" --lsn {lsn}"),
+            Some(WalPoint::RestorePoint(name)) => format!(" --restore-point {name:?}"),
+            None if accepts_damaged_wal => " --accept-damaged-wal".to_owned(),
+            None => String::new(),
+        };
+        format!(
+            "--from {}{at}{point}{backup}{key}{}",
+            self.target.location,
+            if self.is_adoption { " --adopt" } else { "" }
+        )
     }
 
     fn plan_steps(&self, cli: &Cli, config: &NodeConfig) -> Result<RestoreSteps, CliError> {
         let has_database = self.marker.has_database && !self.is_adoption;
-        let (database, keys) = with_storage(&self.target, async |storage| {
-            let database = match has_database {
-                true => Some(DatabaseRestore::check(storage, &self.target, config, self.at_ms).await?),
-                false => None,
-            };
-            Ok((database, fetch_keys(storage, self.at_ms, has_database).await?))
-        })
-        .map_err(refusal)?;
+        let choice = self.flags.to_choice();
+        let check =
+            async |storage: &Storage| DatabaseRestore::check(storage, &self.target, config, self.at_ms, &choice).await;
+        let database = has_database.then(|| with_storage(&self.target, check)).transpose().map_err(refusal)?;
+        let (keys, files) = self.choose_keys_and_files(cli, config, self.at_ms).map_err(refusal)?;
+        let declared_dir = declared::declarations_dir(&cli.reach, config).filter(|_| geteuid().is_root());
+        Ok(RestoreSteps { database, keys, files, declared_dir })
+    }
+
+    /// Fetches the backup of the keys for `at_ms`, and checks the one of the files.
+    fn choose_keys_and_files(
+        &self,
+        cli: &Cli,
+        config: &NodeConfig,
+        at_ms: Option<u64>,
+    ) -> anyhow::Result<(KeysBackup, Option<FilesRestore>)> {
+        let has_database = self.marker.has_database && !self.is_adoption;
+        let keys = with_storage(&self.target, async |storage| fetch_keys(storage, at_ms, has_database).await)?;
         let release = &keys.header.release;
         let losses = options::apply_option_changes(&ClusterOptions::for_new_cluster(), &keys.header.options)
             .map_err(|error| anyhow::anyhow!(error.to_string()))
             .and_then(|_| Ok(restore_commands(&keys)?))
-            .map_err(|error| refusal(format!("the backup that hasup {release} wrote cannot be restored: {error:#}")))?
+            .with_context(|| format!("the backup that hasup {release} wrote cannot be restored"))?
             .losses;
         if !losses.is_empty() {
             print_escaped_to_stderr(&format!("warning: these records of Consul's tables are not restored: {losses}"))?;
         }
-        let declared_dir = declared::declarations_dir(&cli.reach, config).filter(|_| geteuid().is_root());
         let files = match &self.flags.recovery_key_file {
             Some(_) if self.flags.skip_files => Ok(None),
-            Some(key_file) => FilesRestore::check(&self.target, key_file, self.at_ms, &cli.reach, config),
+            Some(key_file) => FilesRestore::check(&self.target, key_file, at_ms, &cli.reach, config),
             None => super::restore_files::warn_if_left_behind(&self.target).map(|()| None),
         };
-        Ok(RestoreSteps { database, keys, files: files.map_err(refusal)?, declared_dir })
+        Ok((keys, files?))
     }
 }
 
@@ -246,6 +285,7 @@ struct RestoreSteps {
 
 /// A restore that has passed its checks.
 pub(crate) struct CheckedRestore<'a> {
+    cli: &'a Cli,
     source: RestoreSource<'a>,
     /// The work to do, or `None` if an earlier run has fetched everything.
     steps: Option<RestoreSteps>,
@@ -257,7 +297,7 @@ impl CheckedRestore<'_> {
         let data_dir = &config.data_dir;
         let _lock =
             run_unprivileged(|| DaemonLock::acquire(data_dir)).map_err(|error| CliError::Refused(error.to_string()))?;
-        let restored = self.steps.map_or(Ok(()), |steps| steps.run(&self.source, config));
+        let restored = self.steps.map_or(Ok(()), |steps| steps.run(self.cli, &self.source, config));
         restored
             .context("the restore failed, and no cluster was started. Correct the cause and run the command again")?;
         if config.has_database && !self.source.is_adoption {
@@ -268,24 +308,28 @@ impl CheckedRestore<'_> {
 }
 
 impl RestoreSteps {
-    fn run(self, source: &RestoreSource<'_>, config: &NodeConfig) -> anyhow::Result<()> {
+    fn run(mut self, cli: &Cli, source: &RestoreSource<'_>, config: &NodeConfig) -> anyhow::Result<()> {
         let data_dir = &config.data_dir;
         run_unprivileged(|| {
             // The request of an earlier `hasup start` would create an empty cluster.
             InitRequest::remove(data_dir)?;
             ensure_dir(&prepared_restore::work_dir(data_dir), 0o700).context("create the directory of the restore")
         })?;
+        let stage =
+            |database: &DatabaseRestore| block_on_unprivileged(async || database.stage(&source.target, config).await);
+        let staged = self.database.as_ref().map(stage).transpose()?;
+        if let Some(staged) = staged.as_ref().filter(|staged| staged.is_time_from_replay) {
+            (self.keys, self.files) = source.choose_keys_and_files(cli, config, Some(staged.at_ms))?;
+        }
         let origin = RestoreOrigin {
             target: source.target.location.to_string(),
             cluster_id: source.marker.cluster_id.clone(),
-            database_at_ms: self.database.as_ref().map(DatabaseRestore::restored_at_ms),
+            database_at_ms: staged.as_ref().map(|staged| staged.at_ms),
             keys_at_ms: self.keys.header.taken_at_ms,
             files_at_ms: None,
         };
-        let mut journal = RestoreJournal { request: source.request(), origin, ..RestoreJournal::default() };
-        if let Some(database) = &self.database {
-            journal.paused_archiving = block_on_unprivileged(async || database.stage(&source.target, config).await)?;
-        }
+        let paused_archiving = staged.map(|staged| staged.paused_archiving).unwrap_or_default();
+        let mut journal = RestoreJournal { request: source.request(), origin, paused_archiving };
         if let Some(dir) = &self.declared_dir {
             // `hasup root` starts before the daemon can tell it about the hold.
             let mark = |()| hasup_services::mark_restore_hold(&dir.join("declared.toml"), true);

@@ -1,5 +1,6 @@
 //! Tests of the router: decoding, authorization, limits, and the responses to unknown paths and methods.
 
+use hasup_backup::catalog::{RestoreChoice, WalPoint};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::task::Poll;
@@ -71,9 +72,10 @@ fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::Backup(BackupRequest::List),
         NodeRequest::Backup(BackupRequest::RecoveryKeyShown { id: "0123abcd".to_owned() }),
         NodeRequest::Backup(BackupRequest::Verify),
-        NodeRequest::Backup(BackupRequest::CopyPlan(CopyPlanBody { at_ms: 1 })),
+        NodeRequest::Backup(BackupRequest::CopyPlan(CopyPlanBody { at_ms: 1, choice: RestoreChoice::default() })),
         NodeRequest::Backup(BackupRequest::CopyStart(Box::new(CopyStartBody {
-            at_ms: 1,
+            at_ms: 0,
+            choice: RestoreChoice { point: Some(WalPoint::RestorePoint(text("before"))), ..RestoreChoice::default() },
             database: text("shop"),
             table: Some(text("orders")),
             new_name: None,
@@ -89,7 +91,11 @@ fn node_requests() -> Vec<NodeRequest> {
         NodeRequest::Backup(BackupRequest::Disable),
         NodeRequest::Backup(BackupRequest::Now { full: true }),
         NodeRequest::Backup(BackupRequest::Flush),
-        NodeRequest::Backup(BackupRequest::RestoreInPlace(InPlaceRestoreBody { at_ms: 7, dry_run: true })),
+        NodeRequest::Backup(BackupRequest::RestoreInPlace(InPlaceRestoreBody {
+            at_ms: 7,
+            choice: RestoreChoice::default(),
+            dry_run: true,
+        })),
         NodeRequest::Backup(BackupRequest::CancelRestore),
         NodeRequest::Notify(NotifyRequest::List),
         NodeRequest::Notify(NotifyRequest::Add(Box::new(AddReceiverBody {

@@ -280,10 +280,20 @@ impl ArchiveSession<'_> {
                 .unwrap_or_else(|| DatabaseCatalog::new(postgres.programs().major, wal.segment_bytes)),
         };
         let own = OwnWal { history, end: wal, directory: &postgres.layout().wal_dir() };
-        let continuity = match self.is_restored_from_former_stanza(&catalog)? {
+        let mut continuity = match self.is_restored_from_former_stanza(&catalog)? {
             true => Continuity::Broken(Break::RestoredFromFormerStanza),
             false => continuity::check(self.target, &catalog, &copies, &listing, &own).await?,
         };
+        if continuity == Continuity::Empty {
+            locked.set(Some(catalog.clone()));
+            match self.create_stanza(catalog.stanza(), &listing).await {
+                // Only the files were deleted, and the engine refuses their empty directories.
+                Err(FollowError::Engine(EngineError::NotEmpty { .. })) => {
+                    continuity = Continuity::Broken(Break::LostInfo);
+                }
+                created => created?,
+            }
+        }
         if let Continuity::Broken(found) = &continuity {
             locked.set(None);
             self.allow_new_stanza(found, &catalog, &copies).await?;
@@ -310,16 +320,11 @@ impl ArchiveSession<'_> {
         // A full target fails the writes below, and must still be able to expire backups.
         locked.set(Some(catalog.clone()));
         let (stanza, engine) = (catalog.stanza(), engine.in_stanza(catalog.stanza()));
-        if continuity != Continuity::Continues {
-            self.read_marker().await?;
-            if listing.0.get(&stanza).is_some_and(|archive| archive.has_info) {
-                inventory::remove_archive_info(storage, stanza).await?;
-            }
-            engine.prepare_target().await?;
-            if catalog.current_backups().next().is_some() {
-                catalog.backups.iter_mut().filter(|it| it.stanza == stanza).for_each(|it| it.is_damaged = true);
-                catalog.repair = Some("the target has lost all backups and WAL of the database".to_owned());
-            }
+        if matches!(continuity, Continuity::Broken(_)) {
+            self.create_stanza(stanza, &listing).await?;
+        } else if continuity == Continuity::Empty && catalog.current_backups().next().is_some() {
+            catalog.backups.iter_mut().filter(|it| it.stanza == stanza).for_each(|it| it.is_damaged = true);
+            catalog.repair = Some("the target has lost all backups and WAL of the database".to_owned());
         }
         self.archive_history_files(&engine, history, |timeline| listing.has_history(stanza, timeline)).await?;
         let rolled_back_until_ms = self.rolled_back_until_ms(&catalog, &copies)?;
@@ -328,6 +333,15 @@ impl ArchiveSession<'_> {
         }
         locked.write(catalog).await?;
         Ok(())
+    }
+
+    /// Creates `stanza`, of which `listing` shows no WAL and which has no backups.
+    async fn create_stanza(&self, stanza: Stanza, listing: &ArchiveListing) -> Result<(), FollowError> {
+        self.read_marker().await?;
+        if listing.0.get(&stanza).is_some_and(|archive| archive.has_info) {
+            inventory::remove_archive_info(&self.target.storage, stanza).await?;
+        }
+        Ok(self.target.engine.in_stanza(stanza).prepare_target().await?)
     }
 
     /// Returns whether an in-place restore has brought back another stanza's history since the current one began. Its

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use hasup_backup::catalog::{PlanError, RestorePlan, format_utc};
+use hasup_backup::catalog::{PlanError, RestoreChoice, RestorePlan, WalPoint};
 use hasup_base::sys::clock::boot_now;
 use hasup_ha::record::MemberKind;
 use parking_lot::Mutex;
@@ -17,6 +17,7 @@ use crate::api::error::{ApiError, ErrorCode};
 use crate::api::restore_copy::{CopyPollBody, CopyStartBody, CopyState, RestoreStep, RestoredObject};
 use crate::node::cluster::errors::refusal_error;
 use crate::restore::copy::RestoredCopy;
+use crate::restore::fallback::CopyHost;
 use crate::restore::load::{LoadRequest, Loaded};
 use crate::restore::{RestoreError, copy_dir, database, table};
 
@@ -84,20 +85,26 @@ fn require_data_node(parts: &BackupParts) -> Result<(), ApiError> {
     }
 }
 
-/// Chooses the backup for `at_ms`. Has the latest WAL archived first, if the archive does not reach that time yet.
-pub(super) async fn plan(parts: &BackupParts, at_ms: u64) -> Result<RestorePlan, ApiError> {
+/// Chooses the backup for a request. Has the latest WAL archived first, if the archive may not reach far enough yet.
+pub(super) async fn plan(parts: &BackupParts, at_ms: u64, choice: &RestoreChoice) -> Result<RestorePlan, ApiError> {
     require_data_node(parts)?;
     let target = parts.target.require().await?;
+    if matches!(choice.point, Some(WalPoint::RestorePoint(_))) {
+        // The point may be in the archive already, and otherwise the restore says that it is not.
+        let _reported = parts.archiver.flush(FLUSH_TIMEOUT).await;
+    }
     let mut flushes = 0;
     loop {
         let state = parts.cluster.store.state();
         let planned = CatalogRecord::of(&state, &target.settings)?.ok_or(PlanError::NoBackup);
-        let error = match planned.and_then(|catalog| catalog.plan_restore(Some(at_ms))) {
-            Ok(plan) => return Ok(plan),
-            Err(error) => error,
-        };
-        let refusal = format!("{} cannot be restored: {error}", format_utc(at_ms));
-        let may_help = matches!(error, PlanError::NotArchived { .. }) && at_ms <= now_ms() && flushes < FLUSHES_MAX;
+        let error =
+            match planned.and_then(|catalog| RestorePlan::choose(&catalog, choice.requested_time(at_ms), choice)) {
+                Ok(plan) => return Ok(plan),
+                Err(error) => error,
+            };
+        let refusal = format!("{} cannot be restored: {error}", choice.describe_stop(at_ms));
+        let is_recent = matches!(error, PlanError::NotArchived { .. } | PlanError::LsnNotArchived { .. });
+        let may_help = is_recent && at_ms <= now_ms() && flushes < FLUSHES_MAX;
         if !may_help || BackupSettings::enabled_in(&state)?.is_none() {
             return Err(refusal_error(refusal));
         }
@@ -118,7 +125,8 @@ pub(super) fn start(parts: &BackupParts, request: CopyStartBody) -> Result<CopyS
         ));
     }
     let id = uuid::Uuid::new_v4().simple().to_string();
-    let state = CopyState { id, progress: RestoreStep::new("choosing a backup", None), restored: None };
+    let state =
+        CopyState { id, progress: RestoreStep::new("choosing a backup", None), restored: None, warnings: Vec::new() };
     *job = Some(Job {
         state: state.clone(),
         request: Some(request),
@@ -150,14 +158,14 @@ pub(super) async fn run_jobs(parts: Arc<BackupParts>) {
         if let Some(copy) = copy {
             copy.remove().await;
         }
-        if let Ok(loaded) = &result {
+        if let Ok((loaded, _)) = &result {
             tracing::info!(name = loaded.name, database = request.database, "restored a copy from the backups");
         }
         parts.copies.update(|job| {
             job.is_running = false;
             match result {
-                Ok(Loaded { name, rows, advice, skipped }) => {
-                    job.state.restored = Some(RestoredObject { name, at_ms: request.at_ms, rows, advice, skipped });
+                Ok((Loaded { name, rows, advice, skipped }, at_ms)) => {
+                    job.state.restored = Some(RestoredObject { name, at_ms, rows, advice, skipped });
                 }
                 Err(error) => job.failure = Some(error),
             }
@@ -165,31 +173,40 @@ pub(super) async fn run_jobs(parts: Arc<BackupParts>) {
     }
 }
 
+/// Restores the table or database, and returns it with the time of its data.
 async fn restore(
     parts: &BackupParts,
     sql: &ActiveNodeSql<'_>,
     copy: &mut Option<RestoredCopy>,
     body: &CopyStartBody,
-) -> Result<Loaded, ApiError> {
-    let CopyStartBody { at_ms, database, table, new_name, trusted_roles, skip_failed } = body.clone();
-    let request = LoadRequest { at_ms, database, new_name, trusted_roles, skip_failed };
+) -> Result<(Loaded, u64), ApiError> {
+    let CopyStartBody { at_ms, choice, database, table, new_name, trusted_roles, skip_failed } = body.clone();
+    let mut request = LoadRequest { at_ms, database, new_name, trusted_roles, skip_failed };
     let progress =
         |step: &str, percent| parts.copies.update(|job| job.state.progress = RestoreStep::new(step, percent));
-    let (plan, target) = (plan(parts, at_ms).await?, parts.target.require().await?);
+    let (plan, target) = (plan(parts, at_ms, &choice).await?, parts.target.require().await?);
     sql.follow_active_node()?;
     match table {
         Some(_) => table::check(sql, &request).await?,
         None => database::check(sql, &request).await?,
     }
-    let copy = copy.insert(prepare_copy(parts, &plan, parts.role.current().is_active_at(boot_now())).await?);
-    copy.restore(&target.engine, &plan, &progress).await?;
+    let (postgres, is_low_priority) = (&parts.database.postgres, parts.role.current().is_active_at(boot_now()));
+    let host =
+        CopyHost { layout: postgres.layout(), programs: postgres.programs(), engine: &target.engine, is_low_priority };
+    let warn = |warning: String| {
+        tracing::warn!(warning, "a restore falls back to an older backup");
+        parts.copies.update(|job| job.state.warnings.push(warning));
+    };
+    let (copy, reached_ms) = host.restore(copy, plan, &progress, &warn).await?;
+    request.at_ms = reached_ms;
     copy.start().await?;
     copy.require_database(&request.database).await?;
     sql.follow_active_node()?;
-    Ok(match &table {
+    let loaded = match &table {
         Some(table) => table::restore(sql, copy, &request, table, &progress).await?,
         None => database::restore(sql, copy, &request, &progress).await?,
-    })
+    };
+    Ok((loaded, reached_ms))
 }
 
 pub(super) async fn prepare_copy(

@@ -8,10 +8,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hasup_backup::catalog::format_utc;
+use hasup_backup::catalog::{RestorePlan, format_utc};
 use hasup_base::types::{NodeId, WalPosition};
 use hasup_ha::record::{DecisionExplanation, EventKind, HistoryEvent, MemberKind};
 use hasup_store::tables::ReplicatedState;
+use hasup_store::tables::releases::all_members_run_at_least;
 use tokio::time::{Instant, sleep};
 
 use super::records::{BackupSettings, CatalogRecord};
@@ -34,6 +35,8 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
 const FLUSH_ATTEMPTS: u32 = 3;
 /// The delay after such an attempt, which may have failed only because the active role was ending.
 const FLUSH_RETRY_DELAY: Duration = Duration::from_secs(3);
+/// The first release whose nodes stop at an LSN or a restore point, and fall back to older backups.
+const CHOICE_RELEASE: [u32; 3] = [0, 16, 0];
 
 fn refusal(why: impl std::fmt::Display) -> ApiError {
     refusal_error(format!("Nothing was restored: {why}"))
@@ -56,18 +59,24 @@ fn are_enough(copies: usize, data_nodes: usize) -> bool {
 /// Checks a request for an in-place restore, and starts it unless it is a dry run. Repeating the request of a running
 /// restore changes nothing.
 pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: Duration) -> ApiResult {
-    let (cluster, at_ms) = (&parts.cluster, body.at_ms);
+    let (cluster, at_ms, choice) = (&parts.cluster, body.at_ms, &body.choice);
     if !cluster.local_node.has_database {
         return Err(refusal("this cluster has no database"));
     }
     let state = cluster.store.read().await?;
     let settings = state.record::<BackupSettings>().map_err(refusal)?.ok_or_else(no_target_error)?;
-    let (time, running) = (format_utc(at_ms), InPlaceRestore::of(&state)?.filter(InPlaceRestore::is_running));
+    let are_all_upgraded = all_members_run_at_least(&state, CHOICE_RELEASE);
+    if choice.point.is_some() && !are_all_upgraded {
+        return Err(refusal(
+            "an LSN or a restore point needs hasup 0.16.0 on all members. Upgrade them, or give a time",
+        ));
+    }
+    let (time, running) = (choice.describe_stop(at_ms), InPlaceRestore::of(&state)?.filter(InPlaceRestore::is_running));
     let is_busy = |other: &InPlaceRestore| {
-        refusal(format!("the database is being restored to {}. See `hasup status`", format_utc(other.at_ms)))
+        refusal(format!("the database is being restored to {}. See `hasup status`", other.describe_stop()))
     };
     match running {
-        Some(same) if same.at_ms == at_ms => {
+        Some(same) if same.at_ms == at_ms && same.plan.point == choice.point => {
             return Ok(ActionResponse::response(format!("The database is already being restored to {time}")));
         }
         Some(other) => return Err(is_busy(&other)),
@@ -86,7 +95,10 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
         .map_err(|error| ApiError { message: refusal(&error.message).message, ..error })?;
     let state = cluster.store.state();
     let catalog = CatalogRecord::of(&state, &settings)?.ok_or_else(|| refusal("the target has no backup yet"))?;
-    let plan = catalog.plan_restore(Some(at_ms)).map_err(refusal)?;
+    let mut plan = RestorePlan::choose(&catalog, choice.requested_time(at_ms), choice).map_err(refusal)?;
+    if !are_all_upgraded {
+        plan.fallbacks.clear();
+    }
 
     let has_data = |node: &NodeId| {
         cluster.current_heartbeat_report(*node).and_then(|report| report.data).is_some_and(|data| data.is_intact)
@@ -113,6 +125,7 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
             copies: present.iter().map(|node| (*node, CopyState::Copying(0))).collect(),
             switched: BTreeMap::new(),
             committed: old.map_or(0, |old| old.committed),
+            warnings: Vec::new(),
         })),
     };
     let step = format!("an in-place restore to {time} is prepared");
@@ -176,7 +189,8 @@ pub(super) fn status(state: &ReplicatedState) -> Option<InPlaceRestoreStatus> {
         RestorePhase::Promoting => (InPlaceRestoreState::Switching, "the restored database is promoted".to_owned()),
         RestorePhase::Done => (InPlaceRestoreState::Done, "the restored database accepts writes".to_owned()),
     };
-    Some(InPlaceRestoreStatus { id: restore.id, at_ms: restore.at_ms, state, detail })
+    let InPlaceRestore { id, at_ms, plan, warnings, .. } = restore;
+    Some(InPlaceRestoreStatus { id, at_ms, point: plan.point, state, detail, warnings })
 }
 
 /// The active node's decision about a restore that is being prepared.
@@ -262,7 +276,7 @@ impl Coordinator {
             RestorePhase::Promoting
                 if state.assignment.as_ref().map(|it| it.generation) == parts.served_generation() =>
             {
-                let step = format!("the database is restored to {}", format_utc(restore.at_ms));
+                let step = format!("the database is restored to {}", restore.describe_stop());
                 let event = restore_event(cluster, step, "keys and mirrored files are unchanged".to_owned());
                 // The new timeline must not depend on a full backup that expires with the former one's.
                 if let Some(settings) = super::records::BackupSettings::enabled_in(state)? {

@@ -51,7 +51,7 @@ async fn dispatch(parts: &BackupParts, request: BackupRequest) -> ApiResult {
         BackupRequest::CancelRestore => in_place::cancel(&parts.cluster).await,
         BackupRequest::Verify => Ok(ApiResponse::BackupRequested(verify::request(&parts.cluster).await?)),
         BackupRequest::CopyPlan(body) => {
-            Ok(ApiResponse::CopyPlan(CopyPlan { plan: copies::plan(parts, body.at_ms).await? }))
+            Ok(ApiResponse::CopyPlan(CopyPlan { plan: copies::plan(parts, body.at_ms, &body.choice).await? }))
         }
         BackupRequest::CopyStart(body) => Ok(ApiResponse::CopyState(copies::start(parts, *body)?)),
         BackupRequest::CopyPoll(body) => Ok(ApiResponse::CopyState(parts.copies.poll(&body)?)),

@@ -32,7 +32,7 @@ const REJOINING_INCARNATION: DataIncarnation = DataIncarnation(2);
 pub(crate) struct InPlaceRestore {
     /// The time of the request in Unix seconds, or the next number after the previous restore's if that is higher.
     pub(crate) id: u64,
-    /// The time to which the database goes back, in Unix milliseconds.
+    /// The time to which the database goes back, in Unix milliseconds, or 0 if the plan has a point instead.
     pub(crate) at_ms: u64,
     pub(crate) plan: RestorePlan,
     pub(crate) phase: RestorePhase,
@@ -43,6 +43,9 @@ pub(crate) struct InPlaceRestore {
     /// The id of the latest restore that was committed, which may be an earlier one, or 0. A node's data counts only
     /// once the node has switched for that restore.
     pub(crate) committed: u64,
+    /// The backups that nodes could not restore, each with the one that was used instead.
+    #[serde(default)]
+    pub(crate) warnings: Vec<String>,
 }
 
 impl StoredRecord for InPlaceRestore {
@@ -90,6 +93,11 @@ impl InPlaceRestore {
     /// Returns the record in `state`, or `None` if no restore was ever requested.
     pub(crate) fn of(state: &ReplicatedState) -> Result<Option<Self>, UnreadableRecord> {
         state.record()
+    }
+
+    /// Describes the time, the LSN or the restore point to which the database goes back.
+    pub(crate) fn describe_stop(&self) -> String {
+        self.plan.point.as_ref().map_or_else(|| format_utc(self.at_ms), ToString::to_string)
     }
 
     /// Returns the record with which a recovery on `survivor` starts its epoch (L33 d). In no case can the restore
@@ -160,7 +168,7 @@ impl InPlaceRestore {
         }
         let mut plan = assign(&view);
         if matches!(plan.change, Some(AssignmentChange::SetAssignment { .. })) {
-            plan.why.facts.insert(0, format!("the database was restored in place to {}", format_utc(self.at_ms)));
+            plan.why.facts.insert(0, format!("the database was restored in place to {}", self.describe_stop()));
             plan.why.rule = IN_PLACE_RULE.to_owned();
         }
         plan

@@ -2,7 +2,6 @@
 
 use std::io;
 
-use hasup_backup::catalog::format_utc;
 use hasup_base::sys::optional;
 use hasup_postgres::PostgresLayout;
 use hasup_store::tables::{ReplicatedState, recovery};
@@ -60,7 +59,7 @@ pub(super) async fn preview(
         "is abandoned, as this node has no restored copy: the database is not rolled back, and lacks all that was \
          written to the restored one"
     };
-    let description = format!("The in-place restore to {} {outcome}.", format_utc(restore.at_ms));
+    let description = format!("The in-place restore to {} {outcome}.", restore.describe_stop());
     Ok(Some(RestorePreview { description, switches_to: survivor.switches_to }))
 }
 

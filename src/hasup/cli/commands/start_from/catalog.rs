@@ -4,7 +4,7 @@ use anyhow::{Context, ensure};
 use hasup_backup::catalog::{CATALOG_KEY, DatabaseCatalog, format_utc};
 use hasup_backup::engine::Engine;
 use hasup_backup::inventory::ArchiveListing;
-use hasup_backup::storage::Storage;
+use hasup_backup::storage::{Storage, instance_role};
 use hasup_backup::target::Target;
 use hasup_base::config::NodeConfig;
 use hasup_postgres::PostgresPrograms;
@@ -28,7 +28,7 @@ pub(super) async fn load(storage: &Storage, target: &Target, config: &NodeConfig
     Engine::check_installed(&target.location, major).await?;
     let scratch = tempfile::tempdir().context("create a temporary directory")?;
     let engine = Engine::new(scratch.path());
-    engine.configure(target, None)?;
+    engine.configure(&instance_role::with_current_key(target).await?, None)?;
     let advice = "To restore with pgBackRest alone, see `hasup manual backup`";
     let rebuilt = rebuild(storage, &engine, &listing, &programs).await.context(advice)?;
     rebuilt.with_context(|| format!("no WAL in the target can be read. {advice}"))
@@ -40,7 +40,7 @@ pub(super) fn require_current_history(catalog: &DatabaseCatalog) -> anyhow::Resu
     ensure!(
         catalog.backups.iter().any(|backup| backup.stanza == catalog.stanza()),
         "the cluster had left the history of its backups, as after a return to snapshots, and completed no backup \
-         since. To restore that former history, give a time up to {} with --at",
+         since. To restore that former history, give a time up to {} with --at, or name a backup with --backup",
         format_utc(last.until_ms)
     );
     Ok(())

@@ -5,20 +5,20 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context, ensure};
-use hasup_backup::catalog::RestorePlan;
-use hasup_backup::engine::{Engine, RestoreOptions};
+use anyhow::{Context, bail, ensure};
+use hasup_backup::catalog::{RestoreChoice, RestoreFault, RestorePlan};
+use hasup_backup::engine::{Engine, EngineError, FetchedWal, RestoreOptions};
 use hasup_backup::storage::{Storage, instance_role};
 use hasup_backup::target::Target;
 use hasup_base::config::NodeConfig;
 use hasup_base::sys::optional;
-use hasup_base::types::{ByteSize, Lsn};
+use hasup_base::types::ByteSize;
 use hasup_postgres::layout::{disk_usage_bytes, free_bytes, remove_dir, sync_dir};
-use hasup_postgres::offline_recovery::OfflineRecovery;
-use hasup_postgres::wal::timeline_history::read_history;
+use hasup_postgres::offline_recovery::{OfflineRecovery, RecoveryEnd};
 use hasup_postgres::{PostgresLayout, PostgresPrograms, restored_cluster};
 
 use crate::api::progress::{ProgressKind, ProgressStatus};
+use crate::cli::commands::restore_choice::describe_stop;
 use crate::cli::output::progress::ProgressLine;
 use crate::cli::output::responses::print_escaped_to_stderr;
 use crate::cli::past_time::format_utc_and_local;
@@ -26,14 +26,22 @@ use crate::daemon::{self, bootstrap, prepared_restore};
 
 /// The most WAL that is on disk during replay: PostgreSQL's default `max_wal_size`.
 const REPLAY_WAL_BYTES_MAX: u64 = 1 << 30;
-/// The size of the header with which a WAL segment begins.
-const SEGMENT_HEADER_BYTES: u64 = 40;
 
 /// A restore of the database that has passed its checks.
 pub(super) struct DatabaseRestore {
     plan: RestorePlan,
     programs: PostgresPrograms,
-    segment_bytes: u64,
+    accepts_damaged_wal: bool,
+}
+
+/// A database that is completely recovered in the staging directory.
+pub(super) struct StagedDatabase {
+    /// The time that the database represents, in Unix milliseconds.
+    pub(super) at_ms: u64,
+    /// Whether only replay has revealed that time, so that the other parts must be chosen again.
+    pub(super) is_time_from_replay: bool,
+    /// The archiving settings that were turned off.
+    pub(super) paused_archiving: BTreeMap<String, String>,
 }
 
 impl DatabaseRestore {
@@ -43,12 +51,13 @@ impl DatabaseRestore {
         target: &Target,
         config: &NodeConfig,
         at_ms: Option<u64>,
+        choice: &RestoreChoice,
     ) -> anyhow::Result<Self> {
         let catalog = super::catalog::load(storage, target, config).await?;
-        if at_ms.is_none() {
+        if at_ms.is_none() && choice.backup.is_none() {
             super::catalog::require_current_history(&catalog)?;
         }
-        let (plan, major) = (catalog.plan_restore(at_ms)?, catalog.postgres_major);
+        let (plan, major) = (RestorePlan::choose(&catalog, at_ms, choice)?, catalog.postgres_major);
         let programs = PostgresPrograms::find(config.postgres.bin_dir.as_deref(), Some(major))
             .with_context(|| format!("the backup can only be restored with PostgreSQL {major}"))?;
         Engine::check_installed(&target.location, major).await?;
@@ -62,11 +71,12 @@ impl DatabaseRestore {
             bootstrap::require_replaceable_pgdata(config)?;
         }
         daemon::ports::require_free_postgres_port(&config.postgres).await?;
-        let restore = Self { plan, programs, segment_bytes: catalog.segment_bytes.max(1) };
+        let restore = Self { plan, programs, accepts_damaged_wal: choice.accepts_damaged_wal };
         let place = daemon::nearest_existing_dir(&layout.pgdata);
         // The files of an interrupted attempt are deleted first.
         let free = free_bytes(place)? + disk_usage_bytes(layout.new_data_staging_dir().path());
-        let needed = restore.plan.backup.database_bytes.saturating_add(restore.wal_bytes().min(REPLAY_WAL_BYTES_MAX));
+        let needed =
+            restore.plan.backup.database_bytes.saturating_add(wal_bytes(&restore.plan).min(REPLAY_WAL_BYTES_MAX));
         ensure!(
             free >= needed,
             "the database needs at least {}, but {} has only {} free. Make room, or choose another disk with \
@@ -78,18 +88,43 @@ impl DatabaseRestore {
         Ok(restore)
     }
 
-    /// Returns the time that the restored database represents, in Unix milliseconds.
-    pub(super) fn restored_at_ms(&self) -> u64 {
-        self.plan.at_ms.unwrap_or(self.plan.archived_until_ms.max(self.plan.backup.finished_at_ms))
+    /// Restores and recovers the database in the staging directory, from the first backup of the plan that works.
+    pub(super) async fn stage(&self, target: &Target, config: &NodeConfig) -> anyhow::Result<StagedDatabase> {
+        let mut plan = self.plan.clone();
+        loop {
+            let staged = self.stage_from(&plan, target, config).await;
+            let Some(EngineError::Fault(fault)) = staged.as_ref().err().and_then(anyhow::Error::downcast_ref) else {
+                return staged;
+            };
+            let next =
+                if self.accepts_damaged_wal { plan.fall_back_before_damage(fault) } else { plan.fall_back(fault) };
+            let Some((older, warning)) = next else { bail!("{fault}{}", self.hint(fault)) };
+            print_escaped_to_stderr(&format!("warning: {warning}"))?;
+            plan = older;
+        }
     }
 
-    /// Returns the amount of archived WAL since the backup.
-    fn wal_bytes(&self) -> u64 {
-        self.plan.archive_end.0.saturating_sub(self.plan.backup.start_lsn.0)
+    /// Returns the sentence that names the flag with which a restore can succeed despite `fault`, if there is one.
+    fn hint(&self, fault: &RestoreFault) -> &'static str {
+        match fault {
+            RestoreFault::DamagedBackup { .. } => {
+                ". An earlier time with --at, or another backup with --backup, may still work"
+            }
+            RestoreFault::NoRestorePoint { .. } => "",
+            RestoreFault::UnusableWal { .. } | RestoreFault::EndedEarly { .. } if self.accepts_damaged_wal => "",
+            RestoreFault::UnusableWal { .. } | RestoreFault::EndedEarly { .. } => match self.plan.is_to_end() {
+                true => ". To restore everything before the damage, add --accept-damaged-wal",
+                false => ". To restore everything before the damage, say --accept-damaged-wal instead of where to stop",
+            },
+        }
     }
 
-    /// Restores and recovers the database in the staging directory. Returns the archiving settings that it paused.
-    pub(super) async fn stage(&self, target: &Target, config: &NodeConfig) -> anyhow::Result<BTreeMap<String, String>> {
+    async fn stage_from(
+        &self,
+        plan: &RestorePlan,
+        target: &Target,
+        config: &NodeConfig,
+    ) -> anyhow::Result<StagedDatabase> {
         let layout = daemon::layout(config);
         let (staging, work) = (layout.new_data_staging_dir(), prepared_restore::work_dir(&config.data_dir));
         let tablespaces = config.data_dir.join("tablespaces");
@@ -102,59 +137,81 @@ impl DatabaseRestore {
         let engine = Engine::new(work.join("engine"));
         engine.configure(&instance_role::with_current_key(target).await?, None)?;
         let staged = PostgresLayout { data_dir: work, pgdata: staging.data(), owner: None };
-        let work = self.restore_and_recover(&engine, &staged, &tablespaces);
+        let work = self.restore_and_recover(plan, &engine, &staged, &tablespaces);
         let recovered = instance_role::while_renewing(&engine, target, work).await;
         // The configuration has the credentials of the original's target.
         remove_dir(engine.dir())?;
-        recovered?;
-        Ok(restored_cluster::pause_outside_effects(&self.programs, &staged).await?)
+        let replayed_ms = recovered?;
+        Ok(StagedDatabase {
+            at_ms: replayed_ms.unwrap_or_else(|| promised_time(plan)),
+            is_time_from_replay: replayed_ms.is_some(),
+            paused_archiving: restored_cluster::pause_outside_effects(&self.programs, &staged).await?,
+        })
     }
 
+    /// Returns the time that replay has reached, unless that is the time that the plan promises.
     async fn restore_and_recover(
         &self,
+        plan: &RestorePlan,
         engine: &Engine,
         staged: &PostgresLayout,
         tablespaces: &Path,
-    ) -> anyhow::Result<()> {
-        let backup = &self.plan.backup;
+    ) -> anyhow::Result<Option<u64>> {
+        let backup = &plan.backup;
         let (size, taken) = (ByteSize(backup.database_bytes), format_utc_and_local(backup.finished_at_ms));
-        print_escaped_to_stderr(&format!("restoring {size} from the database backup of {taken}"))?;
+        print_escaped_to_stderr(&format!("restoring {size} from the database backup of {taken}, {}", backup.label))?;
         let mut line = ProgressLine::default();
         let options = RestoreOptions { tablespaces: Some(tablespaces.to_owned()), ..RestoreOptions::default() };
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "a percentage")]
         let on_percent =
             |percent: f64| show_progress(&mut line, ProgressKind::Copying, percent as u64, "of the backup restored");
-        let restored = engine.restore(&self.plan, &staged.pgdata, &options, on_percent).await;
+        let restored = engine.restore(plan, &staged.pgdata, &options, on_percent).await;
         line.finish()?;
         restored?;
 
-        print_escaped_to_stderr(&format!("replaying WAL up to {}", format_utc_and_local(self.restored_at_ms())))?;
+        let stop = describe_stop(promised_time(plan), plan.point.as_ref());
+        let limit = if self.accepts_damaged_wal { ", or as far as it is intact" } else { "" };
+        print_escaped_to_stderr(&format!("replaying WAL up to {stop}{limit}"))?;
         let recovery = OfflineRecovery {
             programs: self.programs.clone(),
             pgdata: staged.pgdata.clone(),
             scratch_dir: staged.data_dir.join("recovery"),
             tablespaces_dir: tablespaces.to_owned(),
-            settings: engine.recovery_settings(&self.plan, &staged.pgdata)?,
+            settings: engine.recovery_settings(plan, &staged.pgdata)?,
         };
-        let total = self.wal_bytes().div_ceil(self.segment_bytes).max(1);
+        let total = wal_bytes(plan).div_ceil(plan.segment_bytes.max(1)).max(1);
         let on_segment = |done: u64| {
             show_progress(&mut line, ProgressKind::Replaying, done * 100 / total, "of the archive replayed")
         };
         let replayed = recovery.replay_and_end_recovery(on_segment).await;
         line.finish()?;
-        let history = read_history(&staged.wal_dir(), replayed?.timeline)?;
-        let (_, end) =
-            *history.as_ref().and_then(|it| it.ancestors.last()).context("recovery left no timeline history")?;
-        // PostgreSQL takes a missing segment for the end of the archive. With a time, it reports that itself.
-        let last_segment = Lsn(self.plan.archive_end.0.saturating_sub(self.segment_bytes));
-        ensure!(
-            self.plan.at_ms.is_some() || end.0 > last_segment.0 + SEGMENT_HEADER_BYTES,
-            "replay ended at {end}, but the archive should reach {}, so a WAL file is missing in the target. To \
-             restore what comes before it, give an earlier time with --at",
-            self.plan.archive_end
-        );
-        Ok(())
+        let fetched = FetchedWal::read(plan, &staged.pgdata)?;
+        if let (Err(_), Some(fault)) = (&replayed, fetched.explain_failure()) {
+            return Err(EngineError::from(fault).into());
+        }
+        let RecoveryEnd { lsn: end, last_commit_ms, .. } = replayed?;
+        let reached_ms = last_commit_ms.unwrap_or_default().max(backup.started_at_ms);
+        match fetched.check_end(end) {
+            Ok(()) if plan.point.is_none() => return Ok(None),
+            Ok(()) => {}
+            Err(fault) if self.accepts_damaged_wal => print_escaped_to_stderr(&format!(
+                "warning: {fault}. As --accept-damaged-wal is given, the commits from there up to {stop} are lost"
+            ))?,
+            Err(fault) => return Err(EngineError::from(fault).into()),
+        }
+        print_escaped_to_stderr(&format!("replay reached LSN {end} and {}", format_utc_and_local(reached_ms)))?;
+        Ok(Some(reached_ms))
     }
+}
+
+/// Returns the time that a restore without a point represents, in Unix milliseconds.
+fn promised_time(plan: &RestorePlan) -> u64 {
+    plan.at_ms.unwrap_or(plan.archived_until_ms.max(plan.backup.finished_at_ms))
+}
+
+/// Returns the amount of archived WAL since the plan's backup.
+fn wal_bytes(plan: &RestorePlan) -> u64 {
+    plan.archive_end.0.saturating_sub(plan.backup.start_lsn.0)
 }
 
 fn show_progress(line: &mut ProgressLine, work: ProgressKind, percent: u64, what: &str) {

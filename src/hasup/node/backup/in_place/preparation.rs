@@ -6,17 +6,19 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
-use hasup_backup::engine::{EngineError, RestoreOptions};
+use hasup_backup::catalog::RestorePlan;
+use hasup_backup::engine::{EngineError, FetchedWal, RestoreOptions};
 use hasup_base::types::ByteSize;
 use hasup_postgres::controldata::system_identifier;
 use hasup_postgres::layout::free_bytes;
-use hasup_postgres::offline_recovery::OfflineRecovery;
+use hasup_postgres::offline_recovery::{LIBRARIES_SETTING, OfflineRecovery};
 use hasup_postgres::salvage::preserved::DatabaseRelocation;
+use hasup_postgres::temporary_server::node_libraries;
 use hasup_postgres::{PgError, PostgresLayout, restored};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 
-use super::{POLL_INTERVAL, abandon, update};
+use super::{POLL_INTERVAL, abandon, restore_event, update};
 use crate::api::error::ApiError;
 use crate::node::backup::{BackupParts, now_ms};
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
@@ -150,12 +152,41 @@ async fn prepare_unless_ended(
     }
 }
 
+/// Prepares this node's copy from the first backup of the plan that works.
 async fn prepare(
     parts: &BackupParts,
     restore: &InPlaceRestore,
     progress: &Mutex<CopyState>,
 ) -> Result<PreparedCopy, PreparationError> {
-    let (postgres, plan) = (&parts.database.postgres, &restore.plan);
+    let (cluster, mut plan) = (&parts.cluster, restore.plan.clone());
+    loop {
+        let prepared = prepare_from(parts, restore.id, &plan, progress).await;
+        let Err(PreparationError::Engine(EngineError::Fault(fault))) = &prepared else { return prepared };
+        let Some((older, warning)) = plan.fall_back(fault) else { return prepared };
+        let (step, warning) =
+            ("the in-place restore falls back to an older backup", format!("{}: {warning}", cluster.local_node.name));
+        tracing::warn!(warning, "{step}");
+        let event = restore_event(cluster, step.to_owned(), warning.clone());
+        let add = |restore: &mut InPlaceRestore| {
+            if !restore.warnings.contains(&warning) {
+                restore.warnings.push(warning.clone());
+            }
+        };
+        // The caller drops this future when the restore has moved on.
+        while update(cluster, (restore.id, &RestorePhase::Preparing), Some(event.clone()), add).await.is_err() {
+            sleep(RETRY_DELAY).await;
+        }
+        plan = older;
+    }
+}
+
+async fn prepare_from(
+    parts: &BackupParts,
+    id: u64,
+    plan: &RestorePlan,
+    progress: &Mutex<CopyState>,
+) -> Result<PreparedCopy, PreparationError> {
+    let postgres = &parts.database.postgres;
     let bytes = plan.backup.database_bytes.saturating_add(plan.backup.database_bytes / 10);
     let staging = postgres.run_blocking(move |layout| Ok(create_staging_dir(layout, bytes))).await??;
     // A copy that a killed daemon left running must not write into this one.
@@ -166,23 +197,29 @@ async fn prepare(
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is a percentage")]
         let on_percent = |percent: f64| *progress.lock() = CopyState::Copying(percent as u8);
         target.engine.restore(plan, &pgdata, &options, on_percent).await?;
+        let mut settings = target.engine.recovery_settings(plan, &pgdata)?;
+        settings.push((LIBRARIES_SETTING, node_libraries(postgres.programs(), postgres.layout()).await));
         let recovery = OfflineRecovery {
             programs: postgres.programs().clone(),
             pgdata: pgdata.clone(),
             scratch_dir: postgres.layout().config_dir().join("restore"),
             tablespaces_dir: staging.join("tablespaces"),
-            settings: target.engine.recovery_settings(plan, &pgdata)?,
+            settings,
         };
-        Ok::<_, PreparationError>(
-            recovery.replay_to_standby(|read| *progress.lock() = CopyState::Replaying(read)).await?,
-        )
+        let replayed = recovery.replay_to_standby(|read| *progress.lock() = CopyState::Replaying(read)).await;
+        if replayed.is_err()
+            && let Some(fault) = FetchedWal::read(plan, &pgdata)?.explain_failure()
+        {
+            return Err(EngineError::from(fault).into());
+        }
+        Ok::<_, PreparationError>(replayed?)
     };
     let end = tokio::select! {
         end = work => end?,
         Err(error) = watch_free_space(parts, &staging) => return Err(error),
     };
     let own = parts.cluster.store.state().identity.as_ref().and_then(|identity| identity.system_identifier);
-    let copy = PreparedCopy { id: restore.id, pgdata, end };
+    let copy = PreparedCopy { id, pgdata, end };
     postgres.run_blocking(move |layout| Ok(accept_copy(layout, &copy, own).map(|()| copy))).await?
 }
 

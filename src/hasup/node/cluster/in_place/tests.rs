@@ -40,11 +40,15 @@ fn committed_restore(switched: &[u64]) -> InPlaceRestore {
             at_ms: Some(1),
             archive_end: Lsn(900),
             archived_until_ms: 2,
+            point: None,
+            segment_bytes: 16 << 20,
+            fallbacks: Vec::new(),
         },
         phase: RestorePhase::Switching,
         copies: (1..=3).map(|node| (NodeId(node), CopyState::Ready(RESTORED_END))).collect(),
         switched: switched.iter().map(|node| (NodeId(*node), DataIncarnation(2))).collect(),
         committed: 7,
+        warnings: Vec::new(),
     }
 }
 

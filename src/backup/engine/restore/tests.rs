@@ -1,0 +1,117 @@
+//! Tests of the script that fetches WAL, with a directory in place of the engine, and of the verdict on a recovery.
+
+use std::process::Command;
+
+use hasup_base::types::Timeline;
+use tempfile::TempDir;
+
+use super::*;
+use crate::catalog::{BackupKind, DatabaseBackup, Stanza};
+
+const SEGMENT: u64 = 16 << 20;
+/// The SHA-1 of `abc`.
+const CHECKSUM: &str = "a9993e364706816aba3e25717850c26c9cd0d89d";
+const FAKE_ENGINE: &str = r#"engine() {
+    [ -d repo ] || return 103
+    [ "$1" = repo-ls ] && { ls repo | grep "^${2##*/}"; return; }
+    cp "repo/$2"-* "$3" 2>/dev/null
+}
+archive=archive
+dir=data.fetch
+"#;
+
+fn name(timeline: u32, number: u64) -> String {
+    format!("{timeline:08X}{number:016X}")
+}
+
+/// A restore on timeline 2, whose archive should end with segment 3.
+struct Restore {
+    dir: TempDir,
+    plan: RestorePlan,
+}
+
+impl Restore {
+    fn new(segments: &[(u32, u64, &str)]) -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        for folder in ["repo", "data.fetch"] {
+            fs::create_dir(dir.path().join(folder)).unwrap();
+        }
+        for (timeline, number, text) in segments {
+            fs::write(dir.path().join(format!("repo/{}-{CHECKSUM}.zst", name(*timeline, *number))), text).unwrap();
+        }
+        fs::write(dir.path().join("script"), [FAKE_ENGINE, &rerun::shell_variables(), FETCH_SCRIPT].concat()).unwrap();
+        let backup = DatabaseBackup {
+            label: "b".to_owned(),
+            kind: BackupKind::Full,
+            started_at_ms: 0,
+            finished_at_ms: 0,
+            timeline: Timeline(1),
+            start_lsn: Lsn(0),
+            stop_lsn: Lsn(1),
+            database_bytes: 0,
+            stored_bytes: 0,
+            has_page_errors: false,
+            stanza: Stanza::default(),
+            is_damaged: false,
+        };
+        let plan = RestorePlan {
+            backup,
+            timeline: Timeline(2),
+            at_ms: None,
+            archive_end: Lsn(4 * SEGMENT),
+            archived_until_ms: 0,
+            point: None,
+            segment_bytes: SEGMENT,
+            fallbacks: Vec::new(),
+        };
+        Self { dir, plan }
+    }
+
+    /// Asks for each segment as PostgreSQL would, and returns the exit statuses.
+    fn fetch(&self, segments: &[(u32, u64)]) -> Vec<i32> {
+        let fetch = |(timeline, number): &(u32, u64)| {
+            let mut command = Command::new("/bin/sh");
+            command.args(["script", &name(*timeline, *number), "out"]).current_dir(self.dir.path());
+            let (status, out) = (command.output().unwrap().status, self.dir.path().join("out"));
+            assert_eq!(fs::read_to_string(&out).ok().as_deref(), status.success().then_some("abc"));
+            let _absent = fs::remove_file(out);
+            status.code().unwrap()
+        };
+        segments.iter().map(fetch).collect()
+    }
+
+    fn fetched(&self) -> FetchedWal<'_> {
+        FetchedWal::read(&self.plan, &self.dir.path().join("data")).unwrap()
+    }
+}
+
+#[test]
+fn replay_must_reach_the_end_of_the_archive() {
+    let restore = Restore::new(&[(2, 1, "abc"), (2, 2, "abc"), (2, 3, "abc")]);
+    assert_eq!(restore.fetch(&[(2, 1), (2, 2), (2, 3)]), [0, 0, 0]);
+    let (reached, promised) = (Lsn(3 * SEGMENT + 800), restore.plan.archive_end);
+    assert_eq!(restore.fetched().check_end(reached), Err(RestoreFault::EndedEarly { reached, promised }));
+    assert_eq!(restore.fetch(&[(2, 4)]), [1]);
+    assert_eq!(restore.fetched().check_end(reached), Ok(()));
+}
+
+#[test]
+fn damaged_or_missing_segment_is_withheld_and_not_replaced_by_an_abandoned_one() {
+    for (third, is_missing) in [((2, 3, "abd"), false), ((2, 9, "abc"), true)] {
+        let mut restore = Restore::new(&[(2, 2, "abc"), third, (1, 3, "abc")]);
+        assert_eq!(restore.fetch(&[(2, 2), (2, 3), (1, 3), (2, 3)]), [0, 1, 1, 1]);
+        let fault = RestoreFault::UnusableWal { name: name(2, 3), start: Lsn(3 * SEGMENT), is_missing };
+        assert_eq!(restore.fetched().check_end(Lsn(3 * SEGMENT)), Err(fault.clone()));
+        assert_eq!(restore.fetched().explain_failure(), Some(fault));
+        restore.plan.at_ms = Some(1);
+        assert_eq!(restore.fetched().check_end(Lsn(3 * SEGMENT)), Ok(()), "PostgreSQL has only read ahead");
+    }
+}
+
+#[test]
+fn unreachable_target_is_fatal_and_no_fault_of_its_contents() {
+    let restore = Restore::new(&[]);
+    fs::remove_dir(restore.dir.path().join("repo")).unwrap();
+    assert_eq!(restore.fetch(&[(2, 1)]), [126]);
+    assert_eq!(restore.fetched().explain_failure(), None);
+}
