@@ -136,10 +136,10 @@ async fn recovery_follows_the_source_and_stops_after_the_last_commit(bin: Option
     let (primary, standby) = (source.recovery("primary", Some(&time)), source.recovery("standby", Some(&time)));
     let end = primary.replay_and_end_recovery(|_| {}).await.unwrap();
     restored_cluster::pause_outside_effects(&source.programs, &layout(&primary)).await.unwrap();
-    assert_eq!(read(&primary, "shop", "select count(*) from rows").await, "30000");
+    assert_eq!(read(&primary, "shop", "select count(*) from public.rows").await, "30000");
     assert_eq!(read(&primary, "postgres", &state).await, "120 pending t 120 3");
     assert_eq!(standby.replay_to_standby(|_| {}).await.unwrap().lsn, end.lsn);
-    assert_eq!(read(&standby, "shop", "select count(*) from rows").await, "30000");
+    assert_eq!(read(&standby, "shop", "select count(*) from public.rows").await, "30000");
 
     let whole = source.recovery("whole", None);
     let later = whole.replay_and_end_recovery(|_| {}).await.unwrap();

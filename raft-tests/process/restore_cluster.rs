@@ -5,7 +5,7 @@ use std::fs;
 use std::net::TcpListener;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use nix::unistd::User;
@@ -19,6 +19,7 @@ use tempfile::TempDir;
 use crate::consul::{get, put};
 use crate::files::{declare_uploads, write_upload};
 use crate::node::{TestNode, find_active, is_healthy_cluster, start_cluster, wait_for_check};
+use crate::restore::finish;
 use crate::services::RootProcess;
 
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -425,7 +426,9 @@ fn restore_can_be_killed_in_every_step_and_never_serves_half_of_it() {
         }
         child.kill().unwrap();
         child.wait().unwrap();
-        if node.data_dir().join("restore-from").exists() {
+        // The work directory is deleted just after the node is complete.
+        let is_complete = exists("identity.json")(&node) && !exists("begin.json")(&node);
+        if exists("restore-from")(&node) && !is_complete {
             node.try_start(&["start"]).assert_fails(3, &["`hasup start --from` did not finish"]);
         }
         if number == 0 {
@@ -593,8 +596,11 @@ fn every_kind_of_restore_falls_back_and_stops_at_an_lsn_or_a_restore_point() {
     let _slot = acquire_test_slot();
     let history = DamagedHistory::create(210);
     let DamagedHistory { node, target, damaged, lsn, segments } = &history;
-    let shell =
-        |flags: &[&str]| node.hasup(&[&["restore", "--shell"], flags, &["--", "-Atc", DamagedHistory::ROWS]].concat());
+    let shell = |flags: &[&str]| {
+        let mut command = node.command(&[&["restore", "--shell"], flags].concat());
+        command.args(["--", "-Atc", DamagedHistory::ROWS]);
+        finish(command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
+    };
     let latest = shell(&["--at", "now"]);
     assert!(latest.out.trim() == "1,2,3" && latest.err.contains("The older backup"), "{latest:?}");
     shell(&["--at", "now", "--backup", damaged]).assert_fails(1, &["damaged or incomplete"]);

@@ -81,7 +81,9 @@ fn printed_sql_loses_and_doubles_no_row_and_subscribers_get_no_copy() {
          delete from sales where ctid = (select min(ctid) from sales)");
     node.sql_in("app", "create publication everything for all tables");
     node.sql_in("app", "select from pg_create_logical_replication_slot('subscriber', 'pgoutput')");
-    let [orders, log, sales, sales_2] = ["orders", "log", "sales", "sales_2"].map(|it| restore_table(&node, &at, it));
+    let [orders, log, sales] = ["orders", "log", "sales"].map(|it| restore_table(&node, &at, it));
+    // The copy of `sales` has a partition `old_sales_2`.
+    let sales_2 = restore(&node, &at, &["--database", "app", "--table", "sales_2", "--as", "dropped_sales"]).out;
 
     let changes = "select count(*) from pg_logical_slot_get_binary_changes(
         'subscriber', null, null, 'proto_version', '1', 'publication_names', 'everything') where get_byte(data, 0) = 73";

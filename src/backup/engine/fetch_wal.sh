@@ -95,8 +95,8 @@ fi
 [ -e "$dir/$name" ] || get_segment "$name"
 case $? in
     0) mv "$dir/$name" "$destination" || fail ;;
-    "$MISSING") echo "$name missing" >"$stop" && exit 1 || fail ;;
-    "$DAMAGED") echo "$name damaged" >"$stop" && exit 1 || fail ;;
+    "$MISSING") echo "$name missing" >"$stop" || fail; exit 1 ;;
+    "$DAMAGED") echo "$name damaged" >"$stop" || fail; exit 1 ;;
     *) fail ;;
 esac
 

@@ -31,7 +31,7 @@ use tokio::time::{Instant, timeout};
 use super::catalog::{CatalogCopies, CatalogError, CatalogWriter};
 use super::continuity::{self, Break, Continuity, ContinuityError, OwnWal};
 use super::peer::{self, BackupPeerRequest};
-use super::records::BackupResults;
+use super::records::{BackupResults, CatalogRecord};
 use super::target::OpenTarget;
 use super::{now_ms, probe, retention};
 use crate::api::error::{ApiError, ErrorCode};
@@ -236,7 +236,11 @@ impl ArchiveSession<'_> {
         if self.archiver.must_recheck.swap(false, Ordering::SeqCst) {
             self.followed = None;
         }
-        let history = self.follow(&wal).await?;
+        let followed = self.follow(&wal).await;
+        if followed.is_err() {
+            let _retried = self.report_gap_without_target(&wal).await;
+        }
+        let history = followed?;
         // The backlog comes first, so that no mostly empty segments are added to it while the target is down.
         self.archive_segments(&history, &wal).await?;
 
@@ -498,8 +502,31 @@ impl ArchiveSession<'_> {
     /// Records that WAL was lost, and continues the archive at the current segment. The schedule then starts a full
     /// backup.
     async fn skip_gap(&mut self, history: &WalHistory, wal: &PrimaryWal, missing: &str) -> Result<(), String> {
-        let (cluster, settings) = (&self.archiver.cluster, &self.target.settings);
         let until_ms = self.catalog.get().await.ok().and_then(|it| it.ranges().last().map(|range| range.until_ms));
+        self.report_gap(until_ms, missing).await?;
+        let started = self.catalog.update(|catalog| catalog.start_span(history, wal.flushed, now_ms())).await;
+        started.map(drop).map_err(|error| error.to_string())
+    }
+
+    /// Reports a gap if the next segment to archive is gone, by the store's catalog, as the target may be down.
+    async fn report_gap_without_target(&self, wal: &PrimaryWal) -> Result<(), String> {
+        let (postgres, size) = (&self.archiver.database.postgres, wal.segment_bytes);
+        let stored = CatalogRecord::of(&self.archiver.cluster.store.state(), &self.target.settings);
+        let Some(catalog) = stored.map_err(|error| error.to_string())? else { return Ok(()) };
+        let history = retention::read_history(postgres, wal.timeline)?;
+        let Some(start) = catalog.next_segment(&history).filter(|it| it.0 + size <= wal.flushed.0) else {
+            return Ok(());
+        };
+        let name = segment_name(history.timeline_before(Lsn(start.0 + size)), start, size);
+        if optional::exists(postgres.layout().wal_dir().join(&name)).map_err(|error| error.to_string())? {
+            return Ok(());
+        }
+        self.report_gap(catalog.ranges().last().map(|range| range.until_ms), &name).await
+    }
+
+    /// Records once that the segment `missing` is lost, and that the archive ends at `until_ms`.
+    async fn report_gap(&self, until_ms: Option<u64>, missing: &str) -> Result<(), String> {
+        let (cluster, settings) = (&self.archiver.cluster, &self.target.settings);
         let since = until_ms.map(|until_ms| format!(" after {}", format_utc(until_ms))).unwrap_or_default();
         let message = format!("the WAL archive has a gap{since}: WAL was removed before it could be archived");
         let known = BackupResults::of(&cluster.store.state(), settings).map_err(|error| error.to_string())?.gap;
@@ -517,7 +544,6 @@ impl ArchiveSession<'_> {
             let record = |results: &mut BackupResults| results.gap = Some(gap.clone());
             BackupResults::update(cluster, settings, Some(event), record).await.map_err(|error| error.message)?;
         }
-        let started = self.catalog.update(|catalog| catalog.start_span(history, wal.flushed, now_ms())).await;
-        started.map(drop).map_err(|error| error.to_string())
+        Ok(())
     }
 }

@@ -74,7 +74,8 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
     let state = cluster.store.read().await?;
     let old = state.record::<BackupSettings>()?;
     // A shorter retention must be accepted although the target is full.
-    let keeps_target = body.target.is_none() && old.as_ref().is_some_and(|old| old.is_enabled);
+    let keeps_target =
+        body.target.is_none() && body.encryption.is_none() && old.as_ref().is_some_and(|old| old.is_enabled);
     let has_temporary_key =
         body.target.as_ref().is_some_and(|target| matches!(target.credentials, Credentials::TemporaryKey { .. }));
     let mut settings = merge_settings(parts, old.as_ref(), body)?;
