@@ -130,21 +130,21 @@ async fn recovery_follows_the_source_and_stops_after_the_last_commit(bin: Option
 
     let state = format!(
         "select concat_ws(' ', (select count(*) from pg_replication_origin_status), \
-         (select gid from pg_prepared_xacts), pg_xact_commit_timestamp('{xid}') is not null, \
+         (select count(*) from pg_ls_dir('pg_twophase')), pg_xact_commit_timestamp('{xid}') is not null, \
          current_setting('max_connections'), current_setting('max_prepared_transactions'))"
     );
     let (primary, standby) = (source.recovery("primary", Some(&time)), source.recovery("standby", Some(&time)));
     let end = primary.replay_and_end_recovery(|_| {}).await.unwrap();
     restored_cluster::pause_outside_effects(&source.programs, &layout(&primary)).await.unwrap();
     assert_eq!(read(&primary, "shop", "select count(*) from public.rows").await, "30000");
-    assert_eq!(read(&primary, "postgres", &state).await, "120 pending t 120 3");
+    assert_eq!(read(&primary, "postgres", &state).await, "120 1 t 120 3");
     assert_eq!(standby.replay_to_standby(|_| {}).await.unwrap().lsn, end.lsn);
     assert_eq!(read(&standby, "shop", "select count(*) from public.rows").await, "30000");
 
     let whole = source.recovery("whole", None);
     let later = whole.replay_and_end_recovery(|_| {}).await.unwrap();
     assert!(later.lsn > end.lsn && later.last_commit_ms >= end.last_commit_ms && end.last_commit_ms.is_some());
-    assert_eq!(read(&whole, "postgres", &state).await, "120 pending t 120 3");
+    assert_eq!(read(&whole, "postgres", &state).await, "120 1 t 120 3");
     assert_eq!(read(&whole, "postgres", "select count(*) from pg_database where datname = 'shop'").await, "0");
     assert!(std::fs::metadata(&marker).is_err(), "a command of the source has run");
 

@@ -37,9 +37,11 @@ impl Restore {
             fs::create_dir(dir.path().join(folder)).unwrap();
         }
         for (timeline, number, text) in segments {
-            fs::write(dir.path().join(format!("repo/{}-{CHECKSUM}.zst", name(*timeline, *number))), text).unwrap();
+            let object = dir.path().join(format!("repo/{}-{CHECKSUM}.zst", name(*timeline, *number)));
+            write_durably(&object, text.as_bytes(), 0o600).unwrap();
         }
-        fs::write(dir.path().join("script"), [FAKE_ENGINE, &rerun::shell_variables(), FETCH_SCRIPT].concat()).unwrap();
+        let script = [FAKE_ENGINE, &rerun::shell_variables(), FETCH_SCRIPT].concat();
+        write_durably(&dir.path().join("script"), script.as_bytes(), 0o600).unwrap();
         let backup = DatabaseBackup {
             label: "b".to_owned(),
             kind: BackupKind::Full,

@@ -35,7 +35,8 @@ pub struct RestoreFlags {
     #[arg(long = "as", value_name = "NAME", requires = "database")]
     pub(crate) new_name: Option<String>,
     /// End the hold after `hasup start --from`: start services, addresses, subscriptions and archiving
-    #[arg(long, group = "action", conflicts_with_all = ["at", "choice", "shell", "database", "in_place", "cancel"])]
+    #[arg(long, group = "action")]
+    #[arg(conflicts_with_all = ["at", "lsn", "restore_point", "backup", "shell", "database", "in_place", "cancel"])]
     pub(crate) confirm_original_gone: bool,
     /// Roll the whole database of the cluster back; see `hasup manual restore-in-place`
     #[arg(long, group = "action", conflicts_with_all = ["shell", "database"])]
@@ -44,7 +45,8 @@ pub struct RestoreFlags {
     #[arg(long, requires = "in_place", conflicts_with_all = ["shell", "database"])]
     pub(crate) yes: bool,
     /// Cancel the in-place restore that is being prepared
-    #[arg(long, group = "action", conflicts_with_all = ["at", "choice", "shell", "database", "in_place"])]
+    #[arg(long, group = "action")]
+    #[arg(conflicts_with_all = ["at", "lsn", "restore_point", "backup", "shell", "database", "in_place"])]
     pub(crate) cancel: bool,
     /// Let this role's functions run with the rights of the owners of the tables that use them
     #[arg(long, value_name = "ROLE", requires = "database", conflicts_with = "shell")]
