@@ -7,6 +7,7 @@ use hasup_backup::encryption::Passphrase;
 use hasup_backup::target::Target;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, Schema, Type};
 
 use crate::api::progress::ProgressStatus;
 use crate::api::restore_copy::{CopyPlanBody, CopyPollBody, CopyStartBody, RestoreTestStatus};
@@ -98,6 +99,14 @@ pub struct BackupEnableBody {
     #[schema(value_type = Option<Object>)]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub encryption: Option<EncryptionChoice>,
+}
+
+/// Returns the schema of an optional [`WalPoint`], whose crate has no schemas.
+fn wal_point_schema() -> Schema {
+    let of_type = |kind: Type| ObjectBuilder::new().schema_type(kind);
+    let variant = |name: &str| ObjectBuilder::new().property(name, of_type(Type::String)).required(name);
+    let variants = OneOfBuilder::new().item(of_type(Type::Null)).item(variant("lsn")).item(variant("restore_point"));
+    Schema::OneOf(variants.description(Some("The LSN or the restore point that the database goes back to.")).build())
 }
 
 /// An operator's explicit choice about the encryption of a target.
@@ -198,7 +207,7 @@ pub struct InPlaceRestoreStatus {
     pub at_ms: u64,
     /// The LSN or the restore point that the database goes back to.
     #[serde(default)]
-    #[schema(value_type = Option<Object>)]
+    #[schema(schema_with = wal_point_schema)]
     pub point: Option<WalPoint>,
     pub state: InPlaceRestoreState,
     /// The current step, or the reason why the restore was abandoned.
