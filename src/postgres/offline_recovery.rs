@@ -45,7 +45,7 @@ pub struct RecoveryEnd {
     pub last_commit_ms: Option<u64>,
 }
 
-/// What the log of a recovery has shown so far.
+/// The progress of WAL replay, as parsed from the server log.
 #[derive(Debug, Default)]
 struct ReplayProgress {
     /// The name of the last fetched segment without its timeline, and the number of different segments.

@@ -98,12 +98,12 @@ pub fn set_launcher(program: PathBuf) {
     LAUNCHER.get_or_init(|| program);
 }
 
-/// What becomes of the data directory of a temporary server.
+/// The durability that the data directory of a temporary server needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// It is kept, so every change is made durable.
+    /// The directory is kept, so every change is made durable.
     Kept,
-    /// It is deleted after use or after a crash.
+    /// The directory is deleted after use or after a crash.
     Disposable,
 }
 

@@ -33,7 +33,7 @@ const LIMIT_MAX: u64 = 262_143;
 /// The amount of replayed WAL after which PostgreSQL tries a restartpoint, which lets it delete that WAL.
 const RESTARTPOINT_MIB: u64 = 256;
 
-/// What a temporary server has learned about its source.
+/// The libraries and limits that a temporary server takes from the backed-up server.
 #[derive(Debug, Default)]
 pub(super) struct SourceSettings {
     libraries: Vec<String>,
