@@ -46,6 +46,9 @@ impl TimelineHistory {
                 return Err(format!("`{line}` is out of order in the history of timeline {timeline}"));
             }
             history.is_placeholder |= columns.next() == Some(PLACEHOLDER_REASON);
+            // A recovery that stops on an ancestor of its target timeline keeps the later switch points in the file.
+            // PostgreSQL reads the newest line first, and so never reaches them.
+            history.ancestors.iter_mut().rev().take_while(|(_, end)| *end > lsn).for_each(|(_, end)| *end = lsn);
             history.ancestors.push((number, lsn));
         }
         Ok(history)
@@ -238,6 +241,14 @@ mod tests {
         let mut told: Vec<_> = fs::read_dir(&status).unwrap().map(|entry| entry.unwrap().file_name()).collect();
         told.sort();
         assert_eq!(told, ["00000003.history.ready", "00000004.history.done"]);
+    }
+
+    #[test]
+    fn switch_points_after_the_end_of_a_recovery_do_not_count() {
+        let parsed = TimelineHistory::parse(Timeline(5), "1\t0/10\tx\n3\t0/80\tx\n4\t0/40\tx\n").unwrap();
+        assert_eq!([0x10, 0x40, 0x41].map(|lsn| parsed.timeline_before(Lsn(lsn)).0), [1, 3, 5]);
+        let divergence = find_divergence(wal_position(3, 0x60), &history(3, &[(1, 0x10)]), &parsed);
+        assert_eq!(divergence, Divergence::At(Lsn(0x40)));
     }
 
     #[test]
