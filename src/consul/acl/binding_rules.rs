@@ -109,7 +109,7 @@ fn validate_rule(access: &AclTable, rule: &AclBindingRule) -> Result<(), HttpErr
     // A negated test of a misspelled name would match every login.
     let is_mapped =
         |(kind, name): &(&str, &str)| if *kind == "list" { config.maps_list(name) } else { config.maps_value(name) };
-    if let Some((kind, name)) = selector.claims().into_iter().find(|claim| !is_mapped(claim)) {
+    if let Some((kind, name)) = selector.claims_matching_if_absent().into_iter().find(|claim| !is_mapped(claim)) {
         return Err(invalid(format!("Selector is invalid: the auth method maps no claim to {kind}.{name}")));
     }
     let sample = |name: &str| config.maps_value(name).then_some("sample");

@@ -30,15 +30,18 @@ impl ClaimSelector {
         Ok(Self(Some(require_claims_of_patterns(expression))))
     }
 
-    /// Returns the claims that the selector tests by name, each as `value` or `list` and the name.
-    pub(crate) fn claims(&self) -> Vec<(&str, &str)> {
-        let (mut claims, mut open) = (Vec::new(), Vec::from_iter(&self.0));
-        while let Some(expression) = open.pop() {
+    /// Returns the claims whose absence helps a login to match, each as `value` or `list` and the name.
+    pub(crate) fn claims_matching_if_absent(&self) -> Vec<(&str, &str)> {
+        let nothing = serde_json::json!({ "value": {}, "list": {} });
+        let (mut claims, mut open) = (Vec::new(), Vec::from_iter(self.0.iter().map(|root| (root, true))));
+        while let Some((expression, wanted)) = open.pop() {
             match expression {
-                Expression::Or(terms) | Expression::And(terms) => open.extend(terms),
-                Expression::Not(term) => open.push(term),
+                Expression::Or(terms) | Expression::And(terms) => open.extend(terms.iter().map(|term| (term, wanted))),
+                Expression::Not(term) => open.push((term, !wanted)),
                 Expression::Test { path, .. } => {
-                    claims.extend(path.first().zip(path.get(1)).map(|(kind, name)| (&**kind, &**name)))
+                    if expression.is_true(&nothing, &mut StepBudget(RESTRICTED_STEPS)) == wanted {
+                        claims.extend(path.first().zip(path.get(1)).map(|(kind, name)| (&**kind, &**name)));
+                    }
                 }
             }
         }
