@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use crate::agent::poll_until;
-use crate::node::{TestNode, start_cluster};
+use crate::node::{TestNode, find_active, start_cluster};
 
 /// Timeout for one request, which may wait for an election.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
@@ -20,7 +20,7 @@ pub(crate) struct ConsulCluster {
     pub(crate) token: String,
     /// A temporary directory for the clients' files.
     pub(crate) folder: TempDir,
-    /// The index of a node that was a follower after the start. Clients use it, and it is never killed.
+    /// The index of the active node, from which Raft's leadership moves away. Clients use it, and it is never killed.
     survivor: usize,
 }
 
@@ -35,7 +35,7 @@ impl ConsulCluster {
     pub(crate) fn start(number: u8) -> Self {
         let nodes = start_cluster(number, &["--no-postgres", "--options", "check_ttl_multiplier=3"]);
         let mut cluster = Self { nodes, token: String::new(), folder: tempfile::tempdir().unwrap(), survivor: 0 };
-        cluster.survivor = (cluster.leader() + 1) % 3;
+        cluster.survivor = find_active(&cluster.nodes);
         let has_nodes = |nodes: &Value| nodes.as_array().is_some_and(|nodes| nodes.len() == 3);
         poll_until("the nodes in the catalog", || cluster.try_get("catalog/nodes").filter(has_nodes));
         cluster
@@ -90,17 +90,9 @@ impl ConsulCluster {
         })
     }
 
-    /// Kills the Raft leader with SIGKILL, and returns its index without waiting for an election. If the clients' node
-    /// leads, it first hands the leadership over.
+    /// Kills the Raft leader with SIGKILL, and returns its index without waiting for an election.
     pub(crate) fn kill_leader(&mut self) -> usize {
-        let leader = poll_until("a leader on another node than the clients'", || {
-            let leader = self.leader();
-            if leader == self.survivor {
-                self.send("POST", "operator/raft/transfer-leader", "");
-                return None;
-            }
-            Some(leader)
-        });
+        let leader = poll_until("a leader on another node", || Some(self.leader()).filter(|it| *it != self.survivor));
         self.nodes[leader].kill();
         leader
     }

@@ -58,7 +58,7 @@ fn assert_repaired(nodes: &[TestNode; 3]) {
     for node in nodes {
         let rows = "select count(*) filter (where n between 101 and 200), count(*) filter (where n > 1000) from t";
         node.wait_for_status("it has the cluster's rows and key", |_| {
-            node.sql(rows) == "0|100" && read_local_key(node, "a") == "new"
+            node.accepts_connections() && node.sql(rows) == "0|100" && read_local_key(node, "a") == "new"
         });
         wait_for_check(node, "no difference is reported", |check| !check.out.contains("replicated state"));
         assert!(!node.log().contains("panicked"), "{}", node.log());
