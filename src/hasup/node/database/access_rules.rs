@@ -211,6 +211,8 @@ impl AccessRuleSync {
             Ok(()) | Err(Obstacle::NoServer) => (index, None, true),
             Err(Obstacle::Refused(why)) => (index, Some(why.clone()), !self.rejects_clients()),
             Err(Obstacle::CatchingUp) => (0, None, self.condition() != Some(NodeCondition::ClientsRejected)),
+            // A server that has just started has no socket yet.
+            Err(Obstacle::Failed(_)) if self.condition() == Some(NodeCondition::AccessRulesPending) => (0, None, true),
             Err(Obstacle::NoCopy | Obstacle::Failed(_)) => (0, None, self.database.postgres.postmaster().is_none()),
         };
         let warning = match (result, files) {
