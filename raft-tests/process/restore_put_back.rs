@@ -136,7 +136,8 @@ fn copy_stays_out_of_live_parents_sequences_and_published_schemas() {
     let node = start_with_setting(68, "wal_level=logical");
     let sql = |statement: &str| node.sql_in("app", &format!("set role app; {statement}"));
     sql("create sequence numbers; create table parent (id serial, code text default 'A' || nextval('numbers'));
-         create table child () inherits (parent); insert into child select from generate_series(1, 5)");
+         create table child () inherits (parent); insert into child select from generate_series(1, 5);
+         create table documents as select lo_from_bytea(0, 'text'); create unlogged table cache as select 1");
     let _target = enable_backups(&node, &[]);
     let at = moment();
     sql("truncate parent restart identity; alter sequence numbers restart");
@@ -159,6 +160,14 @@ fn copy_stays_out_of_live_parents_sequences_and_published_schemas() {
     sql("drop table child, old_child");
     assert_eq!(paste(&node, &restore_table(&node, &at, "child"), "To put "), "");
     assert_eq!(sql("select count(*) from parent"), "5");
+
+    node.sql_in("app", "drop table child; create role other; create table child (); alter table child owner to other");
+    let foreign = restore_table(&node, &at, "child");
+    assert!(foreign.contains("now belongs to other") && !foreign.contains("INSERT"), "{foreign}");
+
+    assert!(restore_table(&node, &at, "documents").contains("Large objects that the rows refer to are not restored"));
+    let database = restore(&node, &at, &["--database", "app"]);
+    assert!(database.out.contains("no rows of unlogged tables"), "{database:?}");
 }
 
 #[test]

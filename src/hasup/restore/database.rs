@@ -81,6 +81,8 @@ async fn restore_as(
     let replication =
         omit(&mut entries, |it| it.kind.starts_with("PUBLICATION") || it.kind.starts_with("SUBSCRIPTION"));
 
+    let has_unlogged_tables = entries.iter().any(|entry| entry.definition.starts_with("CREATE UNLOGGED TABLE "));
+
     let create = rename_database(&database.definition, old, staging);
     let create = format!(
         "{} OWNER = {} CONNECTION LIMIT = 0",
@@ -105,6 +107,9 @@ async fn restore_as(
     let lacking: Vec<_> = lacking.map(|entry| format!("{} {}", entry.kind.to_lowercase(), entry.name)).collect();
     if !lacking.is_empty() {
         advice += &format!("\nThe copy takes no part in logical replication. It lacks: {}.\n", lacking.join(", "));
+    }
+    if has_unlogged_tables {
+        advice += "\nBackups hold no rows of unlogged tables, so those of the copy are empty.\n";
     }
     Ok(Loaded { name, rows, advice, skipped: skipped.describe() })
 }

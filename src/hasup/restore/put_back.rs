@@ -187,6 +187,15 @@ pub(super) async fn advise(
         return Ok((root.copy.clone(), paragraphs.join("\n\n")));
     }
 
+    if let Some(other) = other_owner(session, root, owner).await? {
+        paragraphs.push(format!(
+            "{} now belongs to {other}, and not to {owner}, so it may be another table. Inserting into it would show the rows to \
+             that role, and run its triggers with your privileges. If you trust it, make {owner} the owner and restore \
+             the table again to get the SQL.",
+            root.live
+        ));
+        return Ok((root.copy.clone(), paragraphs.join("\n\n")));
+    }
     let (mut pairs, mut orphans) = (vec![read_pair(session, copy, table.database, root).await?], Vec::new());
     for (names, _) in names.iter().zip(&table.relations).skip(1).filter(|(_, relation)| relation.is_plain_table) {
         match names.is_in_family {
@@ -209,6 +218,15 @@ pub(super) async fn advise(
         "Nothing is dropped. Drop the table that you no longer need when you have checked the result.".to_owned(),
     );
     Ok((root.copy.clone(), paragraphs.join("\n\n")))
+}
+
+/// Returns the owner of the relation with the table's old name, unless that role has all rights of the former `owner`.
+async fn other_owner(session: &ClusterSession<'_>, root: &Names, owner: &str) -> Result<Option<String>, RestoreError> {
+    let (live, owner) = (quote_text(&root.live), quote_text(owner));
+    let sql = format!(
+        "select relowner::regrole from pg_class where oid = to_regclass({live}) and not pg_has_role(relowner, {owner}, 'member')"
+    );
+    Ok(session.values(&sql).await?.pop())
 }
 
 async fn read_names(session: &ClusterSession<'_>, relations: &[Renamed<'_>]) -> Result<Vec<Names>, RestoreError> {

@@ -259,6 +259,18 @@ async fn restore_in(
     let (database, owner) = (&request.database, &root.owner);
     let table = RestoredTable { database, owner, oids, relations: renamed, parents, lacking: &lacking };
     let (name, mut advice) = advise(session, copy, &table).await?;
+    let sql = format!(
+        "select from pg_attribute join pg_type t on t.oid = atttypid
+         where attrelid in ({}) and attnum > 0 and 'oid'::regtype in (t.oid, typbasetype)
+             and exists (select from pg_largeobject_metadata) limit 1",
+        table.oids
+    );
+    if !copy.query(database, &sql).await?.is_empty() {
+        advice.insert_str(
+            0,
+            "Large objects that the rows refer to are not restored. A restore without --table has them.\n\n",
+        );
+    }
     if relations.iter().any(|relation| relation.is_unlogged) {
         advice.insert_str(0, "Backups hold no rows of unlogged tables.\n\n");
     }
