@@ -95,4 +95,5 @@ fn encrypted_target_is_restored_with_the_recovery_key_alone() {
     restored.start(&["--from", target, "--recovery-key-file", &wrong, "--skip-files"]);
     assert_eq!(restored.sql("select n, current_setting('work_mem') from rows"), "4711|9MB");
     assert_eq!(get(&restored, "kv/color?raw").text(), "green");
+    restored.hasup(&["backup", "enable", work]).assert_fails(3, &["are encrypted", "--no-encrypt"]);
 }

@@ -3,15 +3,16 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use raft_tests::program::{acquire_test_slot, skip};
+use raft_tests::program::{acquire_test_slot, earlier_release, hasup_binary, skip};
 use raft_tests::require;
 use raft_tests::wait::{wait_for_true, wait_until};
 use serde_json::Value;
 
-use crate::backup::{BACKUP_TIMEOUT, backup_skip_reason, enable_backups, format_time, now_ms};
+use crate::backup::{BACKUP_TIMEOUT, backup_skip_reason, enable_backups, format_time, now_ms, postgres_dir};
 use crate::node::{TestNode, find_active, read_tree, start_cluster};
 
 /// The flags of a cluster whose active role stays where it is on a busy machine.
@@ -72,6 +73,14 @@ fn start_single_node(number: u8) -> (TestNode, tempfile::TempDir) {
     (node, target)
 }
 
+/// Starts the stopped `node`, which begins a timeline, and returns a restorable time at which the table has `row`.
+fn restart_and_insert(node: &mut TestNode, row: u64) -> u64 {
+    node.run();
+    find_active(&[&*node]);
+    node.sql(&format!("insert into rows values ({row})"));
+    wait_for_restorable_time(node)
+}
+
 #[test]
 #[ignore = "extended"]
 fn machine_put_back_to_a_snapshot_overwrites_nothing_and_both_histories_restore() {
@@ -80,12 +89,6 @@ fn machine_put_back_to_a_snapshot_overwrites_nothing_and_both_histories_restore(
     }
     let _slot = acquire_test_slot();
     let (mut node, target) = start_single_node(141);
-    let restart_and_insert = |node: &mut TestNode, row: u64| {
-        node.run();
-        find_active(&[&*node]);
-        node.sql(&format!("insert into rows values ({row})"));
-        wait_for_restorable_time(node)
-    };
     node.stop();
     let snapshot = node.clone_machine(142);
     let abandoned_at = restart_and_insert(&mut node, 2);
@@ -160,6 +163,166 @@ fn test_restores_find_damage_to_an_older_backup_and_take_the_others_in_turn() {
     let older: BTreeSet<_> =
         log.lines().filter_map(|line| line.split_once("an older backup restores")).map(|it| it.1).collect();
     assert_eq!(older.len(), 2, "{older:?}");
+}
+
+#[test]
+#[ignore = "full"]
+fn cluster_restored_to_an_earlier_timeline_has_standbys_and_backups() {
+    if let Some(why) = backup_skip_reason() {
+        return skip("cluster_restored_to_an_earlier_timeline_has_standbys_and_backups", &why);
+    }
+    let _slot = acquire_test_slot();
+    let (mut node, target) = start_single_node(150);
+    let at = wait_for_restorable_time(&node);
+    // The next timeline must begin beyond the WAL that the restored cluster writes here.
+    node.sql(
+        "do $$ begin for i in 1..20 loop create table t (); drop table t; perform pg_switch_wal(); end loop; end $$",
+    );
+    node.stop();
+    restart_and_insert(&mut node, 2);
+    node.kill();
+
+    let (mut restored, mut standby) = (TestNode::new(151), TestNode::new(152));
+    let from = ["--from", target.path().to_str().unwrap(), "--at", &format_time(at)];
+    let started = restored.start(&[&from[..], &STEADY_LEASE].concat());
+    let _target = enable_backups(&restored, &["--wal-within", "2s"]);
+    standby.join(&restored, started["join_token"].as_str().unwrap());
+    restored.sql("insert into rows values (3)");
+    assert_eq!(restore_rows(&standby, wait_for_restorable_time(&restored)), Ok([1, 3].into()));
+    assert_eq!(parse_rows(&standby.sql(ROWS)), [1, 3].into());
+}
+
+#[test]
+#[ignore = "full"]
+fn unreadable_object_is_an_error_and_a_lost_history_is_not_taken_for_the_end() {
+    if let Some(why) = backup_skip_reason() {
+        return skip("unreadable_object_is_an_error_and_a_lost_history_is_not_taken_for_the_end", &why);
+    }
+    let _slot = acquire_test_slot();
+    let (mut node, target) = start_single_node(153);
+    let set_mode = |pattern: &str, mode: u32| {
+        let files = find_files(target.path(), pattern);
+        files.iter().for_each(|file| fs::set_permissions(file, fs::Permissions::from_mode(mode)).unwrap());
+    };
+    set_mode("*F/backup.manifest*", 0);
+    let list = node.hasup(&["backup", "list"]);
+    assert!(list.code != Some(0) && list.err.contains("Permission denied"), "{list:?}");
+    set_mode("*F/backup.manifest*", 0o600);
+    wait_for_restorable_time(&node);
+    node.stop();
+    restart_and_insert(&mut node, 2);
+    node.kill();
+
+    fs::remove_file(target.path().join("database.json")).unwrap();
+    let (mut restored, from) = (TestNode::new(154), ["start", "--from", target.path().to_str().unwrap()]);
+    let last_segment = find_files(target.path(), "*/archive/*.zst").pop().unwrap();
+    set_mode(last_segment.to_str().unwrap(), 0);
+    restored.try_start(&from).assert_fails(3, &["Permission denied", "Nothing was changed"]);
+    set_mode(last_segment.to_str().unwrap(), 0o600);
+    fs::remove_file(find_files(target.path(), "*.history").pop().unwrap()).unwrap();
+    restored.try_start(&from).assert_fails(3, &[".history is missing", "--accept-damaged-wal"]);
+    restored.start(&[&from[1..], &["--accept-damaged-wal"]].concat());
+    assert_eq!(parse_rows(&restored.sql(ROWS)), [1].into());
+}
+
+#[test]
+#[ignore = "full"]
+fn emptied_segment_and_undecryptable_history_are_repaired() {
+    if let Some(why) = backup_skip_reason() {
+        return skip("emptied_segment_and_undecryptable_history_are_repaired", &why);
+    }
+    let _slot = acquire_test_slot();
+    let (mut node, target) = (TestNode::new(155), postgres_dir());
+    node.start(&STEADY_LEASE);
+    node.sql("create table rows as select 1 as n");
+    fs::write(node.folder.path().join("root.key"), "6b".repeat(32)).unwrap();
+    let [path, folder] = [target.path(), node.folder.path()].map(|path| path.to_str().unwrap());
+    node.json(&["backup", "enable", path, "--encrypt", "--wal-within", "2s", "--declared-dir", folder]);
+    let truncate = |pattern: &str, bytes: u64| {
+        let file = find_files(target.path(), pattern).pop().unwrap();
+        fs::File::options().write(true).open(file).unwrap().set_len(bytes).unwrap();
+    };
+
+    let segment = node.sql("select pg_current_xact_id(); select pg_walfile_name(pg_switch_wal())");
+    let at = wait_for_restorable_time(&node);
+    truncate(&format!("*/{}-*", segment.lines().last().unwrap()), 0);
+    assert!(ranges(&node.json(&["backup", "list"])).iter().all(|(_, until)| *until < at));
+    wait_for_true("the loss is recorded", BACKUP_TIMEOUT, || {
+        node.hasup(&["history"]).out.contains("missing or damaged")
+    });
+
+    node.stop();
+    truncate("*.history", 20);
+    let at = restart_and_insert(&mut node, 2);
+    assert_eq!(restore_rows(&node, at), Ok([1, 2].into()));
+    assert!(target.path().join("database/backup/hasup-2").exists());
+    node.stop();
+    let at = restart_and_insert(&mut node, 3);
+    node.json(&["backup", "now"]);
+    assert_eq!(restore_rows(&node, at), Ok([1, 2, 3].into()), "a later stanza is decrypted too");
+}
+
+#[test]
+#[ignore = "full"]
+fn target_of_0_15_0_restores_and_continues() {
+    let previous = match backup_skip_reason().map_or_else(|| earlier_release("0.15.0"), Err) {
+        Ok(previous) => previous,
+        Err(why) => return skip("target_of_0_15_0_restores_and_continues", &why),
+    };
+    let _slot = acquire_test_slot();
+    let mut node = TestNode::new(156);
+    node.program = previous;
+    node.start(&STEADY_LEASE);
+    node.sql("create table rows as select 1 as n");
+    let target = enable_backups(&node, &["--wal-within", "2s"]);
+    let before = wait_for_restorable_time(&node);
+    node.stop();
+    node.program = hasup_binary().to_owned();
+    let between = restart_and_insert(&mut node, 2);
+    node.json(&["backup", "now"]);
+    node.sql("insert into rows values (3)");
+    let after = wait_for_restorable_time(&node);
+
+    assert_eq!(find_files(target.path(), "*F/backup.manifest").len(), 1, "the old full backup is continued");
+    assert_eq!(find_files(target.path(), "*I/backup.manifest").len(), 1);
+    assert_eq!(ranges(&node.json(&["backup", "list"])).len(), 1);
+    for (at, last_row) in [(before, 1), (between, 2), (after, 3)] {
+        assert_eq!(restore_rows(&node, at), Ok((1..=last_row).collect()));
+    }
+    node.json(&["backup", "verify"]);
+    assert_eq!(node.json(&["backup", "status"])["warnings"], serde_json::json!([]));
+}
+
+#[test]
+#[ignore = "full"]
+fn damage_that_a_restore_meets_is_repaired_and_lost_quorum_is_named() {
+    if let Some(why) = backup_skip_reason() {
+        return skip("damage_that_a_restore_meets_is_repaired_and_lost_quorum_is_named", &why);
+    }
+    let _slot = acquire_test_slot();
+    let ((node, target), mut standby) = (start_single_node(157), TestNode::new(158));
+    standby.join(&node, node.json(&["token", "create"])["join_token"].as_str().unwrap());
+    node.json(&["backup", "now", "--full"]);
+    let at = wait_for_restorable_time(&standby);
+    flip_bit(&find_files(target.path(), "*F/bundle/1").pop().unwrap(), 1000);
+    assert_eq!(restore_rows(&standby, at), Ok([1].into()));
+    let count_losses = || node.hasup(&["history"]).out.matches("a loss in the backup target").count();
+    wait_for_true("the damage is recorded", 2 * BACKUP_TIMEOUT, || count_losses() == 1);
+
+    wait_for_restorable_time(&standby);
+    fs::remove_file(find_files(target.path(), "*F/bundle/1").remove(0)).unwrap();
+    standby.json(&["backup", "list"]);
+    wait_for_true("the active node records the loss", BACKUP_TIMEOUT, || count_losses() == 2);
+
+    let at = wait_for_restorable_time(&standby);
+    standby.kill();
+    wait_for_true("a standby", BACKUP_TIMEOUT, || {
+        node.accepts_connections() && node.sql("select pg_is_in_recovery()") == "t"
+    });
+    assert!(restore_rows(&node, now_ms()).is_err_and(|error| error.contains("no quorum")));
+    assert_eq!(restore_rows(&node, at), Ok([1].into()));
+    let table = node.hasup(&["restore", "--at", &format_time(at), "--database", "postgres", "--table", "rows"]);
+    table.assert_fails(3, &["no node accepts writes"]);
 }
 
 fn flip_bit(file: &Path, position: usize) {

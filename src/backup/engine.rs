@@ -74,6 +74,9 @@ pub enum EngineError {
     NotEmpty { action: &'static str },
     #[error("pgBackRest could not {action}: {message}")]
     Failed { action: &'static str, message: String },
+    /// The target has responded, and an object in it is missing or has wrong contents. No other error proves a loss.
+    #[error("{path} in the target is missing or damaged: {message}")]
+    Damaged { path: String, message: String },
     #[error("pgBackRest did not {action} within {} s. The target is too slow or does not respond", .timeout.as_secs())]
     Timeout { action: &'static str, timeout: Duration },
     #[error(
@@ -236,11 +239,9 @@ impl Engine {
     /// # Errors
     /// The target cannot be read, or was never prepared.
     pub async fn backups(&self) -> Result<Vec<DatabaseBackup>, EngineError> {
-        let action = "list the backups";
-        let mut invocation = Invocation::new(action, "info", SHORT_TIMEOUT);
+        let mut invocation = Invocation::new(info::ACTION, "info", SHORT_TIMEOUT);
         invocation.args.push("--output=json".into());
         info::parse_backups(&self.run(invocation, |_| {}).await?, self.stanza)
-            .map_err(|message| EngineError::Failed { action, message })
     }
 
     /// Copies the files of the plan's backup into the empty or missing directory `destination`, and verifies their
@@ -353,8 +354,9 @@ impl Engine {
             }
             ExecError::Failed { status, last_lines, .. } => {
                 let message = error.message().unwrap_or_else(|| format!("it ended with {status}. {last_lines}"));
-                match invocation.restored_label.clone().filter(|_| restore::indicates_damage(status, &message)) {
-                    Some(label) => RestoreFault::DamagedBackup { label, message }.into(),
+                match invocation.subject.clone().filter(|_| restore::indicates_damage(status.code(), &message)) {
+                    Some(Subject::Backup { label }) => RestoreFault::DamagedBackup { label, message }.into(),
+                    Some(Subject::File { path }) => EngineError::Damaged { path, message },
                     None => EngineError::Failed { action, message },
                 }
             }
@@ -377,8 +379,14 @@ struct Invocation {
     lock: Option<OperationLock>,
     /// The file that receives the output, which need not be text then.
     output_file: Option<PathBuf>,
-    /// The label of the backup that this run restores.
-    restored_label: Option<String>,
+    subject: Option<Subject>,
+}
+
+/// The part of the repository that a run reads, and that is named if the run meets damage.
+#[derive(Debug, Clone)]
+enum Subject {
+    Backup { label: String },
+    File { path: String },
 }
 
 impl Invocation {
@@ -392,7 +400,7 @@ impl Invocation {
             is_low_priority: false,
             lock: None,
             output_file: None,
-            restored_label: None,
+            subject: None,
         }
     }
 

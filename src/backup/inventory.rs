@@ -182,13 +182,14 @@ impl Inventory {
             }
             match engine.in_stanza(*stanza).backups().await {
                 // Damage to a former stanza must not stop the backups in the current one.
-                Err(EngineError::Failed { .. }) if stanzas.last() != Some(stanza) => {}
+                Err(EngineError::Damaged { .. }) if stanzas.last() != Some(stanza) => {}
                 listed => backups.extend(listed?),
             }
         }
         // The objects are listed last, so that they include those of every backup above.
         let objects = storage.list(REPOSITORY_PREFIX).await?;
-        let archive = ArchiveListing::parse(objects.iter().map(|object| object.key.as_str()));
+        // No file of the archive is ever empty.
+        let archive = ArchiveListing::parse(objects.iter().filter(|it| it.size > 0).map(|it| it.key.as_str()));
         let sizes: HashMap<String, u64> = objects.into_iter().map(|StoredObject { key, size }| (key, size)).collect();
         let checks: Vec<_> = backups.into_iter().map(|backup| mark_if_incomplete(engine, &sizes, backup)).collect();
         let backups = stream::iter(checks).buffered(PARALLEL_MANIFESTS).try_collect().await?;
@@ -213,7 +214,7 @@ async fn mark_if_incomplete(
         }
         match inspect::required_objects(engine, &backup, file).await {
             Ok(required) if required.iter().all(is_stored) => return Ok(backup),
-            Ok(_) | Err(EngineError::Failed { .. }) => {}
+            Ok(_) | Err(EngineError::Damaged { .. }) => {}
             Err(error) => return Err(error),
         }
     }

@@ -93,7 +93,9 @@ fn default_segment_bytes() -> u64 {
 /// The reason why no restore can be planned.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PlanError {
-    #[error("the target has no complete database backup yet. `hasup backup status` shows why")]
+    #[error(
+        "the target has no complete database backup yet. In the cluster that writes there, `hasup backup status` shows why"
+    )]
     NoBackup,
     #[error(
         "that time is before the oldest backup. The earliest time that can be restored is {}",

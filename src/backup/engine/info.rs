@@ -3,8 +3,16 @@
 use hasup_base::types::{Lsn, Timeline};
 use serde::Deserialize;
 
+use super::EngineError;
 use crate::catalog::{BackupKind, DatabaseBackup, Stanza};
 
+/// The purpose of `info`, for error messages.
+pub(super) const ACTION: &str = "list the backups";
+/// The status codes of a stanza without a directory, and without its info files.
+const MISSING_STATUS_CODES: [u32; 2] = [1, 3];
+/// The starts of the messages about an info file that is absent, or was read and is unusable.
+const DAMAGE_ERRORS: [&str; 5] =
+    ["[ChecksumError]", "[CryptoError]", "[FileMissingError]", "[FormatError]", "[JsonFormatError]"];
 /// The status codes of a repository that can be read: with backups, and without any yet.
 const READABLE_STATUS_CODES: [u32; 2] = [0, 2];
 /// The most lines of an error message that are kept. Further ones are HTTP headers and the like.
@@ -64,18 +72,21 @@ struct StoredSizes {
 }
 
 /// Parses the output of `info --output=json`, which reports an unreadable repository only in its status.
-pub(super) fn parse_backups(json: &str, listed: Stanza) -> Result<Vec<DatabaseBackup>, String> {
-    let stanzas: Vec<StanzaInfo> = serde_json::from_str(json).map_err(|error| format!("unexpected output: {error}"))?;
-    let stanza = stanzas.into_iter().next().ok_or("the target has no database backups")?;
+pub(super) fn parse_backups(json: &str, listed: Stanza) -> Result<Vec<DatabaseBackup>, EngineError> {
+    let failed = |message: String| EngineError::Failed { action: ACTION, message };
+    let stanzas: Vec<StanzaInfo> =
+        serde_json::from_str(json).map_err(|error| failed(format!("unexpected output: {error}")))?;
+    let stanza = stanzas.into_iter().next().ok_or_else(|| failed("the target has no database backups".to_owned()))?;
     if !READABLE_STATUS_CODES.contains(&stanza.status.code) {
         let status = stanza.repo.first().map_or(&stanza.status, |repository| &repository.status);
-        return Err(summarize(status.message.lines()));
+        let message = summarize(status.message.lines());
+        let is_damaged =
+            MISSING_STATUS_CODES.contains(&status.code) || DAMAGE_ERRORS.iter().any(|name| message.starts_with(name));
+        let path = format!("backup/{}/backup.info", listed.name());
+        return Err(if is_damaged { EngineError::Damaged { path, message } } else { failed(message) });
     }
-    stanza
-        .backup
-        .into_iter()
-        .map(|backup| convert(&backup, listed).ok_or(format!("unexpected WAL position in {}", backup.label)))
-        .collect()
+    let unexpected = |backup: &Backup| failed(format!("unexpected WAL position in {}", backup.label));
+    stanza.backup.iter().map(|backup| convert(backup, listed).ok_or_else(|| unexpected(backup))).collect()
 }
 
 fn convert(backup: &Backup, stanza: Stanza) -> Option<DatabaseBackup> {
@@ -154,11 +165,12 @@ mod tests {
                 Stanza(0),
             )
         };
-        assert_eq!(info(2, "no valid backups"), Ok(Vec::new()));
-        assert_eq!(info(1, "missing stanza path"), Err("missing stanza path".to_owned()));
+        assert_eq!(info(2, "no valid backups").unwrap(), []);
+        assert!(matches!(info(1, "missing stanza path"), Err(EngineError::Damaged { .. })));
+        assert!(matches!(info(99, "[ChecksumError] unable to load"), Err(EngineError::Damaged { .. })));
         assert_eq!(
-            info(99, r"[FileOpenError] denied\nHINT: run stanza-create"),
-            Err("[FileOpenError] denied".to_owned())
+            info(99, r"[FileOpenError] denied\nHINT: run stanza-create").unwrap_err().to_string(),
+            "pgBackRest could not list the backups: [FileOpenError] denied"
         );
         assert!(parse_backups("[]", Stanza(0)).is_err());
     }

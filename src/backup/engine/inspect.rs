@@ -4,10 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use serde::Deserialize;
 
-use super::{Engine, EngineError, Invocation, PUSH_TIMEOUT, TRANSFER_TIMEOUT, file_error};
-use crate::catalog::{ChecksumReport, DatabaseBackup};
+use super::{Engine, EngineError, Invocation, PUSH_TIMEOUT, Subject, TRANSFER_TIMEOUT, file_error, restore};
+use crate::catalog::{ChecksumReport, DatabaseBackup, Stanza};
 use crate::inventory::{ArchivedSegment, segment_position};
 
 /// The prefix of the names of fetched files in the engine's directory.
@@ -34,27 +35,34 @@ pub async fn fetch(engine: &Engine, path: &str) -> Result<Vec<u8>, EngineError> 
     let file = FetchedFile(engine.dir.join(name));
     let mut invocation = Invocation::new("read a file of the target", "repo-get", PUSH_TIMEOUT);
     invocation.args.push(path.into());
+    invocation.subject = Some(Subject::File { path: path.to_owned() });
     invocation.output_file = Some(file.0.clone());
-    engine.run(invocation, |_| {}).await?;
+    // The engine decrypts only the files of the stanza that it is given.
+    let stanza = path.split('/').nth(1).and_then(Stanza::from_name).unwrap_or(engine.stanza);
+    engine.in_stanza(stanza).run(invocation, |_| {}).await?;
     tokio::fs::read(&file.0).await.map_err(file_error(&file.0))
 }
 
 /// Returns the uncompressed contents of an archived WAL segment.
 ///
 /// # Errors
-/// The target cannot be read, or the segment cannot be decompressed.
+/// The target cannot be read, or the segment is damaged.
 pub async fn fetch_segment(engine: &Engine, segment: &ArchivedSegment) -> Result<Vec<u8>, EngineError> {
     let compressed = fetch(engine, &segment.path).await?;
+    let sha1 = segment.sha1.clone();
     let decompress = move || {
         let decoder = ruzstd::decoding::StreamingDecoder::new(&compressed[..]).map_err(std::io::Error::other)?;
         let mut contents = Vec::new();
-        decoder.take(SEGMENT_BYTES_MAX).read_to_end(&mut contents).map(|_| contents)
+        decoder.take(SEGMENT_BYTES_MAX).read_to_end(&mut contents)?;
+        if sha1_hex(&contents) == sha1 { Ok(contents) } else { Err(std::io::Error::other("its checksum is wrong")) }
     };
     let contents = tokio::task::spawn_blocking(decompress).await.unwrap_or_else(|error| Err(error.into()));
-    contents.map_err(|error| EngineError::Failed {
-        action: "read a WAL segment",
-        message: format!("{} is damaged: {error}", segment.path),
-    })
+    contents.map_err(|error| EngineError::Damaged { path: segment.path.clone(), message: error.to_string() })
+}
+
+/// Returns the checksum that the archive has in the name of a segment with these `contents`.
+pub fn sha1_hex(contents: &[u8]) -> String {
+    digest(&SHA1_FOR_LEGACY_USE_ONLY, contents).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Reads the manifest `file` of `backup`. Returns the least size of each object that the backup needs, by its path
@@ -64,13 +72,11 @@ pub(crate) async fn required_objects(
     backup: &DatabaseBackup,
     file: &str,
 ) -> Result<BTreeMap<String, u64>, EngineError> {
-    let (engine, label) = (engine.in_stanza(backup.stanza), backup.label.clone());
-    let manifest = fetch(&engine, &format!("backup/{}/{label}/{file}", backup.stanza.name())).await?;
+    let label = backup.label.clone();
+    let path = format!("backup/{}/{label}/{file}", backup.stanza.name());
+    let manifest = fetch(engine, &path).await?;
     let parsed = tokio::task::spawn_blocking(move || parse_manifest(&label, &String::from_utf8_lossy(&manifest)));
-    parsed.await.ok().flatten().ok_or_else(|| EngineError::Failed {
-        action: "read a backup's manifest",
-        message: format!("{file} of {} is damaged", backup.label),
-    })
+    parsed.await.ok().flatten().ok_or_else(|| EngineError::Damaged { path, message: "it is malformed".to_owned() })
 }
 
 /// Reads every backup and WAL segment of the stanza, with one process at low priority, and adds those with a wrong
@@ -83,11 +89,17 @@ pub async fn read_checksums(
     segment_bytes: u64,
     report: &mut ChecksumReport,
 ) -> Result<(), EngineError> {
-    let mut invocation = Invocation::new("verify the checksums in the target", "verify", TRANSFER_TIMEOUT);
+    let action = "verify the checksums in the target";
+    let mut invocation = Invocation::new(action, "verify", TRANSFER_TIMEOUT);
+    // The engine would wait 15 s for each file that it cannot read, and a bundle has hundreds.
+    invocation.args.push("--job-retry-interval=0".into());
     invocation.args.extend(["--log-level-stderr=info".into(), "--process-max=1".into()]);
     invocation.is_low_priority = true;
     let mut log = VerifyLog::default();
     engine.run_logged(invocation, |line| log.add(line)).await?;
+    if let Some(message) = log.failure {
+        return Err(EngineError::Failed { action, message });
+    }
     report.backups.extend(log.backups.into_iter().map(|label| (engine.stanza, label)));
     for (timeline, start) in log.files.iter().filter_map(|file| segment_position(file, segment_bytes)) {
         report.add_segment(engine.stanza, timeline, start, hasup_base::types::Lsn(start.0 + segment_bytes));
@@ -144,6 +156,8 @@ struct VerifyLog {
     backups: BTreeSet<String>,
     /// The backup that the previous line called invalid. The next line counts its errors by kind.
     invalid_backup: Option<String>,
+    /// The first error that says nothing about a file's contents. The counts of invalid files include it.
+    failure: Option<String>,
 }
 
 impl VerifyLog {
@@ -155,6 +169,12 @@ impl VerifyLog {
         }
         let backup = line.trim().strip_prefix("backup: ").and_then(|rest| rest.split_once(", status: invalid"));
         self.invalid_backup = backup.map(|(label, _)| label.to_owned());
+        let error = line.split_once("invalid result ").and_then(|(_, rest)| rest.split_once(": [")?.1.split_once("] "));
+        if let Some((_, message)) =
+            error.filter(|(code, message)| !restore::indicates_damage(code.parse().ok(), message))
+        {
+            self.failure.get_or_insert_with(|| message.to_owned());
+        }
         let kinds = ["invalid checksum '", "invalid size '", "invalid result "];
         let path = kinds.iter().find_map(|kind| line.split_once(kind)?.1.split(['\'', ':']).next());
         if let Some([_, _, file]) = path.map(|path| path.split('/').collect::<Vec<_>>()).as_deref() {
@@ -220,6 +240,10 @@ backrest-checksum="7"
             log.add(line);
         }
         let files = ["000000010000000000000008-22.zst", "00000001000000000000000B-b1.zst"].map(str::to_owned);
-        assert_eq!(log, VerifyLog { files: files.into(), backups: ["F".to_owned()].into(), invalid_backup: None });
+        assert_eq!(log, VerifyLog { files: files.into(), backups: ["F".to_owned()].into(), ..VerifyLog::default() });
+        log.add(
+            "INFO: invalid result F/bundle/1: [41] unable to open file 'F/bundle/1' for read: [13] Permission denied",
+        );
+        assert!(log.failure.is_some_and(|failure| failure.starts_with("unable to open file")));
     }
 }

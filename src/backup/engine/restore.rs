@@ -2,14 +2,13 @@
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
-use std::process::ExitStatus;
 use std::{fs, io};
 
 use hasup_base::sys::fs::{ensure_dir, remove_durably, write_durably};
 use hasup_base::sys::optional;
 use hasup_base::types::Lsn;
 
-use super::{Engine, EngineError, Invocation, file_error, find_program, path_flag, rerun};
+use super::{Engine, EngineError, Invocation, Subject, file_error, find_program, path_flag, rerun};
 use crate::catalog::{RestoreFault, RestorePlan, WalPoint};
 use crate::inventory::segment_position;
 
@@ -31,11 +30,11 @@ pub struct RestoreOptions {
     pub is_low_priority: bool,
 }
 
-/// Returns whether a restore that ended with `status` and `message` may have met a damaged backup.
-pub(super) fn indicates_damage(status: ExitStatus, message: &str) -> bool {
+/// Returns whether a run that ended with `status` and `message` has met a missing or damaged object.
+pub(super) fn indicates_damage(status: Option<i32>, message: &str) -> bool {
     // A connection that breaks has the same status as a bad sector, but names no file.
-    let is_unreadable_file = status.code() == Some(READ_STATUS) && message.contains("unable to read '");
-    is_unreadable_file || status.code().is_some_and(|code| DAMAGE_STATUSES.contains(&code))
+    let is_unreadable_file = status == Some(READ_STATUS) && message.contains("unable to read '");
+    is_unreadable_file || status.is_some_and(|code| DAMAGE_STATUSES.contains(&code))
 }
 
 /// See [`Engine::restore`].
@@ -48,7 +47,7 @@ pub(super) async fn copy_backup(
 ) -> Result<(), EngineError> {
     let mut invocation = Invocation::transfer("restore the backup", "restore");
     invocation.is_low_priority = options.is_low_priority;
-    invocation.restored_label = Some(plan.backup.label.clone());
+    invocation.subject = Some(Subject::Backup { label: plan.backup.label.clone() });
     invocation.args.extend([
         format!("--set={}", plan.backup.label).into(),
         format!("--target-timeline={}", plan.timeline.0).into(),

@@ -49,7 +49,7 @@ impl StorageErrorKind {
             Self::Full => ("is full", "Free some space there, raise its quota, or shorten the retention"),
             Self::Denied => (
                 "is read-only or denies access",
-                "Let hasup's user, or the target's credentials, read, write, list and delete there",
+                "Let hasup's user (normally postgres), or the target's credentials, read, write, list and delete there",
             ),
             Self::Unreachable => ("is unreachable", "Check its address, the network, and that its server is running"),
             Self::Slow => ("does not respond in time", "Check its server or mount, and the network"),

@@ -36,7 +36,7 @@ pub(super) fn provider(address: SocketAddr) -> Result<AwsCredentialProvider, Fai
     let invalid = |detail: &dyn std::fmt::Display| Failure::new(StorageErrorKind::Invalid, detail);
     if !is_local(address.ip()) {
         return Err(invalid(&format!(
-            "the metadata service must have a link-local or loopback address, not {address}"
+            "the metadata service must have a link-local, unique local or loopback address, not {address}"
         )));
     }
     let tls = rustls::ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));

@@ -43,6 +43,9 @@ pub(crate) struct RestoreJournal {
     pub(crate) origin: RestoreOrigin,
     /// The archiving settings that were removed from the database's own files.
     pub(crate) paused_archiving: BTreeMap<String, String>,
+    /// Whether the original's target is encrypted.
+    #[serde(default)]
+    pub(crate) was_encrypted: bool,
 }
 
 impl RestoreJournal {
@@ -96,8 +99,12 @@ impl PreparedRestore {
         let mut paused_archiving = self.journal.paused_archiving.clone();
         let settings = self.keys.header.postgres.settings.clone();
         paused_archiving.extend(settings.into_iter().filter(|(name, _)| ARCHIVE_SETTINGS.contains(&name.as_str())));
-        let record =
-            RestoredCluster { origin: self.journal.origin.clone(), paused_archiving, ..RestoredCluster::default() };
+        let record = RestoredCluster {
+            origin: self.journal.origin.clone(),
+            paused_archiving,
+            was_encrypted: self.journal.was_encrypted,
+            ..RestoredCluster::default()
+        };
         let mut commands =
             vec![Command::set_record(state, Some(&RestoreHold {})), Command::set_record(state, Some(&record))];
         if let Some(json) = self.keys.header.receivers.clone() {

@@ -26,6 +26,7 @@ pub(crate) mod target;
 pub(crate) mod verify;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use hasup_base::role::Role;
@@ -71,6 +72,8 @@ pub(crate) struct BackupParts {
     pub(crate) health: BackupHealth,
     copies: CopyJobs,
     sql_sessions: SqlSessions,
+    /// Whether a listing on this node has found the target to differ from the catalog.
+    is_inspection_due: AtomicBool,
     role: Role,
 }
 
@@ -91,6 +94,7 @@ impl BackupParts {
             runner,
             copies: CopyJobs::default(),
             sql_sessions: SqlSessions::new(&database.local),
+            is_inspection_due: AtomicBool::new(false),
             role: role.clone(),
         })
     }
@@ -178,7 +182,7 @@ impl BackupParts {
             if let Some(inspector) = &inspector {
                 tokio::join!(
                     self.archiver.archive_continuously(&target, inspector.catalog),
-                    inspector.inspect_regularly()
+                    inspector.inspect_regularly(&self.is_inspection_due)
                 );
             }
         };

@@ -18,13 +18,16 @@ use hasup_postgres::wal::timeline_history::TimelineHistory;
 /// The number of segments that are searched for a commit. Only a bulk load fills that many without one.
 const SEGMENTS_SEARCHED: usize = 16;
 const WALDUMP_TIMEOUT: Duration = Duration::from_secs(300);
+/// The errors with which `pg_waldump` ends in an intact segment: its last record continues in the next one, the rest is
+/// unused, or no record begins in it.
+const END_ERRORS: [&str; 3] = ["could not find file", "error in WAL record at", "could not find a valid record"];
 
 /// Reads the catalog from the target. Returns `None` if it is absent or damaged.
 pub(crate) async fn download(storage: &Storage) -> Result<Option<DatabaseCatalog>, StorageError> {
     Ok(storage.get(CATALOG_KEY).await?.and_then(|json| serde_json::from_slice(&json).ok()))
 }
 
-/// Reads the history of `timeline` from `archive`. Returns `None` if its file is absent or malformed.
+/// Reads the history of `timeline` from `archive`. Returns `None` if its file is absent or damaged.
 pub(crate) async fn fetch_history(
     engine: &Engine,
     archive: &StanzaArchive,
@@ -33,7 +36,10 @@ pub(crate) async fn fetch_history(
     let Some(path) = archive.histories.get(&timeline) else {
         return Ok((timeline == Timeline(1)).then(TimelineHistory::first));
     };
-    let text = String::from_utf8_lossy(&inspect::fetch(engine, path).await?).into_owned();
+    let text = match inspect::fetch(engine, path).await {
+        Err(EngineError::Damaged { .. }) => return Ok(None),
+        fetched => String::from_utf8_lossy(&fetched?).into_owned(),
+    };
     Ok(TimelineHistory::parse(timeline, &text).ok().filter(|history| !history.ancestors.is_empty()))
 }
 
@@ -79,15 +85,14 @@ pub(crate) async fn rebuild(
 
 /// Returns the size of the first segment that is not damaged.
 async fn find_segment_bytes(engine: &Engine, listing: &ArchiveListing) -> Result<Option<u64>, EngineError> {
-    let mut failure = None;
     for (_, _, segment) in listing.0.values().flat_map(|archive| archive.segments(1)).take(SEGMENTS_SEARCHED) {
         match inspect::fetch_segment(engine, segment).await {
             Ok(contents) if contents.len().is_power_of_two() => return Ok(Some(contents.len() as u64)),
-            Ok(_) => {}
-            Err(error) => failure = Some(error),
+            Ok(_) | Err(EngineError::Damaged { .. }) => {}
+            Err(error) => return Err(error),
         }
     }
-    failure.map_or(Ok(None), Err)
+    Ok(None)
 }
 
 type Segment<'a> = (Timeline, Lsn, &'a ArchivedSegment);
@@ -135,7 +140,7 @@ impl CommitReader<'_> {
         for (timeline, start, segment) in segments.into_iter().take(SEGMENTS_SEARCHED) {
             let contents = match inspect::fetch_segment(self.engine, segment).await {
                 // The range then ends before the damage.
-                Err(EngineError::Failed { .. }) => continue,
+                Err(EngineError::Damaged { .. }) => continue,
                 fetched => fetched?,
             };
             let directory = tempfile::tempdir_in(self.engine.dir())?;
@@ -150,13 +155,14 @@ impl CommitReader<'_> {
 
     async fn last_commit_in(&self, segment: &Path) -> Result<Option<u64>, ExecError> {
         let waldump = self.programs.path("pg_waldump");
-        let args = [Path::new("TZ=UTC"), &waldump, Path::new("--rmgr=Transaction"), segment];
+        let args = [Path::new("TZ=UTC"), Path::new("LC_ALL=C"), &waldump, Path::new("--rmgr=Transaction"), segment];
         let mut last = None;
         let command = ExternalCommand::new("/usr/bin/env", args, WALDUMP_TIMEOUT);
         match command.run_streaming(|line| last = parse_commit_time(line).or(last)).await {
-            // The last record may continue in the next segment, which pg_waldump reports as an error.
-            Ok(()) | Err(ExecError::Failed { .. }) => Ok(last),
-            Err(error) => Err(error),
+            Err(ExecError::Failed { last_lines, .. }) if END_ERRORS.iter().any(|it| last_lines.contains(it)) => {
+                Ok(last)
+            }
+            ended => ended.map(|()| last),
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Restores a temporary copy from the first backup of a plan that works.
 
-use hasup_backup::catalog::RestorePlan;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use hasup_backup::catalog::{RestoreFault, RestorePlan};
 use hasup_backup::engine::{Engine, EngineError};
 use hasup_postgres::{PostgresLayout, PostgresPrograms};
 
@@ -13,6 +15,8 @@ pub(crate) struct CopyHost<'a> {
     pub(crate) programs: &'a PostgresPrograms,
     pub(crate) engine: &'a Engine,
     pub(crate) is_low_priority: bool,
+    /// Set if the restore meets damage. The caller then requests a test restore, which records and repairs it.
+    pub(crate) has_met_damage: &'a AtomicBool,
 }
 
 impl CopyHost<'_> {
@@ -32,6 +36,7 @@ impl CopyHost<'_> {
                 Err(error) => error,
             };
             let RestoreError::Engine(EngineError::Fault(fault)) = &error else { return Err(error) };
+            self.has_met_damage.fetch_or(!matches!(fault, RestoreFault::NoRestorePoint { .. }), Ordering::Relaxed);
             let Some((older, warning)) = plan.fall_back(fault) else { return Err(error) };
             warn(warning);
             plan = older;

@@ -57,10 +57,16 @@ impl<'a> ClusterSession<'a> {
 
     /// Opens a session in a database that every cluster has.
     pub(super) async fn open_maintenance(cluster: &'a dyn ClusterSql) -> Result<Self, RestoreError> {
-        match Self::open(cluster, "postgres").await {
-            Err(_) => Self::open(cluster, "template1").await,
-            opened => opened,
+        let session = match Self::open(cluster, "postgres").await {
+            Err(_) => Self::open(cluster, "template1").await?,
+            Ok(session) => session,
+        };
+        if session.values("select pg_is_in_recovery()").await.is_ok_and(|values| values == ["t"]) {
+            session.close().await;
+            let reason = "no node accepts writes now. See `hasup status`. --shell shows the data meanwhile";
+            return Err(RestoreError::Refused(reason.to_owned()));
         }
+        Ok(session)
     }
 
     pub(super) async fn run(&self, sql: &str) -> Result<TextRows, RestoreError> {

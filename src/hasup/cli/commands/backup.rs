@@ -280,8 +280,9 @@ pub(crate) fn format_status(status: &BackupStatus) -> String {
     }
     lines.extend(status.restorable.iter().map(|range| ("restorable", format_range(range))));
     lines.extend(status.listed_at.map(|at| {
-        let read = status.checksums_read_at.map_or("not yet".to_owned(), |at| format!("at {}", format_time(at)));
-        ("inspected", format!("listed at {}; checksums read {read}", format_time(at)))
+        let read =
+            status.checksums_read_at.map_or("not read yet".to_owned(), |at| format!("read at {}", format_time(at)));
+        ("inspected", format!("listed at {}; checksums {read}", format_time(at)))
     }));
     lines.push(("test restore", backup_verify::describe(&status.test)));
     format_lines("", lines.iter().map(|(name, value)| format!("{name:<13}{value}"))) + &warnings

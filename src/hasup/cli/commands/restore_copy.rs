@@ -1,6 +1,7 @@
 //! `hasup restore --shell`, `--database` and `--table`: the uses of a temporary copy of the database.
 
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -68,12 +69,14 @@ async fn open_shell(cli: &Cli, client: &ApiClient, flags: &RestoreFlags, at_ms: 
     let config = LocalSettings::load(&cli.reach, &NodeFlags::default())?.config;
     let node =
         PostgresLayout { data_dir: config.data_dir.clone(), pgdata: config.postgres.data_dir.clone(), owner: None };
-    privileges::block_on_unprivileged(async || {
+    let has_met_damage = &AtomicBool::new(false);
+    let result = privileges::block_on_unprivileged(async || {
         let mut interruptions = TerminationSignals::listen().context("listen for signals")?;
         let programs = PostgresPrograms::find(config.postgres.bin_dir.as_deref(), data_dir_major_version(&node.pgdata));
         let programs = programs.context("find PostgreSQL's programs")?;
         let (engine, mut copy) = (Engine::of_node(&node.data_dir), None);
-        let host = CopyHost { layout: &node, programs: &programs, engine: &engine, is_low_priority: false };
+        let host =
+            CopyHost { layout: &node, programs: &programs, engine: &engine, is_low_priority: false, has_met_damage };
         let line = Mutex::new(StepLine::default());
         let progress = |step: &str, percent| line.lock().update(&RestoreStep::new(step, percent));
         let warn = |warning: String| print_warning(&mut line.lock(), &warning);
@@ -106,7 +109,13 @@ async fn open_shell(cli: &Cli, client: &ApiClient, flags: &RestoreFlags, at_ms: 
             copy.remove().await;
         }
         result
-    })
+    });
+    if has_met_damage.load(Ordering::Relaxed)
+        && client.request(&NodeRequest::Backup(BackupRequest::Verify)).await.is_err()
+    {
+        print_escaped_to_stderr("warning: run `hasup backup verify`, so that the cluster repairs the damage")?;
+    }
+    result
 }
 
 async fn request_state(client: &ApiClient, request: BackupRequest) -> Result<CopyState, ApiError> {

@@ -24,6 +24,7 @@ use hasup_base::sys::optional;
 use hasup_base::sys::unprivileged::{self, UnprivilegedUser, run_unprivileged};
 use hasup_ha::options;
 use hasup_ha::record::ClusterOptions;
+use hasup_postgres::offline_recovery::LIBRARIES_SETTING;
 use nix::unistd::geteuid;
 
 use self::database::DatabaseRestore;
@@ -131,7 +132,11 @@ impl<'a> RestoreSource<'a> {
         let at_ms = at_ms.map_err(|error| CliError::Usage(format!("--at: {error}. Nothing was changed")))?;
         let mut target = flags.access.resolve(text)?;
         let marker = read_marker(cli, node, &target)?.ok_or_else(|| {
-            refusal(format!("{} holds no backups of hasup. Check the path, and that it is mounted", target.location))
+            refusal(format!(
+                "{} holds no backups of hasup, or has lost hasup.json. Check the path, and that it is mounted. Without \
+                 that file, only pgBackRest restores the database: see `hasup manual backup`",
+                target.location
+            ))
         })?;
         let key_file = flags.recovery_key_file.as_deref();
         target.passphrase = recovery_key::passphrase_of_target(cli, &config, &marker, key_file).map_err(refusal)?;
@@ -199,8 +204,11 @@ impl<'a> RestoreSource<'a> {
         let choice = self.flags.to_choice();
         let check =
             async |storage: &Storage| DatabaseRestore::check(storage, &self.target, config, self.at_ms, &choice).await;
-        let database = has_database.then(|| with_storage(&self.target, check)).transpose().map_err(refusal)?;
+        let mut database = has_database.then(|| with_storage(&self.target, check)).transpose().map_err(refusal)?;
         let (keys, files) = self.choose_keys_and_files(cli, config, self.at_ms).map_err(refusal)?;
+        if let Some((database, list)) = database.as_mut().zip(keys.header.postgres.settings.get(LIBRARIES_SETTING)) {
+            database.libraries.clone_from(list);
+        }
         let declared_dir = declared::declarations_dir(&cli.reach, config).filter(|_| geteuid().is_root());
         Ok(RestoreSteps { database, keys, files, declared_dir })
     }
@@ -260,11 +268,12 @@ async fn fetch_keys(storage: &Storage, at_ms: Option<u64>, has_database: bool) -
         // The database can reach further back than the keys, and must stay restorable.
         Err(KeysError::TooEarly { .. }) if has_database => {
             print_escaped_to_stderr("warning: no backup of the keys is as old as that time. The oldest one is used")?;
-            objects
+            Vec::new()
         }
         candidates => candidates?,
     };
-    for object in &candidates {
+    let later = objects.iter().filter(|object| has_database && !candidates.contains(object));
+    for object in candidates.iter().chain(later) {
         match keys::download(storage, object).await {
             Err(error @ KeysError::Unusable { reason: FormatError::Damaged(_), .. }) => {
                 print_escaped_to_stderr(&format!("warning: {error}. The next one is tried"))?;
@@ -272,7 +281,10 @@ async fn fetch_keys(storage: &Storage, at_ms: Option<u64>, has_database: bool) -
             downloaded => return Ok(downloaded?),
         }
     }
-    anyhow::bail!("every backup of the keys for that time is damaged")
+    anyhow::bail!(
+        "every backup of the keys for that time is damaged. A database can be restored with pgBackRest alone, see \
+         `hasup manual backup`, and then adopted with `hasup start --adopt`"
+    )
 }
 
 struct RestoreSteps {
@@ -329,7 +341,8 @@ impl RestoreSteps {
             files_at_ms: None,
         };
         let paused_archiving = staged.map(|staged| staged.paused_archiving).unwrap_or_default();
-        let mut journal = RestoreJournal { request: source.request(), origin, paused_archiving };
+        let was_encrypted = source.target.passphrase.is_some();
+        let mut journal = RestoreJournal { request: source.request(), origin, paused_archiving, was_encrypted };
         if let Some(dir) = &self.declared_dir {
             // `hasup root` starts before the daemon can tell it about the hold.
             let mark = |()| hasup_services::mark_restore_hold(&dir.join("declared.toml"), true);
@@ -366,7 +379,10 @@ pub(crate) fn describe_restore(origin: &RestoreOrigin, password_file: Option<&Pa
     text += &format!("  keys and settings  as of {}\n", format_utc_and_local(origin.keys_at_ms));
     text += &match origin.files_at_ms {
         Some(at_ms) => format!("  files              as of {}\n", format_utc_and_local(at_ms)),
-        None => "  files              not restored: that needs --recovery-key-file and a backup of them\n".to_owned(),
+        None => {
+            "  files              not restored: the target has none, or --recovery-key-file was not used for them\n"
+                .to_owned()
+        }
     };
     text += "\nIt is on hold: services, hooks, virtual addresses, Consul checks, subscriptions and archive_command are \
              off.\nOnce the original is gone for good, run `hasup restore --confirm-original-gone`.\n\

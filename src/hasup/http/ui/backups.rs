@@ -143,7 +143,7 @@ pub(super) async fn render_list(visit: &Visit<'_>) -> Result<Page, ApiError> {
             unix_time(it.finished_at),
             text(&it.part),
             text(&it.kind),
-            text(&it.name),
+            html! { (it.name) @if it.is_damaged { " " strong { "(damaged)" } } },
             size(it.size_bytes),
             size(it.stored_bytes),
         ]

@@ -13,7 +13,6 @@ use hasup_base::sys::optional;
 use hasup_base::types::{Lsn, Timeline};
 use hasup_postgres::wal::archive::PrimaryWal;
 use hasup_postgres::wal::position::segment_name;
-use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 
 use super::catalog::CatalogCopies;
 use super::target::OpenTarget;
@@ -39,7 +38,7 @@ pub(super) enum Break {
     LaterStanza,
     #[error("the archive has timeline {0}, which this database has not reached")]
     LaterTimeline(Timeline),
-    #[error("the archive has another history for timeline {0}")]
+    #[error("the archive has a different or damaged history for timeline {0}")]
     OtherHistory(Timeline),
     #[error("the database was restored in place from a former stanza")]
     RestoredFromFormerStanza,
@@ -146,7 +145,7 @@ async fn compare_last_segment(
     }
     let path = own.directory.join(&name);
     let read = move || {
-        let contents = optional::read(&path)?.map(|contents| (sha1_hex(&contents), contents));
+        let contents = optional::read(&path)?.map(|contents| (inspect::sha1_hex(&contents), contents));
         // PostgreSQL renames a segment before it reuses it.
         Ok::<_, std::io::Error>(if optional::exists(&path)? { contents } else { None })
     };
@@ -156,14 +155,10 @@ async fn compare_last_segment(
         Some((sha1, _)) if sha1 == archived.sha1 => None,
         Some((_, contents)) => match inspect::fetch_segment(engine, archived).await {
             Ok(fetched) if have_same_records(&fetched, &contents) => None,
-            Ok(_) | Err(EngineError::Failed { .. }) => Some(Break::OtherSegment(name)),
+            Ok(_) | Err(EngineError::Damaged { .. }) => Some(Break::OtherSegment(name)),
             Err(error) => return Err(error.into()),
         },
     })
-}
-
-fn sha1_hex(contents: &[u8]) -> String {
-    digest(&SHA1_FOR_LEGACY_USE_ONLY, contents).as_ref().iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Returns whether two complete segments differ at most in their unused tail. The primary fills that with zeros, but a

@@ -1,6 +1,7 @@
 //! Restores a table or a database beside the current one: the job on this node, and the cleanup after interrupted ones.
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
 use hasup_backup::catalog::{PlanError, RestoreChoice, RestorePlan, WalPoint};
@@ -89,7 +90,8 @@ fn require_data_node(parts: &BackupParts) -> Result<(), ApiError> {
 pub(super) async fn plan(parts: &BackupParts, at_ms: u64, choice: &RestoreChoice) -> Result<RestorePlan, ApiError> {
     require_data_node(parts)?;
     let target = parts.target.require().await?;
-    if matches!(choice.point, Some(WalPoint::RestorePoint(_))) {
+    let has_quorum = async || parts.cluster.store.read().await.is_ok();
+    if matches!(choice.point, Some(WalPoint::RestorePoint(_))) && has_quorum().await {
         // The point may be in the archive already, and otherwise the restore says that it is not.
         let _reported = parts.archiver.flush(FLUSH_TIMEOUT).await;
     }
@@ -107,6 +109,11 @@ pub(super) async fn plan(parts: &BackupParts, at_ms: u64, choice: &RestoreChoice
         let may_help = is_recent && at_ms <= now_ms() && flushes < FLUSHES_MAX;
         if !may_help || BackupSettings::enabled_in(&state)?.is_none() {
             return Err(refusal_error(refusal));
+        }
+        if !has_quorum().await {
+            return Err(refusal_error(format!(
+                "{refusal}.\nThe cluster has no quorum, so it cannot archive later WAL"
+            )));
         }
         sleep(Duration::from_secs(flushes as u64)).await;
         let flushed = parts.archiver.flush(FLUSH_TIMEOUT).await;
@@ -145,13 +152,14 @@ pub(super) async fn run_jobs(parts: Arc<BackupParts>) {
         parts.copies.started.notified().await;
         let Some(request) = parts.copies.job.lock().as_mut().and_then(|job| job.request.take()) else { continue };
         let (sql, mut copy) = (ActiveNodeSql::new(&parts.cluster, &parts.sql_sessions), None);
+        let has_met_damage = AtomicBool::new(false);
         let cancelled = async {
             while !parts.copies.is_cancelled() || sql.has_sent_commit() {
                 sleep(CANCEL_CHECK_INTERVAL).await;
             }
         };
         let result = tokio::select! {
-            result = restore(&parts, &sql, &mut copy, &request) => result,
+            result = restore(&parts, &sql, &mut copy, &request, &has_met_damage) => result,
             () = cancelled => Err(refusal_error("The restore was cancelled. Nothing was changed")),
         };
         sql.close_all().await;
@@ -170,6 +178,11 @@ pub(super) async fn run_jobs(parts: Arc<BackupParts>) {
                 Err(error) => job.failure = Some(error),
             }
         });
+        if has_met_damage.into_inner()
+            && let Err(error) = super::verify::request(&parts.cluster).await
+        {
+            tracing::warn!(error = error.message, "the target is damaged, but no test restore could be requested");
+        }
     }
 }
 
@@ -179,6 +192,7 @@ async fn restore(
     sql: &ActiveNodeSql<'_>,
     copy: &mut Option<RestoredCopy>,
     body: &CopyStartBody,
+    has_met_damage: &AtomicBool,
 ) -> Result<(Loaded, u64), ApiError> {
     let CopyStartBody { at_ms, choice, database, table, new_name, trusted_roles, skip_failed } = body.clone();
     let mut request = LoadRequest { at_ms, database, new_name, trusted_roles, skip_failed };
@@ -191,8 +205,13 @@ async fn restore(
         None => database::check(sql, &request).await?,
     }
     let (postgres, is_low_priority) = (&parts.database.postgres, parts.role.current().is_active_at(boot_now()));
-    let host =
-        CopyHost { layout: postgres.layout(), programs: postgres.programs(), engine: &target.engine, is_low_priority };
+    let host = CopyHost {
+        layout: postgres.layout(),
+        programs: postgres.programs(),
+        engine: &target.engine,
+        is_low_priority,
+        has_met_damage,
+    };
     let warn = |warning: String| {
         tracing::warn!(warning, "a restore falls back to an older backup");
         parts.copies.update(|job| job.state.warnings.push(warning));

@@ -78,6 +78,12 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
         body.target.is_none() && body.encryption.is_none() && old.as_ref().is_some_and(|old| old.is_enabled);
     let has_temporary_key =
         body.target.as_ref().is_some_and(|target| matches!(target.credentials, Credentials::TemporaryKey { .. }));
+    if old.is_none()
+        && body.encryption.is_none()
+        && let Some((origin, target)) = super::restored_cluster::encrypted_origin(&state)?.zip(body.target.as_ref())
+    {
+        return Err(omitted_encryption(&origin, &target.location));
+    }
     let mut settings = merge_settings(parts, old.as_ref(), body)?;
     let location = settings.location.clone();
     let unusable =
@@ -133,6 +139,8 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
         )),
     };
     cluster.update_record(replace, event).await?;
+    // The next updates compare this node's copy of the settings, which a follower gets only after the leader.
+    let _reported_by_those_updates = cluster.store.read().await;
     if !unchecked.is_empty() {
         let note = |results: &mut BackupResults| {
             for node in &unchecked {
@@ -224,12 +232,17 @@ fn merge_settings(
 /// Returns the encryption of `location` for a request that does not choose one. Encryption never ends by omission.
 fn kept_encryption(old: Option<&BackupSettings>, location: &Location) -> Result<Option<StoredPassphrase>, ApiError> {
     match old.filter(|old| old.encryption.is_some()) {
-        Some(old) if old.location.to_string() != location.to_string() => Err(refusal_error(format!(
-            "The backups in {} are encrypted. Nothing was changed. Add --encrypt for {location} too, or --no-encrypt",
-            old.location
-        ))),
+        Some(old) if old.location.to_string() != location.to_string() => {
+            Err(omitted_encryption(&old.location.to_string(), location))
+        }
         old => Ok(old.and_then(|old| old.encryption.clone())),
     }
+}
+
+fn omitted_encryption(former: &str, location: &Location) -> ApiError {
+    refusal_error(format!(
+        "The backups in {former} are encrypted. Nothing was changed. Add --encrypt for {location} too, or --no-encrypt"
+    ))
 }
 
 /// Fails if a target that has only lost its marker holds backups with another encryption than it is about to get.

@@ -156,7 +156,7 @@ impl Facts<'_> {
         (self.now_ms.saturating_sub(listed_at_ms) > LISTING_AGE_MAX_MS).then(|| {
             format!(
                 "the backups were last seen in the target at {}, so it is unknown whether they can be restored. Run \
-                 `hasup backup list`",
+                 `hasup backup now`, which lists the target or says why it cannot",
                 format_utc(listed_at_ms)
             )
         })

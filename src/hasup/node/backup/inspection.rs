@@ -4,6 +4,7 @@
 //! [test restore](super::verify) reads all checksums, which finds damaged ones. A new loss calls for a full backup.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hasup_backup::catalog::{
@@ -92,10 +93,7 @@ pub(super) async fn read_checksums(
         inspect::read_checksums(&target.engine.in_stanza(*stanza), catalog.segment_bytes, &mut report).await?;
         // The engine has no checksums of history files.
         for span in catalog.spans.iter().filter(|span| span.stanza == *stanza && span.history.timeline > Timeline(1)) {
-            let found = match fetch_history(&target.engine, archive, span.history.timeline).await {
-                Err(EngineError::Failed { .. }) => None,
-                found => found?,
-            };
+            let found = fetch_history(&target.engine, archive, span.history.timeline).await?;
             let is_intact = found.is_some_and(|found| found.ancestors.ends_with(&span.history.ancestors));
             if !is_intact && archive.histories.contains_key(&span.history.timeline) {
                 report.histories.push((*stanza, span.history.timeline));
@@ -119,11 +117,14 @@ impl<'a> Inspector<'a> {
         Self { cluster, target, catalog, turn: Mutex::default() }
     }
 
-    /// Inspects the target now, every hour and after each test restore, until the future is dropped.
-    pub(super) async fn inspect_regularly(&self) {
+    /// Inspects the target now, every hour, after each test restore and when `is_due` is set, until the future is dropped.
+    pub(super) async fn inspect_regularly(&self, is_due: &AtomicBool) {
         let (mut due, mut inspected_for) = (Instant::now(), None);
         loop {
             sleep(POLL_INTERVAL).await;
+            if is_due.swap(false, Ordering::Relaxed) {
+                due = Instant::now();
+            }
             let tests = RestoreTests::of(&self.cluster.store.state(), &self.target.settings).ok();
             let tested = tests.map(|tests| (tests.passed_at_ms, tests.failure));
             if (Instant::now() < due && tested == inspected_for) || self.catalog.get().await.is_err() {

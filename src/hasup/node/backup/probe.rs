@@ -44,7 +44,9 @@ pub(super) async fn check_marker(cluster: &Cluster, target: &OpenTarget) -> Resu
         Some(marker) => check_owner(cluster, &marker)
             .and_then(|()| marker.check_encryption(target.settings.passphrase_id()).map_err(|why| why.to_string()))
             .map_err(|why| format!("{location} cannot be used: {why}")),
-        None => Err(format!("{location} lacks this cluster's hasup.json: it is not mounted, or was emptied")),
+        None => Err(format!(
+            "{location} lacks this cluster's hasup.json: it is not mounted, or was emptied. If it is mounted, run `hasup backup enable {location}`"
+        )),
     }
 }
 

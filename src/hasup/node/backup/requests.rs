@@ -87,7 +87,17 @@ async fn list(parts: &BackupParts, limit: Duration) -> Result<BackupList, ApiErr
     {
         return peer::call(&parts.cluster, active, &BackupPeerRequest::List, limit).await;
     }
-    list_here(parts).await
+    let started_at = tokio::time::Instant::now();
+    let list = list_here(parts).await?;
+    // Only the active node records a loss. It finds it in its own listing.
+    if let Ok(Some(active)) = peer::other_active_node(&parts.cluster)
+        && parts.is_inspection_due.swap(false, Ordering::Relaxed)
+    {
+        let left = limit.saturating_sub(started_at.elapsed());
+        let _found_within_an_hour: Result<BackupList, _> =
+            peer::call(&parts.cluster, active, &BackupPeerRequest::List, left).await;
+    }
+    Ok(list)
 }
 
 /// Lists what the target holds now. Only what is seen there counts, as the target may have lost files.
@@ -101,8 +111,11 @@ pub(super) async fn list_here(parts: &BackupParts) -> Result<BackupList, ApiErro
         let stored = CatalogRecord::of(&parts.cluster.store.state(), &target.settings)?;
         let uploaded = crate::restore::catalog::download(&target.storage).await;
         if let Some(known) = uploaded.map_err(|error| unreadable(error.to_string()))?.or(stored) {
-            let inspection = Inspection::take(&parts.cluster, &target, known).await;
+            let inspection = Inspection::take(&parts.cluster, &target, known.clone()).await;
             let catalog = inspection.map_err(|error| unreadable(format_error_chain(&error)))?.catalog();
+            if catalog.backups != known.backups || catalog.ranges() != known.ranges() {
+                parts.is_inspection_due.store(true, Ordering::Relaxed);
+            }
             list.backups.extend(catalog.backups.iter().map(stored_backup));
             list.restorable = health::restorable_ranges(&catalog);
         }

@@ -38,6 +38,9 @@ pub(crate) struct RestoredCluster {
     pub(crate) resume_failure: Option<String>,
     /// Whether backups were enabled at some time since the restore.
     pub(crate) has_had_target: bool,
+    /// Whether the original's target is encrypted.
+    #[serde(default)]
+    pub(crate) was_encrypted: bool,
 }
 
 impl StoredRecord for RestoredCluster {
@@ -52,6 +55,11 @@ fn read(state: &ReplicatedState) -> Result<Option<RestoredCluster>, UnreadableRe
 pub(super) fn paused_archiving(state: &ReplicatedState) -> Result<BTreeMap<String, String>, UnreadableRecord> {
     let has_own = ARCHIVE_SETTINGS.iter().any(|name| state.postgres.settings.contains_key(*name));
     Ok(read(state)?.filter(|_| !has_own).map(|restored| restored.paused_archiving).unwrap_or_default())
+}
+
+/// Returns the target from which the cluster was restored, if that is encrypted.
+pub(super) fn encrypted_origin(state: &ReplicatedState) -> Result<Option<String>, UnreadableRecord> {
+    Ok(read(state)?.filter(|restored| restored.was_encrypted).map(|restored| restored.origin.target))
 }
 
 /// Returns the origin and the hold of the cluster, or `None` if it was not restored.

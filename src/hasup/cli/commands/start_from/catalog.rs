@@ -3,17 +3,24 @@
 use anyhow::{Context, ensure};
 use hasup_backup::catalog::{CATALOG_KEY, DatabaseCatalog, format_utc};
 use hasup_backup::engine::Engine;
-use hasup_backup::inventory::ArchiveListing;
+use hasup_backup::inventory::{ArchiveListing, StanzaArchive};
 use hasup_backup::storage::{Storage, instance_role};
 use hasup_backup::target::Target;
 use hasup_base::config::NodeConfig;
 use hasup_postgres::PostgresPrograms;
+use hasup_postgres::wal::timeline_history::history_file_name;
 
 use crate::cli::output::responses::print_escaped_to_stderr;
 use crate::restore::catalog::{download, rebuild};
 
-/// Reads the target's catalog, or rebuilds a lost one in memory.
-pub(super) async fn load(storage: &Storage, target: &Target, config: &NodeConfig) -> anyhow::Result<DatabaseCatalog> {
+/// Reads the target's catalog, or rebuilds a lost one in memory. With `needs_end`, a rebuilt one must reach the end of the
+/// archive.
+pub(super) async fn load(
+    storage: &Storage,
+    target: &Target,
+    config: &NodeConfig,
+    needs_end: bool,
+) -> anyhow::Result<DatabaseCatalog> {
     if let Some(catalog) = download(storage).await? {
         return Ok(catalog);
     }
@@ -31,7 +38,19 @@ pub(super) async fn load(storage: &Storage, target: &Target, config: &NodeConfig
     engine.configure(&instance_role::with_current_key(target).await?, None)?;
     let advice = "To restore with pgBackRest alone, see `hasup manual backup`";
     let rebuilt = rebuild(storage, &engine, &listing, &programs).await.context(advice)?;
-    rebuilt.with_context(|| format!("no WAL in the target can be read. {advice}"))
+    let catalog = rebuilt.with_context(|| format!("no WAL in the target can be read. {advice}"))?;
+    let last_timeline = |archive: &StanzaArchive| archive.segments(1).next_back().map(|(timeline, ..)| timeline);
+    let newest = listing.0.iter().rev().find_map(|(stanza, archive)| Some((*stanza, last_timeline(archive)?)));
+    let reached = catalog.spans.last().map(|span| (span.stanza, span.history.timeline));
+    if let Some((_, timeline)) = newest.filter(|newest| Some(*newest) > reached) {
+        let problem = format!(
+            "{} is missing or damaged in the target, so the WAL of that timeline cannot be replayed",
+            history_file_name(timeline)
+        );
+        ensure!(!needs_end, "{problem}. To restore everything before it, add --accept-damaged-wal");
+        print_escaped_to_stderr(&format!("warning: {problem}"))?;
+    }
+    Ok(catalog)
 }
 
 /// Refuses to take the end of a history that the cluster has left for the latest state.

@@ -14,7 +14,7 @@ use hasup_base::config::NodeConfig;
 use hasup_base::sys::optional;
 use hasup_base::types::ByteSize;
 use hasup_postgres::layout::{disk_usage_bytes, free_bytes, remove_dir, sync_dir};
-use hasup_postgres::offline_recovery::{OfflineRecovery, RecoveryEnd};
+use hasup_postgres::offline_recovery::{LIBRARIES_SETTING, OfflineRecovery, RecoveryEnd};
 use hasup_postgres::{PostgresLayout, PostgresPrograms, restored_cluster};
 
 use crate::api::progress::{ProgressKind, ProgressStatus};
@@ -32,6 +32,10 @@ pub(super) struct DatabaseRestore {
     plan: RestorePlan,
     programs: PostgresPrograms,
     accepts_damaged_wal: bool,
+    /// Whether the plan follows the history that the cluster had last.
+    is_on_last_history: bool,
+    /// The cluster's `shared_preload_libraries`, which are not in the data directory. An extension's WAL needs them.
+    pub(super) libraries: String,
 }
 
 /// A database that is completely recovered in the staging directory.
@@ -53,7 +57,8 @@ impl DatabaseRestore {
         at_ms: Option<u64>,
         choice: &RestoreChoice,
     ) -> anyhow::Result<Self> {
-        let catalog = super::catalog::load(storage, target, config).await?;
+        let needs_end = at_ms.is_none() && choice.point.is_none() && !choice.accepts_damaged_wal;
+        let catalog = super::catalog::load(storage, target, config, needs_end).await?;
         if at_ms.is_none() && choice.backup.is_none() {
             super::catalog::require_current_history(&catalog)?;
         }
@@ -71,7 +76,15 @@ impl DatabaseRestore {
             bootstrap::require_replaceable_pgdata(config)?;
         }
         daemon::ports::require_free_postgres_port(&config.postgres).await?;
-        let restore = Self { plan, programs, accepts_damaged_wal: choice.accepts_damaged_wal };
+        let last = catalog.spans.last().map(|span| (span.stanza, span.history.timeline));
+        let is_on_last_history = last == Some((plan.backup.stanza, plan.timeline));
+        let restore = Self {
+            plan,
+            programs,
+            is_on_last_history,
+            accepts_damaged_wal: choice.accepts_damaged_wal,
+            libraries: String::new(),
+        };
         let place = daemon::nearest_existing_dir(&layout.pgdata);
         // The files of an interrupted attempt are deleted first.
         let free = free_bytes(place)? + disk_usage_bytes(layout.new_data_staging_dir().path());
@@ -112,6 +125,10 @@ impl DatabaseRestore {
             }
             RestoreFault::NoRestorePoint { .. } => "",
             RestoreFault::UnusableWal { .. } | RestoreFault::EndedEarly { .. } if self.accepts_damaged_wal => "",
+            // Without a place to stop, the restore would follow another history.
+            RestoreFault::UnusableWal { .. } | RestoreFault::EndedEarly { .. } if !self.is_on_last_history => {
+                ", with --at"
+            }
             RestoreFault::UnusableWal { .. } | RestoreFault::EndedEarly { .. } => match self.plan.is_to_end() {
                 true => ". To restore everything before the damage, add --accept-damaged-wal",
                 false => ". To restore everything before the damage, say --accept-damaged-wal instead of where to stop",
@@ -172,12 +189,14 @@ impl DatabaseRestore {
         let stop = describe_stop(promised_time(plan), plan.point.as_ref());
         let limit = if self.accepts_damaged_wal { ", or as far as it is intact" } else { "" };
         print_escaped_to_stderr(&format!("replaying WAL up to {stop}{limit}"))?;
+        let mut settings = engine.recovery_settings(plan, &staged.pgdata)?;
+        settings.push((LIBRARIES_SETTING, self.libraries.clone()));
         let recovery = OfflineRecovery {
             programs: self.programs.clone(),
             pgdata: staged.pgdata.clone(),
             scratch_dir: staged.data_dir.join("recovery"),
             tablespaces_dir: tablespaces.to_owned(),
-            settings: engine.recovery_settings(plan, &staged.pgdata)?,
+            settings,
         };
         let total = wal_bytes(plan).div_ceil(plan.segment_bytes.max(1)).max(1);
         let on_segment = |done: u64| {

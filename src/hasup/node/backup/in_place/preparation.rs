@@ -163,8 +163,10 @@ async fn prepare(
         let prepared = prepare_from(parts, restore.id, &plan, progress).await;
         let Err(PreparationError::Engine(EngineError::Fault(fault))) = &prepared else { return prepared };
         let Some((older, warning)) = plan.fall_back(fault) else { return prepared };
-        let (step, warning) =
-            ("the in-place restore falls back to an older backup", format!("{}: {warning}", cluster.local_node.name));
+        let (step, warning) = (
+            "the in-place restore falls back to an older backup",
+            format!("{}: {warning}. Afterwards, run `hasup backup verify`", cluster.local_node.name),
+        );
         tracing::warn!(warning, "{step}");
         let event = restore_event(cluster, step.to_owned(), warning.clone());
         let add = |restore: &mut InPlaceRestore| {
