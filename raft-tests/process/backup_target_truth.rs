@@ -300,8 +300,9 @@ fn damage_that_a_restore_meets_is_repaired_and_lost_quorum_is_named() {
         return skip("damage_that_a_restore_meets_is_repaired_and_lost_quorum_is_named", &why);
     }
     let _slot = acquire_test_slot();
-    let ((node, target), mut standby) = (start_single_node(157), TestNode::new(158));
-    standby.join(&node, node.json(&["token", "create"])["join_token"].as_str().unwrap());
+    let [node, mut standby, mut third] = start_cluster(157, &STEADY_LEASE);
+    node.sql("create table rows as select 1 as n");
+    let target = enable_backups(&node, &["--wal-within", "2s"]);
     node.json(&["backup", "now", "--full"]);
     let at = wait_for_restorable_time(&standby);
     flip_bit(&find_files(target.path(), "*F/bundle/1").pop().unwrap(), 1000);
@@ -316,6 +317,7 @@ fn damage_that_a_restore_meets_is_repaired_and_lost_quorum_is_named() {
 
     let at = wait_for_restorable_time(&standby);
     standby.kill();
+    third.kill();
     wait_for_true("a standby", BACKUP_TIMEOUT, || {
         node.accepts_connections() && node.sql("select pg_is_in_recovery()") == "t"
     });

@@ -276,7 +276,7 @@ async fn invalid_auth_methods_and_binding_rules_are_refused() {
         (json!({ "Selector": "job == web" }), "Selector is invalid"),
         (json!({ "Selector": "not (value.jbo == web)" }), "maps no claim to value.jbo"),
         (json!({ "Selector": "ops not in list.gruops" }), "maps no claim to list.gruops"),
-        (json!({ "Selector": "value.job == web and value.jbo is empty" }), "maps no claim to value.jbo"),
+        (json!({ "Selector": "value.job == web and list.gruops is empty" }), "maps no claim to list.gruops"),
         (json!({ "Selektor": "value.job == web" }), "unknown field"),
     ] {
         assert_refused(&consul, "PUT acl/binding-rule", with(rule.clone(), changes), reason).await;
