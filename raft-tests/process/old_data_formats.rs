@@ -131,6 +131,10 @@ async fn data_directory_of_release_0_14_0_is_read_without_loss() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn data_directory_of_release_0_15_0_is_read_without_loss() {
     assert_planned_switchover_and_limits(&read_release_fixture("0.15.0").await);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn data_directory_of_release_0_16_0_is_read_without_loss() {
     assert_planned_switchover_and_limits(&read_release_fixture("0.16.0").await);
 }
 
