@@ -219,6 +219,11 @@ fn unreadable_object_is_an_error_and_a_lost_history_is_not_taken_for_the_end() {
     set_mode(last_segment.to_str().unwrap(), 0);
     restored.try_start(&from).assert_fails(3, &["Permission denied", "Nothing was changed"]);
     set_mode(last_segment.to_str().unwrap(), 0o600);
+    let infos = find_files(target.path(), "*/backup.info*");
+    let aside = |file: &PathBuf| file.with_file_name(format!("aside-{}", file.file_name().unwrap().display()));
+    infos.iter().for_each(|file| fs::rename(file, aside(file)).unwrap());
+    restored.try_start(&from).assert_fails(3, &["backup.info.copy", "Put one of these files back"]);
+    fs::rename(aside(&infos[0]), &infos[0]).unwrap();
     fs::remove_file(find_files(target.path(), "*.history").pop().unwrap()).unwrap();
     restored.try_start(&from).assert_fails(3, &[".history is missing", "--accept-damaged-wal"]);
     restored.start(&[&from[1..], &["--accept-damaged-wal"]].concat());
@@ -236,8 +241,8 @@ fn emptied_segment_and_undecryptable_history_are_repaired() {
     node.start(&STEADY_LEASE);
     node.sql("create table rows as select 1 as n");
     fs::write(node.folder.path().join("root.key"), "6b".repeat(32)).unwrap();
-    let [path, folder] = [target.path(), node.folder.path()].map(|path| path.to_str().unwrap());
-    node.json(&["backup", "enable", path, "--encrypt", "--wal-within", "2s", "--declared-dir", folder]);
+    let [path, folder] = [target.path(), node.folder.path()].map(|path| path.display().to_string());
+    node.json(&["backup", "enable", &path, "--encrypt", "--wal-within", "2s", "--declared-dir", &folder]);
     let truncate = |pattern: &str, bytes: u64| {
         let file = find_files(target.path(), pattern).pop().unwrap();
         fs::File::options().write(true).open(file).unwrap().set_len(bytes).unwrap();
@@ -260,6 +265,20 @@ fn emptied_segment_and_undecryptable_history_are_repaired() {
     let at = restart_and_insert(&mut node, 3);
     node.json(&["backup", "now"]);
     assert_eq!(restore_rows(&node, at), Ok([1, 2, 3].into()), "a later stanza is decrypted too");
+
+    let key = node.folder.path().join("recovery.key");
+    fs::write(&key, node.hasup(&["backup", "key", "--declared-dir", &folder]).out).unwrap();
+    node.kill();
+    truncate("*/hasup-2/*.history", 20);
+    let from = ["--from", &path, "--recovery-key-file", key.to_str().unwrap(), "--skip-files"];
+    let mut restored = TestNode::new(160);
+    restored.start(&[&from[..], &["--at", &format_time(at)]].concat());
+    assert_eq!(parse_rows(&restored.sql(ROWS)), [1, 2, 3].into(), "the catalog has the history too");
+    let _target = enable_backups(&restored, &["--no-encrypt"]);
+    fs::remove_file(target.path().join("database.json")).unwrap();
+    let mut restored = TestNode::new(161);
+    restored.start(&[&from[..], &["--accept-damaged-wal"]].concat());
+    assert_eq!(parse_rows(&restored.sql(ROWS)), [1, 2].into());
 }
 
 #[test]

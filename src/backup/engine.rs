@@ -75,7 +75,7 @@ pub enum EngineError {
     #[error("pgBackRest could not {action}: {message}")]
     Failed { action: &'static str, message: String },
     /// The target has responded, and an object in it is missing or has wrong contents. No other error proves a loss.
-    #[error("{path} in the target is missing or damaged: {message}")]
+    #[error("database/{path} in the target is missing or damaged: {message}")]
     Damaged { path: String, message: String },
     #[error("pgBackRest did not {action} within {} s. The target is too slow or does not respond", .timeout.as_secs())]
     Timeout { action: &'static str, timeout: Duration },

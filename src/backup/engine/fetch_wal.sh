@@ -72,7 +72,8 @@ case $name in *.history)
     get "$name"
     case $? in
         0) mv "$part" "$destination" && exit 0 ;;
-        "$MISSING") exit 1 ;;
+        # PostgreSQL also asks for histories that it does not need, and fails by itself without one that it does.
+        "$MISSING" | "$DAMAGED") exit 1 ;;
     esac
     fail
 esac

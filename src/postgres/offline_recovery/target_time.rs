@@ -73,7 +73,9 @@ pub(super) async fn mark_stop(
     if timeline != Timeline(1) {
         archive.fetch_file(&history_file_name(timeline)).await?;
     }
-    archive.history = read_history(&dir, timeline)?.unwrap_or(archive.history);
+    // Like PostgreSQL, take the file in `pg_wal` if the archive has none.
+    let found = read_history(&dir, timeline)?.or(read_history(&server.layout.wal_dir(), timeline)?);
+    archive.history = found.unwrap_or(archive.history);
 
     archive.is_probing = true;
     let first = backup_start / segment_bytes;

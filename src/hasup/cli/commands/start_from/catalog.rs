@@ -1,9 +1,9 @@
 //! Obtains the catalog for `hasup start --from`. Everything here runs as hasup's user.
 
 use anyhow::{Context, ensure};
-use hasup_backup::catalog::{CATALOG_KEY, DatabaseCatalog, format_utc};
+use hasup_backup::catalog::{CATALOG_KEY, DatabaseCatalog, Stanza, format_utc};
 use hasup_backup::engine::Engine;
-use hasup_backup::inventory::{ArchiveListing, StanzaArchive};
+use hasup_backup::inventory::{ArchiveListing, BackupDirectory, StanzaArchive, backup_directory};
 use hasup_backup::storage::{Storage, instance_role};
 use hasup_backup::target::Target;
 use hasup_base::config::NodeConfig;
@@ -22,9 +22,11 @@ pub(super) async fn load(
     needs_end: bool,
 ) -> anyhow::Result<DatabaseCatalog> {
     if let Some(catalog) = download(storage).await? {
+        check_backup_info(storage, catalog.stanza(), needs_end).await?;
         return Ok(catalog);
     }
     let listing = ArchiveListing::read(storage).await?;
+    check_backup_info(storage, listing.0.keys().next_back().copied().unwrap_or_default(), needs_end).await?;
     let major = listing.0.values().rev().find_map(|archive| archive.postgres_major);
     let major = major.context("the target has no database backup yet")?;
     print_escaped_to_stderr(&format!(
@@ -51,6 +53,20 @@ pub(super) async fn load(
         print_escaped_to_stderr(&format!("warning: {problem}"))?;
     }
     Ok(catalog)
+}
+
+/// Reports that the current `stanza` has lost the list of its backups: as an error with `needs_end`, else as a warning.
+async fn check_backup_info(storage: &Storage, stanza: Stanza, needs_end: bool) -> anyhow::Result<()> {
+    if backup_directory(storage, stanza).await? != BackupDirectory::LacksInfo {
+        return Ok(());
+    }
+    let problem = format!(
+        "the target has lost database/backup/{}/backup.info and backup.info.copy, so pgBackRest cannot read the newest \
+         backups. Put one of these files back from a snapshot or an earlier version of the target",
+        stanza.name()
+    );
+    ensure!(!needs_end, "{problem}");
+    Ok(print_escaped_to_stderr(&format!("warning: {problem}"))?)
 }
 
 /// Refuses to take the end of a history that the cluster has left for the latest state.

@@ -12,9 +12,10 @@ use hasup_backup::storage::{Storage, instance_role};
 use hasup_backup::target::Target;
 use hasup_base::config::NodeConfig;
 use hasup_base::sys::optional;
-use hasup_base::types::ByteSize;
+use hasup_base::types::{ByteSize, Timeline};
 use hasup_postgres::layout::{disk_usage_bytes, free_bytes, remove_dir, sync_dir};
 use hasup_postgres::offline_recovery::{LIBRARIES_SETTING, OfflineRecovery, RecoveryEnd};
+use hasup_postgres::wal::timeline_history::history_file_name;
 use hasup_postgres::{PostgresLayout, PostgresPrograms, restored_cluster};
 
 use crate::api::progress::{ProgressKind, ProgressStatus};
@@ -34,6 +35,8 @@ pub(super) struct DatabaseRestore {
     accepts_damaged_wal: bool,
     /// Whether the plan follows the history that the cluster had last.
     is_on_last_history: bool,
+    /// The catalog's copy of the plan's timeline history, in the format of its file.
+    history_text: String,
     /// The cluster's `shared_preload_libraries`, which are not in the data directory. An extension's WAL needs them.
     pub(super) libraries: String,
 }
@@ -78,7 +81,13 @@ impl DatabaseRestore {
         daemon::ports::require_free_postgres_port(&config.postgres).await?;
         let last = catalog.spans.last().map(|span| (span.stanza, span.history.timeline));
         let is_on_last_history = last == Some((plan.backup.stanza, plan.timeline));
+        let span =
+            catalog.spans.iter().find(|it| (it.stanza, it.history.timeline) == (plan.backup.stanza, plan.timeline));
+        let ancestors = span.iter().flat_map(|span| &span.history.ancestors);
+        let history_text =
+            ancestors.map(|(timeline, end)| format!("{}\t{end}\tfrom the catalog\n", timeline.0)).collect();
         let restore = Self {
+            history_text,
             plan,
             programs,
             is_on_last_history,
@@ -185,6 +194,10 @@ impl DatabaseRestore {
         let restored = engine.restore(plan, &staged.pgdata, &options, on_percent).await;
         line.finish()?;
         restored?;
+        if plan.timeline > Timeline(1) {
+            // PostgreSQL uses this file only if the one in the archive is missing or damaged.
+            staged.write(&staged.wal_dir().join(history_file_name(plan.timeline)), self.history_text.as_bytes())?;
+        }
 
         let stop = describe_stop(promised_time(plan), plan.point.as_ref());
         let limit = if self.accepts_damaged_wal { ", or as far as it is intact" } else { "" };
