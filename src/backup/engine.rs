@@ -41,6 +41,8 @@ const TRANSFER_PROGRESS_TIMEOUT: Duration = Duration::from_secs(3600);
 const DUPLICATE_STATUS: i32 = 45;
 /// The exit status if a directory that must be empty is not.
 const NOT_EMPTY_STATUS: i32 = 40;
+/// The engine's exit status for a missing file.
+const MISSING_STATUS: i32 = 55;
 
 /// A release of the engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -356,8 +358,11 @@ impl Engine {
                 let message = error.message().unwrap_or_else(|| format!("it ended with {status}. {last_lines}"));
                 match invocation.subject.clone().filter(|_| restore::indicates_damage(status.code(), &message)) {
                     Some(Subject::Backup { label }) => RestoreFault::DamagedBackup { label, message }.into(),
-                    Some(Subject::File { path }) => EngineError::Damaged { path, message },
-                    None => EngineError::Failed { action, message },
+                    // Only a listing proves absence: a listed file may have expired, or the target may have changed.
+                    Some(Subject::File { path }) if status.code() != Some(MISSING_STATUS) => {
+                        EngineError::Damaged { path, message }
+                    }
+                    Some(Subject::File { .. }) | None => EngineError::Failed { action, message },
                 }
             }
             ExecError::Start { .. } | ExecError::Busy { .. } => {

@@ -33,6 +33,10 @@ pub(crate) async fn fetch_history(
     archive: &StanzaArchive,
     timeline: Timeline,
 ) -> Result<Option<TimelineHistory>, EngineError> {
+    // The engine cannot read such an archive.
+    if !archive.has_info {
+        return Ok(None);
+    }
     let Some(path) = archive.histories.get(&timeline) else {
         return Ok((timeline == Timeline(1)).then(TimelineHistory::first));
     };
@@ -85,7 +89,8 @@ pub(crate) async fn rebuild(
 
 /// Returns the size of the first segment that is not damaged.
 async fn find_segment_bytes(engine: &Engine, listing: &ArchiveListing) -> Result<Option<u64>, EngineError> {
-    for (_, _, segment) in listing.0.values().flat_map(|archive| archive.segments(1)).take(SEGMENTS_SEARCHED) {
+    let readable = listing.0.values().filter(|archive| archive.has_info);
+    for (_, _, segment) in readable.flat_map(|archive| archive.segments(1)).take(SEGMENTS_SEARCHED) {
         match inspect::fetch_segment(engine, segment).await {
             Ok(contents) if contents.len().is_power_of_two() => return Ok(Some(contents.len() as u64)),
             Ok(_) | Err(EngineError::Damaged { .. }) => {}

@@ -66,7 +66,7 @@ async fn check_backup_info(storage: &Storage, stanza: Stanza, needs_end: bool) -
         stanza.name()
     );
     ensure!(!needs_end, "{problem}");
-    Ok(print_escaped_to_stderr(&format!("warning: {problem}"))?)
+    print_escaped_to_stderr(&format!("warning: {problem}"))
 }
 
 /// Refuses to take the end of a history that the cluster has left for the latest state.
