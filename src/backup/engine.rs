@@ -6,6 +6,7 @@
 mod config;
 mod info;
 pub mod inspect;
+mod node_config;
 mod rerun;
 mod restore;
 
@@ -18,6 +19,7 @@ use hasup_base::sys::exec::{ExecError, ExternalCommand, OperationLock};
 use hasup_base::sys::fs::{remove_durably, write_durably};
 
 pub use self::config::LocalPostgres;
+pub use self::node_config::NodeConfig;
 pub use self::restore::{FetchedWal, RestoreOptions};
 use crate::catalog::{BackupKind, DatabaseBackup, RestoreFault, RestorePlan, Stanza};
 use crate::target::{Location, Target};
@@ -26,6 +28,8 @@ const PROGRAM: &str = "pgbackrest";
 /// The directories in which the program is looked for.
 const SEARCH_PATH: &str = "/usr/local/bin:/usr/bin:/bin";
 const STANZA: &str = "hasup";
+const CONFIG_NAME: &str = "pgbackrest.conf";
+const BACKUP_LOCK_NAME: &str = "backup.lock";
 
 /// Timeout for a command that transfers little.
 const SHORT_TIMEOUT: Duration = Duration::from_secs(40);
@@ -85,6 +89,8 @@ pub enum EngineError {
         "the backup target's {0} contains a line break or starts or ends with a space, which pgBackRest cannot read"
     )]
     UnusableValue(&'static str),
+    #[error("the backup target was changed meanwhile. Try again")]
+    TargetChanged,
     #[error("could not write {}: {source}", .path.display())]
     File { path: PathBuf, source: io::Error },
     /// The target can be read, but its contents cannot be restored as planned.
@@ -100,6 +106,8 @@ fn file_error(path: &Path) -> impl FnOnce(io::Error) -> EngineError {
 #[derive(Debug, Clone)]
 pub struct Engine {
     dir: PathBuf,
+    /// The lock of a running backup, which all targets of a node share.
+    backup_lock: PathBuf,
     stanza: Stanza,
     /// The server that is backed up. The configuration file names it only for the first stanza.
     source: Option<LocalPostgres>,
@@ -108,12 +116,8 @@ pub struct Engine {
 impl Engine {
     /// Returns the engine whose configuration and locks are in the private directory `dir`.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
-        Self { dir: dir.into(), stanza: Stanza::default(), source: None }
-    }
-
-    /// Returns the engine that the daemon keeps configured for the cluster's target.
-    pub fn of_node(data_dir: &Path) -> Self {
-        Self::new(data_dir.join("backup"))
+        let dir = dir.into();
+        Self { backup_lock: dir.join(BACKUP_LOCK_NAME), dir, stanza: Stanza::default(), source: None }
     }
 
     /// Returns the directory with the engine's configuration.
@@ -134,7 +138,12 @@ impl Engine {
     }
 
     fn config_file(&self) -> PathBuf {
-        self.dir.join("pgbackrest.conf")
+        self.dir.join(CONFIG_NAME)
+    }
+
+    /// Returns whether [`NodeConfig::make_current`] has removed this engine's configuration.
+    fn is_replaced(&self) -> bool {
+        matches!(self.config_file().try_exists(), Ok(false))
     }
 
     /// Writes the configuration, with the target's secrets, for the current user only. `source` is needed only to write
@@ -201,7 +210,7 @@ impl Engine {
     pub async fn back_up(&self, kind: BackupKind, progress: impl FnMut(f64)) -> Result<(), EngineError> {
         let action = "back up the database";
         // A backup that a killed daemon left running is stopped, as nobody would stop it when the lease ends.
-        let lock = OperationLock::acquire(&self.dir.join("backup.lock"), "backup", SHORT_TIMEOUT).await;
+        let lock = OperationLock::acquire(&self.backup_lock, "backup", SHORT_TIMEOUT).await;
         let mut invocation = Invocation::transfer(action, "backup");
         invocation.lock = Some(lock.map_err(|error| EngineError::Failed { action, message: error.to_string() })?);
         invocation.is_low_priority = true;
@@ -297,6 +306,10 @@ impl Engine {
                 Ok(output) if invocation.command == "info" => symptoms.observe(output),
                 Ok(_) => return result,
                 Err(_) => {}
+            }
+            // Without its configuration, the engine reports a missing file, as it does for damage.
+            if self.is_replaced() {
+                return Err(EngineError::TargetChanged);
             }
             let has_new_key = read_config().await != config;
             let Some(pause) = reruns.next(&symptoms, started_at.elapsed(), has_new_key) else { return result };

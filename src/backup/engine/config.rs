@@ -8,6 +8,8 @@ use crate::target::{Credentials, Location, Target};
 
 /// The directory of the engine's repository in a target.
 const REPOSITORY_DIR: &str = "database";
+/// The files with keys and certificates.
+pub(super) const CREDENTIAL_NAMES: [&str; 3] = ["ca.pem", "ssh.key", "known_hosts"];
 /// The most processes that copy files at once. More would take too much of the disk from a running database.
 const PROCESSES_MAX: usize = 4;
 
@@ -43,8 +45,7 @@ pub(super) fn render(
     target: &Target,
     source: Option<&LocalPostgres>,
 ) -> Result<Vec<(PathBuf, Option<String>)>, EngineError> {
-    let [mut ca, mut ssh_key, mut known_hosts] =
-        ["ca.pem", "ssh.key", "known_hosts"].map(|name| (engine.dir.join(name), None));
+    let [mut ca, mut ssh_key, mut known_hosts] = CREDENTIAL_NAMES.map(|name| (engine.dir.join(name), None));
     let mut text = ConfigText("# Written by hasup. Change it with `hasup backup enable`.\n[global]\n".to_owned());
     let root = match &target.location {
         Location::Directory { path } => path.clone(),

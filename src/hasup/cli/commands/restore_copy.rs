@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
-use hasup_backup::engine::Engine;
+use hasup_backup::engine::NodeConfig;
 use hasup_postgres::{PostgresLayout, PostgresPrograms, data_dir_major_version};
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
@@ -74,7 +74,8 @@ async fn open_shell(cli: &Cli, client: &ApiClient, flags: &RestoreFlags, at_ms: 
         let mut interruptions = TerminationSignals::listen().context("listen for signals")?;
         let programs = PostgresPrograms::find(config.postgres.bin_dir.as_deref(), data_dir_major_version(&node.pgdata));
         let programs = programs.context("find PostgreSQL's programs")?;
-        let (engine, mut copy) = (Engine::of_node(&node.data_dir), None);
+        let engine = NodeConfig::new(&node.data_dir).current_engine().context("find the backup target")?;
+        let mut copy = None;
         let host =
             CopyHost { layout: &node, programs: &programs, engine: &engine, is_low_priority: false, has_met_damage };
         let line = Mutex::new(StepLine::default());

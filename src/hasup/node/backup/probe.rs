@@ -78,7 +78,7 @@ pub(super) async fn open_candidate(
     let data_dir = &cluster.local_node.data_dir;
     let dir = tempfile::Builder::new().prefix(CANDIDATE_DIR_PREFIX).tempdir_in(data_dir);
     let dir = dir.map_err(|error| refusal_error(format!("could not write to {}: {error}", data_dir.display())))?;
-    Ok((handle.open(settings, dir.path().to_owned()).await?, dir))
+    Ok((handle.open(settings, Engine::new(dir.path())).await?, dir))
 }
 
 /// Checks that this node can use a target that is not enabled yet, and finds there the `token` that the active node has

@@ -1,12 +1,11 @@
 //! Opens the cluster's backup target on this node: decrypts its credentials, and configures storage and engine.
 
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use hasup_backup::encryption::Passphrase;
-use hasup_backup::engine::{Engine, LocalPostgres};
+use hasup_backup::engine::{Engine, LocalPostgres, NodeConfig};
 use hasup_backup::storage::{Storage, instance_role};
 use hasup_backup::target::{Credentials, Target};
 use hasup_postgres::config::settings::SUPERUSER;
@@ -57,9 +56,14 @@ impl TargetHandle {
         if let Some((_, target)) = opened.as_ref().filter(|(opened_at, _)| *opened_at == index) {
             return Ok(Some(Arc::clone(target)));
         }
-        let Some(settings) = state.record()? else { return Ok(None) };
-        let engine = Engine::of_node(&self.cluster.local_node.data_dir);
-        let target = Arc::new(self.open(settings, engine.dir().to_owned()).await?);
+        let Some(settings) = state.record::<BackupSettings>()? else { return Ok(None) };
+        let config = NodeConfig::new(&self.cluster.local_node.data_dir);
+        let (node, id) = (config.clone(), settings.target_id.clone());
+        let engine = run_blocking(move || node.create_engine(&id).map_err(|error| error.to_string())).await?;
+        let target = Arc::new(self.open(settings, engine.clone()).await?);
+        if self.cluster.local_node.has_database {
+            run_blocking(move || config.make_current(&engine).map_err(|error| error.to_string())).await?;
+        }
         *opened = Some((index, Arc::clone(&target)));
         Ok(Some(target))
     }
@@ -69,8 +73,8 @@ impl TargetHandle {
         self.current().await?.ok_or_else(no_target_error)
     }
 
-    /// Opens the target of `settings`, with its configuration files in `dir`.
-    pub(super) async fn open(&self, settings: BackupSettings, dir: PathBuf) -> Result<OpenTarget, ApiError> {
+    /// Opens the target of `settings`, and configures `engine` for it.
+    pub(super) async fn open(&self, settings: BackupSettings, engine: Engine) -> Result<OpenTarget, ApiError> {
         let (credentials, passphrase) = (self.credentials(&settings)?, self.passphrase(&settings)?);
         let target = Target { location: settings.location.clone(), credentials, passphrase };
         let postgres = &self.database.postgres;
@@ -83,17 +87,15 @@ impl TargetHandle {
         });
         let for_engine = instance_role::with_current_key(&target).await;
         let for_engine = for_engine.map_err(|error| refusal_error(format_error_chain(&error)))?;
-        let open = move || {
-            let engine = Engine::new(&dir).with_source(source.clone());
-            hasup_base::sys::fs::ensure_dir(&dir, 0o700).map_err(|error| format!("{}: {error}", dir.display()))?;
+        run_blocking(move || {
+            let engine = engine.with_source(source.clone());
             if source.is_some() {
                 engine.configure(&for_engine, source.as_ref()).map_err(|error| error.to_string())?;
             }
-            let storage = Storage::open(&target, &dir).map_err(|error| format_error_chain(&error))?;
-            Ok::<_, String>(OpenTarget { settings, storage, engine })
-        };
-        let opened = tokio::task::spawn_blocking(open).await.unwrap_or_else(|error| Err(error.to_string()));
-        opened.map_err(refusal_error)
+            let storage = Storage::open(&target, engine.dir()).map_err(|error| format_error_chain(&error))?;
+            Ok(OpenTarget { settings, storage, engine })
+        })
+        .await
     }
 
     /// Keeps the key of an instance role current in the engine's configuration, until the future is dropped.
@@ -101,14 +103,14 @@ impl TargetHandle {
         let mut is_failing = false;
         loop {
             tokio::time::sleep(instance_role::RENEWAL_INTERVAL).await;
-            // The lock keeps a former target's configuration from replacing the current one.
+            // The lock keeps a former target's configuration from being written again.
             let opened = self.opened.lock().await;
             let index = self.cluster.store.state().record_index::<BackupSettings>();
             let Some((_, target)) = opened.as_ref().filter(|(opened_at, _)| *opened_at == index) else { continue };
             if !matches!(self.credentials(&target.settings), Ok(Credentials::InstanceRole { .. })) {
                 continue;
             }
-            let failure = self.open(target.settings.clone(), target.engine.dir().to_owned()).await.err();
+            let failure = self.open(target.settings.clone(), target.engine.clone()).await.err();
             if let Some(error) = failure.as_ref().filter(|_| !is_failing) {
                 tracing::warn!(error = error.message, "could not renew the instance role's key for backups");
             }
@@ -162,6 +164,12 @@ impl TargetHandle {
 /// Returns the error for a request that needs a backup target in a cluster without one.
 pub(crate) fn no_target_error() -> ApiError {
     refusal_error("This cluster has no backups. Nothing was done. Start them with `hasup backup enable TARGET`")
+}
+
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, String> + Send + 'static,
+) -> Result<T, ApiError> {
+    tokio::task::spawn_blocking(work).await.map_err(internal_error)?.map_err(refusal_error)
 }
 
 fn internal_error(error: impl std::error::Error) -> ApiError {
