@@ -346,6 +346,49 @@ fn damage_that_a_restore_meets_is_repaired_and_lost_quorum_is_named() {
     table.assert_fails(3, &["no node accepts writes"]);
 }
 
+#[test]
+#[ignore = "full"]
+fn damage_that_an_in_place_restore_meets_is_recorded_and_repaired() {
+    if let Some(why) = backup_skip_reason() {
+        return skip("damage_that_an_in_place_restore_meets_is_recorded_and_repaired", &why);
+    }
+    let _slot = acquire_test_slot();
+    let (node, target) = start_single_node(169);
+    node.json(&["backup", "now", "--full"]);
+    let at = wait_for_restorable_time(&node);
+    wait_for_restorable_time(&node);
+    flip_bit(&find_files(target.path(), "*F/bundle/1").pop().unwrap(), 1000);
+    let restored = node.hasup(&["restore", "--at", &format_time(at), "--in-place", "--yes"]);
+    assert!(restored.code == Some(0) && restored.err.contains("older backup"), "{restored:?}");
+    wait_for_true("the damage is recorded", 2 * BACKUP_TIMEOUT, || {
+        node.hasup(&["history"]).out.contains("a loss in the backup target")
+    });
+    assert_eq!(restore_rows(&node, wait_for_restorable_time(&node)), Ok([1].into()));
+    node.json(&["backup", "verify"]);
+}
+
+#[test]
+#[ignore = "full"]
+fn lost_marker_is_put_back_as_advised_and_a_new_target_replaces_the_configuration() {
+    if let Some(why) = backup_skip_reason() {
+        return skip("lost_marker_is_put_back_as_advised_and_a_new_target_replaces_the_configuration", &why);
+    }
+    let _slot = acquire_test_slot();
+    let (node, target) = start_single_node(170);
+    let (before, path) = (wait_for_restorable_time(&node), target.path().to_str().unwrap());
+    fs::remove_file(target.path().join("hasup.json")).unwrap();
+    let list = node.hasup(&["backup", "list"]);
+    assert!(list.err.contains(&format!("run `hasup backup enable {path}`")), "{list:?}");
+    node.json(&["backup", "enable", path]);
+    assert_eq!(restore_rows(&node, before), Ok([1].into()), "the earlier backups are kept");
+
+    let next = enable_backups(&node, &[]);
+    assert_eq!(restore_rows(&node, wait_for_restorable_time(&node)), Ok([1].into()));
+    let configurations = find_files(&node.data_dir().join("backup"), "*.conf");
+    let [current] = &configurations[..] else { panic!("{configurations:?}") };
+    assert!(fs::read_to_string(current).unwrap().contains(next.path().to_str().unwrap()));
+}
+
 fn flip_bit(file: &Path, position: usize) {
     let mut bytes = fs::read(file).unwrap();
     let position = position % bytes.len();

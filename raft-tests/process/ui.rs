@@ -380,6 +380,14 @@ fn backup_starts_from_the_page_and_its_failure_shows_there() {
     browser.wait_for_text("[data-label=Part]", "database");
     assert_eq!(browser.texts("tbody tr").len(), node.json(&["backup", "list"])["backups"].as_array().unwrap().len());
 
+    assert!(browser.texts("tbody strong").is_empty());
+    let lost = node.json(&["backup", "list"])["backups"].as_array().unwrap().clone();
+    let lost = lost.iter().find_map(|it| it["name"].as_str().filter(|name| name.ends_with('F'))).unwrap();
+    std::fs::remove_dir_all(target.path().join("database/backup/hasup").join(lost).join("bundle")).unwrap();
+    browser.follow("Backups");
+    browser.follow("List the backups");
+    browser.wait_for_text("tbody", &format!("{lost} (damaged)"));
+
     let unmounted = Unmounted::new(target.path());
     browser.follow("Backups");
     back_up();

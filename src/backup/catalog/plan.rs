@@ -154,6 +154,13 @@ pub enum RestoreFault {
     NoRestorePoint { name: String, label: String },
 }
 
+impl RestoreFault {
+    /// Returns whether the target has lost something that the catalog lists.
+    pub fn is_damage(&self) -> bool {
+        !matches!(self, Self::NoRestorePoint { .. })
+    }
+}
+
 impl RestorePlan {
     /// Chooses the backup, its fallbacks and the timeline for the database as of `at_ms`, as of the choice's point, or
     /// else as of the end of the archive.

@@ -2,7 +2,7 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hasup_backup::catalog::{RestoreFault, RestorePlan};
+use hasup_backup::catalog::RestorePlan;
 use hasup_backup::engine::{Engine, EngineError};
 use hasup_postgres::{PostgresLayout, PostgresPrograms};
 
@@ -36,7 +36,7 @@ impl CopyHost<'_> {
                 Err(error) => error,
             };
             let RestoreError::Engine(EngineError::Fault(fault)) = &error else { return Err(error) };
-            self.has_met_damage.fetch_or(!matches!(fault, RestoreFault::NoRestorePoint { .. }), Ordering::Relaxed);
+            self.has_met_damage.fetch_or(fault.is_damage(), Ordering::Relaxed);
             let Some((older, warning)) = plan.fall_back(fault) else { return Err(error) };
             warn(warning);
             plan = older;

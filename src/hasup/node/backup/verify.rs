@@ -28,6 +28,7 @@ use crate::api::error::ApiError;
 use crate::api::restore_copy::{RestoreStep, RestoreTestStatus, RunningRestoreTest};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
+use crate::node::cluster::in_place::InPlaceRestore;
 use crate::restore::ProgressSink;
 use crate::restore::copy::RestoredCopy;
 
@@ -213,8 +214,12 @@ pub(super) async fn request(cluster: &Cluster) -> Result<BackupRequested, ApiErr
     Ok(BackupRequested { message, request: Some(number.into_inner()) })
 }
 
-/// Returns whether this node is a standby, or is active and has none.
+/// Returns whether this node is a standby, or is active and has none. An in-place restore goes first, as it needs the
+/// disk space.
 fn may_test(parts: &BackupParts, state: &ReplicatedState) -> bool {
+    if InPlaceRestore::of(state).is_ok_and(|restore| restore.is_some_and(|it| it.is_running())) {
+        return false;
+    }
     let cluster = &parts.cluster;
     let is_standby =
         |node: NodeId| cluster.current_heartbeat_report(node).is_some_and(|it| it.state == NodeState::Standby);
