@@ -109,7 +109,7 @@ mod tests {
 
         for engine in [former, former_of_command] {
             assert!(matches!(engine.expire(1).await, Err(EngineError::TargetChanged)));
-            assert!(!engine.dir().exists());
+            assert!(!fs::exists(engine.dir()).unwrap());
             assert_eq!(engine.backup_lock, current.backup_lock);
         }
         assert!(!node.current_engine().unwrap().is_replaced());
