@@ -132,7 +132,8 @@ fn each_kind_of_loss_is_left_out_of_the_list_and_repaired_by_a_full_backup() {
         let at = wait_for_restorable_time(&node);
         assert_eq!(restore_rows(&node, at), Ok([1].into()), "{loss}: {status}");
     }
-    assert!(node.hasup(&["history"]).out.contains("missing or damaged in the target"));
+    let history = node.hasup(&["history"]).out;
+    assert!(history.contains("missing or damaged in the target") && history.contains("lost backup.info"), "{history}");
     node.json(&["backup", "verify"]);
     assert_eq!(node.json(&["backup", "status"])["warnings"], serde_json::json!([]));
 }

@@ -166,6 +166,8 @@ pub struct Inventory {
     /// The backups that the engine lists, oldest first. One that lacks a file is marked as damaged.
     pub backups: Vec<DatabaseBackup>,
     pub archive: ArchiveListing,
+    /// The stanzas that have files of backups, but not the `backup.info` that lists them.
+    pub stanzas_without_info: Vec<Stanza>,
 }
 
 impl Inventory {
@@ -175,10 +177,15 @@ impl Inventory {
     /// # Errors
     /// The target cannot be read, or the engine cannot list the last of `stanzas`.
     pub async fn take(storage: &Storage, engine: &Engine, stanzas: &BTreeSet<Stanza>) -> Result<Self, InventoryError> {
-        let mut backups = Vec::new();
+        let (mut backups, mut stanzas_without_info) = (Vec::new(), Vec::new());
         for stanza in stanzas {
-            if backup_directory(storage, *stanza).await? != BackupDirectory::HasInfo {
-                continue;
+            match backup_directory(storage, *stanza).await? {
+                BackupDirectory::HasInfo => {}
+                BackupDirectory::LacksInfo => {
+                    stanzas_without_info.push(*stanza);
+                    continue;
+                }
+                BackupDirectory::Empty => continue,
             }
             match engine.in_stanza(*stanza).backups().await {
                 // Damage to a former stanza must not stop the backups in the current one.
@@ -193,7 +200,7 @@ impl Inventory {
         let sizes: HashMap<String, u64> = objects.into_iter().map(|StoredObject { key, size }| (key, size)).collect();
         let checks: Vec<_> = backups.into_iter().map(|backup| mark_if_incomplete(engine, &sizes, backup)).collect();
         let backups = stream::iter(checks).buffered(PARALLEL_MANIFESTS).try_collect().await?;
-        Ok(Self { backups, archive })
+        Ok(Self { backups, archive, stanzas_without_info })
     }
 }
 

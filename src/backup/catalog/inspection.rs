@@ -89,8 +89,12 @@ pub fn record_inspection(
 
     let was_damaged = |backup: &DatabaseBackup| catalog.backups.iter().any(|it| it.is_same(backup) && it.is_damaged);
     let damaged = backups.iter().filter(|backup| backup.is_damaged && !was_damaged(backup));
-    let mut losses: Vec<String> =
-        damaged.map(|it| format!("a file of backup {} is missing or damaged in the target", it.label)).collect();
+    let describe = |backup: &DatabaseBackup| match inventory.stanzas_without_info.contains(&backup.stanza) {
+        true => format!("the target has lost backup.info, which lists the backups of {}", backup.stanza.name()),
+        false => format!("a file of backup {} is missing or damaged in the target", backup.label),
+    };
+    let mut losses: Vec<String> = damaged.map(describe).collect();
+    losses.dedup();
     catalog.set_backups(backups);
 
     let segment_bytes = catalog.segment_bytes;

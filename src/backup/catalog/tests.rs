@@ -89,6 +89,7 @@ impl Model {
         let inventory = Inventory {
             backups: backups.map(|backup| DatabaseBackup { is_damaged: false, ..backup.clone() }).collect(),
             archive: ArchiveListing::parse(keys.iter().map(String::as_str)),
+            stanzas_without_info: Vec::new(),
         };
         let expiry = ExpectedExpiry { cutoff_ms: 0, has_just_run: false };
         let known = self.catalog.clone();

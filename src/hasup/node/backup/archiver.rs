@@ -317,7 +317,8 @@ impl ArchiveSession<'_> {
             catalog = locked.write(catalog).await?;
             tracing::warn!(stanza = stanza.name(), "{reason}");
             let step = format!("a full backup starts the stanza {}, and the former one stays", stanza.name());
-            let why = DecisionExplanation { facts: vec![reason], rule: "the archive has diverged".to_owned(), step };
+            let rule = "the archive cannot be continued".to_owned();
+            let why = DecisionExplanation { facts: vec![reason], rule, step };
             let cluster = &self.archiver.cluster;
             cluster.record_event(cluster.new_history_event(EventKind::Backup, cluster.current_generation(), why), true);
         }
