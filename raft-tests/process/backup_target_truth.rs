@@ -212,6 +212,9 @@ fn unreadable_object_is_an_error_and_a_lost_history_is_not_taken_for_the_end() {
     wait_for_restorable_time(&node);
     node.stop();
     restart_and_insert(&mut node, 2);
+    node.json(&["kv", "put", "written-on-the-lost-timeline", "yes"]);
+    let key_backups = find_files(target.path(), "*.keys").len();
+    wait_for_true("a backup of the keys", BACKUP_TIMEOUT, || find_files(target.path(), "*.keys").len() > key_backups);
     node.kill();
 
     fs::remove_file(target.path().join("database.json")).unwrap();
@@ -229,6 +232,7 @@ fn unreadable_object_is_an_error_and_a_lost_history_is_not_taken_for_the_end() {
     restored.try_start(&from).assert_fails(3, &[".history is missing", "--accept-damaged-wal"]);
     restored.start(&[&from[1..], &["--accept-damaged-wal"]].concat());
     assert_eq!(parse_rows(&restored.sql(ROWS)), [1].into());
+    assert_ne!(restored.hasup(&["kv", "get", "written-on-the-lost-timeline"]).code, Some(0));
 }
 
 #[test]

@@ -13,8 +13,11 @@ LONG_LEASE = "--options check_ttl_multiplier=4"
 
 
 class BackupTargets(unittest.TestCase):
-    def back_up_and_restore(self, net, target):
-        """Restores rows from the base backup and from the WAL archive, and a key, after the original has died."""
+    def back_up_and_restore(self, net, target, lose_history=None):
+        """Restores rows from the base backup and from the WAL archive, and a key, after the original has died.
+
+        `lose_history` deletes the timeline history files in the target.
+        """
         original, successor = net.boot("db1"), net.boot("db2")
         for host in original, successor:
             host.install("pgbackrest", "openssh-client")
@@ -23,6 +26,9 @@ class BackupTargets(unittest.TestCase):
         original.sql("create table orders as select generate_series(1, 1000) as id")
         original.run("hasup kv put color green")
         original.run(f"hasup backup enable {target} --wal-within 2s")
+        if lose_history:
+            original.run("systemctl stop hasup && systemctl start hasup")
+            wait_for("a new timeline", lambda: original.sql("select pg_is_in_recovery()") == "f", 120)
         original.sql("insert into orders select generate_series(1001, 2000)")
         written_at = int(original.output("date +%s"))
 
@@ -32,6 +38,8 @@ class BackupTargets(unittest.TestCase):
 
         wait_for("the rows to be archived", is_restorable, 120)
         original.power_off()
+        if lose_history:
+            lose_history()
         successor.run(f"hasup start --host-ip {successor.address} --from {target}")
         self.assertEqual(successor.sql("select count(distinct id) from orders"), "2000")
         self.assertEqual(successor.output("hasup kv get color"), "green")
@@ -70,4 +78,5 @@ class BackupTargets(unittest.TestCase):
                 cat /etc/ssh/ssh_host_*_key.pub >/srv/share/host-keys"""
             )
             files = "--ssh-key-file /srv/share/key --ssh-host-key /srv/share/host-keys"
-            self.back_up_and_restore(net, f"sftp://keeper@{nas.address}/srv/backups/shop {files}")
+            target = f"sftp://keeper@{nas.address}/srv/backups/shop {files}"
+            self.back_up_and_restore(net, target, lambda: nas.run("rm /srv/backups/shop/database/archive/*/*/*.history"))

@@ -50,7 +50,8 @@ pub(super) async fn copy_backup(
     invocation.subject = Some(Subject::Backup { label: plan.backup.label.clone() });
     invocation.args.extend([
         format!("--set={}", plan.backup.label).into(),
-        format!("--target-timeline={}", plan.timeline.0).into(),
+        // For another timeline, newer releases need its history file, which may be lost. `recovery_settings` names it.
+        "--target-timeline=current".into(),
         path_flag("--pg1-path=", destination),
         // Several restores may run at once, and beside a backup.
         path_flag("--lock-path=", &destination.with_extension("lock")),

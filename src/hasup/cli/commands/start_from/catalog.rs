@@ -14,16 +14,16 @@ use crate::cli::output::responses::print_escaped_to_stderr;
 use crate::restore::catalog::{download, rebuild};
 
 /// Reads the target's catalog, or rebuilds a lost one in memory. With `needs_end`, a rebuilt one must reach the end of the
-/// archive.
+/// archive. Also returns whether the catalog lacks the archive's last timeline.
 pub(super) async fn load(
     storage: &Storage,
     target: &Target,
     config: &NodeConfig,
     needs_end: bool,
-) -> anyhow::Result<DatabaseCatalog> {
+) -> anyhow::Result<(DatabaseCatalog, bool)> {
     if let Some(catalog) = download(storage).await? {
         check_backup_info(storage, catalog.stanza(), needs_end).await?;
-        return Ok(catalog);
+        return Ok((catalog, false));
     }
     let listing = ArchiveListing::read(storage).await?;
     check_backup_info(storage, listing.0.keys().next_back().copied().unwrap_or_default(), needs_end).await?;
@@ -44,7 +44,8 @@ pub(super) async fn load(
     let last_timeline = |archive: &StanzaArchive| archive.segments(1).next_back().map(|(timeline, ..)| timeline);
     let newest = listing.0.iter().rev().find_map(|(stanza, archive)| Some((*stanza, last_timeline(archive)?)));
     let reached = catalog.spans.last().map(|span| (span.stanza, span.history.timeline));
-    if let Some((_, timeline)) = newest.filter(|newest| Some(*newest) > reached) {
+    let lost = newest.filter(|newest| Some(*newest) > reached);
+    if let Some((_, timeline)) = lost {
         let problem = format!(
             "{} is missing or damaged in the target, so the WAL of that timeline cannot be replayed",
             history_file_name(timeline)
@@ -52,7 +53,7 @@ pub(super) async fn load(
         ensure!(!needs_end, "{problem}. To restore everything before it, add --accept-damaged-wal");
         print_escaped_to_stderr(&format!("warning: {problem}"))?;
     }
-    Ok(catalog)
+    Ok((catalog, lost.is_some()))
 }
 
 /// Reports that the current `stanza` has lost the list of its backups: as an error with `needs_end`, else as a warning.

@@ -35,6 +35,8 @@ pub(super) struct DatabaseRestore {
     accepts_damaged_wal: bool,
     /// Whether the plan follows the history that the cluster had last.
     is_on_last_history: bool,
+    /// Whether the archive continues on a timeline that cannot be replayed.
+    lacks_last_timeline: bool,
     /// The catalog's copy of the plan's timeline history, in the format of its file.
     history_text: String,
     /// The cluster's `shared_preload_libraries`, which are not in the data directory. An extension's WAL needs them.
@@ -45,7 +47,7 @@ pub(super) struct DatabaseRestore {
 pub(super) struct StagedDatabase {
     /// The time that the database represents, in Unix milliseconds.
     pub(super) at_ms: u64,
-    /// Whether only replay has revealed that time, so that the other parts must be chosen again.
+    /// Whether replay or damage has decided that time, so that the other parts must be chosen again.
     pub(super) is_time_from_replay: bool,
     /// The archiving settings that were turned off.
     pub(super) paused_archiving: BTreeMap<String, String>,
@@ -61,7 +63,7 @@ impl DatabaseRestore {
         choice: &RestoreChoice,
     ) -> anyhow::Result<Self> {
         let needs_end = at_ms.is_none() && choice.point.is_none() && !choice.accepts_damaged_wal;
-        let catalog = super::catalog::load(storage, target, config, needs_end).await?;
+        let (catalog, lacks_last_timeline) = super::catalog::load(storage, target, config, needs_end).await?;
         if at_ms.is_none() && choice.backup.is_none() {
             super::catalog::require_current_history(&catalog)?;
         }
@@ -91,6 +93,7 @@ impl DatabaseRestore {
             plan,
             programs,
             is_on_last_history,
+            lacks_last_timeline,
             accepts_damaged_wal: choice.accepts_damaged_wal,
             libraries: String::new(),
         };
@@ -170,7 +173,7 @@ impl DatabaseRestore {
         let replayed_ms = recovered?;
         Ok(StagedDatabase {
             at_ms: replayed_ms.unwrap_or_else(|| promised_time(plan)),
-            is_time_from_replay: replayed_ms.is_some(),
+            is_time_from_replay: replayed_ms.is_some() || self.lacks_last_timeline,
             paused_archiving: restored_cluster::pause_outside_effects(&self.programs, &staged).await?,
         })
     }
