@@ -212,7 +212,9 @@ impl AccessRuleSync {
             Err(Obstacle::Refused(why)) => (index, Some(why.clone()), !self.rejects_clients()),
             Err(Obstacle::CatchingUp) => (0, None, self.condition() != Some(NodeCondition::ClientsRejected)),
             // A server that has just started has no socket yet.
-            Err(Obstacle::Failed(_)) if self.condition() == Some(NodeCondition::AccessRulesPending) => (0, None, true),
+            Err(Obstacle::Failed(_)) if self.rejects_clients() => {
+                (0, None, self.condition() != Some(NodeCondition::ClientsRejected))
+            }
             Err(Obstacle::NoCopy | Obstacle::Failed(_)) => (0, None, self.database.postgres.postmaster().is_none()),
         };
         let warning = match (result, files) {
