@@ -190,9 +190,9 @@ pub(super) async fn advise(
     if let Some(other) = other_owner(session, root, owner).await? {
         paragraphs.push(format!(
             "{} now belongs to {other}, and not to {owner}, so it may be another table. Inserting into it would show the rows to \
-             that role, and run its triggers with your privileges. If you trust it, make {owner} the owner and restore \
-             the table again to get the SQL.",
-            root.live
+             that role, and run its triggers with your privileges. If you trust it, make {owner} the owner, drop {} \
+             and restore the table again to get the SQL.",
+            root.live, root.copy
         ));
         return Ok((root.copy.clone(), paragraphs.join("\n\n")));
     }

@@ -133,7 +133,7 @@ async fn follow(client: &ApiClient, stop: Stop<'_>, first_id: u64, out: OutputWr
         return Err(anyhow!("The restore was abandoned, and the database was not changed.\n{}", restore.detail).into());
     }
     let text = format!(
-        "The database is restored to {}, and accepts writes. Keys and mirrored files are unchanged.\n\
+        "The database is restored to {}, and is in service. Keys and mirrored files are unchanged.\n\
          `hasup salvage` lists the former database, which takes disk space on each node until you drop it.",
         describe_stop(stop.0, stop.1)
     );

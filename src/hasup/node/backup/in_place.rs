@@ -187,7 +187,7 @@ pub(super) fn status(state: &ReplicatedState) -> Option<InPlaceRestoreStatus> {
         RestorePhase::Abandoned(why) => (InPlaceRestoreState::Abandoned, why.clone()),
         RestorePhase::Switching => (InPlaceRestoreState::Switching, "the nodes switch to their copies".to_owned()),
         RestorePhase::Promoting => (InPlaceRestoreState::Switching, "the restored database is promoted".to_owned()),
-        RestorePhase::Done => (InPlaceRestoreState::Done, "the restored database accepts writes".to_owned()),
+        RestorePhase::Done => (InPlaceRestoreState::Done, "the restored database is in service".to_owned()),
     };
     let InPlaceRestore { id, at_ms, plan, warnings, .. } = restore;
     Some(InPlaceRestoreStatus { id, at_ms, point: plan.point, state, detail, warnings })
