@@ -142,7 +142,7 @@ impl Engine {
     }
 
     /// Returns whether [`NodeConfig::make_current`] has removed this engine's configuration.
-    fn is_replaced(&self) -> bool {
+    pub fn is_replaced(&self) -> bool {
         matches!(self.config_file().try_exists(), Ok(false))
     }
 

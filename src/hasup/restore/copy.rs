@@ -97,6 +97,9 @@ impl RestoredCopy {
             end = recovery.replay_and_end_recovery_with(&mut self.server, report) => end,
             full = self.directory.wait_until_full() => return Err(full),
         };
+        if end.is_err() && engine.is_replaced() {
+            return Err(EngineError::TargetChanged.into());
+        }
         if end.is_err()
             && let Some(fault) = FetchedWal::read(plan, &recovery.pgdata)?.explain_failure()
         {

@@ -9,7 +9,7 @@ use hasup_base::types::units::{format_seconds, parse_duration_or_seconds};
 use tokio::time::{Instant, sleep};
 
 use super::backup_target::TargetFlags;
-use super::backup_verify;
+use super::backup_verify::{self, RequestTarget};
 use super::cluster::format_response;
 use super::recovery_key;
 use crate::api::backup::{
@@ -194,10 +194,15 @@ async fn enable(cli: &Cli, client: &ApiClient, flags: &EnableFlags, out: OutputW
 /// Shows the progress until the request `number` is answered, and then the result.
 async fn wait_for_backup(client: &ApiClient, number: u64, out: OutputWriter) -> Result<(), CliError> {
     let (mut progress, mut seen_at) = (ProgressLine::default(), Instant::now());
+    let mut target = RequestTarget::default();
     let status = loop {
         // The node may restart meanwhile. The request stays in the store.
         if let Ok(ApiResponse::BackupStatus(status)) = client.request(&NodeRequest::Backup(BackupRequest::Status)).await
         {
+            if let Err(error) = target.check(&status, "backup") {
+                progress.finish()?;
+                return Err(error);
+            }
             if status.answered >= number {
                 break Some(status);
             }

@@ -7,7 +7,7 @@ use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tokio::time::{Instant, sleep};
 
-use crate::api::backup::BackupRequest;
+use crate::api::backup::{BackupRequest, BackupStatus};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::request::NodeRequest;
 use crate::api::response::ApiResponse;
@@ -21,13 +21,34 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The time without a running test after which the command stops waiting. It allows for another node to take over.
 const START_TIMEOUT: Duration = Duration::from_secs(90);
 
+/// The target for which a backup or a test was requested. Requests are numbered for each target.
+#[derive(Default)]
+pub(super) struct RequestTarget(Option<String>);
+
+impl RequestTarget {
+    /// Fails if `status` has another target than the first one that was checked. `work` names what was requested.
+    pub(super) fn check(&mut self, status: &BackupStatus, work: &str) -> Result<(), CliError> {
+        let Some(current) = &status.target else { return Ok(()) };
+        let first = self.0.get_or_insert_with(|| current.clone());
+        if first == current {
+            return Ok(());
+        }
+        Err(CliError::Failed(anyhow::anyhow!(
+            "The target was changed from {first} to {current}, which ended this {work}. `hasup backup status` shows the \
+             state of the new one"
+        )))
+    }
+}
+
 /// Shows the progress until the request `number` is answered, and then the result.
 pub(super) async fn wait_for_test(client: &ApiClient, number: u64, out: OutputWriter) -> Result<(), CliError> {
     let (mut line, mut seen_at) = (StepLine::default(), Instant::now());
+    let mut target = RequestTarget::default();
     let test = loop {
         // The node may restart meanwhile. The request stays in the store.
         if let Ok(ApiResponse::BackupStatus(status)) = client.request(&NodeRequest::Backup(BackupRequest::Status)).await
         {
+            target.check(&status, "test").inspect_err(|_| line.finish())?;
             if status.test.answered >= number {
                 break Some(status.test);
             }

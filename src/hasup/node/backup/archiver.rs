@@ -56,7 +56,7 @@ const FAILURES_REPORTED: u32 = 2;
 /// The time beyond the configured delay within which a running copy of this cluster would extend the archive.
 const OTHER_WRITER_MARGIN_MS: u64 = 10_000;
 /// The first release that reads more than one stanza.
-const STANZAS_RELEASE: [u32; 3] = [0, 16, 0];
+pub(super) const STANZAS_RELEASE: [u32; 3] = [0, 16, 0];
 /// The first format of a target with more than one stanza. Earlier releases would restore the abandoned one.
 const STANZAS_FORMAT: u32 = 2;
 

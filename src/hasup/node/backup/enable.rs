@@ -31,7 +31,7 @@ const ENABLE_TIMEOUT: Duration = Duration::from_secs(280);
 /// Timeout for archiving the last WAL to the former target.
 const FINAL_FLUSH_TIMEOUT: Duration = Duration::from_secs(15);
 /// The first release that supports encrypted targets, session tokens and instance roles.
-const ENCRYPTION_RELEASE: [u32; 3] = [0, 16, 0];
+pub(super) const ENCRYPTION_RELEASE: [u32; 3] = [0, 16, 0];
 
 /// Enables backups through the active node, whose PostgreSQL the engine needs to prepare the target.
 pub(super) async fn enable(parts: &BackupParts, body: BackupEnableBody) -> Result<BackupRequested, ApiError> {

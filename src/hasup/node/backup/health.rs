@@ -2,12 +2,15 @@
 
 use std::sync::Arc;
 
-use hasup_backup::catalog::{DatabaseCatalog, format_utc};
+use hasup_backup::catalog::{DatabaseCatalog, Stanza, format_utc};
 use hasup_backup::schedule::{self, BACKUP_AGE_MAX_MS, BackupPolicy};
 use hasup_base::types::units::format_seconds;
+use hasup_ha::record::MemberKind;
 use hasup_store::tables::ReplicatedState;
 use jiff::tz::TimeZone;
 
+use super::archiver::STANZAS_RELEASE;
+use super::enable::ENCRYPTION_RELEASE;
 use super::now_ms;
 use super::records::{BackupResults, BackupSettings, CatalogRecord, RecordCache};
 use super::runner::{BackupRunner, full_backup_state};
@@ -73,6 +76,7 @@ impl BackupHealth {
                 name.map(|name| format!("backups cannot run on {name}, as they must while it is active: {problem}")),
             );
         }
+        warnings.extend(facts.downgrade_warnings(state));
         warnings.extend(settings.is_enabled.then(|| super::files::unsaved_key_warning(state, &settings)).flatten());
         let (test, test_warning) = verify::status(&self.cluster, self.tests.get(state), &settings);
         warnings.extend(test_warning);
@@ -149,6 +153,24 @@ impl Facts<'_> {
         });
         let run = self.backup_warning().or_else(|| self.listing_warning());
         [self.archive_warning(), gap, repair, run, damage].into_iter().flatten().collect()
+    }
+
+    /// Returns a warning for each data node that was downgraded to a release that cannot use the target.
+    fn downgrade_warnings(&self, state: &ReplicatedState) -> Vec<String> {
+        let has_stanzas = self.catalog.is_some_and(|catalog| catalog.stanza() != Stanza::default());
+        let (feature, release) = match (&self.settings.encryption, has_stanzas) {
+            (Some(_), _) => ("an encrypted target", ENCRYPTION_RELEASE),
+            (None, true) => ("a target with several stanzas", STANZAS_RELEASE),
+            (None, false) => return Vec::new(),
+        };
+        let members = state.members.values().filter(|it| self.settings.is_enabled && it.kind == MemberKind::Data);
+        members
+            .filter(|member| !member.runs_at_least(release))
+            .map(|old| {
+                let (name, version) = (&old.name, &old.version);
+                format!("backups stop while {name} is active, as its hasup {version} cannot use {feature}. Upgrade it")
+            })
+            .collect()
     }
 
     fn listing_warning(&self) -> Option<String> {

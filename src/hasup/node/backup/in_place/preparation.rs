@@ -211,6 +211,9 @@ async fn prepare_from(
             settings,
         };
         let replayed = recovery.replay_to_standby(|read| *progress.lock() = CopyState::Replaying(read)).await;
+        if replayed.is_err() && target.engine.is_replaced() {
+            return Err(EngineError::TargetChanged.into());
+        }
         if replayed.is_err()
             && let Some(fault) = FetchedWal::read(plan, &pgdata)?.explain_failure()
         {
