@@ -237,6 +237,35 @@ fn unreadable_object_is_an_error_and_a_lost_history_is_not_taken_for_the_end() {
 
 #[test]
 #[ignore = "full"]
+fn history_file_that_is_cut_short_is_replaced_from_the_catalog_or_refused() {
+    if let Some(why) = backup_skip_reason() {
+        return skip("history_file_that_is_cut_short_is_replaced_from_the_catalog_or_refused", &why);
+    }
+    let _slot = acquire_test_slot();
+    let (mut node, target) = start_single_node(182);
+    for row in [2, 3] {
+        node.stop();
+        restart_and_insert(&mut node, row);
+    }
+    node.kill();
+    let history = find_files(target.path(), "*.history").pop().unwrap();
+    let text = fs::read_to_string(&history).unwrap();
+    let last_line = text.trim_end().rfind('\n').unwrap() + 1;
+    let (mut restored, from) = (TestNode::new(183), ["start", "--from", target.path().to_str().unwrap()]);
+
+    let (catalog, aside) = (target.path().join("database.json"), target.path().join("aside"));
+    fs::rename(&catalog, &aside).unwrap();
+    for length in [last_line + "3\t0/1".len(), last_line] {
+        fs::write(&history, &text[..length]).unwrap();
+        restored.try_start(&from).assert_fails(3, &["missing or damaged", "--accept-damaged-wal"]);
+    }
+    fs::rename(&aside, &catalog).unwrap();
+    restored.start(&from[1..]);
+    assert_eq!(parse_rows(&restored.sql(ROWS)), [1, 2, 3].into());
+}
+
+#[test]
+#[ignore = "full"]
 fn emptied_segment_and_undecryptable_history_are_repaired() {
     if let Some(why) = backup_skip_reason() {
         return skip("emptied_segment_and_undecryptable_history_are_repaired", &why);
@@ -295,7 +324,7 @@ fn target_of_0_15_0_restores_and_continues() {
     };
     let _slot = acquire_test_slot();
     let mut node = TestNode::new(156);
-    node.program = previous;
+    node.program = previous.clone();
     node.start(&STEADY_LEASE);
     node.sql("create table rows as select 1 as n");
     let target = enable_backups(&node, &["--wal-within", "2s"]);
@@ -315,6 +344,19 @@ fn target_of_0_15_0_restores_and_continues() {
     }
     node.json(&["backup", "verify"]);
     assert_eq!(node.json(&["backup", "status"])["warnings"], serde_json::json!([]));
+
+    let (mut standby, encrypted) = (TestNode::new(185), postgres_dir());
+    standby.join(&node, node.json(&["token", "create"])["join_token"].as_str().unwrap());
+    fs::write(node.folder.path().join("root.key"), "6b".repeat(32)).unwrap();
+    let [path, folder] = [encrypted.path(), node.folder.path()].map(|path| path.display().to_string());
+    node.json(&["backup", "enable", &path, "--encrypt", "--declared-dir", &folder]);
+    standby.stop();
+    standby.program = previous;
+    standby.run();
+    wait_until(BACKUP_TIMEOUT, || {
+        let warnings = node.json(&["backup", "status"])["warnings"].to_string();
+        require!(warnings.contains("0.15.0 cannot use an encrypted target"), "{warnings}")
+    });
 }
 
 #[test]
@@ -387,7 +429,14 @@ fn lost_marker_is_put_back_as_advised_and_a_new_target_replaces_the_configuratio
     node.json(&["backup", "enable", path]);
     assert_eq!(restore_rows(&node, before), Ok([1].into()), "the earlier backups are kept");
 
-    let next = enable_backups(&node, &[]);
+    let next = std::thread::scope(|scope| {
+        let test = scope.spawn(|| node.hasup(&["backup", "verify"]));
+        let is_testing = || !node.json(&["backup", "status"])["test"]["running"].is_null();
+        wait_for_true("a test restore runs", BACKUP_TIMEOUT, is_testing);
+        let next = enable_backups(&node, &[]);
+        test.join().unwrap().assert_fails(1, &["The target was changed", "ended this test"]);
+        next
+    });
     assert_eq!(restore_rows(&node, wait_for_restorable_time(&node)), Ok([1].into()));
     let configurations = find_files(&node.data_dir().join("backup"), "*.conf");
     let [current] = &configurations[..] else { panic!("{configurations:?}") };

@@ -84,6 +84,9 @@ pub struct RestorePlan {
     /// The older backups that lead to the same result, oldest first.
     #[serde(default)]
     pub fallbacks: Vec<DatabaseBackup>,
+    /// The catalog's part of the history of `timeline`, which replaces a damaged history file. Since 0.17.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ancestors: Option<Vec<(Timeline, Lsn)>>,
 }
 
 fn default_segment_bytes() -> u64 {
@@ -241,6 +244,7 @@ impl RestorePlan {
                 point: choice.point.clone(),
                 segment_bytes: catalog.segment_bytes,
                 fallbacks: usable.drain(usable.len().saturating_sub(FALLBACKS_MAX)..).cloned().collect(),
+                ancestors: Some(span.history.ancestors.clone()),
             };
             Some((span, plan))
         };

@@ -68,9 +68,23 @@ fail() {
     exit 126
 }
 
+# Returns whether the history file $part has every switch point of the catalog's copy. It has no checksum.
+agrees_with_catalog() {
+    while read -r timeline end reason; do
+        [ "$reason" != unreached ] || end='[0-9A-F/]*'
+        grep -q "^${timeline}[[:blank:]]${end}[[:blank:]]" "$part" || return
+    done <"$dir/$name"
+    [ -s "$part" ] && [ -z "$(tail -c 1 "$part")" ]
+}
+
 case $name in *.history)
     get "$name"
-    case $? in
+    status=$?
+    if [ $status != $FAILED ] && [ -e "$dir/$name" ] && ! { [ $status = 0 ] && agrees_with_catalog; }; then
+        cp "$dir/$name" "$destination" && exit 0
+        fail
+    fi
+    case $status in
         0) mv "$part" "$destination" && exit 0 ;;
         # PostgreSQL also asks for histories that it does not need, and fails by itself without one that it does.
         "$MISSING" | "$DAMAGED") exit 1 ;;

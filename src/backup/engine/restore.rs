@@ -6,7 +6,7 @@ use std::{fs, io};
 
 use hasup_base::sys::fs::{ensure_dir, remove_durably, write_durably};
 use hasup_base::sys::optional;
-use hasup_base::types::Lsn;
+use hasup_base::types::{Lsn, Timeline};
 
 use super::{Engine, EngineError, Invocation, Subject, file_error, find_program, path_flag, rerun};
 use crate::catalog::{RestoreFault, RestorePlan, WalPoint};
@@ -82,6 +82,15 @@ fn quote(word: impl AsRef<OsStr>) -> String {
     format!("'{}'", word.as_ref().to_string_lossy().replace('\'', r"'\''"))
 }
 
+/// Formats a timeline history file. The archived one may give a later end for a timeline that is marked `unreached`.
+fn format_history(ancestors: &[(Timeline, Lsn)]) -> String {
+    let line = |(index, (timeline, end)): (usize, &(Timeline, Lsn))| {
+        let is_unreached = ancestors.get(index + 1).is_some_and(|next| next.1 == *end);
+        format!("{}\t{end}\t{}\n", timeline.0, if is_unreached { "unreached" } else { "from the catalog" })
+    };
+    ancestors.iter().enumerate().map(line).collect()
+}
+
 /// See [`Engine::recovery_settings`].
 pub(super) fn recovery_settings(
     engine: &Engine,
@@ -105,6 +114,10 @@ pub(super) fn recovery_settings(
     let script = dir.join("fetch_wal.sh");
     ensure_dir(&dir, 0o700).map_err(file_error(&dir))?;
     write_durably(&script, (definitions + FETCH_SCRIPT).as_bytes(), 0o600).map_err(file_error(&script))?;
+    if let Some(ancestors) = plan.ancestors.as_ref().filter(|_| plan.timeline > Timeline(1)) {
+        let file = dir.join(format!("{:08X}.history", plan.timeline.0));
+        write_durably(&file, format_history(ancestors).as_bytes(), 0o600).map_err(file_error(&file))?;
+    }
     // Only the script's status 1 is the end of the archive. The shell's own failures must be fatal.
     let command = format!(
         "/bin/sh {} %f \"%p\"; status=$?; [ $status -le 1 ] && exit $status; exit 126",

@@ -44,7 +44,9 @@ pub(crate) async fn fetch_history(
         Err(EngineError::Damaged { .. }) => return Ok(None),
         fetched => String::from_utf8_lossy(&fetched?).into_owned(),
     };
-    Ok(TimelineHistory::parse(timeline, &text).ok().filter(|history| !history.ancestors.is_empty()))
+    // A line that is cut short may still be valid.
+    let history = TimelineHistory::parse(timeline, &text).ok().filter(|_| text.ends_with('\n'));
+    Ok(history.filter(|history| !history.ancestors.is_empty()))
 }
 
 /// A failure to rebuild the catalog.

@@ -2,7 +2,6 @@
 
 use std::process::Command;
 
-use hasup_base::types::Timeline;
 use tempfile::TempDir;
 
 use super::*;
@@ -65,6 +64,7 @@ impl Restore {
             point: None,
             segment_bytes: SEGMENT,
             fallbacks: Vec::new(),
+            ancestors: None,
         };
         Self { dir, plan }
     }
@@ -116,4 +116,30 @@ fn unreachable_target_is_fatal_and_no_fault_of_its_contents() {
     fs::remove_dir(restore.dir.path().join("repo")).unwrap();
     assert_eq!(restore.fetch(&[(2, 1)]), [126]);
     assert_eq!(restore.fetched().explain_failure(), None);
+}
+
+#[test]
+fn history_file_is_replaced_by_the_catalogs_unless_it_is_whole() {
+    // Timeline 4 began before the end of timeline 3, and the catalog has forgotten timeline 1.
+    let whole = "1\t0/10\treason\n\n2\t0/20\treason\n\n3\t0/48\treason\n\n4\t0/40\treason\n";
+    let of_catalog = format_history(&[(Timeline(2), Lsn(0x20)), (Timeline(3), Lsn(0x40)), (Timeline(4), Lsn(0x40))]);
+    let restore = Restore::new(&[]);
+    let path = |name: &str| restore.dir.path().join(name);
+    write_durably(&path("data.fetch/00000005.history"), of_catalog.as_bytes(), 0o600).unwrap();
+    let fetch = || {
+        let mut command = Command::new("/bin/sh");
+        command.args(["script", "00000005.history", "out"]).current_dir(restore.dir.path());
+        assert!(command.output().unwrap().status.success());
+        fs::read_to_string(path("out")).unwrap()
+    };
+    let fetch_with = |text: &str| {
+        write_durably(&path("repo/00000005.history-"), text.as_bytes(), 0o600).unwrap();
+        fetch()
+    };
+    assert_eq!(fetch(), of_catalog, "the file is missing");
+    assert_eq!(fetch_with(whole), whole);
+    assert_eq!(fetch_with(&whole.replace("0/20", "0/21")), of_catalog);
+    for length in 0..whole.len() {
+        assert_eq!(fetch_with(&whole[..length]), of_catalog, "{length} bytes");
+    }
 }

@@ -37,6 +37,8 @@ const FLUSH_ATTEMPTS: u32 = 3;
 const FLUSH_RETRY_DELAY: Duration = Duration::from_secs(3);
 /// The first release whose nodes stop at an LSN or a restore point, and fall back to older backups.
 const CHOICE_RELEASE: [u32; 3] = [0, 16, 0];
+/// The first release that supports [`RestorePlan::ancestors`].
+const ANCESTORS_RELEASE: [u32; 3] = [0, 17, 0];
 
 fn refusal(why: impl std::fmt::Display) -> ApiError {
     refusal_error(format!("Nothing was restored: {why}"))
@@ -99,6 +101,7 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
     if !are_all_upgraded {
         plan.fallbacks.clear();
     }
+    plan.ancestors.take_if(|_| !all_members_run_at_least(&state, ANCESTORS_RELEASE));
 
     let has_data = |node: &NodeId| {
         cluster.current_heartbeat_report(*node).and_then(|report| report.data).is_some_and(|data| data.is_intact)

@@ -1,7 +1,7 @@
 //! Obtains the catalog for `hasup start --from`. Everything here runs as hasup's user.
 
 use anyhow::{Context, ensure};
-use hasup_backup::catalog::{CATALOG_KEY, DatabaseCatalog, Stanza, format_utc};
+use hasup_backup::catalog::{CATALOG_KEY, DatabaseCatalog, RestoreChoice, RestorePlan, Stanza, format_utc};
 use hasup_backup::engine::Engine;
 use hasup_backup::inventory::{ArchiveListing, BackupDirectory, StanzaArchive, backup_directory};
 use hasup_backup::storage::{Storage, instance_role};
@@ -44,10 +44,14 @@ pub(super) async fn load(
     let last_timeline = |archive: &StanzaArchive| archive.segments(1).next_back().map(|(timeline, ..)| timeline);
     let newest = listing.0.iter().rev().find_map(|(stanza, archive)| Some((*stanza, last_timeline(archive)?)));
     let reached = catalog.spans.last().map(|span| (span.stanza, span.history.timeline));
-    let lost = newest.filter(|newest| Some(*newest) > reached);
+    // A history file that has lost its last lines is still valid, but no backup leads to the commits of its timeline.
+    let choice = RestoreChoice { accepts_damaged_wal: true, ..RestoreChoice::default() };
+    let is_cut_off = RestorePlan::choose(&catalog, None, &choice)
+        .is_ok_and(|plan| catalog.spans.last().is_some_and(|last| plan.archived_until_ms < last.until_ms));
+    let lost = newest.filter(|newest| is_cut_off || Some(*newest) > reached);
     if let Some((_, timeline)) = lost {
         let problem = format!(
-            "{} is missing or damaged in the target, so the WAL of that timeline cannot be replayed",
+            "{} is missing or damaged in the target, or the WAL before that timeline is, so it cannot be replayed",
             history_file_name(timeline)
         );
         ensure!(!needs_end, "{problem}. To restore everything before it, add --accept-damaged-wal");

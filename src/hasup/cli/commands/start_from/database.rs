@@ -12,10 +12,9 @@ use hasup_backup::storage::{Storage, instance_role};
 use hasup_backup::target::Target;
 use hasup_base::config::NodeConfig;
 use hasup_base::sys::optional;
-use hasup_base::types::{ByteSize, Timeline};
+use hasup_base::types::ByteSize;
 use hasup_postgres::layout::{disk_usage_bytes, free_bytes, remove_dir, sync_dir};
 use hasup_postgres::offline_recovery::{LIBRARIES_SETTING, OfflineRecovery, RecoveryEnd};
-use hasup_postgres::wal::timeline_history::history_file_name;
 use hasup_postgres::{PostgresLayout, PostgresPrograms, restored_cluster};
 
 use crate::api::progress::{ProgressKind, ProgressStatus};
@@ -37,8 +36,6 @@ pub(super) struct DatabaseRestore {
     is_on_last_history: bool,
     /// Whether the archive continues on a timeline that cannot be replayed.
     lacks_last_timeline: bool,
-    /// The catalog's copy of the plan's timeline history, in the format of its file.
-    history_text: String,
     /// The cluster's `shared_preload_libraries`, which are not in the data directory. An extension's WAL needs them.
     pub(super) libraries: String,
 }
@@ -68,6 +65,14 @@ impl DatabaseRestore {
             super::catalog::require_current_history(&catalog)?;
         }
         let (plan, major) = (RestorePlan::choose(&catalog, at_ms, choice)?, catalog.postgres_major);
+        let archived_ms = catalog.spans.last().map_or(0, |span| span.until_ms);
+        if plan.is_to_end() && !lacks_last_timeline && plan.archived_until_ms < archived_ms {
+            print_escaped_to_stderr(&format!(
+                "warning: the cluster ran until {}, but its WAL continues this backup only up to {}",
+                format_utc_and_local(archived_ms),
+                format_utc_and_local(plan.archived_until_ms)
+            ))?;
+        }
         let programs = PostgresPrograms::find(config.postgres.bin_dir.as_deref(), Some(major))
             .with_context(|| format!("the backup can only be restored with PostgreSQL {major}"))?;
         Engine::check_installed(&target.location, major).await?;
@@ -83,13 +88,7 @@ impl DatabaseRestore {
         daemon::ports::require_free_postgres_port(&config.postgres).await?;
         let last = catalog.spans.last().map(|span| (span.stanza, span.history.timeline));
         let is_on_last_history = last == Some((plan.backup.stanza, plan.timeline));
-        let span =
-            catalog.spans.iter().find(|it| (it.stanza, it.history.timeline) == (plan.backup.stanza, plan.timeline));
-        let ancestors = span.iter().flat_map(|span| &span.history.ancestors);
-        let history_text =
-            ancestors.map(|(timeline, end)| format!("{}\t{end}\tfrom the catalog\n", timeline.0)).collect();
         let restore = Self {
-            history_text,
             plan,
             programs,
             is_on_last_history,
@@ -197,10 +196,6 @@ impl DatabaseRestore {
         let restored = engine.restore(plan, &staged.pgdata, &options, on_percent).await;
         line.finish()?;
         restored?;
-        if plan.timeline > Timeline(1) {
-            // PostgreSQL uses this file only if the one in the archive is missing or damaged.
-            staged.write(&staged.wal_dir().join(history_file_name(plan.timeline)), self.history_text.as_bytes())?;
-        }
 
         let stop = describe_stop(promised_time(plan), plan.point.as_ref());
         let limit = if self.accepts_damaged_wal { ", or as far as it is intact" } else { "" };

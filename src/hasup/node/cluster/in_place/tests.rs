@@ -43,6 +43,7 @@ fn committed_restore(switched: &[u64]) -> InPlaceRestore {
             point: None,
             segment_bytes: 16 << 20,
             fallbacks: Vec::new(),
+            ancestors: None,
         },
         phase: RestorePhase::Switching,
         copies: (1..=3).map(|node| (NodeId(node), CopyState::Ready(RESTORED_END))).collect(),
