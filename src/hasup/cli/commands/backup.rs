@@ -206,6 +206,11 @@ async fn wait_for_backup(client: &ApiClient, number: u64, out: OutputWriter) -> 
             if status.answered >= number {
                 break Some(status);
             }
+            if status.target.is_some() && !status.enabled {
+                progress.finish()?;
+                let text = "Backups were disabled, which ended this one. `hasup backup enable` resumes them";
+                return Err(CliError::Failed(anyhow::anyhow!(text)));
+            }
             if let Some(running) = status.running.and_then(|running| running.progress) {
                 seen_at = Instant::now();
                 progress.update(Some(&running))?;

@@ -44,7 +44,11 @@ pub(super) async fn enable(parts: &BackupParts, body: BackupEnableBody) -> Resul
     match peer::other_active_node(&parts.cluster)? {
         None => enable_here(parts, body).await,
         Some(active) => {
-            peer::call(&parts.cluster, active, &BackupPeerRequest::Enable(Box::new(body)), ENABLE_TIMEOUT).await
+            let request = BackupPeerRequest::Enable(Box::new(body));
+            let requested = peer::call(&parts.cluster, active, &request, ENABLE_TIMEOUT).await?;
+            // The client now polls this node's status, which must not be that of the former target.
+            let _done_even_without_a_leader = parts.cluster.store.read().await;
+            Ok(requested)
         }
     }
 }
