@@ -58,6 +58,16 @@ fn wait_for_restorable_time(node: &TestNode) -> u64 {
     })
 }
 
+/// Requests a test restore, and waits for it. Behind a running one, it can take longer than a command may.
+fn assert_test_restore_passes(node: &TestNode) {
+    let request = node.json(&["backup", "verify", "--no-wait"])["request"].as_u64().unwrap();
+    let test = wait_until(3 * BACKUP_TIMEOUT, || {
+        let test = node.json(&["backup", "status"])["test"].clone();
+        if test["answered"].as_u64() >= Some(request) { Ok(test) } else { Err(test.to_string()) }
+    });
+    assert_eq!(test["failure"], Value::Null);
+}
+
 /// Returns the files in `directory` whose path matches the shell pattern `pattern`, sorted.
 fn find_files(directory: &Path, pattern: &str) -> Vec<PathBuf> {
     let found = Command::new("find").arg(directory).args(["-type", "f", "-path", pattern]).output().unwrap();
@@ -134,7 +144,7 @@ fn each_kind_of_loss_is_left_out_of_the_list_and_repaired_by_a_full_backup() {
     }
     let history = node.hasup(&["history"]).out;
     assert!(history.contains("missing or damaged in the target") && history.contains("lost backup.info"), "{history}");
-    node.json(&["backup", "verify"]);
+    assert_test_restore_passes(&node);
     assert_eq!(node.json(&["backup", "status"])["warnings"], serde_json::json!([]));
 }
 
@@ -159,7 +169,7 @@ fn test_restores_find_damage_to_an_older_backup_and_take_the_others_in_turn() {
         let status = node.json(&["backup", "status"]);
         require!(status["warnings"] == serde_json::json!([]) && status["checksums_read_at"].is_u64(), "{status}")
     });
-    node.json(&["backup", "verify"]);
+    assert_test_restore_passes(&node);
     let log = node.log();
     let older: BTreeSet<_> =
         log.lines().filter_map(|line| line.split_once("an older backup restores")).map(|it| it.1).collect();
@@ -243,12 +253,13 @@ fn history_file_that_is_cut_short_is_replaced_from_the_catalog_or_refused() {
     }
     let _slot = acquire_test_slot();
     let (mut node, target) = start_single_node(182);
+    let mut at = 0;
     for row in [2, 3] {
         node.stop();
-        restart_and_insert(&mut node, row);
+        at = restart_and_insert(&mut node, row);
     }
-    node.kill();
     let history = find_files(target.path(), "*.history").pop().unwrap();
+    node.kill();
     let text = fs::read_to_string(&history).unwrap();
     let last_line = text.trim_end().rfind('\n').unwrap() + 1;
     let (mut restored, from) = (TestNode::new(183), ["start", "--from", target.path().to_str().unwrap()]);
@@ -262,6 +273,15 @@ fn history_file_that_is_cut_short_is_replaced_from_the_catalog_or_refused() {
     fs::rename(&aside, &catalog).unwrap();
     restored.start(&from[1..]);
     assert_eq!(parse_rows(&restored.sql(ROWS)), [1, 2, 3].into());
+
+    node.run();
+    find_active(&[&node]);
+    wait_for_restorable_time(&node);
+    node.hasup(&["backup", "verify", "--no-wait"]);
+    wait_for_true("the damage is recorded", 2 * BACKUP_TIMEOUT, || {
+        node.hasup(&["history"]).out.contains("the history file of timeline")
+    });
+    assert_eq!(restore_rows(&node, at), Ok([1, 2, 3].into()), "the times of that timeline stay restorable");
 }
 
 #[test]
@@ -342,7 +362,7 @@ fn target_of_0_15_0_restores_and_continues() {
     for (at, last_row) in [(before, 1), (between, 2), (after, 3)] {
         assert_eq!(restore_rows(&node, at), Ok((1..=last_row).collect()));
     }
-    node.json(&["backup", "verify"]);
+    assert_test_restore_passes(&node);
     assert_eq!(node.json(&["backup", "status"])["warnings"], serde_json::json!([]));
 
     let (mut standby, encrypted) = (TestNode::new(185), postgres_dir());
@@ -411,7 +431,7 @@ fn damage_that_an_in_place_restore_meets_is_recorded_and_repaired() {
         node.hasup(&["history"]).out.contains("a loss in the backup target")
     });
     assert_eq!(restore_rows(&node, wait_for_restorable_time(&node)), Ok([1].into()));
-    node.json(&["backup", "verify"]);
+    assert_test_restore_passes(&node);
 }
 
 #[test]

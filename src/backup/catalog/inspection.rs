@@ -20,7 +20,7 @@ pub struct ChecksumReport {
     pub backups: Vec<(Stanza, String)>,
     /// The start and the end of each run of damaged WAL segments.
     pub segments: Vec<(Stanza, Timeline, Lsn, Lsn)>,
-    /// The timelines whose history file is damaged.
+    /// The timelines whose history file is damaged. In a catalog, also those whose file is missing.
     pub histories: Vec<(Stanza, Timeline)>,
 }
 
@@ -97,7 +97,7 @@ pub fn record_inspection(
     losses.dedup();
     catalog.set_backups(backups);
 
-    let segment_bytes = catalog.segment_bytes;
+    let (segment_bytes, mut report) = (catalog.segment_bytes, checksums.clone());
     for span in &mut catalog.spans {
         let identity = |span: &ArchiveSpan| (span.stanza, span.history.timeline, span.from_ms);
         let Some(end) = known.spans.iter().rfind(|it| identity(it) == identity(span)).map(|it| it.end) else {
@@ -112,8 +112,18 @@ pub fn record_inspection(
             }
         }
         span.holes = holes;
+        let (stanza, timeline) = (span.stanza, span.history.timeline);
+        // The first timeline has no history file.
+        let is_missing = timeline > Timeline(1) && span.start < end && !inventory.archive.has_history(stanza, timeline);
+        if is_missing && !report.histories.contains(&(stanza, timeline)) {
+            report.histories.push((stanza, timeline));
+        }
     }
-    catalog.checksums = checksums.clone();
+    // No time is lost with a history file, as a restore then uses the catalog's copy.
+    for (_, timeline) in report.histories.iter().filter(|history| !catalog.checksums.histories.contains(history)) {
+        losses.push(format!("the history file of timeline {} is missing or damaged in the target", timeline.0));
+    }
+    catalog.checksums = report;
     losses
 }
 
@@ -125,16 +135,12 @@ fn find_holes(
     inventory: &Inventory,
     checksums: &ChecksumReport,
 ) -> Vec<(Lsn, Lsn)> {
-    let (stanza, own) = (span.stanza, span.history.timeline);
-    // Recovery cannot follow a timeline without its history file. The first timeline has none.
-    let has_history = own == Timeline(1)
-        || (inventory.archive.has_history(stanza, own) && !checksums.histories.contains(&(stanza, own)));
+    let stanza = span.stanza;
     let mut holes: Vec<(Lsn, Lsn)> = Vec::new();
     for start in (span.start.0..end.0).step_by(size.max(1) as usize) {
         let (start, end) = (Lsn(start), Lsn(start + size));
         let (timeline, is_full) = (span.history.timeline_before(end), holes.len() == RUNS_MAX);
-        let is_usable = has_history
-            && inventory.archive.segment(stanza, timeline, start, size).is_some()
+        let is_usable = inventory.archive.segment(stanza, timeline, start, size).is_some()
             && !checksums.has_segment(stanza, timeline, start);
         match holes.last_mut() {
             _ if is_usable => {}

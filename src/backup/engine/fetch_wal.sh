@@ -68,13 +68,14 @@ fail() {
     exit 126
 }
 
-# Returns whether the history file $part has every switch point of the catalog's copy. It has no checksum.
+# Returns whether the history file $part is valid, and has every switch point of the catalog's copy. It has no checksum.
 agrees_with_catalog() {
     while read -r timeline end reason; do
         [ "$reason" != unreached ] || end='[0-9A-F/]*'
         grep -q "^${timeline}[[:blank:]]${end}[[:blank:]]" "$part" || return
     done <"$dir/$name"
-    [ -s "$part" ] && [ -z "$(tail -c 1 "$part")" ]
+    ! grep -aqvE '^([0-9]+[[:blank:]][0-9A-F]+/[0-9A-F]+[[:blank:]].*)?$' "$part" &&
+        grep -a . "$part" | sort -Cnu && [ -s "$part" ] && [ -z "$(tail -c 1 "$part")" ]
 }
 
 case $name in *.history)

@@ -138,7 +138,9 @@ fn history_file_is_replaced_by_the_catalogs_unless_it_is_whole() {
     };
     assert_eq!(fetch(), of_catalog, "the file is missing");
     assert_eq!(fetch_with(whole), whole);
-    assert_eq!(fetch_with(&whole.replace("0/20", "0/21")), of_catalog);
+    for (intact, damaged) in [("0/20", "0/21"), ("1\t0/10", "7\t0/10"), ("0/10", "0.10")] {
+        assert_eq!(fetch_with(&whole.replace(intact, damaged)), of_catalog, "{damaged}");
+    }
     for length in 0..whole.len() {
         assert_eq!(fetch_with(&whole[..length]), of_catalog, "{length} bytes");
     }
