@@ -47,7 +47,7 @@ fn ranges(report: &Value) -> Vec<(u64, u64)> {
 
 /// Waits until a time from now on is restorable and no backup is pending, and returns that time.
 #[track_caller]
-fn wait_for_restorable_time(node: &TestNode) -> u64 {
+pub(crate) fn wait_for_restorable_time(node: &TestNode) -> u64 {
     let now = now_ms();
     wait_until(2 * BACKUP_TIMEOUT, || {
         let status = node.json(&["backup", "status"]);

@@ -359,6 +359,12 @@ impl TestNode {
             }
             poll_delay();
         }
+        // A process leaves the list with its main thread, but holds its locks until a thread in `fsync` has ended too.
+        while self.daemon.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)))
+            && Instant::now() < deadline
+        {
+            poll_delay();
+        }
         self.daemon = None;
     }
 
