@@ -85,4 +85,5 @@ async function locks() {
   await consul.session.destroy(third);
 }
 
-Promise.all([services(), keys(), locks()]).then(() => process.exit(0));
+// One after another: as in Consul, the index of a prefix without keys changes with every other key.
+services().then(keys).then(locks).then(() => process.exit(0));
