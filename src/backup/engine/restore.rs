@@ -50,7 +50,8 @@ pub(super) async fn copy_backup(
     invocation.subject = Some(Subject::Backup { label: plan.backup.label.clone() });
     invocation.args.extend([
         format!("--set={}", plan.backup.label).into(),
-        // For another timeline, newer releases need its history file, which may be lost. `recovery_settings` names it.
+        // Given another timeline, newer pgBackRest releases read its history file, which may be lost. The real target
+        // timeline is set by `recovery_settings`.
         "--target-timeline=current".into(),
         path_flag("--pg1-path=", destination),
         // Several restores may run at once, and beside a backup.
@@ -82,7 +83,8 @@ fn quote(word: impl AsRef<OsStr>) -> String {
     format!("'{}'", word.as_ref().to_string_lossy().replace('\'', r"'\''"))
 }
 
-/// Formats a timeline history file. The archived one may give a later end for a timeline that is marked `unreached`.
+/// Formats a timeline history file. A timeline with the same switch point as its successor is marked `unreached`: recovery
+/// may have stopped before its end, and the archived file then has a later switch point.
 fn format_history(ancestors: &[(Timeline, Lsn)]) -> String {
     let line = |(index, (timeline, end)): (usize, &(Timeline, Lsn))| {
         let is_unreached = ancestors.get(index + 1).is_some_and(|next| next.1 == *end);

@@ -44,7 +44,7 @@ pub(crate) async fn fetch_history(
         Err(EngineError::Damaged { .. }) => return Ok(None),
         fetched => String::from_utf8_lossy(&fetched?).into_owned(),
     };
-    // A line that is cut short may still be valid.
+    // A truncated last line may still parse, with a wrong switch point.
     let history = TimelineHistory::parse(timeline, &text).ok().filter(|_| text.ends_with('\n'));
     Ok(history.filter(|history| !history.ancestors.is_empty()))
 }
