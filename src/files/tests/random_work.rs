@@ -633,7 +633,7 @@ const DETECTING_TESTS: [(MirrorMutation, &str); 14] = [
     (MirrorMutation::DropSetgid, "feature_level::setgid_bit_matches_source_across_changes_and_restarts"),
     (MirrorMutation::TellStrangers, "takeover::removed_node_receives_no_further_changes"),
     (MirrorMutation::YieldEarly, RANDOM_SCENARIO_TEST),
-    (MirrorMutation::TrustEvents, RANDOM_SCENARIO_TEST),
+    (MirrorMutation::TrustEvents, "unreported::switchover_loses_no_unreported_change"),
     (MirrorMutation::IgnoreMappings, "unreported::writes_through_memory_mapping_reach_replicas"),
     (MirrorMutation::IgnoreMounts, "unreported::equal_is_accurate_after_mount_inside_directory"),
 ];
