@@ -74,7 +74,7 @@ use raft_tests::program::{
 };
 
 /// Timeout for one chaos run, in seconds. A longer run has hung, since forming, healing and counting rows have shorter
-/// timeouts of their own.
+/// timeouts of their own. `timeout` needs `--foreground`, or the run misses the signal that interrupts its test.
 const RUN_TIMEOUT_SECONDS: &str = "600";
 
 /// The checkers that necessarily fail if two survivors are recovered separately and the writes of one are discarded.
@@ -137,7 +137,7 @@ fn run_schedule(name: &str, expected: Expected) {
     write!(schedule, "{text}\n{addresses}").unwrap();
     let started = Instant::now();
     let output = Command::new("timeout")
-        .arg(RUN_TIMEOUT_SECONDS)
+        .args(["--foreground", RUN_TIMEOUT_SECONDS])
         .arg(program)
         .args(["chaos", "run", "--json", "--schedule"])
         .arg(schedule.path())

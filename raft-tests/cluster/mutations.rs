@@ -119,7 +119,7 @@ fn every_checker_detects_its_mutation() {
         let schedule = report.path().join("broken.chaos");
         fs::write(&schedule, broken.schedule).unwrap();
         let output = Command::new("timeout")
-            .arg(RUN_TIMEOUT_SECONDS)
+            .args(["--foreground", RUN_TIMEOUT_SECONDS])
             .arg(&program)
             .args(["chaos", "run", "--json", "--schedule"])
             .arg(&schedule)

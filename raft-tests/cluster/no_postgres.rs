@@ -16,7 +16,7 @@ const HIDE_POSTGRES: &str = r#"set -e
 /// Returns a command that runs hasup for at most `seconds`, as on a machine that has no PostgreSQL.
 pub(crate) fn command_without_postgres(seconds: &str) -> Command {
     let mut command = Command::new("unshare");
-    command.args(["--mount", "sh", "-c", HIDE_POSTGRES, "sh", "timeout", seconds]);
+    command.args(["--mount", "sh", "-c", HIDE_POSTGRES, "sh", "timeout", "--foreground", seconds]);
     command.arg(hasup_binary()).stdin(Stdio::null());
     command
 }
