@@ -16,7 +16,8 @@ from pathlib import Path
 from jobs import REPOSITORY, Harness, Job, Lane
 
 TARGET = REPOSITORY / os.environ.get("CARGO_TARGET_DIR", "target")
-HASUP = os.environ.get("HASUP_TEST_BINARY", str(TARGET / "release/hasup"))
+CHOSEN_HASUP = os.environ.get("HASUP_TEST_BINARY")
+HASUP = CHOSEN_HASUP or str(TARGET / "release/hasup")
 CARGO_BUILD = "cargo build --release --locked --config .config/quick.toml".split()
 MAIN_BUILD = CARGO_BUILD + "--bins --tests --workspace --exclude sim-tests --exclude storage-tests --exclude load".split()
 # A separate build, because these crates enable the feature `mutations`.
@@ -46,6 +47,8 @@ FULL_PARTS = {
 PARTS = ["standard", "extended", *FULL_PARTS, "systemd", "pool", "ipv6", "simulator", "package"]
 # The parts with tests of the simulator's build.
 SIMULATOR_PARTS = {"standard", "timing", "models", "simulator"}
+# The parts that test the package's program. Limits on durations are stated for it, and it takes far less CPU time.
+OPTIMIZED_PARTS = set(PARTS) - {"standard", "extended", "models", "simulator", "package"}
 
 FEW_SEEDS = {"HASUP_SIM_SEEDS": "400", "HASUP_SIM_OUTSIDER_SEEDS": "100", "HASUP_SIM_RAFT_SEEDS": "20"}
 MANY_SEEDS = {"HASUP_SIM_SEEDS": "25000", "HASUP_SIM_OUTSIDER_SEEDS": "5000", "HASUP_SIM_RAFT_SEEDS": "1000"}
@@ -66,6 +69,14 @@ def output_of(command: list[str]) -> str:
     if done.returncode != 0:
         raise CatalogError(f"`{' '.join(command[:12])}` exited with status {done.returncode}")
     return done.stdout
+
+
+def program_under_test(parts: list[str]) -> str:
+    """Returns the path of the hasup that `parts` test, and builds it if it is the package's."""
+    if CHOSEN_HASUP or not OPTIMIZED_PARTS.issuperset(parts):
+        return HASUP
+    output_of(["scripts/package"])
+    return str(TARGET / "dist/hasup")
 
 
 def read_tiers(executable: str) -> dict[str, str]:

@@ -12,7 +12,7 @@ import sys
 import time
 from pathlib import Path
 
-from catalog import HASUP, PARTS, TARGET, CatalogError, find_jobs, output_of
+from catalog import HASUP, PARTS, TARGET, CatalogError, find_jobs, output_of, program_under_test
 from jobs import REPOSITORY, Result, Status, fail_unlisted_skip
 from scheduler import Scheduler
 
@@ -69,6 +69,7 @@ class Report:
         self.round_summaries: list[str] = []
 
     def run_round(self, parts: list[str], pattern: str, limit: int | None) -> None:
+        os.environ["HASUP_TEST_BINARY"] = program_under_test(parts)
         started_at, first = time.monotonic(), len(self.results)
         logs, allowed_skips = TARGET / "test-logs", (REPOSITORY / ".ci/allowed-skips").read_text()
         jobs = find_jobs(parts, pattern)
