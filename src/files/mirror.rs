@@ -102,6 +102,8 @@ pub(crate) struct MirrorState {
     pub(crate) pending_since: Option<Instant>,
     /// The time of the oldest unprocessed local change, ignoring deletions and changes that produced no inotify event.
     pub(crate) noticed_since: Option<Instant>,
+    /// When the latest handover began, and a version that includes all changes until then.
+    pub(crate) handover_version: Option<(Instant, ChangeVersion)>,
     /// Whether local changes have stayed unprocessed for so long that the source reports this to its replicas.
     pub(crate) is_unsure: bool,
     /// Whether paths have vanished here whose deletion on the replicas is not decided yet.
@@ -179,6 +181,7 @@ impl Mirror {
             dirs_with_stale_mtime: BTreeSet::new(),
             pending_since: None,
             noticed_since: None,
+            handover_version: None,
             is_unsure: false,
             is_missing: false,
             deleted: ChangeVersion::default(),

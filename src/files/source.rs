@@ -358,12 +358,21 @@ pub(crate) fn unreachable_replicas(mirror: &Mirror, others: &[NodeName]) -> Opti
 /// Returns whether at least `others_needed` nodes are known to have all changes made here until `then`. Returns `true`
 /// if this node is not the source, and `false` if the state is locked.
 pub(crate) fn are_changes_replicated_up_to(mirror: &Mirror, others_needed: usize, then: Instant) -> bool {
-    let Some(state) = mirror.try_lock_state() else { return false };
-    // A continuously written file always has newer changes, so only those up to `then` count.
-    let is_taken_in = !state.is_missing && state.noticed_since.is_none_or(|since| since > then);
-    let is_all = is_taken_in || is_mutation_active(MirrorMutation::LeaveEarly);
-    !state.is_source()
-        || is_all && state.copies.values().filter(|copied| copied.has_all(&state)).count() >= others_needed
+    let Some(mut state) = mirror.try_lock_state() else { return false };
+    if !state.is_source() {
+        return true;
+    }
+    let is_indexed = !state.is_missing && state.noticed_since.is_none_or(|since| since > then)
+        || is_mutation_active(MirrorMutation::LeaveEarly);
+    // While a program keeps writing, a replica may never have the newest change, so only those up to `then` count.
+    let needed = match state.handover_version {
+        Some((began_at, version)) if began_at == then => version,
+        _ if is_indexed => state.tree.newest(),
+        _ => return false,
+    };
+    state.handover_version = Some((then, needed));
+    let is_current = |replica: &&ReplicaState| replica.position >= needed || replica.has_all(&state);
+    state.copies.values().filter(is_current).count() >= others_needed
 }
 
 /// The reason why a path is not confirmed to be stored on a majority of the nodes.

@@ -161,6 +161,34 @@ async fn handover_waits_for_all_changes_not_only_the_newest() {
     assert!(says(newest, Vec::new()).await);
 }
 
+/// A program that hasup does not stop keeps writing, so the replica is always one change behind.
+#[tokio::test]
+async fn handover_does_not_wait_for_changes_made_after_it_began() {
+    let (_homes, mirror, _) = new_replica();
+    make_source(&mirror);
+    mirror.state().status.role = DirectoryRole::Source;
+    let write = |name: &str| {
+        let version = mirror.state().next_version();
+        mirror.state().put(&own_entry(name, Some(b"x"), version.0), StatFingerprint::default());
+        version
+    };
+    let config = watch::Sender::new(MirrorConfig::default());
+    let report = async |position, compared| {
+        let progress = ReplicaProgress { position, compared, ..ReplicaProgress::default() };
+        serve_mirror_peer_request(&mirror, "n2", &config, MirrorRequestKind::Have(progress)).await;
+    };
+    let before = write("rewritten");
+    let began_at = Instant::now();
+    assert!(!are_changes_replicated_up_to(&mirror, 1, began_at));
+    write("rewritten");
+    report(before.previous(), before).await;
+    assert!(!are_changes_replicated_up_to(&mirror, 1, began_at), "the replica has no version of the file");
+    report(before, before).await;
+    assert!(are_changes_replicated_up_to(&mirror, 1, began_at));
+    let next_handover = began_at + Duration::from_secs(1);
+    assert!(!are_changes_replicated_up_to(&mirror, 1, next_handover));
+}
+
 #[tokio::test]
 async fn file_that_the_first_scan_misses_after_the_takeover_is_not_deleted() {
     let (_homes, mirror, _) = new_replica();
