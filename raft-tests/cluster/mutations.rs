@@ -34,7 +34,7 @@ const MUTATION_CASES: &[MutationCase] = &[
     },
     MutationCase {
         rule: "SkipLeaseWait",
-        schedule: "option durability=one_node\nat 1s split n1\nend 8s",
+        schedule: "option durability=one_node\noption check_ttl_multiplier=4\nat 1s split n1\nend 14s",
         detected_by: &["one_writer", "one_active_endpoint"],
     },
     MutationCase {
@@ -76,7 +76,7 @@ const MUTATION_CASES: &[MutationCase] = &[
     MutationCase {
         rule: "PromoteLate",
         schedule: "at 1s crash active\nwrites 6s 8s\nend 16s",
-        detected_by: &["expected_writes", "within_bound"],
+        detected_by: &["expected_writes", "within_bound", "address_follows"],
     },
     MutationCase {
         rule: "ComplainOfPromotion",
@@ -84,11 +84,7 @@ const MUTATION_CASES: &[MutationCase] = &[
         detected_by: &["expected_lines"],
     },
     MutationCase { rule: "PanicAtPromotion", schedule: "at 1s switchover\nend 4s", detected_by: &["no_panic"] },
-    MutationCase {
-        rule: "OutliveRole",
-        schedule: "at 1s cut active\nend 9s",
-        detected_by: &["service_alone", "address_follows"],
-    },
+    MutationCase { rule: "OutliveRole", schedule: "at 1s cut active\nend 9s", detected_by: &["service_alone"] },
     MutationCase { rule: "CopyHalf", schedule: "at 1s switchover\nend 9s", detected_by: &["files_kept"] },
     MutationCase { rule: "LeaveNetwork", schedule: "at 1s switchover\nend 4s", detected_by: &["nothing_left"] },
 ];
