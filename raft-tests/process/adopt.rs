@@ -210,11 +210,13 @@ fn adoption_preserves_data_settings_and_access_rules_on_all_nodes() {
     assert_eq!(node.stop(), Some(0), "{}", node.log());
     node.run();
     second.run();
-    node.wait_for_status("an active node again", |status| {
+    // Either node may become active, and the other one may then stop its server to be rewound.
+    let status = node.wait_for_status("an active node again", |status| {
         let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
         status["postgres"]["is_accepting"] == true && nodes.iter().any(|node| node["state"] == "active")
     });
-    assert_eq!(server.sql_as_client("select count(*) from orders"), "1001");
+    let active = if status["active"] == node.name { &server } else { &copy };
+    assert_eq!(active.sql_as_client("select count(*) from orders"), "1001");
 }
 
 #[test]
