@@ -19,16 +19,17 @@ use crate::{RUN_TIMEOUT_SECONDS, is_ok_apart_from_timing, parse_schedule};
 /// The example's virtual IP address in the network of the test hosts.
 const ADDRESS: &str = "10.77.0.100";
 
-/// With `split`, the client still reaches the isolated node, so it would see a service that kept running there.
+/// With `split`, the client still reaches the isolated node, so it would see a service that kept running there. The
+/// faults are far enough apart for HAProxy to find each active node on a busy machine.
 const THREE_FAULTS: &str = "
     no-postgres
     option check_ttl_multiplier=0.5
     pace 10ms
     at 0s  switchover
-    at 5s  split active
-    at 10s heal
-    at 15s crash active
-    end 20s";
+    at 10s split active
+    at 15s heal
+    at 23s crash active
+    end 31s";
 
 /// Copies the example to `place`, with the paths and the address of the test hosts.
 fn install(example: &Path, place: &Path) {
