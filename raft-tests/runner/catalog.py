@@ -55,6 +55,8 @@ MANY_SEEDS = {"HASUP_SIM_SEEDS": "25000", "HASUP_SIM_OUTSIDER_SEEDS": "5000", "H
 MANY_SEEDS |= {"HASUP_SIM_FILE_SEEDS": "60"}
 # The tests of the simulator that take their number of seeds from those variables.
 SEEDED = r"sim::(every_invariant|formation::|no_database::|non_members::clones|real_raft::real_raft|schedules::every)"
+# The tests that take their address family from HASUP_TEST_ADDRESSES.
+DUAL_STACK = r"process::|cluster::untimed::(?!ipv6)"
 
 # Suites with long tests start first, so that short ones fill the end.
 ORDER = ["systemd", "clients", "process", "postgres"]
@@ -126,7 +128,7 @@ def rust_tests(build: list[str]) -> Iterator[Job]:
             yield job
             if re.match(SEEDED, name):
                 yield repeated(job, "simulator", MANY_SEEDS)
-            if suite in ("process", "cluster") and tier != "full":
+            if re.match(DUAL_STACK, name) and tier != "full":
                 yield repeated(job, "ipv6", {"HASUP_TEST_ADDRESSES": "ipv6"})
 
 
