@@ -25,6 +25,7 @@
 //! | four switchovers in a row | `switchovers` |
 //! | 10% packet loss in both directions | `packets_are_lost` |
 //! | packets delayed by up to 200 ms, reordered or duplicated; low bandwidth | `slow_network`, `narrow_network` |
+//! | a standby restarted while its packets are delayed by 600 ms | `restart_on_slow_network` |
 //! | the active node partitioned only from clients, then only from members | `clients_are_cut` |
 //! | restarts and upgrades under load; clean machine shutdowns, also with two nodes | `restarts`, `shutdowns`, `all_are_shut_down`, `two_nodes` |
 //! | commits whose wait a client cancelled; expired certificates | `waits_are_cancelled`, `certificates_end` |
@@ -240,6 +241,7 @@ schedules! {
     packets_are_lost: Ok,
     grows_and_shrinks: Ok,
     slow_network: Ok,
+    restart_on_slow_network: Ok,
     narrow_network: Ok,
     clients_are_cut: Ok,
     restarts: Ok,

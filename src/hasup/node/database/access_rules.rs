@@ -30,8 +30,10 @@ use crate::node::cluster::errors::format_error_chain;
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The interval for checking whether PostgreSQL has started or a peer has answered, while clients may be waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// The timeout of one linearizable read, and the delay after a failure to apply the rules.
+/// The timeout of the first linearizable read, and the delay after a failure to apply the rules.
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The timeout grows to this while reads fail despite a quorum, since a slow network or leader may need that long.
+const MAX_READ_TIMEOUT: Duration = Duration::from_secs(8);
 /// The interval for validating refused rules again. Each attempt reloads PostgreSQL.
 const REFUSAL_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// The time within which running peers answer a starting node, and within which a current store is confirmed.
@@ -141,15 +143,17 @@ impl AccessRuleSync {
     async fn track_freshness(&self, freshness: &watch::Sender<Freshness>) {
         let publish = |new| freshness.send_if_modified(|old| std::mem::replace(old, new) != new);
         loop {
-            let (began, mut connected_since) = (Instant::now(), None);
+            let (began, mut connected_since) = (Instant::now(), None::<Instant>);
             loop {
                 let consensus = &self.cluster.consensus;
                 let election = consensus.timing().election_max;
                 let has_leader =
                     consensus.time_since_leader_message().is_some_and(|ago| ago < CONTACT_TIMEOUT + election);
                 let has_majority = self.hears_majority();
+                let failing_for = connected_since.map(|since| since.elapsed()).unwrap_or_default();
+                let timeout = failing_for.clamp(RETRY_INTERVAL, MAX_READ_TIMEOUT);
                 // A removed node must not keep connecting to its former leader.
-                if (has_leader || has_majority) && self.cluster.store.read_with_timeout(RETRY_INTERVAL).await.is_ok() {
+                if (has_leader || has_majority) && self.cluster.store.read_with_timeout(timeout).await.is_ok() {
                     break;
                 }
                 connected_since = (has_leader && has_majority).then(|| connected_since.unwrap_or_else(Instant::now));
