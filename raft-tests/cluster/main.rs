@@ -25,7 +25,7 @@
 //! | four switchovers in a row | `switchovers` |
 //! | 10% packet loss in both directions | `packets_are_lost` |
 //! | packets delayed by up to 200 ms, reordered or duplicated; low bandwidth | `slow_network`, `narrow_network` |
-//! | a standby restarted while its packets are delayed by 600 ms | `restart_on_slow_network` |
+//! | a standby restarted while its packets are delayed by 300 ms | `restart_on_slow_network` |
 //! | the active node partitioned only from clients, then only from members | `clients_are_cut` |
 //! | restarts and upgrades under load; clean machine shutdowns, also with two nodes | `restarts`, `shutdowns`, `all_are_shut_down`, `two_nodes` |
 //! | commits whose wait a client cancelled; expired certificates | `waits_are_cancelled`, `certificates_end` |
@@ -110,6 +110,8 @@ fn is_ok_apart_from_timing(report: &serde_json::Value) -> bool {
 enum Expected {
     Ok,
     OkApartFromTiming,
+    /// Also, no node reports that it rejects clients for lack of the access rules.
+    OkWithAccessRules,
     /// An operator creates two histories and discards one, which the checkers must detect.
     Divergence,
 }
@@ -167,6 +169,12 @@ fn run_schedule(name: &str, expected: Expected) {
     } else if !(is_ok || expected == Expected::OkApartFromTiming && is_ok_apart_from_timing(&verdict)) {
         let kept = report.keep();
         panic!("{name}: {}\n{last}\njournals and logs are in {}", output.status, kept.display());
+    }
+    if expected == Expected::OkWithAccessRules {
+        for number in 1..=hosts_needed(&text) {
+            let log = std::fs::read_to_string(report.path().join(format!("n{number}.log"))).unwrap();
+            assert!(!log.contains("rules are not in force"), "{name}: {log}");
+        }
     }
     let faults = verdict["faults"].as_array().cloned().unwrap_or_default();
     for step in &parsed.steps {
@@ -241,7 +249,7 @@ schedules! {
     packets_are_lost: Ok,
     grows_and_shrinks: Ok,
     slow_network: Ok,
-    restart_on_slow_network: Ok,
+    restart_on_slow_network: OkWithAccessRules,
     narrow_network: Ok,
     clients_are_cut: Ok,
     restarts: Ok,
