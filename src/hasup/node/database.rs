@@ -173,8 +173,8 @@ impl LocalDatabase {
         };
         database.migrate_standby_signal();
         database.source.load_replication_source();
-        database.history.load_rebuild_source();
         database.foreign_timelines.load_foreign_timeline();
+        database.history.load_rebuild_source();
         Ok(database)
     }
 

@@ -113,6 +113,10 @@ impl TimelineHistoryTracker {
         let bytes = std::fs::read(self.rebuild_source_path()).ok();
         let rebuilt = bytes.and_then(|bytes| serde_json::from_slice(&bytes).ok());
         self.tracker.lock().history = DivergenceAndRebuildState::from_persisted(rebuilt);
+        if self.foreign_timelines.is_recorded() {
+            // A rebuild deletes that record, so the data may have diverged since.
+            self.clear_history_comparison();
+        }
     }
 
     /// Returns the result of the last history comparison, with the generation under which the compared primary was

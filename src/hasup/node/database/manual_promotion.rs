@@ -97,6 +97,11 @@ impl ForeignTimelines {
         Ok(())
     }
 
+    /// Returns whether a timeline is recorded as foreign, or the record is unreadable.
+    pub(super) fn is_recorded(&self) -> bool {
+        self.record.lock().is_some()
+    }
+
     /// Returns whether the database has timelines of an abandoned history. `pg_rewind` cannot tell them from the
     /// cluster's timelines of the same number, so such a database needs a new base backup.
     pub(crate) fn has_abandoned_timelines(&self) -> bool {
@@ -164,6 +169,7 @@ mod tests {
     use hasup_postgres::TimelineHistory;
 
     use super::super::LocalDatabase;
+    use super::super::history::RebuildSource;
     use super::super::tests::test_database;
     use super::*;
 
@@ -226,6 +232,23 @@ mod tests {
         let known = test_database(folder.path());
         known.foreign_timelines.clear_foreign_timeline();
         assert!(test_database(folder.path()).foreign_timelines.is_cluster_timeline(Timeline(3), Timeline(3)));
+    }
+
+    /// A standby may follow the source of its last rebuild before its WAL position is known.
+    #[test]
+    fn earlier_rebuild_does_not_prove_that_data_with_a_foreign_timeline_can_follow() {
+        for record in [r#"{"timeline":2}"#, "{"] {
+            let folder = tempfile::tempdir().unwrap();
+            let known = test_database(folder.path());
+            let source = RebuildSource::new(Generation(4), Timeline(1), Some(Generation(4)));
+            known.history.record_rebuild_source(source).unwrap();
+            let after_restart = || test_database(folder.path()).history.lineage();
+            assert_eq!(after_restart(), Some((Generation(4), TimelineComparison::CanFollow)));
+
+            let path = known.foreign_timelines.foreign_timeline_path();
+            known.postgres.layout().write(&path, record.as_bytes()).unwrap();
+            assert_eq!(after_restart(), None, "{record}");
+        }
     }
 
     #[test]
