@@ -659,6 +659,10 @@ fn every_mutation_is_detected() {
         test.env(MUTATION_ENV_VAR, format!("{flaw:?}"))
             .env("HASUP_FILES_SECONDS", "120")
             .env("HASUP_FILES_SHRINK", "0");
+        if *flaw == MirrorMutation::IgnoreMappings {
+            // After any program has synced a disk, the next write to a mapping changes the timestamps and so is found.
+            test.env("TMPDIR", "/dev/shm");
+        }
         let output = test.output().unwrap();
         let told = String::from_utf8_lossy(&output.stdout).into_owned();
         let why = told.lines().find(|line| line.starts_with("seed ")).unwrap_or(by);
