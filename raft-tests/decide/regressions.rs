@@ -422,6 +422,22 @@ fn script_with_rebuild_from_lost_primary(until: u64, from: Option<u32>) -> Scrip
 }
 
 #[test]
+fn rebuilt_database_that_was_promoted_before_it_caught_up_is_compared_again() {
+    for (timelines_ahead, is_compared) in [(0, false), (1, true)] {
+        let mut script = script_with_rebuild_from_lost_primary(100, Some(4));
+        let three = script.node(3);
+        let assignment = three.record.clone().unwrap().assignment;
+        three.lineage = Some((assignment.promoted, TimelineComparison::CanFollow));
+        three.postgres.follows = Some(ReplicationSource { node: assignment.node, generation: assignment.generation });
+        three.postgres.is_streaming = false;
+        three.postgres.position = Some(wal_position(assignment.timeline.0 + timelines_ahead, 200));
+        script.tick(&[2, 3]);
+        let compares = plans_step(&script, 3, |step| matches!(step, Step::CheckLineage { .. }));
+        assert_eq!(compares, is_compared, "{:?}", script.plans[&3]);
+    }
+}
+
+#[test]
 fn rebuild_from_a_lost_primary_waits_only_if_its_missing_wal_is_unknown() {
     let follows = |step: &Step| matches!(step, Step::Follow(followed) if followed.node == NodeId(2));
     let rebuilds = |step: &Step| matches!(step, Step::Rejoin { .. });

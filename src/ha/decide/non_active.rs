@@ -580,8 +580,11 @@ impl NonActivePlanner<'_> {
             self.start_following(draft);
             return;
         }
-        // Data rebuilt from this same primary may need to stream more WAL before its end of WAL is known.
-        if verdict == Some(TimelineComparison::CanFollow) {
+        // Data rebuilt from this same primary may need to stream more WAL before its end of WAL is known. If it is on a
+        // later timeline, it was promoted outside hasup before it had caught up, and can never stream.
+        let was_promoted = view.persistent.data != DataState::Intact
+            && view.postgres.position.is_some_and(|position| position.timeline > self.a.timeline);
+        if verdict == Some(TimelineComparison::CanFollow) && !was_promoted {
             self.follow(draft);
             return;
         }
