@@ -1,10 +1,13 @@
 //! Tests of `hasup nodes rebuild` on a standby that looks healthy, and of `hasup nodes replace` for a lost machine.
 
 use std::fs::{self, File};
+use std::io::{Read as _, Write as _};
 use std::os::unix::fs::FileExt as _;
+use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use raft_tests::http::HttpRequest;
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use serde_json::Value;
 
@@ -165,4 +168,28 @@ fn replace_node(one: &TestNode, lost: &TestNode, mut new: TestNode) -> TestNode 
     let now = status["nodes"].as_array().unwrap().iter().find(|node| node["name"] == name).cloned().unwrap();
     assert_eq!((&now["priority"], now["id"] == place["id"]), (&place["priority"], false), "{now}");
     new
+}
+
+#[test]
+#[ignore = "extended"]
+fn only_a_dead_standby_can_leave_while_the_other_holds_the_update_lock() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("only_a_dead_standby_can_leave_while_the_other_holds_the_update_lock", &why);
+    }
+    let _place = acquire_test_slot();
+    let [one, two, mut three] = start_cluster(213, &TOLERANT_LEASE);
+    let body = r#"{"purpose":"upgrade"}"#;
+    let request =
+        HttpRequest::new("hasup", "POST /v1/updates/lock").header("Content-Type", "application/json").body(body);
+    one.wait_for_status("the update lock", |status| {
+        let mut socket = UnixStream::connect(two.folder.path().join("r/n214.sock")).unwrap();
+        socket.write_all(&request.to_bytes(body.len())).unwrap();
+        socket.read_to_end(&mut Vec::new()).unwrap();
+        status["updates"]["lock"]["node"] == "n214"
+    });
+    for command in ["rebuild", "remove"] {
+        one.hasup(&["nodes", command, "n215"]).assert_fails(3, &["n214 holds the update lock"]);
+    }
+    three.kill();
+    one.json(&["nodes", "remove", "n215"]);
 }

@@ -12,6 +12,7 @@ use hasup_store::tables::{Command, ReplicatedState, exclusion, releases};
 use tokio::time::{Instant, sleep};
 
 use super::errors::{ApiResult, refusal_error};
+use super::update_lock::{updating_node, updating_node_refusal};
 use super::{Cluster, OPERATOR_REQUEST_RULE, STORE_WRITE_TIMEOUT, find_member, member_name};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::response::ActionResponse;
@@ -150,8 +151,8 @@ async fn remove_excluded_member(cluster: &Cluster, state: &ReplicatedState, excl
 }
 
 /// Fails if, without the database of `leaving`, fewer than two nodes or fewer than commits need would hold the
-/// database, while another data node is unreachable or not streaming. `undone` is the sentence that tells the operator
-/// what was not done.
+/// database, while another data node is unreachable, not streaming or being updated. `undone` is the sentence that
+/// tells the operator what was not done.
 pub(crate) fn require_enough_remaining_replicas(
     cluster: &Cluster,
     state: &ReplicatedState,
@@ -171,8 +172,10 @@ pub(crate) fn require_enough_remaining_replicas(
         Some(streaming) => Some(node) == active || streaming.iter().any(|member| member.node == node),
         None => report(node).is_some(),
     };
+    // The holder of the update lock may restart at any time. That never keeps a dead node in the cluster.
+    let updating = if report(leaving).is_some() { updating_node(state)? } else { None };
     // PostgreSQL lists a dead machine as streaming until its connection times out.
-    let holds = |node: NodeId| may_hold(node) && report(node).is_some();
+    let holds = |node: NodeId| may_hold(node) && report(node).is_some() && Some(node) != updating;
     let data = |member: &&Arc<Member>| member.kind == MemberKind::Data;
     let others = state.members.values().filter(data).filter(|member| member.id != leaving);
     let (holders, lacking): (Vec<_>, Vec<_>) = others.partition(|member| holds(member.id));
@@ -186,6 +189,9 @@ pub(crate) fn require_enough_remaining_replicas(
     };
     if !is_copy || holders.len() >= needed || lacking.is_empty() {
         return Ok(());
+    }
+    if Some(lacking[0].id) == updating {
+        return Err(updating_node_refusal(state, lacking[0].id));
     }
     let (name, lost) = (member_name(leaving, state), lacking[0].name.as_str());
     if !cluster.local_node.has_database {
