@@ -1,11 +1,16 @@
 //! Test of the PostgreSQL settings and `pg_hba.conf` rules that all nodes share.
 
+use std::fs;
 use std::process::Command;
+use std::time::Duration;
 
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
+use raft_tests::wait::wait_for_true;
 use serde_json::Value;
 
-use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster, start_cluster};
+use crate::node::{
+    TOLERANT_LEASE, TestNode, find_active, is_healthy_cluster, start_cluster, wait_until_all_are_healthy,
+};
 
 /// Returns the value of the PostgreSQL setting `name` on each node.
 fn setting_values(nodes: &[TestNode], name: &str) -> Vec<String> {
@@ -91,4 +96,32 @@ fn one_command_changes_settings_and_access_rules_on_all_nodes() {
         one.wait_for_status("a note of the undone setting", undone)["cluster"]["warnings"],
         serde_json::json!([])
     );
+}
+
+#[test]
+#[ignore = "extended"]
+fn interrupted_restart_does_not_affect_later_switchovers() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("interrupted_restart_does_not_affect_later_switchovers", &why);
+    }
+    let _place = acquire_test_slot();
+    let nodes = start_cluster(216, &TOLERANT_LEASE);
+    let one = &nodes[0];
+    one.json(&["postgres", "set", "max_connections=60"]);
+    let pid_file = one.data_dir().join("pgdata/postmaster.pid");
+    let postmaster = || fs::read_to_string(&pid_file).ok()?.lines().next().map(str::to_owned);
+    let before = postmaster();
+    let mut restart = one.command(&["postgres", "restart"]).spawn().unwrap();
+    wait_for_true("the primary's shutdown", Duration::from_secs(60), || postmaster() != before);
+    restart.kill().unwrap();
+    assert!(!restart.wait().unwrap().success(), "the command was still running");
+
+    // The standbys can lower the value once they have replayed the primary's.
+    one.wait_for_status("the repeated command", |_| {
+        one.hasup(&["postgres", "restart"]).code == Some(0) && setting_values(&nodes, "max_connections") == ["60"; 3]
+    });
+    wait_until_all_are_healthy(&nodes);
+    assert_eq!(find_active(&nodes), 0);
+    one.json(&["switchover", "n217"]);
+    assert_eq!(find_active(&nodes), 1);
 }

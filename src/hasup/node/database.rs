@@ -403,9 +403,10 @@ impl LocalDatabase {
         self.tracker.lock().commits.forget_switchover_checkpoint();
     }
 
-    /// Sets whether the next clean shutdown of this primary should apply lowered settings.
-    pub(crate) fn set_lowers_settings_at_stop(&self, lowers: bool) {
-        self.lowers_settings_at_stop.store(lowers, Ordering::Relaxed);
+    /// Makes a clean shutdown of this primary apply lowered settings, until the result is dropped.
+    pub(crate) fn lower_settings_at_stop(&self) -> LoweringRequest<'_> {
+        self.lowers_settings_at_stop.store(true, Ordering::Relaxed);
+        LoweringRequest(&self.lowers_settings_at_stop)
     }
 
     pub(crate) fn lowers_settings_at_stop(&self) -> bool {
@@ -472,6 +473,16 @@ pub(crate) fn to_postgres_sync_names(names: &SyncStandbyNames) -> PostgresNames 
         }
         SyncStandbyNames::Set(set) => PostgresNames::from_set(set),
         SyncStandbyNames::BlockAll => PostgresNames::BlockAll,
+    }
+}
+
+/// A request to apply lowered settings when the primary stops. It ends with the command that made it, even an interrupted
+/// one, because the node would otherwise win every later switchover by having more WAL than its standbys.
+pub(crate) struct LoweringRequest<'a>(&'a AtomicBool);
+
+impl Drop for LoweringRequest<'_> {
+    fn drop(&mut self) {
+        self.0.store(false, Ordering::Relaxed);
     }
 }
 

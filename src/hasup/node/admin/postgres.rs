@@ -585,14 +585,12 @@ impl PostgresAdmin {
         let event = self.cluster.new_history_event(EventKind::SwitchoverOrdered, from, why);
         let goal = SwitchoverGoal { from, to: None };
         let ordered = |goals: &OperatorGoals| OperatorGoals { switchover: Some(goal.clone()), ..goals.clone() };
-        self.database.set_lowers_settings_at_stop(true);
         let handed_over = async {
+            let _lowering = self.database.lower_settings_at_stop();
             self.cluster.update_cluster_goals(Some(event), ordered).await?;
             self.switchovers.wait_for_handover(from).await
         };
-        let handed_over = handed_over.await;
-        self.database.set_lowers_settings_at_stop(false);
-        let (node, _) = handed_over.map_err(|error: ApiError| error.to_string())?;
+        let (node, _) = handed_over.await.map_err(|error: ApiError| error.to_string())?;
         if node != self.cluster.local_node.me {
             let name = member_name(node, &self.cluster.store.state());
             return Err(format!("{name} became active instead, with the settings as they were"));
