@@ -121,15 +121,29 @@ pub(crate) fn follows_role(state: &ReplicatedState, name: &str) -> bool {
     is_managed_name(state, &canonical_service_name(state, name))
 }
 
+fn role_tag(state: &ReplicatedState, node: &str) -> &'static str {
+    let active = state.assignment.as_ref().and_then(|record| state.members.get(&record.node));
+    if active.is_some_and(|active| active.name.as_str() == node) { ACTIVE_TAG } else { STANDBY_TAG }
+}
+
+/// Returns whether `check` belongs to a managed service that does not run in its node's role. It is stored as critical,
+/// so that the service is unhealthy after a role change until it has started.
+fn is_hidden_by_role(state: &ReplicatedState, check: &CheckView) -> bool {
+    let placement = || {
+        let service = state.catalog.services.get(&(check.node.clone(), check.service_id.as_str().into()))?;
+        Some(decode_record::<ServiceRecord>(&service.record.body).managed)
+    };
+    let is_elsewhere = |placement: String| ![role_tag(state, &check.node), "everywhere"].contains(&placement.as_str());
+    check.record.is_managed && placement().is_some_and(is_elsewhere)
+}
+
 /// Tags a managed service with its node's current role. Returns `None` if the service does not run in that role, or if
 /// a client registered it under a managed name.
 fn apply_role(state: &ReplicatedState, service: ServiceView) -> Option<ServiceView> {
     if service.record.managed.is_empty() {
         return (!is_managed_name(state, &service.name)).then_some(service);
     }
-    let active = state.assignment.as_ref().and_then(|record| state.members.get(&record.node));
-    let role =
-        if active.is_some_and(|active| active.name.as_str() == &*service.node) { ACTIVE_TAG } else { STANDBY_TAG };
+    let role = role_tag(state, &service.node);
     let is_there = [role, "everywhere"].contains(&service.record.managed.as_str());
     let record = ServiceRecord { tags: Some(vec![role.to_owned()]), ..service.record };
     is_there.then_some(ServiceView { record, ..service })
@@ -323,19 +337,21 @@ pub(crate) fn find_check_by_id(state: &ReplicatedState, node: &str, id: &str) ->
     registered.or_else(|| postgres_check(state).filter(|check| check.node == key.0 && check.id == key.1))
 }
 
-/// Returns all checks, sorted by node and ID.
+/// Returns all visible checks, sorted by node and ID.
 pub(crate) fn checks(state: &ReplicatedState) -> Vec<CheckView> {
     let registered = state.catalog.checks.iter().map(|((node, id), found)| check_view(state, node, id, found));
-    let mut all: Vec<CheckView> = registered.chain(postgres_check(state)).collect();
+    let mut all: Vec<CheckView> =
+        registered.filter(|check| !is_hidden_by_role(state, check)).chain(postgres_check(state)).collect();
     all.sort_by(|one, other| (&one.node, &one.id).cmp(&(&other.node, &other.id)));
     all
 }
 
-/// Returns the checks of a node, including those of its services.
+/// Returns the visible checks of a node, including those of its services.
 pub(crate) fn checks_of(state: &ReplicatedState, node: &str) -> Vec<CheckView> {
     let name = CatalogName::from(node);
     let mut all: Vec<CheckView> =
         state.catalog.checks_of(node).map(|(id, found)| check_view(state, &name, id, found)).collect();
+    all.retain(|check| !is_hidden_by_role(state, check));
     all.extend(postgres_check(state).filter(|check| *check.node == *node));
     all
 }

@@ -32,6 +32,8 @@ async fn managed_service_names_are_reserved() {
     for (request, body, status, expected) in [
         ("GET health/service/app", "", "200i", APP),
         ("GET catalog/service/other", "", "200i", "[]"),
+        ("GET health/checks/other", "", "200i", "[]"),
+        ("GET health/state/critical", "", "200i", "[{\"Name\":\"disk_space\"}]"),
         (
             "GET health/checks/hasup",
             "",
