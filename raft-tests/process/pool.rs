@@ -3,12 +3,15 @@
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use hasup_chaos::process::send_signal;
 use nix::sys::signal::Signal;
 use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
+use raft_tests::require;
+use raft_tests::wait::wait_until;
 
-use crate::node::TestNode;
+use crate::node::{TestNode, wait_for_check};
 
 #[test]
 fn pooled_session_survives_a_switchover() {
@@ -61,6 +64,49 @@ fn pooled_session_survives_a_switchover() {
     assert!(std::net::TcpStream::connect((two.host.as_str(), 6434)).is_err());
     drop(input);
     psql.wait().unwrap();
+}
+
+#[test]
+#[ignore = "extended"]
+fn check_warns_while_clients_wait_for_an_exhausted_pool() {
+    let name = "check_warns_while_clients_wait_for_an_exhausted_pool";
+    if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned())) {
+        return skip(name, &why);
+    }
+    let _slot = acquire_test_slot();
+    let mut node = TestNode::new(212);
+    node.start(&["--options", "check_ttl_multiplier=4"]);
+    node.wait_for_status("the pool", |_| node.hasup(&["pool", "enable", "--size", "2"]).code == Some(0));
+    let dsn = node.json(&["dsn", "--pool"]);
+    let connect = |statements: &str| {
+        let mut psql = Command::new("psql");
+        psql.args(["-XAtqw", "-d", dsn["uri"].as_str().unwrap()]).env_remove("PGPASSFILE").env_remove("PGPASSWORD");
+        let mut psql = psql.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        writeln!(psql.stdin.as_mut().unwrap(), "{statements}").unwrap();
+        psql
+    };
+    let leaks = [(); 2].map(|()| {
+        let mut psql = connect("begin; select 1;");
+        assert_eq!(BufReader::new(psql.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap(), "1");
+        psql
+    });
+    wait_for_check(&node, "no warning while no client waits", |check| check.code == Some(0));
+
+    let mut waiting = connect("select 2; \\q");
+    wait_until(Duration::from_secs(90), || {
+        // After a reload, PgBouncer exceeds the size once, to learn the server's parameters.
+        if waiting.try_wait().unwrap().is_some() {
+            waiting = connect("select 2; \\q");
+        }
+        let check = node.hasup(&["check"]);
+        require!(check.code == Some(1) && check.out.contains("connections to the database app"), "{check:?}")
+    });
+    assert!(waiting.try_wait().unwrap().is_none(), "the client is still waiting");
+    for leak in leaks {
+        leak.wait_with_output().unwrap();
+    }
+    assert_eq!(waiting.wait_with_output().unwrap().stdout, b"2\n");
+    wait_for_check(&node, "no warning", |check| check.code == Some(0));
 }
 
 #[test]

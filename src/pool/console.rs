@@ -198,6 +198,14 @@ impl Console {
         self.run("RECONNECT").await.map(drop)
     }
 
+    /// Returns the database in which a client has waited longest although its pool has server connections, and that time.
+    pub async fn longest_wait(&mut self) -> Result<Option<(String, Duration)>, PoolError> {
+        let pools = self.pools().await?;
+        let busy = pools.iter().filter(|pool| number(pool, "cl_waiting") > 0 && server_count(pool) > 0);
+        let longest = busy.max_by_key(|pool| number(pool, "maxwait"));
+        Ok(longest.map(|pool| (text(pool, "database").to_owned(), Duration::from_secs(number(pool, "maxwait")))))
+    }
+
     /// Returns the databases in which logins are stalled at this moment. PgBouncer does not report for how long.
     pub async fn stalled_logins(&mut self) -> Result<Vec<StalledLogins>, PoolError> {
         let pools = self.pools().await?;

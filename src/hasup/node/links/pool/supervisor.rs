@@ -43,6 +43,8 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(15);
 const STALLED_LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same for clients that have logged in. A test query must have succeeded meanwhile, to rule out a failover.
 const STALLED_ROLE_TIMEOUT: Duration = Duration::from_secs(2 * PROBE_INTERVAL.as_secs());
+/// The wait for a server connection from which the pool counts as exhausted. PgBouncer ends that wait after two minutes.
+const EXHAUSTED_WAIT: Duration = Duration::from_secs(10);
 /// Timeout for a new PgBouncer to open its admin console. That takes seconds on an overloaded machine.
 const START_TIMEOUT: Duration = HANG_TIMEOUT;
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -88,6 +90,11 @@ pub(super) enum PoolProblem {
          through this pool. Otherwise see {}", .0, .1.display()
     )]
     RoleWaits(String, PathBuf),
+    #[error(
+        "all server connections to the database {0} are in use, and clients wait for one until they fail. Look for long \
+         or idle transactions in pg_stat_activity, or choose a larger size with `hasup pool enable --size`"
+    )]
+    Exhausted(String),
     #[error("cannot admit the pool's role in pg_hba.conf: {}", format_error_chain(.0))]
     Access(hasup_postgres::PgError),
     #[error("it is stopped: {0}")]
@@ -262,6 +269,7 @@ impl PoolSupervisor {
                 PoolProblem::SystemUnit(_)
                 | PoolProblem::Uninstalled
                 | PoolProblem::LoginsWait(_)
+                | PoolProblem::Exhausted(_)
                 | PoolProblem::RoleWaits(..),
             ) if known.probed_at.is_some() => PoolState::Running,
             Err(_) if is_lasting => PoolState::Failed,
@@ -338,6 +346,9 @@ impl PoolSupervisor {
             (is_usable, &mut known.console, self.pause.console.try_lock())
         {
             review_stalled_logins(console, &self.log, &stalled_since, &mut known.stalled_since).await?;
+            if let Some((database, _)) = console.longest_wait().await?.filter(|(_, wait)| *wait >= EXHAUSTED_WAIT) {
+                return Err(PoolProblem::Exhausted(database));
+            }
         }
         self.check_surroundings(upstream)
     }
