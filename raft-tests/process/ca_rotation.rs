@@ -104,7 +104,9 @@ fn clients_of_the_old_ca_work_through_failovers_and_until_the_overlap_ends() {
     let wait_until_dropped = |nodes: &[TestNode; 3], former: &str| {
         for node in nodes {
             node.wait_for_status("the end of the rotation", |status| {
-                !read_ca_file(node).contains(former) && status.is_object() && !warnings(status).contains(WARNING)
+                !read_ca_file(node).contains(former)
+                    && status.is_object()
+                    && !status["cluster"].to_string().contains(WARNING)
             });
         }
         wait_until_all_are_healthy(nodes);
@@ -116,6 +118,8 @@ fn clients_of_the_old_ca_work_through_failovers_and_until_the_overlap_ends() {
     // A compromised CA is replaced at once.
     let second_ca = read_ca_file(&nodes[0]);
     nodes[0].json(&["ca", "rotate"]);
+    let status = nodes[0].wait_for_status("a note", |it| it["cluster"]["notes"].to_string().contains(WARNING));
+    assert!(!warnings(&status).contains(WARNING), "most of the overlap is left: {status}");
     nodes[1].json(&["ca", "rotate", "--finish"]);
     wait_until_dropped(&nodes, &second_ca);
     wait_for_clients(&nodes, &both, "");
@@ -163,7 +167,7 @@ fn adopted_ca_file_follows_a_rotation_and_finishing_twice_starts_no_other() {
     node.json(&["ca", "rotate"]);
     node.json(&["ca", "rotate", "--finish"]);
     node.wait_for_status("the end of the rotation", |status| {
-        !read_ca_file(&node).contains(&old) && status.is_object() && !warnings(status).contains(WARNING)
+        !read_ca_file(&node).contains(&old) && status.is_object() && !status["cluster"].to_string().contains(WARNING)
     });
     let new = read_ca_file(&node);
     wait_until(TIMEOUT, || {
@@ -182,6 +186,6 @@ fn adopted_ca_file_follows_a_rotation_and_finishing_twice_starts_no_other() {
         let ended = node.hasup(&["ca", "rotate", "--finish"]);
         require!(ended.code == Some(0) && ended.out.contains("No rotation"), "{ended:?}")
     });
-    assert!(!warnings(&node.json(&["status"])).contains(WARNING));
+    assert!(!node.json(&["status"])["cluster"].to_string().contains(WARNING));
     assert_eq!(read_ca_file(&node), new);
 }

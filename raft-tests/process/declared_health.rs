@@ -294,7 +294,8 @@ fn move_an_address_to_a_node_that_does_not_listen() {
 
     let said = "PostgreSQL on n113 does not listen at the address front (10.9.0.100), but it does on n11";
     wait_for_check_on_all(&nodes, "a warning", |ended| ended.code == Some(1) && ended.out.contains(said));
-    nodes[0].json(&["switchover", "n113"]);
+    nodes[0].hasup(&["switchover", "n113"]).assert_fails(3, &[said, "--force"]);
+    nodes[0].json(&["switchover", "n113", "--force"]);
     let critical = format!("HASUP CRITICAL: {said}");
     wait_for_check_on_all(&nodes, "a critical verdict", |ended| {
         ended.code == Some(2) && ended.out.starts_with(&critical)

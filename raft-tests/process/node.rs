@@ -538,6 +538,11 @@ pub(crate) fn read_tree(folder: &Path) -> Vec<(PathBuf, Vec<u8>)> {
     found
 }
 
+/// Returns the first problem in `status` that has `code`.
+pub(crate) fn problem_with_code<'a>(status: &'a Value, code: &str) -> Option<&'a Value> {
+    status["problems"].as_array()?.iter().find(|problem| problem["code"] == code)
+}
+
 /// Polls `hasup check` on `node` until `is_so` accepts the result, and returns that result.
 #[track_caller]
 pub(crate) fn wait_for_check(node: &TestNode, what: &str, is_so: impl Fn(&CommandOutput) -> bool) -> CommandOutput {

@@ -13,7 +13,7 @@ use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::Value;
 
-use crate::node::{TOLERANT_LEASE, TestNode, start_cluster, wait_for_check};
+use crate::node::{TOLERANT_LEASE, TestNode, problem_with_code, start_cluster, wait_for_check};
 
 /// Sends `signal` at once to all processes of `node` that belong to `parts`.
 fn signal_parts(node: &TestNode, parts: &[NodeProcess], signal: Signal) {
@@ -44,17 +44,17 @@ fn failed_postgresql_is_reported_everywhere_and_failover_limit_waits_for_an_oper
     fs::set_permissions(&pgdata, Permissions::from_mode(0o777)).unwrap();
     signal_parts(&three, &[NodeProcess::Postgres], Signal::SIGKILL);
     for node in [&one, &two] {
-        let told = wait_for_check(node, "the standby that does not stream", |ended| {
-            ended.out.contains("n103 (standby) does not stream from the active node")
+        node.wait_for_status("the standby that does not stream", |status| {
+            problem_with_code(status, "standby_not_streaming").is_some_and(|it| it["caused_by"] == "postgres_failed")
         });
-        assert_eq!(told.code, Some(1), "{told:?}");
         let cost = node.json(&["status"])["cluster"]["failure_cost"].to_string();
         assert!(cost.contains("HA is degraded") && cost.contains("n103"), "{cost}");
         wait_for_check(node, "why it does not run", |ended| {
             ended.out.contains("n103: PostgreSQL has ended: data directory")
         });
-        let told = node.hasup(&["check"]).out;
-        assert!(told.contains("has invalid permissions") && !told.contains("`hasup status` on n103"), "{told}");
+        let check = node.hasup(&["check"]);
+        assert!(check.out.contains("has invalid permissions") && !check.out.contains("does not stream"), "{check:?}");
+        assert_eq!(check.code, Some(1), "{check:?}");
     }
     wait_for_check(&three, "its own word", |ended| ended.code == Some(2) && ended.out.contains("postgres_running"));
     three.wait_for_status("what PostgreSQL ended with", |_| three.log().contains("has invalid permissions"));
@@ -69,7 +69,7 @@ fn failed_postgresql_is_reported_everywhere_and_failover_limit_waits_for_an_oper
     signal_parts(&one, &[NodeProcess::Postgres], Signal::SIGKILL);
     for node in [&one, &two, &three] {
         let told = wait_for_check(node, "a request for an operator's decision", |ended| {
-            ended.out.contains("hasup promote NODE")
+            ended.out.contains("hasup promote n10")
         });
         assert_eq!(told.code, Some(2), "{told:?}");
     }

@@ -6,13 +6,16 @@ use std::time::{Duration, Instant};
 
 use hasup_chaos::process;
 use nix::sys::signal::Signal;
+use raft_tests::http::HttpRequest;
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::Value;
 
 use crate::files::{declare_uploads, write_upload};
-use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster, poll_delay, start_cluster};
+use crate::node::{
+    TOLERANT_LEASE, TestNode, is_healthy_cluster, poll_delay, problem_with_code, start_cluster, wait_for_check,
+};
 use crate::services::RootProcess;
 
 /// Timeout for writes to resume after `hasup recover`. The tests also use it for replication to catch up.
@@ -43,6 +46,26 @@ fn wait_for_wal(node: &TestNode, active: &TestNode) {
     });
 }
 
+/// Checks that `check`, `status` and the metrics of `node` show its lost quorum instead of the consequences.
+fn assert_lost_quorum_is_one_problem(node: &TestNode) {
+    let status = node.wait_for_status("a failing check", |it| problem_with_code(it, "check_failing").is_some());
+    let unreachable = problem_with_code(&status, "node_unreachable").unwrap();
+    assert!(unreachable["caused_by"] == "no_quorum" && unreachable["since"].is_u64(), "{status}");
+
+    let check = node.hasup(&["check", "--json"]);
+    let verdict: Value = serde_json::from_str(&check.out).unwrap();
+    let codes: Vec<_> = verdict["problems"].as_array().unwrap().iter().map(|problem| &problem["code"]).collect();
+    assert!(check.code == Some(2) && codes == ["no_quorum"], "{check:?}");
+    let text = node.hasup(&["status"]).out;
+    assert!(text.lines().count() <= 15 && text.starts_with("Writes are blocked"), "{text}");
+    let metrics = HttpRequest::new(&node.api_address(), "GET /metrics").send().unwrap().text();
+    let shown: Vec<_> = metrics.lines().filter(|it| it.starts_with("hasup_problem{") && it.ends_with(" 1")).collect();
+    assert_eq!(
+        shown,
+        [format!(r#"hasup_problem{{code="no_quorum",node="{}",name="",severity="critical"}} 1"#, node.name)]
+    );
+}
+
 /// If nothing can be lost, excluded nodes rejoin without an operator and without a base backup.
 #[test]
 fn excluded_nodes_without_extra_data_rejoin_automatically() {
@@ -59,8 +82,12 @@ fn excluded_nodes_without_extra_data_rejoin_automatically() {
     wait_for_wal(&last, &one);
     one.kill();
     last.wait_for_status("a minority", |status| status["cluster"]["majority"] == false);
+    assert_lost_quorum_is_one_problem(&last);
     last.json(&["recover", "--off", "n236,n237"]);
     last.sql("insert into kept values (1002)");
+    wait_for_check(&last, "a warning", |check| {
+        check.code == Some(1) && check.out.contains("Only one node has the data")
+    });
 
     let files = |node: &TestNode| {
         std::fs::read_dir(node.data_dir()).unwrap().flatten().map(|entry| entry.file_name()).collect::<Vec<_>>()
@@ -68,6 +95,7 @@ fn excluded_nodes_without_extra_data_rejoin_automatically() {
     one.run();
     two.run();
     last.wait_for_status("a whole cluster", is_healthy_cluster);
+    wait_for_check(&last, "no warning", |check| check.code == Some(0));
     last.sql("insert into kept values (1003)");
     for node in [&one, &two] {
         wait_until(WRITE_TIMEOUT, || {

@@ -187,6 +187,8 @@ fn every_node_goes_back_and_keeps_its_former_database() {
     let history = one.hasup(&["history"]).out;
     assert_eq!(history.matches("has switched to the restored database").count(), 3, "{history}");
     assert!(history.contains("the database is restored to"), "{history}");
+    let why = one.json(&["why"]);
+    assert!(why["cause"].to_string().contains("restored in place to") && why["is_planned"] == false, "{why}");
 }
 
 #[test]

@@ -183,7 +183,7 @@ class Notifications(unittest.TestCase):
             rule = f"chain out {{ type filter hook output priority 0; ip daddr {db1.address} tcp dport 5432 reject; }}"
             db2.run("nft -f - && pkill -f '[w]alreceiver'", input=f"table ip test {{\n{rule}\n}}\n")
             wait_for("a new message", lambda: len(receivers.posts) > seen, 120)
-            problem = receivers.expect("problem", r"db2 \(.*\) does not stream")
+            problem = receivers.expect("problem", "db2: PostgreSQL gets no WAL")
             db2.run("nft delete table ip test")
             receivers.expect_resolution(problem)
 
@@ -228,6 +228,7 @@ class Notifications(unittest.TestCase):
             change = receivers.expect("active_node", f"has taken over from {lost.name}. Cause: .+")
             others = [host for host in hosts if host is not lost]
             self.assertTrue(change["text"].startswith(active_host(others).name), change)
+            self.assertEqual(change["severity"], "warning")
             leader = raft_leader(others)
             leader.power_off()
             receivers.confirming.set()

@@ -43,6 +43,7 @@ const FORMAT_1: &[(&str, Option<&str>, usize)] = &[
     ("Found", None, 3),
     ("Account", None, 3),
     ("Datagram", None, 9),
+    ("UserSlotsReport", None, 3),
 ];
 
 /// Whether this process writes format 2. The flag is global because a process is one node, and the components that

@@ -267,6 +267,10 @@ pub struct RoleExplanation {
     /// Why writes are blocked now and what to do next, as `hasup status` prints it. `None` for a time in the past.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writes_blocked: Option<String>,
+    /// Whether the role moved in an orderly handover that was asked for, rather than for a failure, a recovery or a
+    /// restore. Since 0.18.0.
+    #[serde(default)]
+    pub is_planned: bool,
 }
 
 /// The kinds of history events since the last role change that `hasup why` reports although they did not move the role.
@@ -285,6 +289,9 @@ const NOTABLE_LATER_EVENTS: [EventKind; 13] = [
     EventKind::Paused,
     EventKind::Resumed,
 ];
+
+/// The protocol rule that the events of an in-place restore cite.
+pub const IN_PLACE_RULE: &str = "L33";
 
 /// The time within which a switchover that a node has requested ends its role, in milliseconds.
 const HANDOVER_MS: u64 = 60_000;
@@ -349,6 +356,15 @@ pub fn explain_last_role_change(
             why.facts.push(observation_from_event(recorder, change));
             why.before = Some((*holder).to_owned());
         }
+        Some((_, holder)) if change.why.rule == IN_PLACE_RULE => {
+            // The first fact says to which time the database was restored.
+            let restored = change.why.facts.first().map(|fact| format!(": {fact}")).unwrap_or_default();
+            why.cause = format!("an operator ran `hasup restore --in-place`{restored}");
+            why.rule = "after an in-place restore, a node that has the restored database takes over".to_owned();
+            why.setting = "none: it was ordered by an operator. `hasup salvage` has the former database".to_owned();
+            why.facts.push(observation_from_event(recorder, change));
+            why.before = Some((*holder).to_owned());
+        }
         Some((begun, holder)) => {
             let since = events[*begun].1.generation;
             let at_ms = to_requester_clock_ms(change.at_ms, recorder, ahead);
@@ -368,6 +384,7 @@ pub fn explain_last_role_change(
         None => {
             why.cause = change.why.facts.first().cloned().unwrap_or_else(|| "the cluster began".to_owned());
             why.rule = "the first node of a cluster becomes active".to_owned();
+            why.is_planned = true;
             why.setting = "none".to_owned();
         }
     }
@@ -537,6 +554,10 @@ impl ActivePeriod<'_> {
                     HostEventKind::NoContact.relevant_setting(self.has_database).to_owned(),
                 )
             }
+        };
+        why.is_planned = match reason {
+            Some(ResignReason::Switchover) => failed_service.is_none(),
+            _ => reason == Some(ResignReason::Stopping),
         };
         why.rule = match &reason {
             Some(ResignReason::Switchover | ResignReason::Stopping) if !self.has_database => {

@@ -12,6 +12,7 @@ pub mod members;
 pub mod notify;
 pub mod pool;
 pub mod postgres;
+pub mod problem;
 pub mod progress;
 pub mod recovery;
 pub mod request;

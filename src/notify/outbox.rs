@@ -9,7 +9,7 @@ use hasup_base::types::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::message::Message;
-use crate::tracker::{Finding, Observation, Severity};
+use crate::tracker::{Finding, Observation, Severity, legacy_key};
 
 /// The limits of the queue and of the open problems. With texts of the maximum size, both still fit into one record of
 /// the store.
@@ -101,6 +101,8 @@ pub struct Reporter {
     pub now_ms: u64,
     /// All members, and whether this node reaches each.
     pub members: BTreeMap<NodeId, bool>,
+    /// Whether a member runs a release that derives a problem's key from its text. New problems then get such keys.
+    pub has_older_members: bool,
 }
 
 /// Derives an id of 128 bits from `parts`.
@@ -164,11 +166,17 @@ impl Outbox {
     /// A problem that only an unreachable node has reported stays open, as nothing is known about it.
     pub fn report(&mut self, reporter: &Reporter, seen: &Observation) {
         for (key, finding) in &seen.lasting {
-            self.report_problem(reporter, key, finding);
+            // A problem that was opened before or during an upgrade keeps its key, and so its id.
+            let legacy = legacy_key(&finding.text);
+            let is_legacy =
+                !self.open.contains_key(key) && (reporter.has_older_members || self.open.contains_key(&legacy));
+            self.report_problem(reporter, if is_legacy { &legacy } else { key }, finding);
         }
+        let findings = seen.lasting.iter().chain(&seen.pending);
+        let keys: BTreeSet<String> = findings.flat_map(|(key, it)| [key.clone(), legacy_key(&it.text)]).collect();
         let mut resolved = Vec::new();
         self.open.retain(|key, problem| {
-            let is_seen = seen.lasting.contains_key(key) || seen.pending.contains(key);
+            let is_seen = keys.contains(key);
             problem.reporters.retain(|node| reporter.members.contains_key(node));
             let has_withdrawn = !is_seen && seen.is_complete && problem.reporters.remove(&reporter.node);
             let is_reachable = |node: &NodeId| reporter.members.get(node) == Some(&true);

@@ -123,10 +123,11 @@ mod tests {
         let mut outbox = Outbox::default();
         outbox.set_receivers(&["a".to_owned()].into());
         let members = BTreeMap::from([(NodeId(1), true)]);
-        let reporter = Reporter { node: NodeId(1), id_salt: String::new(), now_ms: 9_000_000, members };
+        let reporter =
+            Reporter { node: NodeId(1), id_salt: String::new(), now_ms: 9_000_000, members, has_older_members: false };
         for texts in rounds {
             let lasting = texts.iter().map(|text| (text.clone(), Finding::new(Severity::Warning, text))).collect();
-            outbox.report(&reporter, &Observation { lasting, pending: Vec::new(), is_complete: true });
+            outbox.report(&reporter, &Observation { lasting, pending: BTreeMap::new(), is_complete: true });
         }
         outbox.seal("a");
         outbox.sealed_message("a", "shop").unwrap()

@@ -45,17 +45,19 @@ impl Severity {
     }
 }
 
-/// One reason in the output of `hasup check`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// A problem as one node sees it at one moment.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Finding {
     pub severity: Severity,
     pub text: String,
+    /// Whether another finding explains this one. It then keeps its problem open, but opens none.
+    pub is_consequence: bool,
 }
 
 impl Finding {
     /// Creates a finding whose text is one line of printable characters and of bounded size.
     pub fn new(severity: Severity, text: &str) -> Self {
-        Self { severity, text: truncate(&escape_line(text), TEXT_BYTES_MAX) }
+        Self { severity, text: truncate(&escape_line(text), TEXT_BYTES_MAX), is_consequence: false }
     }
 }
 
@@ -88,8 +90,9 @@ pub fn headline(text: &str) -> String {
     truncate(words.join(" ").trim_end_matches(['.', ',', ':', ';']), KEY_BYTES_MAX)
 }
 
-/// Returns the identity of the problem that `text` describes: its headline without quantities and their units.
-pub fn problem_key(text: &str) -> String {
+/// Returns the key that releases before 0.18.0 give the problem that `text` describes: its headline without quantities
+/// and their units.
+pub(crate) fn legacy_key(text: &str) -> String {
     let is_quantity = |word: &str| {
         let is_address = word.split('/').next().is_some_and(|address| address.parse::<IpAddr>().is_ok());
         // A time is a quantity, but a name such as `1db` is not.
@@ -130,8 +133,8 @@ impl Tracked {
 pub struct Observation {
     /// The lasting problems, by key.
     pub lasting: BTreeMap<String, Finding>,
-    /// The keys of findings that have not lasted yet. They keep a problem open, but open none.
-    pub pending: Vec<String>,
+    /// The findings that have not lasted yet or are consequences, by key. They keep a problem open, but open none.
+    pub pending: BTreeMap<String, Finding>,
     /// Whether every other problem is known to be gone.
     pub is_complete: bool,
 }
@@ -144,12 +147,14 @@ pub struct Tracker {
 }
 
 impl Tracker {
-    /// Records the current findings. Of several with one key, the most severe stands for all.
-    pub fn observe(&mut self, now: BootTime, findings: Vec<Finding>) -> Observation {
-        let mut current: BTreeMap<String, Finding> = BTreeMap::new();
-        for finding in findings {
-            let key = problem_key(&finding.text);
-            if current.get(&key).is_none_or(|first| first.severity < finding.severity) {
+    /// Records the current findings, each with its problem's key. Of several with one key, the most severe stands for all.
+    pub fn observe(&mut self, now: BootTime, findings: Vec<(String, Finding)>) -> Observation {
+        let (mut current, mut pending) = (BTreeMap::<String, Finding>::new(), BTreeMap::new());
+        for (key, finding) in findings {
+            let key = truncate(&key, KEY_BYTES_MAX);
+            if finding.is_consequence {
+                pending.insert(key, finding);
+            } else if current.get(&key).is_none_or(|first| first.severity < finding.severity) {
                 current.insert(key, finding);
             }
         }
@@ -181,13 +186,15 @@ impl Tracker {
             (tracked.finding, tracked.last_seen) = (finding, now);
         }
         let is_complete = now.since(*self.started_at.get_or_insert(now)) >= WARM_UP;
-        let mut observation = Observation { is_complete, ..Observation::default() };
+        let mut observation = Observation { pending, is_complete, ..Observation::default() };
         for (key, tracked) in &self.problems {
             match tracked.open_as {
                 Some(severity) => {
-                    observation.lasting.insert(key.clone(), Finding { severity, text: tracked.finding.text.clone() });
+                    observation.lasting.insert(key.clone(), Finding { severity, ..tracked.finding.clone() });
                 }
-                None if tracked.present_since.is_some() => observation.pending.push(key.clone()),
+                None if tracked.present_since.is_some() => {
+                    observation.pending.insert(key.clone(), tracked.finding.clone());
+                }
                 None => {}
             }
         }
@@ -213,7 +220,7 @@ mod tests {
             ("db2: PostgreSQL does not start (a, b: c). Hint", "db2: PostgreSQL does not start (d). Other"),
         ];
         for (first, second) in same {
-            assert_eq!(problem_key(first), problem_key(second));
+            assert_eq!(legacy_key(first), legacy_key(second));
         }
         let different = [
             ("db2 is unreachable: x", "db3 is unreachable: x"),
@@ -223,7 +230,7 @@ mod tests {
             ("address 10.0.0.5/24 is missing", "address 10.0.0.6/24 is missing"),
         ];
         for (first, second) in different {
-            assert_ne!(problem_key(first), problem_key(second));
+            assert_ne!(legacy_key(first), legacy_key(second));
         }
     }
 
@@ -235,7 +242,7 @@ mod tests {
             let text: String = (0..random.next_u32() % 900).map(|_| pieces[random.next_u32() as usize % 12]).collect();
             let line = Finding::new(Severity::Warning, &text).text;
             assert!(line.len() <= TEXT_BYTES_MAX && !line.contains(['\n', '\u{1b}', '\u{202e}']), "{text:?}");
-            assert!(problem_key(&line).len() <= KEY_BYTES_MAX, "{text:?}");
+            assert!(legacy_key(&line).len() <= KEY_BYTES_MAX, "{text:?}");
         }
     }
 
@@ -243,7 +250,7 @@ mod tests {
     fn changes(seconds: u64, severity_at: impl Fn(u64) -> Option<Severity>) -> Vec<(u64, Option<Severity>)> {
         let (mut tracker, mut last, mut changes) = (Tracker::default(), None, Vec::new());
         for second in 0..seconds {
-            let findings = severity_at(second).map(|severity| Finding::new(severity, "the disk is full"));
+            let findings = severity_at(second).map(|severity| ("disk".to_owned(), Finding::new(severity, "full")));
             let seen = tracker.observe(BootTime::from_millis(second * 1000), findings.into_iter().collect());
             let open = seen.lasting.values().next().map(|finding| finding.severity);
             if std::mem::replace(&mut last, open) != open {

@@ -7,6 +7,8 @@ use hasup_backup::encryption::Passphrase;
 use hasup_backup::target::Target;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
+
+use crate::api::problem::Problem;
 use utoipa::openapi::schema::{ObjectBuilder, OneOfBuilder, Schema, Type};
 
 use crate::api::progress::ProgressStatus;
@@ -165,7 +167,8 @@ pub struct BackupStatus {
     pub answered: u64,
     /// The time up to which the database's WAL is in the archive.
     pub archived_until: Option<u64>,
-    /// Whether WAL is archived without errors and within the configured delay. `None` without a database.
+    /// Whether WAL is archived without errors and within the configured delay. `None` without a database, or if
+    /// that is unknown for lack of a Raft leader.
     pub is_archiving: Option<bool>,
     /// The periods to any moment of which the database can be restored, oldest first.
     pub restorable: Vec<TimeRange>,
@@ -179,6 +182,9 @@ pub struct BackupStatus {
     pub test: RestoreTestStatus,
     /// The problems of the backups that need an operator's attention.
     pub warnings: Vec<String>,
+    /// The problems whose messages `warnings` lists. The node's status includes them.
+    #[serde(skip)]
+    pub problems: Vec<Problem>,
 }
 
 /// The body of a request to roll the whole database back.

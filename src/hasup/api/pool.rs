@@ -5,6 +5,8 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::api::problem::Problem;
+
 /// The port on which the pools listen by default.
 pub const DEFAULT_POOL_PORT: u16 = 6434;
 
@@ -54,6 +56,9 @@ pub struct PoolStatus {
     pub nodes: Vec<NodePoolStatus>,
     /// The problems of all pools.
     pub warnings: Vec<String>,
+    /// The problems whose messages `warnings` lists. The node's status includes them.
+    #[serde(skip)]
+    pub problems: Vec<Problem>,
 }
 
 /// The state of one node's pool.

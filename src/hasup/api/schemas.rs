@@ -331,6 +331,8 @@ mirror! {
         jobs: Vec<Observation>,
         /// Why writes are blocked now and what to do next, as `hasup status` prints it. `None` for a time in the past.
         writes_blocked: Option<String>,
+        /// Whether the role moved in an orderly handover that was asked for. Since 0.18.0.
+        is_planned: bool,
     }
 }
 

@@ -19,10 +19,12 @@ use utoipa::ToSchema;
 
 use crate::api::backup::BackupStatus;
 use crate::api::pool::PoolStatus;
+use crate::api::problem::Problem;
 use crate::api::progress::ProgressStatus;
 use crate::api::schemas;
 use crate::api::takeover::TakeoverTimings;
 use crate::api::updates::UpdatesStatus;
+use crate::api::verdict::{prepend_problem, stale_status_problem};
 use crate::api::writes_blocked::WritesBlocked;
 
 /// The age at which a status is marked as stale. The control loop normally publishes several times a second.
@@ -66,6 +68,9 @@ pub struct Status {
     /// The diagnosis and next step if this node has evidence that writes are blocked. Since 0.11.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writes_blocked: Option<WritesBlocked>,
+    /// Everything that needs an operator, worst first. Since 0.18.0.
+    #[serde(default)]
+    pub problems: Vec<Problem>,
     /// The state of the reporting node.
     #[schema(value_type = schemas::NodeState)]
     pub state: NodeState,
@@ -189,7 +194,7 @@ pub struct ClusterStatus {
     /// Whether commits are waiting because too few synchronous standbys are streaming. `failure_cost` has the details.
     #[serde(default)]
     pub writes_wait: bool,
-    /// The problems that need an operator's attention, one message each.
+    /// The messages of the problems that the parts of the node report, including consequences. `problems` has all.
     pub warnings: Vec<String>,
     /// The warnings about overruled recoveries whose machines may still accept writes. They are critical. Since 0.11.0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -543,6 +548,7 @@ impl Status {
             not_a_member: None,
             is_elsewhere: false,
             writes_blocked: None,
+            problems: Vec::new(),
             state: NodeState::Empty,
             active: None,
             active_ready: false,
@@ -587,16 +593,10 @@ impl Status {
         if self.published_at == BootTime::default() || age < STALE_STATUS_AGE {
             return Cow::Borrowed(self);
         }
-        let mut told = self.clone();
-        told.stale_ms = Some(duration_millis(age));
-        let warning = format!(
-            "{}'s status has not been updated for {} s, so this page is that old. If hasup hangs there, its supervisor \
-             restarts it. Look at its log",
-            self.me,
-            age.as_secs()
-        );
-        told.cluster.warnings.insert(0, warning);
-        Cow::Owned(told)
+        let mut stale = self.clone();
+        prepend_problem(&mut stale, stale_status_problem(&self.me, duration_millis(age)));
+        stale.stale_ms = Some(duration_millis(age));
+        Cow::Owned(stale)
     }
 
     /// Returns the member named `name`.
@@ -631,7 +631,8 @@ mod tests {
         assert_eq!(status.with_staleness_at(BootTime::from_millis(3999)).stale_ms, None);
         let told = status.with_staleness_at(BootTime::from_millis(13_500));
         assert_eq!(told.stale_ms, Some(12_500));
-        assert!(told.cluster.warnings[0].contains("has not been updated for 12 s"), "{:?}", told.cluster.warnings);
+        assert!(told.cluster.warnings[0].contains("has not updated its status for 12 s"), "{told:?}");
+        assert!(told.problems[0].is_critical() && told.problems[0].message == told.cluster.warnings[0], "{told:?}");
     }
 
     #[test]

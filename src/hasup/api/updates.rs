@@ -5,6 +5,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::api::problem::Problem;
 use crate::api::status::format_unix_time;
 
 /// The file that the hook leaves if hasup failed in the last upgrade job. The daemon may not have heard of that job.
@@ -90,6 +91,9 @@ pub struct UpdatesStatus {
     pub waiting: Vec<WaitingUpdateInfo>,
     /// The warnings about updates. They are also among the cluster's warnings.
     pub warnings: Vec<String>,
+    /// The problems whose messages `warnings` lists. The node's status includes them.
+    #[serde(skip)]
+    pub problems: Vec<Problem>,
 }
 
 /// The holder of the update lock.

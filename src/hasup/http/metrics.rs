@@ -21,7 +21,7 @@ use crate::api::error::{ApiError, ErrorCode};
 use crate::api::pool::PoolState;
 use crate::api::progress::ProgressStatus;
 use crate::api::status::{DiskUsage, Status};
-use crate::api::verdict::evaluate_status;
+use crate::api::verdict::{all_problems, evaluate_status};
 
 pub(super) fn register(table: &mut RouteTable) {
     table.add_plain(routes!(get_metrics)).allow(Access::Read);
@@ -89,6 +89,19 @@ fn render_metrics(status: &Status, now: BootTime) -> Result<String, std::fmt::Er
     );
     let level = Some(evaluate_status(status).0 as i64);
     page.gauge("check_level", "Exit status of `hasup check`: 0 ok, 1 warning, 2 critical", level);
+    let problems = all_problems(status);
+    // Of problems with the same labels, the last sets the value, so those that are shown come last.
+    let (shown, hidden): (Vec<_>, Vec<_>) = problems.iter().partition(|problem| problem.caused_by.is_none());
+    let problems = hidden.into_iter().chain(shown).map(|problem| {
+        let labels = vec![
+            ("code", problem.code.as_str().to_owned()),
+            ("node", problem.subject.node.clone().unwrap_or_default()),
+            ("name", problem.subject.name.clone().unwrap_or_default()),
+            ("severity", problem.severity.as_str().to_owned()),
+        ];
+        (labels, i64::from(problem.caused_by.is_none()))
+    });
+    page.family("problem", "1 for each problem of `hasup check`, 0 for one that another problem explains", problems);
     let update_warnings = i64::try_from(status.updates.as_ref().map_or(0, |updates| updates.warnings.len())).ok();
     page.gauge("update_warnings", "Number of warnings about system updates", update_warnings);
     let holder = status.updates.as_ref().and_then(|updates| updates.lock.as_ref());
@@ -174,7 +187,7 @@ fn render_metrics(status: &Status, now: BootTime) -> Result<String, std::fmt::Er
             test.restore_seconds.map(signed),
         );
         page.gauge("backup_archiving", "Whether WAL is archived within its delay", backup.is_archiving.and_then(truth));
-        let until = backup.is_archiving.map(|_| signed(backup.restorable.last().map_or(0, |range| range.until)));
+        let until = has_database.then(|| signed(backup.restorable.last().map_or(0, |range| range.until)));
         page.gauge("backup_restorable_until_timestamp_seconds", "Latest time that can be restored, or 0", until);
     }
     let of_node = |name: &str| vec![("node", name.to_owned())];

@@ -1,10 +1,12 @@
 //! Tests of the outbox, with random problems, senders that die and receivers that fail.
 
+use hasup_base::types::BootTime;
 use rand_xoshiro::Xoshiro256PlusPlus;
 use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 
 use super::NotificationKind::{Escalated, Problem, Resolved};
 use super::*;
+use crate::tracker::Tracker;
 
 fn outbox(receivers: &[&str]) -> Outbox {
     let mut outbox = Outbox::default();
@@ -14,12 +16,12 @@ fn outbox(receivers: &[&str]) -> Outbox {
 
 fn reporter(node: u64, unreachable: &[u64]) -> Reporter {
     let members = (1..=3).map(|id| (NodeId(id), !unreachable.contains(&id))).collect();
-    Reporter { node: NodeId(node), id_salt: "salt".to_owned(), now_ms: 1, members }
+    Reporter { node: NodeId(node), id_salt: "salt".to_owned(), now_ms: 1, members, has_older_members: false }
 }
 
 fn seen<T: ToString>(problems: impl IntoIterator<Item = T>) -> Observation {
     let finding = |key: T| (key.to_string(), Finding::new(Severity::Warning, &key.to_string()));
-    Observation { lasting: problems.into_iter().map(finding).collect(), pending: Vec::new(), is_complete: true }
+    Observation { lasting: problems.into_iter().map(finding).collect(), pending: BTreeMap::new(), is_complete: true }
 }
 
 const NOTHING: [&str; 0] = [];
@@ -39,6 +41,53 @@ fn problem_that_all_nodes_see_is_reported_and_resolved_once() {
     assert_eq!(kinds(&outbox), [Problem, Escalated]);
     outbox.report(&reporter(3, &[]), &seen(NOTHING));
     assert_eq!(kinds(&outbox), [Problem, Escalated, Resolved]);
+}
+
+fn seen_as(key: &str, text: &str) -> Observation {
+    Observation { lasting: [(key.to_owned(), Finding::new(Severity::Warning, text))].into(), ..seen(NOTHING) }
+}
+
+#[test]
+fn rewording_a_problem_changes_no_alert() {
+    let mut outbox = outbox(&["a"]);
+    outbox.report(&reporter(1, &[]), &seen_as("node_unreachable/n3/", "n3 is unreachable: check it"));
+    outbox.report(&reporter(2, &[]), &seen_as("node_unreachable/n3/", "n3 is unreachable from n2: n1 reaches it"));
+    outbox.report(&reporter(1, &[]), &seen_as("node_unreachable/n3/", "other words"));
+    assert_eq!(kinds(&outbox), [Problem]);
+}
+
+#[test]
+fn problem_is_reported_once_while_its_reporters_are_upgraded() {
+    let text = "n3 is unreachable: check it";
+    let (old, new) = (seen_as("n3 is unreachable", text), seen_as("node_unreachable/n3/", text));
+    for first_round in [[(1, &old), (2, &new)], [(2, &new), (1, &old)]] {
+        let mut outbox = outbox(&["a"]);
+        for (node, observation) in first_round {
+            outbox.report(&Reporter { has_older_members: node == 2, ..reporter(node, &[]) }, observation);
+        }
+        (1..=2).for_each(|node| outbox.report(&reporter(node, &[]), &new));
+        assert_eq!(kinds(&outbox), [Problem]);
+        (1..=2).for_each(|node| outbox.report(&reporter(node, &[]), &seen(NOTHING)));
+        assert_eq!(kinds(&outbox), [Problem, Resolved]);
+    }
+}
+
+#[test]
+fn consequence_neither_opens_nor_resolves_a_problem() {
+    let (mut outbox, mut tracker, mut seconds) = (outbox(&["a"]), Tracker::default(), 0..);
+    let mut kinds_after_a_minute = |is_consequence: Option<bool>| {
+        for second in seconds.by_ref().take(60) {
+            let finding = |is_consequence| Finding { is_consequence, ..Finding::new(Severity::Warning, "x") };
+            let findings = is_consequence.map(|it| ("x".to_owned(), finding(it))).into_iter().collect();
+            outbox.report(&reporter(1, &[]), &tracker.observe(BootTime::from_millis(second * 1000), findings));
+        }
+        kinds(&outbox)
+    };
+    assert_eq!(kinds_after_a_minute(Some(true)), []);
+    for is_consequence in [false, true, false, true] {
+        assert_eq!(kinds_after_a_minute(Some(is_consequence)), [Problem]);
+    }
+    assert_eq!(kinds_after_a_minute(None), [Problem, Resolved]);
 }
 
 #[test]

@@ -5,23 +5,22 @@ use std::process::ExitCode;
 use hasup_base::types::escape;
 use serde_json::json;
 
-use crate::api::verdict::{MonitoringLevel, evaluate_status};
+use crate::api::verdict::{MonitoringLevel, evaluate_status, shown_problems};
 use crate::cli::CliError;
 use crate::cli::args::Cli;
-use crate::cli::host::local_status::{self, StatusWithNotice};
+use crate::cli::host::local_status;
 use crate::cli::output::responses::OutputWriter;
 
 pub(crate) async fn run(cli: &Cli, out: OutputWriter) -> Result<ExitCode, CliError> {
-    let (verdict, reasons) = match local_status::fetch_status(cli).await {
-        Ok(StatusWithNotice { mut status, notice, is_access_denied: is_closed }) => {
-            // A user without access to the local node has queried another node, which is no reason to warn.
-            status.cluster.warnings.splice(0..0, notice.filter(|_| !is_closed));
-            evaluate_status(&status)
+    let ((verdict, reasons), problems) = match local_status::fetch_status(cli).await {
+        Ok(fetched) => {
+            let status = fetched.into_status_with_local_problem();
+            (evaluate_status(&status), shown_problems(&status))
         }
-        Err(error) => (MonitoringLevel::Unknown, vec![error.to_string()]),
+        Err(error) => ((MonitoringLevel::Unknown, vec![error.to_string()]), Vec::new()),
     };
     let text = format!("HASUP {}: {}", verdict.label(), escape::escape_line(&reasons.join("; ")));
-    out.print(&json!({"verdict": verdict.label(), "reasons": reasons}), &text)?;
+    out.print(&json!({"verdict": verdict.label(), "reasons": reasons, "problems": problems}), &text)?;
     Ok(ExitCode::from(verdict as u8))
 }
 
@@ -51,6 +50,7 @@ mod tests {
             (MonitoringLevel::Critical, vec!["no node is active".to_owned(), "n3 is not heard".to_owned()])
         );
         let text = "n1's disk is full".to_owned();
+        // A node of an older release reports only texts.
         full.nodes[0].troubles = vec![NodeProblemStatus { text: text.clone(), is_critical: true }];
         full.cluster.warnings.push(text.clone());
         assert_eq!(

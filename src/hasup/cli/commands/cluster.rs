@@ -24,12 +24,14 @@ use crate::cli::output::responses::{self, OutputWriter, format_table};
 pub(crate) async fn run(cli: &Cli, out: OutputWriter) -> Result<ExitCode, CliError> {
     match &cli.command {
         Command::Status { checks } => {
-            let StatusWithNotice { mut status, notice, .. } = local_status::fetch_status(cli).await?;
+            let fetched = local_status::fetch_status(cli).await?;
             let text = match checks {
-                true => responses::format_health_checks(&status, notice.as_deref()),
-                false => responses::format_status(&status, notice.as_deref()),
+                true => responses::format_health_checks(&fetched.status, fetched.notice.as_deref()),
+                false => responses::format_status(&fetched.status, fetched.notice.as_deref()),
             };
-            status.cluster.warnings.splice(0..0, notice);
+            let denial = fetched.notice.clone().filter(|_| fetched.is_access_denied);
+            let mut status = fetched.into_status_with_local_problem();
+            status.cluster.warnings.splice(0..0, denial);
             out.print(&status, &text)?;
         }
         Command::Services { command: Some(command) } => services::run(command, out).await?,

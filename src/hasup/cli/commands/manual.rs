@@ -49,6 +49,7 @@ pages! {
     "certificates": "How do I rotate the CA, or use my own?",
     "ui": "How do I use the web UI?",
     "monitoring": "What should I alert on? Why did the active role move?",
+    "problems": "What does a code mean?",
     "alerts": "How do I set up Prometheus and Grafana?",
     "notify": "How do I get mail or chat alerts?",
     "postgres": "How do I configure PostgreSQL?",

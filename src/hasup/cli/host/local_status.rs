@@ -9,7 +9,9 @@ use hasup_base::sys::{optional, unprivileged};
 use super::local::{self, LocalSettings};
 use super::systemd;
 use crate::api::error::ApiError;
+use crate::api::problem::{Problem, ProblemCode};
 use crate::api::status::Status;
+use crate::api::verdict::{all_problems, prepend_problem};
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::output::responses::format_unix_time;
@@ -31,6 +33,18 @@ pub(crate) struct StatusWithNotice {
     pub(crate) notice: Option<String>,
     /// Whether this user lacks permission to connect to the local node, which may be healthy.
     pub(crate) is_access_denied: bool,
+}
+
+impl StatusWithNotice {
+    /// Returns the status with all its problems, including that the local node does not respond.
+    pub(crate) fn into_status_with_local_problem(mut self) -> Status {
+        self.status.problems = all_problems(&self.status).into_owned();
+        // A user without access to the local node has queried another node, which is no reason to warn.
+        if let Some(notice) = self.notice.filter(|_| !self.is_access_denied) {
+            prepend_problem(&mut self.status, Problem::new(ProblemCode::LocalNodeDown, notice));
+        }
+        self.status
+    }
 }
 
 /// The reason why the local node does not respond.

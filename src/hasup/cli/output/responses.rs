@@ -13,8 +13,10 @@ use hasup_services::{
 use serde::Serialize;
 
 use crate::api::history::EventInfo;
+use crate::api::problem::ProblemCode;
 pub(crate) use crate::api::status::format_unix_time;
 use crate::api::status::{CheckStatus, NodeStatus, Status};
+use crate::api::verdict::{code_of_blocked_writes, shown_problems};
 use crate::cli::CliError;
 
 /// Writes a command's result to standard output, as text or as JSON.
@@ -282,9 +284,10 @@ pub(crate) fn format_status(status: &Status, notice: Option<&str>) -> String {
     if !cluster.failure_cost.is_empty() && status.writes_blocked.is_none() {
         text += &format!("{}\n", cluster.failure_cost);
     }
-    text.extend(status.backup.as_ref().map(crate::cli::commands::backup::format_summary));
+    // Without a quorum, the replicated records about backups and pools may be outdated.
+    text.extend(status.backup.as_ref().filter(|_| cluster.majority).map(crate::cli::commands::backup::format_summary));
     text.extend(status.backup.as_ref().and_then(crate::cli::commands::restore_in_place::format_summary));
-    text.extend(status.pool.as_ref().map(|pool| pool.summary() + "\n"));
+    text.extend(status.pool.as_ref().filter(|_| cluster.majority).map(|pool| pool.summary() + "\n"));
     if let Some(planned) = &cluster.planned_switchover {
         text += &format!("Planned: {planned}; `hasup switchover --cancel` cancels it\n");
     }
@@ -292,11 +295,19 @@ pub(crate) fn format_status(status: &Status, notice: Option<&str>) -> String {
     let list = |title: &str, items: &[String]| {
         if items.is_empty() { String::new() } else { format!("\n{title}\n{}", format_lines("  ", items)) }
     };
-    text += &list("warnings:", &cluster.warnings);
+    let diagnosed = status.writes_blocked.as_ref().map(|blocked| code_of_blocked_writes(blocked.reason));
+    let has_own_lines = |code: ProblemCode| {
+        use ProblemCode::{CheckFailing, CommitsWaiting, NoActiveNode, NoQuorum};
+        Some(code) == diagnosed || matches!(code, NoQuorum | NoActiveNode | CommitsWaiting | CheckFailing)
+    };
+    let warnings = shown_problems(status).into_iter().filter(|problem| !has_own_lines(problem.code));
+    text += &list("warnings:", &warnings.map(|problem| problem.message).collect::<Vec<_>>());
     text += &list("notes:", &cluster.notes);
     let failing: Vec<_> = status
         .nodes
         .iter()
+        // A lost quorum explains the failing checks.
+        .filter(|_| cluster.majority)
         .flat_map(|node| node.checks.iter().map(move |(name, check)| (node, name, check)))
         // Failing service and address checks already appear as warnings and notes, with advice.
         .filter(|(_, name, check)| !check.is_passing && !name.starts_with("service_") && !name.starts_with("address_"))

@@ -48,7 +48,7 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
     let has_database = !visit.status.cluster.no_database;
     let body = html! {
         div.answers {
-            (state(backup))
+            (state(backup, visit.status.cluster.majority))
             (last_backup(backup, visit.now_ms))
             @if has_database { (archive(backup)) }
             (test_restore(backup))
@@ -68,9 +68,10 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
     Page::new("Backups", LIVE, tools, body)
 }
 
-fn state(backup: &BackupStatus) -> Markup {
+fn state(backup: &BackupStatus, has_quorum: bool) -> Markup {
     let next = html! { @if let Some(at) = backup.next_backup_at { "The next one is due at " (unix_time(at)) "." } };
     let (tone, value, detail) = match &backup.running {
+        _ if !has_quorum => (Tone::Warning, "Unknown", text("This node has no quorum, so this page may be outdated.")),
         Some(run) => {
             let percent = run.progress.as_ref().map(|progress| progress.percent).filter(|percent| *percent > 0);
             let progress = html! { @if let Some(percent) = percent { " It has copied " (percent) " %." } };

@@ -10,8 +10,9 @@ use super::components::{
 };
 use super::{Visit, events, network};
 use crate::api::pool::PoolStatus;
+use crate::api::problem::Problem;
 use crate::api::status::{NodeStatus, Status};
-use crate::api::verdict::{MonitoringLevel, evaluate_status};
+use crate::api::verdict::{MonitoringLevel, evaluate_status, shown_problems};
 
 const RECENT_EVENTS: usize = 5;
 
@@ -54,9 +55,8 @@ pub(super) fn lag_of(status: &Status, node: &NodeStatus) -> Option<u64> {
 pub(super) fn render(visit: &Visit<'_>) -> Page {
     let status = visit.status;
     let can_act = !visit.session.is_read_only && status.cluster.majority;
-    let (level, reasons) = evaluate_status(status);
-    let (tone, verdict) = describe_level(level);
-    let problems = if level == MonitoringLevel::Ok { &[][..] } else { &reasons[..] };
+    let ((tone, verdict), problems) = (health(status), shown_problems(status));
+    let tone_of = |problem: &Problem| if problem.is_critical() { Tone::Critical } else { Tone::Warning };
     let reachable = status.nodes.iter().filter(|node| node.is_reachable).count();
     let summary = html! {
         (reachable) " of " (status.nodes.len()) " nodes reachable. "
@@ -80,7 +80,7 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
             (tolerance(status))
         }
         @if !problems.is_empty() {
-            (card("Problems", messages(problems.iter().map(|problem| (tone, problem.as_str())))))
+            (card("Problems", messages(problems.iter().map(|problem| (tone_of(problem), problem.message.as_str())))))
         }
         section.card #nodes { h2 { "Nodes" } (nodes(status, can_act)) }
         div.columns {

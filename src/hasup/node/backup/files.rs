@@ -21,6 +21,7 @@ use super::records::BackupSettings;
 use super::target::OpenTarget;
 use crate::api::backup::StoredBackup;
 use crate::api::error::ApiError;
+use crate::api::problem::{Problem, ProblemCode};
 use crate::api::response::ActionResponse;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
@@ -92,23 +93,26 @@ async fn update_key_ids(cluster: &Cluster, change: impl Fn(&mut RecoveryKeyIds))
 }
 
 /// Returns a warning if an encrypted target, or the newest backup of the files, needs a key that was never printed.
-pub(super) fn unsaved_key_warning(state: &ReplicatedState, settings: &BackupSettings) -> Option<String> {
+pub(super) fn unsaved_key_warning(state: &ReplicatedState, settings: &BackupSettings) -> Option<Problem> {
     let ids = match state.record::<RecoveryKeyIds>() {
         Ok(ids) => ids.unwrap_or_default(),
-        Err(error) => return Some(error.to_string()),
+        Err(error) => return Some(Problem::new(ProblemCode::RecordUnreadable, error.to_string())),
     };
-    if let Some(id) = settings.passphrase_id().map(|id| &id.recovery_key_id).filter(|id| !ids.shown.contains(id)) {
-        return Some(format!(
+    let message = match settings.passphrase_id().map(|id| &id.recovery_key_id).filter(|id| !ids.shown.contains(id)) {
+        Some(id) => format!(
             "the backups are encrypted with a recovery key that was never printed (it ends in {id}), so they would be \
              lost with the machines. Run `sudo hasup backup key`, and store the key elsewhere"
-        ));
-    }
-    let (id, node) = ids.used.filter(|(id, _)| !ids.shown.contains(id))?;
-    Some(format!(
-        "the backups of declared.toml and the mirrored directories need a recovery key that was never printed (it ends \
-         in {id}), so they would be lost with the machines. Run `sudo hasup backup key` on {node}, and store the key \
-         elsewhere"
-    ))
+        ),
+        None => {
+            let (id, node) = ids.used.filter(|(id, _)| !ids.shown.contains(id))?;
+            format!(
+                "the backups of declared.toml and the mirrored directories need a recovery key that was never printed \
+                 (it ends in {id}), so they would be lost with the machines. Run `sudo hasup backup key` on {node}, and \
+                 store the key elsewhere"
+            )
+        }
+    };
+    Some(Problem::new(ProblemCode::RecoveryKeyUnsaved, message))
 }
 
 /// Backs up root's data on the active node.

@@ -16,6 +16,7 @@ use super::records::{BackupResults, BackupSettings, CatalogRecord, RecordCache};
 use super::runner::{BackupRunner, full_backup_state};
 use super::verify::{self, RestoreTests};
 use crate::api::backup::{BackupRunInfo, BackupStatus, RunningBackup, TimeRange};
+use crate::api::problem::{Problem, ProblemCode, messages_of};
 use crate::node::cluster::Cluster;
 
 /// The time beyond the configured delay after which the archive counts as behind. It allows for a failover.
@@ -53,7 +54,10 @@ impl BackupHealth {
         let read = || Ok::<_, String>((self.settings.get(state)?, self.results.get(state)?, self.catalog.get(state)?));
         let (settings, results, catalog) = match read() {
             Ok((settings, results, catalog)) => (settings?, results, catalog),
-            Err(why) => return Some(BackupStatus { warnings: vec![why], ..BackupStatus::default() }),
+            Err(why) => {
+                let problems = vec![Problem::new(ProblemCode::RecordUnreadable, why)];
+                return Some(BackupStatus { warnings: messages_of(&problems), problems, ..BackupStatus::default() });
+            }
         };
         let results = results.filter(|results| results.target_id == settings.target_id).unwrap_or_default();
         let catalog = catalog.as_ref().filter(|record| record.target_id == settings.target_id).map(|it| &it.catalog);
@@ -72,14 +76,18 @@ impl BackupHealth {
             // The warnings above cover the node that makes the backups.
             let is_covered = !warnings.is_empty() && state.assignment.as_ref().is_some_and(|it| it.node == *node);
             let name = state.members.get(node).filter(|_| !is_covered).map(|member| &member.name);
-            warnings.extend(
-                name.map(|name| format!("backups cannot run on {name}, as they must while it is active: {problem}")),
-            );
+            warnings.extend(name.map(|name| {
+                let message = format!("backups cannot run on {name}, as they must while it is active: {problem}");
+                Problem::new(ProblemCode::BackupNodeUnfit, message).on_node(name)
+            }));
         }
         warnings.extend(facts.downgrade_warnings(state));
         warnings.extend(settings.is_enabled.then(|| super::files::unsaved_key_warning(state, &settings)).flatten());
         let (test, test_warning) = verify::status(&self.cluster, self.tests.get(state), &settings);
         warnings.extend(test_warning);
+        let is_archiving = settings.is_enabled && facts.archive_warning().is_none();
+        // Without a Raft leader, nothing could record that archiving has stopped.
+        let is_known = !is_archiving || self.cluster.store.leader_contact().leader.is_some();
         Some(BackupStatus {
             enabled: settings.is_enabled,
             target: Some(settings.location.to_string()),
@@ -101,12 +109,13 @@ impl BackupHealth {
             answered: results.runs.answered,
             in_place_restore: super::in_place::status(state),
             archived_until: facts.archived_until_ms().map(|until_ms| until_ms / 1000),
-            is_archiving: has_database.then(|| settings.is_enabled && facts.archive_warning().is_none()),
+            is_archiving: (has_database && is_known).then_some(is_archiving),
             restorable: catalog.map(restorable_ranges).unwrap_or_default(),
             listed_at: catalog.and_then(|catalog| catalog.listed_at_ms).map(|at_ms| at_ms / 1000),
             checksums_read_at: catalog.and_then(|catalog| catalog.checksums.read_at_ms).map(|at_ms| at_ms / 1000),
             test,
-            warnings,
+            warnings: messages_of(&warnings),
+            problems: warnings,
         })
     }
 }
@@ -125,7 +134,7 @@ impl Facts<'_> {
         Some(self.catalog?.spans.last()?.until_ms)
     }
 
-    fn warnings(&self) -> Vec<String> {
+    fn warnings(&self) -> Vec<Problem> {
         if !self.settings.is_enabled {
             return Vec::new();
         }
@@ -151,12 +160,23 @@ impl Facts<'_> {
                  can be restored meanwhile"
             )
         });
-        let run = self.backup_warning().or_else(|| self.listing_warning());
-        [self.archive_warning(), gap, repair, run, damage].into_iter().flatten().collect()
+        let (run_code, run) = match self.backup_warning() {
+            warning if self.results.runs.failure.is_some() => (ProblemCode::BackupFailed, warning),
+            Some(warning) => (ProblemCode::BackupOverdue, Some(warning)),
+            None => (ProblemCode::BackupUnlisted, self.listing_warning()),
+        };
+        let messages = [
+            (ProblemCode::WalArchiveBehind, self.archive_warning()),
+            (ProblemCode::WalArchiveGap, gap),
+            (ProblemCode::BackupNeedsFull, repair),
+            (run_code, run),
+            (ProblemCode::BackupPageErrors, damage),
+        ];
+        messages.into_iter().filter_map(|(code, message)| Some(Problem::new(code, message?))).collect()
     }
 
     /// Returns a warning for each data node that was downgraded to a release that cannot use the target.
-    fn downgrade_warnings(&self, state: &ReplicatedState) -> Vec<String> {
+    fn downgrade_warnings(&self, state: &ReplicatedState) -> Vec<Problem> {
         let has_stanzas = self.catalog.is_some_and(|catalog| catalog.stanza() != Stanza::default());
         let (feature, release) = match (&self.settings.encryption, has_stanzas) {
             (Some(_), _) => ("an encrypted target", ENCRYPTION_RELEASE),
@@ -168,7 +188,10 @@ impl Facts<'_> {
             .filter(|member| !member.runs_at_least(release))
             .map(|old| {
                 let (name, version) = (&old.name, &old.version);
-                format!("backups stop while {name} is active, as its hasup {version} cannot use {feature}. Upgrade it")
+                let message = format!(
+                    "backups stop while {name} is active, as its hasup {version} cannot use {feature}. Upgrade it"
+                );
+                Problem::new(ProblemCode::BackupNodeUnfit, message).on_node(name)
             })
             .collect()
     }
@@ -275,7 +298,7 @@ mod tests {
         catalog.start_span(&WalHistory { timeline: Timeline(1), ancestors: Vec::new() }, Lsn(0), 10_000);
         let warnings = |settings, has_database, now_ms| {
             let facts = Facts { settings, results: &results, catalog: Some(&catalog), has_database, now_ms };
-            facts.warnings().iter().map(|warning| warning[..19].to_owned()).collect::<Vec<_>>()
+            facts.warnings().iter().map(|warning| warning.message[..19].to_owned()).collect::<Vec<_>>()
         };
         let late = BACKUP_AGE_MAX_MS + 5001;
         assert_eq!(warnings(&settings, true, 130_000), [""; 0]);

@@ -11,6 +11,7 @@ use std::time::Duration;
 use hasup_backup::catalog::{RestorePlan, format_utc};
 use hasup_base::types::{NodeId, WalPosition};
 use hasup_ha::record::{DecisionExplanation, EventKind, HistoryEvent, MemberKind};
+use hasup_ha::why::IN_PLACE_RULE;
 use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::releases::all_members_run_at_least;
 use tokio::time::{Instant, sleep};
@@ -22,7 +23,7 @@ use crate::api::backup::{InPlaceRestoreBody, InPlaceRestoreState, InPlaceRestore
 use crate::api::error::ApiError;
 use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
-use crate::node::cluster::in_place::{CopyState, IN_PLACE_RULE, InPlaceRestore, RestorePhase};
+use crate::node::cluster::in_place::{CopyState, InPlaceRestore, RestorePhase};
 use crate::node::cluster::{Cluster, member_name};
 
 /// The interval at which a running restore is looked at.

@@ -20,6 +20,7 @@ use super::target::OpenTarget;
 use super::{now_ms, probe, restored_cluster};
 use crate::api::backup::StoredBackup;
 use crate::api::error::ApiError;
+use crate::api::problem::{Problem, ProblemCode};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::format_error_chain;
 use crate::node::cluster::receivers::Receivers;
@@ -185,12 +186,14 @@ pub(super) async fn list_daily(storage: &Storage) -> Result<Vec<StoredBackup>, K
 }
 
 /// Returns a warning if the last attempt to back up the keys to the target of `settings` has failed.
-pub(super) fn failure_warning(state: &ReplicatedState, settings: &BackupSettings) -> Option<String> {
+pub(super) fn failure_warning(state: &ReplicatedState, settings: &BackupSettings) -> Option<Problem> {
     let failure = match state.record::<KeysFailure>() {
         Ok(failure) => failure.filter(|it| it.target_id == settings.target_id)?,
-        Err(error) => return Some(error.to_string()),
+        Err(error) => return Some(Problem::new(ProblemCode::RecordUnreadable, error.to_string())),
     };
-    Some(format!("changes of keys and settings are not backed up: {}. The active node keeps trying", failure.message))
+    let message =
+        format!("changes of keys and settings are not backed up: {}. The active node keeps trying", failure.message);
+    Some(Problem::new(ProblemCode::BackupKeysFailed, message))
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ use hasup_store::tables::{Command, ReplicatedState, StoredRecord, UnreadableReco
 use serde::{Deserialize, Serialize};
 
 use crate::api::error::{ApiError, ErrorCode};
+use crate::api::problem::{Problem, ProblemCode};
 use crate::api::response::{ActionResponse, ApiResponse};
 use crate::api::restored::{RestoreOrigin, RestoredStatus};
 use crate::node::cluster::Cluster;
@@ -69,22 +70,26 @@ pub(crate) fn status(state: &ReplicatedState) -> Option<RestoredStatus> {
 }
 
 /// Returns the warnings about what an operator still has to do after the restore.
-pub(crate) fn warnings(state: &ReplicatedState) -> Vec<String> {
+pub(crate) fn warnings(state: &ReplicatedState) -> Vec<Problem> {
     let hold = is_on_hold(state).then(|| {
-        "this cluster was restored from a backup and is on hold: its services, hooks, virtual addresses, Consul checks, \
-         notifications, subscriptions and archive_command are off. Once the original cluster is gone for good, run \
-         `hasup restore --confirm-original-gone`"
-            .to_owned()
+        let message = "this cluster was restored from a backup and is on hold: its services, hooks, virtual addresses, \
+            Consul checks, notifications, subscriptions and archive_command are off. Once the original cluster is gone \
+            for good, run `hasup restore --confirm-original-gone`";
+        Problem::new(ProblemCode::RestoreOnHold, message)
     });
     let Ok(Some(restored)) = read(state) else { return hold.into_iter().collect() };
     let failure = restored.resume_failure.map(|why| {
-        format!("the restored subscriptions and archive_command are still off: {why}. The active node keeps trying")
+        let message = format!(
+            "the restored subscriptions and archive_command are still off: {why}. The active node keeps trying"
+        );
+        Problem::new(ProblemCode::RestoreNotResumed, message)
     });
     let target = (!restored.has_had_target && !has_target(state)).then(|| {
-        format!(
+        let message = format!(
             "this restored cluster has no backups, as it never writes to {}. Run `hasup backup enable` with a new target",
             restored.origin.target
-        )
+        );
+        Problem::new(ProblemCode::RestoreWithoutBackups, message)
     });
     [hold, failure, target].into_iter().flatten().collect()
 }

@@ -25,6 +25,7 @@ use super::target::{OpenTarget, no_target_error};
 use super::{BackupParts, now_ms};
 use crate::api::backup::BackupRequested;
 use crate::api::error::ApiError;
+use crate::api::problem::{Problem, ProblemCode};
 use crate::api::restore_copy::{RestoreStep, RestoreTestStatus, RunningRestoreTest};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
@@ -162,10 +163,10 @@ pub(super) fn status(
     cluster: &Cluster,
     stored: Result<Option<Arc<RestoreTests>>, String>,
     settings: &BackupSettings,
-) -> (RestoreTestStatus, Option<String>) {
+) -> (RestoreTestStatus, Option<Problem>) {
     let tests = match stored {
         Ok(stored) => RestoreTests::for_target(stored.map(Arc::unwrap_or_clone), settings),
-        Err(why) => return (RestoreTestStatus::default(), Some(why)),
+        Err(why) => return (RestoreTestStatus::default(), Some(Problem::new(ProblemCode::RecordUnreadable, why))),
     };
     let claim = tests.claim.as_ref().filter(|claim| claim.is_alive(cluster, now_ms()));
     let status = RestoreTestStatus {
@@ -182,14 +183,18 @@ pub(super) fn status(
     };
     let warning = match (&status.failure, tests.passed_at_ms) {
         _ if !settings.is_enabled => None,
-        (Some(failure), _) => Some(format!(
-            "the backups may not be restorable: the last test restore failed. If the target is damaged, run `hasup \
+        (Some(failure), _) => Some(Problem::new(
+            ProblemCode::TestRestoreFailed,
+            format!(
+                "the backups may not be restorable: the last test restore failed. If the target is damaged, run `hasup \
              backup now --full`; then `hasup backup verify`. {}",
-            failure.replace('\n', " | ")
+                failure.replace('\n', " | ")
+            ),
         )),
         (None, passed_at_ms) => status.is_overdue.then(|| {
             let since = format_utc(passed_at_ms.unwrap_or(settings.enabled_at_ms));
-            format!("no test restore has passed since {since}. Run `hasup backup verify`")
+            let message = format!("no test restore has passed since {since}. Run `hasup backup verify`");
+            Problem::new(ProblemCode::TestRestoreOverdue, message)
         }),
     };
     (status, warning)

@@ -34,6 +34,7 @@ use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Cluster, member_name};
 use crate::api::error::{ApiError, ErrorCode};
+use crate::api::problem::{Problem, ProblemCode};
 
 /// Timeout for writing a member's new address to the store.
 const ADDRESS_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -60,9 +61,12 @@ pub(crate) struct DetectedClones {
 
 impl DetectedClones {
     /// Returns the warnings about clones that were seen within the last minute.
-    pub(crate) fn recent_clone_warnings(&self) -> Vec<String> {
+    pub(crate) fn recent_clone_warnings(&self, state: &ReplicatedState) -> Vec<Problem> {
         let seen = self.seen.lock();
-        seen.values().filter(|(_, at)| at.elapsed() < CLONE_WARNING_DURATION).map(|(told, _)| told.clone()).collect()
+        let recent = seen.iter().filter(|(_, (_, at))| at.elapsed() < CLONE_WARNING_DURATION);
+        recent
+            .map(|(node, (text, _))| Problem::new(ProblemCode::NodeCloned, text).on_node(member_name(*node, state)))
+            .collect()
     }
 
     /// Returns the warning about a clone of `node`, however long ago it was seen.

@@ -30,6 +30,7 @@ use tokio::sync::Notify;
 
 use super::find_member;
 use crate::api::error::{ApiError, ErrorCode};
+use crate::api::problem::{Problem, ProblemCode};
 
 const FILE_NAME: &str = "address-hints.json";
 /// Timeout of one probe: the 2 s that a dial may take, and 1 s for the response.
@@ -172,13 +173,14 @@ impl AddressHints {
 
     /// Returns a warning for each address hint in use, because replication and clients still use the member's recorded
     /// address.
-    pub(crate) fn warnings(&self, state: &ReplicatedState) -> Vec<String> {
+    pub(crate) fn warnings(&self, state: &ReplicatedState) -> Vec<Problem> {
         let warning = |member: &Arc<Member>| {
             let (name, address) = (&member.name, self.hint_for(member)?);
-            Some(format!(
+            let message = format!(
                 "the new address {address} of {name} is not recorded in the cluster yet. If this lasts, run the same \
                  `hasup nodes moved` on every node, and check `host_ip` on {name}"
-            ))
+            );
+            Some(Problem::new(ProblemCode::AddressUnrecorded, message).on_node(name))
         };
         state.members.values().filter_map(warning).collect()
     }

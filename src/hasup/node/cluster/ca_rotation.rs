@@ -25,6 +25,7 @@ use super::ca::decrypt_cluster_ca;
 use super::errors::{ApiResult, format_error_chain, refusal_error};
 use super::{Cluster, STORE_WRITE_TIMEOUT, member_name};
 use crate::api::error::{ApiError, ErrorCode};
+use crate::api::problem::{Problem, ProblemCode};
 use crate::api::response::ActionResponse;
 use crate::api::status::format_unix_time;
 
@@ -33,6 +34,8 @@ const FIRST_RELEASE: [u32; 3] = [0, 15, 0];
 const DEFAULT_OVERLAP: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The overlap ends at least this long before the old CA expires, as the nodes' certificates expire with it.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(24 * 3600);
+/// The remaining overlap from which a rotation is a warning instead of a note, in seconds.
+const OVERLAP_WARNING_SECONDS: u64 = 7 * 24 * 3600;
 /// The interval for noticing the end of the overlap or a new Raft leader, and for retrying a failed step.
 const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -178,11 +181,21 @@ pub(crate) fn is_rotating(state: &ReplicatedState) -> bool {
     !matches!(state.record::<CaRotation>(), Ok(None))
 }
 
-/// Returns the status warning about a rotation of the CA that is in progress.
-pub(crate) fn ca_rotation_warning(state: &ReplicatedState) -> Option<String> {
+/// The entry in the status about a rotation of the CA.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum RotationNotice {
+    /// Operators have more than a week left to update the clients.
+    Note(String),
+    Warning(Problem),
+}
+
+/// Returns the status entry about a rotation of the CA that is in progress at the Unix time `now`.
+pub(crate) fn ca_rotation_notice(state: &ReplicatedState, now: u64) -> Option<RotationNotice> {
     let rotation = match state.record::<CaRotation>() {
         Ok(rotation) => rotation?,
-        Err(error) => return Some(error.to_string()),
+        Err(error) => {
+            return Some(RotationNotice::Warning(Problem::new(ProblemCode::RecordUnreadable, error.to_string())));
+        }
     };
     let progress = match rotation.next_step_in(state) {
         RotationStep::TrustNewCa | RotationStep::WaitForOverlap => format!(
@@ -199,7 +212,11 @@ pub(crate) fn ca_rotation_warning(state: &ReplicatedState) -> Option<String> {
             "the overlap is over, and the nodes are changing to the new CA".to_owned()
         }
     };
-    Some(format!("the CA is being rotated: {progress}"))
+    let message = format!("the CA is being rotated: {progress}");
+    Some(match rotation.overlap_ends_at.saturating_sub(now) > OVERLAP_WARNING_SECONDS {
+        true => RotationNotice::Note(message),
+        false => RotationNotice::Warning(Problem::new(ProblemCode::CaRotation, message)),
+    })
 }
 
 /// Takes this node's part in rotations of the CA. Runs until the node stops.

@@ -16,11 +16,10 @@ use hasup_ha::persistent_state::DataState;
 use hasup_ha::plan::{NodePlan, Step};
 use hasup_ha::record::{Assignment, ResignReason, SwitchoverGoal, SyncStandbySet};
 use hasup_ha::view::{ClusterView, MemberView, NodeView};
+use hasup_ha::why::IN_PLACE_RULE;
 use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord};
 use serde::{Deserialize, Serialize};
 
-/// The protocol rule that events of an in-place restore cite.
-pub(crate) const IN_PLACE_RULE: &str = "L33";
 /// How long the leader waits for a reachable node to install its copy, so that it is a synchronous standby from the
 /// start. Installing is a few renames, unless the former database must be copied to another file system.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(20);

@@ -6,6 +6,7 @@ use hasup_notify::receiver::Receiver;
 use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord};
 use serde::{Deserialize, Serialize};
 
+use crate::api::problem::{Problem, ProblemCode};
 use crate::api::status::format_unix_time;
 
 /// The receivers that operators have added.
@@ -62,19 +63,21 @@ pub(crate) struct DeliveryFailure {
 }
 
 /// Returns a warning for each receiver to which deliveries fail.
-pub(crate) fn failure_warnings(state: &ReplicatedState) -> Vec<String> {
+pub(crate) fn failure_warnings(state: &ReplicatedState) -> Vec<Problem> {
     let (receivers, failures) = match (state.record::<Receivers>(), state.record::<DeliveryFailures>()) {
         (Ok(receivers), Ok(failures)) => (receivers.unwrap_or_default(), failures.unwrap_or_default()),
-        (Err(error), _) | (_, Err(error)) => return vec![format!("no notifications are sent: {error}")],
+        (Err(error), _) | (_, Err(error)) => {
+            return vec![Problem::new(ProblemCode::RecordUnreadable, format!("no notifications are sent: {error}"))];
+        }
     };
     let warning = |(id, failure): (&String, &DeliveryFailure)| {
-        let DeliveryFailure { since, node, reason } = failure;
-        Some(format!(
+        let (DeliveryFailure { since, node, reason }, name) = (failure, &receivers.by_id.get(id)?.name);
+        let message = format!(
             "receiver {name} gets no notifications: {reason} (from {node}, since {}). hasup keeps trying. Once that is \
              corrected, run `hasup notify test {name}`",
-            format_unix_time(*since),
-            name = receivers.by_id.get(id)?.name
-        ))
+            format_unix_time(*since)
+        );
+        Some(Problem::new(ProblemCode::ReceiverFailing, message).named(name))
     };
     failures.by_id.iter().filter_map(warning).collect()
 }

@@ -22,6 +22,7 @@ use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use super::Cluster;
+use crate::api::problem::{Problem, ProblemCode};
 
 /// The interval for resolving the members' host names again.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(3);
@@ -106,9 +107,9 @@ impl MemberDnsCache {
     }
 
     /// Returns a warning for each member's host name that has persistently failed to resolve.
-    pub(crate) fn dns_failure_warnings(&self, now: BootTime, me: NodeId, state: &ReplicatedState) -> Vec<String> {
+    pub(crate) fn dns_failure_warnings(&self, now: BootTime, me: NodeId, state: &ReplicatedState) -> Vec<Problem> {
         let memory = self.memory.lock();
-        let mut told = Vec::new();
+        let mut problems = Vec::new();
         for member in state.members.values().filter(|member| member.id != me) {
             for name in host_names_of(member) {
                 let Some((since, why)) = memory.failing.get(&name) else { continue };
@@ -122,14 +123,15 @@ impl MemberDnsCache {
                     }
                     None => format!("{} cannot be reached by that name", member.name),
                 };
-                told.push(format!(
+                let message = format!(
                     "this machine cannot resolve {name}, the host name of {} ({why}); {instead}. Check with \
                      `getent hosts {name}`",
                     member.name
-                ));
+                );
+                problems.push(Problem::new(ProblemCode::NameUnresolved, message).on_node(&member.name).named(name));
             }
         }
-        told
+        problems
     }
 }
 
@@ -182,6 +184,7 @@ mod tests {
     use hasup_ha::record::MemberKind;
 
     use super::*;
+    use crate::api::problem::messages_of;
 
     #[test]
     fn cached_addresses_survive_a_dns_outage() {
@@ -232,7 +235,7 @@ mod tests {
             resolver.memory.lock().record_lookup(at(second), host.to_owned(), found);
         };
         let fail = |second: u64, host: &str| learn(second, host, Err(std::io::Error::other("no answer")));
-        let told = |second: u64| resolver.dns_failure_warnings(at(second), NodeId(1), &state);
+        let told = |second: u64| messages_of(&resolver.dns_failure_warnings(at(second), NodeId(1), &state));
 
         for second in (100..=114).step_by(3) {
             fail(second, "db2.example");

@@ -19,6 +19,7 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::{Cluster, member_name};
+use crate::api::problem::{Problem, ProblemCode};
 
 /// The time without a UDP response after which a peer also gets heartbeats over TCP: five heartbeat intervals.
 const UDP_SILENCE_THRESHOLD: Duration = Duration::from_millis(500);
@@ -45,24 +46,25 @@ impl TcpHeartbeatPeers {
     }
 
     /// Returns a warning for each peer that has responded only over TCP for a while.
-    pub(crate) fn warnings(&self, now: BootTime, state: &ReplicatedState) -> Vec<String> {
+    pub(crate) fn warnings(&self, now: BootTime, state: &ReplicatedState) -> Vec<Problem> {
         let since = self.0.lock();
         let lasting = since.iter().filter(|(_, since)| now.since(**since) > TCP_FALLBACK_WARNING_DELAY);
-        let sentence = |(node, _): (&NodeId, _)| {
+        let problem = |(node, _): (&NodeId, _)| {
             let member = state.members.get(node);
             let address = member.and_then(|member| match is_agent_cluster(state) {
                 true => Some(&member.api_address),
                 false => member.peer_addresses.first(),
             });
             let port = address.and_then(|address| address.rsplit_once(':'));
-            format!(
+            let message = format!(
                 "{} answers over TCP but not over UDP. Heartbeats now depend on TCP, where one lost packet may cost \
                  the active node its role. Allow UDP to port {} in both directions",
                 member_name(*node, state),
                 port.map_or("7400", |(_, port)| port)
-            )
+            );
+            Problem::new(ProblemCode::UdpBlocked, message).on_node(member_name(*node, state))
         };
-        lasting.map(sentence).collect()
+        lasting.map(problem).collect()
     }
 }
 
@@ -110,7 +112,7 @@ mod tests {
         tcp_pulses.record_responders(&[NodeId(2), NodeId(3)], at(11_000));
         let told = tcp_pulses.warnings(at(11_001), &state);
         assert_eq!(told.len(), 1);
-        assert!(told[0].contains("node 2") && told[0].contains("UDP to port 7400"), "{told:?}");
+        assert!(told[0].message.contains("node 2") && told[0].message.contains("UDP to port 7400"), "{told:?}");
         tcp_pulses.record_responders(&[], at(12_000));
         tcp_pulses.record_responders(&[NodeId(2)], at(13_000));
         assert!(tcp_pulses.warnings(at(20_000), &state).is_empty(), "datagrams passed in between");

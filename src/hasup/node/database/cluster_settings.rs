@@ -20,6 +20,7 @@ use tokio::time::timeout;
 
 use super::LocalDatabase;
 use super::access_rules::AccessRuleSync;
+use crate::api::problem::{Problem, ProblemCode};
 use crate::node::cluster::errors::format_error_chain;
 use crate::node::cluster::{Cluster, member_name};
 
@@ -168,7 +169,7 @@ impl ClusterSettingsSync {
 
     /// Returns the warnings and the informational notes about the nodes' PostgreSQL settings, from the reports that
     /// were last collected.
-    pub(crate) fn settings_warnings_and_notes(&self, state: &ReplicatedState) -> (Vec<String>, Vec<String>) {
+    pub(crate) fn settings_warnings_and_notes(&self, state: &ReplicatedState) -> (Vec<Problem>, Vec<String>) {
         let reports = self.reports.lock();
         let active = state.assignment.as_ref().and_then(|record| reports.get(&record.value.node));
         let named = reports.iter().map(|(node, report)| (member_name(*node, state), report));
@@ -211,9 +212,11 @@ fn describe_settings_reports(
     shared: &ClusterPostgresConfig,
     reports: &BTreeMap<String, &SharedReport>,
     active: Option<&SharedReport>,
-) -> (Vec<String>, Vec<String>) {
+) -> (Vec<Problem>, Vec<String>) {
     let refused = reports.iter().flat_map(|(node, report)| report.refused.iter().map(move |it| (node, it)));
-    let warnings = refused.map(|(node, (name, why))| rejected_setting_message(node, name, why)).collect();
+    let warnings = refused.map(|(node, (name, why))| {
+        Problem::new(ProblemCode::SettingsRejected, rejected_setting_message(node, name, why)).on_node(node).named(name)
+    });
     let mut notes = Vec::new();
     let pending: BTreeSet<&str> =
         reports.values().flat_map(|report| report.settings_applied_by_restart(active)).collect();
@@ -258,7 +261,7 @@ fn describe_settings_reports(
             ));
         }
     }
-    (warnings, notes)
+    (warnings.collect(), notes)
 }
 
 /// Returns whether the nodes have different values for a setting, ignoring values from node files.
@@ -332,7 +335,7 @@ mod tests {
         let refused = SharedReport { refused: [("x.y".to_owned(), "no such".to_owned())].into(), ..pending.clone() };
         let reports = BTreeMap::from([("a".to_owned(), &pending), ("b".to_owned(), &refused)]);
         let (warnings, notes) = describe_settings_reports(&ClusterPostgresConfig::default(), &reports, Some(&pending));
-        assert!(warnings[0].contains("on b refuses the cluster's setting x.y"), "{warnings:?}");
+        assert!(warnings[0].message.contains("on b refuses the cluster's setting x.y"), "{warnings:?}");
         assert!(notes[0].contains("on a and b has to restart before changes of max_connections"), "{notes:?}");
         assert!(!notes[0].contains(LOWERING_COST_NOTE), "{notes:?}");
     }

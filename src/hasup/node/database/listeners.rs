@@ -13,7 +13,7 @@ use hasup_services::{AddressState, AddressStatus};
 use parking_lot::Mutex;
 
 use super::cluster_settings::join_with_and;
-use crate::api::status::NodeProblemStatus;
+use crate::api::problem::{Problem, ProblemCode};
 
 /// The kernel's tables of TCP sockets. Each lists the listening sockets first.
 const SOCKET_TABLES: [&str; 2] = ["/proc/self/net/tcp", "/proc/self/net/tcp6"];
@@ -88,7 +88,7 @@ pub(crate) fn postgres_listen_mismatch_problem(
     node: &str,
     address: &PostgresListenStatus,
     all: &[(String, Vec<PostgresListenStatus>)],
-) -> Option<NodeProblemStatus> {
+) -> Option<Problem> {
     let PostgresListenStatus { name, ip, listens, is_assigned } = address;
     let listening = all.iter().filter(|(_, reports)| reports.iter().any(|other| other.ip == *ip && other.listens));
     let listening: Vec<&str> = listening.map(|(node, _)| node.as_str()).collect();
@@ -105,7 +105,7 @@ pub(crate) fn postgres_listen_mismatch_problem(
         join_with_and(listening),
         if ip.is_ipv4() { "0.0.0.0" } else { "::" }
     );
-    Some(NodeProblemStatus { text, is_critical: *is_assigned })
+    Some(Problem::new(ProblemCode::PostgresNotListening, text).on_node(node).named(name).critical_if(*is_assigned))
 }
 
 #[cfg(test)]
@@ -175,7 +175,7 @@ mod tests {
         ] {
             let all = [("n1".to_owned(), vec![own.clone()]), ("n2".to_owned(), vec![report(other_listens, false)])];
             assert_eq!(
-                postgres_listen_mismatch_problem("n1", &own, &all).map(|trouble| trouble.is_critical),
+                postgres_listen_mismatch_problem("n1", &own, &all).map(|problem| problem.is_critical()),
                 is_critical,
                 "{all:?}"
             );

@@ -29,6 +29,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::{LocalDatabase, SHORT_QUERY_TIMEOUT};
+use crate::api::problem::{Problem, ProblemCode};
 use crate::node::cluster::errors::format_error_chain;
 use crate::node::cluster::{Cluster, member_name};
 
@@ -61,7 +62,7 @@ pub(crate) struct UserSlotSync {
     /// Held while slot ownership is written, because requests from several standbys can run concurrently.
     ownership_lock: Mutex<()>,
     /// The active node's warnings about its slots.
-    warnings: Mutex<Vec<String>>,
+    warnings: Mutex<Vec<Problem>>,
     /// The active node's slots that this node could not mirror as a standby, each with the time of the failure and
     /// whether it is logical.
     missing: Mutex<BTreeMap<String, (BootTime, bool)>>,
@@ -98,7 +99,7 @@ impl UserSlotSync {
     }
 
     /// Returns the warnings about user slots that need an operator's action.
-    pub(crate) fn warnings(&self) -> Vec<String> {
+    pub(crate) fn warnings(&self) -> Vec<Problem> {
         self.warnings.lock().clone()
     }
 
@@ -168,8 +169,8 @@ impl UserSlotSync {
             if !self.blocks_writes.load(Ordering::Relaxed) {
                 self.unblock_client_writes();
             }
-            let told = self.inspect_and_report_user_slots().await.map_err(|error| format_error_chain(&error))?.told;
-            *self.warnings.lock() = told;
+            let report = self.inspect_and_report_user_slots().await.map_err(|error| format_error_chain(&error))?;
+            *self.warnings.lock() = report.problems();
             return Ok(());
         }
         let state = self.cluster.store.state();
@@ -181,7 +182,7 @@ impl UserSlotSync {
             return Ok(());
         };
         let of_active = self.request_user_slots(active.id).await?;
-        *self.warnings.lock() = of_active.told;
+        *self.warnings.lock() = of_active.problems();
         let has_stream = of_active.streams.contains(&self.cluster.local_node.me);
         self.has_streaming_slot.store(has_stream, Ordering::Relaxed);
         // LSNs are comparable only while this node streams from the active node and so shares its history.
@@ -258,17 +259,18 @@ impl UserSlotSync {
             });
             lacking.iter().map(|(name, (_, is_logical))| (name.clone(), *is_logical)).collect()
         };
-        let mut told = slot_warnings(&here, &refused, &lacking);
+        let mut warnings = slot_warnings(&here, &refused, &lacking);
         if copies {
-            told.extend(self.enable_logical_slot_failover(&here).await);
+            warnings.extend(self.enable_logical_slot_failover(&here).await);
         }
         let streams = if copies { here.streams() } else { BTreeSet::new() };
-        Ok(UserSlotsReport { slots, told, streams })
+        let (warned_slots, told) = warnings.into_iter().unzip();
+        Ok(UserSlotsReport { slots, told, streams, warned_slots })
     }
 
     /// Enables `failover` on this active node's logical slots so that PostgreSQL synchronizes them to the standbys.
     /// Returns warnings about slots that are not synchronized.
-    async fn enable_logical_slot_failover(&self, here: &LocalUserSlots) -> Vec<String> {
+    async fn enable_logical_slot_failover(&self, here: &LocalUserSlots) -> Vec<SlotWarning> {
         let state = self.cluster.store.state();
         let postgres = &self.database.postgres;
         let mut told = Vec::new();
@@ -280,12 +282,13 @@ impl UserSlotSync {
             // can be altered.
             let is_first = !slot.is_used || self.interrupted.lock().insert(slot.name.clone());
             if !is_first {
-                told.push(format!(
+                let message = format!(
                     "the logical replication slot {0} exists only on {1}, because it was created without \
                      `failover`. Stop its consumer for ten seconds: hasup then changes the slot so that it is \
                      synchronized to the standbys",
                     slot.name, self.cluster.local_node.name
-                ));
+                );
+                told.push((slot.name.clone(), message));
             } else if let Err(error) =
                 logical_sync::enable_slot_failover(postgres, &slot.name, SHORT_QUERY_TIMEOUT).await
             {
@@ -304,11 +307,12 @@ impl UserSlotSync {
             .extend(lacking.into_iter().filter(|(.., since)| boot_now().since(*since) > LOGICAL_SYNC_GRACE_PERIOD).map(
             |(node, name, _)| {
                 let node = member_name(*node, &state);
-                format!(
+                let message = format!(
                     "{node} has no copy of the logical replication slot {name} yet. If {node} became active now, the \
                  consumer would have to resynchronize. The copy is made once the consumer has confirmed some more \
                  changes"
-                )
+                );
+                (name.clone(), message)
             },
         ));
         told
@@ -467,7 +471,24 @@ pub(crate) struct UserSlotsReport {
     told: Vec<String>,
     /// The standbys that have their own physical slot on the active node. Empty unless logical slots are synchronized.
     streams: BTreeSet<NodeId>,
+    /// The name of the slot that each warning in `told` is about. Since 0.18.0.
+    #[serde(default)]
+    warned_slots: Vec<String>,
 }
+
+impl UserSlotsReport {
+    fn problems(&self) -> Vec<Problem> {
+        let problem = |(at, message): (usize, &String)| {
+            let mut problem = Problem::new(ProblemCode::ReplicationSlot, message);
+            problem.subject.name = self.warned_slots.get(at).cloned();
+            problem
+        };
+        self.told.iter().enumerate().map(problem).collect()
+    }
+}
+
+/// The name of a slot, and a warning about it.
+type SlotWarning = (String, String);
 
 /// Advice for an operator whose WAL receiver cannot continue from its slot.
 const NEW_BASE_BACKUP_ADVICE: &str = "empty the directory of its receiver, and take a new base backup";
@@ -486,8 +507,8 @@ fn slot_warnings(
     here: &LocalUserSlots,
     refused: &BTreeMap<String, WalStreamRefusal>,
     lacking: &BTreeMap<String, bool>,
-) -> Vec<String> {
-    let mut told: Vec<String> = lacking
+) -> Vec<SlotWarning> {
+    let missing = lacking
         .iter()
         .map(|(name, is_logical)| {
             if *is_logical {
@@ -503,46 +524,41 @@ fn slot_warnings(
                  need it, create it again, {NEW_BASE_BACKUP_ADVICE}. {}",
                 dismissal_advice(name)
             )
-        })
-        .collect();
-    for slot in &here.slots {
+        });
+    let existing = here.slots.iter().filter_map(|slot| {
         let name = &slot.name;
-        let stands = format!("the WAL receiver that uses the replication slot {name} cannot continue");
-        if slot.logical.is_some() {
-            told.extend(slot.is_lost.then(|| {
-                format!(
-                    "the consumer of the logical replication slot {name} must resynchronize, because PostgreSQL has \
-                     removed data that it still needs. Run `select pg_drop_replication_slot('{name}')`, create the \
-                     slot again, and have the consumer copy its tables again"
-                )
-            }));
-            continue;
-        }
-        if slot.is_lost {
-            told.push(format!(
-                "{stands}: it was disconnected while more WAL was written than max_slot_wal_keep_size lets a slot \
+        let stuck = format!("the WAL receiver that uses the replication slot {name} cannot continue");
+        let message = match (slot.logical.is_some(), slot.is_lost) {
+            (true, false) => return None,
+            (true, true) => format!(
+                "the consumer of the logical replication slot {name} must resynchronize, because PostgreSQL has \
+                 removed data that it still needs. Run `select pg_drop_replication_slot('{name}')`, create the \
+                 slot again, and have the consumer copy its tables again"
+            ),
+            (false, true) => format!(
+                "{stuck}: it was disconnected while more WAL was written than max_slot_wal_keep_size lets a slot \
                  retain. Run `select pg_drop_replication_slot('{name}')`, create the slot again, \
                  {NEW_BASE_BACKUP_ADVICE}"
-            ));
-            continue;
-        }
-        told.extend(refused.get(name).map(|refused| match refused {
-            WalStreamRefusal::Ahead { timeline, fork } => {
-                let files = format!("{:08X}", timeline.0);
-                let from = fork.map(|fork| segment_name(*timeline, fork, here.segment_bytes));
-                let from = from.map(|from| format!(", from {from} on")).unwrap_or_default();
-                format!(
-                    "{stands}: it has WAL that was lost with the former active node. In its directory, delete the \
-                     files whose names begin with {files}{from}, and start it again. It then fetches the missing WAL"
-                )
-            }
-            WalStreamRefusal::WalRemoved => format!(
-                "{stands}: the WAL that it needs next has been removed from this node. To continue, \
-                 {NEW_BASE_BACKUP_ADVICE}"
             ),
-        }));
-    }
-    told
+            (false, false) => match refused.get(name)? {
+                WalStreamRefusal::Ahead { timeline, fork } => {
+                    let files = format!("{:08X}", timeline.0);
+                    let from = fork.map(|fork| segment_name(*timeline, fork, here.segment_bytes));
+                    let from = from.map(|from| format!(", from {from} on")).unwrap_or_default();
+                    format!(
+                        "{stuck}: it has WAL that was lost with the former active node. In its directory, delete the \
+                         files whose names begin with {files}{from}, and start it again. It then fetches the missing WAL"
+                    )
+                }
+                WalStreamRefusal::WalRemoved => format!(
+                    "{stuck}: the WAL that it needs next has been removed from this node. To continue, \
+                     {NEW_BASE_BACKUP_ADVICE}"
+                ),
+            },
+        };
+        Some((name.clone(), message))
+    });
+    lacking.keys().cloned().zip(missing).chain(existing).collect()
 }
 
 #[cfg(test)]
@@ -563,17 +579,21 @@ mod tests {
             r#"{"name": "barman", "keeps_from": "0/5000000", "is_lost": false, "is_used": false, "logical": null}"#,
         );
         let say = |refused| {
-            slot_warnings(&barman, &BTreeMap::from([("barman".to_owned(), refused)]), &BTreeMap::new()).concat()
+            slot_warnings(&barman, &BTreeMap::from([("barman".to_owned(), refused)]), &BTreeMap::new()).remove(0).1
         };
         let ahead = say(WalStreamRefusal::Ahead { timeline: Timeline(2), fork: Some(Lsn(0x4FF_F0A8)) });
         assert!(ahead.contains("begin with 00000002, from 000000020000000000000013 on, and start"), "{ahead}");
         let none = say(WalStreamRefusal::Ahead { timeline: Timeline(3), fork: None });
         assert!(none.contains("begin with 00000003, and start"), "{none}");
         assert!(say(WalStreamRefusal::WalRemoved).contains("new base backup"));
-        assert_eq!(slot_warnings(&barman, &BTreeMap::new(), &BTreeMap::new()), Vec::<String>::new());
+        assert_eq!(slot_warnings(&barman, &BTreeMap::new(), &BTreeMap::new()), []);
         let lost =
             here(r#"{"name": "barman", "keeps_from": null, "is_lost": true, "is_used": false, "logical": null}"#);
         let lost = slot_warnings(&lost, &BTreeMap::new(), &[("other".to_owned(), false)].into());
-        assert!(lost[0].contains("slot other of the former") && lost[1].contains("max_slot_wal_keep_size"), "{lost:?}");
+        assert!(
+            lost[0].1.contains("slot other of the former") && lost[1].1.contains("max_slot_wal_keep_size"),
+            "{lost:?}"
+        );
+        assert_eq!([&lost[0].0, &lost[1].0], ["other", "barman"]);
     }
 }

@@ -18,6 +18,7 @@ use super::maintenance::Maintenance;
 use super::requirements::RequirementsChecker;
 use super::settings::PostgresStartSettingsValidator;
 use super::tracker::PostgresStateTracker;
+use crate::api::problem::{Problem, ProblemCode, messages_of};
 use crate::node::cluster::errors::format_error_chain;
 
 /// The interval for querying PostgreSQL for warnings.
@@ -45,7 +46,7 @@ pub(crate) struct PostgresWarnings {
     requirements: Arc<RequirementsChecker>,
     maintenance: Arc<Maintenance>,
     /// The problems found by querying PostgreSQL, such as collation mismatches. `None` before the first check.
-    server: Mutex<Option<Vec<String>>>,
+    server: Mutex<Option<Vec<Problem>>>,
     /// The roles, databases and subscriptions whose commits return before a standby has them. `None` unless this is a
     /// primary that was checked.
     weak_commit_settings: Mutex<Option<Vec<String>>>,
@@ -91,7 +92,8 @@ impl PostgresWarnings {
                     // A single failure may only mean that PostgreSQL is being stopped.
                     (failures >= MAX_CHECK_FAILURES).then(|| {
                         let text = "could not check whether this machine sorts text as the indexes expect, so do not rely on it yet";
-                        vec![format!("{text}: {error}. See PostgreSQL's log; hasup keeps trying")]
+                        let message = format!("{text}: {error}. See PostgreSQL's log; hasup keeps trying");
+                        vec![Problem::new(ProblemCode::PostgresUnchecked, message)]
                     })
                 }
                 None => None,
@@ -100,7 +102,7 @@ impl PostgresWarnings {
             if let Some(warnings) = found {
                 let mut known = self.server.lock();
                 if known.as_ref() != Some(&warnings) {
-                    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+                    warnings.iter().for_each(|warning| tracing::warn!("{}", warning.message));
                     *known = Some(warnings);
                     self.tracker.wake_control_loop();
                 }
@@ -121,26 +123,34 @@ impl PostgresWarnings {
         self.tracker.last_observation().live_facts().is_some_and(|live| !live.in_recovery)
     }
 
-    async fn collect_warnings(&self) -> Result<Vec<String>, PgError> {
-        let mut warnings = collation::warnings(&self.postgres, SQL_TIMEOUT).await?;
-        warnings.extend(self.requirements.check_missing_requirements().await);
-        warnings.extend(rejected_settings::warnings(&self.postgres, SQL_TIMEOUT).await?);
-        // A setting in a configuration file was already reported, with its line number.
-        let is_told = |name: &str| warnings.iter().any(|warning| warning.contains(&format!("({name}: ")));
-        let refused = self.settings.rejected_settings().await;
-        let untold: Vec<String> =
-            refused.iter().filter(|setting| !is_told(&setting.name)).map(restart_would_fail_warning).collect();
-        warnings.extend(untold);
-        warnings.extend(tablespaces::external_warnings(&self.postgres, SQL_TIMEOUT).await?);
-        warnings.extend(archive::failure_warning(&self.postgres, SQL_TIMEOUT).await?);
-        warnings.extend(hasup_postgres::prepared_transactions::warning(&self.postgres, SQL_TIMEOUT).await?);
-        warnings.extend(self.postgres.tls_warning());
-        warnings.extend(read_only::warnings(&self.postgres, SQL_TIMEOUT).await?);
-        warnings.extend(cluster_settings::ineffective_setting_warnings(&self.postgres));
-        let pgdata = self.postgres.layout().pgdata.clone();
-        let looked =
+    async fn collect_warnings(&self) -> Result<Vec<Problem>, PgError> {
+        let (postgres, mut warnings) = (&self.postgres, Vec::new());
+        let mut add =
+            |code, messages: Vec<String>| warnings.extend(messages.into_iter().map(|it| Problem::new(code, it)));
+        add(ProblemCode::CollationMismatch, collation::warnings(postgres, SQL_TIMEOUT).await?);
+        add(ProblemCode::SoftwareMissing, self.requirements.check_missing_requirements().await);
+        let mut rejected = rejected_settings::warnings(postgres, SQL_TIMEOUT).await?;
+        for setting in &self.settings.rejected_settings().await {
+            // A setting in a configuration file was already reported, with its line number.
+            if !rejected.iter().any(|warning| warning.contains(&format!("({}: ", setting.name))) {
+                rejected.push(restart_would_fail_warning(setting));
+            }
+        }
+        add(ProblemCode::SettingsRejected, rejected);
+        add(
+            ProblemCode::ExternalTablespace,
+            Vec::from_iter(tablespaces::external_warnings(postgres, SQL_TIMEOUT).await?),
+        );
+        add(ProblemCode::ArchiveCommandFailing, Vec::from_iter(archive::failure_warning(postgres, SQL_TIMEOUT).await?));
+        let prepared = hasup_postgres::prepared_transactions::warning(postgres, SQL_TIMEOUT).await?;
+        add(ProblemCode::PreparedTransactions, Vec::from_iter(prepared));
+        add(ProblemCode::PostgresCertificate, Vec::from_iter(postgres.tls_warning()));
+        add(ProblemCode::DatabaseReadOnly, Vec::from_iter(read_only::warnings(postgres, SQL_TIMEOUT).await?));
+        add(ProblemCode::SettingIneffective, Vec::from_iter(cluster_settings::ineffective_setting_warnings(postgres)));
+        let pgdata = postgres.layout().pgdata.clone();
+        let blockers =
             tokio::task::spawn_blocking(move || base_backup_blockers(&pgdata, nix::unistd::geteuid().as_raw()));
-        warnings.extend(looked.await.unwrap_or_default());
+        add(ProblemCode::BaseBackupBlocked, Vec::from_iter(blockers.await.unwrap_or_default()));
         Ok(warnings)
     }
 
@@ -191,7 +201,7 @@ impl PostgresWarnings {
 
     /// Returns the problems found by querying the local PostgreSQL, or `None` before the first check.
     pub(crate) fn cached_server_warnings(&self) -> Option<Vec<String>> {
-        self.server.lock().clone()
+        self.server.lock().as_deref().map(messages_of)
     }
 
     /// Returns the roles, databases and subscriptions whose commits return before a standby has them. `None` unless
@@ -202,7 +212,9 @@ impl PostgresWarnings {
 
     /// Returns the cached warnings about the local PostgreSQL. Before its first check, as on a node without a database,
     /// returns the requirements that this machine lacks.
-    pub(crate) fn local_postgres_warnings(&self) -> Vec<String> {
-        self.cached_server_warnings().unwrap_or_else(|| self.requirements.missing())
+    pub(crate) fn local_postgres_warnings(&self) -> Vec<Problem> {
+        let missing = |message| Problem::new(ProblemCode::SoftwareMissing, message);
+        let checked = self.server.lock().clone();
+        checked.unwrap_or_else(|| self.requirements.missing().into_iter().map(missing).collect())
     }
 }

@@ -23,7 +23,8 @@ use hasup_store::tables::ReplicatedState;
 use parking_lot::Mutex;
 
 use super::services::{SERVICE_FAILURE_THRESHOLD, node_that_switched_over_for_service, required_service_rule_text};
-use crate::api::status::{DeclaredItemStatus, NodeProblemStatus, duration_millis};
+use crate::api::problem::{Problem, ProblemCode};
+use crate::api::status::{DeclaredItemStatus, duration_millis};
 use crate::node::cluster::{Cluster, member_name};
 use crate::node::database::reachability::PostgresReachability;
 use crate::node::database::{LocalDatabase, listeners};
@@ -317,7 +318,21 @@ impl DeclaredItemHealthMonitor {
         let needs_declarations =
             !self.cluster.local_node.has_database && !matches!(demand, SwitchoverRequirement::Nothing);
         let of_active = active.and_then(|node| all.get(&node)).filter(|_| needs_declarations);
-        switchover_blocker(items, demand).or_else(|| missing_declaration(items, of_active?))
+        let not_listening =
+            || self.postgres_listen_blocker(node).filter(|_| matches!(demand, SwitchoverRequirement::All));
+        switchover_blocker(items, demand).or_else(|| missing_declaration(items, of_active?)).or_else(not_listening)
+    }
+
+    /// Returns the message of a problem for which clients of an address of the active role could not reach PostgreSQL on
+    /// `node`.
+    fn postgres_listen_blocker(&self, node: NodeId) -> Option<String> {
+        let problems = self.declared_health_summary(&self.cluster.store.state()).troubles.remove(&node)?;
+        let known = self.known.lock();
+        let follows_role = |name: &String| known.addresses.iter().any(|it| it.name == *name && it.role == "active");
+        let blocks = |problem: &Problem| {
+            problem.code == ProblemCode::PostgresNotListening && problem.subject.name.as_ref().is_some_and(follows_role)
+        };
+        problems.into_iter().find(blocks).map(|problem| problem.message)
     }
 }
 
@@ -325,7 +340,7 @@ impl DeclaredItemHealthMonitor {
 #[derive(Debug, Default)]
 pub(crate) struct DeclaredHealthSummary {
     /// The faults of declared items that have lasted long enough to be reported, by node.
-    pub(crate) troubles: BTreeMap<NodeId, Vec<NodeProblemStatus>>,
+    pub(crate) troubles: BTreeMap<NodeId, Vec<Problem>>,
     /// The messages about faults of this node's declared items that have not lasted long enough to be warnings.
     pub(crate) notes: Vec<String>,
     /// The health of each declared item on each node.
@@ -345,14 +360,23 @@ impl DeclaredHealthSummary {
         let DeclaredResourceStatus { kind, name, fault, .. } = thing;
         let lasts = |fault: &DeclaredFault| Duration::from_millis(fault.for_ms) + later >= FAULT_REPORT_DELAY;
         let is_told = fault.as_ref().is_some_and(lasts);
-        self.items.push(DeclaredItemStatus { node: name_of_node, kind, name, is_ok: !is_told });
+        let kinds = [
+            (DeclarationKind::Service, ProblemCode::DeclaredService),
+            (DeclarationKind::Address, ProblemCode::DeclaredAddress),
+            (DeclarationKind::Hook, ProblemCode::DeclaredHook),
+            (DeclarationKind::Files, ProblemCode::DeclaredFiles),
+        ];
+        let known = kinds.into_iter().find(|(known, _)| known.as_str() == kind);
+        let code = known.map_or(ProblemCode::DeclarationsInvalid, |(_, code)| code);
+        self.items.push(DeclaredItemStatus { node: name_of_node.clone(), kind, name: name.clone(), is_ok: !is_told });
         let Some(DeclaredFault { text, is_critical, .. }) = fault else { return };
         if is_told {
-            let troubles = self.troubles.entry(node).or_default();
+            let problem = Problem::new(code, text).on_node(name_of_node).named(name).critical_if(is_critical);
+            let problems = self.troubles.entry(node).or_default();
             // Several items may fail for the same reason.
-            match troubles.iter_mut().find(|trouble| trouble.text == text) {
-                Some(trouble) => trouble.is_critical |= is_critical,
-                None => troubles.push(NodeProblemStatus { text, is_critical }),
+            match problems.iter_mut().find(|known| known.message == problem.message) {
+                Some(known) => known.severity = known.severity.max(problem.severity),
+                None => problems.push(problem),
             }
         } else if is_own && !self.notes.contains(&text) {
             self.notes.push(text);
@@ -739,8 +763,8 @@ mod tests {
                 told.add_item((NodeId(1), "n1".to_owned()), true, thing, FAULT_REPORT_DELAY);
             }
             let troubles = &told.troubles[&NodeId(1)];
-            assert!(troubles.len() == 1 && troubles[0].is_critical == is_critical, "{troubles:?}");
-            assert!(troubles[0].text.starts_with("hasup-root does not run on n1"), "{troubles:?}");
+            assert!(troubles.len() == 1 && troubles[0].is_critical() == is_critical, "{troubles:?}");
+            assert!(troubles[0].message.starts_with("hasup-root does not run on n1"), "{troubles:?}");
             assert_eq!(told.items.len(), 2);
             assert_eq!(
                 switchover_blocker(&here.items_without_root(&declared), SwitchoverRequirement::All).as_deref(),

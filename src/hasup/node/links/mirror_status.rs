@@ -15,6 +15,7 @@ use parking_lot::Mutex;
 use super::declared::DeclaredTomlComparer;
 use super::declared_health::DeclaredItemHealthMonitor;
 use super::files::MirrorProcessLink;
+use crate::api::problem::{Problem, ProblemCode};
 use crate::api::status::format_unix_time;
 use crate::node::cluster::Cluster;
 
@@ -57,7 +58,7 @@ impl MirrorStatusCache {
     }
 
     /// Returns a warning for each mirrored directory that has had no up-to-date replica for some time.
-    pub(crate) fn stale_replica_warnings(&self) -> Vec<String> {
+    pub(crate) fn stale_replica_warnings(&self) -> Vec<Problem> {
         self.state.lock().stale_replica_warnings(boot_now(), wall_now())
     }
 
@@ -136,10 +137,13 @@ impl MirrorState {
         self.files = files;
     }
 
-    fn stale_replica_warnings(&self, now: BootTime, wall: Duration) -> Vec<String> {
+    fn stale_replica_warnings(&self, now: BootTime, wall: Duration) -> Vec<Problem> {
         let lasting = self.last_in_sync_at.iter().filter(|(_, at)| now.since(**at) >= STALE_REPLICA_WARNING_DELAY);
         lasting
-            .map(|(name, at)| stale_replica_warning(name, wall.saturating_sub(now.since(*at)).as_secs(), &self.files))
+            .map(|(name, at)| {
+                let message = stale_replica_warning(name, wall.saturating_sub(now.since(*at)).as_secs(), &self.files);
+                Problem::new(ProblemCode::FilesNotReplicated, message).named(name)
+            })
             .collect()
     }
 }
@@ -194,6 +198,7 @@ fn replica_lag_reason(one: &DirectoryStatus) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::problem::messages_of;
 
     fn uploads_status(node: &str, role: DirectoryRole, equal: bool, lag_ms: u64) -> DirectoryStatus {
         let (name, node) = ("uploads".to_owned(), node.to_owned());
@@ -205,7 +210,7 @@ mod tests {
         let now = BootTime::from_millis(second * 1000);
         let source = uploads_status("n1", DirectoryRole::Source, true, 0);
         known.update([&[source], copies].concat(), true, now);
-        known.stale_replica_warnings(now, Duration::from_secs(1_000_000 + second))
+        messages_of(&known.stale_replica_warnings(now, Duration::from_secs(1_000_000 + second)))
     }
 
     #[test]
@@ -248,6 +253,6 @@ mod tests {
         assert_eq!(warnings_at(&mut MirrorState::default(), 9000, &[behind.clone()]).len(), 1);
         let now = BootTime::from_millis(9_900_000);
         known.update(vec![uploads_status("n1", DirectoryRole::Source, true, 0)], false, now);
-        assert_eq!(known.stale_replica_warnings(now, Duration::ZERO), [""; 0], "no other node can have a copy");
+        assert_eq!(known.stale_replica_warnings(now, Duration::ZERO), [], "no other node can have a copy");
     }
 }

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::types::hex;
 use hasup_ha::record::MemberKind;
-use hasup_store::tables::ReplicatedState;
+use hasup_store::tables::{ReplicatedState, UnreadableRecord};
 use zeroize::Zeroizing;
 
 use self::handover::HandoverPause;
@@ -27,6 +27,7 @@ use self::records::{PoolReports, PoolSettings};
 use self::supervisor::PoolSupervisor;
 use super::relay::LocalRelayPorts;
 use crate::api::pool::{NodePoolStatus, PoolStatus};
+use crate::api::problem::{Problem, ProblemCode, messages_of};
 use crate::node::cluster::Cluster;
 use crate::node::database::LocalDatabase;
 
@@ -89,22 +90,27 @@ impl ConnectionPool {
 /// Builds the status from the records, and from `nodes`, whose problems replace the recorded ones.
 fn build_status(state: &ReplicatedState, nodes: Vec<NodePoolStatus>) -> PoolStatus {
     let reports = PoolReports::of(state);
-    let mut warnings: Vec<String> = reports.database_problem.iter().cloned().collect();
-    warnings.extend(state.record::<PoolReports>().err().map(|error| error.to_string()));
+    let unreadable = |error: UnreadableRecord| Problem::new(ProblemCode::RecordUnreadable, error.to_string());
+    let disabled =
+        |problems: Vec<_>| PoolStatus { warnings: messages_of(&problems), problems, ..PoolStatus::default() };
+    let mut problems =
+        Vec::from_iter(reports.database_problem.map(|it| Problem::new(ProblemCode::PoolSetupFailed, it)));
+    problems.extend(state.record::<PoolReports>().err().map(unreadable));
     let settings = match state.record::<PoolSettings>() {
         Ok(Some(settings)) => settings,
-        Ok(None) => return PoolStatus { warnings, ..PoolStatus::default() },
-        Err(error) => return PoolStatus { warnings: vec![error.to_string()], ..PoolStatus::default() },
+        Ok(None) => return disabled(problems),
+        Err(error) => return disabled(vec![unreadable(error)]),
     };
     let misfit = reports.capacity.and_then(|capacity| settings.describe_misfit(capacity, state));
-    warnings.extend(misfit.map(|misfit| format!("the pools {misfit}")));
+    problems.extend(misfit.map(|misfit| Problem::new(ProblemCode::PoolTooLarge, format!("the pools {misfit}"))));
     for member in state.members.values() {
         let problem = match nodes.iter().find(|node| node.name == member.name.as_str()) {
             Some(node) => node.problem.as_ref(),
             None => reports.node_problems.get(&member.id),
         };
-        warnings.extend(problem.map(|problem| format!("the pool on {} has a problem: {problem}", member.name)));
+        let message = problem.map(|problem| format!("the pool on {} has a problem: {problem}", member.name));
+        problems.extend(message.map(|message| Problem::new(ProblemCode::PoolFailed, message).on_node(&member.name)));
     }
     let size = reports.capacity.map_or(0, |capacity| settings.effective_size(capacity, state));
-    PoolStatus { enabled: true, port: settings.port, size, nodes, warnings }
+    PoolStatus { enabled: true, port: settings.port, size, nodes, warnings: messages_of(&problems), problems }
 }

@@ -23,6 +23,7 @@ use super::interrupted_jobs::JobsForHooksToResume;
 use super::relay::LocalRelayPorts;
 use super::switchover::SwitchoverCoordinator;
 use super::timers::SystemdTimerHandover;
+use crate::api::problem::{Problem, ProblemCode};
 use crate::node::cluster::{Cluster, member_name};
 
 /// Timeout for services to stop during a handover, while clients are still served. Each service has its own shorter
@@ -360,26 +361,28 @@ pub(crate) fn are_services_ready(status: Option<&RootStatus>, taken: RoleSince) 
 }
 
 /// Returns a warning for each declared address that is statically configured on `node`.
-pub(crate) fn static_address_warnings(node: &str, fixed: &[IpAddr]) -> Vec<String> {
-    let told = fixed.iter().map(|ip| {
-        format!(
+pub(crate) fn static_address_warnings(node: &str, fixed: &[IpAddr]) -> Vec<Problem> {
+    let problems = fixed.iter().map(|ip| {
+        let message = format!(
             "{node} has the declared address {ip} by its own network configuration, so no node takes it, and it does not follow the \
              role. Remove it from that configuration, or from declared.toml"
-        )
+        );
+        Problem::new(ProblemCode::AddressStatic, message).on_node(node).named(ip).critical()
     });
-    told.collect()
+    problems.collect()
 }
 
 /// Returns a warning for each service that root has stopped manually, for as long as it stays stopped.
-pub(crate) fn manually_stopped_service_warnings(node: &str, status: Option<&RootStatus>) -> Vec<String> {
+pub(crate) fn manually_stopped_service_warnings(node: &str, status: Option<&RootStatus>) -> Vec<Problem> {
     let held = status.into_iter().flat_map(|status| &status.services).filter(|service| service.held);
-    let told = held.map(|service| {
+    let problems = held.map(|service| {
         let name = &service.name;
-        format!(
+        let message = format!(
             "service {name} on {node} was stopped by hand. `sudo hasup services start {name}` there lets it run again"
-        )
+        );
+        Problem::new(ProblemCode::ServiceStopped, message).on_node(node).named(name)
     });
-    told.collect()
+    problems.collect()
 }
 
 #[cfg(test)]

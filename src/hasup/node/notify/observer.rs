@@ -8,16 +8,21 @@ use hasup_base::types::BootTime;
 use hasup_ha::state::NodeState;
 use hasup_notify::outbox::{Outbox, Reporter};
 use hasup_notify::tracker::{Finding, Severity, Tracker};
+use hasup_store::tables::releases::all_members_run_at_least;
 use tokio::sync::watch;
 
 use super::queue::{LocalQueue, SharedQueue};
 use super::{POLL_INTERVAL, now_ms};
 use crate::api::error::ApiError;
+use crate::api::problem::Problem;
 use crate::api::status::Status;
-use crate::api::verdict::{MonitoringLevel, status_findings};
+use crate::api::verdict::{all_problems, evaluate_status};
 use crate::api::writes_blocked::WritesBlockedReason;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::receivers::Receivers;
+
+/// The first release that identifies a problem by its code and subject instead of its text.
+const TYPED_KEYS_RELEASE: [u32; 3] = [0, 18, 0];
 
 /// Returns a text that makes the ids of this cluster's notifications unique.
 pub(super) fn id_salt(cluster: &Cluster) -> String {
@@ -41,7 +46,13 @@ pub(super) async fn report_findings(
             continue;
         }
         let members = status.nodes.iter().map(|node| (node.id, node.is_reachable)).collect();
-        let reporter = Reporter { node: cluster.local_node.me, id_salt: id_salt(cluster), now_ms: now_ms(), members };
+        let reporter = Reporter {
+            node: cluster.local_node.me,
+            id_salt: id_salt(cluster),
+            now_ms: now_ms(),
+            members,
+            has_older_members: !all_members_run_at_least(&cluster.store.state(), TYPED_KEYS_RELEASE),
+        };
 
         let findings = isolation_findings(&status, write_error.as_ref());
         let has_findings = !findings.is_empty();
@@ -91,37 +102,40 @@ fn speaks_for_the_cluster(status: &Status) -> bool {
     status.published_at != BootTime::default() && (status.not_a_member.is_none() || is_in_conflict)
 }
 
-fn check_findings(status: &Status) -> Vec<Finding> {
-    let finding = |(level, text): (MonitoringLevel, String)| {
-        Finding::new(if level == MonitoringLevel::Warning { Severity::Warning } else { Severity::Critical }, &text)
+fn check_findings(status: &Status) -> Vec<(String, Finding)> {
+    let finding = |problem: &Problem| {
+        let severity = if problem.is_critical() { Severity::Critical } else { Severity::Warning };
+        let is_consequence = problem.caused_by.is_some();
+        (problem.key(), Finding { is_consequence, ..Finding::new(severity, &problem.message) })
     };
-    status_findings(status).into_iter().map(finding).collect()
+    all_problems(status).iter().map(finding).collect()
 }
 
 /// Returns the findings that this node must send itself, because it cannot queue them in the store.
-fn isolation_findings(status: &Status, write_error: Option<&ApiError>) -> Vec<Finding> {
+fn isolation_findings(status: &Status, write_error: Option<&ApiError>) -> Vec<(String, Finding)> {
     let me = &status.me;
-    let problem = if !status.cluster.majority || status.not_a_member.is_some() {
-        format!("{me} has no quorum")
+    let (kind, problem) = if !status.cluster.majority || status.not_a_member.is_some() {
+        ("no_quorum", format!("{me} has no quorum"))
     } else if status.raft_leader.is_none() {
-        format!("{me} knows no Raft leader")
+        ("no_raft_leader", format!("{me} knows no Raft leader"))
     } else if let Some(error) = write_error {
-        format!("{me} cannot write to the store: {}", error.message.trim_end_matches('.'))
+        ("store_unwritable", format!("{me} cannot write to the store: {}", error.message.trim_end_matches('.')))
     } else {
         return Vec::new();
     };
-    let reasons: Vec<String> = status_findings(status).into_iter().map(|(_, text)| text).collect();
     let details = match &status.writes_blocked {
         Some(blocked) => format!("{} Next: {}", blocked.summary, blocked.next),
-        None if reasons.is_empty() => "Look at `hasup status` there".to_owned(),
-        None => format!("`hasup check` there says: {}", reasons.join("; ")),
+        None if all_problems(status).is_empty() => "Look at `hasup status` there".to_owned(),
+        None => format!("`hasup check` there says: {}", evaluate_status(status).1.join("; ")),
     };
-    let mut texts = vec![format!("{problem}. {details}")];
+    let finding = |kind: &str, text: &str| (format!("isolated/{me}/{kind}"), Finding::new(Severity::Critical, text));
+    let mut findings = vec![finding(kind, &format!("{problem}. {details}"))];
     if status.state == NodeState::ActiveMinority {
-        texts.push(format!(
+        let text = format!(
             "{me} accepts minority writes, which no other node has. If the majority accepts writes too, these are later \
              set aside for `hasup salvage`"
-        ));
+        );
+        findings.push(finding("minority_writes", &text));
     }
-    texts.iter().map(|text| Finding::new(Severity::Critical, text)).collect()
+    findings
 }

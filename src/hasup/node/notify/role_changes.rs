@@ -47,7 +47,7 @@ pub(super) async fn queue_role_changes(cluster: &Cluster) {
         let notification = Notification {
             id: derive_id(&[&id_salt(cluster), "active node", &change.index.to_string(), &change.part.to_string()]),
             kind: NotificationKind::ActiveNode,
-            severity: Severity::Info,
+            severity: if why.is_planned { Severity::Info } else { Severity::Warning },
             at_ms: why.since_ms.unwrap_or_default(),
             text: Finding::new(Severity::Info, &describe(&why)).text,
             problem: None,

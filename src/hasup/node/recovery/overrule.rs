@@ -15,6 +15,7 @@ use hasup_store::{Store, WriteError};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::api::problem::{Problem, ProblemCode};
 use crate::api::status::duration_millis;
 use crate::node::cluster::member_name;
 
@@ -136,13 +137,14 @@ fn describe_recovered_machine(state: &ReplicatedState, node: NodeId) -> String {
 }
 
 /// Returns a critical warning for each overruled epoch that is not known to have stopped.
-pub(crate) fn overruled_epoch_warnings(state: &ReplicatedState) -> Vec<String> {
+pub(crate) fn overruled_epoch_warnings(state: &ReplicatedState) -> Vec<Problem> {
     let warning = |overruled: &OverruledEpoch| {
-        format!(
+        let message = format!(
             "`hasup recover` was run on {} while this cluster was running. The cluster has overruled it, but that machine \
              may still accept writes, which never reach this cluster. Switch it off, then run `hasup recover --acknowledge`",
             describe_recovered_machine(state, overruled.node)
-        )
+        );
+        Problem::new(ProblemCode::RecoveryOverruled, message).on_node(member_name(overruled.node, state)).critical()
     };
     unconfirmed_overruled_epochs(state).map(warning).collect()
 }

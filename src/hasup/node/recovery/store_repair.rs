@@ -38,9 +38,9 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::api::error::ApiError;
+use crate::api::problem::{Problem, ProblemCode};
 use crate::api::response::{ActionResponse, ApiResponse};
 use crate::api::salvage::SalvageEntryInfo;
-use crate::api::status::NodeProblemStatus;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
 use crate::node::cluster::{Cluster, member_name};
 use crate::node::database::LocalDatabase;
@@ -186,13 +186,13 @@ impl StoreRepair {
         name: &str,
         findings: &AuditFindings,
         state: &ReplicatedState,
-    ) -> Option<NodeProblemStatus> {
+    ) -> Option<Problem> {
         if self.is_in_progress() {
             let text = format!(
                 "The replicated state of {name} had diverged from the cluster's. {name} serves nothing until it has \
                  received the state of the other nodes, which needs a Raft leader among them"
             );
-            return Some(NodeProblemStatus { text, is_critical: true });
+            return Some(Problem::new(ProblemCode::StoreDiverged, text).on_node(name).critical());
         }
         describe_audit_findings(name, findings, |node| member_name(node, state))
     }
@@ -268,13 +268,13 @@ impl StoreRepair {
                     return self.start_store_repair(None, reason).await;
                 }
                 if let Some(trouble) = &mut trouble {
-                    trouble.text +=
+                    trouble.message +=
                         &format!(" (this node was repaired {MAX_REPAIRS_PER_HOUR} times within an hour already)");
                 }
             }
             match trouble.as_ref().filter(|trouble| logged.as_ref() != Some(*trouble)) {
-                Some(NodeProblemStatus { text, is_critical: true }) => tracing::error!("{text}"),
-                Some(NodeProblemStatus { text, is_critical: false }) => tracing::warn!("{text}"),
+                Some(problem) if problem.is_critical() => tracing::error!("{}", problem.message),
+                Some(problem) => tracing::warn!("{}", problem.message),
                 None => {}
             }
             logged = trouble;
@@ -428,7 +428,7 @@ fn describe_audit_findings(
     name: &str,
     findings: &AuditFindings,
     name_of: impl Fn(NodeId) -> String,
-) -> Option<NodeProblemStatus> {
+) -> Option<Problem> {
     let names = |nodes: &BTreeSet<NodeId>| nodes.iter().map(|node| name_of(*node)).collect::<Vec<_>>().join(" and ");
     let different = names(&findings.different);
     let other = name_of(*findings.different.first()?);
@@ -467,7 +467,9 @@ fn describe_audit_findings(
             (text, true)
         }
     };
-    Some(NodeProblemStatus { text, is_critical })
+    // A node in the majority reports the same problem as the one that differs.
+    let subject = if is_critical { name } else { &different };
+    Some(Problem::new(ProblemCode::StoreDiverged, text).on_node(subject).critical_if(is_critical))
 }
 
 /// Returns the salvaged stores in `data_dir` by name, oldest first.

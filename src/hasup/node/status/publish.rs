@@ -28,19 +28,21 @@ use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::agent_cluster::is_retired;
 
 use self::failure_cost::{describe_failure_cost, tolerated_failures, waiting_commits_message};
-use self::frequent_failovers::{add_frequent_failover_warnings, is_failover_waiting_for_operator};
-use self::warnings::missing_software_warnings;
+use self::frequent_failovers::{frequent_failover_warning, is_failover_waiting_for_operator};
+use self::warnings::{excluded_nodes_warning, member_warnings, missing_software_warnings, pause_warning};
 use super::checks::{HealthCheckLastPassTimes, HealthChecks};
 use super::records::RecordMonitor;
 use super::takeover::{TakeoverPhaseSample, TakeoverTimer};
 use super::writes_blocked::{self, ExclusionCause};
+use crate::api::problem::{Problem, ProblemCode, ProblemSeverity, messages_of};
 use crate::api::status::{
     ClusterStatus, MemberLinks, NodeProblemStatus, NodeStatus, PostgresStatus, RaftRole, SoftwareVersions, Status,
     duration_millis,
 };
+use crate::api::verdict::list_problems;
 use crate::node::backup::BackupParts;
 use crate::node::backup::restored_cluster;
-use crate::node::cluster::ca_rotation::ca_rotation_warning;
+use crate::node::cluster::ca_rotation::{RotationNotice, ca_rotation_notice};
 use crate::node::cluster::receivers;
 use crate::node::cluster::{Cluster, member_name, pause_status, planned_switchover_info, with_member_names};
 use crate::node::database::LocalDatabase;
@@ -67,6 +69,10 @@ use crate::node::recovery::store_repair::StoreRepair;
 /// The time without streaming after which a standby is reported. A restart, a change of source or a rewind takes less.
 const NOT_STREAMING_WARNING_DELAY: Duration = Duration::from_secs(10);
 
+/// The first entry of `warnings` on a node without a quorum. Its problem has the diagnosis of blocked writes instead.
+const MINORITY_WARNING: &str =
+    "MINORITY: this node cannot reach a majority of the voters, so it can change nothing in the cluster";
+
 /// Measures how long each standby has not been streaming, so that a short interruption causes no warning.
 #[derive(Debug, Default)]
 struct NotStreamingTimer {
@@ -76,9 +82,9 @@ struct NotStreamingTimer {
 
 impl NotStreamingTimer {
     /// Returns a warning for each standby in `idle` that has not been streaming for long.
-    fn not_streaming_warnings(&mut self, now: BootTime, idle: &[&NodeStatus], has_database: bool) -> Vec<String> {
+    fn not_streaming_warnings(&mut self, now: BootTime, idle: &[&NodeStatus], has_database: bool) -> Vec<Problem> {
         self.since.retain(|node, _| idle.iter().any(|known| known.id == *node));
-        let mut told = Vec::new();
+        let mut problems = Vec::new();
         for node in idle {
             let since = *self.since.entry(node.id).or_insert(now);
             if now.since(since) >= NOT_STREAMING_WARNING_DELAY {
@@ -87,7 +93,7 @@ impl NotStreamingTimer {
                     Some(_) => String::new(),
                     None => format!(". `hasup status` on {name} shows why"),
                 };
-                told.push(match has_database {
+                let message = match has_database {
                     true => format!(
                         "{name} ({state}) does not stream from the active node. Until it does, it does not protect \
                          commits and cannot take over{place}"
@@ -95,10 +101,11 @@ impl NotStreamingTimer {
                     false => {
                         format!("{name} ({state}) has no contact with the active node, so it receives no files{place}")
                     }
-                });
+                };
+                problems.push(Problem::new(ProblemCode::StandbyNotStreaming, message).on_node(name));
             }
         }
-        told
+        problems
     }
 
     /// Returns whether a standby has not been streaming for longer than a restart would explain.
@@ -136,6 +143,8 @@ pub(crate) struct StatusPublisher {
     checks: HealthCheckLastPassTimes,
     blocked: writes_blocked::WritesBlockedDetector,
     takeover: TakeoverTimer,
+    /// The Unix time at which each current problem was first seen, by its key.
+    problems_since: BTreeMap<String, u64>,
     /// The latest generation for which all role-dependent services have started. It stays set if a service fails later,
     /// as that is no reason to turn clients away.
     ready: Option<Generation>,
@@ -178,6 +187,7 @@ impl StatusPublisher {
             checks: HealthCheckLastPassTimes::default(),
             blocked: writes_blocked::WritesBlockedDetector::default(),
             takeover: TakeoverTimer::default(),
+            problems_since: BTreeMap::new(),
             ready: None,
         }
     }
@@ -197,6 +207,61 @@ impl StatusPublisher {
             tracing::error!("{told}");
         }
         Some(told)
+    }
+
+    /// Returns the problems of the members' machines, PostgreSQL servers and declared items, and lists them in `nodes`.
+    fn collect_node_problems(
+        &self,
+        nodes: &mut [NodeStatus],
+        view: &NodeView,
+        plan: &NodePlan,
+        mut declared: BTreeMap<NodeId, Vec<Problem>>,
+    ) -> Vec<Problem> {
+        let (fixed, mut all) = (self.declared_health.static_addresses(), Vec::new());
+        for node in nodes {
+            node.postgres_failure = self.declared_health.postgres_failure(node.id);
+            let report = latest_report(&self.cluster, view, plan, node.id);
+            let mut problems = machine_problems(node, report.iter().flat_map(|(report, _)| &report.troubles));
+            let addresses: Vec<_> = fixed.iter().filter(|(of, _)| *of == node.id).map(|(_, ip)| *ip).collect();
+            problems.extend(services::static_address_warnings(&node.name, &addresses));
+            problems.extend(declared.remove(&node.id).unwrap_or_default());
+            node.troubles = problems.iter().map(trouble_status).collect();
+            for problem in problems.iter_mut().filter(|_| !node.is_reachable) {
+                // Nothing is known about the problem now, so it is neither shown nor resolved.
+                let is_replaced = view.goals.replacing.contains_key(&node.id);
+                let cause = if is_replaced { ProblemCode::NodeBeingReplaced } else { ProblemCode::NodeUnreachable };
+                (problem.severity, problem.caused_by) = (ProblemSeverity::Warning, Some(cause));
+            }
+            all.extend(problems);
+        }
+        all
+    }
+
+    /// Returns the problems that this node finds in its own PostgreSQL.
+    fn local_postgres_problems(&self) -> Vec<Problem> {
+        let (me, database) = (&self.cluster.local_node.name, &self.database);
+        let is_reachable = database.last_observation().facts != PostgresCondition::Exhausted;
+        let mut problems = database.warnings.local_postgres_warnings();
+        problems.extend(with_codes([
+            (ProblemCode::AccessRulesFailed, self.access_rules.warning()),
+            (ProblemCode::TimelinesUnknown, database.foreign_timelines.warning()),
+            (ProblemCode::PasswordRejected, self.app_password.password_warning()),
+            (
+                ProblemCode::ConnectionsExhausted,
+                connections_exhausted_warning(database.measurements.connections(), is_reachable),
+            ),
+        ]));
+        problems.into_iter().map(|it| Problem { message: format!("{me}: {}", it.message), ..it }.on_node(me)).collect()
+    }
+
+    /// Sets the time at which each of the current `problems` was first seen.
+    fn date_problems(&mut self, problems: &mut [Problem]) {
+        let (before, now) = (std::mem::take(&mut self.problems_since), wall_now().as_secs());
+        for problem in problems {
+            let since = before.get(&problem.key()).copied().unwrap_or(now);
+            self.problems_since.insert(problem.key(), since);
+            problem.since = Some(since);
+        }
     }
 
     pub(crate) fn build_status(&mut self, state: &ReplicatedState, view: &NodeView, plan: &NodePlan) -> Status {
@@ -219,20 +284,14 @@ impl StatusPublisher {
         for own in nodes.iter_mut().filter(|node| node.id == self.cluster.local_node.me) {
             own.checks = self.checks.evaluate(&self.health_checks, view, &leadership, &state.options);
         }
-        let fixed = self.declared_health.static_addresses();
+        let me = self.cluster.local_node.name.to_string();
         let mut declared = self.declared_health.declared_health_summary(state);
-        for node in &mut nodes {
-            let own: Vec<_> = fixed.iter().filter(|(of, _)| *of == node.id).map(|(_, ip)| *ip).collect();
-            let told = services::static_address_warnings(&node.name, &own);
-            node.troubles.extend(told.into_iter().map(|text| NodeProblemStatus { text, is_critical: true }));
-            node.troubles.extend(declared.troubles.remove(&node.id).unwrap_or_default());
-            add_postgres_failure(node, self.declared_health.postgres_failure(node.id));
-        }
+        let node_problems = self.collect_node_problems(&mut nodes, view, plan, std::mem::take(&mut declared.troubles));
         let findings = self.cluster.consensus.audit_findings().borrow().clone();
-        let divergence =
-            self.store_repair.store_divergence_problem(self.cluster.local_node.name.as_str(), &findings, state);
+        let divergence = self.store_repair.store_divergence_problem(&me, &findings, state);
+        let critical_divergence = divergence.clone().filter(Problem::is_critical);
         for own in nodes.iter_mut().filter(|node| node.id == self.cluster.local_node.me) {
-            own.troubles.extend(divergence.clone().filter(|trouble| trouble.is_critical));
+            own.troubles.extend(critical_divergence.iter().map(trouble_status));
         }
         // An unreachable node is reported only as unreachable.
         declared.items.retain(|one| nodes.iter().any(|node| node.is_reachable && node.name == one.node));
@@ -242,29 +301,36 @@ impl StatusPublisher {
         let idle =
             streaming.as_ref().map_or_else(Vec::new, |streaming| non_streaming_standbys(of_whom, streaming, &nodes));
         let mut cluster = cluster_status(state, view, &nodes, &idle, self.cluster.consensus.timing().election_max);
-        cluster.warnings.extend(self.not_streaming.not_streaming_warnings(view.now, &idle, view.has_database()));
+        let excluded = excluded_nodes(state, &self.cluster.heartbeats, view.now);
+        let mut problems =
+            member_warnings(state, &me, cluster.majority, &nodes, |node| peers_reaching(node, state, view));
+        problems.extend(node_problems);
+        problems.extend(excluded_nodes_warning(nodes.len(), &excluded));
+        problems.extend(cluster.paused.as_ref().map(|pause| pause_warning(pause, view.has_database())));
+        problems.extend(restored_cluster::warnings(state));
+        problems.extend(self.not_streaming.not_streaming_warnings(view.now, &idle, view.has_database()));
         let mut lastingly =
             idle.iter().filter(|node| self.not_streaming.is_persistently_not_streaming(node.id, view.now));
         let told = record.zip(streaming).filter(|_| cluster.majority && lastingly.next().is_some());
         if let Some(waits) = told.and_then(|(record, streaming)| waiting_commits_message(record, &nodes, &streaming)) {
             (cluster.writes_wait, cluster.failure_cost) = (true, waits);
         }
-        cluster.warnings.extend(self.cluster.network.resolver.dns_failure_warnings(
+        problems.extend(self.cluster.network.resolver.dns_failure_warnings(
             view.now,
             self.cluster.local_node.me,
             state,
         ));
         let is_looked_at = plan.state == NodeState::Active && self.database.measurements.retained_wal().is_some();
         cluster.notes.extend(nodes.iter().filter(|_| is_looked_at).filter_map(dropped_wal_note));
-        add_frequent_failover_warnings(&self.cluster, state, view, plan, &mut cluster);
+        problems.extend(frequent_failover_warning(&self.cluster, state, view, plan, &mut cluster));
         let (warnings, notes) = self.cluster_settings.settings_warnings_and_notes(state);
-        cluster.warnings.extend(warnings);
+        problems.extend(warnings);
         cluster.notes.extend(notes);
         cluster.notes.extend(self.consul_ports.status_notes(self.cluster.local_node.name.as_str()));
         cluster.notes.extend(self.local_ports.status_notes(self.cluster.local_node.name.as_str()));
         cluster.notes.extend(pending_rebuild_messages(state));
         let services = self.root.status();
-        cluster.warnings.extend(services::manually_stopped_service_warnings(
+        problems.extend(services::manually_stopped_service_warnings(
             self.cluster.local_node.name.as_str(),
             services.as_ref(),
         ));
@@ -272,74 +338,63 @@ impl StatusPublisher {
         if let Some(taken) = promoted.filter(|taken| services::are_services_ready(services.as_ref(), (*taken).into())) {
             self.ready = Some(taken);
         }
-        cluster.warnings.extend(self.declarations.declarations_mismatch_warning(state));
-        cluster.warnings.extend(ca_rotation_warning(state));
-        cluster.warnings.extend(self.mirror_status.stale_replica_warnings());
-        cluster.warnings.extend(self.cluster.network.clones.recent_clone_warnings());
-        cluster.warnings.extend(self.cluster.network.hints.warnings(state));
-        cluster.warnings.extend(self.startup_probe.virtual_address_held_elsewhere_warning());
+        match ca_rotation_notice(state, wall_now().as_secs()) {
+            Some(RotationNotice::Note(note)) => cluster.notes.push(note),
+            Some(RotationNotice::Warning(problem)) => problems.push(problem),
+            None => {}
+        }
+        problems.extend(self.mirror_status.stale_replica_warnings());
+        problems.extend(self.cluster.network.clones.recent_clone_warnings(state));
+        problems.extend(self.cluster.network.hints.warnings(state));
         let backup = self.backup.health.status(state);
-        cluster.warnings.extend(backup.iter().flat_map(|backup| backup.warnings.clone()));
+        problems.extend(backup.iter().flat_map(|backup| backup.problems.clone()));
         let failing_receivers = receivers::failure_warnings(state);
         let is_receiver_failing = !failing_receivers.is_empty();
-        cluster.warnings.extend(failing_receivers);
+        problems.extend(failing_receivers);
         let updates = updates::updates_status(state, view.me, wall_now().as_secs());
-        cluster.warnings.extend(updates.iter().flat_map(|updates| updates.warnings.clone()));
+        problems.extend(updates.iter().flat_map(|updates| updates.problems.clone()));
         cluster.notes.extend(updates.iter().filter_map(|updates| Some(updates.lock.as_ref()?.to_string())));
         let pool = self.pool.status(state);
-        cluster.warnings.extend(pool.iter().flat_map(|pool| pool.warnings.clone()));
-        self.record_monitor.add_warnings(&mut cluster.warnings);
-        cluster.warnings.extend(self.health_checks.machine.disk_check_warning.borrow().clone());
-        cluster.overruled = overruled_epoch_warnings(state);
-        cluster.warnings.extend(cluster.overruled.clone());
-        cluster.warnings.extend(self.minority_writes.minority_writes_warning(
-            self.cluster.local_node.name.as_str(),
-            state.options.minority.budget,
-            view.has_database(),
-        ));
-        cluster.warnings.extend(self.cluster.network.tcp_heartbeats.warnings(view.now, state));
+        problems.extend(pool.iter().flat_map(|pool| pool.problems.clone()));
+        self.record_monitor.add_warnings(&mut problems);
+        let overruled = overruled_epoch_warnings(state);
+        cluster.overruled = messages_of(&overruled);
+        problems.extend(overruled);
+        problems.extend(self.cluster.network.tcp_heartbeats.warnings(view.now, state));
+        let weak = self.database.warnings.weak_commit_settings();
+        problems.extend(with_codes([
+            (ProblemCode::DeclarationsDiffer, self.declarations.declarations_mismatch_warning(state)),
+            (ProblemCode::WeakCommitSettings, weak.as_deref().and_then(commit_settings::weak_commit_warning)),
+        ]));
+        let (budget, has_database) = (state.options.minority.budget, view.has_database());
+        let local = with_codes([
+            (ProblemCode::AddressHeldElsewhere, self.startup_probe.virtual_address_held_elsewhere_warning()),
+            (ProblemCode::DiskUnchecked, self.health_checks.machine.disk_check_warning.borrow().clone()),
+            (ProblemCode::MinorityWrites, self.minority_writes.minority_writes_warning(&me, budget, has_database)),
+        ]);
+        problems.extend(local.map(|problem| problem.on_node(&me)));
         let place_taken = self.cluster.network.clones.clone_warning_for(self.cluster.local_node.me);
         let elsewhere = place_taken.or_else(|| superseded_epoch_message(&self.cluster, &self.auto_rejoin_blocker));
         let not_a_member = elsewhere.or_else(|| self.removal_notice(state, &cluster));
-        if let Some(told) = &not_a_member {
+        if let Some(notice) = &not_a_member {
             // The other nodes are healthy, so warnings about them would mislead.
-            cluster.warnings = vec![told.clone()];
+            problems = vec![Problem::new(ProblemCode::NotAMember, notice)];
             cluster.failure_cost = String::new();
         }
-        let critical_divergence = divergence.clone().filter(|trouble| trouble.is_critical).map(|trouble| trouble.text);
-        if let Some(NodeProblemStatus { text, .. }) = divergence {
-            // List it first: a member with a different state also looks unreachable.
-            cluster.warnings.retain(|warning| *warning != text);
-            cluster.warnings.insert(0, text);
+        let stopping = self.cluster.is_shutting_down().then(|| format!("hasup is stopping on {me}"));
+        let stopping = stopping.map(|message| Problem::new(ProblemCode::NodeStopping, message).on_node(&me));
+        // List a divergence early: a member with a different state also looks unreachable.
+        let minority_at = usize::from(stopping.is_some()) + usize::from(divergence.is_some());
+        problems.splice(0..0, stopping.into_iter().chain(divergence));
+        problems.extend(self.local_postgres_problems());
+        problems.extend(missing_software_warnings(state, &view.heartbeats, view.now));
+        problems.extend(self.user_slots.warnings());
+        cluster.warnings = problems.iter().filter(|it| it.caused_by.is_none()).map(|it| it.message.clone()).collect();
+        if !cluster.majority && not_a_member.is_none() {
+            cluster.warnings.insert(minority_at, MINORITY_WARNING.to_owned());
         }
-        if self.cluster.is_shutting_down() {
-            cluster.warnings.insert(0, format!("hasup is stopping on {}", self.cluster.local_node.name));
-        }
-        let mut wrong = self.database.warnings.local_postgres_warnings();
-        wrong.extend(self.access_rules.warning());
-        wrong.extend(self.database.foreign_timelines.warning());
-        let here = wrong.iter().map(|warning| format!("{}: {warning}", self.cluster.local_node.name));
-        cluster.warnings.extend(here);
-        cluster.warnings.extend(missing_software_warnings(state, &view.heartbeats, view.now));
-        cluster.warnings.extend(
-            self.app_password.password_warning().map(|warning| format!("{}: {warning}", self.cluster.local_node.name)),
-        );
         cluster.notes.extend(outdated_dsn_note(state, wall_now()));
-        cluster.notes.extend(
-            self.database
-                .warnings
-                .reverted_settings_note()
-                .map(|note| format!("{}: {note}", self.cluster.local_node.name)),
-        );
-        cluster.warnings.extend(self.user_slots.warnings());
-        let weak = self.database.warnings.weak_commit_settings();
-        cluster.warnings.extend(weak.as_deref().and_then(commit_settings::weak_commit_warning));
-        let are_left = self.database.last_observation().facts != PostgresCondition::Exhausted;
-        cluster.warnings.extend(connections_exhausted_warning(
-            self.cluster.local_node.name.as_str(),
-            self.database.measurements.connections(),
-            are_left,
-        ));
+        cluster.notes.extend(self.database.warnings.reverted_settings_note().map(|note| format!("{me}: {note}")));
         let mut waiting_on: Vec<String> =
             with_member_names(state, || plan.waiting_on.iter().map(ToString::to_string).collect());
         let as_leader = self.cluster.role.leader_plan.borrow().waiting_on.clone();
@@ -362,12 +417,13 @@ impl StatusPublisher {
         let rejects_clients = self.access_rules.rejects_clients();
         let mut status = Status {
             cluster,
-            me: self.cluster.local_node.name.to_string(),
+            me,
             published_at: boot_now(),
             stale_ms: None,
             not_a_member,
             is_elsewhere: view.address_claim != RecordedAddressStatus::Confirmed,
             writes_blocked: None,
+            problems: Vec::new(),
             state: plan.state,
             active: record.and_then(|record| name_of(record.node)),
             active_ready: plan.serves_until.is_some() && !rejects_clients,
@@ -377,7 +433,7 @@ impl StatusPublisher {
             waiting_on,
             progress,
             nodes,
-            excluded: excluded_nodes(state, &self.cluster.heartbeats, view.now),
+            excluded,
             postgres: postgres_status(&self.database, view, rejects_clients),
             versions: SoftwareVersions {
                 hasup: env!("CARGO_PKG_VERSION").to_owned(),
@@ -409,8 +465,10 @@ impl StatusPublisher {
             links,
             ca_pem: state.trust.as_ref().map(|trust| trust.value.ca_certificates.concat()).unwrap_or_default(),
         };
-        let facts = writes_blocked_inputs(&self.cluster, state, view, plan, critical_divergence);
+        let facts = writes_blocked_inputs(&self.cluster, state, view, plan, critical_divergence.map(|it| it.message));
         status.writes_blocked = self.blocked.detect(&status, &facts);
+        status.problems = list_problems(&status, problems);
+        self.date_problems(&mut status.problems);
         status
     }
 }
@@ -446,14 +504,37 @@ fn writes_blocked_inputs<'a>(
     }
 }
 
-/// Adds to the status of `node` the reason why its PostgreSQL does not work, if known.
-fn add_postgres_failure(node: &mut NodeStatus, why: Option<String>) {
-    let Some(why) = why else { return };
-    // Drop the generic message, which only points to the reason that is added here.
-    let pointer = NodeCondition::SettingsRefused.describe(&node.name);
-    node.troubles.retain(|trouble| trouble.text != pointer);
-    node.troubles.push(NodeProblemStatus { text: format!("{}: {why}", node.name), is_critical: false });
-    node.postgres_failure = Some(why);
+/// Returns a problem for each message that is present.
+fn with_codes<const N: usize>(messages: [(ProblemCode, Option<String>); N]) -> impl Iterator<Item = Problem> {
+    messages.into_iter().filter_map(|(code, message)| Some(Problem::new(code, message?)))
+}
+
+/// Returns the problems for the `conditions` that `node` has reported, and for the failure of its PostgreSQL.
+fn machine_problems<'a>(node: &NodeStatus, conditions: impl Iterator<Item = &'a NodeCondition>) -> Vec<Problem> {
+    let name = &node.name;
+    let is_listed = |condition: &&NodeCondition| match condition {
+        // Such a node protects commits like any other, so this is only a warning of the cluster.
+        NodeCondition::PartsMissing => false,
+        // Its causes are reported instead.
+        NodeCondition::ServicesBlocked => false,
+        // The generic message only points to the reason.
+        NodeCondition::SettingsRefused => node.postgres_failure.is_none(),
+        _ => true,
+    };
+    let problem = |it: &NodeCondition| Problem::from_condition(*it, name, super::disk::describe_condition(*it, name));
+    let failure = node.postgres_failure.as_ref().map(|why| format!("{name}: {why}"));
+    let failure = failure.map(|message| Problem::new(ProblemCode::PostgresFailed, message).on_node(name));
+    conditions.filter(is_listed).map(problem).chain(failure).collect()
+}
+
+fn trouble_status(problem: &Problem) -> NodeProblemStatus {
+    NodeProblemStatus { text: problem.message.clone(), is_critical: problem.is_critical() }
+}
+
+/// Returns the names of the peers that report to reach `node`.
+fn peers_reaching(node: NodeId, state: &ReplicatedState, view: &NodeView) -> Vec<String> {
+    let reaches = |peer: &PeerView| peer.is_fresh(view.now, &view.timing) && peer.report.hears.contains(&node);
+    view.heartbeats.peers.iter().filter(|(_, peer)| reaches(peer)).map(|(peer, _)| member_name(*peer, state)).collect()
 }
 
 /// Returns the latest heartbeat report of a node, which may be this one, and its age.
@@ -562,9 +643,7 @@ fn node_status(
         lag_bytes: behind(lsn),
         replay_lag_bytes: behind(report.and_then(|report| report.data).and_then(|data| data.replayed)),
         version: member.version.clone(),
-        troubles: report
-            .map(|report| report.troubles.iter().filter_map(|trouble| trouble_status(*trouble, member)).collect())
-            .unwrap_or_default(),
+        troubles: Vec::new(),
         postgres_failure: None,
         // A node knows only its own health checks.
         checks: BTreeMap::new(),
@@ -582,16 +661,6 @@ fn is_spare(record: &Assignment, node: NodeId) -> bool {
 /// Returns whether `node` is a synchronous standby that commits may wait for.
 fn is_synchronous_standby(record: &Assignment, node: NodeId) -> bool {
     record.commit_sets.iter().any(|set| set.k > 0 && set.members.iter().any(|member| member.node == node))
-}
-
-/// Returns the status entry for a problem of `member`'s machine. Missing requirements get none: they are only a
-/// warning, as such a node protects commits like any other. Blocked services are reported with their causes instead.
-fn trouble_status(trouble: NodeCondition, member: &Member) -> Option<NodeProblemStatus> {
-    let status = || NodeProblemStatus {
-        text: super::disk::describe_condition(trouble, member.name.as_str()),
-        is_critical: trouble.is_critical(),
-    };
-    (!matches!(trouble, NodeCondition::PartsMissing | NodeCondition::ServicesBlocked)).then(status)
 }
 
 fn postgres_status(database: &LocalDatabase, view: &NodeView, rejects_clients: bool) -> PostgresStatus {
@@ -632,15 +701,6 @@ fn cluster_status(
     let is_heard = |node: NodeId| nodes.iter().any(|known| known.id == node && known.is_reachable);
     let majority = record.is_some_and(|record| majority_of_every(&record.voter_sets, is_heard));
     let identity = state.identity.as_ref().map(|identity| &identity.value);
-    let reached_by = |node: NodeId| {
-        let reaches = |peer: &PeerView| peer.is_fresh(view.now, &view.timing) && peer.report.hears.contains(&node);
-        view.heartbeats
-            .peers
-            .iter()
-            .filter(|(_, peer)| reaches(peer))
-            .map(|(peer, _)| member_name(*peer, state))
-            .collect()
-    };
     let is_behind = has_stale_assignment(view);
     let paused = state.goals.pause.as_ref().map(|pause| pause_status(pause, state));
     let acts = majority && !is_behind && paused.is_none();
@@ -654,9 +714,6 @@ fn cluster_status(
             .or_else(|| failure_cost::describe_unready_standby(record, nodes, view))
     });
     let survived = if hindrance.is_some() { 0 } else { survived };
-    let mut warnings = warnings::member_warnings(state, &member_name(view.me, state), majority, nodes, reached_by);
-    warnings.extend(paused.as_ref().map(|pause| warnings::pause_warning(pause, view.has_database())));
-    warnings.extend(restored_cluster::warnings(state));
     ClusterStatus {
         overruled: Vec::new(),
         restored: restored_cluster::status(state),
@@ -688,7 +745,7 @@ fn cluster_status(
         losses_survived: survived,
         writes_wait: false,
         notes: Vec::new(),
-        warnings,
+        warnings: Vec::new(),
         paused,
         planned_switchover: state.goals.planned.as_ref().map(|planned| planned_switchover_info(planned, state)),
     }
@@ -732,16 +789,16 @@ fn dropped_wal_note(node: &NodeStatus) -> Option<String> {
     })
 }
 
-/// Returns the warning that PostgreSQL on node `name` refuses clients for lack of connections. `are_left` is whether
+/// Returns the warning that the local PostgreSQL refuses clients for lack of connections. `are_left` is whether
 /// hasup itself can still connect.
-fn connections_exhausted_warning(name: &str, connections: Option<ConnectionUsage>, are_left: bool) -> Option<String> {
+fn connections_exhausted_warning(connections: Option<ConnectionUsage>, are_left: bool) -> Option<String> {
     let count = match connections.filter(|it| it.are_exhausted()) {
         Some(ConnectionUsage { in_use, for_clients, .. }) => format!("{in_use} of {for_clients} are in use"),
         None if are_left => return None,
         None => "not even a reserved one is free".to_owned(),
     };
     Some(format!(
-        "{name}: PostgreSQL has no connection left for clients (connections exhausted): {count}, and new ones are \
+        "PostgreSQL has no connection left for clients (connections exhausted): {count}, and new ones are \
          refused. This causes no failover. End idle sessions, use a connection pool, or raise max_connections in \
          `postgres.settings` on every node, and restart the standbys first"
     ))
@@ -789,18 +846,17 @@ pub(crate) mod tests {
     #[test]
     fn postgres_failure_replaces_the_pointer_to_it() {
         let mut node = standby_status(3);
-        let pointer = NodeProblemStatus { text: NodeCondition::SettingsRefused.describe("n3"), is_critical: false };
-        node.troubles = vec![pointer];
-        add_postgres_failure(&mut node, None);
+        let messages =
+            |node: &NodeStatus| messages_of(&machine_problems(node, [NodeCondition::SettingsRefused].iter()));
         let mut timer = NotStreamingTimer::default();
         let mut idle = |node: &NodeStatus| {
             timer.not_streaming_warnings(BootTime(0), &[node], true);
-            timer.not_streaming_warnings(BootTime(0) + NOT_STREAMING_WARNING_DELAY, &[node], true).concat()
+            timer.not_streaming_warnings(BootTime(0) + NOT_STREAMING_WARNING_DELAY, &[node], true).remove(0).message
         };
-        assert!(node.troubles.len() == 1 && idle(&node).contains("`hasup status` on n3"));
-        add_postgres_failure(&mut node, Some("PostgreSQL does not start".to_owned()));
-        assert_eq!(node.troubles.len(), 1, "{:?}", node.troubles);
-        assert_eq!(node.troubles[0].text, "n3: PostgreSQL does not start");
+        assert_eq!(messages(&node), [NodeCondition::SettingsRefused.describe("n3")]);
+        assert!(idle(&node).contains("`hasup status` on n3"));
+        node.postgres_failure = Some("PostgreSQL does not start".to_owned());
+        assert_eq!(messages(&node), ["n3: PostgreSQL does not start"]);
         assert!(!idle(&node).contains("hasup status"), "{}", idle(&node));
     }
 
@@ -844,11 +900,11 @@ pub(crate) mod tests {
     #[test]
     fn connections_reserved_for_superusers_do_not_count_for_clients() {
         let of = |in_use| Some(ConnectionUsage { in_use, for_clients: 97, all: 100 });
-        assert_eq!(connections_exhausted_warning("n1", of(96), true), None);
-        assert_eq!(connections_exhausted_warning("n1", None, true), None);
-        let told = connections_exhausted_warning("n1", of(100), true).unwrap();
-        assert!(told.starts_with("n1: PostgreSQL has no connection left for clients"), "{told}");
+        assert_eq!(connections_exhausted_warning(of(96), true), None);
+        assert_eq!(connections_exhausted_warning(None, true), None);
+        let told = connections_exhausted_warning(of(100), true).unwrap();
+        assert!(told.starts_with("PostgreSQL has no connection left for clients"), "{told}");
         assert!(told.contains("100 of 97 are in use") && told.contains("max_connections"), "{told}");
-        assert!(connections_exhausted_warning("n1", None, false).unwrap().contains("not even a reserved one"));
+        assert!(connections_exhausted_warning(None, false).unwrap().contains("not even a reserved one"));
     }
 }

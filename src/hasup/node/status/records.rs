@@ -11,6 +11,7 @@ use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
+use crate::api::problem::{Problem, ProblemCode};
 use crate::node::backup::files::RecoveryKeyIds;
 use crate::node::backup::keys::KeysFailure;
 use crate::node::backup::records::{BackupResults, BackupSettings, CatalogRecord};
@@ -65,10 +66,10 @@ pub(crate) struct RecordMonitor {
 
 impl RecordMonitor {
     /// Adds the warnings of the last scan to `warnings`, except those that a record's owner has added.
-    pub(super) fn add_warnings(&self, warnings: &mut Vec<String>) {
+    pub(super) fn add_warnings(&self, warnings: &mut Vec<Problem>) {
         for warning in self.warnings.lock().iter() {
-            if !warnings.iter().any(|known| known.ends_with(warning)) {
-                warnings.push(warning.clone());
+            if !warnings.iter().any(|known| known.message.ends_with(warning)) {
+                warnings.push(Problem::new(ProblemCode::RecordUnreadable, warning));
             }
         }
     }

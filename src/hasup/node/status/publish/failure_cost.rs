@@ -226,7 +226,7 @@ mod tests {
         (nodes[3].is_reachable, nodes[3].is_spare) = (false, true);
         let cost = |nodes: &[NodeStatus]| describe_failure_cost(Some(&record), true, nodes, &[]);
         assert!(cost(&nodes).starts_with("Losing any one node loses no acknowledged commit"), "{}", cost(&nodes));
-        let told = member_warnings(&ReplicatedState::default(), "n1", true, &nodes, |_| Vec::new()).concat();
+        let told = member_warnings(&ReplicatedState::default(), "n1", true, &nodes, |_| Vec::new()).remove(0).message;
         assert!(told.contains("n4 is unreachable: it is a spare, "), "{told}");
         let heard_and_idle = [&nodes[3]];
         assert!(

@@ -7,19 +7,20 @@ use hasup_ha::view::NodeView;
 use hasup_store::tables::ReplicatedState;
 
 use super::latest_report;
+use crate::api::problem::{Problem, ProblemCode};
 use crate::api::status::ClusterStatus;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::views::{automatic_failovers_last_hour, unhealthy_resignations_last_hour};
 
-/// Adds to `cluster_status` the warning that an operator must choose the active node, or should find out why it changes
-/// so often.
-pub(super) fn add_frequent_failover_warnings(
+/// Returns the warning that an operator must choose the active node, or should find out why it changes so often. In the
+/// first case, it also corrects the failure cost in `cluster_status`.
+pub(super) fn frequent_failover_warning(
     cluster: &Cluster,
     state: &ReplicatedState,
     view: &NodeView,
     plan: &NodePlan,
     cluster_status: &mut ClusterStatus,
-) {
+) -> Option<Problem> {
     let (moves, changes_max) = (automatic_failovers_last_hour(state), state.options.role_changes_per_hour);
     let why = view.record.as_ref().map(|record| &record.assignment.why);
     let has_crashed = matches!(why, Some(AssignmentReason::Resigned { because: ResignReason::PostgresCrashed, .. }));
@@ -28,13 +29,15 @@ pub(super) fn add_frequent_failover_warnings(
         let told = AssignmentWaitReason::Operator { changes: unhealthy_resignations_last_hour(state) };
         cluster_status.failure_cost =
             format!("No node accepts writes, and hasup does not choose one by itself. The cluster waits for {told}.");
-        cluster_status.warnings.push(format!("The cluster waits for {told}"));
-    } else if has_crashed && changes_max > 0 && moves > changes_max {
-        cluster_status.warnings.push(format!(
+        return Some(Problem::new(ProblemCode::FailoverLimit, format!("The cluster waits for {told}")));
+    }
+    (has_crashed && changes_max > 0 && moves > changes_max).then(|| {
+        let message = format!(
             "PostgreSQL crashes again and again: the active role has moved {moves} times within an hour. `hasup history` shows which process \
              was killed. Once the cause is fixed, `hasup switchover` clears this warning"
-        ));
-    }
+        );
+        Problem::new(ProblemCode::FrequentFailovers, message)
+    })
 }
 
 /// Returns whether the active role was resigned so often that the cluster waits for an operator, by the same rule as

@@ -5,6 +5,7 @@ use hasup_base::sys::optional;
 use hasup_base::types::NodeId;
 use hasup_store::tables::ReplicatedState;
 
+use crate::api::problem::{Problem, ProblemCode, messages_of};
 use crate::api::updates::{JOB_FAILURE_FILE, UpdateLockInfo, UpdatePurpose, UpdatesStatus, WaitingUpdateInfo};
 use crate::node::cluster::member_name;
 use crate::node::cluster::update_lock::UpdateRecord;
@@ -18,7 +19,7 @@ const QUEUE_WARNING_SECONDS: u64 = 2 * 3600;
 
 /// Returns the state of the update lock at the Unix time `now`, or `None` if nothing uses it.
 pub(super) fn updates_status(state: &ReplicatedState, me: NodeId, now: u64) -> Option<UpdatesStatus> {
-    match state.record::<UpdateRecord>() {
+    let status = match state.record::<UpdateRecord>() {
         Ok(record) => {
             let record = record?;
             let is_known = record.lock_of(me).is_some() || record.waiting.iter().any(|it| it.node == me);
@@ -26,17 +27,22 @@ pub(super) fn updates_status(state: &ReplicatedState, me: NodeId, now: u64) -> O
             let has_failed =
                 record.enabled.contains(&me) && !is_known && optional::exists(JOB_FAILURE_FILE).unwrap_or(true);
             let mut status = describe_record(record, state, now)?;
-            status.warnings.extend(has_failed.then(|| {
-                format!(
+            status.problems.extend(has_failed.then(|| {
+                let message = format!(
                     "the last upgrade job on {} did not complete, so updates may be missing. `journalctl -u \
                      apt-daily-upgrade` there shows why, and `systemctl start apt-daily-upgrade` tries again",
                     member_name(me, state)
-                )
+                );
+                Problem::new(ProblemCode::UpdateFailed, message).on_node(member_name(me, state))
             }));
-            Some(status)
+            status
         }
-        Err(error) => Some(UpdatesStatus { warnings: vec![error.to_string()], ..UpdatesStatus::default() }),
-    }
+        Err(error) => {
+            let problems = vec![Problem::new(ProblemCode::RecordUnreadable, error.to_string())];
+            UpdatesStatus { problems, ..UpdatesStatus::default() }
+        }
+    };
+    Some(UpdatesStatus { warnings: messages_of(&status.problems), ..status })
 }
 
 fn describe_record(mut record: UpdateRecord, state: &ReplicatedState, now: u64) -> Option<UpdatesStatus> {
@@ -52,45 +58,50 @@ fn describe_record(mut record: UpdateRecord, state: &ReplicatedState, now: u64) 
         is_finished: lock.is_finished,
         failure: lock.failure,
     });
-    let mut warnings: Vec<String> = lock.iter().filter_map(|lock| lock_warning(lock, now)).collect();
+    let mut problems: Vec<Problem> = lock.iter().filter_map(|lock| lock_warning(lock, now)).collect();
     let mut waiting = Vec::new();
     for wait in record.waiting {
-        let patience = if wait.obstacle.is_routine { QUEUE_WARNING_SECONDS } else { PROBLEM_WARNING_SECONDS };
+        let delay = if wait.obstacle.is_routine { QUEUE_WARNING_SECONDS } else { PROBLEM_WARNING_SECONDS };
         let (purpose, since) = (wait.purpose, wait.since);
         let info = WaitingUpdateInfo { node: name(&wait.node), purpose, since, reason: wait.obstacle.reason };
-        if now.saturating_sub(since) >= patience {
+        if now.saturating_sub(since) >= delay {
             let command = match purpose {
                 UpdatePurpose::Upgrade => "systemctl start apt-daily-upgrade",
                 UpdatePurpose::Reboot => "hasup reboot",
             };
-            warnings.push(format!("{info}. When that is over, wait for the daily job or run `{command}` there"));
+            let message = format!("{info}. When that is over, wait for the daily job or run `{command}` there");
+            problems.push(Problem::new(ProblemCode::UpdatePostponed, message).on_node(&info.node));
         }
         waiting.push(info);
     }
     let others: Vec<String> = state.members.keys().filter(|node| !record.enabled.contains(node)).map(name).collect();
     if !record.enabled.is_empty() && !others.is_empty() {
-        warnings.push(format!(
+        let message = format!(
             "system updates on {} do not take the update lock, so they can coincide with those of another node. Run \
              `hasup updates enable` there",
             others.join(", ")
-        ));
+        );
+        problems.push(Problem::new(ProblemCode::UpdatesUncoordinated, message));
     }
-    Some(UpdatesStatus { enabled: record.enabled.iter().map(name).collect(), lock, waiting, warnings })
+    let enabled = record.enabled.iter().map(name).collect();
+    Some(UpdatesStatus { enabled, lock, waiting, problems, ..UpdatesStatus::default() })
 }
 
-fn lock_warning(lock: &UpdateLockInfo, now: u64) -> Option<String> {
+fn lock_warning(lock: &UpdateLockInfo, now: u64) -> Option<Problem> {
     let node = &lock.node;
     if let Some(failure) = &lock.failure {
-        return Some(format!(
+        let message = format!(
             "the system update of {node} failed: {failure}. {node} keeps the update lock, so no other node is updated. \
              Repair the packages there (`dpkg --configure -a`), then run `hasup updates release`"
-        ));
+        );
+        return Some(Problem::new(ProblemCode::UpdateFailed, message).on_node(node));
     }
     (now.saturating_sub(lock.since) >= LOCK_WARNING_SECONDS).then(|| {
-        format!(
+        let message = format!(
             "{lock}, so no other node is updated. The lock is released once {node} has finished and is healthy. If \
              nothing runs there any more, run `hasup updates release`"
-        )
+        );
+        Problem::new(ProblemCode::UpdateLockHeld, message).on_node(node)
     })
 }
 
@@ -114,7 +125,7 @@ mod tests {
         record.wait(by(2), UpdatePurpose::Upgrade, Obstacle::routine("n1 holds the update lock"));
         record.wait(by(3), UpdatePurpose::Reboot, Obstacle::problem("n1 is unreachable"));
         record.wait(by(4), UpdatePurpose::Reboot, Obstacle::problem("a removed node is not reported"));
-        let warnings = |now| describe_record(record.clone(), &state, now).unwrap().warnings;
+        let warnings = |now| messages_of(&describe_record(record.clone(), &state, now).unwrap().problems);
         assert_eq!([29, 30, 3599, 3600, 7199, 7200].map(|now| warnings(now).len()), [0, 1, 1, 2, 2, 3]);
         assert!(warnings(3600)[0].starts_with("n1 has held the update lock for a system update since 1970"));
     }

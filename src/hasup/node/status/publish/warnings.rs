@@ -7,7 +7,9 @@ use hasup_ha::record::MemberKind;
 use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::agent_cluster::is_agent_cluster;
 
-use crate::api::status::{NodeStatus, PauseStatus};
+use crate::api::problem::{Problem, ProblemCode};
+use crate::api::status::{ExcludedNode, NodeStatus, PauseStatus};
+use crate::node::database::cluster_settings::join_with_and;
 
 /// Returns the warnings about the cluster's members. `others` returns the names of the members that reach a node which
 /// this node, called `me`, does not.
@@ -17,14 +19,8 @@ pub(super) fn member_warnings(
     majority: bool,
     nodes: &[NodeStatus],
     others: impl Fn(NodeId) -> Vec<String>,
-) -> Vec<String> {
+) -> Vec<Problem> {
     let mut warnings = Vec::new();
-    if !majority {
-        warnings.push(
-            "MINORITY: this node cannot reach a majority of the voters, so it can change nothing in the cluster"
-                .to_owned(),
-        );
-    }
     for node in nodes.iter().filter(|node| !node.is_reachable) {
         let kept = node.kept_log_bytes.filter(|bytes| *bytes > 0);
         let kept = kept
@@ -33,13 +29,14 @@ pub(super) fn member_warnings(
         let others = others(node.id);
         if let Some(next) = state.goals.replacing.get(&node.id) {
             let next = next.and_then(|next| state.members.get(&next));
-            warnings.push(match next {
+            let message = match next {
                 Some(next) => format!("{} is lost; {} takes its place", node.name, next.name),
                 None => format!(
                     "{0} is lost, and its place is kept: on the new machine, run `hasup join` with --node-name {0}{kept}",
                     node.name
                 ),
-            });
+            };
+            warnings.push(Problem::new(ProblemCode::NodeBeingReplaced, message).on_node(&node.name));
             continue;
         }
         let cure = if !others.is_empty() {
@@ -63,10 +60,8 @@ pub(super) fn member_warnings(
         };
         let spare = if node.is_spare { "it is a spare, so no vote and no write needs it; " } else { "" };
         let from = if others.is_empty() { String::new() } else { format!(" from {me}") };
-        warnings.push(format!("{} is unreachable{from}: {spare}{cure}{kept}", node.name));
-    }
-    for node in nodes.iter().filter(|node| node.is_reachable) {
-        warnings.extend(node.troubles.iter().map(|trouble| trouble.text.clone()));
+        let message = format!("{} is unreachable{from}: {spare}{cure}{kept}", node.name);
+        warnings.push(Problem::new(ProblemCode::NodeUnreachable, message).on_node(&node.name));
     }
     // A replacement node is a member alongside the lost one for a while.
     let is_replaced = state.goals.replacing.values().any(Option::is_some);
@@ -76,51 +71,68 @@ pub(super) fn member_warnings(
             1 => "one failure".to_owned(),
             more => format!("{more} failures"),
         };
-        warnings.push(format!(
+        let message = format!(
             "an even number of nodes has no advantage: {} survive {losses}, as {} would. Add one more node, or a witness",
             nodes.len(),
             nodes.len() - 1
-        ));
+        );
+        warnings.push(Problem::new(ProblemCode::EvenNodeCount, message));
     }
     // L12: WAL that only a `nofailover` node holds is fetched from it, provided that an eligible node exists.
     let active = state.assignment.as_ref().map(|record| record.value.node);
     let others = || nodes.iter().filter(|node| node.kind == MemberKind::Data && Some(node.id) != active);
     if others().next().is_some() && others().all(|node| node.nofailover) {
-        warnings.push(
-            "every node that could take over is marked nofailover. If the active node is lost, writes stop until it is \
-             back, or until you remove a mark with `hasup nodes set NODE nofailover=false`"
-                .to_owned(),
-        );
+        let message = "every node that could take over is marked nofailover. If the active node is lost, writes stop \
+            until it is back, or until you remove a mark with `hasup nodes set NODE nofailover=false`";
+        warnings.push(Problem::new(ProblemCode::NoFailoverCandidate, message));
     }
     for node in state.goals.removing.iter().filter_map(|node| state.members.get(node)) {
-        warnings.push(format!("{} is being removed", node.name));
+        let message = format!("{} is being removed", node.name);
+        warnings.push(Problem::new(ProblemCode::NodeBeingRemoved, message).on_node(&node.name));
     }
     warnings
 }
 
+/// Returns the warning that a recovery has left too few `members` for a failover, until nodes have joined or an operator
+/// has removed the `excluded` ones.
+pub(super) fn excluded_nodes_warning(members: usize, excluded: &[ExcludedNode]) -> Option<Problem> {
+    let cost = match members {
+        _ if excluded.is_empty() => return None,
+        1 => "Only one node has the data, and none can take over",
+        2 => "Two nodes are too few for a failover",
+        _ => return None,
+    };
+    let message = format!(
+        "a recovery has excluded {}. {cost}. Start those machines so that they rejoin, or run `hasup join` on new ones. \
+         To do without one, run `hasup nodes remove NODE`",
+        join_with_and(excluded.iter().map(|node| node.name.as_str()))
+    );
+    Some(Problem::new(ProblemCode::NodesExcluded, message))
+}
+
 /// Returns the warning that the cluster is paused, so that the pause is not forgotten.
-pub(super) fn pause_warning(pause: &PauseStatus, has_database: bool) -> String {
+pub(super) fn pause_warning(pause: &PauseStatus, has_database: bool) -> Problem {
     let stays = if has_database { ", and PostgreSQL that was stopped by hand stays stopped" } else { "" };
-    format!(
-        "the cluster is {pause}: no other node becomes active{stays}. \
-         `hasup resume` ends the pause"
-    )
+    let message = format!("the cluster is {pause}: no other node becomes active{stays}. `hasup resume` ends the pause");
+    Problem::new(ProblemCode::Paused, message)
 }
 
 /// Returns warnings about other members that lack software that a database uses. Each node reports the details for
 /// itself.
-pub(crate) fn missing_software_warnings(state: &ReplicatedState, pulse: &HeartbeatView, now: BootTime) -> Vec<String> {
+pub(crate) fn missing_software_warnings(state: &ReplicatedState, pulse: &HeartbeatView, now: BootTime) -> Vec<Problem> {
     let lacks = |node: &NodeId| {
         let peer = pulse.peers.get(node).filter(|peer| peer.is_recently_reachable(now));
         peer.is_some_and(|peer| peer.report.troubles.contains(&NodeCondition::PartsMissing))
     };
     let lacking = state.members.values().filter(|member| lacks(&member.id));
-    lacking.map(|member| NodeCondition::PartsMissing.describe(member.name.as_str())).collect()
+    let (names, missing) = (lacking.map(|member| member.name.as_str()), NodeCondition::PartsMissing);
+    names.map(|name| Problem::from_condition(missing, name, missing.describe(name))).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::api::problem::messages_of;
     use crate::node::status::publish::tests::standby_status;
 
     #[test]
@@ -129,7 +141,7 @@ mod tests {
         nodes[0].is_reachable = false;
         let told = |by: &[&str]| {
             let others = |_| by.iter().map(|name| (*name).to_owned()).collect();
-            member_warnings(&ReplicatedState::default(), "n3", true, &nodes, others).concat()
+            messages_of(&member_warnings(&ReplicatedState::default(), "n3", true, &nodes, others)).concat()
         };
         assert!(told(&[]).contains("`hasup nodes remove n1`"), "{}", told(&[]));
         let reached = told(&["n2"]);
