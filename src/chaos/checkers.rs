@@ -52,7 +52,8 @@ pub const CHECKERS: &[(&str, &str)] = &[
     ("service_alone", "an active-only service never ran on two hosts at once, except for 50 ms after a freeze"),
     (
         "address_follows",
-        "the virtual IP address reached the new active node within the predicted write gap plus a second",
+        "the virtual IP address reached the new active node within the predicted write gap plus a second, and four \
+         more if a switchover waits for files",
     ),
     ("files_kept", "every file confirmed by a majority is complete on the active node and on each equal replica"),
     ("expected_writes", "clients observed what the schedule's `silent`, `writes` and `steady` require"),

@@ -11,6 +11,8 @@ use crate::journal::{AddressResponse, Journal};
 
 /// Time allowed, after writes resume, for the virtual address to move and the service behind it to start.
 const ADDRESS_MOVE_ALLOWANCE: Duration = Duration::from_secs(1);
+/// The time for which a switchover may wait for mirrored files to be replicated, while PostgreSQL still accepts writes.
+const FILES_HANDOVER_ALLOWANCE: Duration = Duration::from_secs(4);
 
 /// Checks that the virtual IP address never returned to an earlier active node, and that it reached the new active node
 /// soon after each of the faults in `blows` that [`within_bound`](super::within_bound()) checks. `outside` is the
@@ -30,14 +32,16 @@ pub fn address_follows(blows: &[InjectedFault<'_>], end: BootTime, all: &Journal
         }
     }
     for (blow, limit) in checkable_faults(blows, end, all, outside) {
-        let until = blow.at + limit + ADDRESS_MOVE_ALLOWANCE;
+        let files =
+            if blow.is_switchover && !all.uploads.is_empty() { FILES_HANDOVER_ALLOWANCE } else { Duration::ZERO };
+        let limit = limit + ADDRESS_MOVE_ALLOWANCE + files;
         let before = all.address_responses.iter().rfind(|met| met.span.answered < blow.at).map(|met| met.generation);
         let is_next = |met: &&AddressResponse| met.span.sent >= blow.at && Some(met.generation) > before;
         let took = all.address_responses.iter().find(is_next).map(|met| met.span.answered.since(blow.at));
-        if until <= end && took.is_none_or(|took| took > limit + ADDRESS_MOVE_ALLOWANCE) {
+        if blow.at + limit <= end && took.is_none_or(|took| took > limit) {
             let told =
                 took.map_or_else(|| "never led".to_owned(), |took| format!("led after {} ms", fractional_millis(took)));
-            let (step, on, limit) = (blow.step, blow.host, fractional_millis(limit + ADDRESS_MOVE_ALLOWANCE));
+            let (step, on, limit) = (blow.step, blow.host, fractional_millis(limit));
             findings.push(format!(
                 "after `{step}` on {on}, the address {told} to the next active node; the limit is {limit} ms"
             ));
@@ -68,6 +72,7 @@ mod tests {
             at,
             until: None,
             forces_failover: true,
+            is_switchover: false,
             predicted_gap: Some(PREDICTED_GAP),
         };
         address_follows(&[blow], BootTime(u64::MAX), &journal, &journal).findings

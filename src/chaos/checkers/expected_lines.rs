@@ -26,6 +26,8 @@ const EXPECTED_ERRORS: &[(ScheduleStepKind, &str)] = &[
     (ScheduleStepKind::DiskFull, "disk is nearly full"),
     (ScheduleStepKind::DiskFull, RAFT_HEARTBEAT_ERROR),
     (ScheduleStepKind::DiskReadonly, "Read-only file system"),
+    // A write that is in progress when the disk fails.
+    (ScheduleStepKind::DiskReadonly, "Input/output error"),
     (ScheduleStepKind::DiskReadonly, "disk takes no writes"),
     (ScheduleStepKind::DiskReadonly, RAFT_HEARTBEAT_ERROR),
 ];

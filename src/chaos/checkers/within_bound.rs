@@ -32,6 +32,8 @@ pub struct InjectedFault<'a> {
     pub until: Option<BootTime>,
     /// Whether the fault forces its host out of the active role.
     pub forces_failover: bool,
+    /// Whether the fault is a switchover that an operator ordered.
+    pub is_switchover: bool,
     /// The maximum write gap that the cluster predicted just before the fault, should the host be active. `None` if the
     /// cluster was degraded and made no prediction.
     pub predicted_gap: Option<Duration>,
@@ -218,6 +220,7 @@ mod tests {
             at,
             until,
             forces_failover: true,
+            is_switchover: false,
             predicted_gap: Some(PREDICTED_GAP),
         }
     }

@@ -428,6 +428,7 @@ fn to_injected_fault<'a>(inflicted: &'a AppliedStep, step: &'a str) -> InjectedF
         at: inflicted.at,
         until: inflicted.until,
         forces_failover: fault.ends_active_role() && (*fault != ChaosFault::Switchover || inflicted.gave_up.is_some()),
+        is_switchover: *fault == ChaosFault::Switchover,
         predicted_gap: inflicted.predicted_gap,
     }
 }
