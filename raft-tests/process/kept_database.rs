@@ -519,33 +519,43 @@ fn failover_only_rewinds_and_manual_promotion_preserves_the_database() {
     let rewound = format!("the database of {} was rewound", cluster.nodes[first].name);
     wait_for("the rewind", TIMEOUT, || cluster.nodes[active].hasup(&["history"]).out.contains(&rewound).then_some(()));
 
-    // While hasup is stopped there, an operator promotes the standby and writes to it.
-    cluster.nodes[first].stop();
-    let node = &cluster.nodes[first];
-    let (pgdata, socket) = (node.data_dir().join("pgdata").display().to_string(), node.data_dir().join("sock"));
-    let options = format!("-p {} -k {} -c listen_addresses= -c max_wal_senders=99", node.ports[2], socket.display());
-    let pg_ctl =
-        |words: &[&str]| run_as_postgres(&postgres_bin_dir().join("pg_ctl"), &[&["-D", &pgdata][..], words].concat());
-    let hba = node.folder.path().join("hba.conf");
-    fs::write(&hba, "local all all trust\n").unwrap();
-    let options = format!("{options} -c max_worker_processes=32 -c hba_file={}", hba.display());
-    pg_ctl(&["start", "-l", "/dev/null", "-o", &options]);
-    pg_ctl(&["promote"]);
-    node.sql("create table by_hand as select 'lone' as word");
-    pg_ctl(&["stop"]);
-    cluster.nodes[first].run();
-    let id = wait_for("a kept database", TIMEOUT, || {
-        let listed: Value = serde_json::from_str(&cluster.nodes[active].hasup(&["salvage", "--json"]).out).ok()?;
-        listed["found"].as_array()?.iter().find(|entry| entry["database"].is_string())?["id"]
-            .as_str()
-            .map(str::to_owned)
-    });
-    cluster.wait_for_replay();
-    let node = &cluster.nodes[first];
-    assert!(node.hasup(&["salvage", "dump", &id]).out.contains("public.by_hand (word) FROM stdin;\nlone\n"));
+    for switchovers in [0, 2] {
+        // While hasup is stopped there, an operator promotes the standby and writes to it.
+        cluster.nodes[first].stop();
+        let node = &cluster.nodes[first];
+        let (pgdata, socket) = (node.data_dir().join("pgdata").display().to_string(), node.data_dir().join("sock"));
+        let options =
+            format!("-p {} -k {} -c listen_addresses= -c max_wal_senders=99", node.ports[2], socket.display());
+        let pg_ctl = |words: &[&str]| {
+            run_as_postgres(&postgres_bin_dir().join("pg_ctl"), &[&["-D", &pgdata][..], words].concat())
+        };
+        let hba = node.folder.path().join("hba.conf");
+        fs::write(&hba, "local all all trust\n").unwrap();
+        let options = format!("{options} -c max_worker_processes=32 -c hba_file={}", hba.display());
+        pg_ctl(&["start", "-l", "/dev/null", "-o", &options]);
+        pg_ctl(&["promote"]);
+        node.sql("create table by_hand as select 'lone' as word");
+        pg_ctl(&["stop"]);
+        // The cluster may then use the number of that timeline itself, and move beyond it.
+        for _ in 0..switchovers {
+            cluster.nodes[active].json(&["switchover"]);
+        }
+        cluster.nodes[first].run();
+        let id = wait_for("a kept database", TIMEOUT, || {
+            let listed: Value = serde_json::from_str(&cluster.nodes[active].hasup(&["salvage", "--json"]).out).ok()?;
+            listed["found"].as_array()?.iter().find(|entry| entry["database"].is_string())?["id"]
+                .as_str()
+                .map(str::to_owned)
+        });
+        cluster.wait_for_replay();
+        let node = &cluster.nodes[first];
+        assert!(node.hasup(&["salvage", "dump", &id]).out.contains("public.by_hand (word) FROM stdin;\nlone\n"));
+
+        node.json(&["salvage", "drop", &id]);
+    }
 
     // A streaming standby has no writes of its own, so a requested rebuild preserves nothing.
-    node.json(&["salvage", "drop", &id]);
+    let node = &cluster.nodes[first];
     node.json(&["options", "set", "durability=one_node"]);
     node.json(&["nodes", "rebuild", &node.name]);
     cluster.wait_for_replay();

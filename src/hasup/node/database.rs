@@ -172,9 +172,13 @@ impl LocalDatabase {
             lowers_settings_at_stop: AtomicBool::new(false),
         };
         database.migrate_standby_signal();
-        database.source.load_replication_source();
+        let followed_timeline = database.source.load_replication_source();
         database.foreign_timelines.load_foreign_timeline();
         database.history.load_rebuild_source();
+        if let Some(Err(error)) = followed_timeline.map(|it| database.history.detect_promotion_while_stopped(it)) {
+            // The node must start, and so vote, even with a full or failed disk.
+            tracing::warn!(%error, "could not check whether PostgreSQL was promoted while hasup was stopped");
+        }
         Ok(database)
     }
 

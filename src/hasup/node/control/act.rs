@@ -339,10 +339,15 @@ impl StepExecutor {
             .is_ok_and(|follow| self.database.postgres.has_stale_primary_conninfo(&follow))
     }
 
+    fn cluster_timeline(&self) -> Timeline {
+        // Without an assignment, no timeline may count as later than the cluster's.
+        self.cluster.store.state().assignment.as_ref().map_or(Timeline(u32::MAX), |record| record.value.timeline)
+    }
+
     fn follow_upstream(&self, followed: ReplicationSource) -> Result<(), StepError> {
         let follow = self.replication_config_for(followed)?;
         // Record this first, so that after a crash in between, a revocation still knows that a WAL receiver may exist.
-        self.database.source.set_replication_source(Some(followed))?;
+        self.database.source.set_replication_source(Some((followed, self.cluster_timeline())))?;
         self.database.postgres.follow(&follow)?;
         self.database.invalidate_observations();
         Ok(())
@@ -354,7 +359,9 @@ impl StepExecutor {
         // A fetch that cannot start, perhaps for lack of space, must delay this node's position report only for a
         // limited time.
         self.database.source.record_wal_fetch_attempt();
-        self.database.source.record_wal_fetch_start(ReplicationSource { node: from, generation: under })?;
+        self.database
+            .source
+            .record_wal_fetch_start(ReplicationSource { node: from, generation: under }, self.cluster_timeline())?;
         self.database.postgres.follow(&UpstreamConfig {
             generation: under,
             source,

@@ -304,8 +304,9 @@ impl DatabaseRebuilder {
     ) -> Option<UnreplicatedReason> {
         let stored = UnreplicatedWrites::load(self.database.postgres.layout());
         // Two histories with one timeline number mean that one of them was promoted outside hasup (L13).
-        let is_by_hand = matches!(wal, LocalWalState::Diverged(fork)
-        if fork.own.timeline == timeline || !self.database.foreign_timelines.is_cluster_timeline(fork.own.timeline, timeline));
+        let is_by_hand = matches!(wal, LocalWalState::Diverged(fork) if fork.own.timeline == timeline
+            || !self.database.foreign_timelines.is_cluster_timeline(fork.own.timeline, timeline)
+            || self.database.history.is_last_timeline_unshared(fork));
         let exposure = stored.exposure(
             self.minority_writes.last_minority_write_generation(),
             self.cluster.store.state().options.durability,

@@ -164,8 +164,8 @@ fn runs_without_write_permission(guard: &GuardStatus, observed: Option<PostgresP
 
 #[cfg(test)]
 mod tests {
-    use hasup_base::types::{BootTime, Generation, Lsn};
-    use hasup_ha::view::TimelineComparison;
+    use hasup_base::types::{BootTime, Generation, Lsn, NodeId};
+    use hasup_ha::view::{ReplicationSource, TimelineComparison};
     use hasup_postgres::TimelineHistory;
 
     use super::super::LocalDatabase;
@@ -232,6 +232,26 @@ mod tests {
         let known = test_database(folder.path());
         known.foreign_timelines.clear_foreign_timeline();
         assert!(test_database(folder.path()).foreign_timelines.is_cluster_timeline(Timeline(3), Timeline(3)));
+    }
+
+    #[test]
+    fn promotion_while_hasup_was_stopped_is_found_only_on_a_follower_without_standby_signal() {
+        let cases = [(Some(2), false, true), (Some(2), true, false), (Some(3), false, false), (None, false, false)];
+        for (followed, has_signal, is_foreign) in cases {
+            let folder = tempfile::tempdir().unwrap();
+            let known = test_database(folder.path());
+            let (layout, source) =
+                (known.postgres.layout(), ReplicationSource { node: NodeId(2), generation: Generation(4) });
+            std::fs::create_dir_all(layout.wal_dir()).unwrap();
+            layout.write(&layout.wal_dir().join("00000003.history"), b"1\t0/100\tx\n2\t0/200\tx\n").unwrap();
+            if has_signal {
+                layout.write(&layout.standby_signal(), b"").unwrap();
+            }
+            known.source.set_replication_source(followed.map(|it| (source, Timeline(it)))).unwrap();
+            let is_shared =
+                test_database(folder.path()).foreign_timelines.is_cluster_timeline(Timeline(3), Timeline(4));
+            assert_eq!(is_shared, !is_foreign, "{followed:?}, {has_signal}");
+        }
     }
 
     /// A standby may follow the source of its last rebuild before its WAL position is known.

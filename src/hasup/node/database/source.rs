@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::optional;
-use hasup_base::types::{BootTime, Generation, Lsn, NodeId};
+use hasup_base::types::{BootTime, Generation, Lsn, NodeId, Timeline};
 use hasup_ha::view::ReplicationSource;
 use hasup_postgres::observe::ReplicationStatus;
 use hasup_postgres::{PgError, Postgres};
@@ -35,6 +35,9 @@ const REPLAY_BLOCKED_THRESHOLD: Duration = Duration::from_secs(1);
 pub(crate) struct PersistedSource {
     node: NodeId,
     generation: Generation,
+    /// The cluster's timeline at the time, beyond which this source cannot lead. Since 0.18.0.
+    #[serde(default)]
+    timeline: Option<Timeline>,
 }
 
 /// The node that the WAL receiver may stream from, and the WAL fetch in progress.
@@ -160,27 +163,32 @@ impl Upstream {
         Self { postgres, tracker, server_log, failures }
     }
 
-    /// Loads the replication source that an earlier daemon incarnation persisted.
-    pub(super) fn load_replication_source(&self) {
+    /// Loads the replication source that an earlier daemon incarnation persisted. Returns the timeline that it followed.
+    pub(super) fn load_replication_source(&self) -> Option<Timeline> {
         let persisted = optional::read_json(self.replication_source_path()).unwrap_or_else(|error| {
             tracing::warn!(%error, "the source of the WAL receiver is unknown, so the receiver is restarted");
             // A receiver may be running (L9). No assignment has this source, so the control loop stops it.
-            Some(PersistedSource { node: NodeId(0), generation: Generation(0) })
+            Some(PersistedSource { node: NodeId(0), generation: Generation(0), timeline: None })
         });
-        let followed = persisted.map(|file| ReplicationSource { node: file.node, generation: file.generation });
+        let followed =
+            persisted.as_ref().map(|file| ReplicationSource { node: file.node, generation: file.generation });
         // Earlier lines of the server log may concern another source. PostgreSQL repeats those that still apply.
         let server_log_start = self.server_log.size();
         self.tracker.lock().source.set(followed, server_log_start);
+        persisted?.timeline
     }
 
     fn replication_source_path(&self) -> std::path::PathBuf {
         self.postgres.layout().config_dir().join("follows.json")
     }
 
-    /// Sets the node that the WAL receiver may stream from, on disk first and then in memory.
-    pub(crate) fn set_replication_source(&self, followed: Option<ReplicationSource>) -> Result<(), PgError> {
-        if let Some(followed) = followed {
-            let file = PersistedSource { node: followed.node, generation: followed.generation };
+    /// Sets the node that the WAL receiver may stream from, with the cluster's timeline, on disk first and then in memory.
+    pub(crate) fn set_replication_source(
+        &self,
+        followed: Option<(ReplicationSource, Timeline)>,
+    ) -> Result<(), PgError> {
+        if let Some((ReplicationSource { node, generation }, timeline)) = followed {
+            let file = PersistedSource { node, generation, timeline: Some(timeline) };
             let bytes = serde_json::to_vec(&file).unwrap_or_default();
             self.postgres.layout().write(&self.replication_source_path(), &bytes)?;
         } else {
@@ -188,7 +196,7 @@ impl Upstream {
         }
         let server_log_start = self.server_log.size();
         let mut tracked = self.tracker.lock();
-        tracked.source.set(followed, server_log_start);
+        tracked.source.set(followed.map(|(source, _)| source), server_log_start);
         tracked.role.clear_offline_wal_end();
         // Earlier observations do not reflect the new source. PostgreSQL is reconfigured only after this.
         tracked.changed_at = boot_now();
@@ -207,11 +215,11 @@ impl Upstream {
     }
 
     /// Records that WAL is about to be fetched from a standby, on disk first and then in memory.
-    pub(crate) fn record_wal_fetch_start(&self, from: ReplicationSource) -> Result<(), PgError> {
+    pub(crate) fn record_wal_fetch_start(&self, from: ReplicationSource, timeline: Timeline) -> Result<(), PgError> {
         // Take the position now: no WAL arrives before PostgreSQL is reconfigured, and all of it may arrive before the
         // next observation.
         let end = self.tracker.last_observation().live_facts().map(|live| live.lsn);
-        self.set_replication_source(Some(from))?;
+        self.set_replication_source(Some((from, timeline)))?;
         self.tracker.lock().source.fetch =
             Some(WalFetch { from, last_progress_at: boot_now(), end, has_received_wal: false });
         Ok(())
@@ -362,13 +370,13 @@ mod tests {
         let database = test_database(folder.path());
         let from = ReplicationSource { node: NodeId(3), generation: Generation(1) };
         database.process_observation(standby_observation(1, Some(100)));
-        database.source.record_wal_fetch_start(from).unwrap();
+        database.source.record_wal_fetch_start(from, Timeline(1)).unwrap();
         assert_eq!(database.source.wal_fetch_source_and_end(), None);
         database.process_observation(standby_observation(2, Some(200)));
         assert_eq!(database.source.wal_fetch_source_and_end(), Some((from, Lsn(200))));
         database.source.set_replication_source(None).unwrap();
         assert_eq!(database.source.wal_fetch_source_and_end(), None);
-        database.source.record_wal_fetch_start(from).unwrap();
+        database.source.record_wal_fetch_start(from, Timeline(1)).unwrap();
         database.process_observation(standby_observation(3, Some(200)));
         assert_eq!(database.source.wal_fetch_source_and_end(), None, "it brought nothing");
     }
@@ -379,12 +387,18 @@ mod tests {
         let known = test_database(folder.path());
         let path = known.postgres.layout().log_file();
         let mut log = std::fs::File::options().create(true).append(true).open(&path).unwrap();
-        known.source.record_wal_fetch_start(ReplicationSource { node: NodeId(3), generation: Generation(1) }).unwrap();
+        known
+            .source
+            .record_wal_fetch_start(ReplicationSource { node: NodeId(3), generation: Generation(1) }, Timeline(1))
+            .unwrap();
         writeln!(log, "{REMOVED_WAL_LINE}").unwrap();
         known.source.set_replication_source(None).unwrap();
         known
             .source
-            .set_replication_source(Some(ReplicationSource { node: NodeId(2), generation: Generation(2) }))
+            .set_replication_source(Some((
+                ReplicationSource { node: NodeId(2), generation: Generation(2) },
+                Timeline(1),
+            )))
             .unwrap();
         assert!(!detects_missing_wal(&known), "said by another");
         assert!(!detects_missing_wal(&test_database(folder.path())), "nor does it count after a daemon restart");
