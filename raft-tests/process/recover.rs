@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use hasup_chaos::process;
 use nix::sys::signal::Signal;
 use raft_tests::http::HttpRequest;
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
+use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::Value;
@@ -57,7 +57,9 @@ fn assert_lost_quorum_is_one_problem(node: &TestNode) {
     let codes: Vec<_> = verdict["problems"].as_array().unwrap().iter().map(|problem| &problem["code"]).collect();
     assert!(check.code == Some(2) && codes == ["no_quorum"], "{check:?}");
     let text = node.hasup(&["status"]).out;
-    assert!(text.lines().count() <= 15 && text.starts_with("Writes are blocked"), "{text}");
+    // Over IPv6, the nodes of a test compete for the local ports, which causes notes.
+    let sections: Vec<_> = text.split("\n\n").filter(|it| !(uses_ipv6() && it.starts_with("notes:"))).collect();
+    assert!(sections.join("\n\n").lines().count() <= 15 && text.starts_with("Writes are blocked"), "{text}");
     let metrics = HttpRequest::new(&node.api_address(), "GET /metrics").send().unwrap().text();
     let shown: Vec<_> = metrics.lines().filter(|it| it.starts_with("hasup_problem{") && it.ends_with(" 1")).collect();
     assert_eq!(
