@@ -54,7 +54,7 @@ impl LoopDisk {
     }
 
     fn fill(&self) {
-        let mut file = File::create(self.0.join("fill")).unwrap();
+        let mut file = File::options().create(true).append(true).open(self.0.join("fill")).unwrap();
         for size in [1 << 20, 1 << 12, 1] {
             while file.write_all(&vec![0; size]).is_ok() {}
         }
@@ -240,7 +240,11 @@ fn why_names_disk_memory_and_freeze_faults() {
         }
     }
     let at = hosts.wait_until_healthy();
-    hosts.disks[at].fill();
+    hosts.nodes[(at + 1) % 3].wait_for_status("another assignment", |status| {
+        // The file system frees the space that it had reserved once it has written the data back.
+        hosts.disks[at].fill();
+        status["active"].as_str().is_some_and(|active| active != hosts.nodes[at].name)
+    });
     hosts.wait_for_failover(at);
     fs::remove_file(hosts.disks[at].0.join("fill")).unwrap();
     // The daemon may have exited by itself.
