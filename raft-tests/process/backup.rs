@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, SystemTime};
 
 use raft_tests::http::HttpRequest;
@@ -119,7 +120,9 @@ impl Unmounted {
 
     /// Brings the target back. Panics if anything was written to the empty directory.
     pub(crate) fn mount(self) {
-        assert_eq!(fs::read_dir(&self.target).unwrap().count(), 0, "something was written to the empty mount point");
+        let written = Command::new("find").arg(&self.target).args(["-mindepth", "1", "-printf", "%T+ %P\n"]).output();
+        let written = String::from_utf8(written.unwrap().stdout).unwrap();
+        assert_eq!(fs::read_dir(&self.target).unwrap().count(), 0, "written to the empty mount point:\n{written}");
         fs::rename(self.aside.path(), &self.target).unwrap();
     }
 }
