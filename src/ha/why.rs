@@ -69,6 +69,8 @@ pub enum HostEventKind {
     SettingsRefused,
     /// The disk completed no writes.
     DiskStalled,
+    /// PostgreSQL accepted no new connections, which a stalled disk also causes.
+    NotAccepting,
     /// hasup exited with an error or could not start.
     Failed,
     /// Other nodes were unreachable.
@@ -82,7 +84,7 @@ pub enum HostEventKind {
 impl HostEventKind {
     /// All kinds of host events. If several could explain a role change, the first in this order is reported as the
     /// cause.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
         Self::OutOfMemory,
         Self::PowerLost,
         Self::Killed,
@@ -90,6 +92,7 @@ impl HostEventKind {
         Self::Trouble,
         Self::SettingsRefused,
         Self::DiskStalled,
+        Self::NotAccepting,
         Self::Failed,
         Self::NoContact,
         Self::ClockSet,
@@ -106,6 +109,7 @@ impl HostEventKind {
             Self::Killed => "killed",
             Self::StoodStill => "stood_still",
             Self::DiskStalled => "disk_stalled",
+            Self::NotAccepting => "not_accepting",
             Self::Failed => "failed",
             Self::NoContact => "no_contact",
             Self::ClockSet => "clock_set",
@@ -122,9 +126,12 @@ impl HostEventKind {
         };
         match reason {
             Some(ResignReason::Switchover | ResignReason::Stopping | ResignReason::PostgresShutDown) => false,
-            Some(PostgresCrashed) => matches!(self, Self::OutOfMemory | Self::Trouble),
+            Some(PostgresCrashed) => matches!(self, Self::OutOfMemory | Self::Trouble | Self::NotAccepting),
             Some(PostgresFailed | PromotionFailed | DiskFailed) => {
-                matches!(self, Self::OutOfMemory | Self::Trouble | Self::SettingsRefused | Self::DiskStalled)
+                matches!(
+                    self,
+                    Self::OutOfMemory | Self::Trouble | Self::SettingsRefused | Self::DiskStalled | Self::NotAccepting
+                )
             }
             None | Some(LeaseOver | Restarted | ServicesStopped | Superseded) => {
                 !matches!(self, Self::ClockSet | Self::CertificateEnded)
@@ -137,7 +144,7 @@ impl HostEventKind {
     fn causal_window_ms(self) -> u64 {
         match self {
             // These conditions persist, and PostgreSQL keeps running for a while.
-            Self::Trouble | Self::SettingsRefused => 600_000,
+            Self::Trouble | Self::NotAccepting | Self::SettingsRefused => 600_000,
             _ => 60_000,
         }
     }
@@ -153,7 +160,7 @@ impl HostEventKind {
                 "no hasup setting. Give PostgreSQL less memory (`hasup postgres set work_mem=…`, shared_buffers, \
                  max_connections), or add memory to the machine"
             }
-            Self::Trouble => "no hasup setting: the problem of the machine has to be corrected",
+            Self::Trouble | Self::NotAccepting => "no hasup setting: the problem of the machine has to be corrected",
             Self::SettingsRefused => "the one that PostgreSQL refuses: `hasup status` on that node names it",
             Self::Failed => {
                 "the one that the error names, if any. Before a restart, `hasup config check` shows whether hasup \
@@ -193,7 +200,9 @@ impl HostEventKind {
             }
             Self::DiskStalled => "It ended within `write_stall_limit`",
             Self::SettingsRefused => "PostgreSQL there accepts writes, but would not start again",
-            Self::OutOfMemory | Self::Trouble | Self::PowerLost => "PostgreSQL there accepts writes",
+            Self::OutOfMemory | Self::Trouble | Self::NotAccepting | Self::PowerLost => {
+                "PostgreSQL there accepts writes"
+            }
         }
     }
 }

@@ -154,6 +154,16 @@ fn earlier_incidents_on_the_active_node_are_not_the_cause() {
 }
 
 #[test]
+fn stalled_disk_is_the_cause_rather_than_the_refused_connections() {
+    let refused = host_event("n1", 2, HostEventKind::NotAccepting, "n1's PostgreSQL accepts no new connections");
+    let stalled = host_event("n1", 2, HostEventKind::DiskStalled, "the disk finished no write for 25 s");
+    let cause =
+        |seen: &[HostEvent]| explain_failover(Some(ResignReason::PostgresFailed), EventKind::Assigned, &[], seen).cause;
+    assert_eq!(cause(std::slice::from_ref(&refused)), refused.text);
+    assert!(cause(&[refused, stalled]).contains("finished no write"));
+}
+
+#[test]
 fn node_without_host_events_is_listed_as_missing() {
     let seen = host_event("n3", 2, HostEventKind::NoContact, "no contact with n1 for 9.0 s");
     let why = explain_failover(None, EventKind::Assigned, &[], &[seen]);

@@ -190,6 +190,7 @@ async fn monitor_host_events(cluster: Arc<Cluster>, machine: Arc<MachineMonitor>
         for trouble in now.troubles.difference(&last.troubles) {
             let sign = match trouble {
                 NodeCondition::SettingsRefused => HostEventKind::SettingsRefused,
+                NodeCondition::PostgresShut => HostEventKind::NotAccepting,
                 other if other.is_critical() => HostEventKind::Trouble,
                 _ => continue,
             };
