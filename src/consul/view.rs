@@ -10,7 +10,7 @@ use hasup_store::tables::catalog::{CatalogName, CatalogRecord, Health, StoredChe
 use hasup_store::tables::{ReplicatedState, TransactionStep};
 
 use crate::go::quoted;
-use crate::records::{CheckRecord, NodeRecord, ServiceAddress, ServiceRecord, decode_record};
+use crate::records::{CheckRecord, NodeRecord, ServiceAddress, ServiceRecord, decode_record, try_decode_record};
 use crate::registration::{CONNECT_PROXY_KIND, proxy_destination_service_name};
 use crate::reply::HttpError;
 
@@ -131,7 +131,8 @@ fn role_tag(state: &ReplicatedState, node: &str) -> &'static str {
 fn is_hidden_by_role(state: &ReplicatedState, check: &CheckView) -> bool {
     let placement = || {
         let service = state.catalog.services.get(&(check.node.clone(), check.service_id.as_str().into()))?;
-        Some(decode_record::<ServiceRecord>(&service.record.body).managed)
+        // The check of an unreadable record stays visible.
+        try_decode_record::<ServiceRecord>(&service.record.body).map(|record| record.managed)
     };
     let is_elsewhere = |placement: String| ![role_tag(state, &check.node), "everywhere"].contains(&placement.as_str());
     check.record.is_managed && placement().is_some_and(is_elsewhere)
