@@ -9,7 +9,7 @@ use hasup_base::types::NodeId;
 use serde::{Deserialize, Serialize};
 
 use crate::message::Message;
-use crate::tracker::{Finding, Observation, Severity, legacy_key};
+use crate::tracker::{Finding, Observation, Severity, text_key};
 
 /// The limits of the queue and of the open problems. With texts of the maximum size, both still fit into one record of
 /// the store.
@@ -167,13 +167,13 @@ impl Outbox {
     pub fn report(&mut self, reporter: &Reporter, seen: &Observation) {
         for (key, finding) in &seen.lasting {
             // A problem that was opened before or during an upgrade keeps its key, and so its id.
-            let legacy = legacy_key(&finding.text);
+            let legacy = text_key(&finding.text);
             let is_legacy =
                 !self.open.contains_key(key) && (reporter.has_older_members || self.open.contains_key(&legacy));
             self.report_problem(reporter, if is_legacy { &legacy } else { key }, finding);
         }
         let findings = seen.lasting.iter().chain(&seen.pending);
-        let keys: BTreeSet<String> = findings.flat_map(|(key, it)| [key.clone(), legacy_key(&it.text)]).collect();
+        let keys: BTreeSet<String> = findings.flat_map(|(key, it)| [key.clone(), text_key(&it.text)]).collect();
         let mut resolved = Vec::new();
         self.open.retain(|key, problem| {
             let is_seen = keys.contains(key);

@@ -90,9 +90,9 @@ pub fn headline(text: &str) -> String {
     truncate(words.join(" ").trim_end_matches(['.', ',', ':', ';']), KEY_BYTES_MAX)
 }
 
-/// Returns the key that releases before 0.18.0 give the problem that `text` describes: its headline without quantities
-/// and their units.
-pub(crate) fn legacy_key(text: &str) -> String {
+/// Returns a key for the problem that `text` describes: its headline without quantities and their units. Releases before
+/// 0.18.0 identify all problems by it.
+pub fn text_key(text: &str) -> String {
     let is_quantity = |word: &str| {
         let is_address = word.split('/').next().is_some_and(|address| address.parse::<IpAddr>().is_ok());
         // A time is a quantity, but a name such as `1db` is not.
@@ -220,7 +220,7 @@ mod tests {
             ("db2: PostgreSQL does not start (a, b: c). Hint", "db2: PostgreSQL does not start (d). Other"),
         ];
         for (first, second) in same {
-            assert_eq!(legacy_key(first), legacy_key(second));
+            assert_eq!(text_key(first), text_key(second));
         }
         let different = [
             ("db2 is unreachable: x", "db3 is unreachable: x"),
@@ -230,7 +230,7 @@ mod tests {
             ("address 10.0.0.5/24 is missing", "address 10.0.0.6/24 is missing"),
         ];
         for (first, second) in different {
-            assert_ne!(legacy_key(first), legacy_key(second));
+            assert_ne!(text_key(first), text_key(second));
         }
     }
 
@@ -242,7 +242,7 @@ mod tests {
             let text: String = (0..random.next_u32() % 900).map(|_| pieces[random.next_u32() as usize % 12]).collect();
             let line = Finding::new(Severity::Warning, &text).text;
             assert!(line.len() <= TEXT_BYTES_MAX && !line.contains(['\n', '\u{1b}', '\u{202e}']), "{text:?}");
-            assert!(legacy_key(&line).len() <= KEY_BYTES_MAX, "{text:?}");
+            assert!(text_key(&line).len() <= KEY_BYTES_MAX, "{text:?}");
         }
     }
 

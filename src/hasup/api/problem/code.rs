@@ -134,7 +134,7 @@ problem_codes! {
     DatabaseForeign = "database_foreign", "mount the right one";
     /// A setting makes transactions read-only.
     DatabaseReadOnly = "database_read_only", "reset that setting";
-    /// A node's record of foreign timelines is unreadable.
+    /// It is unknown whether a node's database has diverged.
     TimelinesUnknown = "timelines_unknown", "run `hasup nodes rebuild`";
     /// PostgreSQL refuses a setting.
     SettingsRejected = "settings_rejected", "correct the setting";
@@ -226,6 +226,23 @@ problem_codes! {
     UpdatePostponed = "update_postponed", "correct what it waits for";
     /// Some nodes update without the lock.
     UpdatesUncoordinated = "updates_uncoordinated", "run `hasup updates enable` there";
+}
+
+impl ProblemCode {
+    /// Returns whether one subject can have several unrelated problems with this code.
+    pub(super) fn may_repeat(self) -> bool {
+        matches!(
+            self,
+            Self::RecordUnreadable
+                | Self::CollationMismatch
+                | Self::SoftwareMissing
+                | Self::SettingsRejected
+                | Self::ReplicationSlot
+                | Self::BackupNodeUnfit
+                | Self::UpdatePostponed
+                | Self::Unknown
+        )
+    }
 }
 
 #[cfg(test)]
