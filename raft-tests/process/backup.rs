@@ -108,6 +108,8 @@ pub(crate) fn metric(node: &TestNode, name: &str) -> Option<u64> {
 pub(crate) struct Unmounted {
     target: PathBuf,
     aside: TempDir,
+    /// The time by which writes that had already found the target have ended, in Unix seconds.
+    settled_at: u64,
 }
 
 impl Unmounted {
@@ -115,14 +117,18 @@ impl Unmounted {
         let aside = TempDir::new().unwrap();
         fs::rename(target, aside.path()).unwrap();
         fs::rename(postgres_dir().keep(), target).unwrap();
-        Self { target: target.to_owned(), aside }
+        Self { target: target.to_owned(), aside, settled_at: now_ms() / 1000 + 2 }
     }
 
-    /// Brings the target back. Panics if anything was written to the empty directory.
+    /// Brings the target back. Panics if a new write went to the empty directory.
     pub(crate) fn mount(self) {
-        let written = Command::new("find").arg(&self.target).args(["-mindepth", "1", "-printf", "%T+ %P\n"]).output();
-        let written = String::from_utf8(written.unwrap().stdout).unwrap();
-        assert_eq!(fs::read_dir(&self.target).unwrap().count(), 0, "written to the empty mount point:\n{written}");
+        let since = format!("@{}", self.settled_at);
+        let written =
+            Command::new("find").arg(&self.target).args(["-mindepth", "1", "-newermt", &since]).output().unwrap();
+        assert!(written.status.success() && written.stdout.is_empty(), "written to the empty mount point: {written:?}");
+        fs::read_dir(&self.target).unwrap().map(|entry| entry.unwrap().path()).for_each(|path| {
+            fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)).unwrap();
+        });
         fs::rename(self.aside.path(), &self.target).unwrap();
     }
 }

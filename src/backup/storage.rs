@@ -236,7 +236,9 @@ impl Storage {
     async fn write_marked(&self, key: &str, source: Source) -> Result<(), Failure> {
         check_key(key)?;
         self.require_marker().await?;
-        self.write(key, source).await
+        self.write(key, source).await?;
+        // If the target was unmounted meanwhile, the object may be in the empty mount point.
+        self.require_marker().await
     }
 
     async fn write(&self, key: &str, source: Source) -> Result<(), Failure> {
