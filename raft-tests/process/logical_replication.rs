@@ -220,6 +220,8 @@ fn logical_consumer_keeps_reading_through_failovers_and_switchovers() {
             "select count(*) from pg_replication_slots where slot_name = 'changes' and synced and not temporary";
         let deadline = Instant::now() + CONSUMER_TIMEOUT;
         for standby in (0..3).filter(|index| *index != now).map(|index| &nodes[index]) {
+            // A former active node is a standby before it is rewound.
+            standby.wait_for_status("replication", |status| status["postgres"]["is_streaming"] == true);
             while standby.sql(copied) != "1" {
                 // The slots are synchronized to standbys only while the consumer confirms changes.
                 nodes[now].sql(&format!("insert into kept values ({row})"));

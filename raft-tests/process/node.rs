@@ -212,8 +212,12 @@ impl TestNode {
                 return String::from_utf8_lossy(&ended.stdout).trim_end().to_owned();
             }
             let told = String::from_utf8_lossy(&ended.stderr);
-            let is_coming =
-                ["the database system is starting up", "not yet accepting connections", "No such file or directory"];
+            let is_coming = [
+                "the database system is starting up",
+                "not yet accepting connections",
+                "No such file or directory",
+                "Connection refused",
+            ];
             let is_coming = is_coming.iter().any(|words| told.contains(words));
             assert!(is_coming && Instant::now() < deadline, "{statement}: {ended:?}");
             poll_delay();
