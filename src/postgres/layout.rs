@@ -372,8 +372,15 @@ impl PostgresLayout {
 
     /// Removes `standby.signal` durably, for a start that must accept writes.
     pub fn remove_standby_signal(&self) -> Result<(), PgError> {
+        remove_file(&self.pgdata.join(STANDBY_SIGNAL_TARGET))?;
         remove_file(&self.standby_signal())?;
         sync_dir(&self.pgdata)
+    }
+
+    /// Returns whether a promotion or an operator has removed `standby.signal`. Both leave the target of the symlink,
+    /// which a rewound, copied or restored database does not have.
+    pub fn was_standby_signal_removed(&self) -> Result<bool, PgError> {
+        Ok(exists(&self.pgdata.join(STANDBY_SIGNAL_TARGET))? && !exists(&self.standby_signal())?)
     }
 
     /// Replaces the `standby.signal` symlink with a regular file. Needed for `pg_rewind`, which does not treat a

@@ -35,6 +35,7 @@ mod settings;
 pub(crate) mod slots;
 pub(crate) mod source;
 mod startup;
+mod timeline_limit;
 mod tracker;
 pub(crate) mod user_slots;
 mod warnings;
@@ -70,6 +71,7 @@ use self::server_log::ServerLog;
 use self::settings::PostgresStartSettingsValidator;
 use self::source::Upstream;
 use self::startup::PostgresStartupMonitor;
+use self::timeline_limit::TimelineLimit;
 use self::tracker::PostgresStateTracker;
 use self::warnings::PostgresWarnings;
 pub(crate) use failure::PostgresFailureKind;
@@ -105,6 +107,7 @@ pub(crate) struct LocalDatabase {
     pub(crate) requirements: Arc<RequirementsChecker>,
     pub(crate) maintenance: Arc<Maintenance>,
     pub(crate) foreign_timelines: Arc<ForeignTimelines>,
+    pub(crate) timeline_limit: TimelineLimit,
     pub(crate) history: TimelineHistoryTracker,
     pub(crate) source: Upstream,
     pub(crate) startup: PostgresStartupMonitor,
@@ -152,6 +155,7 @@ impl LocalDatabase {
         ));
         let database = Self {
             switch_journal: SwitchJournalFile::load(Arc::clone(&postgres))?,
+            timeline_limit: TimelineLimit::new(Arc::clone(&postgres)),
             postgres,
             began_at: boot_now(),
             tracker,
@@ -172,14 +176,34 @@ impl LocalDatabase {
             lowers_settings_at_stop: AtomicBool::new(false),
         };
         database.migrate_standby_signal();
-        let followed_timeline = database.source.load_replication_source();
+        database.source.load_replication_source();
         database.foreign_timelines.load_foreign_timeline();
         database.history.load_rebuild_source();
-        if let Some(Err(error)) = followed_timeline.map(|it| database.history.detect_promotion_while_stopped(it)) {
-            // The node must start, and so vote, even with a full or failed disk.
+        let mut checked = database.record_outside_promotion();
+        if !database.is_following() {
+            checked = checked.and_then(|()| database.timeline_limit.create_if_missing());
+        }
+        if let Err(error) = checked {
+            // The node must start, and so vote, even with a full or failed disk. PostgreSQL waits for the check.
             tracing::warn!(%error, "could not check whether PostgreSQL was promoted while hasup was stopped");
         }
         Ok(database)
+    }
+
+    fn is_following(&self) -> bool {
+        self.tracker.lock().source.followed().is_some()
+    }
+
+    /// Records durably whether the database was promoted without hasup. It must succeed before `standby.signal` is
+    /// restored: the cluster may have given the same number to a timeline of its own, and the two then look alike (L13).
+    pub(crate) fn record_outside_promotion(&self) -> Result<(), PgError> {
+        if let Some(promotion) = self.timeline_limit.find_outside_promotion(self.is_following())?
+            && self.foreign_timelines.record_outside_promotion(promotion)
+        {
+            tracing::warn!("the standby mode of PostgreSQL was ended outside hasup, so the database needs a rebuild");
+            self.history.clear_history_comparison();
+        }
+        self.foreign_timelines.save()
     }
 
     /// Converts a `standby.signal` file left by an earlier release to the current form. PostgreSQL may run for months

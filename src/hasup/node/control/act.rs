@@ -153,7 +153,10 @@ impl StepExecutor {
             Step::StopWalReceiver { .. } => self.stop_wal_receiver().await,
             Step::Fence { .. } => self.fence_postgres().await,
             Step::DisarmGuard { generation } => Ok(self.guard.client()?.disarm(generation).await?),
-            Step::CreateStandbySignal => Ok(self.database.postgres.layout().put_standby_signal()?),
+            Step::CreateStandbySignal => {
+                self.database.record_outside_promotion()?;
+                Ok(self.database.postgres.layout().put_standby_signal()?)
+            }
             Step::StartPostgres => self.start_postgres().await,
             Step::StartMinorityWrites { generation } => {
                 self.spawn_postgres_job(PostgresJob::Starting, move |executor, place| async move {
@@ -316,6 +319,11 @@ impl StepExecutor {
             self.database.postgres.revoke_replication(limit).await?;
         }
         let fetched = self.database.source.wal_fetch_source_and_end();
+        if let Err(error) = self.database.record_outside_promotion() {
+            // The revocation must proceed. PostgreSQL's next start waits for the check.
+            tracing::warn!(%error, "could not check whether PostgreSQL was promoted without hasup");
+        }
+        self.database.timeline_limit.reset()?;
         self.database.source.set_replication_source(None)?;
         self.database.invalidate_observations();
         if let Some((from, until)) = fetched {
@@ -346,8 +354,9 @@ impl StepExecutor {
 
     fn follow_upstream(&self, followed: ReplicationSource) -> Result<(), StepError> {
         let follow = self.replication_config_for(followed)?;
+        self.database.timeline_limit.set(self.cluster_timeline())?;
         // Record this first, so that after a crash in between, a revocation still knows that a WAL receiver may exist.
-        self.database.source.set_replication_source(Some((followed, self.cluster_timeline())))?;
+        self.database.source.set_replication_source(Some(followed))?;
         self.database.postgres.follow(&follow)?;
         self.database.invalidate_observations();
         Ok(())
@@ -359,9 +368,8 @@ impl StepExecutor {
         // A fetch that cannot start, perhaps for lack of space, must delay this node's position report only for a
         // limited time.
         self.database.source.record_wal_fetch_attempt();
-        self.database
-            .source
-            .record_wal_fetch_start(ReplicationSource { node: from, generation: under }, self.cluster_timeline())?;
+        self.database.timeline_limit.set(self.cluster_timeline())?;
+        self.database.source.record_wal_fetch_start(ReplicationSource { node: from, generation: under })?;
         self.database.postgres.follow(&UpstreamConfig {
             generation: under,
             source,
@@ -438,6 +446,7 @@ impl StepExecutor {
         // knows no lease.
         let trigger = async {
             self.reject_stale_step(&Step::Promote { generation, timeline })?;
+            self.database.timeline_limit.set(timeline)?;
             self.guard.client()?.promote(generation).await?;
             Ok(())
         };
@@ -680,7 +689,9 @@ impl StepExecutor {
             // PostgreSQL was started manually, outside the guard.
             self.guard.client()?.stop(StopMode::Immediate { kill_after: SIGKILL_DELAY }).await?;
         }
+        self.database.record_outside_promotion()?;
         let spec = required_settings::prepare_start(&self.database.postgres, None, &members).await?;
+        self.database.timeline_limit.reset()?;
         let promoted = self.cluster.store.state().assignment.as_ref().map(|record| record.value.promoted);
         let may_end_again = self.database.startup.diagnose_and_record_previous_exit(promoted);
         self.database.source.set_replication_source(None)?;

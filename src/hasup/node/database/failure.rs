@@ -21,6 +21,8 @@ pub(crate) enum PostgresFailureKind {
     Startup,
     /// PostgreSQL does not receive the active node's data, whether or not it is running.
     Replication,
+    /// The WAL receiver reports an error, although the active node is reachable.
+    Connection,
 }
 
 #[derive(Debug, Clone)]
@@ -83,7 +85,9 @@ impl PostgresFailureTracker {
                 let started_at = self.tracker.lock().startup.started_at();
                 started_at.is_none_or(|at| observation.started_at.since(at) > STABLE_UPTIME)
             }
-            PostgresFailureKind::Replication => !live.in_recovery || observation.is_streaming(),
+            PostgresFailureKind::Replication | PostgresFailureKind::Connection => {
+                !live.in_recovery || observation.is_streaming()
+            }
         }
     }
 }

@@ -119,25 +119,6 @@ impl TimelineHistoryTracker {
         }
     }
 
-    /// Records a foreign timeline if this standby, which followed `followed`, was promoted while hasup was not running.
-    ///
-    /// hasup forgets the source before it promotes. This must be checked before PostgreSQL starts, because the cluster may
-    /// have given the same number to a timeline of its own, and the two then look alike (L13).
-    pub(super) fn detect_promotion_while_stopped(&self, followed: Timeline) -> Result<(), PgError> {
-        let wal_dir = self.postgres.layout().wal_dir();
-        if self.postgres.has_standby_signal() || !is_dir(&wal_dir)? {
-            return Ok(());
-        }
-        let newest = timeline_history::newest_real_history(&timeline_history::read_all_histories(&wal_dir)?).timeline;
-        // A rebuild leaves no `standby.signal` either.
-        if Some(newest) > self.rebuild_source_timeline().max(Some(followed)) {
-            tracing::warn!("PostgreSQL was promoted to timeline {newest} while hasup was stopped, so it is rebuilt");
-            self.clear_history_comparison();
-            self.foreign_timelines.record_manual_promotion(newest)?;
-        }
-        Ok(())
-    }
-
     /// Returns the result of the last history comparison, with the generation under which the compared primary was
     /// promoted.
     pub(crate) fn lineage(&self) -> Option<(Generation, TimelineComparison)> {

@@ -10,6 +10,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use hasup_base::sys::optional;
 use hasup_base::types::{Timeline, WalPosition};
@@ -20,6 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::LocalDatabase;
 use super::guard_link::GuardLink;
+use super::timeline_limit::OutsidePromotion;
 use crate::node::cluster::Cluster;
 
 /// The persisted record of a local timeline that is not the cluster's, such as one created by a promotion outside
@@ -32,19 +34,21 @@ pub(crate) struct ForeignTimeline {
     is_abandoned: bool,
 }
 
-/// The substitute for an unreadable record. No timeline counts as the cluster's, so the node reports no WAL position.
-/// A guess could be too high or too low, and either may lose commits in a failover.
+/// The record if it is unknown which timelines are foreign. None counts as the cluster's, so the node reports no WAL
+/// position. A guess could be too high or too low, and either may lose commits in a failover.
 const UNKNOWN_TIMELINES: ForeignTimeline = ForeignTimeline { timeline: Timeline(0), is_abandoned: true };
 
 /// Tracks the local timelines that are not part of the cluster's history.
 pub(crate) struct ForeignTimelines {
     postgres: Arc<Postgres>,
     record: Mutex<Option<ForeignTimeline>>,
+    /// Whether the record is newer than its file.
+    is_unsaved: AtomicBool,
 }
 
 impl ForeignTimelines {
     pub(super) fn new(postgres: Arc<Postgres>) -> Self {
-        Self { postgres, record: Mutex::default() }
+        Self { postgres, record: Mutex::default(), is_unsaved: AtomicBool::new(false) }
     }
 
     /// Loads the record of a foreign timeline that an earlier daemon incarnation persisted.
@@ -55,12 +59,13 @@ impl ForeignTimelines {
         });
     }
 
-    /// Returns the warning for operators if the record of a foreign timeline could not be read.
+    /// Returns the warning for operators if it is unknown which timelines are foreign.
     pub(crate) fn warning(&self) -> Option<String> {
         (*self.record.lock() == Some(UNKNOWN_TIMELINES)).then(|| {
             format!(
-                "{} is damaged or unreadable, so the database may have diverged from the cluster's. It neither \
-                 replicates nor becomes active. Run `hasup nodes rebuild` with the name of this node",
+                "{} is damaged, or records that standby.signal was removed outside hasup, so the database may have \
+                 diverged from the cluster's. It neither replicates nor becomes active. Run `hasup nodes rebuild` with \
+                 the name of this node. If no other copy of the database is left, delete that file and restart hasup",
                 self.foreign_timeline_path().display()
             )
         })
@@ -72,18 +77,37 @@ impl ForeignTimelines {
 
     /// Records that `timeline` was created by a promotion outside hasup. Returns whether that was not yet known.
     pub(crate) fn record_manual_promotion(&self, timeline: Timeline) -> Result<bool, PgError> {
-        if self.has_abandoned_timelines() {
-            // The new timeline is later than the abandoned ones, so it is already covered.
-            return Ok(false);
-        }
-        let found = Some(ForeignTimeline { timeline, is_abandoned: false });
-        let is_new = std::mem::replace(&mut *self.record.lock(), found) != found;
-        if is_new {
-            self.postgres
-                .layout()
-                .write(&self.foreign_timeline_path(), &serde_json::to_vec(&found).unwrap_or_default())?;
-        }
+        let is_new = self.record_outside_promotion(OutsidePromotion::To(timeline));
+        self.save()?;
         Ok(is_new)
+    }
+
+    /// Records `promotion` in memory. Returns whether it is new.
+    pub(super) fn record_outside_promotion(&self, promotion: OutsidePromotion) -> bool {
+        let mut record = self.record.lock();
+        let found = match (promotion, *record) {
+            (OutsidePromotion::To(timeline), None) => ForeignTimeline { timeline, is_abandoned: false },
+            // After a second promotion, all timelines from the first on are foreign.
+            (OutsidePromotion::To(timeline), Some(known)) => ForeignTimeline {
+                timeline: timeline.min(known.timeline),
+                is_abandoned: known.is_abandoned || timeline != known.timeline,
+            },
+            (OutsidePromotion::Unknown, known) => known.unwrap_or(UNKNOWN_TIMELINES),
+        };
+        let is_new = record.replace(found) != Some(found);
+        self.is_unsaved.fetch_or(is_new, Ordering::Relaxed);
+        is_new
+    }
+
+    /// Writes the record to its file, if that has not succeeded yet.
+    pub(super) fn save(&self) -> Result<(), PgError> {
+        let record = *self.record.lock();
+        if let Some(record) = record.filter(|_| self.is_unsaved.load(Ordering::Relaxed)) {
+            let bytes = serde_json::to_vec(&record).unwrap_or_default();
+            self.postgres.layout().write(&self.foreign_timeline_path(), &bytes)?;
+            self.is_unsaved.store(false, Ordering::Relaxed);
+        }
+        Ok(())
     }
 
     /// Records that the timelines from `first` on belong to an abandoned history, on disk first and then in memory.
@@ -164,8 +188,8 @@ fn runs_without_write_permission(guard: &GuardStatus, observed: Option<PostgresP
 
 #[cfg(test)]
 mod tests {
-    use hasup_base::types::{BootTime, Generation, Lsn, NodeId};
-    use hasup_ha::view::{ReplicationSource, TimelineComparison};
+    use hasup_base::types::{BootTime, Generation, Lsn};
+    use hasup_ha::view::TimelineComparison;
     use hasup_postgres::TimelineHistory;
 
     use super::super::LocalDatabase;
@@ -235,23 +259,14 @@ mod tests {
     }
 
     #[test]
-    fn promotion_while_hasup_was_stopped_is_found_only_on_a_follower_without_standby_signal() {
-        let cases = [(Some(2), false, true), (Some(2), true, false), (Some(3), false, false), (None, false, false)];
-        for (followed, has_signal, is_foreign) in cases {
-            let folder = tempfile::tempdir().unwrap();
-            let known = test_database(folder.path());
-            let (layout, source) =
-                (known.postgres.layout(), ReplicationSource { node: NodeId(2), generation: Generation(4) });
-            std::fs::create_dir_all(layout.wal_dir()).unwrap();
-            layout.write(&layout.wal_dir().join("00000003.history"), b"1\t0/100\tx\n2\t0/200\tx\n").unwrap();
-            if has_signal {
-                layout.write(&layout.standby_signal(), b"").unwrap();
-            }
-            known.source.set_replication_source(followed.map(|it| (source, Timeline(it)))).unwrap();
-            let is_shared =
-                test_database(folder.path()).foreign_timelines.is_cluster_timeline(Timeline(3), Timeline(4));
-            assert_eq!(is_shared, !is_foreign, "{followed:?}, {has_signal}");
+    fn second_manual_promotion_keeps_the_first_timeline_foreign() {
+        let folder = tempfile::tempdir().unwrap();
+        let known = test_database(folder.path());
+        for timeline in [3, 4] {
+            assert!(known.foreign_timelines.record_manual_promotion(Timeline(timeline)).unwrap());
         }
+        let known = test_database(folder.path()).foreign_timelines;
+        assert_eq!([2, 3, 4].map(|it| known.is_cluster_timeline(Timeline(it), Timeline(5))), [true, false, false]);
     }
 
     /// A standby may follow the source of its last rebuild before its WAL position is known.

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::optional;
-use hasup_base::types::{BootTime, Generation, Lsn, NodeId, Timeline};
+use hasup_base::types::{BootTime, Generation, Lsn, NodeId};
 use hasup_ha::view::ReplicationSource;
 use hasup_postgres::observe::ReplicationStatus;
 use hasup_postgres::{PgError, Postgres};
@@ -35,9 +35,6 @@ const REPLAY_BLOCKED_THRESHOLD: Duration = Duration::from_secs(1);
 pub(crate) struct PersistedSource {
     node: NodeId,
     generation: Generation,
-    /// The cluster's timeline at the time, beyond which this source cannot lead. Since 0.18.0.
-    #[serde(default)]
-    timeline: Option<Timeline>,
 }
 
 /// The node that the WAL receiver may stream from, and the WAL fetch in progress.
@@ -163,32 +160,28 @@ impl Upstream {
         Self { postgres, tracker, server_log, failures }
     }
 
-    /// Loads the replication source that an earlier daemon incarnation persisted. Returns the timeline that it followed.
-    pub(super) fn load_replication_source(&self) -> Option<Timeline> {
+    /// Loads the replication source that an earlier daemon incarnation persisted.
+    pub(super) fn load_replication_source(&self) {
         let persisted = optional::read_json(self.replication_source_path()).unwrap_or_else(|error| {
             tracing::warn!(%error, "the source of the WAL receiver is unknown, so the receiver is restarted");
             // A receiver may be running (L9). No assignment has this source, so the control loop stops it.
-            Some(PersistedSource { node: NodeId(0), generation: Generation(0), timeline: None })
+            Some(PersistedSource { node: NodeId(0), generation: Generation(0) })
         });
         let followed =
             persisted.as_ref().map(|file| ReplicationSource { node: file.node, generation: file.generation });
         // Earlier lines of the server log may concern another source. PostgreSQL repeats those that still apply.
         let server_log_start = self.server_log.size();
         self.tracker.lock().source.set(followed, server_log_start);
-        persisted?.timeline
     }
 
     fn replication_source_path(&self) -> std::path::PathBuf {
         self.postgres.layout().config_dir().join("follows.json")
     }
 
-    /// Sets the node that the WAL receiver may stream from, with the cluster's timeline, on disk first and then in memory.
-    pub(crate) fn set_replication_source(
-        &self,
-        followed: Option<(ReplicationSource, Timeline)>,
-    ) -> Result<(), PgError> {
-        if let Some((ReplicationSource { node, generation }, timeline)) = followed {
-            let file = PersistedSource { node, generation, timeline: Some(timeline) };
+    /// Sets the node that the WAL receiver may stream from, on disk first and then in memory.
+    pub(crate) fn set_replication_source(&self, followed: Option<ReplicationSource>) -> Result<(), PgError> {
+        if let Some(ReplicationSource { node, generation }) = followed {
+            let file = PersistedSource { node, generation };
             let bytes = serde_json::to_vec(&file).unwrap_or_default();
             self.postgres.layout().write(&self.replication_source_path(), &bytes)?;
         } else {
@@ -196,7 +189,7 @@ impl Upstream {
         }
         let server_log_start = self.server_log.size();
         let mut tracked = self.tracker.lock();
-        tracked.source.set(followed.map(|(source, _)| source), server_log_start);
+        tracked.source.set(followed, server_log_start);
         tracked.role.clear_offline_wal_end();
         // Earlier observations do not reflect the new source. PostgreSQL is reconfigured only after this.
         tracked.changed_at = boot_now();
@@ -215,11 +208,11 @@ impl Upstream {
     }
 
     /// Records that WAL is about to be fetched from a standby, on disk first and then in memory.
-    pub(crate) fn record_wal_fetch_start(&self, from: ReplicationSource, timeline: Timeline) -> Result<(), PgError> {
+    pub(crate) fn record_wal_fetch_start(&self, from: ReplicationSource) -> Result<(), PgError> {
         // Take the position now: no WAL arrives before PostgreSQL is reconfigured, and all of it may arrive before the
         // next observation.
         let end = self.tracker.last_observation().live_facts().map(|live| live.lsn);
-        self.set_replication_source(Some((from, timeline)))?;
+        self.set_replication_source(Some(from))?;
         self.tracker.lock().source.fetch =
             Some(WalFetch { from, last_progress_at: boot_now(), end, has_received_wal: false });
         Ok(())
@@ -238,6 +231,10 @@ impl Upstream {
     /// (L19). Other errors of the WAL receiver are recorded as failures only if the active node is reachable
     /// (`is_heard`).
     pub(crate) fn detect_wal_removed_by_source(&self, active: NodeId, promoted: Generation, is_heard: bool) {
+        if !is_heard {
+            // The error only showed that the active node was going down.
+            self.failures.clear_failure(PostgresFailureKind::Connection);
+        }
         let now = boot_now();
         let is_streaming = self.tracker.last_observation().is_streaming();
         let from = {
@@ -262,7 +259,7 @@ impl Upstream {
             self.tracker.wake_control_loop();
         } else if let Some(said) = find_wal_receiver_error(&log).filter(|_| is_heard) {
             self.failures.record_failure(
-                PostgresFailureKind::Replication,
+                PostgresFailureKind::Connection,
                 &format!("PostgreSQL gets no WAL from the active node: {said}"),
             );
         }
@@ -365,18 +362,29 @@ mod tests {
     }
 
     #[test]
+    fn connection_error_ends_when_the_active_node_is_unreachable() {
+        let folder = tempfile::tempdir().unwrap();
+        let database = test_database(folder.path());
+        database.failures.record_failure(PostgresFailureKind::Connection, "no WAL");
+        for is_heard in [true, false] {
+            database.source.detect_wal_removed_by_source(NodeId(2), Generation(2), is_heard);
+            assert_eq!(database.failures.has_unresolved_failure(), is_heard);
+        }
+    }
+
+    #[test]
     fn fetch_is_reported_even_if_all_wal_arrives_between_two_observations() {
         let folder = tempfile::tempdir().unwrap();
         let database = test_database(folder.path());
         let from = ReplicationSource { node: NodeId(3), generation: Generation(1) };
         database.process_observation(standby_observation(1, Some(100)));
-        database.source.record_wal_fetch_start(from, Timeline(1)).unwrap();
+        database.source.record_wal_fetch_start(from).unwrap();
         assert_eq!(database.source.wal_fetch_source_and_end(), None);
         database.process_observation(standby_observation(2, Some(200)));
         assert_eq!(database.source.wal_fetch_source_and_end(), Some((from, Lsn(200))));
         database.source.set_replication_source(None).unwrap();
         assert_eq!(database.source.wal_fetch_source_and_end(), None);
-        database.source.record_wal_fetch_start(from, Timeline(1)).unwrap();
+        database.source.record_wal_fetch_start(from).unwrap();
         database.process_observation(standby_observation(3, Some(200)));
         assert_eq!(database.source.wal_fetch_source_and_end(), None, "it brought nothing");
     }
@@ -387,18 +395,12 @@ mod tests {
         let known = test_database(folder.path());
         let path = known.postgres.layout().log_file();
         let mut log = std::fs::File::options().create(true).append(true).open(&path).unwrap();
-        known
-            .source
-            .record_wal_fetch_start(ReplicationSource { node: NodeId(3), generation: Generation(1) }, Timeline(1))
-            .unwrap();
+        known.source.record_wal_fetch_start(ReplicationSource { node: NodeId(3), generation: Generation(1) }).unwrap();
         writeln!(log, "{REMOVED_WAL_LINE}").unwrap();
         known.source.set_replication_source(None).unwrap();
         known
             .source
-            .set_replication_source(Some((
-                ReplicationSource { node: NodeId(2), generation: Generation(2) },
-                Timeline(1),
-            )))
+            .set_replication_source(Some(ReplicationSource { node: NodeId(2), generation: Generation(2) }))
             .unwrap();
         assert!(!detects_missing_wal(&known), "said by another");
         assert!(!detects_missing_wal(&test_database(folder.path())), "nor does it count after a daemon restart");
