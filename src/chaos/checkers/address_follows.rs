@@ -38,7 +38,12 @@ pub fn address_follows(blows: &[InjectedFault<'_>], end: BootTime, all: &Journal
         let before = all.address_responses.iter().rfind(|met| met.span.answered < blow.at).map(|met| met.generation);
         let is_next = |met: &&AddressResponse| met.span.sent >= blow.at && Some(met.generation) > before;
         let took = all.address_responses.iter().find(is_next).map(|met| met.span.answered.since(blow.at));
-        if blow.at + limit <= end && took.is_none_or(|took| took > limit) {
+        // A fault that ends within the lease moves nothing.
+        let mut later_rows =
+            outside.acknowledged().filter(|row| (blow.at..=blow.at + limit).contains(&row.span.sent)).peekable();
+        let has_kept_role =
+            blow.until.is_some() && later_rows.peek().is_some() && later_rows.all(|row| row.node == blow.host);
+        if !has_kept_role && blow.at + limit <= end && took.is_none_or(|took| took > limit) {
             let told =
                 took.map_or_else(|| "never led".to_owned(), |took| format!("led after {} ms", fractional_millis(took)));
             let (step, on, limit) = (blow.step, blow.host, fractional_millis(limit));
@@ -59,8 +64,12 @@ mod tests {
     /// Returns the findings for a journal in which n1 responds until it crashes at 10 s, followed by the responses in
     /// `after`.
     fn findings_for(after: &[(&str, u64, u64)]) -> Vec<String> {
+        findings_if_next_writer_is("n2", after)
+    }
+
+    fn findings_if_next_writer_is(next: &str, after: &[(&str, u64, u64)]) -> Vec<String> {
         let line = |kind: &str, ms: u64, rest: String| format!("{kind} {0} {0} {rest}\n", ms * 1_000_000);
-        let mut text = line("row", 9_990, "k1 n1 1 ok".into()) + &line("row", 12_400, "k2 n2 2 ok".into());
+        let mut text = line("row", 9_990, "k1 n1 1 ok".into()) + &line("row", 12_400, format!("k2 {next} 2 ok"));
         for (node, generation, ms) in [("n1", 1, 9_000), ("n1", 1, 9_900)].iter().chain(after) {
             text += &line("met", *ms, format!("{node} {generation}"));
         }
@@ -70,7 +79,7 @@ mod tests {
             step: "crash active",
             host: "n1",
             at,
-            until: None,
+            until: Some(BootTime::from_millis(11_000)),
             forces_failover: true,
             is_switchover: false,
             predicted_gap: Some(PREDICTED_GAP),
@@ -83,6 +92,11 @@ mod tests {
         assert_eq!(findings_for(&[("n2", 2, 12_500), ("n2", 2, 12_600)]), [""; 0]);
         let nobody = address_follows(&[], BootTime(0), &Journal::default(), &Journal::default());
         assert!(!nobody.ok && nobody.violations == 0);
+    }
+
+    #[test]
+    fn address_may_stay_if_the_role_does() {
+        assert_eq!(findings_if_next_writer_is("n1", &[("n1", 1, 12_500)]), [""; 0]);
     }
 
     #[test]
