@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use hasup_base::types::Generation;
 use serde::{Deserialize, Serialize};
 
+use super::condition::NodeCondition;
 use super::record::{EventKind, HistoryEvent, ResignReason};
 
 /// The name of the log field that holds the kind of a host event.
@@ -512,7 +513,15 @@ impl ActivePeriod<'_> {
         };
         let signs = HostEventKind::ALL.into_iter().filter(|sign| sign.explains(reason.as_ref()));
         let found = signs.filter(counts).find_map(own);
+        let disk_faults = [NodeCondition::DiskFull, NodeCondition::DiskReadOnly].map(|it| it.describe(holder));
+        let disk_fault = resigned.and_then(|(_, event)| event.why.facts.iter().find(|fact| disk_faults.contains(fact)));
+        let disk_fault = disk_fault.filter(|_| HostEventKind::Trouble.explains(reason.as_ref()));
         (why.cause, why.setting) = match (found, &reason) {
+            // The node could not log the host event.
+            (None, _) if disk_fault.is_some() => (
+                disk_fault.cloned().unwrap_or_default(),
+                HostEventKind::Trouble.relevant_setting(self.has_database).to_owned(),
+            ),
             (Some(note), _) => {
                 let told = self.describe_host_event(note, &notes);
                 // The text of a node condition already names its node.

@@ -164,6 +164,14 @@ fn stalled_disk_is_the_cause_rather_than_the_refused_connections() {
 }
 
 #[test]
+fn full_disk_is_the_cause_even_if_its_node_could_not_log_that() {
+    let (reason, full) = (ResignReason::PostgresCrashed, NodeCondition::DiskFull.describe("n1"));
+    let resigned =
+        history_event(4000, 2, EventKind::Resigned, "n1 gives up the active role", &[&reason.to_string(), &full]);
+    assert_eq!(explain_failover(Some(reason), EventKind::Assigned, &[resigned], &[]).cause, full);
+}
+
+#[test]
 fn node_without_host_events_is_listed_as_missing() {
     let seen = host_event("n3", 2, HostEventKind::NoContact, "no contact with n1 for 9.0 s");
     let why = explain_failover(None, EventKind::Assigned, &[], &[seen]);

@@ -18,6 +18,9 @@ pub(crate) fn resignation_event(
     reason: &ResignReason,
 ) -> HistoryEvent {
     let mut facts = vec![reason.to_string()];
+    // This node's own log may be on that disk, and never show the cause.
+    let disk = cluster.role.plan.borrow().lease_intent.report.troubles.iter().copied().find(|it| it.stops_writes());
+    facts.extend(disk.map(|condition| condition.describe(cluster.local_node.name.as_str())));
     if *reason == ResignReason::PostgresCrashed {
         facts.extend(database.startup.logged_exit_reason().map(|said| format!("PostgreSQL's log says: {said}")));
     }
