@@ -442,19 +442,23 @@ impl Script {
         )
     }
 
-    /// Compares the transcript with the golden file, or overwrites that file if `HASUP_BLESS` is set.
+    /// Compares the transcript with its golden file.
     pub fn assert_matches_golden(self) {
-        let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("decide/golden/{}.txt", self.name));
-        if std::env::var_os("HASUP_BLESS").is_some() {
-            std::fs::write(&path, &self.text).expect("the golden file is written");
-            return;
-        }
-        let golden = std::fs::read_to_string(&path).unwrap_or_default();
-        assert!(
-            golden == self.text,
-            "{} differs; look at it, and bless it with HASUP_BLESS=1 if it is right:\n{}",
-            path.display(),
-            self.text
-        );
+        assert_matches_golden(self.name, &self.text);
     }
+}
+
+/// Compares `text` with the golden file `name`, or overwrites that file if `HASUP_BLESS` is set.
+pub fn assert_matches_golden(name: &str, text: &str) {
+    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join(format!("decide/golden/{name}.txt"));
+    if std::env::var_os("HASUP_BLESS").is_some() {
+        std::fs::write(&path, text).expect("the golden file is written");
+        return;
+    }
+    let golden = std::fs::read_to_string(&path).unwrap_or_default();
+    assert!(
+        golden == text,
+        "{} differs; look at it, and bless it with HASUP_BLESS=1 if it is right:\n{text}",
+        path.display()
+    );
 }

@@ -1,9 +1,11 @@
 //! Test of the PostgreSQL settings and `pg_hba.conf` rules that all nodes share.
 
 use std::fs;
-use std::process::Command;
+use std::process::{Child, Command};
 use std::time::Duration;
 
+use hasup_chaos::process::send_signal;
+use nix::sys::signal::Signal;
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::wait::wait_for_true;
 use serde_json::Value;
@@ -100,9 +102,9 @@ fn one_command_changes_settings_and_access_rules_on_all_nodes() {
 
 #[test]
 #[ignore = "extended"]
-fn interrupted_restart_does_not_affect_later_switchovers() {
+fn interrupted_restart_continues_and_does_not_affect_later_switchovers() {
     if let Some(why) = postgres_skip_reason() {
-        return skip("interrupted_restart_does_not_affect_later_switchovers", &why);
+        return skip("interrupted_restart_continues_and_does_not_affect_later_switchovers", &why);
     }
     let _place = acquire_test_slot();
     let nodes = start_cluster(216, &TOLERANT_LEASE);
@@ -116,12 +118,101 @@ fn interrupted_restart_does_not_affect_later_switchovers() {
     restart.kill().unwrap();
     assert!(!restart.wait().unwrap().success(), "the command was still running");
 
-    // The standbys can lower the value once they have replayed the primary's.
-    one.wait_for_status("the repeated command", |_| {
-        one.hasup(&["postgres", "restart"]).code == Some(0) && setting_values(&nodes, "max_connections") == ["60"; 3]
-    });
+    wait_for_end_of_restart(one, "has ended");
+    assert_eq!(setting_values(&nodes, "max_connections"), ["60"; 3]);
     wait_until_all_are_healthy(&nodes);
     assert_eq!(find_active(&nodes), 0);
     one.json(&["switchover", "n217"]);
     assert_eq!(find_active(&nodes), 1);
+}
+
+/// Waits until no rolling restart is running, and asserts that the last one `ended` in that way.
+fn wait_for_end_of_restart(node: &TestNode, ended: &str) {
+    wait_for_true("the end of the restart", Duration::from_secs(180), || {
+        let history = node.hasup(&["history", "--json", "--limit", "200"]).out;
+        let ends =
+            ["has ended", "has failed"].map(|end| history.matches(&format!("the rolling restart {end}")).count());
+        ends.iter().sum::<usize>() == history.matches("a rolling restart of PostgreSQL begins").count()
+    });
+    node.wait_for_status("no running restart", |status| {
+        !status["cluster"]["notes"].to_string().contains("rolling restart")
+    });
+    let history = node.hasup(&["history", "--json", "--limit", "200"]).out;
+    assert!(history.contains(&format!("the rolling restart {ended}")), "{history}");
+}
+
+/// Orders a restart of all nodes on `nodes[0]`, and holds it in its first step, which belongs to `nodes[1]`.
+fn start_held_restart(nodes: &[TestNode; 3]) -> (Child, Vec<i32>) {
+    // A fast shutdown waits for the checkpointer.
+    let checkpointer = nodes[1].sql("select pid from pg_stat_activity where backend_type = 'checkpointer'");
+    let held = vec![checkpointer.parse().unwrap()];
+    send_signal(held.clone(), Signal::SIGSTOP);
+    let order = nodes[0].command(&["postgres", "restart", "--all"]).spawn().unwrap();
+    let note = format!("ordered on {} is at {}, step 1 of 3", nodes[0].name, nodes[1].name);
+    nodes[2].wait_for_status("the first step", |status| status["cluster"]["notes"].to_string().contains(&note));
+    (order, held)
+}
+
+#[test]
+#[ignore = "extended"]
+fn rolling_restart_excludes_other_operations_and_survives_its_nodes() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("rolling_restart_excludes_other_operations_and_survives_its_nodes", &why);
+    }
+    let _place = acquire_test_slot();
+    let mut nodes = start_cluster(216, &TOLERANT_LEASE);
+    let started_at = |nodes: &[TestNode; 3]| nodes.each_ref().map(|node| node.sql("select pg_postmaster_start_time()"));
+    let changed = |before: &[String; 3], after: [String; 3]| [0, 1, 2].map(|at| before[at] != after[at]);
+
+    let before = started_at(&nodes);
+    let (mut order, held) = start_held_restart(&nodes);
+    nodes[2].hasup(&["postgres", "restart", "--all"]).assert_fails(3, &["a rolling restart is running"]);
+    nodes[2].json(&["postgres", "restart", "--cancel"]);
+    for words in [&["switchover", "n218"][..], &["nodes", "rebuild", "n218"]] {
+        nodes[2].hasup(words).assert_fails(3, &["a rolling restart is running"]);
+    }
+    send_signal(held, Signal::SIGCONT);
+    assert_eq!(order.wait().unwrap().code(), Some(3));
+    wait_for_end_of_restart(&nodes[0], "has ended");
+    assert_eq!(changed(&before, started_at(&nodes)), [false, true, false]);
+    nodes[2].hasup(&["postgres", "restart", "--cancel"]).assert_fails(3, &["No rolling restart"]);
+
+    // hasup crashes on the node that has received the order, and on the one whose step it is.
+    let before = started_at(&nodes);
+    let (mut order, held) = start_held_restart(&nodes);
+    for node in &mut nodes[..2] {
+        node.kill_daemon();
+        node.run();
+    }
+    order.wait().unwrap();
+    send_signal(held, Signal::SIGCONT);
+    wait_until_all_are_healthy(&nodes);
+    wait_for_end_of_restart(&nodes[2], "has ended");
+    assert_eq!(changed(&before, started_at(&nodes)), [true; 3]);
+
+    // The node whose step it is does not come back.
+    if find_active(&nodes) != 0 {
+        nodes[0].json(&["switchover", "n216"]);
+    }
+    wait_until_all_are_healthy(&nodes);
+    let (mut order, _) = start_held_restart(&nodes);
+    nodes[1].kill();
+    assert_eq!(order.wait().unwrap().code(), Some(3));
+    wait_for_end_of_restart(&nodes[2], "has failed");
+    nodes[0].json(&["switchover", "n218"]);
+}
+
+#[test]
+#[ignore = "extended"]
+fn of_two_simultaneous_rebuilds_only_one_starts_at_a_time() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("of_two_simultaneous_rebuilds_only_one_starts_at_a_time", &why);
+    }
+    let _place = acquire_test_slot();
+    let nodes = start_cluster(216, &TOLERANT_LEASE);
+    let orders = [1, 2].map(|at| nodes[at].command(&["nodes", "rebuild", &nodes[at].name]).spawn().unwrap());
+    let codes = orders.map(|mut order| order.wait().unwrap().code());
+    assert!(codes.contains(&Some(0)) && codes.iter().all(|code| matches!(code, Some(0 | 3))), "{codes:?}");
+    wait_until_all_are_healthy(&nodes);
+    nodes[0].sql("create table written ()");
 }

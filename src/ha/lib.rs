@@ -3,6 +3,7 @@
 //! - [`decide`] turns one node's [`view`] into its [`plan`].
 //! - [`assign`] is the Raft leader's part: it changes the assignment, one of the replicated records in [`record`].
 //! - [`heartbeat`] is the lease protocol, and [`quorum`] decides which nodes suffice.
+//! - [`operations`] decides which of the operators' operations may overlap.
 //! - [`formation`] decides which of several empty servers founds a cluster.
 //! - [`epoch`] and [`recovery`] cover a recovery after quorum loss, and [`why`] explains decisions to operators.
 //!
@@ -24,6 +25,7 @@ pub mod epoch;
 pub mod formation;
 pub mod heartbeat;
 pub mod minority_writes;
+pub mod operations;
 pub mod persistent_state;
 pub mod quorum;
 pub mod recovery;

@@ -4,6 +4,7 @@ use format_pins::{FormatPins, assert_literals_unchanged};
 use hasup_backup::schedule::BackupPolicy;
 use hasup_backup::target::{Credentials, Location, TargetMarker};
 use hasup_base::config::Secret;
+use hasup_ha::operations::restart::RollingRestart;
 use hasup_notify::receiver::{Channel, MailChannel, MailTls, Receiver, WebhookFormat};
 
 use crate::api::recovery::AuthenticatedEpochNotice;
@@ -127,6 +128,7 @@ fn formats_are_unchanged() {
         .json::<DeliveryFailures>("delivery failures")
         .json::<SharedQueue>("notification queue")
         .json::<CaRotation>("CA rotation")
+        .json::<RollingRestart>("rolling restart")
         .assert_unchanged();
 }
 

@@ -74,7 +74,7 @@ use self::admin::ApiRequestDispatcher;
 use self::admin::handle::NodeHandle;
 use self::admin::peer_requests::PeerDispatcher;
 use self::admin::planned_switchover::SwitchoverScheduler;
-use self::admin::postgres::PostgresAdmin;
+use self::admin::restart::RollingRestarter;
 use self::admin::updates::UpdateCoordinator;
 use self::backup::BackupParts;
 use self::cluster::leader_link::PeerTransport;
@@ -399,7 +399,7 @@ impl Node {
         let held_role = control_loop.held_role_recorder();
 
         let planner = Arc::new(SwitchoverScheduler::new(&cluster, &links.mirror_status, &links.switchovers));
-        let postgres_admin = Arc::new(PostgresAdmin::new(&cluster, &database, &links));
+        let restarter = Arc::new(RollingRestarter::new(&cluster, &database, &links));
         let updates = Arc::new(UpdateCoordinator::new(&cluster, &links.switchovers, &status));
         let api = Arc::new(ApiRequestDispatcher::new(
             &cluster,
@@ -408,9 +408,9 @@ impl Node {
             &backup,
             &recovery,
             &planner,
-            (&postgres_admin, &updates),
+            (&restarter, &updates),
         ));
-        let extension = Box::new(PeerDispatcher::new(&cluster, &database, &links, &backup, &postgres_admin));
+        let extension = Box::new(PeerDispatcher::new(&cluster, &database, &links, &backup, &restarter));
         let peer_service = Arc::new(PeerRequestHandler { cluster: Arc::clone(&cluster), extension });
         let (handle, requests) = NodeHandle::new(status.clone(), 1024);
 
@@ -456,6 +456,7 @@ impl Node {
         };
         tasks.spawn("leader", cluster::leader::run_raft_leader_loop(Arc::clone(&cluster), advance_planned_switchover));
         tasks.spawn("admin", api.serve_api_requests(requests));
+        tasks.spawn("rolling restart", restarter.follow_record());
         tasks.spawn("update lock", updates.release_lock_when_healthy());
         tasks.spawn("mode", admin::mode::apply_configured_mode(Arc::clone(&cluster), parts.mode));
         tasks.spawn("wake on store", cluster::wake_on_store_change(Arc::clone(&cluster)));

@@ -97,6 +97,9 @@ pub struct RestartBody {
     /// Whether to also restart nodes that have no pending settings.
     #[serde(default)]
     pub all: bool,
+    /// Whether to end the running restart after its current step, instead of starting one. Since 0.18.0.
+    #[serde(default)]
+    pub cancel: bool,
 }
 
 /// A request for a join token.

@@ -123,6 +123,8 @@ pub enum NodeRequest {
     PostgresRestart {
         /// Whether to also restart nodes that have no pending settings.
         all: bool,
+        /// Whether to cancel the running restart instead.
+        cancel: bool,
     },
     /// Create a join token.
     TokenCreate {

@@ -663,11 +663,15 @@ pub enum PostgresCommand {
     },
     /// Restart PostgreSQL node by node to apply settings
     ///
-    /// Only nodes on which a changed setting requires a restart are restarted.
+    /// Only nodes on which a changed setting requires a restart are restarted. The restart continues if this
+    /// command is interrupted.
     Restart {
         /// Restart all nodes, for example after an update of PostgreSQL
         #[arg(long)]
         all: bool,
+        /// End the running restart after its current step
+        #[arg(long, conflicts_with = "all")]
+        cancel: bool,
     },
 }
 

@@ -9,6 +9,7 @@ pub(crate) mod peer_requests;
 pub(crate) mod planned_switchover;
 pub(crate) mod postgres;
 mod rebuild;
+pub(crate) mod restart;
 mod salvage;
 mod terminated;
 pub(crate) mod updates;
@@ -34,6 +35,7 @@ use self::pause::{pause_cluster, resume_automatic_failover};
 use self::planned_switchover::SwitchoverScheduler;
 use self::postgres::PostgresAdmin;
 use self::rebuild::request_standby_rebuild;
+use self::restart::RollingRestarter;
 use self::salvage::{delete_salvage_entry, list_cluster_salvage, read_salvaged_rows};
 use self::terminated::{find_terminated_members, remove_terminated_members};
 use self::updates::UpdateCoordinator;
@@ -129,7 +131,8 @@ pub(crate) struct ApiRequestDispatcher {
     overruler: EpochOverruler,
     auto_rejoin_blocker: Arc<AutoRejoinBlocker>,
     planner: Arc<SwitchoverScheduler>,
-    postgres_admin: Arc<PostgresAdmin>,
+    postgres_admin: PostgresAdmin,
+    restarter: Arc<RollingRestarter>,
     updates: Arc<UpdateCoordinator>,
 }
 
@@ -141,7 +144,7 @@ impl ApiRequestDispatcher {
         backup: &Arc<BackupParts>,
         recovery: &RecoveryParts,
         planner: &Arc<SwitchoverScheduler>,
-        (postgres_admin, updates): (&Arc<PostgresAdmin>, &Arc<UpdateCoordinator>),
+        (restarter, updates): (&Arc<RollingRestarter>, &Arc<UpdateCoordinator>),
     ) -> Self {
         Self {
             cluster: Arc::clone(cluster),
@@ -161,7 +164,8 @@ impl ApiRequestDispatcher {
             overruler: recovery.overruler.clone(),
             auto_rejoin_blocker: Arc::clone(&recovery.auto_rejoin_blocker),
             planner: Arc::clone(planner),
-            postgres_admin: Arc::clone(postgres_admin),
+            postgres_admin: PostgresAdmin::new(cluster, database, links),
+            restarter: Arc::clone(restarter),
             updates: Arc::clone(updates),
         }
     }
@@ -291,7 +295,8 @@ impl ApiRequestDispatcher {
             NodeRequest::PostgresSet { changes } => self.postgres_admin.set_postgres_settings(&changes).await,
             NodeRequest::AccessAdd { row, at } => self.postgres_admin.add_hba_rule(&row, at).await,
             NodeRequest::AccessRemove { row } => self.postgres_admin.remove_hba_rule(&row).await,
-            NodeRequest::PostgresRestart { all } => self.postgres_admin.rolling_restart_postgres(all).await,
+            NodeRequest::PostgresRestart { cancel: true, .. } => self.restarter.cancel().await,
+            NodeRequest::PostgresRestart { all, cancel: false } => self.restarter.order(all).await,
             NodeRequest::TokenCreate { ttl } => create_join_token(&self.cluster, ttl).await,
             NodeRequest::TokenList => {
                 let state = self.cluster.store.state();

@@ -16,6 +16,7 @@ pub(crate) mod leader_link;
 pub(crate) mod lost_raft_log;
 pub(crate) mod membership;
 pub(crate) mod notice;
+pub(crate) mod operations;
 pub(crate) mod pause;
 pub(crate) mod peer_service;
 pub mod persistent_state;

@@ -209,6 +209,24 @@ impl Command {
         }
     }
 
+    /// Returns the commands that rewrite the goals and the named `records` with their values in `state`, except for the
+    /// one that this command sets.
+    ///
+    /// Applying them first makes this command exclusive: each fails if its record has changed since `state`, and
+    /// otherwise fails every change of that record that was prepared earlier. Of two commands that were prepared without
+    /// knowledge of each other, at most one is therefore applied. Unlike a new command that compares several records,
+    /// this keeps the Raft log readable after a downgrade.
+    pub fn rewrite_others(&self, state: &ReplicatedState, records: &[&str]) -> Vec<Self> {
+        let own = if let Self::SetRecord { name, .. } = self { Some(name.as_str()) } else { None };
+        let rewrite = |name: &&str| {
+            let stored = state.records.get(*name);
+            let (expected, value) = stored.map_or((0, Bytes::default()), |it| (it.index, Bytes::clone(&it.value)));
+            Self::SetRecord { name: (*name).to_owned(), expected, value }
+        };
+        let goals = own.map(|_| Self::set_goals(Some(state.goals.index), OperatorGoals::clone(&state.goals)));
+        records.iter().filter(|name| Some(**name) != own).map(rewrite).chain(goals).collect()
+    }
+
     /// Returns the command that changes the goals, in a form that every member can read.
     pub fn set_goals(expected: Option<u64>, goals: OperatorGoals) -> Self {
         Self::set_goals_in(codec::current_format(), expected, goals)

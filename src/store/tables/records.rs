@@ -73,6 +73,41 @@ mod tests {
         assert_eq!(apply(&mut state, 4, large), CommandReply::Refused { reason });
     }
 
+    /// One client sets the goals unless there is a note, and another one sets the note unless there are goals.
+    #[test]
+    fn rewriting_the_other_records_makes_two_commands_exclusive_in_every_interleaving() {
+        let started =
+            |state: &ReplicatedState| [!state.goals.removing.is_empty(), state.record::<Note>().unwrap().is_some()];
+        let prepare = |client: usize, state: &ReplicatedState| {
+            let goals = state.goals.with_removal(hasup_base::types::NodeId(2));
+            let commands = [
+                Command::set_goals(Some(state.goals.index), goals),
+                Command::set_record(state, Some(&Note(String::new()))),
+            ];
+            let start = commands[client].clone();
+            let all = start.rewrite_others(state, &[Note::NAME]).into_iter().chain([start]);
+            all.filter(|_| !started(state)[1 - client]).collect::<std::collections::VecDeque<_>>()
+        };
+        let mut outcomes = std::collections::BTreeSet::new();
+        for order in (0_u32..64).filter(|order| order.count_ones() == 3) {
+            let (mut state, mut pending) = (ReplicatedState::new(), [None, None]);
+            for turn in 0..6 {
+                let client = usize::from(order >> turn & 1 == 1);
+                let Some(commands) = &mut pending[client] else {
+                    pending[client] = Some(prepare(client, &state));
+                    continue;
+                };
+                let reply = commands.pop_front().map(|command| apply(&mut state, turn + 1, command));
+                if matches!(reply, Some(CommandReply::Conflict { .. })) {
+                    commands.clear();
+                }
+            }
+            outcomes.insert(started(&state));
+        }
+        assert!(outcomes.contains(&[true, false]) && outcomes.contains(&[false, true]), "{outcomes:?}");
+        assert!(!outcomes.contains(&[true, true]));
+    }
+
     #[test]
     fn records_are_in_snapshots_and_in_the_digest() {
         let mut state = ReplicatedState::new();

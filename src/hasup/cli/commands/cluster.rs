@@ -214,7 +214,7 @@ fn postgres_request(command: Option<&PostgresCommand>) -> Result<NodeRequest, Cl
         Some(PostgresCommand::Access { command: Some(AccessCommand::Remove { row }) }) => {
             NodeRequest::AccessRemove { row: row.join(" ") }
         }
-        Some(PostgresCommand::Restart { all }) => NodeRequest::PostgresRestart { all: *all },
+        Some(PostgresCommand::Restart { all, cancel }) => NodeRequest::PostgresRestart { all: *all, cancel: *cancel },
     })
 }
 

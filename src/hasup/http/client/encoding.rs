@@ -89,7 +89,12 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
             call(Method::POST, "/v1/postgres/access", Some(json!({"row": row, "at": at})))
         }
         NodeRequest::AccessRemove { row } => call(Method::DELETE, "/v1/postgres/access", Some(json!({"row": row}))),
-        NodeRequest::PostgresRestart { all } => call(Method::POST, "/v1/postgres/restart", Some(json!({"all": all}))),
+        NodeRequest::PostgresRestart { cancel: true, .. } => {
+            call(Method::POST, "/v1/postgres/restart", Some(json!({"cancel": true})))
+        }
+        NodeRequest::PostgresRestart { all, cancel: false } => {
+            call(Method::POST, "/v1/postgres/restart", Some(json!({"all": all})))
+        }
         NodeRequest::TokenCreate { ttl } => {
             call(Method::POST, "/v1/tokens", Some(json!({"ttl_seconds": ttl.as_secs()})))
         }

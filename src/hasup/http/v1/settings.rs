@@ -90,7 +90,7 @@ async fn remove_access_rule(node: NodeClient, JsonBody(body): JsonBody<AccessBod
     responses((status = OK, body = ActionResponse))
 )]
 async fn restart_postgres(node: NodeClient, OptionalJsonBody(body): OptionalJsonBody<RestartBody>) -> Response {
-    node.respond(NodeRequest::PostgresRestart { all: body.all }).await
+    node.respond(NodeRequest::PostgresRestart { all: body.all, cancel: body.cancel }).await
 }
 
 /// Returns the connection strings for PostgreSQL clients.

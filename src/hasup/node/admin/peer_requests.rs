@@ -14,7 +14,7 @@ use hasup_net::peer::{PeerRefusal, PeerRequest, PeerResponse};
 use hasup_services::RootClient;
 use hasup_store::tables::ReplicatedState;
 
-use super::postgres::PostgresAdmin;
+use super::restart::RollingRestarter;
 use super::salvage::list_local_salvage;
 use crate::api::response::ApiResponse;
 use crate::node::backup::{self, BackupParts};
@@ -64,7 +64,7 @@ pub(crate) struct PeerDispatcher {
     address_clients: Arc<AddressClients>,
     backup: Arc<BackupParts>,
     pool: Arc<ConnectionPool>,
-    postgres_admin: Arc<PostgresAdmin>,
+    restarter: Arc<RollingRestarter>,
 }
 
 impl PeerDispatcher {
@@ -73,7 +73,7 @@ impl PeerDispatcher {
         database: &DatabaseParts,
         links: &LinkParts,
         backup: &Arc<BackupParts>,
-        postgres_admin: &Arc<PostgresAdmin>,
+        restarter: &Arc<RollingRestarter>,
     ) -> Self {
         Self {
             cluster: Arc::clone(cluster),
@@ -91,7 +91,7 @@ impl PeerDispatcher {
             address_clients: Arc::clone(&links.address_clients),
             backup: Arc::clone(backup),
             pool: Arc::clone(&links.pool),
-            postgres_admin: Arc::clone(postgres_admin),
+            restarter: Arc::clone(restarter),
         }
     }
 
@@ -131,7 +131,7 @@ impl PeerDispatcher {
                 self.cluster_settings.query_local_settings_report(index).await.map_err(peer_refusal_because)?,
             )),
             PeerRequest::RestartPostgres => {
-                self.postgres_admin.restart_local_postgres().await.map_err(peer_refusal_because)?;
+                self.restarter.restart_local_postgres().await.map_err(peer_refusal_because)?;
                 Ok(PeerResponse::PostgresRestarted)
             }
             PeerRequest::Consul(question) => Ok(PeerResponse::Consul(self.consul.handle_peer_request(&question).await)),

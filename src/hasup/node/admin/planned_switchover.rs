@@ -6,6 +6,7 @@ use std::sync::Arc;
 use hasup_base::sys::clock::wall_now;
 use hasup_base::types::Generation;
 use hasup_ha::heartbeat::NodeReport;
+use hasup_ha::operations::Operation;
 use hasup_ha::planned_switchover::{
     PlannedSwitchover, PlannedSwitchoverStatus, SWITCHOVER_DELAY_MAX, SWITCHOVER_LEAD_TIME_MAX,
 };
@@ -17,6 +18,7 @@ use crate::api::error::{ApiError, ErrorCode};
 use crate::api::response::ActionResponse;
 use crate::api::status::format_unix_time;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
+use crate::node::cluster::operations::require_admission;
 use crate::node::cluster::{
     Cluster, LEADER_WRITE_TIMEOUT, OPERATOR_REQUEST_RULE, STORE_WRITE_TIMEOUT, member_name, planned_switchover_info,
 };
@@ -148,6 +150,7 @@ impl SwitchoverScheduler {
                     return;
                 };
                 if holder != Some(planned.from)
+                    || require_admission(&self.cluster, state, Operation::Switchover).is_err()
                     || held_deletion_message(&self.mirror_status.directory_statuses()).is_some()
                 {
                     return;
@@ -173,13 +176,15 @@ impl SwitchoverScheduler {
             }
             PlannedSwitchoverStatus::Missed => {
                 let to = planned.to.map(|node| member_name(node, state));
-                let because =
-                    match self.switchovers.check_switchover_readiness(to.as_deref(), SwitchoverRequirement::All) {
-                        Ok(SwitchoverReadiness::NotYet(why)) => why,
-                        Err(refused) => refused.to_string(),
-                        Ok(_) => held_deletion_message(&self.mirror_status.directory_statuses())
-                            .unwrap_or_else(|| "there was no majority, or no standby that could take over".to_owned()),
-                    };
+                let readiness = require_admission(&self.cluster, state, Operation::Switchover).and_then(|()| {
+                    self.switchovers.check_switchover_readiness(to.as_deref(), SwitchoverRequirement::All)
+                });
+                let because = match readiness {
+                    Ok(SwitchoverReadiness::NotYet(why)) => why,
+                    Err(refused) => refused.to_string(),
+                    Ok(_) => held_deletion_message(&self.mirror_status.directory_statuses())
+                        .unwrap_or_else(|| "there was no majority, or no standby that could take over".to_owned()),
+                };
                 let fact = format!(
                     "it could not begin within {} minutes of the planned time: {because}",
                     SWITCHOVER_DELAY_MAX.as_secs() / 60

@@ -1,4 +1,4 @@
-//! API requests for PostgreSQL on all nodes: cluster-wide settings, `pg_hba.conf` rules, and rolling restarts.
+//! API requests for PostgreSQL on all nodes: cluster-wide settings and `pg_hba.conf` rules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -7,50 +7,33 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use hasup_base::config::{ClusterPostgresConfig, ClusterPostgresConfigError, SharedReport};
 use hasup_base::types::NodeId;
-use hasup_ha::record::{DecisionExplanation, EventKind, MemberKind, OperatorGoals, SwitchoverGoal};
-use hasup_ha::state::NodeState;
+use hasup_ha::record::{EventKind, MemberKind};
 use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
 use hasup_postgres::config::access;
 use hasup_postgres::config::cluster_settings;
-use hasup_postgres::guard::StopMode;
 use hasup_postgres::slots::logical_sync;
 use hasup_postgres::{HBA_RULES_KEY, PgError};
 use hasup_store::tables::{Command, ReplicatedState, releases};
-use tokio::time::{Instant, sleep, timeout};
 
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::postgres::PostgresConfigInfo;
-use crate::api::response::{ActionResponse, ApiResponse};
+use crate::api::response::ApiResponse;
 use crate::node::cluster::errors::{ApiResult, format_error_chain, refusal_error};
 use crate::node::cluster::notice::PeerNotice;
-use crate::node::cluster::pause::require_not_paused;
-use crate::node::cluster::update_lock::{updating_node, updating_node_refusal};
 use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT, member_name};
 use crate::node::database::LocalDatabase;
 use crate::node::database::cluster_settings::{
     ClusterSettingsSync, LOWERING_COST_NOTE, join_with_and, rejected_setting_message,
 };
-use crate::node::database::guard_link::GuardLink;
 use crate::node::database::parts::DatabaseParts;
 use crate::node::database::user_slots::UserSlotSync;
 use crate::node::links::LinkParts;
-use crate::node::links::declared_health::SwitchoverRequirement;
 use crate::node::links::pool::{self, ConnectionPool};
-use crate::node::links::switchover::SwitchoverCoordinator;
 
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first release that supports changing `wal_level`.
 const FIRST_RELEASE_WITH_WAL_LEVEL: [u32; 3] = [0, 9, 0];
-/// Timeout for the clean shutdown of a standby's PostgreSQL. A killed server has more WAL to replay at its next start.
-const STANDBY_STOP_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for a standby to stop, start and stream again.
-const STANDBY_RESTART_TIMEOUT: Duration = Duration::from_secs(150);
-/// Timeout for all standbys to be streaming before each step of a rolling restart.
-const ALL_STREAMING_TIMEOUT: Duration = Duration::from_secs(60);
-/// Timeout for a standby to replay the WAL record that permits lower settings. Its settings report may be 15 s old.
-const SETTINGS_REPLAY_TIMEOUT: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl From<ClusterPostgresConfigError> for ApiError {
     fn from(error: ClusterPostgresConfigError) -> Self {
@@ -71,7 +54,7 @@ fn node_names<'a>(state: &ReplicatedState, nodes: impl IntoIterator<Item = &'a N
 }
 
 /// Returns the names of the data nodes that sent no settings report.
-fn nodes_without_report(state: &ReplicatedState, reports: &BTreeMap<NodeId, SharedReport>) -> Vec<String> {
+pub(super) fn nodes_without_report(state: &ReplicatedState, reports: &BTreeMap<NodeId, SharedReport>) -> Vec<String> {
     let data = state.members.values().filter(|member| member.kind == MemberKind::Data);
     data.filter(|member| !reports.contains_key(&member.id)).map(|member| member.name.to_string()).collect()
 }
@@ -144,14 +127,12 @@ fn describe_settings_outcome(
     told.join("\n")
 }
 
-/// Changes the cluster's PostgreSQL settings and `pg_hba.conf` rules, and restarts PostgreSQL on the nodes.
+/// Changes the cluster's PostgreSQL settings and `pg_hba.conf` rules.
 pub(crate) struct PostgresAdmin {
     cluster: Arc<Cluster>,
     database: Arc<LocalDatabase>,
-    guard: GuardLink,
     cluster_settings: Arc<ClusterSettingsSync>,
     user_slots: Arc<UserSlotSync>,
-    switchovers: Arc<SwitchoverCoordinator>,
     pool: Arc<ConnectionPool>,
 }
 
@@ -160,10 +141,8 @@ impl PostgresAdmin {
         Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(&database.local),
-            guard: database.guard.clone(),
             cluster_settings: Arc::clone(&database.cluster_settings),
             user_slots: Arc::clone(&database.user_slots),
-            switchovers: Arc::clone(&links.switchovers),
             pool: Arc::clone(&links.pool),
         }
     }
@@ -353,263 +332,5 @@ impl PostgresAdmin {
         let reports =
             if index == 0 { BTreeMap::new() } else { self.cluster_settings.collect_settings_reports(index).await };
         Ok(ApiResponse::Postgres(build_postgres_info(&self.cluster.store.state(), &reports, None)))
-    }
-
-    /// Performs a rolling restart of PostgreSQL on the nodes whose changed settings need a restart, or on all data
-    /// nodes if `all` is set.
-    ///
-    /// Standbys restart first, because PostgreSQL requires settings to be raised there before the primary. The active
-    /// node then switches over and returns as a standby. If settings were lowered that must be at least as high on
-    /// standbys as on the primary, the active node restarts first and keeps its role.
-    pub(super) async fn rolling_restart_postgres(&self, all: bool) -> ApiResult {
-        let state = self.cluster.store.read().await?;
-        let Some(active) = state.assignment.as_ref().map(|record| record.value.node) else {
-            return Err(refusal_error("The cluster has no active node yet. Nothing was done"));
-        };
-        require_not_paused(&state)?;
-        if let Some(node) = updating_node(&state)? {
-            return Err(updating_node_refusal(&state, node));
-        }
-        let reports = self.cluster_settings.collect_settings_reports(state.postgres.index).await;
-        if let [first, ..] = nodes_without_report(&state, &reports).as_slice() {
-            return Err(refusal_error(format!(
-                "{first} does not answer, so no PostgreSQL was restarted: one more that is away could stop writes. Look at \
-                 `hasup status`, and try again when all nodes are up"
-            )));
-        }
-        let of_active = reports.get(&active);
-        // Standbys can lower these settings only after the active node has.
-        let lowers = of_active.is_some_and(|report| !report.lowered.is_empty());
-        let needs = |node: &NodeId| {
-            let is_due = |name: &str| !lowers || *node == active || !reports[node].lowered.iter().any(|it| it == name);
-            let is_meant = all && (!lowers || *node == active);
-            is_meant
-                || reports.get(node).is_some_and(|report| report.settings_applied_by_restart(of_active).any(is_due))
-        };
-        let waiting: Vec<NodeId> = reports.keys().copied().filter(|node| needs(node)).collect();
-        if waiting.is_empty() {
-            return Ok(ActionResponse::response(
-                "No setting waits for a restart. `--all` restarts PostgreSQL on all nodes in any case",
-            ));
-        }
-        if reports.len() == 1 {
-            return Err(refusal_error(format!(
-                "{} is the only node with a database, so nobody can take over while its PostgreSQL restarts. Nothing was done. Run \
-                 `systemctl stop hasup`, then `systemctl start hasup` there; clients are disconnected for some seconds",
-                member_name(active, &state)
-            )));
-        }
-        let mut done = Vec::new();
-        let failed = |done: &[String], error: &ApiError| {
-            let so_far = if done.is_empty() {
-                "No PostgreSQL".to_owned()
-            } else {
-                format!("Only PostgreSQL on {}", join_with_and(done))
-            };
-            let text =
-                format!("{so_far} was restarted. {error}. Then run the command again: it continues with the others");
-            ApiError::new(error.code, text)
-        };
-        for node in waiting.iter().copied().filter(|node| *node != active) {
-            let name = member_name(node, &state);
-            let restarted = async {
-                self.wait_until_all_standbys_stream().await?;
-                self.restart_postgres_on_node(node, &name).await
-            };
-            restarted.await.map_err(|error| failed(&done, &error))?;
-            done.push(name);
-        }
-        let mut told = format!("PostgreSQL was restarted on {}", join_with_and(&done));
-        let index = state.postgres.index;
-        if lowers {
-            self.restart_with_lowered_settings(active, all, &mut done).await.map_err(|error| failed(&done, &error))?;
-            told = format!(
-                "PostgreSQL was restarted on {}. {} is still active",
-                join_with_and(&done),
-                member_name(active, &state)
-            );
-        } else if waiting.contains(&active) {
-            let moved = async {
-                self.wait_until_all_standbys_stream().await?;
-                self.require_no_update().await?;
-                self.switchovers.perform_switchover(None, SwitchoverRequirement::All).await?;
-                self.wait_until_all_standbys_stream().await
-            };
-            moved.await.map_err(|error| failed(&done, &error))?;
-            done.push(member_name(active, &state));
-            let now =
-                self.cluster.store.state().assignment.as_ref().map(|record| member_name(record.value.node, &state));
-            told = format!(
-                "PostgreSQL was restarted on {}. {} is active now",
-                join_with_and(&done),
-                now.unwrap_or_default()
-            );
-        }
-        // Refresh the reports, so that the status stops asking for a restart.
-        self.cluster_settings.collect_settings_reports(index).await;
-        Ok(ActionResponse::response(told))
-    }
-
-    /// Restarts the primary in place with lowered settings, then each standby with pending settings, or every standby
-    /// if `all` is set. Appends the restarted nodes' names to `done`.
-    async fn restart_with_lowered_settings(
-        &self,
-        active: NodeId,
-        all: bool,
-        done: &mut Vec<String>,
-    ) -> Result<(), ApiError> {
-        let state = self.cluster.store.state();
-        self.wait_until_all_standbys_stream().await?;
-        self.restart_postgres_on_node(active, &member_name(active, &state)).await?;
-        done.push(member_name(active, &state));
-        let standbys = state.members.values().filter(|member| member.kind == MemberKind::Data && member.id != active);
-        for standby in standbys {
-            self.wait_until_all_standbys_stream().await?;
-            if !self.standby_needs_restart_after_lowering(standby.id, state.postgres.index).await && !all {
-                continue;
-            }
-            self.restart_postgres_on_node(standby.id, standby.name.as_str()).await?;
-            if !done.contains(&standby.name.to_string()) {
-                done.push(standby.name.to_string());
-            }
-        }
-        self.wait_until_all_standbys_stream().await
-    }
-
-    /// Waits briefly until a standby has replayed the primary's lowered settings. Returns whether the standby has
-    /// settings that need a restart.
-    async fn standby_needs_restart_after_lowering(&self, standby: NodeId, index: u64) -> bool {
-        let limit = Instant::now() + SETTINGS_REPLAY_TIMEOUT;
-        loop {
-            let reports = self.cluster_settings.collect_settings_reports(index).await;
-            match reports.get(&standby) {
-                Some(report) if report.lowered.is_empty() => return !report.pending.is_empty(),
-                // A setting local to that node may be lower still.
-                _ if Instant::now() >= limit => return false,
-                _ => sleep(POLL_INTERVAL).await,
-            }
-        }
-    }
-
-    /// Waits until every standby streams, so that synchronous commits can continue while one of them restarts.
-    async fn wait_until_all_standbys_stream(&self) -> Result<(), ApiError> {
-        let limit = Instant::now() + ALL_STREAMING_TIMEOUT;
-        loop {
-            let missing = self.non_streaming_nodes();
-            if missing.is_empty() {
-                return Ok(());
-            }
-            if Instant::now() >= limit {
-                return Err(refusal_error(format!(
-                    "{} does not stream from the active node. `hasup status` there shows why; wait until it does",
-                    join_with_and(missing)
-                )));
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Returns the names of the data nodes that are neither active nor known to stream from the active node.
-    fn non_streaming_nodes(&self) -> Vec<String> {
-        let state = self.cluster.store.state();
-        let Some(record) = state.assignment.as_ref().map(|record| &record.value) else {
-            return vec!["no node".to_owned()];
-        };
-        let pulses = self.cluster.heartbeats.view();
-        let report = if record.node == self.cluster.local_node.me {
-            Some(self.cluster.role.plan.borrow().lease_intent.report.clone())
-        } else {
-            pulses.peers.get(&record.node).map(|peer| peer.report.clone())
-        };
-        let active = report.filter(|report| report.state == NodeState::Active).and_then(|report| report.active);
-        let Some(active) = active.filter(|_| record.opened) else { return vec![member_name(record.node, &state)] };
-        let streams = |node: NodeId| node == record.node || active.streaming.iter().any(|member| member.node == node);
-        let data = state.members.values().filter(|member| member.kind == MemberKind::Data);
-        data.filter(|member| !streams(member.id)).map(|member| member.name.to_string()).collect()
-    }
-
-    /// Refuses the next step of a rolling restart if a node has taken the update lock since the last one.
-    async fn require_no_update(&self) -> Result<(), ApiError> {
-        let state = self.cluster.store.read().await?;
-        let Some(holder) = updating_node(&state)?.map(|node| member_name(node, &state)) else { return Ok(()) };
-        Err(refusal_error(format!("{holder} has taken the update lock. Wait until `hasup updates` shows it as free")))
-    }
-
-    async fn restart_postgres_on_node(&self, node: NodeId, name: &str) -> Result<(), ApiError> {
-        self.require_no_update().await?;
-        let restarted = if node == self.cluster.local_node.me {
-            self.restart_local_postgres().await
-        } else {
-            let request = PeerRequest::RestartPostgres;
-            match self.cluster.network.peers.call(node, MemberProtocol::Bulk, request, STANDBY_RESTART_TIMEOUT).await {
-                Ok(PeerResponse::PostgresRestarted) => Ok(()),
-                Ok(other) => Err(other.error_message()),
-                Err(error) => Err(format_error_chain(&error)),
-            }
-        };
-        restarted.map_err(|why| {
-            refusal_error(format!("PostgreSQL on {name} did not restart ({why}). `hasup status` on {name} shows more"))
-        })
-    }
-
-    /// Restarts this node's PostgreSQL and waits until it is back in its role. On the active node, lowered settings
-    /// take effect and the node stays active.
-    ///
-    /// # Errors
-    /// Fails if this node is neither active nor a standby, or if PostgreSQL does not come back in time.
-    pub(crate) async fn restart_local_postgres(&self) -> Result<(), String> {
-        // During a pause, PostgreSQL would stay stopped.
-        require_not_paused(&self.cluster.store.state()).map_err(|error| error.to_string())?;
-        let state = self.cluster.role.plan.borrow().state;
-        let restarted = match state {
-            NodeState::Active => self.restart_local_primary().await,
-            NodeState::Standby => self.restart_local_standby().await,
-            other => Err(format!("it is {other} now")),
-        };
-        self.cluster_settings.invalidate_settings_report();
-        restarted
-    }
-
-    /// Restarts the local primary through a switchover to itself: after the shutdown it has more WAL than the others
-    /// and is chosen again.
-    async fn restart_local_primary(&self) -> Result<(), String> {
-        let from =
-            self.cluster.store.state().assignment.as_ref().map(|record| record.value.generation).unwrap_or_default();
-        let why = DecisionExplanation {
-            facts: vec![
-                "an operator lowered settings of which standbys need as much as the active node has".to_owned(),
-            ],
-            rule: "an operator's order".to_owned(),
-            step: format!("{} restarts its PostgreSQL and stays active", self.cluster.local_node.name),
-        };
-        let event = self.cluster.new_history_event(EventKind::SwitchoverOrdered, from, why);
-        let goal = SwitchoverGoal { from, to: None };
-        let ordered = |goals: &OperatorGoals| OperatorGoals { switchover: Some(goal.clone()), ..goals.clone() };
-        let handed_over = async {
-            let _lowering = self.database.lower_settings_at_stop();
-            self.cluster.update_cluster_goals(Some(event), ordered).await?;
-            self.switchovers.wait_for_handover(from).await
-        };
-        let (node, _) = handed_over.await.map_err(|error: ApiError| error.to_string())?;
-        if node != self.cluster.local_node.me {
-            let name = member_name(node, &self.cluster.store.state());
-            return Err(format!("{name} became active instead, with the settings as they were"));
-        }
-        Ok(())
-    }
-
-    /// Restarts the local standby and waits until it streams again.
-    async fn restart_local_standby(&self) -> Result<(), String> {
-        let before = self.guard.postgres_process();
-        let guard = self.guard.client().map_err(|error| format_error_chain(&error))?;
-        guard.stop(StopMode::Fast { limit: STANDBY_STOP_TIMEOUT }).await.map_err(|error| format_error_chain(&error))?;
-        self.database.invalidate_observations();
-        let is_back = async {
-            while self.guard.postgres_process() == before || !self.database.last_observation().is_streaming() {
-                sleep(POLL_INTERVAL).await;
-            }
-        };
-        let limit = STANDBY_RESTART_TIMEOUT.saturating_sub(STANDBY_STOP_TIMEOUT + Duration::from_secs(5));
-        timeout(limit, is_back).await.map_err(|_| "it does not stream again yet".to_owned())
     }
 }

@@ -3,15 +3,17 @@
 
 use std::time::Duration;
 
+use hasup_ha::operations::Operation;
 use hasup_ha::record::{DataMember, EventKind, Member, MemberKind, OperatorGoals};
 use hasup_store::tables::ReplicatedState;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::timeout;
 
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
+use crate::node::cluster::operations::start_member_change;
 use crate::node::cluster::pause::require_not_paused;
-use crate::node::cluster::removal::{STREAMING_TIMEOUT, require_enough_remaining_replicas};
+use crate::node::cluster::removal::require_enough_remaining_replicas;
 use crate::node::cluster::version::require_all_versions_support_rebuild;
 use crate::node::cluster::{Cluster, find_member};
 
@@ -46,25 +48,17 @@ pub(super) async fn request_standby_rebuild(cluster: &Cluster, name: &str) -> Ap
                  far it is"
         )));
     };
-    // Right after a switchover, the other standbys may briefly not be streaming.
-    let deadline = Instant::now() + STREAMING_TIMEOUT;
-    while let Err(refused) = require_enough_remaining_replicas(cluster, &cluster.store.state(), id, "Nothing was done")
-    {
-        if Instant::now() > deadline {
-            return Err(refused);
-        }
-        sleep(STREAMING_TIMEOUT / 20).await;
-    }
     let data = DataMember { node: id, incarnation: data.incarnation };
     let fact = format!("an operator ordered a new copy of the database of {name}");
     let step = format!("{name} copies the database once no commit waits for it");
     let event = cluster.setting_change_event(EventKind::MemberChanged, vec![fact], step);
-    let ordered = |goals: &OperatorGoals| {
-        let mut goals = goals.clone();
+    let ordered = |state: &ReplicatedState| {
+        require_enough_remaining_replicas(cluster, state, id, "Nothing was done")?;
+        let mut goals = OperatorGoals::clone(&state.goals);
         goals.rebuilding.insert(data);
-        goals
+        Ok(goals)
     };
-    cluster.update_cluster_goals(event, ordered).await?;
+    start_member_change(cluster, || Operation::Rebuild(id), event, ordered).await?;
     let mut rounds = cluster.signals.rounds.subscribe();
     let has_begun = async {
         while cluster

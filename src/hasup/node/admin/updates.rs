@@ -11,8 +11,9 @@ use std::time::Duration;
 use hasup_base::sys::clock::{boot_id, boot_now, wall_now};
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::types::{BootId, BootTime, NodeId};
+use hasup_ha::operations::Operation;
 use hasup_ha::record::{DecisionExplanation, EventKind, HistoryEvent, MemberKind};
-use hasup_store::tables::{ReplicatedState, releases};
+use hasup_store::tables::{Command, ReplicatedState, releases};
 use tokio::sync::watch;
 
 use self::readiness::{cluster_obstacle, node_problem};
@@ -21,7 +22,7 @@ use crate::api::response::{ActionResponse, ApiResponse};
 use crate::api::status::Status;
 use crate::api::updates::{UpdateLockProgress, UpdatePurpose, UpdatesRequest};
 use crate::node::cluster::errors::{ApiResult, refusal_error};
-use crate::node::cluster::in_place::InPlaceRestore;
+use crate::node::cluster::operations::{blocking_operation, describe_operation, start_operation};
 use crate::node::cluster::update_lock::{Obstacle, Requester, UpdateRecord};
 use crate::node::cluster::{Cluster, member_name};
 use crate::node::links::declared_health::SwitchoverRequirement;
@@ -180,7 +181,7 @@ impl UpdateCoordinator {
         // A node's own problem keeps neither its reboot nor its unfinished work from going on, as those may cure it.
         let needs_own_health = purpose == UpdatePurpose::Upgrade && held.is_none();
         let status = self.member_status()?;
-        let obstacle = store_obstacle(state, record, by.node)
+        let obstacle = store_obstacle(&self.cluster, state, by.node)
             .or_else(|| cluster_obstacle(&status, needs_own_health))
             .or_else(|| other_pools_obstacle(state, &status, by.node))
             .or_else(|| hands_over.then(|| self.switchover_obstacle()).flatten());
@@ -192,7 +193,18 @@ impl UpdateCoordinator {
         if !held.is_some_and(|lock| lock.purpose == purpose && lock.boot == by.boot && !lock.is_finished) {
             let step = format!("{name} takes the update lock");
             let event = held.is_none().then(|| self.event(EventKind::MemberChanged, fact, step));
-            self.change(record, event, |record| record.take(by, purpose)).await?;
+            let take = |state: &ReplicatedState| {
+                let mut record = state.record::<UpdateRecord>()?.unwrap_or_default();
+                record.take(by, purpose);
+                Ok(Command::set_record(state, Some(&record)))
+            };
+            match start_operation(&self.cluster, Operation::Update(by.node), event, take).await {
+                // The next request names the operation that has started meanwhile.
+                Err(error) if error.code == ErrorCode::Refused => {
+                    return wait("another operation has started", held.is_some());
+                }
+                taken => taken?,
+            }
             // The cluster may have changed before the write, so only the next request can let the work start.
             return wait("the lock is being confirmed", true);
         }
@@ -268,18 +280,18 @@ impl UpdateCoordinator {
 }
 
 /// Returns the reason in the store why the node `me` cannot be updated now.
-fn store_obstacle(state: &ReplicatedState, record: &UpdateRecord, me: NodeId) -> Option<Obstacle> {
-    if let Some(lock) = record.lock.as_ref().filter(|lock| lock.node != me) {
-        return Some(Obstacle::routine(format!("{} holds the update lock", member_name(lock.node, state))));
+fn store_obstacle(cluster: &Cluster, state: &ReplicatedState, me: NodeId) -> Option<Obstacle> {
+    match blocking_operation(cluster, state, Operation::Update(me)) {
+        Ok(None) => {}
+        Ok(Some(
+            running @ (Operation::Update(_) | Operation::RollingRestart { .. } | Operation::InPlaceRestore { .. }),
+        )) => {
+            return Some(Obstacle::routine(describe_operation(running, state)));
+        }
+        Ok(Some(running)) => return Some(Obstacle::problem(describe_operation(running, state))),
+        Err(error) => return Some(Obstacle::problem(error.to_string())),
     }
-    if let Err(error) = InPlaceRestore::of(state) {
-        return Some(Obstacle::problem(error.to_string()));
-    }
-    let goals = &state.goals;
-    if !goals.removing.is_empty() || !goals.rebuilding.is_empty() {
-        return Some(Obstacle::problem("a node is being removed or rebuilt"));
-    }
-    let Some(assignment) = state.assignment.as_ref().filter(|it| it.opened && goals.switchover.is_none()) else {
+    let Some(assignment) = state.assignment.as_ref().filter(|it| it.opened && state.goals.switchover.is_none()) else {
         return Some(Obstacle::problem("the active role is moving"));
     };
     // In a cluster of two nodes, the only vote follows the active role a moment later.

@@ -10,10 +10,11 @@ use std::time::Duration;
 
 use hasup_backup::catalog::{RestorePlan, format_utc};
 use hasup_base::types::{NodeId, WalPosition};
+use hasup_ha::operations::Operation;
 use hasup_ha::record::{DecisionExplanation, EventKind, HistoryEvent, MemberKind};
 use hasup_ha::why::IN_PLACE_RULE;
-use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::releases::all_members_run_at_least;
+use hasup_store::tables::{Command, ReplicatedState};
 use tokio::time::{Instant, sleep};
 
 use super::records::{BackupSettings, CatalogRecord};
@@ -24,6 +25,7 @@ use crate::api::error::ApiError;
 use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 use crate::node::cluster::in_place::{CopyState, InPlaceRestore, RestorePhase};
+use crate::node::cluster::operations::{require_admission, start_operation};
 use crate::node::cluster::{Cluster, member_name};
 
 /// The interval at which a running restore is looked at.
@@ -75,14 +77,16 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
         ));
     }
     let (time, running) = (choice.describe_stop(at_ms), InPlaceRestore::of(&state)?.filter(InPlaceRestore::is_running));
-    let is_busy = |other: &InPlaceRestore| {
-        refusal(format!("the database is being restored to {}. See `hasup status`", other.describe_stop()))
-    };
     match running {
         Some(same) if same.at_ms == at_ms && same.plan.point == choice.point => {
             return Ok(ActionResponse::response(format!("The database is already being restored to {time}")));
         }
-        Some(other) => return Err(is_busy(&other)),
+        Some(other) => {
+            return Err(refusal(format!(
+                "the database is being restored to {}. See `hasup status`",
+                other.describe_stop()
+            )));
+        }
         None if state.goals.pause.is_some() => return Err(refusal("the cluster is paused. Run `hasup resume` first")),
         None if !settings.is_enabled => {
             return Err(refusal(
@@ -91,6 +95,8 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
         }
         None => {}
     }
+    let request = Operation::InPlaceRestore { is_committed: false };
+    require_admission(cluster, &state, request)?;
     parts
         .archiver
         .flush(limit)
@@ -119,9 +125,9 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
     if body.dry_run {
         return Ok(ActionResponse::response(message));
     }
-    let begin = |old: Option<InPlaceRestore>| match old {
-        Some(other) if other.is_running() => Err(is_busy(&other)),
-        old => Ok(Some(InPlaceRestore {
+    let begin = |state: &ReplicatedState| {
+        let old = InPlaceRestore::of(state)?;
+        let restore = InPlaceRestore {
             id: (now_ms() / 1000).max(old.as_ref().map_or(0, |old| old.id + 1)),
             at_ms,
             plan: plan.clone(),
@@ -130,11 +136,12 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
             switched: BTreeMap::new(),
             committed: old.map_or(0, |old| old.committed),
             warnings: Vec::new(),
-        })),
+        };
+        Ok(Command::set_record(state, Some(&restore)))
     };
     let step = format!("an in-place restore to {time} is prepared");
     let event = restore_event(cluster, step, format!("an operator requested it on {}", cluster.local_node.name));
-    cluster.update_record(begin, Some(event)).await?;
+    start_operation(cluster, request, Some(event), begin).await?;
     Ok(ActionResponse::response(message))
 }
 

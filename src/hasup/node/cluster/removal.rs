@@ -9,17 +9,14 @@ use hasup_base::types::{BootTime, NodeId};
 use hasup_ha::quorum::majority_of;
 use hasup_ha::record::{Assignment, DecisionExplanation, Durability, EventKind, Member, MemberKind};
 use hasup_store::tables::{Command, ReplicatedState, exclusion, releases};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::errors::{ApiResult, refusal_error};
-use super::update_lock::{updating_node, updating_node_refusal};
+use super::operations::{removal_of, start_member_change};
 use super::{Cluster, OPERATOR_REQUEST_RULE, STORE_WRITE_TIMEOUT, find_member, member_name};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::response::ActionResponse;
 
-/// The maximum time for which the removal or rebuild of a member waits for enough other standbys to stream, before it
-/// is refused.
-pub(crate) const STREAMING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for a member that is being removed to leave the voter sets and the synchronous standby sets.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -72,23 +69,17 @@ pub(crate) async fn remove_member(cluster: &Cluster, name: &str, cause: RemovalC
             "{name} is active and was not removed. Run `hasup switchover` first, then repeat this"
         )));
     }
-    // Right after a switchover, a standby may briefly not be streaming.
-    let deadline = Instant::now() + STREAMING_TIMEOUT;
-    while let Err(refused) =
-        require_enough_remaining_replicas(cluster, &cluster.store.state(), id, "Nothing was removed")
-    {
-        if Instant::now() > deadline {
-            return Err(refused);
-        }
-        sleep(STREAMING_TIMEOUT / 20).await;
-    }
     let (fact, rule) = match cause {
         RemovalCause::Operator => (format!("an operator asked to remove {name}"), OPERATOR_REQUEST_RULE),
         RemovalCause::Autopilot => (format!("{name} is dead, and enough other servers vote"), "cleanup_dead_servers"),
         RemovalCause::Replaced => (format!("a server with an empty disk has the name or address of {name}"), "L32"),
     };
     let why = DecisionExplanation { facts: vec![fact], rule: rule.to_owned(), step: format!("removes {name}") };
-    cluster.update_cluster_goals(None, |goals| goals.with_removal(id)).await?;
+    let ordered = |state: &ReplicatedState| {
+        require_enough_remaining_replicas(cluster, state, id, "Nothing was removed")?;
+        Ok(state.goals.with_removal(id))
+    };
+    start_member_change(cluster, || removal_of(cluster, id), None, ordered).await?;
     // Wait until the Raft leader has taken the node out of the voter sets and the synchronous standby sets.
     let is_out = async {
         while cluster.store.state().members.contains_key(&id) && !is_ready_for_removal(cluster, id) {
@@ -151,7 +142,7 @@ async fn remove_excluded_member(cluster: &Cluster, state: &ReplicatedState, excl
 }
 
 /// Fails if, without the database of `leaving`, fewer than two nodes or fewer than commits need would hold the
-/// database, while another data node is unreachable, not streaming or being updated. `undone` is the sentence that
+/// database, while another data node is unreachable or not streaming. `undone` is the sentence that
 /// tells the operator what was not done.
 pub(crate) fn require_enough_remaining_replicas(
     cluster: &Cluster,
@@ -172,12 +163,12 @@ pub(crate) fn require_enough_remaining_replicas(
         Some(streaming) => Some(node) == active || streaming.iter().any(|member| member.node == node),
         None => report(node).is_some(),
     };
-    // The holder of the update lock may restart at any time. That never keeps a dead node in the cluster.
-    let updating = if report(leaving).is_some() { updating_node(state)? } else { None };
     // PostgreSQL lists a dead machine as streaming until its connection times out.
-    let holds = |node: NodeId| may_hold(node) && report(node).is_some() && Some(node) != updating;
+    let holds = |node: NodeId| may_hold(node) && report(node).is_some();
     let data = |member: &&Arc<Member>| member.kind == MemberKind::Data;
-    let others = state.members.values().filter(data).filter(|member| member.id != leaving);
+    // A copy on a node that is being removed as well does not remain.
+    let stays = |node: NodeId| node != leaving && !(state.goals.removing.contains(&node) && holds(node));
+    let others = state.members.values().filter(data).filter(|member| stays(member.id));
     let (holders, lacking): (Vec<_>, Vec<_>) = others.partition(|member| holds(member.id));
     let is_copy = state.members.get(&leaving).is_some_and(|member| data(&member)) && may_hold(leaving);
     // Commits do not wait for a node that is still taking its base backup.
@@ -189,9 +180,6 @@ pub(crate) fn require_enough_remaining_replicas(
     };
     if !is_copy || holders.len() >= needed || lacking.is_empty() {
         return Ok(());
-    }
-    if Some(lacking[0].id) == updating {
-        return Err(updating_node_refusal(state, lacking[0].id));
     }
     let (name, lost) = (member_name(leaving, state), lacking[0].name.as_str());
     if !cluster.local_node.has_database {

@@ -10,9 +10,6 @@ use hasup_ha::heartbeat::NodeReport;
 use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord};
 use serde::{Deserialize, Serialize};
 
-use super::errors::refusal_error;
-use super::member_name;
-use crate::api::error::ApiError;
 use crate::api::updates::{UpdateFinishBody, UpdatePurpose};
 
 /// The update lock, and the nodes that use it or wait for it.
@@ -163,15 +160,6 @@ impl UpdateRecord {
 pub(crate) fn updating_node(state: &ReplicatedState) -> Result<Option<NodeId>, UnreadableRecord> {
     let lock = state.record::<UpdateRecord>()?.and_then(|record| record.lock);
     Ok(lock.map(|lock| lock.node).filter(|node| state.members.contains_key(node)))
-}
-
-/// Returns the refusal of a request that needs `node`, which holds the update lock.
-pub(crate) fn updating_node_refusal(state: &ReplicatedState, node: NodeId) -> ApiError {
-    refusal_error(format!(
-        "{} holds the update lock, and may restart at any time. Nothing was done. `hasup updates` shows when the lock is \
-         free, or what must be repaired first",
-        member_name(node, state)
-    ))
 }
 
 /// Returns whether a node other than `excluded` could become active. `reports` must contain only fresh reports.

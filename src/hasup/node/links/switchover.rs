@@ -7,12 +7,13 @@ use std::time::Duration;
 
 use hasup_base::types::{Generation, NodeId, NodeName};
 use hasup_ha::condition::NodeCondition;
+use hasup_ha::operations::Operation;
 use hasup_ha::record::{
     DecisionExplanation, EventKind, HistoryEvent, Member, MemberKind, OperatorGoals, SwitchoverGoal,
 };
 use hasup_ha::state::NodeState;
 use hasup_ha::timing::ProtocolTiming;
-use hasup_store::tables::ReplicatedState;
+use hasup_store::tables::{Command, ReplicatedState};
 use tokio::time::{Instant, timeout_at};
 
 use super::declared_health::{DeclaredItemHealthMonitor, SwitchoverRequirement};
@@ -21,8 +22,9 @@ use super::mirror_status::MirrorStatusCache;
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
+use crate::node::cluster::operations::{conflict_error, start_operation};
 use crate::node::cluster::pause::require_not_paused;
-use crate::node::cluster::update_lock::{updating_node, updating_node_refusal};
+use crate::node::cluster::update_lock::updating_node;
 use crate::node::cluster::{Cluster, find_member, member_name};
 
 /// Timeout for a requested switchover, after which the response advises checking the status.
@@ -95,7 +97,14 @@ impl SwitchoverCoordinator {
         let goal = SwitchoverGoal { from, to: target };
         let ordered =
             |goals: &OperatorGoals| OperatorGoals { switchover: Some(goal.clone()), planned: None, ..goals.clone() };
-        self.cluster.update_cluster_goals(Some(event), ordered).await?;
+        if holder.is_some() {
+            let command =
+                |state: &ReplicatedState| Ok(Command::set_goals(Some(state.goals.index), ordered(&state.goals)));
+            start_operation(&self.cluster, Operation::Switchover, Some(event), command).await?;
+        } else {
+            // Choosing the next active node is part of a failover, which waits for no operation.
+            self.cluster.update_cluster_goals(Some(event), ordered).await?;
+        }
         let (node, generation) = tokio::select! {
             done = self.wait_for_handover(from) => done?,
             done = self.wait_for_successor_heartbeat(from, holder) => done,
@@ -177,7 +186,7 @@ impl SwitchoverCoordinator {
             if candidates.len() > 1 {
                 candidates.retain(|member| member.id != updating);
             } else if is_optional {
-                return Err(updating_node_refusal(&state, updating));
+                return Err(conflict_error(Operation::Update(updating), &state));
             }
         }
         if !record.opened {

@@ -43,6 +43,7 @@ use crate::api::verdict::list_problems;
 use crate::node::backup::BackupParts;
 use crate::node::backup::restored_cluster;
 use crate::node::cluster::ca_rotation::{RotationNotice, ca_rotation_notice};
+use crate::node::cluster::operations::restart_note;
 use crate::node::cluster::receivers;
 use crate::node::cluster::{Cluster, member_name, pause_status, planned_switchover_info, with_member_names};
 use crate::node::database::LocalDatabase;
@@ -328,7 +329,7 @@ impl StatusPublisher {
         cluster.notes.extend(notes);
         cluster.notes.extend(self.consul_ports.status_notes(self.cluster.local_node.name.as_str()));
         cluster.notes.extend(self.local_ports.status_notes(self.cluster.local_node.name.as_str()));
-        cluster.notes.extend(pending_rebuild_messages(state));
+        cluster.notes.extend(pending_rebuild_messages(state).into_iter().chain(restart_note(state)));
         let services = self.root.status();
         problems.extend(services::manually_stopped_service_warnings(
             self.cluster.local_node.name.as_str(),

@@ -20,6 +20,7 @@ use crate::node::backup::verify::RestoreTests;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::ca_rotation::CaRotation;
 use crate::node::cluster::in_place::InPlaceRestore;
+use crate::node::cluster::operations::RestartRecord;
 use crate::node::cluster::receivers::{DeliveryFailures, Receivers};
 use crate::node::cluster::update_lock::UpdateRecord;
 use crate::node::links::pool::records::{PoolReports, PoolSettings};
@@ -47,6 +48,7 @@ const CHECKS: &[RecordCheck] = &[
     check::<PoolSettings>,
     check::<Receivers>,
     check::<RecoveryKeyIds>,
+    check::<RestartRecord>,
     check::<RestoreHold>,
     check::<RestoreTests>,
     check::<RestoredCluster>,

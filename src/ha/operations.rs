@@ -1,0 +1,61 @@
+//! The operations that operators order, and the table of which may start while another one runs.
+//!
+//! Failover, fencing, the switchover of a shutdown and `hasup recover` are no operations, and never wait for one. An
+//! admitted operation still has to pass its own guards, such as the one for enough copies of the data.
+
+pub mod restart;
+
+use hasup_base::types::NodeId;
+
+/// An operation that is running or requested.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Operation {
+    Switchover,
+    RollingRestart {
+        /// Whether it has reached the active node, so that a switchover is part of it.
+        is_at_active_node: bool,
+    },
+    /// A rebuild whose base backup has not started. From then on, the node counts as lacking the data.
+    Rebuild(NodeId),
+    /// The removal of a reachable member.
+    Removal(NodeId),
+    /// The removal of an unreachable member.
+    LostNodeRemoval(NodeId),
+    /// The node holds the update lock.
+    Update(NodeId),
+    InPlaceRestore {
+        /// Whether it can no longer be cancelled. It may then need the repair of a node to finish.
+        is_committed: bool,
+    },
+}
+
+impl Operation {
+    /// Returns whether this operation, while it runs, keeps `request` from starting.
+    fn blocks(self, request: Self) -> bool {
+        use Operation::{InPlaceRestore, LostNodeRemoval, Rebuild, Removal, RollingRestart, Switchover, Update};
+        match (self, request) {
+            // A dead node can always be removed.
+            (_, LostNodeRemoval(_)) => false,
+            (RollingRestart { is_at_active_node }, Switchover) => !is_at_active_node,
+            (RollingRestart { .. }, _) | (_, RollingRestart { .. }) => true,
+            // A switchover chooses among the nodes that are ready, and a repair may be what it waits for.
+            (_, Switchover) | (Switchover, Rebuild(_) | Removal(_) | InPlaceRestore { .. }) => false,
+            (LostNodeRemoval(_), Rebuild(_) | Removal(_) | InPlaceRestore { .. }) | (Removal(_), Removal(_)) => false,
+            // One node at a time may be unavailable.
+            (Update(busy), Update(node) | Rebuild(node) | Removal(node))
+            | (Rebuild(busy), Rebuild(node) | Removal(node)) => busy != node,
+            (InPlaceRestore { is_committed }, Rebuild(_) | Removal(_)) => !is_committed,
+            (Removal(_), Rebuild(_))
+            | (Switchover | Rebuild(_) | Removal(_) | LostNodeRemoval(_) | InPlaceRestore { .. }, Update(_))
+            | (Rebuild(_) | Removal(_) | Update(_) | InPlaceRestore { .. }, InPlaceRestore { .. }) => true,
+        }
+    }
+}
+
+/// Decides whether `request` may start.
+///
+/// # Errors
+/// Returns the first of the `running` operations that it must wait for.
+pub fn admit(running: &[Operation], request: Operation) -> Result<(), Operation> {
+    running.iter().find(|running| running.blocks(request)).map_or(Ok(()), |running| Err(*running))
+}
