@@ -170,6 +170,19 @@ fn replace_node(one: &TestNode, lost: &TestNode, mut new: TestNode) -> TestNode 
     new
 }
 
+/// Requests the update lock on `holder`, until `observer` shows that it has it.
+pub(crate) fn take_update_lock(holder: &TestNode, observer: &TestNode) {
+    let body = r#"{"purpose":"upgrade"}"#;
+    let request =
+        HttpRequest::new("hasup", "POST /v1/updates/lock").header("Content-Type", "application/json").body(body);
+    observer.wait_for_status("the update lock", |status| {
+        let mut socket = UnixStream::connect(holder.folder.path().join(format!("r/{}.sock", holder.name))).unwrap();
+        socket.write_all(&request.to_bytes(body.len())).unwrap();
+        socket.read_to_end(&mut Vec::new()).unwrap();
+        status["updates"]["lock"]["node"] == holder.name.as_str()
+    });
+}
+
 #[test]
 #[ignore = "extended"]
 fn only_a_dead_standby_can_leave_while_the_other_holds_the_update_lock() {
@@ -178,15 +191,7 @@ fn only_a_dead_standby_can_leave_while_the_other_holds_the_update_lock() {
     }
     let _place = acquire_test_slot();
     let [one, two, mut three] = start_cluster(213, &TOLERANT_LEASE);
-    let body = r#"{"purpose":"upgrade"}"#;
-    let request =
-        HttpRequest::new("hasup", "POST /v1/updates/lock").header("Content-Type", "application/json").body(body);
-    one.wait_for_status("the update lock", |status| {
-        let mut socket = UnixStream::connect(two.folder.path().join("r/n214.sock")).unwrap();
-        socket.write_all(&request.to_bytes(body.len())).unwrap();
-        socket.read_to_end(&mut Vec::new()).unwrap();
-        status["updates"]["lock"]["node"] == "n214"
-    });
+    take_update_lock(&two, &one);
     for command in ["rebuild", "remove"] {
         one.hasup(&["nodes", command, "n215"]).assert_fails(3, &["n214 holds the update lock"]);
     }

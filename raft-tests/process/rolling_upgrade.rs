@@ -1,4 +1,4 @@
-//! Test of a rolling upgrade from 0.2.0, during which the cluster keeps serving with nodes of both releases.
+//! Tests of rolling upgrades, during which the cluster keeps serving with nodes of both releases.
 //!
 //! Keys are written through all nodes throughout. Each daemon is killed and restarted with the other binary while its
 //! guard and PostgreSQL keep running, as in a restart of the systemd unit. `cluster/upgraded.rs` does the same under
@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 use raft_tests::program::{acquire_test_slot, earlier_release, hasup_binary, postgres_skip_reason, skip};
 use serde_json::Value;
 
-use crate::node::{TestNode, is_healthy_cluster, poll_delay, run_hasup, start_cluster_with_binary};
+use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster, poll_delay, run_hasup, start_cluster_with_binary};
+use crate::rebuild_and_replace::take_update_lock;
 use crate::release_fixtures::in_six_days;
 
 /// The number of keys that must be written between two steps of the upgrade.
@@ -139,4 +140,47 @@ fn rolling_upgrade_from_0_2_0_keeps_the_cluster_serving() {
     std::fs::write(&file, token).unwrap();
     let refused = late.try_start(&["join", &one.peer_address(), "--token-file", file.to_str().unwrap()]);
     refused.assert_fails(3, &["runs hasup 0.2.0", &format!("Install hasup {version} here")]);
+}
+
+#[test]
+#[ignore = "full"]
+fn ca_rotation_and_update_lock_of_0_15_0_outlast_an_upgrade() {
+    let name = "ca_rotation_and_update_lock_of_0_15_0_outlast_an_upgrade";
+    if let Some(why) = postgres_skip_reason() {
+        return skip(name, &why);
+    }
+    let old = match earlier_release("0.15.0") {
+        Ok(old) => old,
+        Err(why) => return skip(name, &why),
+    };
+    let (new, version) = (hasup_binary(), env!("CARGO_PKG_VERSION"));
+    let _place = acquire_test_slot();
+    let [mut one, mut two, mut three] = start_cluster_with_binary(&old, 95, &TOLERANT_LEASE);
+    let ca_file = one.json(&["dsn"])["ca_file"].as_str().unwrap().to_owned();
+    let old_ca = std::fs::read_to_string(&ca_file).unwrap();
+    let is_rotating = |status: &Value| status["cluster"].to_string().contains("the CA is being rotated");
+    let restart_all = |nodes: [&TestNode; 3]| {
+        let started_at = || nodes.map(|node| node.sql("select pg_postmaster_start_time()"));
+        let before = started_at();
+        nodes[0].json(&["postgres", "restart", "--all"]);
+        assert!(before.iter().zip(started_at()).all(|(before, now)| *before != now));
+    };
+    one.json(&["ca", "rotate"]);
+    restart_with_binary(&mut one, new, version);
+    // The old nodes do not perform their steps themselves.
+    restart_all([&one, &two, &three]);
+
+    take_update_lock(&three, &one);
+    restart_with_binary(&mut three, new, version);
+    restart_with_binary(&mut two, new, version);
+    two.hasup(&["postgres", "restart", "--all"]).assert_fails(3, &["n97 holds the update lock"]);
+    two.wait_for_status("the rotation", is_rotating);
+    two.json(&["ca", "rotate", "--finish"]);
+    one.wait_for_status("the new CA alone", |status| {
+        is_healthy_cluster(status)
+            && !is_rotating(status)
+            && !std::fs::read_to_string(&ca_file).unwrap().contains(&old_ca)
+    });
+    two.json(&["updates", "release"]);
+    restart_all([&one, &two, &three]);
 }
