@@ -175,8 +175,9 @@ impl DeclaredItemHealthMonitor {
             });
             let said: Vec<_> = join_all(asked).await.into_iter().flatten().collect();
             {
-                // A member that does not respond keeps its last report.
+                // A member that does not respond keeps its last report, except for a failure that may have ended since.
                 let mut others = self.others.lock();
+                others.values_mut().for_each(|report| report.postgres = None);
                 others.retain(|node, _| state.members.contains_key(node));
                 others.extend(said);
             }
