@@ -71,7 +71,7 @@ use self::server_log::ServerLog;
 use self::settings::PostgresStartSettingsValidator;
 use self::source::Upstream;
 use self::startup::PostgresStartupMonitor;
-use self::timeline_limit::TimelineLimit;
+use self::timeline_limit::{OutsidePromotion, TimelineLimit};
 use self::tracker::PostgresStateTracker;
 use self::warnings::PostgresWarnings;
 pub(crate) use failure::PostgresFailureKind;
@@ -179,7 +179,7 @@ impl LocalDatabase {
         database.source.load_replication_source();
         database.foreign_timelines.load_foreign_timeline();
         database.history.load_rebuild_source();
-        let mut checked = database.record_outside_promotion();
+        let mut checked = database.record_outside_promotion().map(drop);
         if !database.is_following() {
             checked = checked.and_then(|()| database.timeline_limit.create_if_missing());
         }
@@ -196,14 +196,20 @@ impl LocalDatabase {
 
     /// Records durably whether the database was promoted without hasup. It must succeed before `standby.signal` is
     /// restored: the cluster may have given the same number to a timeline of its own, and the two then look alike (L13).
-    pub(crate) fn record_outside_promotion(&self) -> Result<(), PgError> {
-        if let Some(promotion) = self.timeline_limit.find_outside_promotion(self.is_following())?
-            && self.foreign_timelines.record_outside_promotion(promotion)
-        {
+    ///
+    /// Returns the timeline of a promotion that was not known yet.
+    pub(crate) fn record_outside_promotion(&self) -> Result<Option<Timeline>, PgError> {
+        let found = self.timeline_limit.find_outside_promotion(self.is_following())?;
+        let new = found.filter(|promotion| self.foreign_timelines.record_outside_promotion(*promotion));
+        if new.is_some() {
             tracing::warn!("the standby mode of PostgreSQL was ended outside hasup, so the database needs a rebuild");
             self.history.clear_history_comparison();
         }
-        self.foreign_timelines.save()
+        self.foreign_timelines.save()?;
+        Ok(match new {
+            Some(OutsidePromotion::To(timeline)) => Some(timeline),
+            Some(OutsidePromotion::Unknown) | None => None,
+        })
     }
 
     /// Converts a `standby.signal` file left by an earlier release to the current form. PostgreSQL may run for months

@@ -154,7 +154,7 @@ impl StepExecutor {
             Step::Fence { .. } => self.fence_postgres().await,
             Step::DisarmGuard { generation } => Ok(self.guard.client()?.disarm(generation).await?),
             Step::CreateStandbySignal => {
-                self.database.record_outside_promotion()?;
+                self.record_outside_promotion()?;
                 Ok(self.database.postgres.layout().put_standby_signal()?)
             }
             Step::StartPostgres => self.start_postgres().await,
@@ -308,6 +308,14 @@ impl StepExecutor {
         }
     }
 
+    /// Records a promotion outside hasup that no observation has shown, also in the history.
+    fn record_outside_promotion(&self) -> Result<(), PgError> {
+        if let Some(timeline) = self.database.record_outside_promotion()? {
+            self.cluster.record_event(manual_promotion_event(&self.cluster, timeline), true);
+        }
+        Ok(())
+    }
+
     async fn stop_wal_receiver(&self) -> Result<(), StepError> {
         let limit = self.cluster.lease_timing().receiver_stop_timeout;
         self.database.source.record_receiver_stopping();
@@ -319,7 +327,10 @@ impl StepExecutor {
             self.database.postgres.revoke_replication(limit).await?;
         }
         let fetched = self.database.source.wal_fetch_source_and_end();
-        if let Err(error) = self.database.record_outside_promotion() {
+        // The promotion of a running server may be incomplete, and is observed when it has ended.
+        if self.guard.postgres_process().is_none()
+            && let Err(error) = self.record_outside_promotion()
+        {
             // The revocation must proceed. PostgreSQL's next start waits for the check.
             tracing::warn!(%error, "could not check whether PostgreSQL was promoted without hasup");
         }
@@ -689,7 +700,7 @@ impl StepExecutor {
             // PostgreSQL was started manually, outside the guard.
             self.guard.client()?.stop(StopMode::Immediate { kill_after: SIGKILL_DELAY }).await?;
         }
-        self.database.record_outside_promotion()?;
+        self.record_outside_promotion()?;
         let spec = required_settings::prepare_start(&self.database.postgres, None, &members).await?;
         self.database.timeline_limit.reset()?;
         let promoted = self.cluster.store.state().assignment.as_ref().map(|record| record.value.promoted);
