@@ -378,7 +378,7 @@ impl PostgresLayout {
     }
 
     /// Returns whether a promotion or an operator has removed `standby.signal`. Both leave the target of the symlink,
-    /// which a rewound, copied or restored database does not have.
+    /// which base backups and restores omit. An interrupted rewind can look the same.
     pub fn was_standby_signal_removed(&self) -> Result<bool, PgError> {
         Ok(exists(&self.pgdata.join(STANDBY_SIGNAL_TARGET))? && !exists(&self.standby_signal())?)
     }

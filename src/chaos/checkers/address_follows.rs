@@ -38,7 +38,7 @@ pub fn address_follows(blows: &[InjectedFault<'_>], end: BootTime, all: &Journal
         let before = all.address_responses.iter().rfind(|met| met.span.answered < blow.at).map(|met| met.generation);
         let is_next = |met: &&AddressResponse| met.span.sent >= blow.at && Some(met.generation) > before;
         let took = all.address_responses.iter().find(is_next).map(|met| met.span.answered.since(blow.at));
-        // A fault that ends within the lease moves nothing.
+        // The address stays if the faulty node still accepts all writes, as after a pause shorter than the lease.
         let mut later_rows =
             outside.acknowledged().filter(|row| (blow.at..=blow.at + limit).contains(&row.span.sent)).peekable();
         let has_kept_role =

@@ -53,7 +53,7 @@ pub enum RestartKind {
     },
 }
 
-/// What the node of a step has to do.
+/// The action that a node takes in its step of a rolling restart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RestartAction {
     Perform(RestartKind),

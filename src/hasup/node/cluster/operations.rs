@@ -89,7 +89,7 @@ pub(crate) fn blocking_operation(
         is_at_active_node: assignment.is_some_and(|it| it.node == step.node),
     };
     let restore = |it: InPlaceRestore| Operation::InPlaceRestore { is_committed: it.phase != RestorePhase::Preparing };
-    // Each with the form of its operation that blocks the most. No member has the id 0.
+    // An unreadable record counts as the strictest form of its operation. No member has the id 0.
     let recorded = [
         (updating_node(state).map(|it| it.map(Operation::Update)), Operation::Update(NodeId(0))),
         (running_restart(state).map(|it| it.map(restart)), Operation::RollingRestart { is_at_active_node: false }),
@@ -156,7 +156,7 @@ pub(crate) fn require_admission(
 
 /// Admits `request` and writes the `command` that starts it, which sets the goals or a named record.
 ///
-/// Once every member does the same, it fails for any operation that has started since the admission, and tries again.
+/// Once all members run 0.18.0, the write fails if another operation has started since the admission, which is repeated.
 pub(crate) async fn start_operation(
     cluster: &Cluster,
     request: Operation,
