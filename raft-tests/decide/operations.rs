@@ -23,8 +23,14 @@ fn every_ordered_pair_of_operations_has_its_outcome() {
     let restart = |is_at_active_node| Operation::RollingRestart { is_at_active_node };
     let restore = |is_committed| Operation::InPlaceRestore { is_committed };
     let named = |(name, operation): (&str, Operation)| (name.to_owned(), operation);
-    let new =
-        [("switchover", Operation::Switchover), ("restart", restart(false)), ("restore", restore(false))].map(named);
+    let new = [
+        ("switchover", Operation::Switchover),
+        ("restart", restart(false)),
+        ("restore", restore(false)),
+        ("CA rotation", Operation::CaRotation),
+        ("secret rotation", Operation::SecretRotation),
+    ]
+    .map(named);
     let advanced = [("restart at the active node", restart(true)), ("committed restore", restore(true))].map(named);
     let requests = [&new[..], &operations_on(2), &operations_on(3)].concat();
     let mut text = String::new();

@@ -84,6 +84,7 @@ mod rolling_upgrade;
 mod root;
 mod salvage;
 mod savepoints;
+mod secret_rotation;
 mod services;
 mod settings;
 mod shared_postgres;

@@ -105,6 +105,15 @@ fn replacing_a_lost_node_keeps_its_name_priority_and_redundancy() {
         .assert_fails(3, &["n196 is not lost", "Nothing was done", "hasup nodes rebuild n196"]);
 
     three.kill();
+    one.wait_for_status("a lost node", |status| status["nodes"][2]["is_reachable"] == false);
+    one.json(&["nodes", "replace", "n196"]);
+    let status = two.wait_for_status("the replacement", |status| status["operations"][0]["kind"] == "replacement");
+    assert_eq!(status["operations"][0]["ordered_on"], "n194");
+    assert!(two.hasup(&["status"]).out.contains("`hasup nodes cancel n196` cancels it"));
+    two.json(&["nodes", "cancel", "n196"]);
+    one.wait_for_status("no operation", |status| status["operations"] == serde_json::json!([]));
+    one.hasup(&["nodes", "cancel", "n196"]).assert_fails(3, &["Nothing was changed"]);
+
     let mut at_its_place = TestNode::new(197);
     (at_its_place.name, at_its_place.host, at_its_place.ports) = (three.name.clone(), three.host.clone(), three.ports);
     let three = replace_node(&one, &three, at_its_place);

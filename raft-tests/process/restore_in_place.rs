@@ -337,7 +337,7 @@ fn refused_cancelled_or_failed_restore_changes_nothing() {
         });
         // The restore now waits for this node.
         bench.nodes[2].kill_daemon();
-        assert!(bench.nodes[0].hasup(&["status"]).out.contains("In-place restore to"));
+        assert!(bench.nodes[0].hasup(&["status"]).out.contains("the database is being restored in place to"));
         restore(&bench.nodes[0], &later.time).assert_fails(3, &["is being restored to"]);
         bench.nodes[0].json(words);
         let ended = command.wait_with_output().unwrap();

@@ -148,7 +148,7 @@ fn start_held_restart(nodes: &[TestNode; 3]) -> (Child, Vec<i32>) {
     let held = vec![checkpointer.parse().unwrap()];
     send_signal(held.clone(), Signal::SIGSTOP);
     let order = nodes[0].command(&["postgres", "restart", "--all"]).spawn().unwrap();
-    let note = format!("ordered on {} is at {}, step 1 of 3", nodes[0].name, nodes[1].name);
+    let note = format!("a rolling restart is at {}, step 1 of 3 (ordered on {} at 2", nodes[1].name, nodes[0].name);
     nodes[2].wait_for_status("the first step", |status| status["cluster"]["notes"].to_string().contains(&note));
     (order, held)
 }

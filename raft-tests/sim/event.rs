@@ -6,6 +6,7 @@ use hasup_ha::heartbeat::Heartbeat;
 use hasup_ha::view::NodeView;
 
 use crate::faults::Fault;
+use crate::operation_state::OperationKind;
 use crate::postgres::ReplicationStream;
 use crate::raft::Proposal;
 use crate::rng::Time;
@@ -82,6 +83,10 @@ pub enum Event {
     EpochProbe { from: usize, to: usize },
     /// A node has durably recorded that the cluster was recovered without it.
     SupersessionPersisted { node: usize, epoch: u64 },
+    /// An operator orders an operation on `node`. `target` selects among the nodes that it can concern.
+    Order { node: usize, kind: OperationKind, target: usize, tries: u32 },
+    /// A node's daemon, if it runs, takes its next step in each operation.
+    OperationTimer { node: usize },
     /// A fault starts.
     Fault { fault: Fault },
     /// A fault ends.
@@ -143,6 +148,8 @@ impl Event {
             | Self::ReceiverGone { node, .. }
             | Self::EpochProbe { to: node, .. }
             | Self::SupersessionPersisted { node, .. }
+            | Self::Order { node, .. }
+            | Self::OperationTimer { node }
             | Self::Apply { node, .. }
             | Self::LeaderAssign { node, .. } => Some(*node),
             Self::Wal { stream, .. } | Self::ReceiverNotices { stream, .. } => Some(streams[*stream].standby),
@@ -209,6 +216,8 @@ impl Event {
             Self::RootTimer { .. } => 36,
             Self::RootRestarted { .. } => 37,
             Self::RootRequests { .. } => 38,
+            Self::Order { .. } => 39,
+            Self::OperationTimer { .. } => 40,
         }
     }
 }

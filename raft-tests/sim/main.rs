@@ -8,12 +8,12 @@
 //!
 //! | Modules | Contents |
 //! |---|---|
-//! | `rng`, `clock`, `disk`, `network`, `wal`, `postgres`, `root`, `raft` | the models, one for each component |
+//! | `rng`, `clock`, `disk`, `network`, `wal`, `postgres`, `root`, `operation_state`, `raft` | the models, one for each component |
 //! | `faults`, `event`, `attacker`, `node` | faults, events, a heartbeat forger, and a machine with its processes |
 //! | `world` | the whole simulated cluster, and virtual time |
 //! | `invariants`, `handlers` | the invariant checks, and the event handlers |
 //! | `parallel`, `hosts`, `generate`, `run`, `schedule_file`, `translate`, `shrink` | generating, running, reading, printing and shrinking schedules |
-//! | `real_raft`, `schedules`, `mild_faults`, `non_members`, `no_database`, `formation`, `regressions`, `mutations` | tests, including those of the real Raft implementation |
+//! | `real_raft`, `schedules`, `mild_faults`, `non_members`, `no_database`, `formation`, `operations`, `regressions`, `mutations` | tests, including those of the real Raft implementation |
 
 #![cfg(test)]
 
@@ -33,6 +33,8 @@ mod network;
 mod no_database;
 mod node;
 mod non_members;
+mod operation_state;
+mod operations;
 mod parallel;
 mod postgres;
 mod raft;
@@ -58,7 +60,7 @@ use crate::run::BatchReport;
 use crate::shrink::{SHRINK_RUN_BUDGET, shrink};
 
 /// The simulator's modules in dependency order: each may import only those before it.
-const ORDER: [&str; 30] = [
+const ORDER: [&str; 32] = [
     "rng",
     "clock",
     "disk",
@@ -66,6 +68,7 @@ const ORDER: [&str; 30] = [
     "wal",
     "postgres",
     "root",
+    "operation_state",
     "raft",
     "faults",
     "event",
@@ -87,6 +90,7 @@ const ORDER: [&str; 30] = [
     "non_members",
     "no_database",
     "formation",
+    "operations",
     "regressions",
     "mutations",
 ];

@@ -6,6 +6,7 @@ use std::time::Duration;
 use hasup_base::types::{BootTime, ClusterEpoch, DaemonIncarnation, Generation, NodeId};
 use hasup_ha::heartbeat::{HeartbeatState, NodeReport};
 use hasup_ha::minority_writes::MinorityWritePeriod;
+use hasup_ha::operations::in_place::SwitchRules;
 use hasup_ha::persistent_state::PersistentState;
 use hasup_ha::plan::Step;
 use hasup_ha::record::{MemberKind, OperatorGoals, ResignReason};
@@ -18,6 +19,7 @@ use hasup_ha::view::{
 use crate::clock::SimClock;
 use crate::disk::SimDisk;
 use crate::event::Event;
+use crate::operation_state::{DaemonOperations, NodeOperations};
 use crate::postgres::SimPostgres;
 use crate::rng::Time;
 use crate::root::{RootLink, SimRoot};
@@ -113,6 +115,11 @@ pub enum JobProgress {
         lsn: u64,
         /// The time at which the write started.
         since: Time,
+    },
+    /// The switch to the database of an in-place restore.
+    Switch {
+        /// The id of the committed restore.
+        restore: u64,
     },
     /// A delay before the retry after an error.
     Pause,
@@ -213,6 +220,9 @@ pub struct SimDaemon {
     pub proposing_until: Time,
     /// Without a database: the daemon's side of its connection to `hasup root`.
     pub root_link: RootLink,
+    pub operations: DaemonOperations,
+    /// The restrictions of an in-place restore on the decision that is in progress.
+    pub switch_rules: SwitchRules,
 }
 
 /// A copy of a simulated node's disk, from which a clone or a rollback can start.
@@ -294,6 +304,7 @@ pub struct SimNode {
     pub has_unreliable_clock: bool,
     /// The node's last status line in the trace.
     pub last_trace_line: String,
+    pub operations: NodeOperations,
 }
 
 impl SimNode {
@@ -334,6 +345,7 @@ impl SimNode {
             final_position_generation: Generation(0),
             has_unreliable_clock: false,
             last_trace_line: String::new(),
+            operations: NodeOperations::default(),
         }
     }
 
@@ -400,6 +412,8 @@ impl SimDaemon {
             not_streaming_since: BTreeMap::new(),
             proposing_until: 0,
             root_link: RootLink::default(),
+            operations: DaemonOperations::default(),
+            switch_rules: SwitchRules::default(),
         }
     }
 }

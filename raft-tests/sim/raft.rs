@@ -14,6 +14,7 @@ use hasup_ha::pause::Pause;
 use hasup_ha::planned_switchover::PlannedSwitchover;
 use hasup_ha::record::{Assignment, ClusterOptions, Durability, MemberKind, OperatorGoals};
 
+use crate::operation_state::{OperationRecords, OperationWrite};
 use crate::rng::Time;
 
 /// A member's attributes in the modelled replicated state.
@@ -39,6 +40,7 @@ pub struct ClusterState {
     pub removed: BTreeSet<NodeId>,
     /// The epochs that were overruled.
     pub overruled: BTreeSet<ClusterEpoch>,
+    pub operations: OperationRecords,
 }
 
 /// A change that is proposed to the modelled Raft log.
@@ -70,6 +72,8 @@ pub enum Command {
     Multiplier(u32),
     /// A node proposes to overrule an epoch.
     Overrule(ClusterEpoch),
+    /// A node starts or advances an operation.
+    Operation(Box<OperationWrite>),
 }
 
 /// A Raft proposal that is not yet committed or dropped.
@@ -143,8 +147,7 @@ pub struct SimEpoch {
 
 /// Returns whether `node` is neither the active node, a voter nor a synchronous standby in the assignment `record`.
 pub fn is_removable(record: &Assignment, node: NodeId) -> bool {
-    let waits = record.commit_sets.iter().any(|set| set.members.iter().any(|member| member.node == node));
-    record.node != node && !waits && !record.voter_sets.iter().any(|set| set.contains(&node))
+    !hasup_ha::operations::membership::assignment_depends_on(record, node)
 }
 
 /// Returns the initial replicated state of a cluster of `members`, in which node 1 is assigned the active role.
@@ -185,5 +188,6 @@ pub fn initial_state(
         options: options.clone(),
         removed: BTreeSet::new(),
         overruled: BTreeSet::new(),
+        operations: OperationRecords::default(),
     }
 }

@@ -21,6 +21,7 @@ use crate::event::{Event, ScheduledEvent};
 use crate::faults::{Fault, Schedule, TriggeredFault};
 use crate::network::SimNetwork;
 use crate::node::{DiskSnapshot, SimNode};
+use crate::operation_state::OperationRun;
 use crate::postgres::ReplicationStream;
 use crate::raft::{ClusterState, MemberInfo, RaftModel, SimEpoch, initial_state};
 use crate::rng::{MS, Rng, Time};
@@ -97,6 +98,7 @@ pub struct World {
     pub contested_at: Option<Time>,
     /// Recoveries on machines that are not members.
     pub outsiders: NonMemberRecoveries,
+    pub operations: OperationRun,
     /// Faults that wait for a trigger.
     pub armed: Vec<TriggeredFault>,
     /// The triggered faults that have fired, with their times.
@@ -199,6 +201,7 @@ impl World {
             }],
             contested_at: None,
             outsiders: NonMemberRecoveries::default(),
+            operations: OperationRun::default(),
             entered_epoch: 0,
             operator_epoch: 0,
             armed: schedule.armed.clone(),
@@ -422,6 +425,16 @@ impl World {
         });
         self.raft.newest().options.durability == Durability::OneNode
             || newest.is_some_and(|record| record.commit_sets.iter().any(SyncStandbySet::allows_data_loss))
+    }
+
+    /// Returns the in-place restore that the data of `instance` came from, or 0.
+    pub fn restore_of(&self, instance: usize) -> u64 {
+        self.operations.restore_of_instance.get(&instance).copied().unwrap_or(0)
+    }
+
+    /// Returns whether an in-place restore that is committed has undone the writes of `instance`.
+    pub fn is_restored_over(&self, instance: usize) -> bool {
+        self.raft.newest().operations.restore.as_ref().is_some_and(|it| it.committed > self.restore_of(instance))
     }
 
     /// Returns the standbys that stream from `node` and have caught up, with their flush positions.

@@ -3,12 +3,12 @@
 //! - [`decide`] turns one node's [`view`] into its [`plan`].
 //! - [`assign`] is the Raft leader's part: it changes the assignment, one of the replicated records in [`record`].
 //! - [`heartbeat`] is the lease protocol, and [`quorum`] decides which nodes suffice.
-//! - [`operations`] decides which of the operators' operations may overlap.
+//! - [`operations`] decides which of the operators' operations may overlap, and the steps of each.
 //! - [`formation`] decides which of several empty servers founds a cluster.
 //! - [`epoch`] and [`recovery`] cover a recovery after quorum loss, and [`why`] explains decisions to operators.
 //!
 //! Effects are deliberately absent: no clock, disk, network, randomness or logging. The real node and the simulator run
-//! the same code. Comments cite rules as L1 to L32, which `src/manual/protocol.md` defines.
+//! the same code. Comments cite rules as L1 to L33, which `src/manual/protocol.md` defines.
 //!
 //! A check for a deliberate bug ([`hasup_base::mutation`]) stands in a small function that is named after the real
 //! rule. A release build has no such bugs, so some of these functions return a constant there.

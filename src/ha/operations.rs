@@ -3,9 +3,16 @@
 //! Failover, fencing, the switchover of a shutdown and `hasup recover` are no operations, and never wait for one. An
 //! admitted operation still has to pass its own guards, such as the one for enough copies of the data.
 
+pub mod ca_rotation;
+pub mod in_place;
+pub mod membership;
 pub mod restart;
+pub mod secret_rotation;
+pub mod update;
 
 use hasup_base::types::NodeId;
+
+use crate::record::{Assignment, OperatorGoals};
 
 /// An operation that is running or requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,13 +34,23 @@ pub enum Operation {
         /// Whether it can no longer be cancelled. It may then need the repair of a node to finish.
         is_committed: bool,
     },
+    CaRotation,
+    /// The replacement of the cluster secret, which includes a rotation of the CA.
+    SecretRotation,
 }
 
 impl Operation {
     /// Returns whether this operation, while it runs, keeps `request` from starting.
     fn blocks(self, request: Self) -> bool {
-        use Operation::{InPlaceRestore, LostNodeRemoval, Rebuild, Removal, RollingRestart, Switchover, Update};
+        use Operation::{
+            CaRotation, InPlaceRestore, LostNodeRemoval, Rebuild, Removal, RollingRestart, SecretRotation, Switchover,
+            Update,
+        };
         match (self, request) {
+            // A new CA's key must be encrypted with the new secret from the start.
+            (CaRotation | SecretRotation, SecretRotation) | (SecretRotation, CaRotation) => true,
+            // A rotation stops nothing, and may last for weeks.
+            (CaRotation | SecretRotation, _) | (_, CaRotation | SecretRotation) => false,
             // A dead node can always be removed.
             (_, LostNodeRemoval(_)) => false,
             (RollingRestart { is_at_active_node }, Switchover) => !is_at_active_node,
@@ -50,6 +67,25 @@ impl Operation {
             | (Rebuild(_) | Removal(_) | Update(_) | InPlaceRestore { .. }, InPlaceRestore { .. }) => true,
         }
     }
+}
+
+/// Returns the running operations whose record is the operators' `goals`.
+///
+/// `reachability` returns whether a member is reachable, or `None` for a node that is no member.
+pub fn operations_in_goals(
+    goals: &OperatorGoals,
+    assignment: Option<&Assignment>,
+    reachability: impl Fn(NodeId) -> Option<bool>,
+) -> Vec<Operation> {
+    let removals = goals.removing.iter().filter_map(|node| Some(membership::removal(*node, reachability(*node)?)));
+    let rebuilds = goals.rebuilding.iter().filter(|data| reachability(data.node).is_some());
+    // The Raft leader drops the goal of a switchover only after the role has moved.
+    let switchover =
+        goals.switchover.iter().filter(|goal| assignment.is_some_and(|it| it.covers_generation(goal.from)));
+    removals
+        .chain(rebuilds.map(|data| Operation::Rebuild(data.node)))
+        .chain(switchover.map(|_| Operation::Switchover))
+        .collect()
 }
 
 /// Decides whether `request` may start.

@@ -274,6 +274,9 @@ pub struct RoleExplanation {
     /// The services' jobs that were interrupted when the role moved.
     #[serde(default)]
     pub jobs: Vec<Observation>,
+    /// The operations that are running now. Empty for a time in the past. Since 0.18.0.
+    #[serde(default)]
+    pub operations: Vec<String>,
     /// Why writes are blocked now and what to do next, as `hasup status` prints it. `None` for a time in the past.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub writes_blocked: Option<String>,

@@ -10,6 +10,7 @@ pub mod history;
 pub mod kv;
 pub mod members;
 pub mod notify;
+pub mod operations;
 pub mod pool;
 pub mod postgres;
 pub mod problem;

@@ -33,13 +33,13 @@ use hasup_base::sys::clock::boot_id;
 use hasup_base::sys::fs::write_durably;
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::sys::{current_exe, optional, unprivileged};
-use hasup_base::types::{ClusterEpoch, DaemonIncarnation, hex};
+use hasup_base::types::{ClusterEpoch, DaemonIncarnation};
 use hasup_consul::ConsulSettings;
 use hasup_files::MirrorProcessOptions;
 use hasup_ha::record::MemberKind;
 use hasup_net::heartbeat::{HeartbeatConfig, HeartbeatPrivateKey};
 use hasup_net::peer::{self, MemberAddresses, PeerAddress, PeerClient};
-use hasup_net::tls::store::TlsPaths;
+use hasup_net::tls::store::{TlsPaths, load_keyring};
 use hasup_net::tls::{NodeCredentials, TlsContext, host_of};
 use hasup_postgres::adopt::{self, AdoptionError, AdoptionPlan};
 use hasup_postgres::config::settings::LOCALHOST;
@@ -330,7 +330,8 @@ async fn start_node(
         mode: config.mode,
         cluster_id: identity.cluster_id.clone(),
         cluster_generation: ClusterEpoch(identity.cluster_generation),
-        cluster_secret: trust.cluster_secret.clone(),
+        keyring: load_keyring(&config.data_dir).context("read the cluster secret")?,
+        keys: trust.keys.clone(),
         data_dir: config.data_dir.clone(),
         copy_rate_kib: config.postgres.copy_rate_kib,
         consul: config.consul.clone(),
@@ -360,7 +361,7 @@ async fn start_node(
     for listener in peer_listeners {
         tasks.spawn("peer port", peer::serve(listener, Arc::clone(&tls), node.peer_service(), consensus.runtime()));
     }
-    serve_api(config, &trust, &tls, &node, api_listeners, balancer_listeners, tasks).await?;
+    serve_api(config, &tls, &node, api_listeners, balancer_listeners, tasks).await?;
     tasks.spawn(
         "epoch probe",
         recovery::epoch_probe::run_epoch_probes(node.epoch_probe_handle(), TlsPaths::in_data_dir(&config.data_dir).ca),
@@ -529,20 +530,13 @@ async fn feed_watchdog(mut rounds: watch::Receiver<u64>, limit: Duration) {
 
 async fn serve_api(
     config: &NodeConfig,
-    trust: &NodeCredentials,
     tls: &Arc<TlsContext>,
     node: &Node,
     listeners: Vec<TcpListener>,
     balancer_listeners: Vec<TcpListener>,
     tasks: &Tasks,
 ) -> anyhow::Result<()> {
-    let token = |name: &str, purpose| {
-        let token = hex::encode(&*trust.cluster_secret.derive(purpose));
-        write_durably(&config.data_dir.join(name), token.as_bytes(), 0o600).context("write the tokens of the API")?;
-        anyhow::Ok(Some(Secret::new(token)))
-    };
-    let (api_token, metrics_token) =
-        (token("api.token", "hasup api token")?, token("metrics.token", "hasup metrics token")?);
+    node.write_api_token_files().context("write the tokens of the API")?;
     let balancer = match &config.balancer {
         Some(balancer) => {
             let password = hasup_base::sys::input::read_text(&balancer.password_file).with_context(|| {
@@ -554,9 +548,9 @@ async fn serve_api(
         None => None,
     };
     let mut api =
-        Api::new(node.handle(), node.store(), node.role(), ApiCredentials { api_token, metrics_token, balancer });
+        Api::new(node.handle(), node.store(), node.role(), ApiCredentials { keys: node.api_keys(), balancer });
     if !listeners.is_empty() {
-        api = api.with_ui(web_ui::start_web_ui(config, trust, node, tasks));
+        api = api.with_ui(web_ui::start_web_ui(config, node, tasks));
     }
     let api_tls = http::ui::with_ui_certificate(tls.api_server(), &config.ui, tasks);
     let admin = http::bind_admin_socket(&config.admin_socket()).await.context("open the admin socket")?;

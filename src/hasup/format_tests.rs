@@ -22,12 +22,12 @@ use crate::node::backup::restored_cluster::RestoredCluster;
 use crate::node::backup::sql_sessions::SqlRequest;
 use crate::node::backup::verify::RestoreTests;
 use crate::node::cluster::address_hints::AddressHint;
-use crate::node::cluster::ca_rotation::CaRotation;
-use crate::node::cluster::in_place::InPlaceRestore;
+use crate::node::cluster::ca::RetiredCasRecord;
 use crate::node::cluster::membership::MembershipReports;
 use crate::node::cluster::notice::PeerNotice;
+use crate::node::cluster::operations::InPlaceRestore;
+use crate::node::cluster::operations::Orders;
 use crate::node::cluster::receivers::{DeliveryFailures, Receivers};
-use crate::node::cluster::update_lock::UpdateRecord;
 use crate::node::control::held_role::HeldActiveRole;
 use crate::node::database::history::{ForkPoint, RebuildSource};
 use crate::node::database::manual_promotion::ForeignTimeline;
@@ -46,6 +46,9 @@ use crate::node::recovery::single_node::{EpochStart, PendingRecovery};
 use crate::node::recovery::store_repair::PendingStoreRepair;
 use crate::node::recovery::unreplicated::UnreplicatedWrites;
 use crate::node::status::host_events::AliveMarker;
+use hasup_ha::operations::ca_rotation::CaRotation;
+use hasup_ha::operations::secret_rotation::RotatedSecret;
+use hasup_ha::operations::update::UpdateRecord;
 
 /// Returns settings and credentials for each kind of target. Their enums are tagged internally, and cannot be sampled.
 fn backup_settings() -> [(BackupSettings, Credentials); 3] {
@@ -129,6 +132,9 @@ fn formats_are_unchanged() {
         .json::<SharedQueue>("notification queue")
         .json::<CaRotation>("CA rotation")
         .json::<RollingRestart>("rolling restart")
+        .json::<RotatedSecret>("rotated secret")
+        .json::<RetiredCasRecord>("retired CAs")
+        .json::<Orders>("orders of operations")
         .assert_unchanged();
 }
 

@@ -59,7 +59,7 @@ use hasup_ha::record::MemberKind;
 use hasup_ha::timing::ProtocolTiming;
 use hasup_net::heartbeat::{HeartbeatConfig, HeartbeatService};
 use hasup_net::peer::{DaemonRunId, MemberAddresses, PeerClient, PeerService};
-use hasup_net::tls::{ClusterSecret, TlsContext};
+use hasup_net::tls::{NodePrivateKeys, SecretKeyring, TlsContext};
 use hasup_postgres::Postgres;
 use hasup_postgres::guard::{DeadlineSender, GuardProgram};
 use hasup_relay::RelaySpawnConfig;
@@ -80,6 +80,7 @@ use self::backup::BackupParts;
 use self::cluster::leader_link::PeerTransport;
 use self::cluster::peer_service::PeerRequestHandler;
 use self::cluster::persistent_state::PersistentStateFile;
+use self::cluster::secret::NodeSecret;
 use self::cluster::{Cluster, ClusterResources, LocalNode};
 use self::control::act::StepExecutor;
 use self::control::base_backup::BaseBackupClient;
@@ -98,6 +99,7 @@ pub(crate) use self::recovery::store_repair::SALVAGED_STORE_PREFIX;
 use self::status::checks::HealthChecks;
 use self::status::disk::MachineMonitor;
 use self::status::publish::StatusPublisher;
+use crate::api::credentials::ApiKeys;
 use crate::api::status::Status;
 
 pub(crate) use self::cluster::peer_service::FIRST_NODE_PRIORITY;
@@ -122,7 +124,8 @@ pub struct NodeStartInputs {
     pub cluster_id: String,
     /// The cluster epoch that this node belongs to.
     pub cluster_generation: ClusterEpoch,
-    pub cluster_secret: ClusterSecret,
+    pub keyring: SecretKeyring,
+    pub keys: NodePrivateKeys,
     /// The directory that holds the node's own state.
     pub data_dir: PathBuf,
     /// The rate limit for a base backup to this node, in KiB per second.
@@ -341,7 +344,6 @@ impl Node {
             is_agent: parts.agent.is_some(),
             cluster_id: parts.cluster_id,
             cluster_generation: parts.cluster_generation,
-            cluster_secret: parts.cluster_secret,
             ca_file: parts.ca_file,
             data_dir: parts.data_dir,
             initial_peers: parts.initial_peers,
@@ -351,6 +353,7 @@ impl Node {
             started_at: boot_now(),
         };
         let resources = ClusterResources {
+            secret: NodeSecret::new(&local_node.data_dir, parts.keyring, parts.keys),
             consensus: parts.consensus,
             store,
             heartbeats: early.heartbeats,
@@ -457,6 +460,10 @@ impl Node {
         tasks.spawn("leader", cluster::leader::run_raft_leader_loop(Arc::clone(&cluster), advance_planned_switchover));
         tasks.spawn("admin", api.serve_api_requests(requests));
         tasks.spawn("rolling restart", restarter.follow_record());
+        tasks.spawn(
+            "secret rotation",
+            admin::secret_rotation::follow_record(Arc::clone(&cluster), Arc::clone(&database.app_password)),
+        );
         tasks.spawn("update lock", updates.release_lock_when_healthy());
         tasks.spawn("mode", admin::mode::apply_configured_mode(Arc::clone(&cluster), parts.mode));
         tasks.spawn("wake on store", cluster::wake_on_store_change(Arc::clone(&cluster)));
@@ -529,6 +536,19 @@ impl Node {
     /// Returns the handle through which the API reads the node's status and sends it requests.
     pub fn handle(&self) -> NodeHandle {
         self.handle.clone()
+    }
+
+    /// Returns the credentials of the API port, which change with the cluster secret.
+    pub fn api_keys(&self) -> watch::Receiver<ApiKeys> {
+        self.cluster.secret.api_keys()
+    }
+
+    /// Writes `api.token` and `metrics.token`.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be written.
+    pub fn write_api_token_files(&self) -> std::io::Result<()> {
+        self.cluster.secret.write_token_files()
     }
 
     /// Returns the handle with which a server of `hasup agent` changes the membership.

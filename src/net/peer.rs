@@ -12,7 +12,8 @@
 //! ```
 //!
 //! ALPN selects the protocol of a connection before the certificate is examined: `hasup-raft/1` and `hasup-bulk/1` need
-//! a cluster certificate that names a current member; `hasup-join/1` needs none and can only request to join.
+//! a cluster certificate that names a current member; `hasup-join/1` needs none and can only request to join. With a
+//! certificate of a former member, even from a retired CA, a client learns that it is out.
 //!
 //! Design decisions:
 //! - The server sends the first frame (a welcome). In TLS 1.3 a client learns of a rejected certificate only by

@@ -11,7 +11,8 @@
 //! database.rs    rustls configurations for connecting to another node's PostgreSQL
 //! pinned.rs      a joining node's verifier, which accepts only the CA named in the join token
 //! secret.rs      the cluster secret, a type with redacted output
-//! encryption.rs  encryption under the cluster secret: the CA key, the application's password
+//! keyring.rs     the cluster secret with those that it has replaced
+//! retired.rs     the replaced CAs, through which former members verify the members
 //! ```
 //!
 //! Design trade-offs:
@@ -33,7 +34,9 @@ pub mod config;
 pub mod database;
 pub mod epoch;
 pub mod issue;
+pub mod keyring;
 pub mod pinned;
+pub mod retired;
 pub mod secret;
 pub mod store;
 
@@ -44,6 +47,8 @@ pub use ca::{CertificateAuthority, Fingerprint};
 pub use cert_info::{CertificateInfo, NodeIdentity};
 pub use config::{PeerProtocol, TlsContext};
 pub use issue::{NodeCertificateRequest, host_of};
+pub use keyring::SecretKeyring;
+pub use retired::RetiredCas;
 pub use secret::ClusterSecret;
 pub use store::{NodeCredentials, NodePrivateKeys};
 

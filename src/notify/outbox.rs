@@ -103,6 +103,8 @@ pub struct Reporter {
     pub members: BTreeMap<NodeId, bool>,
     /// Whether a member runs a release that derives a problem's key from its text. New problems then get such keys.
     pub has_older_members: bool,
+    /// The end of the notification that opens a problem, such as the running operations. It is no part of the problem.
+    pub circumstances: String,
 }
 
 /// Derives an id of 128 bits from `parts`.
@@ -209,7 +211,8 @@ impl Outbox {
                 text: finding.text.clone(),
                 problem: Some(id),
             };
-            self.push(opened.clone());
+            let text = Finding::new(finding.severity, &format!("{}{}", finding.text, reporter.circumstances)).text;
+            self.push(Notification { text, ..opened.clone() });
             self.open.insert(key.to_owned(), OpenProblem { opened, reporters: [reporter.node].into(), escalations: 0 });
         }
     }

@@ -123,8 +123,14 @@ mod tests {
         let mut outbox = Outbox::default();
         outbox.set_receivers(&["a".to_owned()].into());
         let members = BTreeMap::from([(NodeId(1), true)]);
-        let reporter =
-            Reporter { node: NodeId(1), id_salt: String::new(), now_ms: 9_000_000, members, has_older_members: false };
+        let reporter = Reporter {
+            node: NodeId(1),
+            id_salt: String::new(),
+            now_ms: 9_000_000,
+            members,
+            has_older_members: false,
+            circumstances: String::new(),
+        };
         for texts in rounds {
             let lasting = texts.iter().map(|text| (text.clone(), Finding::new(Severity::Warning, text))).collect();
             outbox.report(&reporter, &Observation { lasting, pending: BTreeMap::new(), is_complete: true });

@@ -66,7 +66,7 @@ pub async fn role_login(postgres: &Postgres, role: &str, limit: Duration) -> Res
     }))
 }
 
-/// Sets `password` on the roles that nodes log in with, if one of them has none. Used if certificates cannot
+/// Sets `password` on the roles that nodes log in with, unless all have it. Used if certificates cannot
 /// authenticate the nodes. Needs a primary; idempotent.
 ///
 /// # Errors
@@ -75,17 +75,15 @@ pub async fn set_for_node_roles(postgres: &Postgres, password: &str, limit: Dura
     let what = "let the nodes log in by password";
     let mut session = postgres.new_session(limit).await?;
     let roles = [REPLICATION_ROLE, FETCH_ROLE, REWIND_ROLE];
-    let lacking = format!(
-        "select exists (select from pg_authid where rolname in ('{}') and rolpassword is null)",
-        roles.join("', '")
-    );
-    if session.value(what, &lacking, limit).await? != "t" {
+    let stored = format!("select distinct rolpassword from pg_authid where rolname in ('{}')", roles.join("', '"));
+    let is_set = |verifier: Option<String>| verifier.is_some_and(|it| verifier_matches(&it, password) == Some(true));
+    if session.query(what, &stored, limit).await?.into_iter().flatten().all(is_set) {
         return Ok(());
     }
     // A synchronous commit could wait for the very standbys that need this password.
     session.query(what, "set synchronous_commit = local; set log_statement = 'none'", limit).await?;
+    let verifier = scram_sha_256(password.as_bytes());
     for role in roles {
-        let verifier = scram_sha_256(password.as_bytes());
         session.query(what, &format!("alter role {role} password '{verifier}'"), limit).await?;
     }
     Ok(())

@@ -31,6 +31,7 @@ pub mod digest;
 mod epoch;
 pub mod exclusion;
 pub mod kv;
+pub mod operations;
 pub mod records;
 pub mod recovery;
 pub mod releases;

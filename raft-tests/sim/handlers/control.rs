@@ -128,7 +128,8 @@ pub fn observe(world: &mut World, node: usize, token: u64) {
     daemon.core.set_timing(daemon.timing.clone());
     epochs::update_startup_probe(world, node);
     let alone = minority_writes::minority_view(world, node);
-    let view = Box::new(NodeView { minority: alone, ..node_view(world, node) });
+    let mut view = Box::new(NodeView { minority: alone, ..node_view(world, node) });
+    super::in_place::restrict_view(world, node, &mut view);
     let epoch = world.nodes[node].daemon_epoch;
     let delay = if world.rng.chance(20) { world.rng.millis(5, 150) } else { world.rng.micros(200, 2_500) };
     world.schedule_after(delay, Event::Decide { node, epoch, view });
@@ -144,6 +145,7 @@ pub fn decide_plan(world: &mut World, node: usize, view: NodeView) {
     }
     let mut plan = decide(&view);
     if let Some(daemon) = &mut world.nodes[node].daemon {
+        daemon.switch_rules.restrict_plan(&mut plan);
         daemon.resigning.clone_from(&plan.resigning);
         daemon.quorum.observe(&view);
     }

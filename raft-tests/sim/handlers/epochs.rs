@@ -123,6 +123,7 @@ pub fn start_epoch(world: &mut World, node: usize, generation: ClusterEpoch) {
         options: state.options.clone(),
         removed: state.removed.clone(),
         overruled: state.overruled.clone(),
+        operations: Default::default(),
     };
     let group = RaftModel::new(begun, vec![[host.id].into()], world.raft.term + 1);
     let life = world.epochs.len();

@@ -6,9 +6,11 @@ pub mod control;
 pub mod epochs;
 pub mod faults;
 mod guard;
+mod in_place;
 mod minority_writes;
 mod network;
 mod non_members;
+pub mod operations;
 mod postgres;
 mod raft;
 mod root;
@@ -118,6 +120,8 @@ fn handle_event(world: &mut World, event: Event) {
         Event::Apply { node, upto, .. } => raft::apply(world, node, upto),
         Event::LeaderRead { .. } => raft::request_read_index(world),
         Event::LeaderAssign { node, term, read, .. } => raft::leader_assign(world, node, term, read),
+        Event::Order { node, kind, target, tries } => operations::order(world, node, kind, target, tries),
+        Event::OperationTimer { node } => operations::take_steps(world, node),
         Event::Fault { fault } => faults::inject(world, fault),
         Event::Heal { heal } => faults::heal(world, heal),
         Event::EpochProbe { from, to } => epochs::exchange_epoch_notices(world, from, to),

@@ -169,6 +169,7 @@ pub fn on_promoted(world: &mut World, node: usize) {
             streams::stop_sender(world, stream);
         }
     }
+    world.operations.restore_of_instance.insert(instance, world.nodes[node].operations.switch_progress().0);
     crate::invariants::on_promoted(world, node, instance);
     let delay = world.rng.millis(1, 20);
     world.schedule_after(delay, Event::Write { node, epoch });

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
-use hasup_ha::assign::{AssignmentChange, assign};
+use hasup_ha::assign::AssignmentChange;
 use hasup_ha::epoch::EpochContext;
 use hasup_ha::planned_switchover::PlannedSwitchoverStatus;
 use hasup_ha::record::{DataMember, MemberKind, Multiplier, ResignReason, SwitchoverGoal};
@@ -201,7 +201,7 @@ pub fn leader_assign(world: &mut World, node: usize, term: u64, read: usize) {
         control::wake_control_loop(world, node);
     }
     let Some(view) = cluster_view(world, node, read) else { return };
-    let assigned = assign(&view);
+    let Some(assigned) = super::in_place::assign_during_restore(world, node, &view) else { return };
     let Some(order) = assigned.change else { return };
     world.add_trace(|| {
         format!("leader {}: {} ({}; {})", node + 1, assigned.why.step, assigned.why.rule, assigned.why.facts.join("; "))
@@ -327,6 +327,13 @@ pub fn commit(world: &mut World, mut proposal: Proposal) {
                 info.nofailover = is_marked;
             }
         }
+        Command::Operation(write) => {
+            if (&state.operations, &state.goals) != (&write.expected.0, &write.expected.1) {
+                return;
+            }
+            super::operations::on_step_committed(world, &write);
+            (state.operations, state.goals) = write.new;
+        }
         Command::Overrule(epoch) => {
             state.overruled.insert(epoch);
         }
@@ -417,6 +424,10 @@ fn cluster_view(world: &mut World, node: usize, read: usize) -> Option<ClusterVi
     };
     let heard = pulse.peers.get(&assignment.node).map(|peer| peer.proved_at).unwrap_or_default();
     let holder_unheard_for = if assignment.node == me { Duration::ZERO } else { now.since(heard) };
+    if holder_unheard_for.max(resigned_for) < timing.promise_duration() + timing.handover_timeout + timing.fetch_timeout
+    {
+        super::operations::avoid_updating_node(&state, assignment.node, &mut members);
+    }
     Some(ClusterView {
         has_database,
         allows_even_voters,

@@ -557,7 +557,7 @@ fn set_sync_standby_names(world: &mut World, node: usize, phase: u32, names: &Sy
 // Background jobs.
 
 /// Starts a background job if the job slot is free or holds only a failed job. Returns whether the job was started.
-fn start_job(world: &mut World, node: usize, job: PostgresJob, work: JobProgress, delay: Time) -> bool {
+pub fn start_job(world: &mut World, node: usize, job: PostgresJob, work: JobProgress, delay: Time) -> bool {
     let running = world.nodes[node].daemon.as_ref().and_then(|daemon| daemon.running.as_ref());
     if running.is_some_and(|running| !matches!(running.job, PostgresJob::Failed { .. })) {
         return false;
@@ -603,6 +603,10 @@ pub fn advance_job(world: &mut World, node: usize, number: u64) {
     let again = |delay: Time| (delay, Event::Job { node, epoch, job: number });
     let (delay, event) = match running.work.clone() {
         JobProgress::Pause => return end_job(world, node),
+        JobProgress::Switch { restore } => match super::in_place::advance_switch(world, node, restore) {
+            Some(delay) => again(delay),
+            None => return end_job(world, node),
+        },
         JobProgress::Start => match world.nodes[node].pg.run {
             ServerState::Starting => again(5 * MS),
             _ => return end_job(world, node),

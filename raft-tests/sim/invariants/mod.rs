@@ -13,6 +13,7 @@ pub mod i11_superseded_nodes_stop;
 pub mod i12_minority_writes_are_bounded;
 pub mod i13_non_members_do_no_harm;
 mod l31_no_database;
+mod l33_in_place_restore;
 
 use hasup_base::types::Generation;
 use hasup_ha::heartbeat::Heartbeat;
@@ -26,6 +27,7 @@ use crate::world::World;
 /// Runs the checks for the end of a run, long after all faults were repaired.
 pub fn on_run_end(world: &mut World) {
     i10_writes_resume::check(world);
+    l33_in_place_restore::check_end(world);
     i12_minority_writes_are_bounded::check_no_write_is_lost(world);
     i13_non_members_do_no_harm::check_no_write_is_lost(world);
 }
@@ -40,11 +42,15 @@ pub fn on_promoting(world: &mut World, node: usize, generation: Generation) {
 /// Runs the checks for a completed promotion.
 pub fn on_promoted(world: &mut World, node: usize, instance: usize) {
     i07_timelines_are_unique::check(world, instance);
+    l33_in_place_restore::check_promotion(world, instance);
     i01_acknowledged_writes_survive::check(world, node, instance);
 }
 
 /// Runs the checks for a commit that is acknowledged as safely replicated.
 pub fn on_acknowledged(world: &mut World, node: usize, instance: usize, lsn: u64) {
+    if world.is_restored_over(instance) {
+        return;
+    }
     i02_late_acknowledgements_survive::check(world, node, instance, lsn);
     i08_sync_standby_sets_overlap::check(world, node, instance, lsn);
 }

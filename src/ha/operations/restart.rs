@@ -7,6 +7,8 @@ use std::time::Duration;
 use hasup_base::types::{ClusterEpoch, NodeId};
 use serde::{Deserialize, Serialize};
 
+use super::Operation;
+
 /// The age of a step after which the restart fails if the step's node is unreachable.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The age of a step after which the restart fails in any case. It exceeds the timeouts within a step.
@@ -106,6 +108,11 @@ impl RollingRestart {
     /// Returns the current step, or `None` if the restart has ended.
     pub fn step(&self, epoch: ClusterEpoch) -> Option<RestartStep> {
         self.steps.get(self.finished).copied().filter(|_| self.failure.is_none() && self.epoch == epoch)
+    }
+
+    /// Returns this restart as an operation while it runs. `active` is the node that is active now.
+    pub fn operation(&self, epoch: ClusterEpoch, active: Option<NodeId>) -> Option<Operation> {
+        self.step(epoch).map(|step| Operation::RollingRestart { is_at_active_node: active == Some(step.node) })
     }
 
     /// Returns whether `earlier` is this restart at the same step, so that the result of that step still counts.

@@ -150,6 +150,14 @@ pub struct RotationBody {
     pub overlap_seconds: Option<u64>,
 }
 
+/// The replacement of the cluster secret and the CA.
+#[derive(Debug, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SecretRotationBody {
+    /// The time for which clients that trust only the old CA keep working. It may be zero.
+    pub overlap_seconds: u64,
+}
+
 /// A new password for the application's role.
 #[derive(Debug, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

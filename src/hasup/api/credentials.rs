@@ -4,8 +4,27 @@ use hasup_base::config::Secret;
 use hasup_consul::AclMode;
 use serde::{Deserialize, Serialize, Serializer};
 use utoipa::ToSchema;
+use zeroize::Zeroizing;
 
 use crate::api::schemas;
+
+/// The credentials of the API port, which all nodes derive from the cluster secret.
+#[derive(Clone, Default)]
+pub struct ApiKeys {
+    /// The bearer token for full access over TCP. Without one, no change can be made over TCP.
+    pub api_token: Option<Secret>,
+    /// The read-only bearer token for status and metrics. Meant for monitoring systems, whose configuration is widely
+    /// readable.
+    pub metrics_token: Option<Secret>,
+    /// The key that authenticates sessions of the web UI.
+    pub session_key: Zeroizing<[u8; 32]>,
+}
+
+impl std::fmt::Debug for ApiKeys {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("ApiKeys(…)")
+    }
+}
 
 /// A newly created join token. This is the only time that its secret is shown.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]

@@ -67,6 +67,8 @@ pub enum NodeRequest {
     NodesRebuild { name: String },
     /// Mark a lost node for replacement by another machine that joins under its name.
     NodesReplace { name: String },
+    /// Cancel the removal, the rebuild or the replacement of a member, if it has not taken effect yet.
+    NodesCancel { name: String },
     /// Give the receiving node the new addresses of members whose machines have moved. Needs no quorum.
     NodesMoved {
         /// `host` or `host:port` of the peer port, by node name.
@@ -189,6 +191,11 @@ pub enum NodeRequest {
         /// The time from now for which clients that trust only the old CA keep working. Zero never starts a rotation.
         overlap: Option<Duration>,
     },
+    /// Replace the cluster secret and the CA.
+    SecretRotate {
+        /// The time for which clients that trust only the old CA keep working.
+        overlap: Duration,
+    },
     /// Return the connection strings for PostgreSQL clients.
     Dsn,
     /// Set a new password for the application's role, on all nodes.
@@ -257,7 +264,7 @@ impl NodeRequest {
         match self {
             // Longer than the sum of the steps' timeouts, so that the node's own error arrives first.
             Self::Switchover { .. } | Self::Promote { .. } => Duration::from_secs(90),
-            Self::ModeSet { .. } | Self::ConsulRetire => Duration::from_secs(90),
+            Self::ModeSet { .. } | Self::ConsulRetire | Self::SecretRotate { .. } => Duration::from_secs(90),
             Self::Shutdown { .. } => Duration::from_secs(60),
             Self::NodesRemove { .. } | Self::NodesRebuild { .. } | Self::LogLost { .. } | Self::Leave => {
                 Duration::from_secs(60)
@@ -314,6 +321,7 @@ impl NodeRequest {
             | Self::NodesRemove { .. }
             | Self::NodesRebuild { .. }
             | Self::NodesReplace { .. }
+            | Self::NodesCancel { .. }
             | Self::NodesMoved { .. }
             | Self::LogLost { .. }
             | Self::RepairStore { .. }
@@ -330,6 +338,7 @@ impl NodeRequest {
             | Self::Agents { .. }
             | Self::CaImport { .. }
             | Self::CaRotate { .. }
+            | Self::SecretRotate { .. }
             | Self::PasswordSet { .. }
             | Self::SalvageDrop { .. }
             | Self::Recover { .. }

@@ -329,6 +329,8 @@ mirror! {
         missing: Vec<String>,
         /// The services' jobs that were interrupted when the role moved.
         jobs: Vec<Observation>,
+        /// The operations that are running now. Empty for a time in the past. Since 0.18.0.
+        operations: Vec<String>,
         /// Why writes are blocked now and what to do next, as `hasup status` prints it. `None` for a time in the past.
         writes_blocked: Option<String>,
         /// Whether the role moved in an orderly handover that was asked for. Since 0.18.0.
@@ -507,4 +509,14 @@ mirror! {
 pub enum JsonPath {
     Text(String),
     Bytes(Vec<u8>),
+}
+
+mirror! {
+    /// The work for which a node takes the update lock.
+    #[derive(Serialize)]
+    #[serde(rename_all = "snake_case")]
+    enum UpdatePurpose = hasup_ha::operations::update::UpdatePurpose {
+        Upgrade,
+        Reboot,
+    }
 }

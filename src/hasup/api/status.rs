@@ -18,6 +18,7 @@ use time::format_description::well_known::Rfc3339;
 use utoipa::ToSchema;
 
 use crate::api::backup::BackupStatus;
+use crate::api::operations::OperationStatus;
 use crate::api::pool::PoolStatus;
 use crate::api::problem::Problem;
 use crate::api::progress::ProgressStatus;
@@ -158,6 +159,9 @@ pub struct Status {
     /// The contacts and replication streams between the members. Shown in the web UI.
     #[serde(skip)]
     pub links: MemberLinks,
+    /// The operations that are running. The cluster's notes describe them too. Empty without a quorum. Since 0.18.0.
+    #[serde(default)]
+    pub operations: Vec<OperationStatus>,
     /// The cluster's CA certificates as PEM, newest first. Served at `/v1/ca`.
     #[serde(skip)]
     pub ca_pem: String,
@@ -577,6 +581,7 @@ impl Status {
             updates: None,
             disks: Vec::new(),
             links: MemberLinks::default(),
+            operations: Vec::new(),
             ca_pem: String::new(),
         }
     }

@@ -2,10 +2,13 @@
 
 use std::fmt;
 
+pub use hasup_ha::operations::update::UpdatePurpose;
+use hasup_ha::operations::update::WorkReport;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 use crate::api::problem::Problem;
+use crate::api::schemas;
 use crate::api::status::format_unix_time;
 
 /// The file that the hook leaves if hasup failed in the last upgrade job. The daemon may not have heard of that job.
@@ -24,24 +27,6 @@ pub enum UpdatesRequest {
     Release,
 }
 
-/// The work for which a node takes the update lock.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[serde(rename_all = "snake_case")]
-pub enum UpdatePurpose {
-    Upgrade,
-    Reboot,
-}
-
-impl UpdatePurpose {
-    /// Returns the work as a noun, for messages.
-    pub fn noun(self) -> &'static str {
-        match self {
-            Self::Upgrade => "system update",
-            Self::Reboot => "reboot",
-        }
-    }
-}
-
 /// Whether a machine's unattended upgrades take the update lock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
@@ -53,6 +38,7 @@ pub struct UpdatesEnabledBody {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateLockBody {
+    #[schema(value_type = schemas::UpdatePurpose)]
     pub purpose: UpdatePurpose,
 }
 
@@ -60,6 +46,7 @@ pub struct UpdateLockBody {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct UpdateFinishBody {
+    #[schema(value_type = schemas::UpdatePurpose)]
     pub purpose: UpdatePurpose,
     /// The damage that an upgrade has left. The node then keeps the lock.
     #[serde(default)]
@@ -70,6 +57,12 @@ pub struct UpdateFinishBody {
     /// Whether the report applies only if the node holds the lock for an upgrade whose end nobody has reported.
     #[serde(default)]
     pub only_if_unfinished: bool,
+}
+
+impl From<UpdateFinishBody> for WorkReport {
+    fn from(UpdateFinishBody { purpose, failure, is_postponed, only_if_unfinished }: UpdateFinishBody) -> Self {
+        Self { purpose, failure, is_postponed, only_if_unfinished }
+    }
 }
 
 /// The response to a request for the update lock.
@@ -100,6 +93,7 @@ pub struct UpdatesStatus {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct UpdateLockInfo {
     pub node: String,
+    #[schema(value_type = schemas::UpdatePurpose)]
     pub purpose: UpdatePurpose,
     /// The time at which the node took the lock, in Unix seconds.
     pub since: u64,
@@ -120,6 +114,7 @@ impl fmt::Display for UpdateLockInfo {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct WaitingUpdateInfo {
     pub node: String,
+    #[schema(value_type = schemas::UpdatePurpose)]
     pub purpose: UpdatePurpose,
     /// The start of the wait, in Unix seconds.
     pub since: u64,

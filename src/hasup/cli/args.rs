@@ -500,6 +500,12 @@ pub enum Command {
     Demo(hasup_chaos::demo::DemoArgs),
     /// Test a cluster by injecting faults
     Chaos(hasup_chaos::ChaosArgs),
+    /// Replace the cluster secret, as after the removal of a node
+    Secret {
+        /// The subcommand.
+        #[command(subcommand)]
+        command: super::commands::secret::SecretCommand,
+    },
     /// Export, import or rotate the cluster's certificate authority
     Ca {
         /// The subcommand.
@@ -602,6 +608,11 @@ pub enum NodesCommand {
     /// Prints the command and the token with which the new machine joins.
     Replace {
         /// The lost node
+        node: String,
+    },
+    /// Cancel a removal, rebuild or replacement that still waits
+    Cancel {
+        /// The node to keep as it is
         node: String,
     },
     /// Give this node the new addresses of nodes that were moved

@@ -35,6 +35,7 @@ pub(crate) mod restore_copy;
 pub(crate) mod restore_files;
 pub(crate) mod restore_in_place;
 pub(crate) mod salvage;
+pub(crate) mod secret;
 pub(crate) mod services;
 pub(crate) mod start_from;
 pub(crate) mod startup;

@@ -2,20 +2,19 @@
 
 use hasup_base::config::{Address, NodeConfig};
 use hasup_base::sys::tasks::Tasks;
-use hasup_net::tls::NodeCredentials;
 
 use crate::http::ui::{TimelineRecorder, WebUi, WebUiSetup};
 use crate::node::Node;
 
 /// Creates the web UI of `node`, and starts recording the history for its plots.
-pub(super) fn start_web_ui(config: &NodeConfig, trust: &NodeCredentials, node: &Node, tasks: &Tasks) -> WebUi {
+pub(super) fn start_web_ui(config: &NodeConfig, node: &Node, tasks: &Tasks) -> WebUi {
     let recorder = TimelineRecorder::default();
     tasks.spawn("plots", recorder.clone().run(config.data_dir.clone(), node.handle().subscribe(), tasks.stop_token()));
     let api = config.api.advertise.first().cloned();
     let api = api.unwrap_or_else(|| Address { host: config.host.clone(), port: config.api.port });
     let address = config.ui.address.clone().unwrap_or(api);
     WebUi::new(WebUiSetup {
-        session_key: trust.cluster_secret.derive("hasup web UI session"),
+        keys: node.api_keys(),
         is_plaintext: address.host.is_loopback() && config.ui.certificate.is_none(),
         host_names: super::certificate_hosts(config),
         node_settings: shown_settings(config, &address),

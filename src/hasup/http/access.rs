@@ -5,8 +5,10 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use hasup_base::config::Secret;
 use subtle::ConstantTimeEq;
+use tokio::sync::watch;
 
 use crate::api::backup::BackupRequest;
+use crate::api::credentials::ApiKeys;
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::request::NodeRequest;
 
@@ -40,13 +42,10 @@ pub(super) enum Access {
 }
 
 /// The credentials that the HTTP API accepts.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub struct ApiCredentials {
-    /// The bearer token for full access over TCP. Without one, no change can be made over TCP.
-    pub api_token: Option<Secret>,
-    /// The read-only bearer token for status and metrics. Meant for monitoring systems, whose configuration is widely
-    /// readable.
-    pub metrics_token: Option<Secret>,
+    /// The tokens, which change with the cluster secret.
+    pub keys: watch::Receiver<ApiKeys>,
     /// The credentials that a load balancer must send to `/api/v3.1/status`. If `None`, that endpoint is open.
     pub balancer: Option<BasicCredentials>,
 }
@@ -59,6 +58,13 @@ pub struct BasicCredentials {
 }
 
 impl ApiCredentials {
+    /// Returns credentials whose tokens never change.
+    #[cfg(test)]
+    pub(super) fn fixed(api_token: Option<&str>, metrics_token: Option<&str>) -> Self {
+        let [api_token, metrics_token] = [api_token, metrics_token].map(|token| token.map(Secret::new));
+        Self { keys: watch::channel(ApiKeys { api_token, metrics_token, ..ApiKeys::default() }).1, balancer: None }
+    }
+
     /// Checks that the caller of `request` has `access`.
     pub(super) fn authorize<B>(&self, access: Access, request: &Request<B>) -> Result<(), ApiError> {
         let caller = CallerOrigin::of(request.extensions());
@@ -74,7 +80,8 @@ impl ApiCredentials {
         match caller {
             CallerOrigin::Admin | CallerOrigin::Loopback => Ok(()),
             CallerOrigin::Remote => {
-                check_bearer_token(headers, &[&self.api_token, &self.metrics_token], "api.token or metrics.token")
+                let keys = self.keys.borrow();
+                check_bearer_token(headers, &[&keys.api_token, &keys.metrics_token], "api.token or metrics.token")
             }
         }
     }
@@ -84,7 +91,7 @@ impl ApiCredentials {
         match caller {
             CallerOrigin::Admin => Ok(()),
             CallerOrigin::Loopback | CallerOrigin::Remote => {
-                check_bearer_token(headers, &[&self.api_token], "api.token")
+                check_bearer_token(headers, &[&self.keys.borrow().api_token], "api.token")
             }
         }
     }
@@ -125,6 +132,7 @@ pub(super) fn authorize_node_request(caller: CallerOrigin, request: &NodeRequest
         | NodeRequest::NodesRemove { .. }
         | NodeRequest::NodesRebuild { .. }
         | NodeRequest::NodesReplace { .. }
+        | NodeRequest::NodesCancel { .. }
         | NodeRequest::LogLost { .. }
         | NodeRequest::TerminatedList { .. }
         | NodeRequest::TerminatedRemove { .. }
@@ -163,6 +171,9 @@ pub(super) fn authorize_node_request(caller: CallerOrigin, request: &NodeRequest
         }
         NodeRequest::CaRotate { .. } => {
             "The CA can be rotated only on a member itself. Nothing was done. Run `hasup ca rotate` there"
+        }
+        NodeRequest::SecretRotate { .. } => {
+            "The cluster secret can be replaced only on a member itself. Nothing was done. Run `hasup secret rotate` there"
         }
         // An API token must not give access to the database or to the data of Consul's clients either.
         NodeRequest::PasswordSet { .. } => {
@@ -231,8 +242,7 @@ mod tests {
 
     #[test]
     fn metrics_token_grants_read_access_only() {
-        let token = |text: &str| Some(Secret::new(text));
-        let access = ApiCredentials { api_token: token("all"), metrics_token: token("read"), balancer: None };
+        let access = ApiCredentials::fixed(Some("all"), Some("read"));
         let passes = |token: &str| {
             let headers = HeaderMap::from_iter([(header::AUTHORIZATION, format!("Bearer {token}").parse().unwrap())]);
             (

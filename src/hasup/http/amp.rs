@@ -130,7 +130,6 @@ mod tests {
     use axum::Extension;
     use axum::body::Body;
     use axum::http::{Request, StatusCode};
-    use hasup_base::config::Secret;
     use hasup_base::types::NodeMode;
     use http_body_util::BodyExt;
     use hyper::service::Service;
@@ -175,7 +174,7 @@ mod tests {
     async fn amp_changes_require_the_api_token_and_return_the_previous_value() {
         let (_published, status) = watch::channel(Arc::new(Status::starting("n1")));
         let (handle, mut queue) = NodeHandle::new(status, 8);
-        let access = ApiCredentials { api_token: Some(Secret::new("all")), ..ApiCredentials::default() };
+        let access = ApiCredentials::fixed(Some("all"), None);
         let (api, _folder) = fixture::api(handle, access).await;
         let service = TowerToHyperService::new(api.router().layer(Extension(CallerOrigin::Remote)));
         let asked = tokio::spawn(async move {

@@ -503,7 +503,7 @@ failed          400 503 503 503 503 200 503 \"FAILED\"
     async fn plaintext_listener_serves_only_role_endpoints_with_minimal_bodies() {
         let (_published, status) = watch::channel(Arc::new(status_in_state(NodeState::Standby)));
         let (handle, _queue) = NodeHandle::new(status, 1);
-        let (api, _folder) = fixture::api(handle, ApiCredentials::default()).await;
+        let (api, _folder) = fixture::api(handle, ApiCredentials::fixed(None, None)).await;
         let service = TowerToHyperService::new(api.balancer_router());
         for (path, code, told) in [
             ("/primary", 503, ""),
@@ -533,7 +533,7 @@ failed          400 503 503 503 503 200 503 \"FAILED\"
         standby.nodes = vec![member(1, "10.0.0.1:7401", Some(0)), member(2, "10.0.0.2:7401", Some(0))];
         let (published, status) = watch::channel(Arc::new(standby.clone()));
         let (handle, _queue) = NodeHandle::new(status, 1);
-        let (api, _folder) = fixture::api(handle, ApiCredentials::default()).await;
+        let (api, _folder) = fixture::api(handle, ApiCredentials::fixed(None, None)).await;
         for service in [api.balancer_router(), api.router()].map(TowerToHyperService::new) {
             for (state, told) in
                 [(Some(NodeState::Active), None), (Some(NodeState::Promoting), Some("3")), (None, Some("3"))]
@@ -562,7 +562,7 @@ failed          400 503 503 503 503 200 503 \"FAILED\"
     async fn node_in_minority_adds_header_to_every_response() {
         let (published, status) = watch::channel(Arc::new(status_in_state(NodeState::Standby)));
         let (handle, _queue) = NodeHandle::new(status, 1);
-        let (api, _folder) = fixture::api(handle, ApiCredentials::default()).await;
+        let (api, _folder) = fixture::api(handle, ApiCredentials::fixed(None, None)).await;
         for (state, expected) in [
             (NodeState::Standby, None),
             (NodeState::Minority, Some("read_only")),

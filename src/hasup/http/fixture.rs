@@ -6,7 +6,6 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::Body;
 use axum::http::{Request, Response};
-use hasup_base::config::Secret;
 use hasup_base::role::Role;
 use hasup_base::types::NodeId;
 use hasup_store::raft::{Consensus, RaftTiming};
@@ -69,8 +68,7 @@ impl TestRouter {
                 queued.reply.send(Ok(next_response.borrow().clone())).unwrap();
             }
         });
-        let token = |(_, token): Caller| token.map(Secret::new);
-        let credentials = ApiCredentials { api_token: token(OPERATOR), metrics_token: token(MONITOR), balancer: None };
+        let credentials = ApiCredentials::fixed(OPERATOR.1, MONITOR.1);
         let (api, _directory) = api(handle, credentials).await;
         Self { router: api.router(), api, status, response, received, _directory }
     }

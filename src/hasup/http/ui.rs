@@ -51,9 +51,8 @@ use hasup_consul::{ApiCaller, Consul, CpuThrottle};
 use hasup_store::tables::command::VALUE_BYTES_MAX;
 pub use recorder::TimelineRecorder;
 use serde_json::json;
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
-use zeroize::Zeroizing;
 
 use self::components::Page;
 use self::consul::{ConsulPageLimits, ConsulVisitor};
@@ -62,6 +61,7 @@ use self::session::{Session, SessionAuthority};
 use super::Api;
 use super::connection_limit::ConnectionSlot;
 use super::query::QueryParams;
+use crate::api::credentials::ApiKeys;
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::status::{Status, duration_millis};
 use crate::api::ui::{UiLink, UiLinkBody};
@@ -78,8 +78,8 @@ const ADMISSION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The inputs of the web UI on a node's API port.
 pub struct WebUiSetup {
-    /// The key that authenticates sessions. It is the same on all nodes.
-    pub session_key: Zeroizing<[u8; 32]>,
+    /// The keys, of which one authenticates sessions.
+    pub keys: watch::Receiver<ApiKeys>,
     /// The address at which browsers reach this node.
     pub address: Address,
     /// Whether `address` is the API's own loopback address, which serves plain HTTP.
@@ -114,7 +114,7 @@ impl WebUi {
     /// Creates the web UI, with no valid one-time codes.
     pub fn new(setup: WebUiSetup) -> Self {
         Self {
-            sessions: SessionAuthority::new(setup.session_key.clone()),
+            sessions: SessionAuthority::new(setup.keys.clone()),
             setup,
             views: Semaphore::new(CONCURRENT_VIEWS_MAX),
             slow_views: Semaphore::new(CONCURRENT_VIEWS_MAX),

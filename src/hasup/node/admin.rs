@@ -2,6 +2,7 @@
 //! requests that the cluster group does not handle itself. Its submodules hold the handlers.
 
 mod ca;
+mod cancel;
 pub mod handle;
 pub(super) mod mode;
 mod pause;
@@ -11,6 +12,7 @@ pub(crate) mod postgres;
 mod rebuild;
 pub(crate) mod restart;
 mod salvage;
+pub(crate) mod secret_rotation;
 mod terminated;
 pub(crate) mod updates;
 
@@ -274,6 +276,7 @@ impl ApiRequestDispatcher {
             NodeRequest::NodesRemove { name } => remove_member(&self.cluster, &name, RemovalCause::Operator).await,
             NodeRequest::NodesRebuild { name } => request_standby_rebuild(&self.cluster, &name).await,
             NodeRequest::NodesReplace { name } => mark_member_for_replacement(&self.cluster, &name).await,
+            NodeRequest::NodesCancel { name } => cancel::cancel_member_change(&self.cluster, &name).await,
             NodeRequest::NodesMoved { addresses } => {
                 Ok(ActionResponse::response(self.cluster.network.hints.set(&addresses).await?))
             }
@@ -332,6 +335,7 @@ impl ApiRequestDispatcher {
             }
             NodeRequest::CaImport { bundle } => import_ca(&self.cluster, &bundle).await,
             NodeRequest::CaRotate { overlap } => rotate_ca(&self.cluster, overlap).await,
+            NodeRequest::SecretRotate { overlap } => secret_rotation::order(&self.cluster, overlap).await,
             NodeRequest::Dsn => {
                 let warning = self.app_password.recheck_password_and_get_warning().await;
                 Ok(ApiResponse::Dsn(build_dsn(

@@ -11,7 +11,7 @@ mod copies;
 pub(crate) mod enable;
 pub(crate) mod files;
 pub(crate) mod health;
-mod in_place;
+pub(crate) mod in_place;
 mod inspection;
 pub(crate) mod keys;
 pub(crate) mod peer;

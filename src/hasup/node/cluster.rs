@@ -9,7 +9,6 @@ pub(crate) mod ca;
 pub(crate) mod ca_rotation;
 pub(crate) mod certificate;
 pub(crate) mod errors;
-pub(crate) mod in_place;
 pub mod kv;
 pub(crate) mod leader;
 pub(crate) mod leader_link;
@@ -25,9 +24,9 @@ pub(crate) mod removal;
 pub(crate) mod replacement;
 pub(crate) mod resolver;
 pub(crate) mod sched_priority;
+pub(crate) mod secret;
 pub(crate) mod silence;
 pub(crate) mod tcp_heartbeat;
-pub(crate) mod update_lock;
 pub(crate) mod version;
 pub(crate) mod views;
 
@@ -54,7 +53,7 @@ use hasup_ha::view::RecordedAddressStatus;
 use hasup_ha::why::HostEventKind;
 use hasup_net::heartbeat::{HeartbeatPeer, HeartbeatService};
 use hasup_net::peer::{DaemonRunId, MemberAddresses, PeerClient};
-use hasup_net::tls::{ClusterSecret, TlsContext};
+use hasup_net::tls::TlsContext;
 use hasup_store::raft::Consensus;
 use hasup_store::tables::{Command, ReplicatedState, StoredRecord, exclusion, releases};
 use hasup_store::{Store, WriteError};
@@ -66,6 +65,7 @@ use self::address_hints::{AddressHints, LocalEndpoint};
 use self::membership::OwnMembership;
 use self::persistent_state::PersistentStateFile;
 use self::resolver::MemberDnsCache;
+use self::secret::NodeSecret;
 use self::silence::MemberSilences;
 use self::tcp_heartbeat::TcpHeartbeatPeers;
 use crate::api::error::{ApiError, ErrorCode};
@@ -84,6 +84,7 @@ pub(crate) const OPERATOR_REQUEST_RULE: &str = "an operator's order";
 /// This node as a member of the cluster: its identity, and its handles to the store, Raft and the other members.
 pub(crate) struct Cluster {
     pub(crate) local_node: LocalNode,
+    pub(crate) secret: NodeSecret,
     pub(crate) store: Store,
     /// Direct access to Raft, for the leader's work and for peer requests.
     pub(crate) consensus: Consensus,
@@ -99,6 +100,7 @@ pub(crate) struct Cluster {
 
 /// The opened resources from which a [`Cluster`] is built.
 pub(crate) struct ClusterResources {
+    pub(crate) secret: NodeSecret,
     pub(crate) consensus: Consensus,
     pub(crate) store: Store,
     pub(crate) heartbeats: HeartbeatService,
@@ -129,6 +131,7 @@ impl Cluster {
         Self {
             silences: Arc::new(MemberSilences::new(resources.store.clone(), resources.heartbeats.clone())),
             local_node,
+            secret: resources.secret,
             store: resources.store,
             consensus: resources.consensus,
             heartbeats: resources.heartbeats,
@@ -351,7 +354,6 @@ pub(crate) struct LocalNode {
     pub(crate) is_agent: bool,
     pub(crate) cluster_id: String,
     pub(crate) cluster_generation: ClusterEpoch,
-    pub(crate) cluster_secret: ClusterSecret,
     pub(crate) ca_file: PathBuf,
     pub(crate) data_dir: PathBuf,
     pub(crate) initial_peers: BTreeMap<String, NodeId>,

@@ -79,6 +79,7 @@ pub(crate) use history::{ForkPoint, RebuildSource};
 pub(crate) use long_job::RunningJob;
 pub(crate) use measurements::InterruptedBaseBackup;
 pub(crate) use observation::{PostgresObservation, parse_application_name};
+pub(crate) use timeline_limit::RecordedData;
 
 /// Timeout for one observation of PostgreSQL.
 const OBSERVATION_TIMEOUT: Duration = Duration::from_secs(1);
@@ -123,7 +124,11 @@ pub(crate) struct LocalDatabase {
 
 impl LocalDatabase {
     /// Creates the model of the local PostgreSQL, restoring its persisted state.
-    pub(crate) fn new(postgres: Arc<Postgres>, control_loop_wakeup: Arc<Notify>) -> Result<Self, PgError> {
+    pub(crate) fn new(
+        postgres: Arc<Postgres>,
+        control_loop_wakeup: Arc<Notify>,
+        recorded: RecordedData,
+    ) -> Result<Self, PgError> {
         let tracker = Arc::new(PostgresStateTracker::new(control_loop_wakeup));
         let failures = Arc::new(PostgresFailureTracker::new(Arc::clone(&tracker)));
         let server_log = Arc::new(ServerLog::new(Arc::clone(&postgres)));
@@ -179,9 +184,9 @@ impl LocalDatabase {
         database.source.load_replication_source();
         database.foreign_timelines.load_foreign_timeline();
         database.history.load_rebuild_source();
-        let mut checked = database.record_outside_promotion().map(drop);
+        let mut checked = database.record_outside_promotion(recorded).map(drop);
         if !database.is_following() {
-            checked = checked.and_then(|()| database.timeline_limit.create_if_missing());
+            checked = checked.and_then(|()| database.timeline_limit.create_if_missing(recorded));
         }
         if let Err(error) = checked {
             // The node must start, and so vote, even with a full or failed disk. PostgreSQL waits for the check.
@@ -198,8 +203,8 @@ impl LocalDatabase {
     /// restored: the cluster may have given the same number to a timeline of its own, and the two then look alike (L13).
     ///
     /// Returns the timeline of a promotion that was not known yet.
-    pub(crate) fn record_outside_promotion(&self) -> Result<Option<Timeline>, PgError> {
-        let found = self.timeline_limit.find_outside_promotion(self.is_following())?;
+    pub(crate) fn record_outside_promotion(&self, recorded: RecordedData) -> Result<Option<Timeline>, PgError> {
+        let found = self.timeline_limit.find_outside_promotion(self.is_following(), recorded)?;
         let new = found.filter(|promotion| self.foreign_timelines.record_outside_promotion(*promotion));
         if new.is_some() {
             tracing::warn!("the standby mode of PostgreSQL was ended outside hasup, so the database needs a rebuild");
@@ -528,6 +533,10 @@ pub(crate) mod tests {
 
     /// Returns a `LocalDatabase` in `folder`, as a starting daemon would load it. No PostgreSQL runs.
     pub(crate) fn test_database(folder: &std::path::Path) -> LocalDatabase {
+        test_database_with(folder, RecordedData::default())
+    }
+
+    pub(super) fn test_database_with(folder: &std::path::Path, recorded: RecordedData) -> LocalDatabase {
         let file = |name: &str| folder.join(name);
         let settings = StaticSettings {
             port: 1,
@@ -542,7 +551,11 @@ pub(crate) mod tests {
         let layout = PostgresLayout::new(folder);
         layout.prepare().unwrap();
         let programs = PostgresPrograms { bin_dir: file("bin"), major: 15 };
-        LocalDatabase::new(Arc::new(Postgres::new(PostgresSetup { layout, programs, settings })), Arc::default())
-            .unwrap()
+        LocalDatabase::new(
+            Arc::new(Postgres::new(PostgresSetup { layout, programs, settings })),
+            Arc::default(),
+            recorded,
+        )
+        .unwrap()
     }
 }

@@ -14,7 +14,7 @@ use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 
-use super::dial::DialError;
+use super::dial::{DialError, LinkKind};
 use super::frame::PAYLOAD_MAX;
 use super::link::PeerLink;
 use super::message::{PeerRequest, PeerResponse, PeerVerdict, RequestEnvelope};
@@ -127,6 +127,7 @@ struct LinkQueue {
 
 struct PeerClientInner {
     tls: Arc<TlsContext>,
+    is_for_former_members: bool,
     book: watch::Sender<AddressBook>,
     queues: Mutex<BTreeMap<(NodeId, MemberProtocol), Arc<LinkQueue>>>,
     new_links: mpsc::UnboundedSender<PeerLink>,
@@ -160,7 +161,7 @@ impl PeerLinkRunner {
             tokio::select! {
                 link = self.0.recv() => match link {
                     Some(link) => {
-                        let place = if link.protocol == MemberProtocol::Raft { &raft } else { &here };
+                        let place = if link.kind.protocol == MemberProtocol::Raft { &raft } else { &here };
                         running.spawn_on(link.run(), place);
                     }
                     None => return,
@@ -179,9 +180,20 @@ impl PeerClient {
     /// Returns a client with an empty address book, and its [`PeerLinkRunner`]. No request is sent until the runner
     /// runs.
     pub fn new(tls: Arc<TlsContext>) -> (Self, PeerLinkRunner) {
+        Self::create(tls, false)
+    }
+
+    /// Like [`Self::new`], but Raft connections also accept a certificate from a retired CA. Any former member can forge
+    /// one, so only responses that authenticate themselves, such as heartbeats, may be trusted.
+    pub fn for_former_members(tls: Arc<TlsContext>) -> (Self, PeerLinkRunner) {
+        Self::create(tls, true)
+    }
+
+    fn create(tls: Arc<TlsContext>, is_for_former_members: bool) -> (Self, PeerLinkRunner) {
         let (new_links, links) = mpsc::unbounded_channel();
         let inner = PeerClientInner {
             tls,
+            is_for_former_members,
             book: watch::Sender::default(),
             queues: Mutex::default(),
             new_links,
@@ -274,7 +286,8 @@ impl PeerClient {
             return Some(entrance.clone());
         }
         let (calls, queue) = mpsc::channel(MAX_UNITS_IN_FLIGHT);
-        let link = PeerLink::new(target, protocol, self.inner.tls.clone(), self.inner.book.subscribe(), queue);
+        let kind = LinkKind { protocol, is_to_former_member: self.inner.is_for_former_members };
+        let link = PeerLink::new(target, kind, self.inner.tls.clone(), self.inner.book.subscribe(), queue);
         // If the connection tasks have stopped, the link is dropped with its queue, and the call fails as it should.
         let _ = self.inner.new_links.send(link);
         let entrance = Arc::new(LinkQueue { calls, units: Arc::new(Semaphore::new(MAX_UNITS_IN_FLIGHT)) });

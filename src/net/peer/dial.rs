@@ -32,6 +32,14 @@ pub(super) enum DialError {
     Unreachable(String),
 }
 
+/// The kind of connection that a link opens.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct LinkKind {
+    pub(super) protocol: MemberProtocol,
+    /// Whether the peer is a former member, whose certificate may be from a retired CA.
+    pub(super) is_to_former_member: bool,
+}
+
 /// An open peer connection and the address that it was made to.
 pub(super) type DialedConnection = (TlsStream<TcpStream>, String);
 
@@ -39,7 +47,7 @@ pub(super) type DialedConnection = (TlsStream<TcpStream>, String);
 pub(super) async fn dial(
     peer: &PeerAddress,
     preferred: Option<&str>,
-    protocol: MemberProtocol,
+    kind: LinkKind,
     tls: &TlsContext,
 ) -> Result<DialedConnection, DialError> {
     let mut addresses: Vec<&str> = peer.addresses.iter().map(String::as_str).collect();
@@ -51,7 +59,7 @@ pub(super) async fn dial(
         .zip(addresses)
         .map(|(place, address)| async move {
             tokio::time::sleep(NEXT_ADDRESS_DELAY * place).await;
-            let result = timeout(DIAL_TIMEOUT, dial_one(peer, address, protocol, tls)).await;
+            let result = timeout(DIAL_TIMEOUT, dial_one(peer, address, kind, tls)).await;
             match result {
                 Ok(Ok(stream)) => Ok((stream, address.to_owned())),
                 Ok(Err(DialAttemptError::NotAMember(verdict))) => Err(DialError::NotAMember(verdict)),
@@ -86,12 +94,15 @@ impl<E: std::error::Error> From<E> for DialAttemptError {
 async fn dial_one(
     peer: &PeerAddress,
     address: &str,
-    protocol: MemberProtocol,
+    kind: LinkKind,
     tls: &TlsContext,
 ) -> Result<TlsStream<TcpStream>, DialAttemptError> {
     let tcp = connect(address).await?;
     let expected = NodeIdentity { node: peer.id, name: peer.name.clone(), cluster_id: tls.identity().cluster_id };
-    let connector = TlsConnector::from(tls.peer_client_config(protocol));
+    let connector = TlsConnector::from(match kind {
+        LinkKind { is_to_former_member: true, protocol: MemberProtocol::Raft } => tls.former_member_client_config(),
+        LinkKind { protocol, .. } => tls.peer_client_config(protocol),
+    });
     let connected = connector.connect(server_name(&expected)?, tcp).await;
     tls.record_handshake_clock_validity(peer.id, connected.as_ref().map(drop));
     let mut stream = connected?;

@@ -14,10 +14,9 @@ use tokio::time::{Instant, timeout};
 use tokio_rustls::client::TlsStream;
 
 use super::client::{AddressBook, QueuedCall};
-use super::dial::{DialError, dial};
+use super::dial::{DialError, LinkKind, dial};
 use super::frame::{PAYLOAD_MAX, append_frame, read_frame};
 use crate::tls::TlsContext;
-use crate::tls::config::MemberProtocol;
 
 /// Initial backoff after a failed connection attempt to a peer, during which calls fail immediately. It doubles with
 /// each failure.
@@ -38,7 +37,7 @@ type PendingReplies = Mutex<HashMap<u64, oneshot::Sender<Result<Vec<u8>, DialErr
 /// The task that sends the calls for one member and protocol. It connects when there is a call to send.
 pub(super) struct PeerLink {
     target: NodeId,
-    pub(super) protocol: MemberProtocol,
+    pub(super) kind: LinkKind,
     tls: Arc<TlsContext>,
     book: watch::Receiver<AddressBook>,
     calls: mpsc::Receiver<QueuedCall>,
@@ -59,12 +58,12 @@ enum ConnectionEnd {
 impl PeerLink {
     pub(super) fn new(
         target: NodeId,
-        protocol: MemberProtocol,
+        kind: LinkKind,
         tls: Arc<TlsContext>,
         book: watch::Receiver<AddressBook>,
         calls: mpsc::Receiver<QueuedCall>,
     ) -> Self {
-        Self { target, protocol, tls, book, calls, preferred: None, failed: None }
+        Self { target, kind, tls, book, calls, preferred: None, failed: None }
     }
 
     /// Runs the link until the client is dropped or the member is removed from the address book.
@@ -110,7 +109,7 @@ impl PeerLink {
     async fn dial(&mut self) -> Result<TlsStream<TcpStream>, DialError> {
         let peer = self.book.borrow().get(&self.target).cloned();
         let peer = peer.ok_or_else(|| DialError::Unreachable("it has left the cluster".into()))?;
-        match dial(&peer, self.preferred.as_deref(), self.protocol, &self.tls).await {
+        match dial(&peer, self.preferred.as_deref(), self.kind, &self.tls).await {
             Ok((stream, address)) => {
                 self.preferred = Some(address);
                 Ok(stream)

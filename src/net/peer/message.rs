@@ -64,7 +64,7 @@ pub enum PeerRequest {
         /// The generation that the requester considers current.
         generation: Generation,
     },
-    /// Requests a new certificate for the requesting node.
+    /// Always refused: each node issues its own certificate, and a former member must not obtain one of a new CA.
     Renew {
         /// The certificate signing request, in PEM.
         csr: String,
@@ -143,6 +143,21 @@ pub enum PeerRequest {
     Pool(#[serde(with = "bytes")] Vec<u8>),
     /// Information that shortens a wait but may be lost, as JSON; answered like `Admin`. Since 0.15.0.
     Notice(#[serde(with = "bytes")] Vec<u8>),
+    /// Like [`Self::Return`], but for a sender whose CA may be retired. The token in the response is encrypted with the
+    /// secret between the two nodes' heartbeat keys. Since 0.18.0.
+    SealedReturn {
+        /// A value that is derived from that secret.
+        proof: [u8; 32],
+    },
+}
+
+impl PeerRequest {
+    /// Returns whether a node that a recovery excluded may send this request. `is_authenticated` is false if its
+    /// certificate is from a retired CA, with which any former member can pose as that node.
+    pub fn is_open_to_excluded_node(&self, is_authenticated: bool) -> bool {
+        matches!(self, Self::Pulse(_) | Self::Verdict | Self::HasAll(_) | Self::SealedReturn { .. })
+            || (is_authenticated && *self == Self::Return)
+    }
 }
 
 /// The epoch, Raft log position and database of a node that was excluded by a recovery. It runs neither PostgreSQL nor

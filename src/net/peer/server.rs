@@ -59,6 +59,11 @@ pub trait PeerService: Send + Sync + 'static {
         self.member(name) == Some(node)
     }
 
+    /// Returns whether `node`, whose certificate has the name `name`, was excluded by a recovery. Must not block.
+    fn is_excluded(&self, _name: &str, _node: NodeId) -> bool {
+        false
+    }
+
     /// Returns the verdict for `node`, which is refused because it is not a member. Must not block.
     fn verdict(&self, node: NodeId) -> PeerVerdict;
 
@@ -86,7 +91,9 @@ struct ServerState {
 impl ServerState {
     /// Records a caller that is not a member. Returns true the first time.
     fn record_non_member(&self, caller: &NodeIdentity) -> bool {
-        self.logged_non_members.lock().insert(caller.node)
+        let mut logged = self.logged_non_members.lock();
+        // The key of a retired CA can make up any number of ids.
+        logged.len() < CONNECTIONS_MAX && logged.insert(caller.node)
     }
 }
 
@@ -198,7 +205,19 @@ async fn handshake(stream: TcpStream, tls: &TlsContext) -> Result<(TlsStream<Tcp
     Ok((stream, Caller::Member { identity, chain, protocol }))
 }
 
-/// An incoming connection whose client has authenticated as a node of this cluster.
+/// The requests that the client of a connection may send.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PeerAccess {
+    Member,
+    /// Only those by which a node that a recovery excluded learns of that, and rejoins.
+    Excluded {
+        is_authenticated: bool,
+    },
+    /// None. The client gets the verdict.
+    None,
+}
+
+/// An incoming connection whose client has a node certificate from a current or a retired CA of this cluster.
 struct MemberConnection {
     identity: NodeIdentity,
     chain: Vec<CertificateDer<'static>>,
@@ -207,9 +226,16 @@ struct MemberConnection {
 }
 
 impl MemberConnection {
-    /// Returns whether the certificate's name and id still belong to one current member.
-    fn is_current_member(&self) -> bool {
-        self.shared.service.is_member(self.identity.name.as_str(), self.identity.node)
+    /// Returns the caller's rights now. `is_authenticated` is false if its certificate is from a retired CA.
+    fn access(&self, is_authenticated: bool) -> PeerAccess {
+        let (service, name, node) = (&self.shared.service, self.identity.name.as_str(), self.identity.node);
+        if service.is_excluded(name, node) {
+            PeerAccess::Excluded { is_authenticated }
+        } else if is_authenticated && service.is_member(name, node) {
+            PeerAccess::Member
+        } else {
+            PeerAccess::None
+        }
     }
 
     async fn serve(self, stream: TlsStream<TcpStream>) {
@@ -222,7 +248,8 @@ impl MemberConnection {
         move_to_current_runtime(stream.get_mut().0).map_err(|error| error.to_string())?;
         let (mut reader, mut writer) = split(stream);
         let mut changes = self.shared.tls.changes();
-        if !self.is_current_member() {
+        let is_authenticated = self.shared.tls.accepts_chain_now(&self.chain);
+        if self.access(is_authenticated) == PeerAccess::None {
             if self.shared.record_non_member(&self.identity) {
                 tracing::warn!(remote = %self.remote, node = %self.identity.node, name = %self.identity.name,
                     "a node that is no member any more tries to connect: it was removed or replaced. To join again, run `hasup destroy --yes` there, then `hasup join`");
@@ -259,11 +286,12 @@ impl MemberConnection {
             tokio::select! {
                 because = &mut reading => return Err(because),
                 Some(frame) = frames.recv(), if handlers.len() < REQUESTS_MAX => {
-                    if !self.is_current_member() {
+                    let access = self.access(is_authenticated);
+                    if access == PeerAccess::None {
                         return Err("the node is no member any more".into());
                     }
                     let id = frame.id;
-                    let (work, place) = self.handler(&frame);
+                    let (work, place) = self.handler(&frame, access);
                     handlers.spawn_on(async move { (id, work.await) }, &place);
                 }
                 Some(done) = handlers.join_next() => {
@@ -286,7 +314,11 @@ impl MemberConnection {
 
     /// Returns the future that handles the request in `frame`, and the runtime to run it on. An unknown request, which
     /// a later release may send, is refused without closing the connection, because that also carries Raft requests.
-    fn handler(&self, frame: &Frame) -> (impl Future<Output = PeerResponse> + Send + 'static, Handle) {
+    fn handler(
+        &self,
+        frame: &Frame,
+        access: PeerAccess,
+    ) -> (impl Future<Output = PeerResponse> + Send + 'static, Handle) {
         let envelope = codec::decode::<RequestEnvelope>(&frame.payload);
         let (service, from) = (self.shared.service.clone(), self.identity.node);
         // Other requests may be slow and must not delay Raft.
@@ -294,6 +326,12 @@ impl MemberConnection {
         let place = if is_rafts { Handle::current() } else { self.shared.main.clone() };
         let work = async move {
             let Ok(envelope) = envelope else { return PeerResponse::Refused(PeerRefusal::Unsupported) };
+            if let PeerAccess::Excluded { is_authenticated } = access
+                && !envelope.request.is_open_to_excluded_node(is_authenticated)
+            {
+                let because = "the cluster was recovered without the asking node".to_owned();
+                return PeerResponse::Refused(PeerRefusal::Unable { because });
+            }
             let within = Duration::from_millis(envelope.within_ms).min(MAX_REQUEST_TIMEOUT);
             timeout(within, service.handle(from, envelope.request)).await.unwrap_or(PeerResponse::Refused(
                 // The requester has already timed out and treats the outcome as unknown.

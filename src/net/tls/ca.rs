@@ -14,7 +14,7 @@ use rustls::pki_types::pem::PemObject;
 use time::OffsetDateTime;
 use zeroize::Zeroizing;
 
-use super::{ClusterSecret, TlsError, issue, random_bytes};
+use super::{ClusterSecret, SecretKeyring, TlsError, issue, random_bytes};
 
 /// The time by which the CA certificate is backdated. It exceeds that of node certificates, because a member whose
 /// clock lags the founder's issues certificates that start earlier.
@@ -90,8 +90,8 @@ impl CertificateAuthority {
     }
 
     /// Loads the CA from the replicated record, decrypting its key with the cluster secret.
-    pub fn open(trust: &ClusterSecrets, secret: &ClusterSecret) -> Result<Self, TlsError> {
-        let key = secret.decrypt(&trust.sealed_ca_key, CA_KEY_ENCRYPTION_CONTEXT)?;
+    pub fn open(trust: &ClusterSecrets, keyring: &SecretKeyring) -> Result<Self, TlsError> {
+        let key = keyring.decrypt(&trust.sealed_ca_key, CA_KEY_ENCRYPTION_CONTEXT)?;
         let key = KeyPair::try_from(key.as_slice()).map_err(|error| damaged_key(error.to_string()))?;
         Self::from_parts(trust.ca_certificates.clone(), key)
     }
@@ -257,15 +257,19 @@ mod tests {
 
     #[test]
     fn ca_key_decrypts_only_with_its_cluster_secret() {
-        let secret = ClusterSecret::generate().unwrap();
+        let secret = SecretKeyring::from(ClusterSecret::generate().unwrap());
         let made = CertificateAuthority::create("c1", NOW).unwrap();
-        let trust = made.to_encrypted_record(&secret).unwrap();
+        let trust = made.to_encrypted_record(&secret.current).unwrap();
         let opened = CertificateAuthority::open(&trust, &secret).unwrap();
         assert_eq!(opened.certificates(), made.certificates());
         assert_eq!(opened.key.serialized_der(), made.key.serialized_der());
-        let other = ClusterSecret::generate().unwrap();
+        let other = ClusterSecret::generate().unwrap().into();
         assert!(matches!(CertificateAuthority::open(&trust, &other), Err(TlsError::Decrypt)));
-        assert_ne!(trust.sealed_ca_key, made.to_encrypted_record(&secret).unwrap().sealed_ca_key, "nonces repeat");
+        assert_ne!(
+            trust.sealed_ca_key,
+            made.to_encrypted_record(&secret.current).unwrap().sealed_ca_key,
+            "nonces repeat"
+        );
         for cut in 0..trust.sealed_ca_key.len() {
             let mut short = trust.clone();
             short.sealed_ca_key.truncate(cut);

@@ -22,7 +22,7 @@ use rustls::{CertificateError, ClientConfig, RootCertStore, ServerConfig};
 use tokio::sync::watch;
 
 use super::pinned::PinnedCaPolicy;
-use super::{CertificateInfo, Fingerprint, NodeCredentials, NodeIdentity, TlsError};
+use super::{CertificateInfo, Fingerprint, NodeCredentials, NodeIdentity, RetiredCas, TlsError};
 
 /// Time for which a handshake failure due to a certificate's validity period is reported. Longer than the interval
 /// between reconnection attempts.
@@ -71,11 +71,15 @@ struct PeerTlsConfigs {
     server_join: Arc<ServerConfig>,
     client_raft: Arc<ClientConfig>,
     client_bulk: Arc<ClientConfig>,
+    /// Like `client_raft`, but also accepts servers with a certificate from a retired CA.
+    client_of_former_members: Arc<ClientConfig>,
 }
 
 /// Provides a node's rustls configurations, always built from its newest certificates.
 pub struct TlsContext {
     current: ArcSwap<PeerTlsConfigs>,
+    /// The inputs from which `current` was built.
+    inputs: Mutex<(NodeCredentials, RetiredCas)>,
     /// The certificate that the API presents. It is swapped here, so the API's configuration itself never changes.
     certified: Arc<ArcSwap<CertifiedKey>>,
     api_server: Arc<ServerConfig>,
@@ -100,7 +104,8 @@ impl TlsContext {
         disable_resumption(&mut api_server);
         api_server.alpn_protocols = vec![b"http/1.1".to_vec()];
         Ok(Self {
-            current: ArcSwap::from_pointee(PeerTlsConfigs::new(trust)?),
+            current: ArcSwap::from_pointee(PeerTlsConfigs::new(trust, &RetiredCas::default())?),
+            inputs: Mutex::new((trust.clone(), RetiredCas::default())),
             certified,
             api_server: Arc::new(api_server),
             changes: watch::Sender::new(0),
@@ -111,10 +116,21 @@ impl TlsContext {
     /// Switches to new certificates. New connections use them immediately; owners of existing connections must recheck
     /// or reopen those. On error, the old certificates stay in use.
     pub fn reload(&self, trust: &NodeCredentials) -> Result<(), TlsError> {
-        let certified = certified_key(trust)?;
-        self.current.store(Arc::new(PeerTlsConfigs::new(trust)?));
+        let (certified, mut inputs) = (certified_key(trust)?, self.inputs.lock());
+        self.current.store(Arc::new(PeerTlsConfigs::new(trust, &inputs.1)?));
+        inputs.0 = trust.clone();
         self.certified.store(Arc::new(certified));
         self.changes.send_modify(|count| *count += 1);
+        Ok(())
+    }
+
+    /// Sets the retired CAs for new connections on the peer port. Fails if a certificate is invalid.
+    pub fn set_retired_cas(&self, retired: &RetiredCas) -> Result<(), TlsError> {
+        let mut inputs = self.inputs.lock();
+        if inputs.1 != *retired {
+            self.current.store(Arc::new(PeerTlsConfigs::new(&inputs.0, retired)?));
+            inputs.1 = retired.clone();
+        }
         Ok(())
     }
 
@@ -139,8 +155,8 @@ impl TlsContext {
         self.current.load().facts.identity.clone()
     }
 
-    /// Returns the server configuration for peer connections of `protocol`: TLS 1.3, with a member's client certificate
-    /// required except for joins.
+    /// Returns the server configuration for peer connections of `protocol`: TLS 1.3, with a client certificate
+    /// required except for joins. It may be from a retired CA, which [`accepts_chain_now`](Self::accepts_chain_now) rejects.
     pub fn peer_server_config(&self, protocol: PeerProtocol) -> Arc<ServerConfig> {
         let current = self.current.load();
         match protocol {
@@ -158,6 +174,12 @@ impl TlsContext {
             MemberProtocol::Raft => current.client_raft.clone(),
             MemberProtocol::Bulk => current.client_bulk.clone(),
         }
+    }
+
+    /// Returns the client configuration for Raft connections to former members, whose CA may be retired. It does not
+    /// authenticate the server.
+    pub fn former_member_client_config(&self) -> Arc<ClientConfig> {
+        self.current.load().client_of_former_members.clone()
     }
 
     /// Returns the API's server configuration: TLS 1.2 or newer, without client certificates. It picks up reloads
@@ -187,10 +209,10 @@ impl TlsContext {
 
     /// Returns whether members that all hold `trust` would accept each other's certificates.
     pub fn is_mutually_trusted(trust: &NodeCredentials) -> Result<bool, TlsError> {
-        Ok(Self::new(trust)?.accepts_chain_now(&certificate_chain(trust)?))
+        Ok(Self::new(trust)?.accepts_chain_now(&certificate_chain(trust, &RetiredCas::default())?))
     }
 
-    /// Returns whether a member's previously verified certificate chain would still be accepted now.
+    /// Returns whether a certificate chain is valid now, and from a CA that the cluster trusts.
     pub fn accepts_chain_now(&self, chain: &[CertificateDer<'_>]) -> bool {
         let Some((leaf, rest)) = chain.split_first() else { return false };
         self.current.load().members.verify_client_cert(leaf, rest, UnixTime::now()).is_ok()
@@ -251,28 +273,23 @@ pub fn server_name(identity: &NodeIdentity) -> Result<ServerName<'static>, TlsEr
 }
 
 impl PeerTlsConfigs {
-    fn new(trust: &NodeCredentials) -> Result<Self, TlsError> {
-        let certified = Arc::new(certified_key(trust)?);
+    fn new(trust: &NodeCredentials, retired: &RetiredCas) -> Result<Self, TlsError> {
+        let chain = certificate_chain(trust, retired)?;
+        let certified = Arc::new(CertifiedKey { cert: chain.clone(), ..certified_key(trust)? });
         let resolver = Arc::new(NewestCertResolver(Arc::new(ArcSwap::new(certified))));
-        let mut roots = RootCertStore::empty();
-        for pem in &trust.ca_certificates {
-            let der = CertificateDer::from_pem_slice(pem.as_bytes())
-                .map_err(|error| damaged_certificates_error(error.to_string()))?;
-            roots
-                .add(der)
-                .map_err(|source| TlsError::Settings { action: "trust the certificate authority", source })?;
-        }
-        let roots = Arc::new(roots);
-        // Do not reveal the accepted CAs to unauthenticated clients.
-        let members = WebPkiClientVerifier::builder_with_provider(roots.clone(), crypto_provider())
-            .clear_root_hint_subjects()
-            .build()
-            .map_err(|error| damaged_certificates_error(error.to_string()))?;
+        let roots = root_store(trust.ca_certificates.iter())?;
+        let with_retired = root_store(trust.ca_certificates.iter().chain(retired.certificates()))?;
+        let verifier = |roots: &Arc<RootCertStore>| {
+            // Do not reveal the accepted CAs to unauthenticated clients.
+            let builder = WebPkiClientVerifier::builder_with_provider(roots.clone(), crypto_provider());
+            builder.clear_root_hint_subjects().build().map_err(|error| damaged_certificates_error(error.to_string()))
+        };
+        let (members, callers) = (verifier(&roots)?, verifier(&with_retired)?);
 
         let server = |protocol: PeerProtocol| -> Result<Arc<ServerConfig>, TlsError> {
             let builder = server_builder(&[&TLS13])?;
             let mut server = match protocol {
-                PeerProtocol::Raft | PeerProtocol::Bulk => builder.with_client_cert_verifier(members.clone()),
+                PeerProtocol::Raft | PeerProtocol::Bulk => builder.with_client_cert_verifier(callers.clone()),
                 PeerProtocol::Join => builder.with_no_client_auth(),
             }
             .with_cert_resolver(resolver.clone());
@@ -280,12 +297,12 @@ impl PeerTlsConfigs {
             server.alpn_protocols = vec![protocol.alpn().to_vec()];
             Ok(Arc::new(server))
         };
-        let client = |protocol: MemberProtocol| -> Result<Arc<ClientConfig>, TlsError> {
+        let client = |protocol: MemberProtocol, roots: &Arc<RootCertStore>| -> Result<Arc<ClientConfig>, TlsError> {
             let mut client = ClientConfig::builder_with_provider(crypto_provider())
                 .with_protocol_versions(&[&TLS13])
                 .map_err(|source| TlsError::Settings { action: "set up the peer client", source })?
                 .with_root_certificates(roots.clone())
-                .with_client_auth_cert(certificate_chain(trust)?, private_key(trust)?)
+                .with_client_auth_cert(chain.clone(), private_key(trust)?)
                 .map_err(|source| TlsError::Settings { action: "use the node's certificate", source })?;
             client.resumption = Resumption::disabled();
             client.alpn_protocols = vec![PeerProtocol::from(protocol).alpn().to_vec()];
@@ -296,8 +313,9 @@ impl PeerTlsConfigs {
             server_raft: server(PeerProtocol::Raft)?,
             server_bulk: server(PeerProtocol::Bulk)?,
             server_join: server(PeerProtocol::Join)?,
-            client_raft: client(MemberProtocol::Raft)?,
-            client_bulk: client(MemberProtocol::Bulk)?,
+            client_raft: client(MemberProtocol::Raft, &roots)?,
+            client_bulk: client(MemberProtocol::Bulk, &roots)?,
+            client_of_former_members: client(MemberProtocol::Raft, &with_retired)?,
             members,
         })
     }
@@ -337,14 +355,28 @@ fn disable_resumption(server: &mut ServerConfig) {
     server.send_tls13_tickets = 0;
 }
 
-/// Returns the node's certificate followed by the CA certificates, among which a joining node finds the one named in
-/// its token.
-fn certificate_chain(trust: &NodeCredentials) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let pems = std::iter::once(&trust.certificate).chain(&trust.ca_certificates);
-    pems.map(|pem| {
-        CertificateDer::from_pem_slice(pem.as_bytes()).map_err(|error| damaged_certificates_error(error.to_string()))
-    })
-    .collect()
+fn root_store<'a>(pems: impl Iterator<Item = &'a String>) -> Result<Arc<RootCertStore>, TlsError> {
+    let mut roots = RootCertStore::empty();
+    for pem in pems {
+        let der = CertificateDer::from_pem_slice(pem.as_bytes())
+            .map_err(|error| damaged_certificates_error(error.to_string()))?;
+        roots.add(der).map_err(|source| TlsError::Settings { action: "trust the certificate authority", source })?;
+    }
+    Ok(Arc::new(roots))
+}
+
+/// Returns the node's certificate, the cross certificates of the `retired` CAs, and the CA certificates, among which a
+/// joining node finds the one named in its token.
+fn certificate_chain(trust: &NodeCredentials, retired: &RetiredCas) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    let pems = std::iter::once(&trust.certificate).chain(retired.cross_certificates()).chain(&trust.ca_certificates);
+    let mut chain = Vec::new();
+    for der in pems.flat_map(|pem| CertificateDer::pem_slice_iter(pem.as_bytes())) {
+        let der = der.map_err(|error| damaged_certificates_error(error.to_string()))?;
+        if !chain.contains(&der) {
+            chain.push(der);
+        }
+    }
+    Ok(chain)
 }
 
 fn private_key(trust: &NodeCredentials) -> Result<PrivateKeyDer<'static>, TlsError> {
@@ -354,7 +386,7 @@ fn private_key(trust: &NodeCredentials) -> Result<PrivateKeyDer<'static>, TlsErr
 
 /// Combines the node's certificate chain with its private key, and checks that they match.
 fn certified_key(trust: &NodeCredentials) -> Result<CertifiedKey, TlsError> {
-    CertifiedKey::from_der(certificate_chain(trust)?, private_key(trust)?, &crypto_provider())
+    CertifiedKey::from_der(certificate_chain(trust, &RetiredCas::default())?, private_key(trust)?, &crypto_provider())
         .map_err(|source| TlsError::Settings { action: "use the node's certificate with its key", source })
 }
 
@@ -372,6 +404,32 @@ mod tests {
 
     use super::*;
     use crate::tls::{NodeCertificateRequest, NodePrivateKeys, issue};
+
+    #[test]
+    fn former_member_verifies_a_member_after_six_rotations_but_is_not_accepted_as_one() {
+        let identity = NodeIdentity { node: NodeId(1), name: "n1".parse().unwrap(), cluster_id: "c1".into() };
+        let create = || {
+            NodeCredentials::for_new_cluster(
+                NodePrivateKeys::generate().unwrap(),
+                identity.clone(),
+                Vec::new(),
+                wall_now(),
+            )
+            .unwrap()
+        };
+        let ((former, mut signing), mut retired) = (create(), RetiredCas::default());
+        let former_chain = certificate_chain(&former, &retired).unwrap();
+        for _ in 0..6 {
+            let (member, next) = create();
+            retired.retire(&signing, &next.certificates()[0]).unwrap();
+            signing = next;
+            let (former_tls, tls) = (TlsContext::new(&former).unwrap(), TlsContext::new(&member).unwrap());
+            tls.set_retired_cas(&retired).unwrap();
+            assert!(!former_tls.accepts_chain_now(&certificate_chain(&member, &RetiredCas::default()).unwrap()));
+            assert!(former_tls.accepts_chain_now(&certificate_chain(&member, &retired).unwrap()));
+            assert!(!tls.accepts_chain_now(&former_chain));
+        }
+    }
 
     #[test]
     fn reload_switches_certificates_and_keeps_the_old_ones_on_key_mismatch() {

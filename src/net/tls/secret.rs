@@ -4,8 +4,10 @@ use std::fmt;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use hasup_base::types::hex;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use serde::{Deserialize, Serialize};
+use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::{Zeroize, Zeroizing};
 
 use super::{TlsError, random_bytes};
@@ -13,7 +15,11 @@ use super::{TlsError, random_bytes};
 /// The format version, stored as the first byte of encrypted data.
 const CIPHERTEXT_FORMAT: u8 = 1;
 
-/// The 32 random bytes that all members share. They are transmitted only in the response to a join.
+/// The key derivation context for [`ClusterSecret::seal_for`]. It must not change.
+const SEALING_CONTEXT: &str = "hasup 2026 cluster secret for one member";
+
+/// The 32 random bytes that all members share. They are transmitted only in the response to a join, or
+/// [sealed](Self::seal_for) for one member.
 ///
 /// A separate key is derived from them for each use. The `Debug` output is redacted, and the memory is wiped on drop.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +35,38 @@ impl ClusterSecret {
     /// Creates a cluster secret from raw bytes.
     pub fn from_bytes(bytes: [u8; 32]) -> Self {
         Self(bytes)
+    }
+
+    /// Returns the secret that only the owners of two X25519 keys can compute, such as two nodes from their heartbeat
+    /// keys.
+    pub fn between(own: &StaticSecret, other: [u8; 32]) -> Self {
+        let shared = own.diffie_hellman(&PublicKey::from(other));
+        Self(blake3::derive_key("hasup 2026 secret of two nodes", shared.as_bytes()))
+    }
+
+    /// Returns a public name of this secret.
+    pub fn id(&self) -> String {
+        hex::encode(&self.derive("hasup 2026 id of the cluster secret")[..8])
+    }
+
+    /// Encrypts this secret for the owner of the public `heartbeat_key`, whose private half no other machine ever had.
+    ///
+    /// # Errors
+    /// Fails if the operating system provides no random numbers.
+    pub fn seal_for(&self, heartbeat_key: [u8; 32]) -> Result<Vec<u8>, TlsError> {
+        let ephemeral = StaticSecret::from(random_bytes::<32>()?);
+        let encrypted = Self::between(&ephemeral, heartbeat_key).encrypt(&self.0, SEALING_CONTEXT)?;
+        Ok([PublicKey::from(&ephemeral).as_bytes(), &encrypted[..]].concat())
+    }
+
+    /// Decrypts the output of [`seal_for`](Self::seal_for).
+    ///
+    /// # Errors
+    /// Fails if it is corrupt, or was sealed for another key.
+    pub fn unseal(sealed: &[u8], heartbeat_key: &StaticSecret) -> Result<Self, TlsError> {
+        let (ephemeral, encrypted) = sealed.split_first_chunk::<32>().ok_or(TlsError::Decrypt)?;
+        let plain = Self::between(heartbeat_key, *ephemeral).decrypt(encrypted, SEALING_CONTEXT)?;
+        Ok(Self(plain.as_slice().try_into().map_err(|_| TlsError::Decrypt)?))
     }
 
     /// Derives the key for one use. `context` names that use and must be unique within hasup.
@@ -107,6 +145,16 @@ impl Drop for ClusterSecret {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sealed_secret_opens_only_with_the_members_heartbeat_key() {
+        let [member, other] = [1, 2].map(|byte| StaticSecret::from([byte; 32]));
+        let secret = ClusterSecret::generate().unwrap();
+        let sealed = secret.seal_for(PublicKey::from(&member).to_bytes()).unwrap();
+        assert_eq!(ClusterSecret::unseal(&sealed, &member).unwrap(), secret);
+        assert!(ClusterSecret::unseal(&sealed, &other).is_err());
+        assert!((0..sealed.len()).all(|end| ClusterSecret::unseal(&sealed[..end], &member).is_err()));
+    }
 
     #[test]
     fn secret_round_trips_through_text_and_is_redacted_in_debug() {

@@ -7,7 +7,7 @@ use std::{fmt, fs, io};
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
-use hasup_base::sys::fs::write_durably;
+use hasup_base::sys::fs::{remove_durably, write_durably};
 use hasup_base::sys::optional;
 use hasup_base::types::ClusterEpoch;
 use hasup_ha::record::ClusterSecrets;
@@ -19,8 +19,8 @@ use zeroize::Zeroizing;
 
 use super::ca::{split_certificates, subject_with_common_name};
 use super::{
-    CertificateAuthority, CertificateInfo, ClusterSecret, NodeCertificateRequest, NodeIdentity, TlsError, issue,
-    random_bytes,
+    CertificateAuthority, CertificateInfo, ClusterSecret, NodeCertificateRequest, NodeIdentity, SecretKeyring,
+    TlsError, issue, random_bytes,
 };
 
 /// The paths of a node's certificates and keys. PostgreSQL is configured to use the certificate, key and CA files.
@@ -38,6 +38,8 @@ pub struct TlsPaths {
     pub heartbeat_key: PathBuf,
     /// The cluster's secret, mode 0600.
     pub cluster_secret: PathBuf,
+    /// The secrets that the cluster's secret has replaced, mode 0600. It exists only after a rotation.
+    pub former_secrets: PathBuf,
 }
 
 impl TlsPaths {
@@ -50,6 +52,7 @@ impl TlsPaths {
             ca: folder.join("ca.crt"),
             heartbeat_key: folder.join("pulse.key"),
             cluster_secret: folder.join("cluster.secret"),
+            former_secrets: folder.join("former.secrets"),
             folder,
         }
     }
@@ -158,7 +161,7 @@ impl NodePrivateKeys {
 pub struct NodeCredentials {
     /// The node's private keys.
     pub keys: NodePrivateKeys,
-    /// The node's certificate in PEM.
+    /// The node's certificate in PEM, possibly followed by [cross certificates](super::retired).
     pub certificate: String,
     /// The PEM certificates of the accepted CAs, newest first.
     pub ca_certificates: Vec<String>,
@@ -190,9 +193,9 @@ impl NodeCredentials {
         life: Option<ClusterEpoch>,
         now: Duration,
     ) -> Result<Self, TlsError> {
-        let secret = load_secret(&TlsPaths::in_data_dir(data_dir))?;
-        let authority = CertificateAuthority::open(record, &secret)?;
-        Self::issue(&authority, NodePrivateKeys::load(data_dir)?, secret, identity, hosts, life, now)
+        let keyring = load_keyring(data_dir)?;
+        let authority = CertificateAuthority::open(record, &keyring)?;
+        Self::issue(&authority, NodePrivateKeys::load(data_dir)?, keyring.current, identity, hosts, life, now)
     }
 
     fn issue(
@@ -228,9 +231,8 @@ impl NodeCredentials {
 
     /// Writes all credentials to `data_dir`. The certificate is written last, so its presence implies that of the rest.
     pub fn save(&self, data_dir: &Path) -> Result<(), TlsError> {
-        let paths = TlsPaths::in_data_dir(data_dir);
         self.keys.save(data_dir)?;
-        write(&paths.cluster_secret, self.cluster_secret.to_text().as_bytes(), 0o600)?;
+        save_keyring(data_dir, &self.cluster_secret.clone().into())?;
         self.save_certificates(data_dir)
     }
 
@@ -266,6 +268,37 @@ impl NodeCredentials {
     pub fn certificate_info(&self) -> Result<CertificateInfo, TlsError> {
         CertificateInfo::from_pem(&self.certificate)
     }
+}
+
+/// Loads the cluster secret and those that it has replaced.
+///
+/// # Errors
+/// Fails if a file is unreadable or damaged.
+pub fn load_keyring(data_dir: &Path) -> Result<SecretKeyring, TlsError> {
+    let paths = TlsPaths::in_data_dir(data_dir);
+    // The order is the reverse of `save_keyring`, so that a concurrent rotation hides no secret.
+    let (current, path) = (load_secret(&paths)?, paths.former_secrets);
+    let former = match read(&path) {
+        Err(TlsError::Missing { .. }) => Zeroizing::default(),
+        text => Zeroizing::new(text?),
+    };
+    let damage =
+        || with_file_context(&path, damaged_file_error("the list of former secrets", "a line is not a secret"));
+    SecretKeyring::from_text(current, &former).ok_or_else(damage)
+}
+
+/// Saves the cluster secret and those that it has replaced. A crash loses none of them.
+///
+/// # Errors
+/// Fails if a file cannot be written.
+pub fn save_keyring(data_dir: &Path, keyring: &SecretKeyring) -> Result<(), TlsError> {
+    let TlsPaths { cluster_secret, former_secrets: path, .. } = TlsPaths::in_data_dir(data_dir);
+    if keyring.former.is_empty() {
+        remove_durably(&path).map_err(|source| TlsError::File { action: "remove", path, source })?;
+    } else {
+        write(&path, keyring.former_to_text().as_bytes(), 0o600)?;
+    }
+    write(&cluster_secret, keyring.current.to_text().as_bytes(), 0o600)
 }
 
 fn load_secret(paths: &TlsPaths) -> Result<ClusterSecret, TlsError> {
@@ -329,6 +362,7 @@ fn purpose_and_remedy(path: &Path) -> (&'static str, &'static str) {
         Some("cluster.secret") => {
             ("it decrypts the key of the cluster's CA, and all passwords are derived from it", shared)
         }
+        Some("former.secrets") => ("it holds the replaced cluster secrets", "Delete it: hasup writes it again"),
         _ => ("without the CA certificates the node cannot authenticate other members", shared),
     }
 }

@@ -16,7 +16,14 @@ fn outbox(receivers: &[&str]) -> Outbox {
 
 fn reporter(node: u64, unreachable: &[u64]) -> Reporter {
     let members = (1..=3).map(|id| (NodeId(id), !unreachable.contains(&id))).collect();
-    Reporter { node: NodeId(node), id_salt: "salt".to_owned(), now_ms: 1, members, has_older_members: false }
+    Reporter {
+        node: NodeId(node),
+        id_salt: "salt".to_owned(),
+        now_ms: 1,
+        members,
+        has_older_members: false,
+        circumstances: String::new(),
+    }
 }
 
 fn seen<T: ToString>(problems: impl IntoIterator<Item = T>) -> Observation {

@@ -133,6 +133,10 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
         Command::Password { generate } => {
             NodeRequest::PasswordSet { password: dsn::prompt_new_password_unless_generated(*generate)? }
         }
+        Command::Nodes { command: Some(NodesCommand::Cancel { node }) } => {
+            NodeRequest::NodesCancel { name: node.clone() }
+        }
+        Command::Secret { command } => command.request()?,
         Command::Ca { command: CaCommand::Export } => NodeRequest::CaExport,
         Command::Ca { command: CaCommand::Rotate { overlap, finish } } => {
             NodeRequest::CaRotate { overlap: finish.then_some(Duration::ZERO).or(*overlap) }

@@ -87,7 +87,7 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
         own.request(&NodeRequest::Shutdown { handover: true }).await?;
     }
     let text = format!(
-        "{name} has left the cluster and has stopped. Its data is still in {}; `hasup destroy --yes` deletes it",
+        "{name} has left the cluster and has stopped. Its data is still in {}; `hasup destroy --yes` deletes it. Unless that is certain to happen, run `hasup secret rotate` on a member",
         config.data_dir.display()
     );
     out.print(&json!({"node": name, "left": true, "data_dir": config.data_dir}), &text)?;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
-use hasup_backup::catalog::{WalPoint, format_utc};
+use hasup_backup::catalog::WalPoint;
 use hasup_base::types::escape::escape_line;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep};
@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::cluster::format_response;
 use super::restore::RestoreFlags;
 use super::restore_choice::describe_stop;
-use crate::api::backup::{BackupRequest, BackupStatus, InPlaceRestoreBody, InPlaceRestoreState, InPlaceRestoreStatus};
+use crate::api::backup::{BackupRequest, InPlaceRestoreBody, InPlaceRestoreState, InPlaceRestoreStatus};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::request::NodeRequest;
 use crate::api::response::ApiResponse;
@@ -138,11 +138,4 @@ async fn follow(client: &ApiClient, stop: Stop<'_>, first_id: u64, out: OutputWr
         describe_stop(stop.0, stop.1)
     );
     out.print(&restore, &text)
-}
-
-/// Formats the line of `hasup status` about a running in-place restore.
-pub(crate) fn format_summary(status: &BackupStatus) -> Option<String> {
-    let restore = status.in_place_restore.as_ref().filter(|restore| restore.is_running())?;
-    let stop = restore.point.as_ref().map_or_else(|| format_utc(restore.at_ms), ToString::to_string);
-    Some(format!("In-place restore to {}: {}\n", escape_line(&stop), escape_line(&restore.detail)))
 }

@@ -76,6 +76,9 @@ pub(crate) fn format_role_explanation(why: &RoleExplanation) -> String {
         let waits = format_lines("  ", &why.waiting_on);
         text += &format!("\nno node takes writes now:\n{waits}");
     }
+    if !why.operations.is_empty() {
+        text += &format!("\nrunning now:\n{}", format_lines("  ", &why.operations));
+    }
     text += &format_facts("what was seen:", &why.facts);
     text += &format_facts("what has happened since, and moved no role:", &why.later);
     text += &format_facts("what each node last said of itself:", &why.states);

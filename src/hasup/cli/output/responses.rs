@@ -286,7 +286,6 @@ pub(crate) fn format_status(status: &Status, notice: Option<&str>) -> String {
     }
     // Without a quorum, the replicated records about backups and pools may be outdated.
     text.extend(status.backup.as_ref().filter(|_| cluster.majority).map(crate::cli::commands::backup::format_summary));
-    text.extend(status.backup.as_ref().and_then(crate::cli::commands::restore_in_place::format_summary));
     text.extend(status.pool.as_ref().filter(|_| cluster.majority).map(|pool| pool.summary() + "\n"));
     if let Some(planned) = &cluster.planned_switchover {
         text += &format!("Planned: {planned}; `hasup switchover --cancel` cancels it\n");

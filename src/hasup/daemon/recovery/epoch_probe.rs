@@ -33,33 +33,37 @@ const ADDRESS_PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const API_PORT: u16 = 7401;
 
 /// Periodically exchanges epoch notices with unreachable and excluded members. Runs until the node stops.
-pub(crate) async fn run_epoch_probes(life: EpochProbeHandle, ca_file: PathBuf) {
+pub(crate) async fn run_epoch_probes(epochs: EpochProbeHandle, ca_file: PathBuf) {
     loop {
         let authorities = tokio::fs::read(&ca_file).await.unwrap_or_default();
+        // A notice authenticates itself, so the API of a former member may have a certificate from a retired CA.
+        let with_retired = [&authorities[..], epochs.retired_cas().as_bytes()].concat();
         // Each response is handled at once, without waiting for members that do not respond.
-        let words =
-            life.api_addresses_to_probe().into_iter().map(|address| probe_member_api(&life, address, &authorities));
+        let notices = epochs
+            .api_addresses_to_probe()
+            .into_iter()
+            .map(|address| probe_member_api(&epochs, address, &with_retired));
         let looker = certificate_probe_client_config(&authorities).ok().map(Arc::new);
-        let shown = life.tls_servers_to_probe().into_iter().map(|(address, speaks_postgres)| {
-            let (life, looker) = (&life, looker.clone());
+        let shown = epochs.tls_servers_to_probe().into_iter().map(|(address, speaks_postgres)| {
+            let (epochs, looker) = (&epochs, looker.clone());
             async move {
                 let asked = timeout(PROBE_TIMEOUT, probe_certificate_epoch(&address, speaks_postgres, looker?)).await;
-                life.receive_certificate_epoch(asked.ok()?.ok()??).await;
+                epochs.receive_certificate_epoch(asked.ok()?.ok()??).await;
                 Some(())
             }
         });
-        tokio::join!(join_all(words), join_all(shown), probe_cluster_addresses(&life));
+        tokio::join!(join_all(notices), join_all(shown), probe_cluster_addresses(&epochs));
         sleep(PROBE_INTERVAL).await;
     }
 }
 
 /// During the startup probe, records whether another machine holds one of the cluster's virtual IP addresses. A refused
 /// connection counts as proof, because a firewall may pass only ports without a listener.
-async fn probe_cluster_addresses(life: &EpochProbeHandle) {
-    if life.is_startup_probe_finished() {
+async fn probe_cluster_addresses(epochs: &EpochProbeHandle) {
+    if epochs.is_startup_probe_finished() {
         return;
     }
-    let others = life.virtual_addresses().into_iter().filter(|address| UdpSocket::bind((*address, 0)).is_err());
+    let others = epochs.virtual_addresses().into_iter().filter(|address| UdpSocket::bind((*address, 0)).is_err());
     let asked = others.map(|address| async move {
         let answer = timeout(ADDRESS_PROBE_TIMEOUT, TcpStream::connect((address, API_PORT))).await;
         let is_there = match answer {
@@ -69,26 +73,28 @@ async fn probe_cluster_addresses(life: &EpochProbeHandle) {
         };
         is_there.then_some(address)
     });
-    life.set_address_held_elsewhere(join_all(asked).await.into_iter().flatten().next());
+    epochs.set_address_held_elsewhere(join_all(asked).await.into_iter().flatten().next());
 }
 
-async fn probe_member_api(life: &EpochProbeHandle, address: String, authorities: &[u8]) -> Option<()> {
+async fn probe_member_api(epochs: &EpochProbeHandle, address: String, authorities: &[u8]) -> Option<()> {
     let target = ApiTarget::Tcp(Address::parse(&address, API_PORT).ok()?);
     let client = ApiClient::new(vec![target], None, Some(authorities)).ok()?;
-    let rebuttal = exchange_epoch_notice(life, &client, life.current_notice()).await?;
-    // The peer may be unable to connect to this node.
-    exchange_epoch_notice(life, &client, rebuttal).await;
+    for notice in epochs.current_notices() {
+        if let Some(rebuttal) = epochs.receive_notice(&exchange_epoch_notice(&client, notice).await?) {
+            // The peer may be unable to connect to this node.
+            epochs.receive_notice(&exchange_epoch_notice(&client, rebuttal).await?);
+        }
+    }
     Some(())
 }
 
-/// Sends `word` and handles the response. Returns the rebuttal if the response announces an overruled epoch.
+/// Sends `notice`, and returns the response.
 async fn exchange_epoch_notice(
-    life: &EpochProbeHandle,
     client: &ApiClient,
-    word: AuthenticatedEpochNotice,
+    notice: AuthenticatedEpochNotice,
 ) -> Option<AuthenticatedEpochNotice> {
-    match timeout(PROBE_TIMEOUT, client.request(&NodeRequest::ExchangeEpoch { word: Some(word) })).await.ok()?.ok()? {
-        ApiResponse::Life(word) => life.receive_notice(&word),
+    match timeout(PROBE_TIMEOUT, client.request(&NodeRequest::ExchangeEpoch { word: Some(notice) })).await.ok()?.ok()? {
+        ApiResponse::Life(notice) => Some(notice),
         _ => None,
     }
 }

@@ -68,6 +68,9 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
         NodeRequest::NodesReplace { name } => {
             call(Method::POST, &format!("/v1/nodes/{}/replace", percent::encode(name)), None)
         }
+        NodeRequest::NodesCancel { name } => {
+            call(Method::POST, &format!("/v1/nodes/{}/cancel", percent::encode(name)), None)
+        }
         NodeRequest::NodesMoved { addresses } => call(Method::POST, "/v1/moved", Some(json!(addresses))),
         NodeRequest::LogLost { name } => {
             call(Method::POST, &format!("/v1/nodes/{}/log-lost", percent::encode(name)), None)
@@ -120,6 +123,9 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
         NodeRequest::CaExport => call(Method::GET, "/v1/ca/bundle", None),
         NodeRequest::CaRotate { overlap } => {
             call(Method::POST, "/v1/ca/rotation", Some(json!({"overlap_seconds": overlap.map(|span| span.as_secs())})))
+        }
+        NodeRequest::SecretRotate { overlap } => {
+            call(Method::POST, "/v1/secret/rotation", Some(json!({"overlap_seconds": overlap.as_secs()})))
         }
         NodeRequest::CaImport { bundle } => {
             call(Method::PUT, "/v1/ca/bundle", Some(json!({"bundle": bundle.expose()})))
@@ -241,6 +247,8 @@ pub(in crate::http) fn decode_response(request: &ApiRequest, body: &[u8]) -> ser
         | NodeRequest::NodesRemove { .. }
         | NodeRequest::NodesRebuild { .. }
         | NodeRequest::NodesReplace { .. }
+        | NodeRequest::NodesCancel { .. }
+        | NodeRequest::SecretRotate { .. }
         | NodeRequest::NodesMoved { .. }
         | NodeRequest::LogLost { .. }
         | NodeRequest::RepairStore { .. }

@@ -35,7 +35,7 @@ async fn fixture(tasks: &mut tokio::task::JoinSet<()>) -> FakeNodeServer {
         }
     });
     let balancer = Some(BasicCredentials { user: "lb".to_owned(), password: Secret::new("secret") });
-    let access = ApiCredentials { api_token: Some(Secret::new("let-me-in")), metrics_token: None, balancer };
+    let access = ApiCredentials { balancer, ..ApiCredentials::fixed(Some("let-me-in"), None) };
     let (api, store) = fixture::api(handle, access).await;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let bound = listener.local_addr().unwrap();
@@ -187,7 +187,7 @@ async fn send_raw_request(address: &Address, bytes: &[u8]) -> String {
 #[tokio::test]
 async fn plaintext_api_is_refused_on_non_loopback_address() {
     let (published, status) = watch::channel(Arc::new(Status::starting("n1")));
-    let (api, _store) = fixture::api(NodeHandle::new(status, 1).0, ApiCredentials::default()).await;
+    let (api, _store) = fixture::api(NodeHandle::new(status, 1).0, ApiCredentials::fixed(None, None)).await;
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).await.unwrap();
     assert!(serve_tcp(listener, None, api, CancellationToken::new()).await.is_err());
     drop(published);
@@ -212,7 +212,7 @@ async fn tls_client_verifies_the_node_against_the_cluster_ca() {
         )
         .unwrap();
     let (_published, status) = watch::channel(Arc::new(Status::starting("n1")));
-    let (api, _store) = fixture::api(NodeHandle::new(status, 1).0, ApiCredentials::default()).await;
+    let (api, _store) = fixture::api(NodeHandle::new(status, 1).0, ApiCredentials::fixed(None, None)).await;
     let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
     let bound = listener.local_addr().unwrap();
     let address = Address { host: hasup_base::config::Host::Ip(bound.ip()), port: bound.port() };

@@ -119,6 +119,9 @@ pub(super) async fn render_explanation(visit: &Visit<'_>) -> Result<Page, ApiErr
     let body = html! {
         @if let Some(at) = at { p.lead { "As of " (time(at.saturating_mul(1000))) "." } }
         @if let Some(blocked) = &why.writes_blocked { (banner(Tone::Critical, "", prose(blocked))) }
+        @if !why.operations.is_empty() {
+            (card("Running operations", messages(why.operations.iter().map(|it| (Tone::Info, it.as_str())))))
+        }
         (card("The last change of the active role", facts(change.into_iter().chain(parts))))
         @if !why.waiting_on.is_empty() || !why.missing.is_empty() { (card("Waiting or not known", messages(gaps))) }
         (observations("Evidence", &why.facts))

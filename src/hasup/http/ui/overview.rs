@@ -72,7 +72,8 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
             @if status.nodes.len() > 1 { a.button.primary href="/ui/actions/switchover" { "Switch over" } }
         }
     };
-    let notes = notes(status);
+    let operations: Vec<String> = status.operations.iter().map(ToString::to_string).collect();
+    let notes: Vec<String> = notes(status).into_iter().filter(|note| !operations.contains(note)).collect();
     let body = html! {
         div.answers {
             (answer("health", "Cluster health", tone, verdict, summary))
@@ -81,6 +82,9 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
         }
         @if !problems.is_empty() {
             (card("Problems", messages(problems.iter().map(|problem| (tone_of(problem), problem.message.as_str())))))
+        }
+        @if !operations.is_empty() {
+            (card("Running operations", messages(operations.iter().map(|it| (Tone::Info, it.as_str())))))
         }
         section.card #nodes { h2 { "Nodes" } (nodes(status, can_act)) }
         div.columns {

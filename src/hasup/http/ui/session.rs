@@ -2,6 +2,7 @@
 //!
 //! A code exists only in the memory of the node that issued it. No other node accepts it and a restart forgets it, so
 //! it cannot be used twice. A session is its rights and expiry, authenticated with a key that all nodes share.
+//! Both end when the cluster secret is replaced.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -10,15 +11,16 @@ use hasup_base::sys::clock::boot_now;
 use hasup_base::types::{BootTime, hex};
 use parking_lot::Mutex;
 use ring::rand::{SecureRandom, SystemRandom};
-use zeroize::Zeroizing;
+use tokio::sync::watch;
 
+use crate::api::credentials::ApiKeys;
 use crate::api::error::{ApiError, ErrorCode};
 
 /// The time within which a link must be opened.
 pub(super) const CODE_LIFETIME: Duration = Duration::from_secs(600);
 /// Maximum number of unused codes. A further one replaces the oldest.
 const CODES_MAX: usize = 64;
-/// The longest session. A session cannot be revoked.
+/// The longest session. A single session cannot be revoked.
 const SESSION_LIFETIME_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// The rights of a signed-in browser.
@@ -39,13 +41,17 @@ struct UnusedCode {
 
 /// Issues one-time codes, exchanges them for sessions, and verifies sessions.
 pub(super) struct SessionAuthority {
-    key: Zeroizing<[u8; 32]>,
+    keys: watch::Receiver<ApiKeys>,
     codes: Mutex<VecDeque<UnusedCode>>,
 }
 
 impl SessionAuthority {
-    pub(super) fn new(key: Zeroizing<[u8; 32]>) -> Self {
-        Self { key, codes: Mutex::default() }
+    pub(super) fn new(keys: watch::Receiver<ApiKeys>) -> Self {
+        Self { keys, codes: Mutex::default() }
+    }
+
+    fn mac(&self, text: &str) -> blake3::Hash {
+        blake3::keyed_hash(&self.keys.borrow().session_key, text.as_bytes())
     }
 
     /// Returns a new code for a session that lasts `session_lifetime` from the sign-in.
@@ -59,7 +65,7 @@ impl SessionAuthority {
             ApiError::new(ErrorCode::Internal, "The operating system provides no random numbers. No link was created")
         })?;
         let code = hex::encode(&random);
-        let (hash, expires_at) = (blake3::hash(code.as_bytes()), boot_now() + CODE_LIFETIME);
+        let (hash, expires_at) = (self.mac(&code), boot_now() + CODE_LIFETIME);
         let mut codes = self.codes.lock();
         if codes.len() == CODES_MAX {
             codes.pop_front();
@@ -70,7 +76,7 @@ impl SessionAuthority {
 
     /// Consumes `code`, and returns the text of a new session. `now` is the Unix time.
     pub(super) fn redeem_code(&self, code: &str, now: Duration) -> Result<String, ApiError> {
-        let hash = blake3::hash(code.as_bytes());
+        let hash = self.mac(code);
         let mut codes = self.codes.lock();
         let found = codes.iter().position(|unused| unused.hash == hash).and_then(|at| codes.remove(at));
         let code = found.filter(|code| boot_now() < code.expires_at).ok_or_else(|| {
@@ -80,13 +86,13 @@ impl SessionAuthority {
         })?;
         let rights = if code.is_read_only { "view" } else { "operate" };
         let claims = format!("{rights}.{}", (now + code.session_lifetime).as_secs());
-        Ok(format!("{claims}.{}", blake3::keyed_hash(&self.key, claims.as_bytes())))
+        Ok(format!("{claims}.{}", self.mac(&claims)))
     }
 
     /// Returns the session that `text` stands for, if it is authentic and has not expired at the Unix time `now`.
     pub(super) fn verify(&self, text: &str, now: Duration) -> Option<Session> {
         let (claims, tag) = text.rsplit_once('.')?;
-        if blake3::Hash::from_hex(tag).ok()? != blake3::keyed_hash(&self.key, claims.as_bytes()) {
+        if blake3::Hash::from_hex(tag).ok()? != self.mac(claims) {
             return None;
         }
         let (rights, expires_at) = claims.split_once('.')?;
@@ -102,8 +108,22 @@ mod tests {
     const NOW: Duration = Duration::from_secs(1_800_000_000);
     const HOUR: Duration = Duration::from_secs(3600);
 
+    fn keys(key: u8) -> ApiKeys {
+        ApiKeys { session_key: [key; 32].into(), ..ApiKeys::default() }
+    }
+
     fn node(key: u8) -> SessionAuthority {
-        SessionAuthority::new(Zeroizing::new([key; 32]))
+        SessionAuthority::new(watch::channel(keys(key)).1)
+    }
+
+    #[test]
+    fn new_key_ends_sessions_and_unused_codes() {
+        let (rotation, current) = watch::channel(keys(1));
+        let issuer = SessionAuthority::new(current);
+        let [used, unused] = [0, 1].map(|_| issuer.issue_code(false, HOUR).unwrap());
+        let session = issuer.redeem_code(&used, NOW).unwrap();
+        rotation.send_replace(keys(2));
+        assert!(issuer.verify(&session, NOW).is_none() && issuer.redeem_code(&unused, NOW).is_err());
     }
 
     #[test]

@@ -20,9 +20,9 @@ use hyper_util::service::TowerToHyperService;
 use rustls::pki_types::{PrivateKeyDer, ServerName};
 use serde_json::{Value, json};
 use tokio_rustls::{TlsAcceptor, TlsConnector};
-use zeroize::Zeroizing;
 
 use super::{TimelineRecorder, WebUi, WebUiSetup, with_ui_certificate};
+use crate::api::credentials::ApiKeys;
 use crate::api::request::NodeRequest;
 use crate::api::status::{PauseStatus, Status};
 use crate::http::access::CallerOrigin;
@@ -87,7 +87,7 @@ impl Site {
         node.api.store.write(Command::AddMember { member, token: None }, None, Duration::from_secs(10)).await.unwrap();
         let consul = Consul::new(ConsulSettings::default(), node.api.store.clone(), Arc::new(BTreeMap::new));
         node.api = node.api.clone().with_ui(WebUi::new(WebUiSetup {
-            session_key: Zeroizing::new([7; 32]),
+            keys: tokio::sync::watch::channel(ApiKeys::default()).1,
             address: Address::parse(HOST, 1).unwrap(),
             is_plaintext: false,
             host_names: vec!["db2".to_owned()],

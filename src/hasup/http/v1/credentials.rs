@@ -7,7 +7,7 @@ use axum::extract::State;
 use axum::response::Response;
 use utoipa_axum::routes;
 
-use crate::api::bodies::{AclBody, AgentsBody, BundleBody, PasswordBody, RotationBody, TokenBody};
+use crate::api::bodies::{AclBody, AgentsBody, BundleBody, PasswordBody, RotationBody, SecretRotationBody, TokenBody};
 use crate::api::credentials::{AclInfo, AgentsInfo, CaBundle, JoinTokenInfo, NewJoinToken};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::request::NodeRequest;
@@ -29,6 +29,7 @@ pub(super) fn register(table: &mut RouteTable) {
     table.add(routes!(export_ca));
     table.add(routes!(import_ca));
     table.add(routes!(rotate_ca));
+    table.add(routes!(rotate_secret));
     table.add(routes!(set_password));
     table.add(routes!(create_ui_link));
 }
@@ -120,6 +121,18 @@ async fn import_ca(node: NodeClient, JsonBody(body): JsonBody<BundleBody>) -> Re
 )]
 async fn rotate_ca(node: NodeClient, JsonBody(body): JsonBody<RotationBody>) -> Response {
     node.respond(NodeRequest::CaRotate { overlap: body.overlap_seconds.map(Duration::from_secs) }).await
+}
+
+/// Replaces the cluster secret and the CA. Without an overlap, responds once that is complete.
+#[utoipa::path(
+    post,
+    path = "/v1/secret/rotation",
+    tag = ADMIN_SOCKET_TAG,
+    request_body = SecretRotationBody,
+    responses((status = OK, body = ActionResponse))
+)]
+async fn rotate_secret(node: NodeClient, JsonBody(body): JsonBody<SecretRotationBody>) -> Response {
+    node.respond(NodeRequest::SecretRotate { overlap: Duration::from_secs(body.overlap_seconds) }).await
 }
 
 /// Sets a new password for the application's role, on all nodes.

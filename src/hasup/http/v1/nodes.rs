@@ -62,7 +62,7 @@ async fn remove_node(node: NodeClient, ResourceName(name): ResourceName) -> Resp
 
 /// The operations of [`perform_node_action`].
 #[derive(OpenApi)]
-#[openapi(paths(rebuild_node, replace_node, report_lost_log))]
+#[openapi(paths(rebuild_node, replace_node, cancel_node_operation, report_lost_log))]
 struct NodeActions;
 
 /// Selects the handler for `POST /v1/nodes/{name}/…`. The name may contain slashes, and axum can match such a parameter
@@ -71,6 +71,7 @@ async fn perform_node_action(node: NodeClient, method: Method, uri: Uri) -> Resu
     Ok(match ResourceName::encoded(&uri).rsplit_once('/') {
         Some((name, "rebuild")) => rebuild_node(node, ResourceName::decode(name)?).await,
         Some((name, "replace")) => replace_node(node, ResourceName::decode(name)?).await,
+        Some((name, "cancel")) => cancel_node_operation(node, ResourceName::decode(name)?).await,
         Some((name, "log-lost")) => report_lost_log(node, ResourceName::decode(name)?).await,
         _ => return Err(not_found(method, uri).await),
     })
@@ -96,6 +97,17 @@ async fn rebuild_node(node: NodeClient, ResourceName(name): ResourceName) -> Res
 )]
 async fn replace_node(node: NodeClient, ResourceName(name): ResourceName) -> Response {
     node.respond(NodeRequest::NodesReplace { name }).await
+}
+
+/// Cancels the removal, the rebuild or the replacement of a node, if it has not taken effect yet.
+#[utoipa::path(
+    post,
+    path = "/v1/nodes/{name}/cancel",
+    params(("name" = String, Path, description = "The node's name.")),
+    responses((status = OK, body = ActionResponse))
+)]
+async fn cancel_node_operation(node: NodeClient, ResourceName(name): ResourceName) -> Response {
+    node.respond(NodeRequest::NodesCancel { name }).await
 }
 
 /// Removes a node that has lost its Raft log from the Raft group, so that it may start a new log.

@@ -4,15 +4,19 @@ use hasup_base::config::Secret;
 use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::types::NodeId;
 use hasup_ha::condition::NodeCondition;
+use hasup_ha::operations::Operation;
 use hasup_ha::record::ClusterSecrets;
 use hasup_net::peer::MemberAddresses;
 use hasup_net::tls::{CertificateAuthority, NodeCredentials, NodeIdentity, TlsContext, TlsError};
+use hasup_store::tables::releases::member_without_named_records;
 use hasup_store::tables::{Command, ReplicatedState};
 
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::response::ActionResponse;
+use crate::node::cluster::ca::{decrypt_cluster_ca, retire_ca};
 use crate::node::cluster::ca_rotation::is_rotating;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
+use crate::node::cluster::operations::require_admission;
 use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT};
 
 /// Replaces the cluster's CA with the one in `bundle`. The old CA stays trusted.
@@ -24,6 +28,7 @@ pub(super) async fn import_ca(cluster: &Cluster, bundle: &Secret) -> ApiResult {
                 "The CA is being rotated. Nothing was changed. End the rotation with `hasup ca rotate --finish` first",
             ));
         }
+        require_admission(cluster, state, Operation::CaRotation)?;
         let (pulses, now) = (cluster.heartbeats.view(), boot_now());
         let has_stopped = |trouble: &NodeCondition| {
             matches!(trouble, NodeCondition::RaftStopped | NodeCondition::RaftStoppedDiskFull)
@@ -45,7 +50,7 @@ pub(super) async fn import_ca(cluster: &Cluster, bundle: &Secret) -> ApiResult {
         let expected = state.trust.as_ref().map_or(0, |trust| trust.index);
         let older = state.trust.as_ref().map(|trust| trust.value.ca_certificates.clone()).unwrap_or_default();
         let authority = CertificateAuthority::import(bundle.expose()).map_err(bad)?.with_older_certificates(&older);
-        let mut trust = authority.to_encrypted_record(&cluster.local_node.cluster_secret).map_err(bad)?;
+        let mut trust = authority.to_encrypted_record(&cluster.secret.current()).map_err(bad)?;
         if let Some(old) = &state.trust {
             // Keep the fields that do not belong to the CA.
             let ClusterSecrets { ca_certificates, sealed_ca_key, .. } = trust;
@@ -58,6 +63,16 @@ pub(super) async fn import_ca(cluster: &Cluster, bundle: &Secret) -> ApiResult {
         }
         Ok::<_, ApiError>((Command::SetTrust { expected, trust }, None, ()))
     };
+    let state = cluster.store.state();
+    command(&state)?;
+    let imported = CertificateAuthority::import(bundle.expose()).map_err(bad)?;
+    // An import may be the repair of a CA whose key cannot be decrypted.
+    if let Ok(old) = decrypt_cluster_ca(cluster)
+        && old.certificates()[0] != imported.certificates()[0]
+        && member_without_named_records(&state).is_none()
+    {
+        retire_ca(cluster, &old, &imported.certificates()[0]).await?;
+    }
     cluster.store.read_modify_write(command, STORE_WRITE_TIMEOUT).await?;
     Ok(ActionResponse::response(
         "The CA was imported. Within seconds, the nodes use certificates from it; they still accept the old ones. \

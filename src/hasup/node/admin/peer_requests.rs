@@ -38,7 +38,6 @@ use crate::node::links::removal_guard::RemovalGuard;
 use crate::node::links::timers::read_local_timer_stamps;
 use crate::node::notify;
 use crate::node::recovery::auto_rejoin::check_cluster_has_excluded_nodes_data;
-use crate::node::recovery::epoch::check_may_rejoin;
 use crate::node::recovery::rejoin::grant_rejoin_token;
 use crate::node::status::host_events::recent_log::read_recent_log_report;
 
@@ -167,11 +166,10 @@ impl PeerDispatcher {
                 Ok(PeerResponse::UserSlots(codec::encode(&slots)))
             }
             PeerRequest::Return => {
-                // A superseded node refuses below: its list of members is out of date.
-                if self.cluster.heartbeats.superseding_epoch().is_none() {
-                    check_may_rejoin(&self.cluster.store.state(), from).map_err(peer_refusal_because)?;
-                }
-                grant_rejoin_token(&self.cluster, &self.database).await.map_err(peer_refusal_because)
+                grant_rejoin_token(&self.cluster, &self.database, from, None).await.map_err(peer_refusal_because)
+            }
+            PeerRequest::SealedReturn { proof } => {
+                grant_rejoin_token(&self.cluster, &self.database, from, Some(proof)).await.map_err(peer_refusal_because)
             }
             PeerRequest::HasAll(held) => {
                 check_cluster_has_excluded_nodes_data(&self.cluster, &self.database, from, &held)

@@ -19,8 +19,8 @@ use crate::api::error::{ApiError, ErrorCode};
 use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, format_error_chain, refusal_error};
 use crate::node::cluster::operations::{
-    RestartRecord, blocking_operation, current_epoch, describe_operation, require_admission, running_restart,
-    start_operation, supports_operations,
+    blocking_operation, current_epoch, describe_operation, require_admission, running_restart, start_operation,
+    supports_operations,
 };
 use crate::node::cluster::pause::require_not_paused;
 use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT, member_name};
@@ -106,7 +106,7 @@ impl RollingRestarter {
         }
         let standbys: Vec<NodeId> = reports.keys().copied().filter(|node| *node != active).collect();
         let mut restart = RollingRestart {
-            id: state.record::<RestartRecord>()?.map_or(0, |earlier| earlier.0.id) + 1,
+            id: state.record::<RollingRestart>()?.map_or(0, |earlier| earlier.id) + 1,
             epoch: current_epoch(&state),
             ordered_on: self.cluster.local_node.me,
             steps: plan_restart(active, &waiting, lowers.then_some(&standbys), all),
@@ -133,8 +133,8 @@ impl RollingRestarter {
     async fn record_order(&self, restart: &RollingRestart) -> Result<(), ApiError> {
         let fact = format!("an operator ordered it on {}", self.cluster.local_node.name);
         let start =
-            |state: &ReplicatedState| match state.record::<RestartRecord>()?.is_none_or(|it| it.0.id < restart.id) {
-                true => Ok(Command::set_record(state, Some(&RestartRecord(restart.clone())))),
+            |state: &ReplicatedState| match state.record::<RollingRestart>()?.is_none_or(|it| it.id < restart.id) {
+                true => Ok(Command::set_record(state, Some(restart))),
                 false => Err(refusal_error("Another rolling restart has just run. Nothing was done. Try again")),
             };
         start_operation(&self.cluster, RESTART, self.event(fact, "a rolling restart of PostgreSQL begins"), start).await
@@ -151,9 +151,9 @@ impl RollingRestarter {
         };
         while !self.cluster.store.is_leader_lost() {
             let state = self.cluster.store.state();
-            match state.record::<RestartRecord>()? {
-                Some(RestartRecord(later)) if later.id > id => return Err(unknown("Another restart has begun")),
-                Some(RestartRecord(it)) if it.id == id && it.step(current_epoch(&state)).is_none() => return Ok(it),
+            match state.record::<RollingRestart>()? {
+                Some(later) if later.id > id => return Err(unknown("Another restart has begun")),
+                Some(it) if it.id == id && it.step(current_epoch(&state)).is_none() => return Ok(it),
                 _ => sleep(POLL_INTERVAL).await,
             }
         }
@@ -166,9 +166,9 @@ impl RollingRestarter {
         let Some((running, _)) = running_restart(&state)? else {
             return Err(refusal_error("No rolling restart is running. Nothing was changed"));
         };
-        let cancel = |stored: Option<RestartRecord>| match stored {
-            Some(mut record) if record.0.id == running.id => {
-                record.0.cancel();
+        let cancel = |stored: Option<RollingRestart>| match stored {
+            Some(mut record) if record.id == running.id => {
+                record.cancel();
                 Ok(Some(record))
             }
             _ => Err(refusal_error("That rolling restart has ended. Nothing was changed")),
@@ -237,7 +237,7 @@ impl RollingRestarter {
                 }
                 None => None,
             };
-            Ok((Command::set_record(state, Some(&RestartRecord(now))), event, ()))
+            Ok((Command::set_record(state, Some(&now)), event, ()))
         };
         while let Err(error) = self.cluster.store.read_modify_write(command, STORE_WRITE_TIMEOUT).await {
             if error.code == ErrorCode::Refused {

@@ -13,7 +13,7 @@ use crate::api::error::ApiError;
 use crate::api::members::{RetainedNode, TerminatedNode, UnreachableMembers};
 use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
-use crate::node::cluster::removal::{RemovalCause, remove_member};
+use crate::node::cluster::removal::{ROTATION_ADVICE, RemovalCause, remove_member};
 use crate::node::cluster::{Cluster, find_member, member_name};
 
 /// A member from which this node receives no heartbeats.
@@ -133,7 +133,7 @@ pub(super) async fn remove_terminated_members(
     Ok(ActionResponse::response(match removed.as_slice() {
         [] => "No node was removed: none is gone for good".to_owned(),
         removed => format!(
-            "Removed from the cluster: {}. If one of them starts again, run `hasup destroy --yes` there",
+            "Removed from the cluster: {}. If one of them starts again, run `hasup destroy --yes` there. {ROTATION_ADVICE}",
             removed.join(", ")
         ),
     }))

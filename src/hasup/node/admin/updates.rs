@@ -23,12 +23,12 @@ use crate::api::status::Status;
 use crate::api::updates::{UpdateLockProgress, UpdatePurpose, UpdatesRequest};
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 use crate::node::cluster::operations::{blocking_operation, describe_operation, start_operation};
-use crate::node::cluster::update_lock::{Obstacle, Requester, UpdateRecord};
 use crate::node::cluster::{Cluster, member_name};
 use crate::node::links::declared_health::SwitchoverRequirement;
 use crate::node::links::files::held_deletion_message;
 use crate::node::links::pool::records::PoolReports;
 use crate::node::links::switchover::{SwitchoverCoordinator, SwitchoverReadiness};
+use hasup_ha::operations::update::{Obstacle, Requester, UpdateRecord, UpdateStep, WorkReport};
 
 /// The first release whose Raft leader keeps the active role away from the lock's holder.
 const UPDATE_LOCK_RELEASE: [u32; 3] = [0, 15, 0];
@@ -101,6 +101,7 @@ impl UpdateCoordinator {
                     let text = format!("`failure` is longer than {FAILURE_BYTES_MAX} bytes. Nothing was done");
                     return Err(ApiError::new(ErrorCode::TooLarge, text));
                 }
+                let report = WorkReport::from(report);
                 self.change(&record, None, |record| record.finish(me, &report)).await?;
                 Ok(ActionResponse::response(format!("The end of the {} is recorded", report.purpose.noun())))
             }
@@ -190,7 +191,8 @@ impl UpdateCoordinator {
             return wait(&obstacle.reason, held.is_some());
         }
         let fact = format!("{name} is due for a {}", purpose.noun());
-        if !held.is_some_and(|lock| lock.purpose == purpose && lock.boot == by.boot && !lock.is_finished) {
+        let next = record.next_step(by, purpose, hands_over);
+        if next == UpdateStep::TakeLock {
             let step = format!("{name} takes the update lock");
             let event = held.is_none().then(|| self.event(EventKind::MemberChanged, fact, step));
             let take = |state: &ReplicatedState| {
@@ -208,7 +210,7 @@ impl UpdateCoordinator {
             // The cluster may have changed before the write, so only the next request can let the work start.
             return wait("the lock is being confirmed", true);
         }
-        if hands_over {
+        if next == UpdateStep::HandOver {
             let event = self.event(EventKind::SwitchoverOrdered, fact, format!("{name} hands over the active role"));
             self.switchovers.request_automatic_switchover(event, SwitchoverRequirement::All).await?;
             return wait("the active role is moving", true);
@@ -261,7 +263,7 @@ impl UpdateCoordinator {
         self.change(&record, event, |record| record.retain_members(is_member)).await?;
         self.change(&record, None, |record| record.note_boot(by)).await?;
 
-        let Some(lock) = record.lock_of(by.node).filter(|lock| lock.is_finished && lock.failure.is_none()) else {
+        let Some(lock) = record.releasable_lock_of(by.node) else {
             return Ok(());
         };
         if status.node(&status.me).is_none_or(|own| node_problem(&status, own).is_some()) {

@@ -37,7 +37,7 @@ use super::{now_ms, probe, retention};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
-use crate::node::cluster::in_place::InPlaceRestore;
+use crate::node::cluster::operations::latest_restore;
 use crate::node::database::LocalDatabase;
 use crate::restore::catalog::{RebuildError, rebuild};
 
@@ -352,7 +352,7 @@ impl ArchiveSession<'_> {
     /// Returns whether an in-place restore has brought back another stanza's history since the current one began. Its
     /// timelines may have the numbers of the current one's, and the WAL that would tell them apart is not on this node.
     fn is_restored_from_former_stanza(&self, catalog: &DatabaseCatalog) -> Result<bool, UnreadableRecord> {
-        let restore = InPlaceRestore::of(&self.archiver.cluster.store.state())?.filter(|it| it.id == it.committed);
+        let restore = latest_restore(&self.archiver.cluster.store.state())?.filter(|it| it.id == it.committed);
         let first = catalog.spans.iter().find(|span| span.stanza == catalog.stanza());
         Ok(restore.zip(first).is_some_and(|(restore, first)| {
             restore.plan.backup.stanza != first.stanza && restore.committed >= first.from_ms / 1000
@@ -397,7 +397,7 @@ impl ArchiveSession<'_> {
         let promoted = state.assignment.as_ref().map(|assignment| assignment.promoted);
         let assigned_at = state.events.iter().find(|it| Some(it.event.generation) == promoted).map(|it| it.event.at_ms);
         // The id of an in-place restore is the time of its request, in seconds.
-        let restored_at = InPlaceRestore::of(&state)?.map_or(0, |restore| restore.committed);
+        let restored_at = latest_restore(&state)?.map_or(0, |restore| restore.committed);
         let is_restored = catalog.spans.last().is_some_and(|span| restored_at >= span.from_ms / 1000);
         Ok((is_restored || copies.target_lead() > 0).then(|| assigned_at.unwrap_or_else(now_ms)))
     }

@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_backup::catalog::{RestorePlan, format_utc};
-use hasup_base::types::{NodeId, WalPosition};
+use hasup_base::types::NodeId;
 use hasup_ha::operations::Operation;
 use hasup_ha::record::{DecisionExplanation, EventKind, HistoryEvent, MemberKind};
 use hasup_ha::why::IN_PLACE_RULE;
@@ -24,14 +24,13 @@ use crate::api::backup::{InPlaceRestoreBody, InPlaceRestoreState, InPlaceRestore
 use crate::api::error::ApiError;
 use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
-use crate::node::cluster::in_place::{CopyState, InPlaceRestore, RestorePhase};
+use crate::node::cluster::operations::{InPlaceRestore, describe_stop, latest_restore};
 use crate::node::cluster::operations::{require_admission, start_operation};
 use crate::node::cluster::{Cluster, member_name};
+use hasup_ha::operations::in_place::{CopyState, RestorePhase, Verdict, are_enough, judge_copies};
 
 /// The interval at which a running restore is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long a node may be unreachable before the restore stops waiting for its copy. It allows for a daemon restart.
-const ABSENCE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Timeout for archiving the WAL that was written while the copies were prepared.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
 /// The number of failed attempts to archive that WAL after which the restore is abandoned.
@@ -56,11 +55,6 @@ fn data_nodes(state: &ReplicatedState) -> Vec<NodeId> {
     state.members.values().filter(|member| member.kind == MemberKind::Data).map(|member| member.id).collect()
 }
 
-/// Returns whether `copies` restored copies suffice to continue a cluster with `data_nodes` data nodes.
-fn are_enough(copies: usize, data_nodes: usize) -> bool {
-    copies > 0 && copies * 2 >= data_nodes
-}
-
 /// Checks a request for an in-place restore, and starts it unless it is a dry run. Repeating the request of a running
 /// restore changes nothing.
 pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: Duration) -> ApiResult {
@@ -76,7 +70,7 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
             "an LSN or a restore point needs hasup 0.16.0 on all members. Upgrade them, or give a time",
         ));
     }
-    let (time, running) = (choice.describe_stop(at_ms), InPlaceRestore::of(&state)?.filter(InPlaceRestore::is_running));
+    let (time, running) = (choice.describe_stop(at_ms), latest_restore(&state)?.filter(InPlaceRestore::is_running));
     match running {
         Some(same) if same.at_ms == at_ms && same.plan.point == choice.point => {
             return Ok(ActionResponse::response(format!("The database is already being restored to {time}")));
@@ -84,7 +78,7 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
         Some(other) => {
             return Err(refusal(format!(
                 "the database is being restored to {}. See `hasup status`",
-                other.describe_stop()
+                describe_stop(&other)
             )));
         }
         None if state.goals.pause.is_some() => return Err(refusal("the cluster is paused. Run `hasup resume` first")),
@@ -126,17 +120,8 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
         return Ok(ActionResponse::response(message));
     }
     let begin = |state: &ReplicatedState| {
-        let old = InPlaceRestore::of(state)?;
-        let restore = InPlaceRestore {
-            id: (now_ms() / 1000).max(old.as_ref().map_or(0, |old| old.id + 1)),
-            at_ms,
-            plan: plan.clone(),
-            phase: RestorePhase::Preparing,
-            copies: present.iter().map(|node| (*node, CopyState::Copying(0))).collect(),
-            switched: BTreeMap::new(),
-            committed: old.map_or(0, |old| old.committed),
-            warnings: Vec::new(),
-        };
+        let restore =
+            InPlaceRestore::begin(latest_restore(state)?.as_ref(), now_ms() / 1000, at_ms, plan.clone(), &present);
         Ok(Command::set_record(state, Some(&restore)))
     };
     let step = format!("an in-place restore to {time} is prepared");
@@ -147,7 +132,7 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
 
 /// Cancels the in-place restore that is being prepared.
 pub(super) async fn cancel(cluster: &Cluster) -> ApiResult {
-    let Some(restore) = InPlaceRestore::of(&*cluster.store.read().await?)?.filter(InPlaceRestore::is_running) else {
+    let Some(restore) = latest_restore(&*cluster.store.read().await?)?.filter(InPlaceRestore::is_running) else {
         return Err(refusal_error("No in-place restore is running. `hasup history` shows how the last one ended"));
     };
     abandon(cluster, restore.id, format!("an operator cancelled it on {}", cluster.local_node.name)).await?;
@@ -183,9 +168,9 @@ async fn abandon(cluster: &Cluster, id: u64, why: String) -> Result<(), ApiError
 }
 
 /// Returns the status of the latest in-place restore, if there has been one.
-pub(super) fn status(state: &ReplicatedState) -> Option<InPlaceRestoreStatus> {
+pub(crate) fn status(state: &ReplicatedState) -> Option<InPlaceRestoreStatus> {
     // An unreadable record has its own warning.
-    let restore = InPlaceRestore::of(state).ok()??;
+    let restore = latest_restore(state).ok()??;
     let describe = |(node, copy): (&NodeId, &CopyState)| match (member_name(*node, state), copy) {
         (name, CopyState::Copying(percent)) => format!("{name} has copied {percent} % of the backup"),
         (name, CopyState::Replaying(segments)) => format!("{name} replays WAL segment {}", segments.max(&1)),
@@ -204,45 +189,13 @@ pub(super) fn status(state: &ReplicatedState) -> Option<InPlaceRestoreStatus> {
     Some(InPlaceRestoreStatus { id, at_ms, point: plan.point, state, detail, warnings })
 }
 
-/// The active node's decision about a restore that is being prepared.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum Verdict {
-    Wait,
-    Commit,
-    Abandon(&'static str),
-}
-
-/// Decides whether the `copies` allow a commit. `absence` returns for how long a node has been unreachable.
-fn judge_copies(
-    copies: &BTreeMap<NodeId, CopyState>,
-    data_nodes: usize,
-    absence: impl Fn(NodeId) -> Option<Duration>,
-) -> Verdict {
-    let end = |copy: &CopyState| match copy {
-        CopyState::Ready(end) => Some(*end),
-        CopyState::Copying(_) | CopyState::Replaying(_) => None,
-    };
-    let ends: Vec<WalPosition> = copies.values().filter_map(end).collect();
-    let awaited = || copies.iter().filter(|(node, _)| absence(**node).is_none_or(|time| time < ABSENCE_TIMEOUT));
-    let reachable = copies.keys().filter(|node| absence(**node).is_none()).count();
-    if ends.iter().any(|other| Some(other) != ends.first()) {
-        Verdict::Abandon("the nodes' copies end at different WAL positions. Check that all nodes see the same target")
-    } else if !are_enough(awaited().count(), data_nodes) {
-        Verdict::Abandon("more than half of the data nodes are down")
-    } else if awaited().all(|(_, copy)| end(copy).is_some()) && are_enough(reachable, data_nodes) {
-        Verdict::Commit
-    } else {
-        Verdict::Wait
-    }
-}
-
 /// Commits, abandons or completes in-place restores whenever this node is active. Runs until the node stops.
 pub(super) async fn coordinate(parts: Arc<BackupParts>) {
     let mut records = parts.cluster.store.records();
     let (mut coordinator, mut known) = (None::<Coordinator>, 0);
     loop {
         let state = parts.cluster.store.state();
-        let Ok(Some(restore)) = InPlaceRestore::of(&state).map(|it| it.filter(InPlaceRestore::is_running)) else {
+        let Ok(Some(restore)) = latest_restore(&state).map(|it| it.filter(InPlaceRestore::is_running)) else {
             known = known.max(state.record_index::<InPlaceRestore>());
             if records.wait_for(|applied| applied.state.record_index::<InPlaceRestore>() > known).await.is_err() {
                 return;
@@ -287,7 +240,7 @@ impl Coordinator {
             RestorePhase::Promoting
                 if state.assignment.as_ref().map(|it| it.generation) == parts.served_generation() =>
             {
-                let step = format!("the database is restored to {}", restore.describe_stop());
+                let step = format!("the database is restored to {}", describe_stop(restore));
                 let event = restore_event(cluster, step, "keys and mirrored files are unchanged".to_owned());
                 // The new timeline must not depend on a full backup that expires with the former one's.
                 if let Some(settings) = super::records::BackupSettings::enabled_in(state)? {
@@ -337,47 +290,14 @@ impl Coordinator {
         }
         // Archiving may have taken minutes.
         let state = cluster.store.state();
-        if InPlaceRestore::of(&state)?.is_none_or(|restore| self.judge(cluster, &state, &restore) != Verdict::Commit) {
+        if latest_restore(&state)?.is_none_or(|restore| self.judge(cluster, &state, &restore) != Verdict::Commit) {
             return Ok(());
         }
         let fact =
             format!("the copies are ready, and the former database is archived up to {}", format_utc(archived_ms));
         let event = restore_event(cluster, "the in-place restore is committed".to_owned(), fact);
-        let commit = |restore: &mut InPlaceRestore| {
-            (restore.phase, restore.committed) = (RestorePhase::Switching, restore.id);
-        };
-        update(cluster, (self.id, &RestorePhase::Preparing), Some(event), commit).await?;
+        update(cluster, (self.id, &RestorePhase::Preparing), Some(event), InPlaceRestore::commit).await?;
         tracing::warn!("the in-place restore is committed");
         Ok(())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use hasup_base::types::{Lsn, Timeline};
-
-    use super::*;
-
-    #[test]
-    fn restore_is_committed_only_with_enough_equal_copies_on_reachable_nodes() {
-        let ready = |lsn| CopyState::Ready(WalPosition { timeline: Timeline(2), lsn: Lsn(lsn) });
-        let (busy, brief, long) = (CopyState::Replaying(1), Some(Duration::from_secs(1)), Some(ABSENCE_TIMEOUT));
-        for (copies, absences, expected) in [
-            ([ready(1); 3], [None; 3], "commit"),
-            ([ready(1), ready(1), busy], [None; 3], "wait"),
-            ([ready(1), ready(1), busy], [None, None, brief], "wait"),
-            ([ready(1), ready(1), busy], [None, None, long], "commit"),
-            ([ready(1); 3], [None, brief, brief], "wait"),
-            ([ready(1); 3], [None, long, long], "abandon"),
-            ([ready(1), ready(2), busy], [None; 3], "abandon"),
-        ] {
-            let absence = |node: NodeId| absences[usize::try_from(node.0).unwrap()];
-            let verdict = match judge_copies(&(0..).map(NodeId).zip(copies).collect(), 3, absence) {
-                Verdict::Wait => "wait",
-                Verdict::Commit => "commit",
-                Verdict::Abandon(_) => "abandon",
-            };
-            assert_eq!(verdict, expected, "{copies:?} {absences:?}");
-        }
     }
 }

@@ -152,13 +152,33 @@ impl TargetHandle {
 
     fn encrypt_json(&self, value: &impl Serialize, context: &'static str) -> Result<String, ApiError> {
         let json = Zeroizing::new(serde_json::to_vec(value).map_err(internal_error)?);
-        Ok(STANDARD.encode(self.cluster.local_node.cluster_secret.encrypt(&json, context).map_err(internal_error)?))
+        Ok(STANDARD.encode(self.cluster.secret.current().encrypt(&json, context).map_err(internal_error)?))
     }
 
     fn decrypt_json<T: DeserializeOwned>(&self, text: &str, context: &'static str) -> Option<T> {
-        let json = self.cluster.local_node.cluster_secret.decrypt(&STANDARD.decode(text).ok()?, context).ok()?;
+        let json = self.cluster.secret.keyring().decrypt(&STANDARD.decode(text).ok()?, context).ok()?;
         serde_json::from_slice(&json).ok()
     }
+}
+
+/// Encrypts the target's credentials and passphrase again, with the current cluster secret.
+pub(crate) async fn reencrypt_settings(cluster: &Cluster) -> Result<(), ApiError> {
+    if cluster.store.state().record::<BackupSettings>()?.is_none() {
+        return Ok(());
+    }
+    let keyring = cluster.secret.keyring();
+    // The status already reports a value that cannot be decrypted.
+    let reencrypt = |text: &mut String, context| {
+        if let Some(sealed) = STANDARD.decode(&*text).ok().and_then(|sealed| keyring.reencrypt(&sealed, context).ok()) {
+            *text = STANDARD.encode(sealed);
+        }
+    };
+    let change = |mut settings: BackupSettings| {
+        reencrypt(&mut settings.encrypted_credentials, ENCRYPTION_CONTEXT);
+        settings.encryption.iter_mut().for_each(|stored| reencrypt(&mut stored.encrypted, PASSPHRASE_CONTEXT));
+        settings
+    };
+    cluster.update_record(|stored: Option<BackupSettings>| Ok(stored.map(change)), None).await
 }
 
 /// Returns the error for a request that needs a backup target in a cluster without one.

@@ -29,7 +29,7 @@ use crate::api::problem::{Problem, ProblemCode};
 use crate::api::restore_copy::{RestoreStep, RestoreTestStatus, RunningRestoreTest};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
-use crate::node::cluster::in_place::InPlaceRestore;
+use crate::node::cluster::operations::latest_restore;
 use crate::restore::ProgressSink;
 use crate::restore::copy::RestoredCopy;
 
@@ -222,7 +222,7 @@ pub(super) async fn request(cluster: &Cluster) -> Result<BackupRequested, ApiErr
 /// Returns whether this node is a standby, or is active and has none. An in-place restore goes first, as it needs the
 /// disk space.
 fn may_test(parts: &BackupParts, state: &ReplicatedState) -> bool {
-    if InPlaceRestore::of(state).is_ok_and(|restore| restore.is_some_and(|it| it.is_running())) {
+    if latest_restore(state).is_ok_and(|restore| restore.is_some_and(|it| it.is_running())) {
         return false;
     }
     let cluster = &parts.cluster;

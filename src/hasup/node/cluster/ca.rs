@@ -1,4 +1,4 @@
-//! The cluster's certificate authority (CA): issuing member certificates and join tokens.
+//! The cluster's certificate authority (CA): issuing member certificates and join tokens, and retiring a CA.
 
 use std::time::Duration;
 
@@ -7,8 +7,9 @@ use hasup_base::sys::clock::wall_now;
 use hasup_ha::record::{ClusterSecrets, Member};
 use hasup_net::peer::MemberAddresses;
 use hasup_net::peer::join::JoinTokenText;
-use hasup_net::tls::{CertificateAuthority, NodeCertificateRequest, NodeIdentity, issue};
-use hasup_store::tables::Command;
+use hasup_net::tls::{CertificateAuthority, NodeCertificateRequest, NodeIdentity, RetiredCas, issue};
+use hasup_store::tables::{Command, ReplicatedState, StoredRecord};
+use serde::{Deserialize, Serialize};
 
 use super::errors::{ApiResult, refusal_error};
 use super::{Cluster, STORE_WRITE_TIMEOUT};
@@ -18,6 +19,33 @@ use crate::api::response::ApiResponse;
 
 /// The maximum validity period of a join token. A token that outlives its purpose is a security risk.
 const MAX_JOIN_TOKEN_TTL: Duration = Duration::from_secs(365 * 24 * 3600);
+
+/// The store's record of the CAs that the cluster has replaced.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct RetiredCasRecord(RetiredCas);
+
+impl StoredRecord for RetiredCasRecord {
+    const NAME: &'static str = "ca.retired";
+}
+
+/// Returns the CAs that the cluster has replaced. The status reports a record that cannot be read.
+pub(crate) fn retired_cas(state: &ReplicatedState) -> RetiredCas {
+    state.record::<RetiredCasRecord>().ok().flatten().unwrap_or_default().0
+}
+
+/// Lets the CA `old` vouch for its `successor`, so that former members can still verify the members. This must precede
+/// the change, which discards the old key.
+pub(crate) async fn retire_ca(cluster: &Cluster, old: &CertificateAuthority, successor: &str) -> Result<(), ApiError> {
+    let retire = |stored: Option<RetiredCasRecord>| {
+        let mut record = stored.unwrap_or_default();
+        if let Err(error) = record.0.retire(old, successor) {
+            tracing::warn!(%error, "machines that have left the cluster will not recognize the new CA");
+        }
+        Ok(Some(record))
+    };
+    cluster.update_record(retire, None).await
+}
 
 pub(crate) async fn create_join_token(cluster: &Cluster, ttl: Duration) -> ApiResult {
     if ttl > MAX_JOIN_TOKEN_TTL {
@@ -42,7 +70,7 @@ pub(crate) fn decrypt_cluster_ca(cluster: &Cluster) -> Result<CertificateAuthori
         .trust
         .as_ref()
         .ok_or_else(|| refusal_error("The cluster has no certificate authority yet. Try again shortly"))?;
-    CertificateAuthority::open(&trust.value, &cluster.local_node.cluster_secret)
+    CertificateAuthority::open(&trust.value, &cluster.secret.keyring())
         .map_err(|error| ApiError::new(ErrorCode::Internal, error.to_string()))
 }
 
@@ -54,7 +82,7 @@ pub(crate) fn issue_member_certificate(
     csr: String,
     extra: Vec<String>,
 ) -> Result<String, hasup_net::tls::TlsError> {
-    let authority = CertificateAuthority::open(trust, &cluster.local_node.cluster_secret)?;
+    let authority = CertificateAuthority::open(trust, &cluster.secret.keyring())?;
     let mut hosts = MemberAddresses::from_member(member).certificate_hosts();
     hosts.extend(extra);
     let identity =

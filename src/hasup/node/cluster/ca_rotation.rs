@@ -1,28 +1,23 @@
 //! Rotation of the cluster's CA, with an overlap in which clients that trust only the old CA keep working.
 //!
-//! 1. The new CA's certificate is added to the trusted ones. The old CA still signs, so clients can be given both.
-//! 2. Once the overlap is over and every member trusts the new CA, it signs, and every member renews its certificate.
-//! 3. Once every member has done so, the older CAs are no longer trusted.
-//!
-//! The old CA cannot cross-sign the new one instead, because its certificate forbids intermediate CAs.
-//!
-//! Each member confirms its own progress in the [`CaRotation`] record, and the Raft leader takes the steps.
+//! [`hasup_ha::operations::ca_rotation`] has the record and decides the steps.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_base::sys::clock::wall_now;
-use hasup_base::types::NodeId;
+use hasup_ha::operations::Operation;
+use hasup_ha::operations::ca_rotation::{CaRotation, RotationStep};
 use hasup_ha::record::ClusterSecrets;
 use hasup_ha::record::EventKind;
 use hasup_net::tls::{CertificateAuthority, NodeCredentials, TlsError};
 use hasup_store::tables::releases::all_members_run_at_least;
-use hasup_store::tables::{Command, CommandReply, ReplicatedState, StoredRecord};
-use serde::{Deserialize, Serialize};
+use hasup_store::tables::{Command, CommandReply, ReplicatedState};
 
-use super::ca::decrypt_cluster_ca;
+use super::ca::{decrypt_cluster_ca, retire_ca};
 use super::errors::{ApiResult, format_error_chain, refusal_error};
+use super::operations::start_operation;
 use super::{Cluster, STORE_WRITE_TIMEOUT, member_name};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::problem::{Problem, ProblemCode};
@@ -39,69 +34,16 @@ const OVERLAP_WARNING_SECONDS: u64 = 7 * 24 * 3600;
 /// The interval for noticing the end of the overlap or a new Raft leader, and for retrying a failed step.
 const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A rotation of the CA that is in progress.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct CaRotation {
-    /// The certificate of the CA that signed when the rotation began, in PEM.
-    old_certificate: String,
-    /// The new CA's certificate, in PEM.
-    new_certificate: String,
-    /// The new CA's key, encrypted with the cluster secret.
-    new_sealed_key: Vec<u8>,
-    /// The end of the overlap, in Unix seconds.
-    overlap_ends_at: u64,
-    /// The members that trust the new CA, also after a restart.
-    trusting: BTreeSet<NodeId>,
-    /// The members that use a certificate from the new CA.
-    renewed: BTreeSet<NodeId>,
-}
-
-impl StoredRecord for CaRotation {
-    const NAME: &'static str = "ca.rotation";
-}
-
 /// A callback that brings other files with the cluster's CA certificates up to date. It runs on a blocking thread.
 pub(crate) type CaCopyUpdater = dyn Fn() -> std::io::Result<()> + Send + Sync;
 
-/// The next step of a rotation.
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum RotationStep {
-    TrustNewCa,
-    WaitForOverlap,
-    /// These members have not confirmed the previous step.
-    WaitFor(Vec<NodeId>),
-    SignWithNewCa,
-    DistrustOlderCas,
-    /// The rotation is complete, or another CA was imported meanwhile.
-    DeleteRecord,
+fn next_step_in(rotation: &CaRotation, state: &ReplicatedState) -> RotationStep {
+    rotation.next_step(trusted_cas(state), &state.members.keys().copied().collect(), wall_now().as_secs())
 }
 
-impl CaRotation {
-    /// Decides the next step. `trusted` has the cluster's CA certificates, the signing one first.
-    fn next_step(&self, trusted: &[String], members: &BTreeSet<NodeId>, now: u64) -> RotationStep {
-        let once_confirmed = |confirmed: &BTreeSet<NodeId>, step| {
-            let missing: Vec<NodeId> = members.difference(confirmed).copied().collect();
-            if missing.is_empty() { step } else { RotationStep::WaitFor(missing) }
-        };
-        match trusted {
-            [signing, _, ..] if *signing == self.new_certificate => {
-                once_confirmed(&self.renewed, RotationStep::DistrustOlderCas)
-            }
-            _ if trusted.first() != Some(&self.old_certificate) => RotationStep::DeleteRecord,
-            _ if !trusted.contains(&self.new_certificate) => RotationStep::TrustNewCa,
-            _ if now < self.overlap_ends_at => RotationStep::WaitForOverlap,
-            _ => once_confirmed(&self.trusting, RotationStep::SignWithNewCa),
-        }
-    }
-
-    fn next_step_in(&self, state: &ReplicatedState) -> RotationStep {
-        let trusted = state.trust.as_ref().map_or(&[][..], |trust| &trust.value.ca_certificates);
-        self.next_step(trusted, &state.members.keys().copied().collect(), wall_now().as_secs())
-    }
-
-    fn is_new_ca_signing(&self, state: &ReplicatedState) -> bool {
-        state.trust.as_ref().is_some_and(|trust| trust.value.ca_certificates.first() == Some(&self.new_certificate))
-    }
+/// Returns the certificates of the CAs that the cluster trusts, the signing one first.
+pub(crate) fn trusted_cas(state: &ReplicatedState) -> &[String] {
+    state.trust.as_ref().map_or(&[], |trust| &trust.value.ca_certificates)
 }
 
 fn internal_error(error: TlsError) -> ApiError {
@@ -121,42 +63,56 @@ pub(crate) async fn rotate_ca(cluster: &Cluster, overlap: Option<Duration>) -> A
     if overlap == Some(Duration::ZERO) {
         return end_overlap(cluster, &state).await;
     }
-    let (old, now) = (decrypt_cluster_ca(cluster)?, wall_now());
-    let new = CertificateAuthority::create(&cluster.local_node.cluster_id, now).map_err(internal_error)?;
-    let sealed = new.to_encrypted_record(&cluster.local_node.cluster_secret).map_err(internal_error)?;
-    let latest_end = old.expires_at().saturating_sub(EXPIRY_MARGIN);
-    let overlap_ends_at = now.saturating_add(overlap.unwrap_or(DEFAULT_OVERLAP)).min(latest_end).as_secs();
+    let new = new_rotation(cluster, overlap.unwrap_or(DEFAULT_OVERLAP))?;
+    let overlap_ends_at = new.overlap_ends_at;
     let change = |known: Option<CaRotation>| match known {
-        Some(rotation) if rotation.is_new_ca_signing(&state) => Err(refusal_error(
+        Some(rotation) if rotation.is_new_ca_signing(trusted_cas(&state)) => Err(refusal_error(
             "The overlap is over, and the nodes are changing to the new CA. Nothing was changed. `hasup status` shows \
              which node the rotation waits for",
         )),
         Some(rotation) if overlap.is_none() => Ok(Some(rotation)),
         Some(rotation) => Ok(Some(CaRotation { overlap_ends_at, ..rotation })),
-        None => Ok(Some(CaRotation {
-            old_certificate: old.certificates()[0].clone(),
-            new_certificate: new.certificates()[0].clone(),
-            new_sealed_key: sealed.sealed_ca_key.clone(),
-            overlap_ends_at,
-            trusting: BTreeSet::new(),
-            renewed: BTreeSet::new(),
-        })),
+        None => Err(refusal_error("The rotation of the CA has just ended. Nothing was changed")),
     };
-    let changes = overlap.is_some() || !is_rotating(&state);
+    let known = state.record::<CaRotation>()?;
+    let changes = overlap.is_some() || known.is_none();
     let facts = changes.then(|| format!("the overlap ends at {}", format_unix_time(overlap_ends_at)));
     let event = cluster.setting_change_event(
         EventKind::OptionsChanged,
         facts.into_iter().collect(),
         "the CA is rotated".to_owned(),
     );
-    cluster.update_record(change, event).await?;
-    let known = state.record::<CaRotation>()?.filter(|_| overlap.is_none());
-    let ends_at = format_unix_time(known.map_or(overlap_ends_at, |rotation| rotation.overlap_ends_at));
+    if known.is_some() {
+        cluster.update_record(change, event).await?;
+    } else {
+        // Of two simultaneous requests, the first one counts.
+        let start = |state: &ReplicatedState| {
+            Ok(Command::set_record(state, Some(&state.record()?.unwrap_or_else(|| new.clone()))))
+        };
+        start_operation(cluster, Operation::CaRotation, event, start).await?;
+    }
+    let ends_at =
+        format_unix_time(known.filter(|_| overlap.is_none()).map_or(overlap_ends_at, |it| it.overlap_ends_at));
     Ok(ActionResponse::response(format!(
         "The CA is being rotated. Clients that trust only the old CA work until {ends_at}. Give them {}, which holds the \
          new CA within seconds. `hasup status` shows the progress",
         cluster.local_node.ca_file.display()
     )))
+}
+
+/// Creates a CA, and returns the record that starts the rotation to it.
+pub(crate) fn new_rotation(cluster: &Cluster, overlap: Duration) -> Result<CaRotation, ApiError> {
+    let (old, now) = (decrypt_cluster_ca(cluster)?, wall_now());
+    let new = CertificateAuthority::create(&cluster.local_node.cluster_id, now).map_err(internal_error)?;
+    let end = now.saturating_add(overlap).min(old.expires_at().saturating_sub(EXPIRY_MARGIN));
+    Ok(CaRotation {
+        old_certificate: old.certificates()[0].clone(),
+        new_certificate: new.certificates()[0].clone(),
+        new_sealed_key: new.to_encrypted_record(&cluster.secret.current()).map_err(internal_error)?.sealed_ca_key,
+        overlap_ends_at: if overlap.is_zero() { 0 } else { end.as_secs() },
+        trusting: BTreeSet::new(),
+        renewed: BTreeSet::new(),
+    })
 }
 
 /// Ends the overlap of the rotation in progress. Repeating this is safe, whereas another rotation without an overlap
@@ -181,23 +137,17 @@ pub(crate) fn is_rotating(state: &ReplicatedState) -> bool {
     !matches!(state.record::<CaRotation>(), Ok(None))
 }
 
-/// The entry in the status about a rotation of the CA.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum RotationNotice {
-    /// Operators have more than a week left to update the clients.
-    Note(String),
-    Warning(Problem),
+/// Returns the warning about a rotation of the CA whose overlap has less than a week left at the Unix time `now`.
+pub(crate) fn ca_rotation_warning(state: &ReplicatedState, now: u64) -> Option<Problem> {
+    // An unreadable record has its own warning.
+    let rotation = state.record::<CaRotation>().ok()??;
+    (rotation.overlap_ends_at.saturating_sub(now) <= OVERLAP_WARNING_SECONDS)
+        .then(|| Problem::new(ProblemCode::CaRotation, describe_rotation(&rotation, state)))
 }
 
-/// Returns the status entry about a rotation of the CA that is in progress at the Unix time `now`.
-pub(crate) fn ca_rotation_notice(state: &ReplicatedState, now: u64) -> Option<RotationNotice> {
-    let rotation = match state.record::<CaRotation>() {
-        Ok(rotation) => rotation?,
-        Err(error) => {
-            return Some(RotationNotice::Warning(Problem::new(ProblemCode::RecordUnreadable, error.to_string())));
-        }
-    };
-    let progress = match rotation.next_step_in(state) {
+/// Describes the current step of `rotation`.
+pub(crate) fn describe_rotation(rotation: &CaRotation, state: &ReplicatedState) -> String {
+    let progress = match next_step_in(rotation, state) {
         RotationStep::TrustNewCa | RotationStep::WaitForOverlap => format!(
             "clients that trust only the old CA work until {}. Give them the CA certificates that `/v1/ca` returns; \
              `hasup ca rotate --finish` then ends the overlap",
@@ -212,11 +162,7 @@ pub(crate) fn ca_rotation_notice(state: &ReplicatedState, now: u64) -> Option<Ro
             "the overlap is over, and the nodes are changing to the new CA".to_owned()
         }
     };
-    let message = format!("the CA is being rotated: {progress}");
-    Some(match rotation.overlap_ends_at.saturating_sub(now) > OVERLAP_WARNING_SECONDS {
-        true => RotationNotice::Note(message),
-        false => RotationNotice::Warning(Problem::new(ProblemCode::CaRotation, message)),
-    })
+    format!("the CA is being rotated: {progress}")
 }
 
 /// Takes this node's part in rotations of the CA. Runs until the node stops.
@@ -252,7 +198,8 @@ async fn confirm_progress(
     update_copies: Arc<CaCopyUpdater>,
 ) -> Result<(), ApiError> {
     let (me, state) = (cluster.local_node.me, cluster.store.state());
-    let confirmed = if rotation.is_new_ca_signing(&state) { &rotation.renewed } else { &rotation.trusting };
+    let confirmed =
+        if rotation.is_new_ca_signing(trusted_cas(&state)) { &rotation.renewed } else { &rotation.trusting };
     if confirmed.contains(&me) || !state.members.contains_key(&me) {
         return Ok(());
     }
@@ -286,23 +233,24 @@ async fn take_step(cluster: &Cluster) -> Result<(), ApiError> {
     let (true, Ok(Some(rotation)), Some(trust)) = (is_leader, state.record::<CaRotation>(), &state.trust) else {
         return Ok(());
     };
-    let (known, new) = (&trust.value, std::slice::from_ref(&rotation.new_certificate));
-    let change = |ca_certificates, sealed_ca_key: &[u8]| Command::SetTrust {
+    let (known, step) = (&trust.value, next_step_in(&rotation, &state));
+    let change = |sealed_ca_key: &[u8]| Command::SetTrust {
         expected: trust.index,
-        trust: ClusterSecrets { ca_certificates, sealed_ca_key: sealed_ca_key.to_vec(), ..(**known).clone() },
+        trust: ClusterSecrets {
+            ca_certificates: rotation.trusted_after(&step, &known.ca_certificates),
+            sealed_ca_key: sealed_ca_key.to_vec(),
+            ..(**known).clone()
+        },
     };
-    let (command, done) = match rotation.next_step_in(&state) {
+    let (command, done) = match step {
         RotationStep::WaitForOverlap | RotationStep::WaitFor(_) => return Ok(()),
-        RotationStep::TrustNewCa => {
-            (change([&known.ca_certificates[..], new].concat(), &known.sealed_ca_key), "the new CA is trusted")
-        }
+        RotationStep::TrustNewCa => (change(&known.sealed_ca_key), "the new CA is trusted"),
         RotationStep::SignWithNewCa => {
-            let older = known.ca_certificates.iter().filter(|certificate| !new.contains(certificate));
-            (change(new.iter().chain(older).cloned().collect(), &rotation.new_sealed_key), "the new CA signs")
+            let old = CertificateAuthority::open(known, &cluster.secret.keyring()).map_err(internal_error)?;
+            retire_ca(cluster, &old, &rotation.new_certificate).await?;
+            (change(&rotation.new_sealed_key), "the new CA signs")
         }
-        RotationStep::DistrustOlderCas => {
-            (change(new.to_vec(), &known.sealed_ca_key), "the older CAs are no longer trusted")
-        }
+        RotationStep::DistrustOlderCas => (change(&known.sealed_ca_key), "the older CAs are no longer trusted"),
         RotationStep::DeleteRecord => (Command::set_record::<CaRotation>(&state, None), "it has ended"),
     };
     // If the record has changed meanwhile, the command has no effect, and the next round decides again.
@@ -311,37 +259,4 @@ async fn take_step(cluster: &Cluster) -> Result<(), ApiError> {
         tracing::info!("rotation of the CA: {done}");
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::RotationStep::{DeleteRecord, DistrustOlderCas, SignWithNewCa, TrustNewCa, WaitFor, WaitForOverlap};
-    use super::*;
-
-    #[test]
-    fn no_step_is_taken_before_its_time_or_before_every_member_has_confirmed() {
-        let nodes = |count| (1..=count).map(NodeId).collect::<BTreeSet<_>>();
-        // Columns: trusted CAs, time, members that trust the new CA, members that have renewed, step.
-        for (trusted, now, trusting, renewed, step) in [
-            ("old", 200, 0, 0, TrustNewCa),
-            ("old new", 99, 3, 0, WaitForOverlap),
-            ("old new", 100, 2, 0, WaitFor(vec![NodeId(3)])),
-            ("old older new", 100, 3, 0, SignWithNewCa),
-            ("new old", 0, 3, 2, WaitFor(vec![NodeId(3)])),
-            ("new old", 100, 3, 3, DistrustOlderCas),
-            ("new", 100, 3, 3, DeleteRecord),
-            ("imported old new", 100, 3, 0, DeleteRecord),
-        ] {
-            let rotation = CaRotation {
-                old_certificate: "old".to_owned(),
-                new_certificate: "new".to_owned(),
-                new_sealed_key: Vec::new(),
-                overlap_ends_at: 100,
-                trusting: nodes(trusting),
-                renewed: nodes(renewed),
-            };
-            let trusted: Vec<String> = trusted.split(' ').map(str::to_owned).collect();
-            assert_eq!(rotation.next_step(&trusted, &nodes(3), now), step, "{trusted:?} at {now}");
-        }
-    }
 }

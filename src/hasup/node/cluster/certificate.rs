@@ -9,10 +9,12 @@ use hasup_base::types::BootTime;
 use hasup_ha::record::Member;
 use hasup_ha::why::HostEventKind;
 use hasup_net::peer::MemberAddresses;
+use hasup_net::tls::ca::split_certificates;
 use hasup_net::tls::cert_info::certificate_covers_hosts;
 use hasup_net::tls::{CertificateInfo, NodeCredentials, NodeIdentity, TlsError, host_of};
-use hasup_store::tables::ReplicatedState;
+use hasup_store::tables::{ReplicatedState, exclusion};
 
+use super::ca::{RetiredCasRecord, retired_cas};
 use super::errors::format_error_chain;
 use super::{Cluster, log_host_event};
 
@@ -66,8 +68,13 @@ pub(crate) async fn run_certificate_renewal(cluster: Arc<Cluster>, on_activation
             tracing::warn!("{problem}");
         }
         told = problem;
-        let indexes =
-            |state: &ReplicatedState| (state.trust.as_ref().map_or(0, |trust| trust.index), state.members_index);
+        let indexes = |state: &ReplicatedState| {
+            (
+                state.trust.as_ref().map_or(0, |trust| trust.index),
+                state.members_index,
+                state.record_index::<RetiredCasRecord>(),
+            )
+        };
         let known = indexes(&cluster.store.state());
         let changed = async { states.wait_for(|applied| indexes(&applied.state) != known).await.map(drop) };
         tokio::select! {
@@ -141,6 +148,7 @@ fn check_and_renew_certificate(
     unbegun_since: &mut Option<BootTime>,
 ) -> Result<CertificateCheck, TlsError> {
     let state = cluster.store.state();
+    cluster.network.tls.set_retired_cas(&retired_cas(&state))?;
     let nothing = CertificateCheck::Current { refused: Vec::new() };
     let Some(trust) = state.trust.as_ref() else { return Ok(nothing) };
     let Some(member) = state.members.get(&cluster.local_node.me) else { return Ok(nothing) };
@@ -177,6 +185,7 @@ fn check_and_renew_certificate(
     }
     if is_due {
         let renewed = NodeCredentials::reissue(&cluster.local_node.data_dir, &trust.value, identity, hosts, life, now)?;
+        let renewed = with_cross_certificates(&renewed, &state)?.unwrap_or(renewed);
         renewed.save_certificates(&cluster.local_node.data_dir)?;
         activate_certificate(cluster, on_activation, &renewed)?;
         if facts.not_after <= now {
@@ -187,11 +196,36 @@ fn check_and_renew_certificate(
             );
         }
         tracing::info!("this node's certificate was renewed");
+    } else if let Some(chained) = with_cross_certificates(&current, &state)?.filter(|_| facts.has_validity_started(now))
+    {
+        chained.save_certificates(&cluster.local_node.data_dir)?;
+        activate_certificate(cluster, on_activation, &chained)?;
     } else if facts.has_validity_started(now) && !cluster.network.tls.is_using_certificates(&current)? {
         activate_certificate(cluster, on_activation, &current)?;
         tracing::info!("this node's certificate was replaced on disk; the new one is in use");
     }
     Ok(CertificateCheck::Current { refused })
+}
+
+/// Returns `credentials` with the cross certificates that their file must have, or `None` if it has them.
+///
+/// A machine that a recovery excluded may reach only the API or PostgreSQL, and must be able to verify them (L26).
+/// Without such a machine, clients get the certificate alone.
+fn with_cross_certificates(
+    credentials: &NodeCredentials,
+    state: &ReplicatedState,
+) -> Result<Option<NodeCredentials>, TlsError> {
+    let retired = retired_cas(state);
+    if retired.0.is_empty() {
+        return Ok(None);
+    }
+    let is_needed = exclusion::excluded_members(state).next().is_some();
+    let wanted: String = retired.cross_certificates().filter(|_| is_needed).map(String::as_str).collect();
+    let leaf = split_certificates(&credentials.certificate)?.swap_remove(0);
+    let has_others = credentials.certificate.matches("-----BEGIN").count() > 1;
+    let certificate = leaf + &wanted;
+    let is_stale = (is_needed || has_others) && certificate != credentials.certificate;
+    Ok(is_stale.then(|| NodeCredentials { certificate, ..credentials.clone() }))
 }
 
 /// Uses a certificate for new connections, and notifies its other consumers.

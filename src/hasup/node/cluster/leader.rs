@@ -11,6 +11,7 @@ use std::time::Duration;
 use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::types::{Generation, NodeId};
 use hasup_ha::assign::{AssignmentChange, AssignmentWaitReason, LeaderPlan, assign};
+use hasup_ha::operations::membership::is_rebuild_over;
 use hasup_ha::record::{
     Assignment, AssignmentReason, DataMember, DecisionExplanation, EventKind, HistoryEvent, OperatorGoals, ResignReason,
 };
@@ -18,13 +19,14 @@ use hasup_ha::state::NodeState;
 use hasup_store::raft::{LogReverted, RaftStatus};
 use hasup_store::tables::{Command, CommandReply, Proposal, ReplicatedState, releases};
 
-use super::in_place::{InPlaceRestore, RestorePhase};
 use super::lost_raft_log::readmit_members_with_lost_log;
+use super::operations::{InPlaceRestore, describe_stop, latest_restore};
 use super::pause::end_expired_pause;
 use super::removal::finish_interrupted_removals;
 use super::replacement::finish_member_replacements;
 use super::views::{LeaderViewInputs, LeaderViewState};
 use super::{Cluster, STORE_WRITE_TIMEOUT, member_name, with_member_names};
+use hasup_ha::operations::in_place::RestorePhase;
 
 /// Timeout for one proposal by the Raft leader. Its outcome is then unknown until the next round observes it.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -109,26 +111,23 @@ pub(crate) async fn run_raft_leader_loop<F: Future<Output = ()>>(
                 .filter(|node| cluster.consensus.is_caught_up(*node) && !may_be_in_repair(node))
                 .collect(),
         });
-        let (restore, is_restore_unknown) = match InPlaceRestore::of(&applied.state) {
+        let (restore, is_restore_unknown) = match latest_restore(&applied.state) {
             Ok(restore) => (restore.filter(|restore| restore.phase == RestorePhase::Switching), false),
             Err(_) => (None, true),
         };
-        let is_replaced =
-            |restore: &InPlaceRestore| view.record.as_ref().is_some_and(|it| restore.replaces(&it.assignment));
-        if let Some(restore) = restore.clone().filter(|restore| !is_replaced(restore)) {
-            // This comes before any other change, or a later assignment could be taken for a replaced one (L33).
-            let promoting = InPlaceRestore { phase: RestorePhase::Promoting, ..restore };
-            if let Err(error) = propose(&cluster, Command::set_record(&applied.state, Some(&promoting)), None).await {
+        // The history records the names that the members have now.
+        let assigned = with_member_names(&applied.state, || match &restore {
+            Some(restore) => restore.assign(&view, &describe_stop(restore)),
+            None => Some(assign(&view)),
+        });
+        let Some(mut assigned) = assigned else {
+            let promoting = restore.map(|restore| InPlaceRestore { phase: RestorePhase::Promoting, ..restore });
+            if let Err(error) = propose(&cluster, Command::set_record(&applied.state, promoting.as_ref()), None).await {
                 tracing::info!(error, "could not record that the restored database is assigned, retrying");
             }
             look_within = BUSY_ROUND_INTERVAL;
             continue;
-        }
-        // The history records the names that the members have now.
-        let mut assigned = with_member_names(&applied.state, || match &restore {
-            Some(restore) => restore.assign_restored_data(&view),
-            None => assign(&view),
-        });
+        };
         // Any candidate could hold data that a restore has replaced (L33). The status reports the unreadable record.
         assigned.change.take_if(|it| is_restore_unknown && matches!(it, AssignmentChange::SetAssignment { .. }));
         if let Some(AssignmentChange::TransferLeadership(_)) = assigned.change {
@@ -299,8 +298,7 @@ async fn drop_finished_rebuild_requests(cluster: &Cluster, state: &ReplicatedSta
     let is_over = |data: &DataMember| {
         let now =
             cluster.current_heartbeat_report(data.node).and_then(|report| report.data).map(|data| data.incarnation);
-        let is_active = state.assignment.as_ref().is_some_and(|record| record.value.node == data.node);
-        is_active || !state.members.contains_key(&data.node) || now.is_some_and(|now| now > data.incarnation)
+        is_rebuild_over(*data, state.assignment.as_ref().map(|it| it.node), state.members.contains_key(&data.node), now)
     };
     if !state.goals.value.rebuilding.iter().any(is_over) {
         return;

@@ -3,39 +3,105 @@
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use hasup_backup::catalog::{RestorePlan, format_utc};
+use hasup_base::sys::clock::wall_now;
 use hasup_base::types::{ClusterEpoch, NodeId};
+use hasup_ha::operations::ca_rotation::CaRotation;
 use hasup_ha::operations::restart::{RestartStep, RollingRestart};
-use hasup_ha::operations::{Operation, admit};
+use hasup_ha::operations::secret_rotation::RotatedSecret;
+use hasup_ha::operations::update::UpdateRecord;
+use hasup_ha::operations::{Operation, admit, membership, operations_in_goals};
 use hasup_ha::record::{HistoryEvent, OperatorGoals};
 use hasup_store::WriteError;
+use hasup_store::tables::operations::OPERATION_RECORDS;
 use hasup_store::tables::releases::all_members_run_at_least;
 use hasup_store::tables::{Command, ReplicatedState, StoredRecord, UnreadableRecord};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::errors::refusal_error;
-use super::in_place::{InPlaceRestore, RestorePhase};
-use super::update_lock::{UpdateRecord, updating_node};
 use super::{Cluster, STORE_WRITE_TIMEOUT, member_name};
 use crate::api::error::ApiError;
 
 /// The first release that starts operations exclusively, and performs its steps of a rolling restart.
 const OPERATIONS_RELEASE: [u32; 3] = [0, 18, 0];
-/// The named records that [`blocking_operation`] reads.
-const OPERATION_RECORDS: [&str; 3] = [InPlaceRestore::NAME, RestartRecord::NAME, UpdateRecord::NAME];
 /// The time for which a removal or a rebuild waits before it is refused. A standby may be just about to stream again, and
 /// a node that has just died still counts as reachable.
 const MEMBER_CHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The unit of the random delay after a conflicting write.
 const RETRY_DELAY_UNIT: Duration = Duration::from_millis(10);
 
-/// The store's record of the latest rolling restart.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(transparent)]
-pub(crate) struct RestartRecord(pub(crate) RollingRestart);
+/// The record of the latest in-place restore.
+pub(crate) type InPlaceRestore = hasup_ha::operations::in_place::InPlaceRestore<RestorePlan>;
 
-impl StoredRecord for RestartRecord {
-    const NAME: &'static str = "rolling_restart";
+/// The store's record of the latest order of each kind of operation, for each node that it concerns.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct Orders(Vec<Order>);
+
+impl StoredRecord for Orders {
+    const NAME: &'static str = "operation_orders";
+}
+
+/// The origin of an operation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Order {
+    kind: String,
+    node: Option<NodeId>,
+    pub(crate) ordered_on: NodeId,
+    /// The time in Unix seconds.
+    pub(crate) at: u64,
+}
+
+impl Orders {
+    /// Returns the orders. They only inform, so an unreadable record counts as empty.
+    pub(crate) fn of(state: &ReplicatedState) -> Self {
+        state.record().ok().flatten().unwrap_or_default()
+    }
+
+    pub(crate) fn find(&self, operation: Operation) -> Option<&Order> {
+        let (kind, node) = kind_and_node(operation);
+        self.0.iter().find(|order| order.kind == kind && order.node == node)
+    }
+
+    /// Returns the command that records the order of `request` on the node `me`.
+    fn record(state: &ReplicatedState, request: Operation, me: NodeId) -> Command {
+        let ((kind, node), mut orders) = (kind_and_node(request), Self::of(state));
+        let is_of_member = |order: &Order| order.node.is_none_or(|node| state.members.contains_key(&node));
+        orders.0.retain(|order| is_of_member(order) && (order.kind != kind || order.node != node));
+        orders.0.push(Order { kind: kind.to_owned(), node, ordered_on: me, at: wall_now().as_secs() });
+        Command::set_record(state, Some(&orders))
+    }
+}
+
+/// Returns the stable name of an operation, and the node that it concerns.
+pub(crate) fn kind_and_node(operation: Operation) -> (&'static str, Option<NodeId>) {
+    match operation {
+        Operation::Switchover => ("switchover", None),
+        Operation::RollingRestart { .. } => ("rolling_restart", None),
+        Operation::Rebuild(node) => ("rebuild", Some(node)),
+        Operation::Removal(node) | Operation::LostNodeRemoval(node) => ("removal", Some(node)),
+        Operation::Update(node) => ("update", Some(node)),
+        Operation::InPlaceRestore { .. } => ("in_place_restore", None),
+        Operation::CaRotation => ("ca_rotation", None),
+        Operation::SecretRotation => ("secret_rotation", None),
+    }
+}
+
+/// Returns the latest in-place restore, or `None` if none was ever requested.
+pub(crate) fn latest_restore(state: &ReplicatedState) -> Result<Option<InPlaceRestore>, UnreadableRecord> {
+    state.record()
+}
+
+/// Describes the time, the LSN or the restore point to which `restore` takes the database back.
+pub(crate) fn describe_stop(restore: &InPlaceRestore) -> String {
+    restore.plan.point.as_ref().map_or_else(|| format_utc(restore.at_ms), ToString::to_string)
+}
+
+/// Returns the member that holds the update lock.
+pub(crate) fn updating_node(state: &ReplicatedState) -> Result<Option<NodeId>, UnreadableRecord> {
+    let lock = state.record::<UpdateRecord>()?.and_then(|record| record.lock);
+    Ok(lock.map(|lock| lock.node).filter(|node| state.members.contains_key(node)))
 }
 
 /// Returns whether all members support atomic admission and the record of a rolling restart.
@@ -52,28 +118,13 @@ pub(crate) fn current_epoch(state: &ReplicatedState) -> ClusterEpoch {
 pub(crate) fn running_restart(
     state: &ReplicatedState,
 ) -> Result<Option<(RollingRestart, RestartStep)>, UnreadableRecord> {
-    let with_step = |RestartRecord(restart)| restart.step(current_epoch(state)).map(|step| (restart, step));
-    Ok(state.record::<RestartRecord>()?.and_then(with_step))
-}
-
-/// Returns the status note about a rolling restart that is running. An unreadable record is reported as a problem.
-pub(crate) fn restart_note(state: &ReplicatedState) -> Option<String> {
-    let (restart, step) = running_restart(state).ok()??;
-    Some(format!(
-        "a rolling restart that was ordered on {} is at {}, step {} of {}",
-        member_name(restart.ordered_on, state),
-        member_name(step.node, state),
-        restart.finished + 1,
-        restart.steps.len()
-    ))
+    let with_step = |restart: RollingRestart| restart.step(current_epoch(state)).map(|step| (restart, step));
+    Ok(state.record::<RollingRestart>()?.and_then(with_step))
 }
 
 /// Returns the operation that removes `node`.
 pub(crate) fn removal_of(cluster: &Cluster, node: NodeId) -> Operation {
-    match cluster.current_heartbeat_report(node) {
-        Some(_) => Operation::Removal(node),
-        None => Operation::LostNodeRemoval(node),
-    }
+    membership::removal(node, cluster.current_heartbeat_report(node).is_some())
 }
 
 /// Returns the running operation that keeps `request` from starting.
@@ -84,19 +135,16 @@ pub(crate) fn blocking_operation(
     state: &ReplicatedState,
     request: Operation,
 ) -> Result<Option<Operation>, UnreadableRecord> {
-    let (goals, assignment, mut running) = (&state.goals, state.assignment.as_ref(), Vec::new());
-    let restart = |(_, step): (RollingRestart, RestartStep)| Operation::RollingRestart {
-        is_at_active_node: assignment.is_some_and(|it| it.node == step.node),
-    };
-    let restore = |it: InPlaceRestore| Operation::InPlaceRestore { is_committed: it.phase != RestorePhase::Preparing };
+    let (assignment, mut running) = (state.assignment.as_ref().map(|it| &*it.value), Vec::new());
+    let restart = |it: RollingRestart| it.operation(current_epoch(state), assignment.map(|it| it.node));
+    let secret = |it: RotatedSecret| it.rotation.map(|_| Operation::SecretRotation);
     // An unreadable record counts as the strictest form of its operation. No member has the id 0.
     let recorded = [
         (updating_node(state).map(|it| it.map(Operation::Update)), Operation::Update(NodeId(0))),
-        (running_restart(state).map(|it| it.map(restart)), Operation::RollingRestart { is_at_active_node: false }),
-        (
-            InPlaceRestore::of(state).map(|it| it.filter(InPlaceRestore::is_running).map(restore)),
-            Operation::InPlaceRestore { is_committed: false },
-        ),
+        (state.record().map(|it| it.and_then(restart)), Operation::RollingRestart { is_at_active_node: false }),
+        (latest_restore(state).map(|it| it?.operation()), Operation::InPlaceRestore { is_committed: false }),
+        (state.record().map(|it| it.and_then(secret)), Operation::SecretRotation),
+        (state.record::<CaRotation>().map(|it| it.map(|_| Operation::CaRotation)), Operation::CaRotation),
     ];
     for (found, strictest) in recorded {
         match found {
@@ -104,13 +152,9 @@ pub(crate) fn blocking_operation(
             Err(error) => admit(&[strictest], request).map_err(|_| error)?,
         }
     }
-    let is_member = |node: &NodeId| state.members.contains_key(node);
-    running.extend(goals.removing.iter().copied().filter(is_member).map(|node| removal_of(cluster, node)));
-    running.extend(goals.rebuilding.iter().map(|data| data.node).filter(is_member).map(Operation::Rebuild));
-    // The Raft leader drops the goal of a switchover only after the role has moved.
-    let switchover =
-        goals.switchover.as_ref().filter(|goal| assignment.is_some_and(|it| it.covers_generation(goal.from)));
-    running.extend(switchover.map(|_| Operation::Switchover));
+    let reachability =
+        |node| state.members.contains_key(&node).then(|| cluster.current_heartbeat_report(node).is_some());
+    running.extend(operations_in_goals(&state.goals, assignment, reachability));
     Ok(admit(&running, request).err())
 }
 
@@ -124,6 +168,8 @@ pub(crate) fn describe_operation(operation: Operation, state: &ReplicatedState) 
         Operation::Removal(node) | Operation::LostNodeRemoval(node) => format!("{} is being removed", name(node)),
         Operation::Update(node) => format!("{} holds the update lock", name(node)),
         Operation::InPlaceRestore { .. } => "an in-place restore is running".to_owned(),
+        Operation::CaRotation => "the CA is being rotated".to_owned(),
+        Operation::SecretRotation => "the cluster secret is being replaced".to_owned(),
     }
 }
 
@@ -137,10 +183,15 @@ pub(crate) fn conflict_error(running: Operation, state: &ReplicatedState) -> Api
             "Wait until it has left `hasup status`, or run `hasup postgres restart --cancel`"
         }
         Operation::Update(_) => "`hasup updates` shows when the lock is free, or what must be repaired first",
-        Operation::Rebuild(_)
-        | Operation::Removal(_)
-        | Operation::LostNodeRemoval(_)
-        | Operation::InPlaceRestore { .. } => "Try again when `hasup status` shows that it has ended",
+        Operation::Rebuild(_) | Operation::Removal(_) | Operation::LostNodeRemoval(_) => {
+            "Try again when `hasup status` shows that it has ended, or run `hasup nodes cancel` for that node"
+        }
+        Operation::CaRotation => {
+            "Give clients the new CA, run `hasup ca rotate --finish`, and try again a few seconds later"
+        }
+        Operation::InPlaceRestore { .. } | Operation::SecretRotation => {
+            "Try again when `hasup status` shows that it has ended"
+        }
     };
     refusal_error(format!("Nothing was done, because {}. {advice}", describe_operation(running, state)))
 }
@@ -172,8 +223,11 @@ pub(crate) async fn start_operation(
         let state = store.state();
         require_admission(cluster, &state, request)?;
         let start = command(&state)?;
-        let rewrites =
-            if supports_operations(&state) { start.rewrite_others(&state, &OPERATION_RECORDS) } else { Vec::new() };
+        let mut rewrites = Vec::new();
+        if supports_operations(&state) {
+            rewrites = start.rewrite_others(&state, &OPERATION_RECORDS);
+            rewrites.push(Orders::record(&state, request, cluster.local_node.me));
+        }
         let written = async {
             try_join_all(rewrites.into_iter().map(|rewrite| store.write(rewrite, None, STORE_WRITE_TIMEOUT))).await?;
             store.write(start, event.clone(), STORE_WRITE_TIMEOUT).await

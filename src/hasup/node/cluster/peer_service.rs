@@ -1,5 +1,5 @@
-//! The handlers for requests on the peer port: Raft messages, writes forwarded to the leader, heartbeats, certificates
-//! and joins. All other requests go to a [`PeerServiceExtension`].
+//! The handlers for requests on the peer port: Raft messages, writes forwarded to the leader, heartbeats and
+//! joins. All other requests go to a [`PeerServiceExtension`].
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -60,10 +60,6 @@ pub(crate) struct PeerRequestHandler {
 }
 
 impl PeerRequestHandler {
-    fn is_excluded_by_recovery(&self, node: NodeId) -> bool {
-        self.cluster.store.state().left_behind.contains_key(&node)
-    }
-
     async fn dispatch_request(&self, from: NodeId, request: PeerRequest) -> Result<PeerResponse, PeerRefusal> {
         match request {
             PeerRequest::Ping => Ok(PeerResponse::Pong {
@@ -91,17 +87,7 @@ impl PeerRequestHandler {
                 let index = self.cluster.consensus.read_index(QUORUM_TIMEOUT).await.map_err(peer_refusal_because)?;
                 Ok(PeerResponse::ReadIndex { index })
             }
-            PeerRequest::Renew { csr } => {
-                let state = self.cluster.store.state();
-                let member =
-                    state.members.get(&from).ok_or_else(|| peer_refusal_because("the asking node is no member"))?;
-                let trust =
-                    state.trust.as_ref().ok_or_else(|| peer_refusal_because("the cluster has no authority yet"))?;
-                let certificate = issue_member_certificate(&self.cluster, &trust.value, member, csr, Vec::new())
-                    .map_err(peer_refusal_because)?;
-                let ca_certificates = trust.value.ca_certificates.clone();
-                Ok(PeerResponse::Renewed { certificate, ca_certificates })
-            }
+            PeerRequest::Renew { .. } => Err(PeerRefusal::Unsupported),
             PeerRequest::Moved(addresses) => {
                 verify_and_store_member_addresses(&self.cluster, from, addresses)
                     .await
@@ -127,6 +113,7 @@ impl PeerRequestHandler {
             | PeerRequest::DeclaredThings
             | PeerRequest::UserSlots { .. }
             | PeerRequest::Return
+            | PeerRequest::SealedReturn { .. }
             | PeerRequest::HasAll(_)
             | PeerRequest::LeftSlots
             | PeerRequest::Log { .. }
@@ -193,7 +180,7 @@ impl PeerRequestHandler {
             cluster_name: identity.value.name.clone(),
             certificate,
             ca_certificates: trust.value.ca_certificates.clone(),
-            cluster_secret: self.cluster.local_node.cluster_secret.clone(),
+            cluster_secret: self.cluster.secret.current(),
             members,
         })
     }
@@ -290,15 +277,6 @@ impl PeerRequestHandler {
 
 impl PeerService for PeerRequestHandler {
     fn handle(&self, from: NodeId, request: PeerRequest) -> BoxFuture<'_, PeerResponse> {
-        let is_member = self.cluster.store.state().members.contains_key(&from);
-        let is_of_return = matches!(
-            request,
-            PeerRequest::Pulse(_) | PeerRequest::Return | PeerRequest::HasAll(_) | PeerRequest::Verdict
-        );
-        if !is_member && self.is_excluded_by_recovery(from) && !is_of_return {
-            let because = "the cluster was recovered without the asking node".to_owned();
-            return std::future::ready(PeerResponse::Refused(PeerRefusal::Unable { because })).boxed();
-        }
         async move { self.dispatch_request(from, request).await.unwrap_or_else(PeerResponse::Refused) }.boxed()
     }
 
@@ -331,9 +309,13 @@ impl PeerService for PeerRequestHandler {
         // up to date.
         let state = self.cluster.store.state();
         let is_news = node > self.cluster.local_node.me && node >= state.next_node_id;
-        // A node that a recovery excluded is let in only to learn of its exclusion.
-        let is_left = state.left_behind.get(&node).is_some_and(|left| left.name.as_str() == name);
-        is_news || is_left || self.member(name) == Some(node)
+        is_news || self.member(name) == Some(node)
+    }
+
+    fn is_excluded(&self, name: &str, node: NodeId) -> bool {
+        let state = self.cluster.store.state();
+        !state.members.contains_key(&node)
+            && state.left_behind.get(&node).is_some_and(|left| left.name.as_str() == name)
     }
 
     fn verdict(&self, node: NodeId) -> PeerVerdict {

@@ -1,13 +1,12 @@
 //! Removal of cluster members.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::{BootTime, NodeId};
-use hasup_ha::quorum::majority_of;
-use hasup_ha::record::{Assignment, DecisionExplanation, Durability, EventKind, Member, MemberKind};
+use hasup_ha::operations::membership::{ReplicaView, TooFewReplicas, assignment_depends_on};
+use hasup_ha::record::{DecisionExplanation, EventKind, Member, MemberKind};
 use hasup_store::tables::{Command, ReplicatedState, exclusion, releases};
 use tokio::time::sleep;
 
@@ -23,6 +22,10 @@ const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// The delay after which the Raft leader completes a removal whose command was interrupted.
 const INTERRUPTED_REMOVAL_DELAY: Duration = Duration::from_secs(40);
 
+/// The advice after a removal.
+pub(crate) const ROTATION_ADVICE: &str =
+    "A removed machine keeps its rights on the cluster until its disk is wiped. `hasup secret rotate` takes them away";
+
 /// The reason why a member is removed, for the history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RemovalCause {
@@ -31,13 +34,6 @@ pub(crate) enum RemovalCause {
     Autopilot,
     /// A server of `hasup agent` has lost its disk, and joins again.
     Replaced,
-}
-
-/// Returns whether the assignment depends on `node` as the active node, a voter or a synchronous standby.
-pub(super) fn assignment_depends_on(record: &Assignment, node: NodeId) -> bool {
-    let votes = record.voter_sets.iter().any(|set| set.contains(&node));
-    let holds = record.commit_sets.iter().any(|set| set.members.iter().any(|member| member.node == node));
-    votes || holds || record.node == node
 }
 
 /// Returns whether the last step of a removal may be taken: the current assignment does not depend on `node`, and its
@@ -81,12 +77,18 @@ pub(crate) async fn remove_member(cluster: &Cluster, name: &str, cause: RemovalC
     };
     start_member_change(cluster, || removal_of(cluster, id), None, ordered).await?;
     // Wait until the Raft leader has taken the node out of the voter sets and the synchronous standby sets.
+    let is_cancelled = |state: &ReplicatedState| state.members.contains_key(&id) && !state.goals.removing.contains(&id);
     let is_out = async {
-        while cluster.store.state().members.contains_key(&id) && !is_ready_for_removal(cluster, id) {
+        // This replica may not have applied the order yet.
+        let _unconfirmed = cluster.store.read().await;
+        while cluster.store.state().goals.removing.contains(&id) && !is_ready_for_removal(cluster, id) {
             sleep(REMOVAL_POLL_INTERVAL).await;
         }
     };
     let waited = tokio::time::timeout(REMOVAL_TIMEOUT, is_out).await.is_ok();
+    if is_cancelled(&cluster.store.state()) && is_cancelled(&*cluster.store.read().await?) {
+        return Err(refusal_error(format!("The removal of {name} was cancelled. It stays a member")));
+    }
     if !waited {
         return Err(ApiError::new(
             ErrorCode::Unknown,
@@ -118,7 +120,7 @@ pub(crate) async fn remove_member(cluster: &Cluster, name: &str, cause: RemovalC
         MemberKind::Data | MemberKind::Witness => "",
     };
     Ok(ActionResponse::response(format!(
-        "{name} was removed from the cluster. Run `hasup destroy --yes` there before it joins again{clients}"
+        "{name} was removed from the cluster. Run `hasup destroy --yes` there before it joins again{clients}. {ROTATION_ADVICE}"
     )))
 }
 
@@ -137,7 +139,7 @@ async fn remove_excluded_member(cluster: &Cluster, state: &ReplicatedState, excl
     let risk = cluster.wording("Its database may hold rows", "It may hold files and keys");
     Ok(ActionResponse::response(format!(
         "{name} was removed from the cluster and can no longer rejoin. {risk} that the cluster lacks. \
-             Run `hasup destroy --yes` there before it joins again"
+             Run `hasup destroy --yes` there before it joins again. {ROTATION_ADVICE}"
     )))
 }
 
@@ -150,45 +152,26 @@ pub(crate) fn require_enough_remaining_replicas(
     leaving: NodeId,
     undone: &str,
 ) -> Result<(), ApiError> {
-    let report = |node: NodeId| cluster.current_heartbeat_report(node);
-    let active = state.assignment.as_ref().map(|record| record.value.node);
-    let streaming = active.and_then(report).and_then(|report| report.active).map(|active| active.streaming);
-    let record = state.assignment.as_ref().map(|record| &record.value);
-    let waits = record.and_then(|record| record.commit_sets.last()).is_some_and(|set| set.k > 0);
-    // With synchronous commits, an empty list only means that the primary is slow to report its standbys.
-    let streaming = streaming.filter(|streaming| !waits || !streaming.is_empty());
-    // A reachable node may still be taking its base backup. Without an active node, reachability is all that is
-    // known.
-    let may_hold = |node: NodeId| match &streaming {
-        Some(streaming) => Some(node) == active || streaming.iter().any(|member| member.node == node),
-        None => report(node).is_some(),
+    let data_nodes = state.members.values().filter(|it| it.kind == MemberKind::Data).map(|it| it.id).collect();
+    let view = ReplicaView {
+        data_nodes: &data_nodes,
+        assignment: state.assignment.as_ref().map(|it| &*it.value),
+        goals: &state.goals,
+        durability: state.options.durability,
     };
-    // PostgreSQL lists a dead machine as streaming until its connection times out.
-    let holds = |node: NodeId| may_hold(node) && report(node).is_some();
-    let data = |member: &&Arc<Member>| member.kind == MemberKind::Data;
-    // A copy on a node that is being removed as well does not remain.
-    let stays = |node: NodeId| node != leaving && !(state.goals.removing.contains(&node) && holds(node));
-    let others = state.members.values().filter(data).filter(|member| stays(member.id));
-    let (holders, lacking): (Vec<_>, Vec<_>) = others.partition(|member| holds(member.id));
-    let is_copy = state.members.get(&leaving).is_some_and(|member| data(&member)) && may_hold(leaving);
-    // Commits do not wait for a node that is still taking its base backup.
-    let waited_for =
-        lacking.iter().filter(|member| record.is_some_and(|record| assignment_depends_on(record, member.id))).count();
-    let needed = match state.options.durability {
-        Durability::TwoNodes => majority_of(holders.len() + waited_for).max(2),
-        Durability::OneNode | Durability::BestEffort => 2,
-    };
-    if !is_copy || holders.len() >= needed || lacking.is_empty() {
+    let Err(TooFewReplicas { lacking, remaining, needed }) =
+        view.check_without(leaving, |node| cluster.current_heartbeat_report(node))
+    else {
         return Ok(());
-    }
-    let (name, lost) = (member_name(leaving, state), lacking[0].name.as_str());
+    };
+    let (name, lost) = (member_name(leaving, state), member_name(lacking, state));
     if !cluster.local_node.has_database {
         return Err(refusal_error(format!(
             "{lost} is unreachable. Without {name}, only one node would hold the data. {undone}. Wait until `hasup \
              status` shows {lost} as a standby, or remove {lost} if it is lost for good"
         )));
     }
-    let left = match holders.len() {
+    let left = match remaining {
         0 | 1 => "only one node would hold the database".to_owned(),
         some => {
             format!("only {some} nodes would hold the database, and writes would stop, because commits need {needed}")

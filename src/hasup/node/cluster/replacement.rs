@@ -14,6 +14,7 @@ use std::collections::BTreeSet;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::{NodeId, NodeName};
 use hasup_ha::heartbeat::{NodeReport, PeerView};
+use hasup_ha::operations::Operation;
 use hasup_ha::record::{DecisionExplanation, EventKind, Member, MemberKind, OperatorGoals};
 use hasup_ha::view::ClusterView;
 use hasup_net::peer::join::JoinRequest;
@@ -21,6 +22,7 @@ use hasup_net::tls::host_of;
 use hasup_store::tables::{Command, ReplicatedState};
 
 use super::errors::{ApiResult, refusal_error};
+use super::operations::start_operation;
 use super::removal::is_ready_for_removal;
 use super::version::require_all_versions_support_rebuild;
 use super::{Cluster, STORE_WRITE_TIMEOUT, find_member, member_name};
@@ -90,12 +92,12 @@ pub(crate) async fn mark_member_for_replacement(cluster: &Cluster, name: &str) -
     let fact = format!("an operator ordered to replace {name}, which is lost");
     let step = format!("the place of {name} is kept for another machine");
     let event = cluster.setting_change_event(EventKind::MemberChanged, vec![fact], step);
-    let kept = |goals: &OperatorGoals| {
-        let mut goals = goals.clone();
+    let keep = |state: &ReplicatedState| {
+        let mut goals = OperatorGoals::clone(&state.goals);
         goals.replacing.entry(id).or_insert(None);
-        goals
+        Ok(Command::set_goals(Some(state.goals.index), goals))
     };
-    cluster.update_cluster_goals(event, kept).await?;
+    start_operation(cluster, Operation::LostNodeRemoval(id), event, keep).await?;
     let part = cluster.wording("its part in votes and commits", "its vote");
     Ok(ActionResponse::response(format!(
         "The place of {name} is kept for another machine: its name, its priority and {part}"

@@ -16,8 +16,8 @@ use hasup_store::raft::RaftStatus;
 use hasup_store::tables::agent_cluster;
 use hasup_store::tables::{ReplicatedState, StoredEvent};
 
+use super::operations::updating_node;
 use super::replacement::fully_replaced_members;
-use super::update_lock;
 
 const HOUR_MS: u64 = 3_600_000;
 /// Maximum number of events scanned when counting those of the last hour. Only an unhealthy cluster records more in an
@@ -221,9 +221,9 @@ pub(crate) fn deprioritized_among(
     let mut excluded = nofailover_members(state);
     let mut nodes = deprioritized_nodes(active, &excluded, reports);
     // The lock only ranks the candidates, so an unreadable one must not delay a failover.
-    if let Ok(Some(updating)) = update_lock::updating_node(state) {
+    if let Ok(Some(updating)) = updating_node(state) {
         excluded.extend(nodes.iter().copied().chain([active, updating]));
-        nodes.extend(update_lock::can_another_take_over(&excluded, reports).then_some(updating));
+        nodes.extend(hasup_ha::operations::update::can_another_take_over(&excluded, reports).then_some(updating));
     }
     nodes
 }

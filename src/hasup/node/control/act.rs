@@ -44,7 +44,7 @@ use crate::node::database::parts::DatabaseParts;
 use crate::node::database::password::AppPasswordSync;
 use crate::node::database::user_slots::UserSlotSync;
 use crate::node::database::{
-    LocalDatabase, PostgresFailureKind, RunningJob, SHORT_QUERY_TIMEOUT, to_postgres_sync_names,
+    LocalDatabase, PostgresFailureKind, RecordedData, RunningJob, SHORT_QUERY_TIMEOUT, to_postgres_sync_names,
 };
 use crate::node::links::LinkParts;
 use crate::node::links::pool::ConnectionPool;
@@ -310,7 +310,7 @@ impl StepExecutor {
 
     /// Records a promotion outside hasup that no observation has shown, also in the history.
     fn record_outside_promotion(&self) -> Result<(), PgError> {
-        if let Some(timeline) = self.database.record_outside_promotion()? {
+        if let Some(timeline) = self.database.record_outside_promotion(RecordedData::of(&self.cluster))? {
             self.cluster.record_event(manual_promotion_event(&self.cluster, timeline), true);
         }
         Ok(())
@@ -365,7 +365,7 @@ impl StepExecutor {
 
     fn follow_upstream(&self, followed: ReplicationSource) -> Result<(), StepError> {
         let follow = self.replication_config_for(followed)?;
-        self.database.timeline_limit.set(self.cluster_timeline())?;
+        self.database.timeline_limit.allow_following(self.cluster_timeline())?;
         // Record this first, so that after a crash in between, a revocation still knows that a WAL receiver may exist.
         self.database.source.set_replication_source(Some(followed))?;
         self.database.postgres.follow(&follow)?;
@@ -379,7 +379,7 @@ impl StepExecutor {
         // A fetch that cannot start, perhaps for lack of space, must delay this node's position report only for a
         // limited time.
         self.database.source.record_wal_fetch_attempt();
-        self.database.timeline_limit.set(self.cluster_timeline())?;
+        self.database.timeline_limit.allow_following(self.cluster_timeline())?;
         self.database.source.record_wal_fetch_start(ReplicationSource { node: from, generation: under })?;
         self.database.postgres.follow(&UpstreamConfig {
             generation: under,
@@ -457,7 +457,7 @@ impl StepExecutor {
         // knows no lease.
         let trigger = async {
             self.reject_stale_step(&Step::Promote { generation, timeline })?;
-            self.database.timeline_limit.set(timeline)?;
+            self.database.timeline_limit.allow_promotion(timeline)?;
             self.guard.client()?.promote(generation).await?;
             Ok(())
         };

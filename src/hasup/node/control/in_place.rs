@@ -7,7 +7,7 @@ use std::time::Duration;
 use hasup_base::types::Timeline;
 use hasup_ha::persistent_state::DataState;
 use hasup_ha::record::{DecisionExplanation, EventKind, MemberKind};
-use hasup_ha::view::{MembershipStatus, NodeView, PostgresJob};
+use hasup_ha::view::{NodeView, PostgresJob};
 use hasup_ha::why::IN_PLACE_RULE;
 use hasup_postgres::guard::StopMode;
 use hasup_postgres::layout::exists;
@@ -19,12 +19,13 @@ use super::rebuild::DatabaseRebuilder;
 use super::step::{StepError, reject_other_clusters_database, update_persistent_state};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::format_error_chain;
-use crate::node::cluster::in_place::{InPlaceRestore, SwitchRules};
+use crate::node::cluster::operations::latest_restore;
 use crate::node::database::guard_link::GuardLink;
 use crate::node::database::parts::DatabaseParts;
 use crate::node::database::password::AppPasswordSync;
 use crate::node::database::restored_copy::{PreparedCopy, SwitchJournal, SwitchStep};
 use crate::node::database::{LocalDatabase, PostgresFailureKind, RunningJob};
+use hasup_ha::operations::in_place::SwitchRules;
 
 /// The time that PostgreSQL gets to exit in an immediate stop before it is killed.
 const SIGKILL_DELAY: Duration = Duration::from_millis(500);
@@ -66,23 +67,14 @@ impl RestoreSwitch {
         if view.kind != MemberKind::Data || !view.has_database() {
             return SwitchRules::default();
         }
-        let Ok(restore) = InPlaceRestore::of(state) else {
+        let Ok(restore) = latest_restore(state) else {
             let rules = SwitchRules::for_unreadable_record();
             rules.restrict_view(view);
             return rules;
         };
         let rules = SwitchRules::new(restore.as_ref(), completed, has_begun, view);
         rules.restrict_view(view);
-        // A node that takes no part in the cluster leaves its data as it is. One that a recovery excluded finishes a
-        // switch that it has begun, which would otherwise resume after its rejoin.
-        let is_excluded = view.is_store_in_repair
-            || (view.superseded_by.is_some() && !has_begun)
-            || view.membership == MembershipStatus::Removed;
-        // A primary is first ended by the control loop, which also resigns its role (L7).
-        let is_stoppable = view.guard.is_present && view.guard.armed.is_none() && !view.minority.writes;
-        if rules.must_switch
-            && is_stoppable
-            && !is_excluded
+        if rules.may_switch_now(view, has_begun)
             && let Some(job) = self.database.jobs.try_reserve_job_slot(PostgresJob::Rebuilding)
         {
             let committed = restore.map_or(0, |restore| restore.committed);
@@ -194,7 +186,7 @@ impl RestoreSwitch {
     /// Returns whether the database is a restored one that has not accepted writes yet.
     pub(super) fn is_being_applied(&self) -> bool {
         // Nothing is promoted while the record is unreadable.
-        matches!(InPlaceRestore::of(&self.cluster.store.state()), Ok(Some(restore)) if restore.is_being_applied())
+        matches!(latest_restore(&self.cluster.store.state()), Ok(Some(restore)) if restore.is_being_applied())
     }
 
     /// Disables the subscriptions of a restored database that has just been promoted, and gives it the roles that its

@@ -74,6 +74,7 @@ async fn try_start_minority_writes(
     spec.args.extend(MINORITY_SETTINGS.iter().flat_map(|setting| ["-c".to_owned(), (*setting).to_owned()]));
     database.source.set_replication_source(None)?;
     database.startup.record_postgres_start();
+    database.timeline_limit.allow_writes_on_newest_timeline()?;
     postgres.layout().remove_standby_signal()?;
     let budget = cluster.store.state().options.minority.budget;
     let until = minority_writes.next_deadline(budget);

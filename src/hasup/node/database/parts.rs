@@ -40,7 +40,8 @@ impl DatabaseParts {
         services_dir: &Path,
         password_file: PathBuf,
     ) -> Result<Self, hasup_postgres::PgError> {
-        let local = Arc::new(LocalDatabase::new(postgres, Arc::clone(&cluster.signals.wake_control_loop))?);
+        let wakeup = Arc::clone(&cluster.signals.wake_control_loop);
+        let local = Arc::new(LocalDatabase::new(postgres, wakeup, super::RecordedData::of(cluster))?);
         let access_rules = Arc::new(AccessRuleSync::new(cluster, &local));
         Ok(Self {
             cluster_settings: Arc::new(ClusterSettingsSync::new(cluster, &local, &access_rules)),

@@ -22,7 +22,7 @@ use hasup_base::types::hex;
 use hasup_ha::record::{ClusterSecrets, MemberKind};
 use hasup_net::peer::{PeerRefusal, PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
-use hasup_net::tls::{ClusterSecret, TlsError};
+use hasup_net::tls::{ClusterSecret, SecretKeyring, TlsError};
 use hasup_postgres::{PostgresCondition, RoleLogin, password};
 use hasup_store::WriteError;
 use hasup_store::tables::{Command, ReplicatedState, releases};
@@ -67,6 +67,8 @@ pub(crate) struct AppPasswordSync {
     last_check: tokio::sync::Mutex<Option<PasswordCheck>>,
     /// The number of consecutive checks in which PostgreSQL rejected the password from the file.
     rejections: AtomicU32,
+    /// Held while the nodes' password file is written.
+    passfile: parking_lot::Mutex<()>,
 }
 
 impl AppPasswordSync {
@@ -77,6 +79,7 @@ impl AppPasswordSync {
             password_file,
             last_check: tokio::sync::Mutex::default(),
             rejections: AtomicU32::default(),
+            passfile: parking_lot::Mutex::default(),
         }
     }
 
@@ -85,20 +88,31 @@ impl AppPasswordSync {
         let state = self.cluster.store.state();
         let is_used = state.trust.as_ref().is_some_and(|trust| trust.nodes_use_password);
         is_used.then(|| {
-            let key = self.cluster.local_node.cluster_secret.derive("hasup 2026 password of nodes");
+            let key = self.cluster.secret.current().derive("hasup 2026 password of nodes");
             Zeroizing::new(hex::encode(&*key))
         })
     }
 
-    /// Writes the nodes' password file for the local PostgreSQL tools, if passwords are used and the file is missing.
+    /// Writes the nodes' password file for the local PostgreSQL tools, if passwords are used and the file is outdated.
     pub(crate) fn write_replication_passfile(&self) -> io::Result<()> {
-        let path = self.database.postgres.layout().nodes_passfile();
-        match self.replication_password() {
-            Some(password) if !optional::exists(&path)? => {
-                write_durably(&path, format!("*:*:*:*:{}\n", *password).as_bytes(), 0o600)
-            }
-            Some(_) | None => Ok(()),
+        let _writing = self.passfile.lock();
+        let Some(password) = self.replication_password() else { return Ok(()) };
+        let (path, line) = (self.database.postgres.layout().nodes_passfile(), format!("*:*:*:*:{}\n", *password));
+        if optional::read(&path)?.is_some_and(|known| known == line.as_bytes()) {
+            return Ok(());
         }
+        write_durably(&path, line.as_bytes(), 0o600)
+    }
+
+    /// Puts the nodes' password into effect after the cluster secret has changed. A later promotion does so too.
+    pub(crate) async fn apply_replication_password(self: &Arc<Self>) -> Result<(), PasswordSyncError> {
+        let Some(secret) = self.replication_password() else { return Ok(()) };
+        let this = Arc::clone(self);
+        run_blocking(move || this.write_replication_passfile()).await?;
+        if self.cluster.store.state().assignment.as_ref().is_some_and(|it| it.node == self.cluster.local_node.me) {
+            password::set_for_node_roles(&self.database.postgres, &secret, PASSWORD_WRITE_TIMEOUT).await?;
+        }
+        Ok(())
     }
 
     /// Keeps this node's password files in sync with the cluster's password. Runs until the node stops.
@@ -136,7 +150,7 @@ impl AppPasswordSync {
     async fn reconcile_password_sources(&self, compared: &mut Option<PasswordCheck>) -> Result<(), PasswordSyncError> {
         let path = self.password_file.clone();
         let of_cluster = self.stored_application_password()?;
-        let derived = derive_initial_password(&self.cluster.local_node.cluster_secret);
+        let derived = derive_initial_password(&self.cluster.secret.current());
         let (looked_at, first) = (path.clone(), derived.clone());
         // Use a blocking thread, as the disk may hang.
         let PasswordFiles { password, is_edited } =
@@ -168,8 +182,7 @@ impl AppPasswordSync {
         };
         // The earlier storage format would omit the password.
         codec::switch_to_format_2();
-        let sealed_password =
-            self.cluster.local_node.cluster_secret.encrypt(password.as_bytes(), ENCRYPTION_CONTEXT)?;
+        let sealed_password = self.cluster.secret.current().encrypt(password.as_bytes(), ENCRYPTION_CONTEXT)?;
         let changed = ClusterSecrets { sealed_password, ..(*trust.value).clone() };
         self.cluster
             .store
@@ -187,7 +200,7 @@ impl AppPasswordSync {
         let Some(trust) = state.trust.as_ref().filter(|trust| !trust.value.sealed_password.is_empty()) else {
             return Ok(None);
         };
-        let plain = self.cluster.local_node.cluster_secret.decrypt(&trust.value.sealed_password, ENCRYPTION_CONTEXT)?;
+        let plain = self.cluster.secret.keyring().decrypt(&trust.value.sealed_password, ENCRYPTION_CONTEXT)?;
         Ok(Some(Zeroizing::new(String::from_utf8_lossy(&plain).into_owned())))
     }
 
@@ -312,7 +325,7 @@ impl AppPasswordSync {
         if !self.manages_application_role() {
             return Ok(());
         }
-        let derived = || derive_initial_password(&self.cluster.local_node.cluster_secret);
+        let derived = || derive_initial_password(&self.cluster.secret.current());
         let (postgres, current) =
             (&self.database.postgres, self.stored_application_password()?.unwrap_or_else(derived));
         if password::role_login(postgres, APPLICATION_ROLE, PASSWORD_WRITE_TIMEOUT).await?.is_some() {
@@ -384,6 +397,14 @@ pub(crate) enum ForwardedAdminRequest {
 pub(crate) fn derive_initial_password(secret: &ClusterSecret) -> Password {
     let key = secret.derive("application password app");
     Zeroizing::new(hex::encode(&key[..16]))
+}
+
+/// Returns the application's password in `trust`, or else the initial one, encrypted with the current cluster secret.
+pub(crate) fn seal_application_password(trust: &ClusterSecrets, keyring: &SecretKeyring) -> Result<Vec<u8>, TlsError> {
+    if trust.sealed_password.is_empty() {
+        return keyring.current.encrypt(derive_initial_password(&keyring.current).as_bytes(), ENCRYPTION_CONTEXT);
+    }
+    keyring.reencrypt(&trust.sealed_password, ENCRYPTION_CONTEXT)
 }
 
 /// Reads a password file without its trailing newline. Returns `None` if the file does not exist.

@@ -38,7 +38,10 @@ pub(crate) fn pool_directory(data_dir: &Path) -> PathBuf {
 
 /// Returns the password of the pool's role, which all nodes derive from the cluster secret and the shared salt.
 fn derive_password(cluster: &Cluster, reports: &PoolReports) -> Zeroizing<String> {
-    let key = cluster.local_node.cluster_secret.derive("hasup 2026 password of the pool");
+    // Until the active node has changed the role's password, the previous secret applies.
+    let keyring = cluster.secret.keyring();
+    let named = keyring.all().find(|secret| secret.id() == reports.secret_id);
+    let key = named.or(keyring.former.first()).unwrap_or(&keyring.current).derive("hasup 2026 password of the pool");
     Zeroizing::new(hex::encode(blake3::keyed_hash(&key, reports.password_salt.as_bytes()).as_bytes()))
 }
 

@@ -22,9 +22,9 @@ use super::mirror_status::MirrorStatusCache;
 use crate::api::error::{ApiError, ErrorCode};
 use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
+use crate::node::cluster::operations::updating_node;
 use crate::node::cluster::operations::{conflict_error, start_operation};
 use crate::node::cluster::pause::require_not_paused;
-use crate::node::cluster::update_lock::updating_node;
 use crate::node::cluster::{Cluster, find_member, member_name};
 
 /// Timeout for a requested switchover, after which the response advises checking the status.

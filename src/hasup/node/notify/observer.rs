@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use super::queue::{LocalQueue, SharedQueue};
 use super::{POLL_INTERVAL, now_ms};
 use crate::api::error::ApiError;
+use crate::api::operations::OperationStatus;
 use crate::api::problem::Problem;
 use crate::api::status::Status;
 use crate::api::verdict::{all_problems, evaluate_status};
@@ -52,6 +53,7 @@ pub(super) async fn report_findings(
             now_ms: now_ms(),
             members,
             has_older_members: !all_members_run_at_least(&cluster.store.state(), TYPED_KEYS_RELEASE),
+            circumstances: describe_operations(&status.operations),
         };
 
         let findings = isolation_findings(&status, write_error.as_ref());
@@ -100,6 +102,13 @@ fn speaks_for_the_cluster(status: &Status) -> bool {
     let is_in_conflict =
         status.writes_blocked.as_ref().is_some_and(|it| it.reason == WritesBlockedReason::EpochConflict);
     status.published_at != BootTime::default() && (status.not_a_member.is_none() || is_in_conflict)
+}
+
+/// Returns the end of a notification that names the operations which may have caused it, or else nothing.
+pub(super) fn describe_operations(operations: &[OperationStatus]) -> String {
+    let relevant: Vec<String> =
+        operations.iter().filter(|it| !it.is_rotation()).map(OperationStatus::summary).collect();
+    if relevant.is_empty() { String::new() } else { format!(". Meanwhile, {}", relevant.join("; ")) }
 }
 
 fn check_findings(status: &Status) -> Vec<(String, Finding)> {

@@ -12,9 +12,10 @@ use hasup_store::tables::{EventId, ReplicatedState};
 use tokio::time::sleep;
 
 use super::POLL_INTERVAL;
-use super::observer::id_salt;
+use super::observer::{describe_operations, id_salt};
 use super::queue::SharedQueue;
 use crate::node::cluster::Cluster;
+use crate::node::status::operations::running_operations;
 use crate::node::status::why::explain_role_change_before;
 
 /// The time after a change in which the former active node records its reason. It also keeps the requests for the
@@ -41,6 +42,7 @@ pub(super) async fn queue_role_changes(cluster: &Cluster) {
             searched = state.events.last().map(|stored| stored.id);
             continue;
         };
+        let during = describe_operations(&running_operations(&state));
         drop(state);
         sleep(EXPLANATION_DELAY).await;
         let why = explain_role_change_before(cluster, next_role_change(&cluster.store.state(), change)).await;
@@ -49,7 +51,7 @@ pub(super) async fn queue_role_changes(cluster: &Cluster) {
             kind: NotificationKind::ActiveNode,
             severity: if why.is_planned { Severity::Info } else { Severity::Warning },
             at_ms: why.since_ms.unwrap_or_default(),
-            text: Finding::new(Severity::Info, &describe(&why)).text,
+            text: Finding::new(Severity::Info, &(describe(&why) + &during)).text,
             problem: None,
         };
         let push = |queue: &mut SharedQueue| {

@@ -20,7 +20,6 @@ use hasup_base::types::{ClusterEpoch, NodeId};
 use hasup_ha::persistent_state::DataState;
 use hasup_ha::record::MemberKind;
 use hasup_net::peer::{DatabaseHistory, PeerRefusal, PeerRequest, PeerResponse, StaleMemberState};
-use hasup_net::tls::config::MemberProtocol;
 use hasup_postgres::controldata::system_identifier;
 use hasup_postgres::rewind;
 use hasup_postgres::wal;
@@ -30,10 +29,10 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
-use super::rejoin::{FormerDatabaseAction, rejoin_recovered_cluster};
+use super::rejoin::{FormerDatabaseAction, call_recovered_member, rejoin_recovered_cluster};
 use crate::api::status::duration_millis;
 use crate::node::cluster::errors::format_error_chain;
-use crate::node::cluster::{Cluster, member_name};
+use crate::node::cluster::{Cluster, member_name, with_member_names};
 use crate::node::database::LocalDatabase;
 use crate::node::database::guard_link::GuardLink;
 
@@ -44,8 +43,6 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const MAX_POLL_INTERVAL: Duration = Duration::from_secs(30);
 /// The refusal sent by a node that was itself excluded by the recovery. Nodes compare this text, so it must not change.
 const ALSO_EXCLUDED_REFUSAL: &str = "the cluster was recovered without the answering node, too";
-/// Timeout for a peer's response to the automatic rejoin check.
-const PEER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The delay in milliseconds before retrying a failed automatic rejoin. Each attempt restarts the daemon.
 const REJOIN_RETRY_DELAY_MS: u64 = 600_000;
 
@@ -145,22 +142,27 @@ async fn find_auto_rejoin_peers(
     }
     let holdings = stale_member_state(cluster, database, guard).await?;
     let state = cluster.store.state();
-    let asked =
-        state.members.keys().copied().filter(|node| *node != cluster.local_node.me).map(|node| {
-            let request = PeerRequest::HasAll(holdings.clone());
-            async move {
-                (node, cluster.network.peers.call(node, MemberProtocol::Bulk, request, PEER_RESPONSE_TIMEOUT).await)
-            }
-        });
-    select_rejoin_peers(join_all(asked).await.into_iter().filter_map(|(node, answer)| match answer {
-        Ok(PeerResponse::HasAll(life)) => Some(Ok((node, life))),
+    let others = state.members.values().filter(|member| member.id != cluster.local_node.me);
+    let asked = others.map(async |member| {
+        (member.id, call_recovered_member(cluster, member, PeerRequest::HasAll(holdings.clone())).await)
+    });
+    let (responses, mut failures) = (join_all(asked).await, Vec::new());
+    let answers = responses.into_iter().filter_map(|(node, response)| match response {
+        Ok(PeerResponse::HasAll(epoch)) => Some(Ok((node, epoch))),
         // Ignore the response of a node that was excluded too.
         Ok(PeerResponse::Refused(PeerRefusal::Unable { because })) => {
             (because != ALSO_EXCLUDED_REFUSAL).then_some(Err(because))
         }
         Ok(other) => Some(Err(format!("{} says: {}", member_name(node, &state), other.error_message()))),
-        Err(_) => None,
-    }))
+        Err(error) => {
+            failures.push(with_member_names(&state, || error.to_string()));
+            None
+        }
+    });
+    let answers: Vec<_> = answers.collect();
+    let details =
+        if answers.is_empty() && !failures.is_empty() { format!(" ({})", failures.join("; ")) } else { String::new() };
+    select_rejoin_peers(answers.into_iter()).map_err(|why| why + &details)
 }
 
 /// Responds to the excluded node `from`, which asks whether the recovered cluster has all of its Raft log and WAL.

@@ -6,7 +6,7 @@
 //! certificate that the recovered node's PostgreSQL presents, including at the cluster's virtual addresses.
 //!
 //! A notice is authenticated with the cluster secret, and any node may forward it. [`ha::epoch`](hasup_ha::epoch)
-//! decides whether it counts.
+//! decides whether it counts. Notices are also sent under replaced secrets and CAs, but none is accepted under them.
 
 use std::io;
 use std::net::IpAddr;
@@ -22,12 +22,14 @@ use hasup_base::sys::optional;
 use hasup_base::types::{BootTime, ClusterEpoch, NodeId};
 use hasup_ha::epoch::{EpochDetails, EpochNotice};
 use hasup_ha::heartbeat::PeerView;
+use hasup_ha::operations::secret_rotation::RotatedSecret;
 use hasup_ha::record::{Member, MemberKind};
 use hasup_ha::recovery;
 use hasup_ha::state::NodeState;
 use hasup_ha::timing::ProtocolTiming;
 use hasup_net::heartbeat::HeartbeatService;
 use hasup_net::peer::{PeerAddress, PeerClient, PeerRequest, PeerResponse};
+use hasup_net::tls::ClusterSecret;
 use hasup_net::tls::config::MemberProtocol;
 use hasup_services::{RootClient, RootStatus};
 use hasup_store::raft::ElectionBlock;
@@ -41,6 +43,7 @@ use super::auto_rejoin::{AutoRejoinBlocker, auto_rejoin_blocker_reason};
 use crate::api::recovery::{AuthenticatedEpochDetails, AuthenticatedEpochNotice};
 use crate::api::status::ExcludedNode;
 use crate::node::cluster::Cluster;
+use crate::node::cluster::ca::retired_cas;
 use crate::node::links::dsn::bracket_ipv6_host;
 
 /// The interval for sending the epoch notice to the nodes that a recovery excluded.
@@ -60,59 +63,75 @@ const RUNNING_QUORUM_AGE: Duration = Duration::from_secs(10);
 /// The time after the last contact for which an excluded machine counts as reachable. It covers a few notices.
 const EXCLUDED_REACHABILITY_TTL: Duration = Duration::from_secs(5);
 
-fn epoch_mac(cluster: &Cluster, generation: ClusterEpoch, details: &str) -> String {
-    let key = cluster.local_node.cluster_secret.derive("hasup 2026 life of a cluster");
-    let said = [cluster.local_node.cluster_id.as_bytes(), &generation.0.to_le_bytes(), details.as_bytes()].concat();
-    blake3::keyed_hash(&key, &said).to_hex().to_string()
+fn epoch_mac(cluster: &Cluster, secret: &ClusterSecret, epoch: ClusterEpoch, details: &str) -> String {
+    let key = secret.derive("hasup 2026 life of a cluster");
+    let message = [cluster.local_node.cluster_id.as_bytes(), &epoch.0.to_le_bytes(), details.as_bytes()].concat();
+    blake3::keyed_hash(&key, &message).to_hex().to_string()
 }
 
-fn authenticate_epoch_notice(cluster: &Cluster, notice: EpochNotice) -> AuthenticatedEpochNotice {
+fn authenticate_epoch_notice(
+    cluster: &Cluster,
+    secret: &ClusterSecret,
+    notice: EpochNotice,
+) -> AuthenticatedEpochNotice {
     let EpochNotice { epoch, details } = notice;
     let json = serde_json::to_string(&details).ok().filter(|_| details != EpochDetails::default());
     AuthenticatedEpochNotice {
         cluster: cluster.local_node.cluster_id.clone(),
         generation: epoch,
-        seal: epoch_mac(cluster, epoch, ""),
-        details: json.map(|json| AuthenticatedEpochDetails { seal: epoch_mac(cluster, epoch, &json), json }),
+        seal: epoch_mac(cluster, secret, epoch, ""),
+        details: json.map(|json| AuthenticatedEpochDetails { seal: epoch_mac(cluster, secret, epoch, &json), json }),
     }
 }
 
-/// Verifies and decodes the epoch notice in `word`. Returns `None` if it is from another cluster or a MAC is wrong.
-fn verify_epoch_notice(cluster: &Cluster, word: &AuthenticatedEpochNotice) -> Option<EpochNotice> {
-    let is_sealed = |details: &str, seal: &str| {
-        bool::from(epoch_mac(cluster, word.generation, details).as_bytes().ct_eq(seal.as_bytes()))
+/// An epoch notice with the secret that authenticates it.
+struct VerifiedNotice {
+    notice: EpochNotice,
+    secret: ClusterSecret,
+    /// Whether only members have that secret. Any former member can forge a notice under a replaced one.
+    is_trusted: bool,
+}
+
+/// Verifies and decodes an epoch notice. Returns `None` if it is from another cluster or a MAC is wrong.
+fn verify_epoch_notice(cluster: &Cluster, sent: &AuthenticatedEpochNotice) -> Option<VerifiedNotice> {
+    let is_sealed = |secret: &ClusterSecret, details: &str, seal: &str| {
+        bool::from(epoch_mac(cluster, secret, sent.generation, details).as_bytes().ct_eq(seal.as_bytes()))
     };
-    let details = match &word.details {
-        Some(sealed) if is_sealed(&sealed.json, &sealed.seal) => serde_json::from_str(&sealed.json).ok()?,
+    let keyring = cluster.secret.keyring();
+    let (age, secret) = keyring.all().enumerate().find(|(_, secret)| is_sealed(secret, "", &sent.seal))?;
+    let details = match &sent.details {
+        Some(sealed) if is_sealed(secret, &sealed.json, &sealed.seal) => serde_json::from_str(&sealed.json).ok()?,
         Some(_) => return None,
         None => EpochDetails::default(),
     };
-    let is_authentic = word.cluster == cluster.local_node.cluster_id && is_sealed("", &word.seal);
-    is_authentic.then_some(EpochNotice { epoch: word.generation, details })
-}
-
-/// Returns the authenticated notice of this node's epoch, or of the epoch that has superseded it.
-fn current_epoch_notice(cluster: &Cluster) -> AuthenticatedEpochNotice {
-    authenticate_epoch_notice(cluster, cluster.heartbeats.newest_notice())
+    let is_previous_in_use =
+        || cluster.store.state().record::<RotatedSecret>().is_ok_and(|it| it.is_some_and(|it| it.is_previous_in_use()));
+    (sent.cluster == cluster.local_node.cluster_id).then(|| VerifiedNotice {
+        notice: EpochNotice { epoch: sent.generation, details },
+        secret: secret.clone(),
+        is_trusted: age == 0 || (age == 1 && is_previous_in_use()),
+    })
 }
 
 /// Handles an epoch notice from the API. Returns the rebuttal to send back if its epoch is overruled.
-fn receive_epoch_notice(cluster: &Cluster, word: &AuthenticatedEpochNotice) -> Option<AuthenticatedEpochNotice> {
-    let rebuttal = cluster.heartbeats.receive_notice(verify_epoch_notice(cluster, word)?)?;
-    Some(authenticate_epoch_notice(cluster, rebuttal))
+fn receive_epoch_notice(cluster: &Cluster, verified: &VerifiedNotice) -> Option<AuthenticatedEpochNotice> {
+    let rebuttal = verified.is_trusted.then(|| cluster.heartbeats.receive_notice(verified.notice))??;
+    Some(authenticate_epoch_notice(cluster, &verified.secret, rebuttal))
 }
 
 /// Returns the response to an API request that may carry an epoch notice.
 ///
-/// Only a caller that has sent an authentic notice gets one back. Any other caller could pass the notice of a
-/// recovered clone to the original cluster without its details, and so stop that cluster.
+/// Only a caller that has sent an authentic notice gets one back, under the same secret. Any other caller could pass the
+/// notice of a recovered clone to the original cluster without its details, and so stop that cluster.
 pub(crate) fn respond_to_epoch_notice(
     cluster: &Cluster,
-    word: Option<&AuthenticatedEpochNotice>,
+    sent: Option<&AuthenticatedEpochNotice>,
 ) -> AuthenticatedEpochNotice {
-    match word.filter(|word| verify_epoch_notice(cluster, word).is_some()) {
-        Some(word) => receive_epoch_notice(cluster, word).unwrap_or_else(|| current_epoch_notice(cluster)),
-        None => AuthenticatedEpochNotice { seal: String::new(), details: None, ..current_epoch_notice(cluster) },
+    let newest =
+        |secret: &ClusterSecret| authenticate_epoch_notice(cluster, secret, cluster.heartbeats.newest_notice());
+    match sent.and_then(|sent| verify_epoch_notice(cluster, sent)) {
+        Some(verified) => receive_epoch_notice(cluster, &verified).unwrap_or_else(|| newest(&verified.secret)),
+        None => AuthenticatedEpochNotice { seal: String::new(), details: None, ..newest(&cluster.secret.current()) },
     }
 }
 
@@ -377,14 +396,21 @@ impl EpochProbeHandle {
         pulses.receive_notice(EpochNotice::without_details(life));
     }
 
-    /// Returns this node's authenticated epoch notice.
-    pub fn current_notice(&self) -> AuthenticatedEpochNotice {
-        current_epoch_notice(&self.cluster)
+    /// Returns the certificates of the CAs that the cluster has replaced, in PEM.
+    pub fn retired_cas(&self) -> String {
+        retired_cas(&self.cluster.store.state()).certificates().map(String::as_str).collect()
+    }
+
+    /// Returns the notice of this node's epoch, or of the one that has superseded it, under each secret that the recipient
+    /// may have.
+    pub fn current_notices(&self) -> Vec<AuthenticatedEpochNotice> {
+        let (keyring, notice) = (self.cluster.secret.keyring(), self.cluster.heartbeats.newest_notice());
+        keyring.all().map(|secret| authenticate_epoch_notice(&self.cluster, secret, notice)).collect()
     }
 
     /// Handles another node's epoch notice. Returns the rebuttal to send back if its epoch is overruled.
-    pub fn receive_notice(&self, word: &AuthenticatedEpochNotice) -> Option<AuthenticatedEpochNotice> {
-        receive_epoch_notice(&self.cluster, word)
+    pub fn receive_notice(&self, sent: &AuthenticatedEpochNotice) -> Option<AuthenticatedEpochNotice> {
+        receive_epoch_notice(&self.cluster, &verify_epoch_notice(&self.cluster, sent)?)
     }
 }
 
@@ -401,7 +427,7 @@ pub(crate) fn restore_epoch_state(cluster: &Cluster) -> io::Result<()> {
     let path = superseding_notice_path(&cluster.local_node.data_dir);
     if let Some(stored) = optional::read_json(&path)? {
         let damaged = || io::Error::new(io::ErrorKind::InvalidData, format!("{} is damaged", path.display()));
-        cluster.heartbeats.receive_notice(verify_epoch_notice(cluster, &stored).ok_or_else(damaged)?);
+        cluster.heartbeats.receive_notice(verify_epoch_notice(cluster, &stored).ok_or_else(damaged)?.notice);
     }
     Ok(())
 }
@@ -420,7 +446,10 @@ pub(crate) async fn persist_superseding_notice(cluster: Arc<Cluster>) {
             (notice.epoch != cluster.local_node.cluster_generation).then_some(EpochNotice { details, ..notice });
         if stored != Some(superseding) {
             cluster.consensus.set_election_block(ElectionBlock::Superseded, superseding.is_some());
-            let (word, path) = (superseding.map(|notice| authenticate_epoch_notice(&cluster, notice)), path.clone());
+            let (word, path) = (
+                superseding.map(|notice| authenticate_epoch_notice(&cluster, &cluster.secret.current(), notice)),
+                path.clone(),
+            );
             let written = tokio::task::spawn_blocking(move || match word {
                 Some(word) => write_durably(&path, &serde_json::to_vec(&word)?, 0o600),
                 None => remove_durably(&path).map(drop),
@@ -446,7 +475,7 @@ pub(crate) async fn notify_excluded_nodes(cluster: Arc<Cluster>) {
         if states.wait_for(|applied| exclusion::excluded_members(&applied.state).next().is_some()).await.is_err() {
             return;
         }
-        let (client, links) = PeerClient::new(Arc::clone(&cluster.network.tls));
+        let (client, links) = PeerClient::for_former_members(Arc::clone(&cluster.network.tls));
         let telling = async {
             while exclusion::excluded_members(&cluster.store.state()).next().is_some() {
                 let state = cluster.store.state();

@@ -8,9 +8,10 @@ use hasup_store::tables::{ReplicatedState, recovery};
 
 use crate::api::error::ApiError;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
-use crate::node::cluster::in_place::{InPlaceRestore, RestoreSurvivor};
+use crate::node::cluster::operations::{describe_stop, latest_restore};
 use crate::node::database::LocalDatabase;
 use crate::node::database::restored_copy::{PreparedCopy, SwitchJournal, SwitchJournalFile, SwitchStep};
+use hasup_ha::operations::in_place::RestoreSurvivor;
 
 /// The outcome of an unfinished in-place restore if the cluster is recovered on this node.
 pub(super) struct RestorePreview {
@@ -36,7 +37,7 @@ pub(super) async fn preview(
     state: &ReplicatedState,
     database: &LocalDatabase,
 ) -> Result<Option<RestorePreview>, ApiError> {
-    let Some(restore) = InPlaceRestore::of(state)? else { return Ok(None) };
+    let Some(restore) = latest_restore(state)? else { return Ok(None) };
     // The copy is read before the journal, so that a switch that installs it meanwhile does not make it look lost.
     let id = restore.id;
     let copy = match restore.committed == id && database.switch_journal.progress().0 < id {
@@ -59,7 +60,7 @@ pub(super) async fn preview(
         "is abandoned, as this node has no restored copy: the database is not rolled back, and lacks all that was \
          written to the restored one"
     };
-    let description = format!("The in-place restore to {} {outcome}.", restore.describe_stop());
+    let description = format!("The in-place restore to {} {outcome}.", describe_stop(&restore));
     Ok(Some(RestorePreview { description, switches_to: survivor.switches_to }))
 }
 
@@ -73,7 +74,7 @@ pub(crate) fn apply(
     layout: &PostgresLayout,
     previewed: Option<u64>,
 ) -> io::Result<()> {
-    let Some(restore) = InPlaceRestore::of(state).map_err(io::Error::other)? else { return Ok(()) };
+    let Some(restore) = latest_restore(state).map_err(io::Error::other)? else { return Ok(()) };
     let survivor = match optional::read_json::<SwitchJournal>(SwitchJournalFile::path(layout))? {
         Some(journal) if journal.step != SwitchStep::Done => {
             RestoreSurvivor { completed: 0, switches_to: Some(journal.id) }

@@ -6,33 +6,40 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
 use hasup_base::config::Secret;
 use hasup_base::sys::fs::write_durably;
 use hasup_base::sys::optional;
 use hasup_base::types::NodeId;
 use hasup_ha::record::Member;
-use hasup_net::peer::{PeerAddress, PeerClient, PeerRequest, PeerResponse};
+use hasup_net::peer::client::UnknownOutcomeReason;
+use hasup_net::peer::{NotSentReason, PeerAddress, PeerClient, PeerError, PeerRefusal, PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
 use hasup_postgres::layout::free_bytes;
 use hasup_postgres::salvage::rows::storage::FORMER_PGDATA_PREFIX;
 use hasup_store::tables::exclusion;
 use serde::{Deserialize, Serialize};
+use subtle::ConstantTimeEq;
 use tokio::runtime::Handle;
 
 use super::auto_rejoin::AutoRejoinBlocker;
-use super::epoch::superseded_epoch_message;
+use super::epoch::{check_may_rejoin, superseded_epoch_message};
 use crate::api::error::ApiError;
 use crate::api::recovery::RejoinResponse;
 use crate::api::response::ApiResponse;
-use crate::node::cluster::Cluster;
 use crate::node::cluster::ca::create_join_token;
 use crate::node::cluster::errors::refusal_error;
+use crate::node::cluster::{Cluster, with_member_names};
 use crate::node::database::LocalDatabase;
 
 /// The validity period of the join token for a rejoin, which uses it immediately.
 const REJOIN_TOKEN_TTL: Duration = Duration::from_secs(3600);
 /// Timeout for a member to create the join token and respond.
 const REJOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The key derivation contexts of [`PeerRequest::SealedReturn`] and of its response. They must not change.
+const PROOF_CONTEXT: &str = "hasup 2026 proof of an excluded node";
+const TOKEN_CONTEXT: &str = "hasup 2026 join token for an excluded node";
 /// The free disk space that a base backup needs beyond the current database size.
 const DISK_HEADROOM_BYTES: u64 = 256 << 20;
 
@@ -99,17 +106,35 @@ impl PendingRejoin {
     }
 }
 
-/// Responds to an excluded node that wants to rejoin, with a join token and the size of the database.
-pub(crate) async fn grant_rejoin_token(cluster: &Cluster, database: &LocalDatabase) -> Result<PeerResponse, ApiError> {
+/// Responds to the excluded node `from`, which wants to rejoin, with a join token and the size of the database.
+///
+/// With a `proof`, its certificate does not count: the token is only for the owner of that node's heartbeat key.
+pub(crate) async fn grant_rejoin_token(
+    cluster: &Cluster,
+    database: &LocalDatabase,
+    from: NodeId,
+    proof: Option<[u8; 32]>,
+) -> Result<PeerResponse, ApiError> {
     if cluster.heartbeats.superseding_epoch().is_some() {
         return Err(refusal_error("the recovered cluster does not include this node either"));
+    }
+    let state = cluster.store.state();
+    check_may_rejoin(&state, from).map_err(refusal_error)?;
+    let shared = proof.and(state.left_behind.get(&from)).map(|member| cluster.secret.shared_with(member.pulse_key));
+    if proof.is_some_and(|proof| shared.as_ref().is_none_or(|it| !bool::from(it.derive(PROOF_CONTEXT).ct_eq(&proof)))) {
+        return Err(refusal_error("it does not have the heartbeat key of the excluded node"));
     }
     let ApiResponse::Token(token) = create_join_token(cluster, REJOIN_TOKEN_TTL).await? else {
         return Err(refusal_error("the store returned an unexpected response"));
     };
     let bytes =
         if cluster.local_node.has_database { database.query_total_database_size().await.unwrap_or(0) } else { 0 };
-    Ok(PeerResponse::MayReturn { token: token.join_token.expose().to_owned(), bytes })
+    let token = match (shared, token.join_token.expose()) {
+        (Some(shared), token) => STANDARD
+            .encode(shared.encrypt(token.as_bytes(), TOKEN_CONTEXT).map_err(|error| refusal_error(error.to_string()))?),
+        (None, token) => token.to_owned(),
+    };
+    Ok(PeerResponse::MayReturn { token, bytes })
 }
 
 /// Returns the addresses at which to contact `member`. The source of its epoch notices comes first, as a snapshot
@@ -119,14 +144,40 @@ fn rejoin_addresses(cluster: &Cluster, member: &Member) -> Vec<String> {
     source.into_iter().chain(cluster.network.hints.addresses_of(member)).collect()
 }
 
-async fn request_rejoin_token(cluster: &Cluster, member: &Member) -> Result<PeerResponse, String> {
+/// Sends `request` to a `member` of the recovered cluster, at each address at which it may be.
+///
+/// The node's own peer client knows only the addresses from before the recovery.
+pub(super) async fn call_recovered_member(
+    cluster: &Cluster,
+    member: &Member,
+    request: PeerRequest,
+) -> Result<PeerResponse, PeerError> {
     let (client, links) = PeerClient::new(Arc::clone(&cluster.network.tls));
     let addresses = cluster.network.resolver.append_cached_ip_addresses(&rejoin_addresses(cluster, member));
     client.set_peers([PeerAddress { id: member.id, name: member.name.clone(), addresses }]);
-    let asked = client.call(member.id, MemberProtocol::Bulk, PeerRequest::Return, REJOIN_REQUEST_TIMEOUT);
     tokio::select! {
-        answer = asked => answer.map_err(|error| error.to_string()),
-        () = links.run(Handle::current()) => Err(format!("the request to {} failed", member.name)),
+        response = client.call(member.id, MemberProtocol::Bulk, request, REJOIN_REQUEST_TIMEOUT) => response,
+        () = links.run(Handle::current()) => Err(PeerError::NotSent { target: member.id, because: NotSentReason::Closed }),
+    }
+}
+
+async fn request_rejoin_token(cluster: &Cluster, member: &Member) -> Result<PeerResponse, PeerError> {
+    let shared = cluster.secret.shared_with(member.pulse_key);
+    let request = PeerRequest::SealedReturn { proof: *shared.derive(PROOF_CONTEXT) };
+    match call_recovered_member(cluster, member, request).await? {
+        PeerResponse::MayReturn { token, bytes } => {
+            let token = STANDARD.decode(token).ok().and_then(|sealed| shared.decrypt(&sealed, TOKEN_CONTEXT).ok());
+            let token = token.map(|token| String::from_utf8_lossy(&token).into_owned());
+            let because = UnknownOutcomeReason::BadResponse("the join token is not from that node".to_owned());
+            token
+                .map(|token| PeerResponse::MayReturn { token, bytes })
+                .ok_or(PeerError::Unknown { target: member.id, because })
+        }
+        // The member runs a release before 0.18.0.
+        PeerResponse::Refused(PeerRefusal::Unsupported) => {
+            call_recovered_member(cluster, member, PeerRequest::Return).await
+        }
+        other => Ok(other),
     }
 }
 
@@ -192,7 +243,7 @@ pub(crate) async fn rejoin_recovered_cluster(
                 continue;
             }
             Err(error) => {
-                why.push(error);
+                why.push(with_member_names(&state, || error.to_string()));
                 continue;
             }
         };

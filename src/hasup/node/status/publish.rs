@@ -31,6 +31,7 @@ use self::failure_cost::{describe_failure_cost, tolerated_failures, waiting_comm
 use self::frequent_failovers::{frequent_failover_warning, is_failover_waiting_for_operator};
 use self::warnings::{excluded_nodes_warning, member_warnings, missing_software_warnings, pause_warning};
 use super::checks::{HealthCheckLastPassTimes, HealthChecks};
+use super::operations::running_operations;
 use super::records::RecordMonitor;
 use super::takeover::{TakeoverPhaseSample, TakeoverTimer};
 use super::writes_blocked::{self, ExclusionCause};
@@ -42,8 +43,7 @@ use crate::api::status::{
 use crate::api::verdict::list_problems;
 use crate::node::backup::BackupParts;
 use crate::node::backup::restored_cluster;
-use crate::node::cluster::ca_rotation::{RotationNotice, ca_rotation_notice};
-use crate::node::cluster::operations::restart_note;
+use crate::node::cluster::ca_rotation::ca_rotation_warning;
 use crate::node::cluster::receivers;
 use crate::node::cluster::{Cluster, member_name, pause_status, planned_switchover_info, with_member_names};
 use crate::node::database::LocalDatabase;
@@ -329,7 +329,6 @@ impl StatusPublisher {
         cluster.notes.extend(notes);
         cluster.notes.extend(self.consul_ports.status_notes(self.cluster.local_node.name.as_str()));
         cluster.notes.extend(self.local_ports.status_notes(self.cluster.local_node.name.as_str()));
-        cluster.notes.extend(pending_rebuild_messages(state).into_iter().chain(restart_note(state)));
         let services = self.root.status();
         problems.extend(services::manually_stopped_service_warnings(
             self.cluster.local_node.name.as_str(),
@@ -339,11 +338,12 @@ impl StatusPublisher {
         if let Some(taken) = promoted.filter(|taken| services::are_services_ready(services.as_ref(), (*taken).into())) {
             self.ready = Some(taken);
         }
-        match ca_rotation_notice(state, wall_now().as_secs()) {
-            Some(RotationNotice::Note(note)) => cluster.notes.push(note),
-            Some(RotationNotice::Warning(problem)) => problems.push(problem),
-            None => {}
-        }
+        // Without a quorum, the records of operations may be outdated.
+        let operations = if cluster.majority { running_operations(state) } else { Vec::new() };
+        let rotation = ca_rotation_warning(state, wall_now().as_secs());
+        let noted = operations.iter().filter(|it| !rotation.as_ref().is_some_and(|warning| it.step == warning.message));
+        cluster.notes.splice(0..0, noted.map(ToString::to_string));
+        problems.extend(rotation);
         problems.extend(self.mirror_status.stale_replica_warnings());
         problems.extend(self.cluster.network.clones.recent_clone_warnings(state));
         problems.extend(self.cluster.network.hints.warnings(state));
@@ -354,7 +354,6 @@ impl StatusPublisher {
         problems.extend(failing_receivers);
         let updates = updates::updates_status(state, view.me, wall_now().as_secs());
         problems.extend(updates.iter().flat_map(|updates| updates.problems.clone()));
-        cluster.notes.extend(updates.iter().filter_map(|updates| Some(updates.lock.as_ref()?.to_string())));
         let pool = self.pool.status(state);
         problems.extend(pool.iter().flat_map(|pool| pool.problems.clone()));
         self.record_monitor.add_warnings(&mut problems);
@@ -464,6 +463,7 @@ impl StatusPublisher {
                 .takeover
                 .record_takeover_phases(TakeoverPhaseSample::from_round(view, plan), duration_millis(wall_now())),
             links,
+            operations,
             ca_pem: state.trust.as_ref().map(|trust| trust.value.ca_certificates.concat()).unwrap_or_default(),
         };
         let facts = writes_blocked_inputs(&self.cluster, state, view, plan, critical_divergence.map(|it| it.message));
@@ -803,12 +803,6 @@ fn connections_exhausted_warning(connections: Option<ConnectionUsage>, are_left:
          refused. This causes no failover. End idle sessions, use a connection pool, or raise max_connections in \
          `postgres.settings` on every node, and restart the standbys first"
     ))
-}
-
-/// Returns a status message for each node whose requested rebuild has not started yet.
-fn pending_rebuild_messages(state: &ReplicatedState) -> Vec<String> {
-    let ordered = state.goals.value.rebuilding.iter().map(|data| member_name(data.node, state));
-    ordered.map(|name| format!("{name} is to copy the database anew, once no commit waits for it")).collect()
 }
 
 #[cfg(test)]

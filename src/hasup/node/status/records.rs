@@ -18,12 +18,15 @@ use crate::node::backup::records::{BackupResults, BackupSettings, CatalogRecord}
 use crate::node::backup::restored_cluster::RestoredCluster;
 use crate::node::backup::verify::RestoreTests;
 use crate::node::cluster::Cluster;
-use crate::node::cluster::ca_rotation::CaRotation;
-use crate::node::cluster::in_place::InPlaceRestore;
-use crate::node::cluster::operations::RestartRecord;
+use crate::node::cluster::ca::RetiredCasRecord;
+use crate::node::cluster::operations::InPlaceRestore;
+use crate::node::cluster::operations::Orders;
 use crate::node::cluster::receivers::{DeliveryFailures, Receivers};
-use crate::node::cluster::update_lock::UpdateRecord;
 use crate::node::links::pool::records::{PoolReports, PoolSettings};
+use hasup_ha::operations::ca_rotation::CaRotation;
+use hasup_ha::operations::restart::RollingRestart;
+use hasup_ha::operations::secret_rotation::RotatedSecret;
+use hasup_ha::operations::update::UpdateRecord;
 
 /// The shortest interval between two scans.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,14 +47,17 @@ const CHECKS: &[RecordCheck] = &[
     check::<DeliveryFailures>,
     check::<InPlaceRestore>,
     check::<KeysFailure>,
+    check::<Orders>,
     check::<PoolReports>,
     check::<PoolSettings>,
     check::<Receivers>,
     check::<RecoveryKeyIds>,
-    check::<RestartRecord>,
     check::<RestoreHold>,
     check::<RestoreTests>,
     check::<RestoredCluster>,
+    check::<RetiredCasRecord>,
+    check::<RollingRestart>,
+    check::<RotatedSecret>,
     check::<UpdateRecord>,
 ];
 

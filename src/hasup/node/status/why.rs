@@ -20,6 +20,7 @@ use crate::node::cluster::errors::{ApiResult, format_error_chain};
 use crate::node::cluster::{Cluster, member_name, with_member_names};
 use crate::node::links::interrupted_jobs::interrupted_job_facts;
 use crate::node::status::host_events::recent_log::read_recent_log_report;
+use crate::node::status::operations::running_operations;
 
 /// The first release that keeps a recent log for `hasup why` and `hasup logs`.
 const FIRST_RELEASE_WITH_RECENT_LOG: [u32; 3] = [0, 9, 0];
@@ -56,6 +57,9 @@ pub(crate) async fn explain_active_role(cluster: &Cluster, at: Option<u64>) -> A
         }
     }
     why.writes_blocked = cluster.role.writes_blocked.lock().as_ref().filter(|_| at.is_none()).map(ToString::to_string);
+    if at.is_none() && !cluster.store.is_leader_lost() {
+        why.operations = running_operations(&state).iter().map(ToString::to_string).collect();
+    }
     why.jobs = interrupted_job_facts(&state, at_ms);
     Ok(ApiResponse::Why(Box::new(why)))
 }

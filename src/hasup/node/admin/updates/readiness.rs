@@ -5,7 +5,7 @@ use hasup_ha::state::NodeState;
 
 use crate::api::backup::InPlaceRestoreState;
 use crate::api::status::{NodeStatus, Status};
-use crate::node::cluster::update_lock::Obstacle;
+use hasup_ha::operations::update::Obstacle;
 
 /// The replication lag up to which a standby counts as caught up. A busy one is never without lag.
 const LAG_BYTES_MAX: u64 = 64 << 20;

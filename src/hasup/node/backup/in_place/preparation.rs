@@ -22,8 +22,9 @@ use super::{POLL_INTERVAL, abandon, restore_event, update};
 use crate::api::error::{ApiError, ErrorCode};
 use crate::node::backup::{BackupParts, now_ms, verify};
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
-use crate::node::cluster::in_place::{CopyState, InPlaceRestore, RestorePhase};
+use crate::node::cluster::operations::{InPlaceRestore, latest_restore};
 use crate::node::database::restored_copy::PreparedCopy;
+use hasup_ha::operations::in_place::{CopyState, RestorePhase};
 
 /// The free space that a node needs beyond the database and a tenth of it, for the WAL of both copies.
 const SPARE_BYTES: u64 = 256 << 20;
@@ -82,7 +83,7 @@ async fn advance(parts: &BackupParts) -> Result<Option<u64>, ApiError> {
     // An outdated record must not make this node delete a copy that the switch needs.
     let state = cluster.store.read().await?;
     let index = Some(state.record_index::<InPlaceRestore>());
-    let Some(restore) = InPlaceRestore::of(&state)? else { return Ok(index) };
+    let Some(restore) = latest_restore(&state)? else { return Ok(index) };
     let (id, (completed, has_begun)) = (restore.id, database.switch_journal.progress());
     if has_begun || restore.committed > completed {
         return Ok(None);
@@ -133,8 +134,7 @@ async fn prepare_unless_ended(
     let is_wanted = |now: Option<InPlaceRestore>| {
         now.is_some_and(|now| now.id == restore.id && now.phase == RestorePhase::Preparing)
     };
-    let ended =
-        async { drop(records.wait_for(|applied| !InPlaceRestore::of(&applied.state).is_ok_and(is_wanted)).await) };
+    let ended = async { drop(records.wait_for(|applied| !latest_restore(&applied.state).is_ok_and(is_wanted)).await) };
     let reports = async {
         let mut reported = restore.copies.get(&parts.cluster.local_node.me).copied();
         loop {

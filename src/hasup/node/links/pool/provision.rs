@@ -198,16 +198,21 @@ pub(super) async fn share_access_hash(cluster: &Cluster, postgres: &Postgres) ->
     }
 }
 
-/// Chooses a salt for the role's password if there is none, or a node that knows it is no longer a member.
+/// Chooses a salt for the role's password if there is none, a node that knows it is no longer a member, or the
+/// cluster secret has changed.
 async fn renew_salt_if_exposed(cluster: &Cluster) -> Result<(), ProvisionError> {
     let members: BTreeSet<_> = cluster.store.state().members.keys().copied().collect();
-    let mut salt = [0; 16];
+    let (mut salt, keyring) = ([0; 16], cluster.secret.keyring());
     SystemRandom::new().fill(&mut salt).map_err(|_| ProvisionError::Random)?;
     let change = |reports: &mut PoolReports| {
         if reports.password_salt.is_empty() || !reports.salt_holders.is_subset(&members) {
             reports.password_salt = hex::encode(&salt);
         }
         reports.salt_holders.clone_from(&members);
+        // The new salt makes this node check the role's password again.
+        if !keyring.former.is_empty() && reports.secret_id != keyring.current.id() {
+            (reports.secret_id, reports.password_salt) = (keyring.current.id(), hex::encode(&salt));
+        }
     };
     share(cluster, change).await;
     Ok(())

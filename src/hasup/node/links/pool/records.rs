@@ -70,6 +70,9 @@ pub(crate) struct PoolReports {
     pub(crate) password_salt: String,
     /// The nodes that have been members since the salt was chosen.
     pub(crate) salt_holders: BTreeSet<NodeId>,
+    /// The id of the cluster secret from which the role's password is derived. Empty before the first rotation.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub(crate) secret_id: String,
 }
 
 impl StoredRecord for PoolReports {

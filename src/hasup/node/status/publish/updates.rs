@@ -8,7 +8,7 @@ use hasup_store::tables::ReplicatedState;
 use crate::api::problem::{Problem, ProblemCode, messages_of};
 use crate::api::updates::{JOB_FAILURE_FILE, UpdateLockInfo, UpdatePurpose, UpdatesStatus, WaitingUpdateInfo};
 use crate::node::cluster::member_name;
-use crate::node::cluster::update_lock::UpdateRecord;
+use hasup_ha::operations::update::UpdateRecord;
 
 /// The seconds after which a held lock causes a warning. An upgrade with the reboot of a large machine takes less.
 const LOCK_WARNING_SECONDS: u64 = 3600;
@@ -113,7 +113,7 @@ mod tests {
 
     use super::*;
     use crate::node::cluster::tests::member;
-    use crate::node::cluster::update_lock::{Obstacle, Requester};
+    use hasup_ha::operations::update::{Obstacle, Requester};
 
     #[test]
     fn lock_and_waits_cause_warnings_only_once_they_last() {

@@ -1,50 +1,25 @@
 //! Scenarios of the switch to a restored database. Node 1 was active in generation 5, with WAL up to 900 on timeline 4.
 //! The restored copies end at 100 on timeline 3.
 
-use hasup_backup::catalog::{BackupKind, DatabaseBackup, Stanza};
 use hasup_base::types::{BootTime, Generation, Lsn, Timeline};
-use hasup_ha::decide::decide;
-use hasup_ha::heartbeat::{HeartbeatView, NodeReport, PeerView};
-use hasup_ha::persistent_state::PersistentState;
-use hasup_ha::record::{AssignmentReason, DataMember, Durability, MemberKind, OperatorGoals};
-use hasup_ha::timing::ProtocolTiming;
-use hasup_ha::view::{AppliedAssignment, GuardView, PostgresView};
 
 use super::*;
+use crate::decide::decide;
+use crate::heartbeat::{HeartbeatView, NodeReport, PeerView};
+use crate::persistent_state::PersistentState;
+use crate::record::{AssignmentReason, DataMember, Durability, MemberKind, OperatorGoals};
+use crate::timing::ProtocolTiming;
+use crate::view::{AppliedAssignment, GuardView, PostgresView};
 
 const NOW: BootTime = BootTime(1 << 40);
 const FORMER_END: WalPosition = WalPosition { timeline: Timeline(4), lsn: Lsn(900) };
 const RESTORED_END: WalPosition = WalPosition { timeline: Timeline(3), lsn: Lsn(100) };
 
-fn committed_restore(switched: &[u64]) -> InPlaceRestore {
-    let backup = DatabaseBackup {
-        label: String::new(),
-        kind: BackupKind::Full,
-        started_at_ms: 0,
-        finished_at_ms: 0,
-        timeline: Timeline(3),
-        start_lsn: Lsn(1),
-        stop_lsn: Lsn(2),
-        database_bytes: 0,
-        stored_bytes: 0,
-        has_page_errors: false,
-        stanza: Stanza::default(),
-        is_damaged: false,
-    };
+fn committed_restore(switched: &[u64]) -> InPlaceRestore<()> {
     InPlaceRestore {
         id: 7,
         at_ms: 1,
-        plan: RestorePlan {
-            backup,
-            timeline: Timeline(4),
-            at_ms: Some(1),
-            archive_end: Lsn(900),
-            archived_until_ms: 2,
-            point: None,
-            segment_bytes: 16 << 20,
-            fallbacks: Vec::new(),
-            ancestors: None,
-        },
+        plan: (),
         phase: RestorePhase::Switching,
         copies: (1..=3).map(|node| (NodeId(node), CopyState::Ready(RESTORED_END))).collect(),
         switched: switched.iter().map(|node| (NodeId(*node), DataIncarnation(2))).collect(),
@@ -157,14 +132,14 @@ fn leader_view(restored: [bool; 3], waited: Duration) -> ClusterView {
     }
 }
 
-fn assigned(restore: &InPlaceRestore, view: &ClusterView) -> Option<Assignment> {
-    match restore.assign_restored_data(view).change? {
+fn assigned(restore: &InPlaceRestore<()>, view: &ClusterView) -> Option<Assignment> {
+    match restore.assign_restored_data(view, "noon").change? {
         AssignmentChange::SetAssignment { assignment, .. } => Some(*assignment),
         other => panic!("{other:?}"),
     }
 }
 
-fn restricted_plan(restore: &InPlaceRestore, completed: u64, mut view: NodeView) -> NodePlan {
+fn restricted_plan(restore: &InPlaceRestore<()>, completed: u64, mut view: NodeView) -> NodePlan {
     let rules = SwitchRules::new(Some(restore), completed, false, &view);
     rules.restrict_view(&mut view);
     let mut plan = decide(&view);
@@ -246,4 +221,27 @@ fn unreadable_record_prevents_a_promotion_but_not_fencing() {
     plan.steps = vec![Step::Fence { generation }, Step::Promote { generation, timeline: Timeline(5) }];
     SwitchRules::for_unreadable_record().restrict_plan(&mut plan);
     assert_eq!(plan.steps, [Step::Fence { generation }]);
+}
+
+#[test]
+fn restore_is_committed_only_with_enough_equal_copies_on_reachable_nodes() {
+    let ready = |lsn| CopyState::Ready(WalPosition { timeline: Timeline(2), lsn: Lsn(lsn) });
+    let (busy, brief, long) = (CopyState::Replaying(1), Some(Duration::from_secs(1)), Some(ABSENCE_TIMEOUT));
+    for (copies, absences, expected) in [
+        ([ready(1); 3], [None; 3], "commit"),
+        ([ready(1), ready(1), busy], [None; 3], "wait"),
+        ([ready(1), ready(1), busy], [None, None, brief], "wait"),
+        ([ready(1), ready(1), busy], [None, None, long], "commit"),
+        ([ready(1); 3], [None, brief, brief], "wait"),
+        ([ready(1); 3], [None, long, long], "abandon"),
+        ([ready(1), ready(2), busy], [None; 3], "abandon"),
+    ] {
+        let absence = |node: NodeId| absences[usize::try_from(node.0).unwrap()];
+        let verdict = match judge_copies(&(0..).map(NodeId).zip(copies).collect(), 3, absence) {
+            Verdict::Wait => "wait",
+            Verdict::Commit => "commit",
+            Verdict::Abandon(_) => "abandon",
+        };
+        assert_eq!(verdict, expected, "{copies:?} {absences:?}");
+    }
 }

@@ -1,93 +1,141 @@
 //! The store's record of the update lock, its transitions, and its effect on the choice of the active node.
 //!
 //! The lock belongs to a node, not to a process or a session, so it survives restarts and a repeated request does no
-//! harm. It has no timeout.
+//! harm. It has no timeout. `hasup recover` frees it, unless the surviving node holds it.
 
 use std::collections::BTreeSet;
 
 use hasup_base::types::{BootId, NodeId};
-use hasup_ha::heartbeat::NodeReport;
-use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord};
 use serde::{Deserialize, Serialize};
 
-use crate::api::updates::{UpdateFinishBody, UpdatePurpose};
+use crate::heartbeat::NodeReport;
+
+/// The work for which a node takes the update lock.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum UpdatePurpose {
+    Upgrade,
+    Reboot,
+}
+
+impl UpdatePurpose {
+    /// Returns the work as a noun, for messages.
+    pub fn noun(self) -> &'static str {
+        match self {
+            Self::Upgrade => "system update",
+            Self::Reboot => "reboot",
+        }
+    }
+}
+
+/// The end of a machine's work under the update lock, or of its wait for the lock.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WorkReport {
+    pub purpose: UpdatePurpose,
+    /// The damage that an upgrade has left.
+    pub failure: Option<String>,
+    /// Whether the work is still to be done.
+    pub is_postponed: bool,
+    /// Whether the report applies only to an upgrade whose end nobody has reported.
+    pub only_if_unfinished: bool,
+}
+
+/// The next step of a node that wants to work under the update lock, and that the cluster can spare.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UpdateStep {
+    /// The cluster may change before the lock is written, so this is never the last step.
+    TakeLock,
+    HandOver,
+    Work,
+}
 
 /// The update lock, and the nodes that use it or wait for it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct UpdateRecord {
+pub struct UpdateRecord {
     /// The nodes whose unattended upgrades take the lock.
-    pub(crate) enabled: BTreeSet<NodeId>,
-    pub(crate) lock: Option<UpdateLock>,
+    pub enabled: BTreeSet<NodeId>,
+    pub lock: Option<UpdateLock>,
     /// At most one entry for each node and purpose.
-    pub(crate) waiting: Vec<WaitingUpdate>,
-}
-
-impl StoredRecord for UpdateRecord {
-    const NAME: &'static str = "updates";
+    pub waiting: Vec<WaitingUpdate>,
 }
 
 /// The update lock while a node holds it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct UpdateLock {
-    pub(crate) node: NodeId,
-    pub(crate) purpose: UpdatePurpose,
+pub struct UpdateLock {
+    pub node: NodeId,
+    pub purpose: UpdatePurpose,
     /// The time at which the node took the lock, in Unix seconds.
-    pub(crate) since: u64,
+    pub since: u64,
     /// The boot of the node's machine in which the work began.
-    pub(crate) boot: BootId,
+    pub boot: BootId,
     /// Whether the work has ended.
-    pub(crate) is_finished: bool,
+    pub is_finished: bool,
     /// The damage that an upgrade has left. It keeps the lock, so that the same packages do not damage the next node.
-    pub(crate) failure: Option<String>,
+    pub failure: Option<String>,
 }
 
 /// A node's work that has not started yet.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct WaitingUpdate {
-    pub(crate) node: NodeId,
-    pub(crate) purpose: UpdatePurpose,
+pub struct WaitingUpdate {
+    pub node: NodeId,
+    pub purpose: UpdatePurpose,
     /// The start of the wait, in Unix seconds.
-    pub(crate) since: u64,
+    pub since: u64,
     /// The boot of the node's machine in which the wait began.
-    pub(crate) boot: BootId,
-    pub(crate) obstacle: Obstacle,
+    pub boot: BootId,
+    pub obstacle: Obstacle,
 }
 
 /// A reason why a node cannot be updated now.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Obstacle {
-    pub(crate) reason: String,
+pub struct Obstacle {
+    pub reason: String,
     /// Whether the obstacle is part of normal operation and ends by itself, like another node's update.
-    pub(crate) is_routine: bool,
+    pub is_routine: bool,
 }
 
 impl Obstacle {
-    pub(crate) fn routine(reason: impl Into<String>) -> Self {
+    pub fn routine(reason: impl Into<String>) -> Self {
         Self { reason: reason.into(), is_routine: true }
     }
 
-    pub(crate) fn problem(reason: impl Into<String>) -> Self {
+    pub fn problem(reason: impl Into<String>) -> Self {
         Self { reason: reason.into(), is_routine: false }
     }
 }
 
 /// The node that changes the record, with its current boot and time.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Requester {
-    pub(crate) node: NodeId,
-    pub(crate) boot: BootId,
+pub struct Requester {
+    pub node: NodeId,
+    pub boot: BootId,
     /// The time in Unix seconds.
-    pub(crate) now: u64,
+    pub now: u64,
 }
 
 impl UpdateRecord {
-    pub(crate) fn lock_of(&self, node: NodeId) -> Option<&UpdateLock> {
+    pub fn lock_of(&self, node: NodeId) -> Option<&UpdateLock> {
         self.lock.as_ref().filter(|lock| lock.node == node)
     }
 
+    /// Decides the next step of a node that has no obstacle. `hands_over` says whether it is active and has a successor.
+    pub fn next_step(&self, by: Requester, purpose: UpdatePurpose, hands_over: bool) -> UpdateStep {
+        let is_current = |lock: &UpdateLock| lock.purpose == purpose && lock.boot == by.boot && !lock.is_finished;
+        match self.lock_of(by.node).is_some_and(is_current) {
+            false => UpdateStep::TakeLock,
+            true if hands_over => UpdateStep::HandOver,
+            true => UpdateStep::Work,
+        }
+    }
+
+    /// Returns the lock of `node` if it is to be released once the node is healthy.
+    pub fn releasable_lock_of(&self, node: NodeId) -> Option<&UpdateLock> {
+        self.lock_of(node).filter(|lock| lock.is_finished && lock.failure.is_none())
+    }
+
     /// Takes the lock unless another node holds it. A holder that starts new work keeps it.
-    pub(crate) fn take(&mut self, by: Requester, purpose: UpdatePurpose) {
+    pub fn take(&mut self, by: Requester, purpose: UpdatePurpose) {
         if self.lock.as_ref().is_some_and(|lock| lock.node != by.node) {
             return;
         }
@@ -99,12 +147,12 @@ impl UpdateRecord {
     }
 
     /// Records the reason for which a node waits.
-    pub(crate) fn wait(&mut self, by: Requester, purpose: UpdatePurpose, obstacle: Obstacle) {
+    pub fn wait(&mut self, by: Requester, purpose: UpdatePurpose, obstacle: Obstacle) {
         let mut new = WaitingUpdate { node: by.node, purpose, since: by.now, boot: by.boot, obstacle };
         let Some(earlier) = self.waiting.iter_mut().find(|it| it.node == by.node && it.purpose == purpose) else {
             return self.waiting.push(new);
         };
-        // The time in the queue must not count towards the much shorter patience with a problem.
+        // The time in the queue must not count towards the much shorter timeout for a problem.
         if new.obstacle.is_routine || !earlier.obstacle.is_routine {
             new.since = earlier.since;
         }
@@ -112,12 +160,12 @@ impl UpdateRecord {
     }
 
     /// Forgets that `node` waits for `purpose`.
-    pub(crate) fn end_wait(&mut self, node: NodeId, purpose: UpdatePurpose) {
+    pub fn end_wait(&mut self, node: NodeId, purpose: UpdatePurpose) {
         self.waiting.retain(|it| it.node != node || it.purpose != purpose);
     }
 
     /// Ends the work or the wait of `node`.
-    pub(crate) fn finish(&mut self, node: NodeId, report: &UpdateFinishBody) {
+    pub fn finish(&mut self, node: NodeId, report: &WorkReport) {
         let is_installing = |lock: &UpdateLock| lock.purpose == UpdatePurpose::Upgrade && !lock.is_finished;
         if report.only_if_unfinished && !self.lock_of(node).is_some_and(is_installing) {
             return;
@@ -137,7 +185,7 @@ impl UpdateRecord {
     }
 
     /// Ends the work that a node began before its machine's current boot.
-    pub(crate) fn note_boot(&mut self, by: Requester) {
+    pub fn note_boot(&mut self, by: Requester) {
         self.waiting.retain(|it| it.node != by.node || it.purpose != UpdatePurpose::Reboot || it.boot == by.boot);
         let is_ended = |lock: &&mut UpdateLock| lock.node == by.node && lock.boot != by.boot && !lock.is_finished;
         if let Some(lock) = self.lock.as_mut().filter(is_ended) {
@@ -149,21 +197,15 @@ impl UpdateRecord {
     }
 
     /// Forgets the nodes that are no members any more.
-    pub(crate) fn retain_members(&mut self, is_member: impl Fn(NodeId) -> bool) {
+    pub fn retain_members(&mut self, is_member: impl Fn(NodeId) -> bool) {
         self.enabled.retain(|node| is_member(*node));
         self.waiting.retain(|it| is_member(it.node));
         self.lock.take_if(|lock| !is_member(lock.node));
     }
 }
 
-/// Returns the member that holds the update lock.
-pub(crate) fn updating_node(state: &ReplicatedState) -> Result<Option<NodeId>, UnreadableRecord> {
-    let lock = state.record::<UpdateRecord>()?.and_then(|record| record.lock);
-    Ok(lock.map(|lock| lock.node).filter(|node| state.members.contains_key(node)))
-}
-
 /// Returns whether a node other than `excluded` could become active. `reports` must contain only fresh reports.
-pub(crate) fn can_another_take_over(excluded: &BTreeSet<NodeId>, reports: &[(NodeId, &NodeReport)]) -> bool {
+pub fn can_another_take_over(excluded: &BTreeSet<NodeId>, reports: &[(NodeId, &NodeReport)]) -> bool {
     reports.iter().any(|(node, report)| !excluded.contains(node) && report.is_fit && report.could_take_writes())
 }
 
@@ -177,17 +219,12 @@ mod tests {
         Requester { node: NodeId(node), boot: BootId([boot; 16]), now }
     }
 
-    fn report(purpose: UpdatePurpose, failure: Option<&str>) -> UpdateFinishBody {
-        UpdateFinishBody {
-            purpose,
-            failure: failure.map(str::to_owned),
-            is_postponed: false,
-            only_if_unfinished: false,
-        }
+    fn report(purpose: UpdatePurpose, failure: Option<&str>) -> WorkReport {
+        WorkReport { purpose, failure: failure.map(str::to_owned), is_postponed: false, only_if_unfinished: false }
     }
 
     fn is_releasable(record: &UpdateRecord) -> bool {
-        record.lock.as_ref().is_some_and(|lock| lock.is_finished && lock.failure.is_none())
+        record.releasable_lock_of(NodeId(1)).is_some()
     }
 
     #[test]
@@ -205,7 +242,7 @@ mod tests {
 
     #[test]
     fn killed_job_keeps_the_lock_through_a_reboot() {
-        let killed = UpdateFinishBody { only_if_unfinished: true, ..report(Upgrade, Some("killed")) };
+        let killed = WorkReport { only_if_unfinished: true, ..report(Upgrade, Some("killed")) };
         for has_finished in [false, true] {
             let mut record = UpdateRecord::default();
             record.take(by(1, 1, 10), Upgrade);

@@ -1,0 +1,44 @@
+//! The checks of L33: after the commit of an in-place restore, the cluster continues from exactly the restored data,
+//! never returns to the former data, and keeps that data's acknowledged writes for salvage.
+
+use crate::world::World;
+
+/// Checks the data of a promotion that has just completed.
+pub fn check_promotion(world: &mut World, instance: usize) {
+    let (new, restore) = (&world.instances[instance], world.restore_of(instance));
+    let mut earlier = (1..instance).filter(|it| world.instances[*it].generation < new.generation);
+    let plan = world.raft.log.iter().find_map(|state| state.operations.restore.as_ref().filter(|it| it.id == restore));
+    let has_own_writes = |of: &usize| world.restore_of(*of) == restore;
+    let before_own_writes = new.start.stretches.iter().take_while(|(of, _)| !has_own_writes(of));
+    let what = if earlier.any(|it| world.restore_of(it) > restore) {
+        "data from before a restore that had already been promoted"
+    } else if plan.is_some_and(|it| !before_own_writes.eq(&it.plan.stretches)) {
+        "other data than was restored"
+    } else {
+        return;
+    };
+    world.report_violation("L33", format!("node {} was promoted with {what}", new.node + 1));
+}
+
+/// Checks at the end of a run that the active node has the restored data, and some node has each write that it lacks.
+pub fn check_end(world: &mut World) {
+    let state = world.raft.newest();
+    let (Some(restore), Some((assignment, _))) = (&state.operations.restore, &state.record) else { return };
+    if world.restore_of(world.nodes[world.index_of(assignment.node)].pg.instance) != restore.committed {
+        return world.report_violation("L33", "the active node serves the data from before the restore".to_owned());
+    }
+    let is_kept = |instance: usize, lsn| {
+        world
+            .nodes
+            .iter()
+            .flat_map(|host| host.salvaged_wal.iter().chain([&host.pg.wal]))
+            .any(|wal| wal.holds(instance, lsn))
+    };
+    let mut instances = world.instances.iter().enumerate();
+    if let Some((_, lost)) =
+        instances.find(|(at, it)| it.acknowledged > it.start.end() + 1 && !is_kept(*at, it.acknowledged))
+    {
+        let what = format!("no node has kept the writes up to {} of generation {}", lost.acknowledged, lost.generation);
+        world.report_violation("L33", what);
+    }
+}

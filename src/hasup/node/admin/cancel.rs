@@ -1,0 +1,54 @@
+//! `hasup nodes cancel`: drops the removal, the rebuild or the replacement of a member while it still waits.
+
+use hasup_base::types::NodeId;
+use hasup_ha::operations::membership::assignment_depends_on;
+use hasup_ha::record::{EventKind, OperatorGoals};
+use hasup_store::tables::{Command, ReplicatedState};
+
+use crate::api::error::{ApiError, ErrorCode};
+use crate::api::response::ActionResponse;
+use crate::node::cluster::errors::{ApiResult, refusal_error};
+use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT, find_member};
+
+/// Returns whether `node` still has a part in the assignment. Its removal cannot complete meanwhile.
+fn is_needed(state: &ReplicatedState, node: NodeId) -> bool {
+    state.assignment.as_ref().is_some_and(|assignment| assignment_depends_on(assignment, node))
+}
+
+pub(super) async fn cancel_member_change(cluster: &Cluster, name: &str) -> ApiResult {
+    let id = find_member(&*cluster.store.read().await?, name)?.id;
+    let command = |state: &ReplicatedState| {
+        let mut goals = OperatorGoals::clone(&state.goals);
+        let is_removal = goals.removing.contains(&id);
+        if (is_removal && !is_needed(state, id)) || goals.replacing.get(&id).is_some_and(Option::is_some) {
+            return Err(refusal_error(format!(
+                "The removal of {name} has come too far, and continues. Nothing was changed"
+            )));
+        }
+        let cancelled = [
+            ("removal", goals.removing.remove(&id)),
+            ("replacement", goals.replacing.remove(&id).is_some()),
+            ("rebuild", goals.rebuilding.iter().any(|data| data.node == id)),
+        ];
+        goals.rebuilding.retain(|data| data.node != id);
+        let cancelled: Vec<&str> =
+            cancelled.into_iter().filter_map(|(kind, was_waiting)| was_waiting.then_some(kind)).collect();
+        if cancelled.is_empty() {
+            return Err(refusal_error(format!(
+                "No removal, rebuild or replacement of {name} is waiting. Nothing was changed. A base backup that has \
+                 begun cannot be cancelled"
+            )));
+        }
+        let step = format!("{} of {name} is cancelled", cancelled.join(" and "));
+        let fact = format!("an operator cancelled it on {}", cluster.local_node.name);
+        let event = cluster.setting_change_event(EventKind::MemberChanged, vec![fact], format!("the {step}"));
+        Ok((Command::set_goals(Some(state.goals.index), goals), event, (step, is_removal)))
+    };
+    let (step, was_removal) = cluster.store.read_modify_write(command, STORE_WRITE_TIMEOUT).await?;
+    if was_removal && !is_needed(&*cluster.store.read().await?, id) {
+        let text =
+            format!("The removal of {name} may have completed first. `hasup nodes list` shows whether it is a member");
+        return Err(ApiError::new(ErrorCode::Unknown, text));
+    }
+    Ok(ActionResponse::response(format!("The {step}")))
+}

@@ -1,0 +1,249 @@
+//! `hasup secret rotate`: the order, this node's part in it, and the Raft leader's steps.
+//!
+//! [`hasup_ha::operations::secret_rotation`] has the record and decides the steps.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use hasup_base::types::NodeId;
+use hasup_ha::operations::Operation;
+use hasup_ha::operations::ca_rotation::CaRotation;
+use hasup_ha::operations::secret_rotation::{RotatedSecret, SecretRotation, SecretStep};
+use hasup_ha::record::{ClusterSecrets, EventKind, HistoryEvent};
+use hasup_net::tls::{CertificateAuthority, ClusterSecret};
+use hasup_store::tables::{Command, ReplicatedState};
+use tokio::time::{sleep, timeout};
+
+use crate::api::error::{ApiError, ErrorCode};
+use crate::api::response::ActionResponse;
+use crate::api::status::format_unix_time;
+use crate::node::backup::target::reencrypt_settings;
+use crate::node::cluster::ca_rotation::{new_rotation, trusted_cas};
+use crate::node::cluster::errors::{ApiResult, format_error_chain, refusal_error};
+use crate::node::cluster::operations::{require_admission, start_operation, supports_operations};
+use crate::node::cluster::secret::{encrypt_former_secrets, next_secret_step};
+use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT};
+use crate::node::database::password::{AppPasswordSync, seal_application_password};
+
+/// The time for which the command waits for the rotation. It normally takes about ten seconds.
+const ROTATION_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval for noticing a new Raft leader, and for retrying a failed step.
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+
+fn internal_error(error: impl std::error::Error) -> ApiError {
+    ApiError::new(ErrorCode::Internal, format_error_chain(&error))
+}
+
+fn event(cluster: &Cluster, fact: String, step: &str) -> Option<HistoryEvent> {
+    cluster.setting_change_event(EventKind::OptionsChanged, vec![fact], step.to_owned())
+}
+
+/// Replaces the cluster secret and the CA. Responds at the end, or once an `overlap` of the CAs has begun.
+pub(super) async fn order(cluster: &Cluster, overlap: Duration) -> ApiResult {
+    let state = cluster.store.read().await?;
+    if !supports_operations(&state) {
+        return Err(refusal_error(
+            "Replacing the cluster secret needs hasup 0.18.0 on all members. Nothing was changed. Upgrade all nodes first",
+        ));
+    }
+    require_admission(cluster, &state, Operation::SecretRotation)?;
+    if let Some(away) = state.members.values().find(|member| cluster.current_heartbeat_report(member.id).is_none()) {
+        return Err(refusal_error(format!(
+            "{} is unreachable, and every member must take part. Nothing was changed. Start it, or remove it if it is lost",
+            away.name
+        )));
+    }
+    // The initial password of the application is derived from the secret, and must outlast it.
+    reencrypt_trust(cluster).await?;
+    let keyring = cluster.secret.keyring().rotated(ClusterSecret::generate().map_err(internal_error)?);
+    let (id, former) = (keyring.current.id(), encrypt_former_secrets(&keyring).map_err(internal_error)?);
+    let start = |state: &ReplicatedState| {
+        if state.record::<RotatedSecret>()?.is_some_and(|latest| latest.id != keyring.former[0].id()) {
+            return Err(refusal_error("The cluster secret has just been replaced. Nothing was changed"));
+        }
+        let rotation = SecretRotation {
+            using: BTreeSet::new(),
+            is_reencrypted: false,
+            old_ca: trusted_cas(state).first().cloned().unwrap_or_default(),
+            overlap_seconds: overlap.as_secs(),
+        };
+        let sealed = seal_for_members(&keyring.current, state)?;
+        let record = RotatedSecret { id: id.clone(), sealed, former: former.clone(), rotation: Some(rotation) };
+        Ok(Command::set_record(state, Some(&record)))
+    };
+    let fact = format!("an operator ordered it on {}", cluster.local_node.name);
+    start_operation(
+        cluster,
+        Operation::SecretRotation,
+        event(cluster, fact, "the cluster secret is being replaced"),
+        start,
+    )
+    .await?;
+    let overlap_end = timeout(ROTATION_TIMEOUT, wait_for_end_or_overlap(cluster, &id)).await.map_err(|_| {
+        let text = "The cluster secret is not fully replaced yet. The cluster continues with that; `hasup status` shows what \
+                    it waits for";
+        ApiError::new(ErrorCode::Unknown, text)
+    })??;
+    Ok(ActionResponse::response(describe_result(cluster, overlap_end)))
+}
+
+/// Waits until the rotation to the secret `id` has ended, or all members have the new CA during an overlap. Returns the
+/// end of that overlap.
+async fn wait_for_end_or_overlap(cluster: &Cluster, id: &str) -> Result<Option<u64>, ApiError> {
+    loop {
+        let state = cluster.store.state();
+        match (state.record::<RotatedSecret>()?.filter(|it| it.id == id), state.record::<CaRotation>()?) {
+            (Some(RotatedSecret { rotation: None, .. }), _) => return Ok(None),
+            (Some(_), Some(ca))
+                if ca.overlap_ends_at > 0 && state.members.keys().all(|node| ca.trusting.contains(node)) =>
+            {
+                return Ok(Some(ca.overlap_ends_at));
+            }
+            _ => sleep(POLL_INTERVAL).await,
+        }
+    }
+}
+
+fn describe_result(cluster: &Cluster, overlap_end: Option<u64>) -> String {
+    let (directory, ca_file) = (cluster.local_node.data_dir.display(), cluster.local_node.ca_file.display());
+    let ca = match overlap_end.map(format_unix_time) {
+        Some(end) => format!(
+            "The old CA is trusted until {end}, and until then a removed machine can pose as a member. Give clients \
+             {ca_file}, then run `hasup ca rotate --finish`."
+        ),
+        None => format!("The CA is replaced too. Clients with a copy of it need the new {ca_file}."),
+    };
+    let password = cluster.wording("the application's password (`hasup password` changes it), ", "");
+    format!(
+        "The cluster secret is replaced. Join tokens and sessions of the web UI have ended. Programs with a copy of \
+         api.token or metrics.token need the new one from {directory}.\n{ca}\nA removed machine still knows its own data, \
+         {password}Consul's tokens, the credentials of backups and notifications, and root.key. `hasup manual \
+         certificates` says how to change them"
+    )
+}
+
+fn seal_for_members(secret: &ClusterSecret, state: &ReplicatedState) -> Result<BTreeMap<NodeId, Vec<u8>>, ApiError> {
+    state.members.values().map(|it| Ok((it.id, secret.seal_for(it.pulse_key).map_err(internal_error)?))).collect()
+}
+
+/// Stores the CA's key and the application's password, encrypted with the current secret.
+async fn reencrypt_trust(cluster: &Cluster) -> Result<(), ApiError> {
+    let command = |state: &ReplicatedState| {
+        let (keyring, old) = (cluster.secret.keyring(), state.trust.as_ref());
+        let old =
+            old.ok_or_else(|| refusal_error("The cluster has no certificate authority yet. Try again shortly"))?;
+        let ca = CertificateAuthority::open(old, &keyring).and_then(|ca| ca.to_encrypted_record(&keyring.current));
+        let trust = ClusterSecrets {
+            sealed_ca_key: ca.map_err(internal_error)?.sealed_ca_key,
+            sealed_password: seal_application_password(old, &keyring).map_err(internal_error)?,
+            ..ClusterSecrets::clone(old)
+        };
+        Ok((Command::SetTrust { expected: old.index, trust }, None, ()))
+    };
+    // The earlier storage format would omit the password.
+    hasup_base::codec::switch_to_format_2();
+    cluster.store.read_modify_write(command, STORE_WRITE_TIMEOUT).await
+}
+
+/// Keeps this node's secret equal to the store's, and takes its part in rotations. Runs until the node stops.
+pub(crate) async fn follow_record(cluster: Arc<Cluster>, passwords: Arc<AppPasswordSync>) {
+    let (mut records, mut logged) = (cluster.store.records(), None);
+    loop {
+        let state = Arc::clone(&records.borrow_and_update().state);
+        let mut is_settled = true;
+        // The status reports a record that cannot be read.
+        if let Ok(Some(record)) = state.record::<RotatedSecret>() {
+            let problem = advance(&cluster, &passwords, &state, &record).await.err().map(|error| error.message);
+            if let Some(problem) = problem.as_ref().filter(|problem| logged.as_ref() != Some(*problem)) {
+                tracing::warn!("could not continue replacing the cluster secret, retrying: {problem}");
+            }
+            is_settled = problem.is_none() && record.rotation.is_none();
+            logged = problem;
+        }
+        let indexes =
+            |state: &ReplicatedState| (state.record_index::<RotatedSecret>(), state.record_index::<CaRotation>());
+        let known = indexes(&state);
+        drop(state);
+        let changed = async { records.wait_for(|applied| indexes(&applied.state) != known).await.map(drop) };
+        tokio::select! {
+            changed = changed => if changed.is_err() { return },
+            () = sleep(RETRY_INTERVAL), if !is_settled => {}
+        }
+    }
+}
+
+async fn advance(
+    cluster: &Arc<Cluster>,
+    passwords: &Arc<AppPasswordSync>,
+    state: &ReplicatedState,
+    record: &RotatedSecret,
+) -> Result<(), ApiError> {
+    let me = cluster.local_node.me;
+    let Some(keyring) = cluster.secret.keyring_in(record, me).map_err(internal_error)? else { return Ok(()) };
+    if keyring != *cluster.secret.keyring() {
+        let node = Arc::clone(cluster);
+        let installed = tokio::task::spawn_blocking(move || node.secret.install(keyring)).await;
+        installed.map_err(internal_error)?.map_err(internal_error)?;
+        tracing::info!("this node uses the new cluster secret");
+    }
+    let Some(rotation) = record.rotation.as_ref().filter(|_| state.members.contains_key(&me)) else { return Ok(()) };
+    if !rotation.using.contains(&me) {
+        passwords.apply_replication_password().await.map_err(internal_error)?;
+        return update(cluster, record, None, |it| it.rotation.iter_mut().for_each(|it| _ = it.using.insert(me))).await;
+    }
+    let is_leader = cluster.store.leadership().borrow().is_leader;
+    match next_secret_step(record, state).filter(|_| is_leader) {
+        None | Some(SecretStep::WaitFor(_) | SecretStep::WaitForCa) => Ok(()),
+        Some(SecretStep::SealFor(_)) => {
+            let sealed = seal_for_members(&cluster.secret.current(), state)?;
+            update(cluster, record, None, |it| it.sealed.clone_from(&sealed)).await
+        }
+        Some(SecretStep::Reencrypt) => {
+            revoke_join_tokens(cluster, state).await?;
+            reencrypt_trust(cluster).await?;
+            reencrypt_settings(cluster).await?;
+            update(cluster, record, None, |it| it.rotation.iter_mut().for_each(|it| it.is_reencrypted = true)).await
+        }
+        Some(SecretStep::RotateCa) => {
+            let ca = new_rotation(cluster, Duration::from_secs(rotation.overlap_seconds))?;
+            // A former leader's write fails, as the record has changed since its state.
+            cluster.store.write(Command::set_record(state, Some(&ca)), None, STORE_WRITE_TIMEOUT).await?;
+            Ok(())
+        }
+        Some(SecretStep::Finish) => {
+            // Until now, the old CA's key could create tokens.
+            revoke_join_tokens(cluster, state).await?;
+            let fact = "every member uses the new secret and the new CA".to_owned();
+            update(cluster, record, event(cluster, fact, "the cluster secret is replaced"), |it| it.rotation = None)
+                .await
+        }
+    }
+}
+
+/// Applies `change` to the record, unless the rotation of `known` has ended.
+async fn update(
+    cluster: &Cluster,
+    known: &RotatedSecret,
+    event: Option<HistoryEvent>,
+    change: impl Fn(&mut RotatedSecret),
+) -> Result<(), ApiError> {
+    let checked = |stored: Option<RotatedSecret>| {
+        let running = stored.filter(|it| it.id == known.id && it.rotation.is_some());
+        let mut record = running.ok_or_else(|| refusal_error("That rotation has ended"))?;
+        change(&mut record);
+        Ok(Some(record))
+    };
+    match cluster.update_record(checked, event).await {
+        Err(error) if error.code == ErrorCode::Refused => Ok(()),
+        written => written,
+    }
+}
+
+async fn revoke_join_tokens(cluster: &Cluster, state: &ReplicatedState) -> Result<(), ApiError> {
+    for token in state.tokens.values() {
+        cluster.store.write(Command::RevokeToken { id: token.id.clone() }, None, STORE_WRITE_TIMEOUT).await?;
+    }
+    Ok(())
+}
