@@ -143,7 +143,8 @@ fn rotation_keeps_the_pool_backups_and_replication_by_password_working() {
          {1}/initdb -N -D .
          openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=theirs -keyout server.key -out server.crt
          echo ssl = on >>postgresql.conf
-         echo ssl_ca_file = server.crt >>postgresql.conf
+         cp server.crt theirs
+         echo ssl_ca_file = theirs >>postgresql.conf
          echo host all all 127.0.0.0/8 scram-sha-256 >pg_hba.conf
          echo local all all peer >>pg_hba.conf'",
         pgdata.display(),

@@ -120,11 +120,18 @@ async fn serve_tls_connection(
     match timeout(TLS_HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
         Ok(Ok(stream)) => serve_connection(stream, client, may_write, consul, stop).await,
         // Log the reason, as the client only learns that its certificate is unknown.
-        Ok(Err(error)) if error.to_string().contains("certificate") => {
+        Ok(Err(error)) if is_certificate_error(&error) => {
             tracing::info!(%from, "a client's certificate was rejected: {}", crate::explain_certificate_error(&error));
         }
         _ => tracing::debug!(%from, "TLS handshake failed"),
     }
+}
+
+fn is_certificate_error(error: &std::io::Error) -> bool {
+    matches!(
+        error.get_ref().and_then(|inner| inner.downcast_ref()),
+        Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented)
+    )
 }
 
 async fn serve_connection<S>(

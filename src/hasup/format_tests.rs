@@ -183,7 +183,6 @@ fn texts_that_other_releases_depend_on_are_unchanged() {
         "notify.receivers",
         "notify.failures",
         "notify.queue",
-        "ca.rotation",
     ];
     assert_literals_unchanged(env!("CARGO_MANIFEST_DIR"), &literals);
 }

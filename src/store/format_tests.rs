@@ -44,6 +44,8 @@ fn formats_are_unchanged() {
 #[test]
 fn texts_that_other_releases_depend_on_are_unchanged() {
     let literals = [
+        "ca.rotation",
+        "cluster_secret",
         r"HASUPSS\x01",
         "former",
         "former_addresses",

@@ -292,7 +292,8 @@ fn waiter_of(change: LogChange) -> Option<SyncWaiter> {
 pub(super) fn open_sled(config: &sled::Config) -> io::Result<sled::Db> {
     for _ in 0..LOCK_ATTEMPTS {
         match config.open() {
-            Err(error) if error.to_string().contains("could not acquire lock") => std::thread::sleep(LOCK_RETRY_DELAY),
+            // sled gives a lock that is taken this kind, which no error of the operating system has.
+            Err(sled::Error::Io(error)) if error.kind() == io::ErrorKind::Other => std::thread::sleep(LOCK_RETRY_DELAY),
             opened => return opened.map_err(io::Error::from),
         }
     }

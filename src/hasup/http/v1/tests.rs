@@ -321,7 +321,7 @@ async fn exactly_the_operations_tagged_for_the_admin_socket_refuse_the_token() {
     let mut tagged = described_operations();
     tagged.retain(|_, operation| operation["tags"][0] == ADMIN_SOCKET_TAG);
     assert_eq!(refused, tagged.into_keys().collect());
-    assert_eq!(refused.len(), 18);
+    assert_eq!(refused.len(), 19);
 }
 
 #[tokio::test]

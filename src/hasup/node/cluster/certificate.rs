@@ -40,9 +40,12 @@ pub(crate) async fn run_certificate_renewal(cluster: Arc<Cluster>, on_activation
     loop {
         // Use a blocking thread, as the disk may hang.
         let (checked, listener, since) = (Arc::clone(&cluster), Arc::clone(&on_activation), unbegun_since);
+        // A change during the check must cause another one.
+        let state = cluster.store.state();
+        let known = relevant_indexes(&state);
         let looked = tokio::task::spawn_blocking(move || {
             let mut since = since;
-            (check_and_renew_certificate(&checked, &*listener, &mut since), since)
+            (check_and_renew_certificate(&checked, state, &*listener, &mut since), since)
         });
         let Ok((looked, since)) = looked.await else { return };
         unbegun_since = since;
@@ -68,15 +71,7 @@ pub(crate) async fn run_certificate_renewal(cluster: Arc<Cluster>, on_activation
             tracing::warn!("{problem}");
         }
         told = problem;
-        let indexes = |state: &ReplicatedState| {
-            (
-                state.trust.as_ref().map_or(0, |trust| trust.index),
-                state.members_index,
-                state.record_index::<RetiredCasRecord>(),
-            )
-        };
-        let known = indexes(&cluster.store.state());
-        let changed = async { states.wait_for(|applied| indexes(&applied.state) != known).await.map(drop) };
+        let changed = async { states.wait_for(|applied| relevant_indexes(&applied.state) != known).await.map(drop) };
         tokio::select! {
             changed = changed => if changed.is_err() { return },
             // An explicit reload logs the problem again.
@@ -84,6 +79,11 @@ pub(crate) async fn run_certificate_renewal(cluster: Arc<Cluster>, on_activation
             () = tokio::time::sleep(look_again) => {}
         }
     }
+}
+
+/// Returns the log indexes of the records on which the certificate depends.
+fn relevant_indexes(state: &ReplicatedState) -> [u64; 3] {
+    [state.trust.as_ref().map_or(0, |trust| trust.index), state.members_index, state.record_index::<RetiredCasRecord>()]
 }
 
 /// Returns another member whose name or addresses include `host`. Returns `None` if there is none, or if `host` is a
@@ -144,10 +144,10 @@ enum CertificateCheck {
 /// see [`is_renewal_due_by_dates`].
 fn check_and_renew_certificate(
     cluster: &Cluster,
+    state: Arc<ReplicatedState>,
     on_activation: &CertificateActivationCallback,
     unbegun_since: &mut Option<BootTime>,
 ) -> Result<CertificateCheck, TlsError> {
-    let state = cluster.store.state();
     cluster.network.tls.set_retired_cas(&retired_cas(&state))?;
     let nothing = CertificateCheck::Current { refused: Vec::new() };
     let Some(trust) = state.trust.as_ref() else { return Ok(nothing) };
