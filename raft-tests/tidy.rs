@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 /// The top-level modules of the `hasup` crate, lowest first. A module may use only those before it. Cargo enforces the
 /// same between crates.
-const LAYERS: &[&str] = &["telemetry", "api", "restore", "node", "http", "daemon", "cli", "main", "format_tests"];
+const LAYERS: &[&str] = &["telemetry", "node", "http", "daemon", "cli", "main", "format_tests"];
 
 /// The groups of `src/hasup/node`, from the lowest to the highest.
 const NODE_GROUPS: &[&str] =

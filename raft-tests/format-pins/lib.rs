@@ -26,10 +26,9 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use hasup_base::codec::{EncodingFormat, decode_from_non_member, encode_as};
+use sample::CoveredTypes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-
-use sample::CoveredTypes;
 
 const COMPATIBILITY_RULES: &str = "\
 Other releases read these bytes, from disk and during a rolling upgrade.

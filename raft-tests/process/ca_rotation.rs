@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use hasup::api::status::format_unix_time;
+use hasup_api::status::format_unix_time;
 use hasup_base::sys::clock::wall_now;
 use raft_tests::program::{acquire_test_slot, namespace_skip_reason, skip};
 use raft_tests::require;

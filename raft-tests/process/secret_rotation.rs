@@ -35,7 +35,8 @@ fn open_session(node: &TestNode) -> String {
 /// Returns whether `member` accepts the API token, and whether it accepts the session of the web UI.
 fn accepts(member: &TestNode, token: &str, session: &str) -> [bool; 2] {
     let address = member.api_address();
-    let with_token = HttpRequest::new(&address, "GET /v1/receivers").header("Authorization", &format!("Bearer {token}"));
+    let with_token =
+        HttpRequest::new(&address, "GET /v1/receivers").header("Authorization", &format!("Bearer {token}"));
     let with_session = HttpRequest::new(&address, "POST /ui/data/consul/keys/show?key=a&cas=0&flags=0")
         .header("Hasup-Ui", "action")
         .header("Origin", &format!("http://{address}"))
@@ -70,7 +71,9 @@ fn removed_machine_has_no_rights_once_the_secret_is_replaced() {
     for member in [&one, &two] {
         assert_eq!(accepts(member, &token, &session), [false, false]);
         assert_eq!(accepts(member, &read(&one, "api.token"), &open_session(&one)), [true, true]);
-        member.wait_for_status("the end", |it| it["operations"] == json!([]) && !read(member, "tls/ca.crt").contains(&ca));
+        member.wait_for_status("the end", |it| {
+            it["operations"] == json!([]) && !read(member, "tls/ca.crt").contains(&ca)
+        });
         assert_eq!(read(member, "postgres/app.password"), password);
     }
 
@@ -163,7 +166,8 @@ fn rotation_keeps_the_pool_backups_and_replication_by_password_working() {
         psql
     };
     let mut session = psql(&nodes[1]).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
-    let (mut input, mut output) = (session.stdin.take().unwrap(), BufReader::new(session.stdout.take().unwrap()).lines());
+    let (mut input, mut output) =
+        (session.stdin.take().unwrap(), BufReader::new(session.stdout.take().unwrap()).lines());
     let mut query = || {
         writeln!(input, "select 1;").unwrap();
         output.next().expect("psql has exited after an error").unwrap()

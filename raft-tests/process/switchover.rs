@@ -6,7 +6,7 @@ use std::io::Write;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use hasup::api::status::format_unix_time;
+use hasup_api::status::format_unix_time;
 use hasup_base::sys::clock::wall_now;
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hasup::api::status::format_unix_time;
+use hasup_api::status::format_unix_time;
 use raft_tests::http::HttpRequest;
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::wait::wait_until;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use hasup::api::status::format_unix_time;
+use hasup_api::status::format_unix_time;
 use hasup_chaos::process;
 use nix::sys::signal::Signal;
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};

@@ -38,7 +38,6 @@ use std::ffi::OsString;
 use std::path::Path;
 
 pub use self::reader::{AgentReadError, AgentReader};
-
 pub use self::validate::AgentConfigValidator;
 pub use self::watch::definition::{AgentWatch, WatchEndpoint};
 

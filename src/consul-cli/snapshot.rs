@@ -2,11 +2,11 @@
 
 mod summary;
 
-use hasup_consul::snapshot::ACCEPT_LOSS_PARAMETER;
-
 use std::fs::File;
 use std::io::Write;
 use std::path::Path;
+
+use hasup_consul::snapshot::ACCEPT_LOSS_PARAMETER;
 
 use crate::client::{AgentClient, AgentRequest};
 use crate::flags::{Flag, ParsedArgs, bool_flag, number_flag, string_flag};

@@ -39,7 +39,6 @@ use hasup_store::tables::acl::AclTable;
 use hasup_store::tables::catalog::CatalogName;
 use hasup_store::tables::{ReplicatedState, TransactionFailure, TransactionStep};
 use hyper::StatusCode;
-
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 
@@ -80,7 +79,6 @@ pub(crate) use self::tokens::{
 use crate::budget::BudgetClass;
 use crate::go::json::{JsonFieldError, JsonFields};
 use crate::limits;
-
 use crate::records::{decode_record, try_decode_record};
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;

@@ -3,7 +3,6 @@
 //! Exit codes: 0 success, 1 failure, 2 usage error, 3 refused, 4 unknown outcome. `check` uses the monitoring
 //! convention of 0, 1, 2 and 3.
 
-mod agent;
 mod args;
 pub(crate) mod commands;
 mod help;
@@ -15,19 +14,18 @@ mod time_args;
 use std::io::Write;
 use std::process::ExitCode;
 
-pub use agent::validate_agent_config;
 use anyhow::Context;
 pub use args::{Cli, Command, RootFlags};
 use clap::FromArgMatches;
 pub use commands::startup::{Daemon, prepare_daemon, run_daemon};
+use hasup_api::error::ApiError;
 use hasup_base::sys::journal::{self, JournalPriority};
 use hasup_base::types::escape;
 use hasup_chaos::remote::operator;
+pub use hasup_consul_config::validate_agent_config;
 pub use host::agent_dir::redirect_to_agent;
 pub use host::local::{LocalSettings, drop_privileges};
 pub use host::privileges::init_unprivileged_user;
-
-use crate::api::error::ApiError;
 
 /// The error of a failed command-line command. Its variant determines the exit code.
 #[derive(Debug, thiserror::Error)]
@@ -276,9 +274,9 @@ mod tests {
         let refused = CliError::Refused(String::new()).exit_code();
         let usage = CliError::Usage(String::new()).exit_code();
         let failed = CliError::Failed(anyhow::anyhow!("x")).exit_code();
-        let unknown = node(crate::api::error::ErrorCode::Unknown);
+        let unknown = node(hasup_api::error::ErrorCode::Unknown);
         assert_eq!([failed, usage, refused, unknown], [1, 2, 3, 4]);
-        assert_eq!(node(crate::api::error::ErrorCode::Refused), refused);
+        assert_eq!(node(hasup_api::error::ErrorCode::Refused), refused);
     }
 
     #[test]

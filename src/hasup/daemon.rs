@@ -44,7 +44,6 @@ use hasup_net::tls::{NodeCredentials, TlsContext, host_of};
 use hasup_postgres::adopt::{self, AdoptionError, AdoptionPlan};
 use hasup_postgres::config::settings::LOCALHOST;
 use hasup_postgres::config::validate::{RejectedSetting, effective_startup_settings, validate_settings};
-
 use hasup_postgres::guard::{self, GuardOptions, GuardProgram};
 use hasup_postgres::slots::slot_retention_limit_mib;
 use hasup_postgres::{
@@ -552,7 +551,7 @@ async fn serve_api(
     if !listeners.is_empty() {
         api = api.with_ui(web_ui::start_web_ui(config, node, tasks));
     }
-    let api_tls = http::ui::with_ui_certificate(tls.api_server(), &config.ui, tasks);
+    let api_tls = hasup_ui::with_ui_certificate(tls.api_server(), &config.ui, tasks);
     let admin = http::bind_admin_socket(&config.admin_socket()).await.context("open the admin socket")?;
     tasks.spawn("admin socket", http::serve_admin(admin, api.clone(), tasks.stop_token()));
     for listener in listeners {

@@ -1,20 +1,23 @@
 //! Pins the formats of the files in the data directory and of the payloads that daemons exchange.
 
 use format_pins::{FormatPins, assert_literals_unchanged};
+use hasup_api::recovery::AuthenticatedEpochNotice;
+use hasup_api::salvage::SalvageEntryInfo;
 use hasup_backup::schedule::BackupPolicy;
 use hasup_backup::target::{Credentials, Location, TargetMarker};
 use hasup_base::config::Secret;
+use hasup_ha::operations::ca_rotation::CaRotation;
 use hasup_ha::operations::restart::RollingRestart;
+use hasup_ha::operations::secret_rotation::RotatedSecret;
+use hasup_ha::operations::update::UpdateRecord;
 use hasup_notify::receiver::{Channel, MailChannel, MailTls, Receiver, WebhookFormat};
+use hasup_ui::timeline::ObservedTimeline;
 
-use crate::api::recovery::AuthenticatedEpochNotice;
-use crate::api::salvage::SalvageEntryInfo;
 use crate::daemon::identity::SavedNodeIdentity;
 use crate::daemon::init_request::{InitFailure, InitRequest};
 use crate::daemon::last_exit::LastExit;
 use crate::daemon::prepared_restore::RestoreJournal;
 use crate::http::client::member_cache::MemberCache;
-use crate::http::ui::timeline::ObservedTimeline;
 use crate::node::backup::files::RecoveryKeyIds;
 use crate::node::backup::keys::KeysFailure;
 use crate::node::backup::records::{BackupResults, BackupSettings, CatalogRecord};
@@ -46,9 +49,6 @@ use crate::node::recovery::single_node::{EpochStart, PendingRecovery};
 use crate::node::recovery::store_repair::PendingStoreRepair;
 use crate::node::recovery::unreplicated::UnreplicatedWrites;
 use crate::node::status::host_events::AliveMarker;
-use hasup_ha::operations::ca_rotation::CaRotation;
-use hasup_ha::operations::secret_rotation::RotatedSecret;
-use hasup_ha::operations::update::UpdateRecord;
 
 /// Returns settings and credentials for each kind of target. Their enums are tagged internally, and cannot be sampled.
 fn backup_settings() -> [(BackupSettings, Credentials); 3] {

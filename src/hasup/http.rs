@@ -11,18 +11,17 @@ mod access;
 mod amp;
 mod balancer;
 pub mod client;
-mod connection_limit;
 mod errors;
 mod extract;
 #[cfg(test)]
 mod fixture;
 mod metrics;
 mod openapi;
-mod query;
 mod retry_after;
 mod route_table;
 mod server;
-pub mod ui;
+#[cfg(test)]
+mod ui_tests;
 mod v1;
 
 use std::sync::Arc;
@@ -32,14 +31,15 @@ use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderName, HeaderValue, Response};
 use axum::middleware::map_response_with_state;
+use hasup_api::handle::NodeHandle;
 use hasup_base::role::Role;
 use hasup_ha::state::NodeState;
 use hasup_store::Store;
+use hasup_ui::WebUi;
 pub use server::{ServeError, bind_admin_socket, serve_admin, serve_balancers, serve_tcp};
 use tokio::sync::Semaphore;
 
 use self::route_table::{RouteTable, UNAUTHENTICATED_REQUESTS_MAX};
-use crate::node::admin::handle::NodeHandle;
 
 const MINORITY_HEADER: HeaderName = HeaderName::from_static("hasup-minority");
 
@@ -53,7 +53,7 @@ pub struct Api {
     /// Limits the requests of callers without the API token, over all listeners.
     open_requests: Arc<Semaphore>,
     /// The web UI, or `None` on a server of `hasup agent`, which has no API port.
-    ui: Option<Arc<ui::WebUi>>,
+    ui: Option<Arc<WebUi>>,
 }
 
 impl Api {
@@ -66,14 +66,14 @@ impl Api {
 
     /// Returns this API with `ui` at `/ui/`.
     #[must_use]
-    pub fn with_ui(self, ui: ui::WebUi) -> Self {
+    pub fn with_ui(self, ui: WebUi) -> Self {
         Self { ui: Some(Arc::new(ui)), ..self }
     }
 
     fn router(&self) -> Router {
         route_table()
             .into_router(self)
-            .merge(ui::router(self))
+            .merge(self.ui.clone().map(hasup_ui::router).unwrap_or_default())
             .layer(map_response_with_state(self.clone(), add_minority_header))
     }
 

@@ -7,10 +7,7 @@
 // Unit tests write fixtures and spawn processes freely; the bans apply to shipped code, which is linted without `test`.
 #![cfg_attr(test, allow(clippy::disallowed_methods))]
 
-pub mod api;
 pub mod telemetry;
-
-mod restore;
 
 pub mod node;
 

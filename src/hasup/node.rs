@@ -48,6 +48,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
+use hasup_api::credentials::ApiKeys;
+use hasup_api::handle::NodeHandle;
+use hasup_api::status::Status;
 use hasup_base::config::{ConsulConfig, LocalPortsConfig};
 use hasup_base::role::Role;
 use hasup_base::sys::clock::boot_now;
@@ -71,13 +74,13 @@ use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
 use self::admin::ApiRequestDispatcher;
-use self::admin::handle::NodeHandle;
 use self::admin::peer_requests::PeerDispatcher;
 use self::admin::planned_switchover::SwitchoverScheduler;
 use self::admin::restart::RollingRestarter;
 use self::admin::updates::UpdateCoordinator;
 use self::backup::BackupParts;
 use self::cluster::leader_link::PeerTransport;
+pub(crate) use self::cluster::peer_service::FIRST_NODE_PRIORITY;
 use self::cluster::peer_service::PeerRequestHandler;
 use self::cluster::persistent_state::PersistentStateFile;
 use self::cluster::secret::NodeSecret;
@@ -94,16 +97,12 @@ use self::links::relay::LocalRelayPorts;
 use self::links::servers::ServerGroup;
 use self::links::{LinkParts, LinkSettings};
 use self::recovery::RecoveryParts;
+pub use self::recovery::epoch::EpochProbeHandle;
 use self::recovery::epoch::StartupEpochProbe;
 pub(crate) use self::recovery::store_repair::SALVAGED_STORE_PREFIX;
 use self::status::checks::HealthChecks;
 use self::status::disk::MachineMonitor;
 use self::status::publish::StatusPublisher;
-use crate::api::credentials::ApiKeys;
-use crate::api::status::Status;
-
-pub(crate) use self::cluster::peer_service::FIRST_NODE_PRIORITY;
-pub use self::recovery::epoch::EpochProbeHandle;
 
 /// The delay before a requested daemon restart, so that the API response can be sent first.
 const RESTART_RESPONSE_DELAY: Duration = Duration::from_millis(300);

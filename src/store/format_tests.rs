@@ -64,6 +64,8 @@ fn texts_that_other_releases_depend_on_are_unchanged() {
         "purged",
         "node",
         "snapshot-",
+        "ca.rotation",
+        "cluster_secret",
     ];
     assert_literals_unchanged(env!("CARGO_MANIFEST_DIR"), &literals);
 }

@@ -15,7 +15,6 @@ use super::rules::AccessLevel;
 use super::{acl_not_found, content_hash, templated_policies};
 use crate::Consul;
 use crate::acl;
-
 use crate::go::quoted;
 use crate::read;
 use crate::records::{decode_record, encode_record};

@@ -24,7 +24,6 @@ use hyper::client::conn::http2::{Builder, SendRequest};
 use hyper::{Method, Request as HttpRequest};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use parking_lot::Mutex;
-
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::lookup_host;
 use tokio::sync::{Notify, watch};

@@ -3,7 +3,6 @@
 mod client;
 mod frontend;
 mod node_id;
-mod options;
 mod reload;
 mod server;
 mod standalone;
@@ -18,13 +17,12 @@ use hasup_base::codec;
 use hasup_base::mutation::Mutations;
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::types::NodeId;
-
+use hasup_consul_config::{AgentOptions, AgentRole};
 use hasup_store::SingleNodeTransport;
 use hasup_store::raft::state_machine::StateMachine;
 use hasup_store::raft::{CompactionPolicy, Consensus, MemoryLog, RaftParts, RaftTiming};
 
 use self::frontend::Frontend;
-pub use self::options::{AgentOptions, AgentRole, ClusterSettings, UNIX_SOCKET_PREFIX};
 pub use self::reload::OptionsReader;
 pub(crate) use self::server::directory::{ServerDirectory, StagedImport};
 use super::lock::{DaemonLock, LockError};

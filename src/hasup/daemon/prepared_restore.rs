@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::{fs, io};
 
 use anyhow::Context;
+use hasup_api::restored::RestoreOrigin;
 use hasup_backup::keys::KeysBackup;
 use hasup_base::config::ClusterPostgresConfig;
 use hasup_base::sys::fs::write_durably;
@@ -17,7 +18,6 @@ use hasup_store::tables::restore_hold::RestoreHold;
 use hasup_store::tables::{Command, ReplicatedState};
 use serde::{Deserialize, Serialize};
 
-use crate::api::restored::RestoreOrigin;
 use crate::node::backup::keys::restore_commands;
 use crate::node::backup::restored_cluster::RestoredCluster;
 use crate::node::cluster::receivers::Receivers;

@@ -2,8 +2,8 @@
 
 use hasup_base::config::{Address, NodeConfig};
 use hasup_base::sys::tasks::Tasks;
+use hasup_ui::{TimelineRecorder, WebUi, WebUiSetup};
 
-use crate::http::ui::{TimelineRecorder, WebUi, WebUiSetup};
 use crate::node::Node;
 
 /// Creates the web UI of `node`, and starts recording the history for its plots.
@@ -14,6 +14,8 @@ pub(super) fn start_web_ui(config: &NodeConfig, node: &Node, tasks: &Tasks) -> W
     let api = api.unwrap_or_else(|| Address { host: config.host.clone(), port: config.api.port });
     let address = config.ui.address.clone().unwrap_or(api);
     WebUi::new(WebUiSetup {
+        handle: node.handle(),
+        store: node.store(),
         keys: node.api_keys(),
         is_plaintext: address.host.is_loopback() && config.ui.certificate.is_none(),
         host_names: super::certificate_hosts(config),

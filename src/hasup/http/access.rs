@@ -3,14 +3,13 @@
 use axum::http::{Extensions, HeaderMap, Request, header};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use hasup_api::backup::BackupRequest;
+use hasup_api::credentials::ApiKeys;
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::request::NodeRequest;
 use hasup_base::config::Secret;
 use subtle::ConstantTimeEq;
 use tokio::sync::watch;
-
-use crate::api::backup::BackupRequest;
-use crate::api::credentials::ApiKeys;
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::request::NodeRequest;
 
 /// The origin of an API connection, which determines its access rights.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

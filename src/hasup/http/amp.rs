@@ -5,19 +5,20 @@
 use axum::Json;
 use axum::extract::{FromRequest, Request, State};
 use axum::response::{IntoResponse, Response};
+use hasup_api::error::ApiError;
+use hasup_api::error::bad_request;
+use hasup_api::query::QueryParams;
+use hasup_api::request::{DEFAULT_TERMINATED_THRESHOLD, NodeRequest};
 use hasup_base::sys::clock::boot_now;
 use serde_json::Value;
 use utoipa_axum::routes;
 
 use super::Api;
 use super::balancer::own_amp_state;
-use super::errors::{bad_request, error_with_retry_after};
+use super::errors::error_with_retry_after;
 use super::extract::{LimitedBody, NodeClient, parse_mode};
 use super::openapi::BALANCER_TAG;
-use super::query::QueryParams;
 use super::route_table::RouteTable;
-use crate::api::error::ApiError;
-use crate::api::request::{DEFAULT_TERMINATED_THRESHOLD, NodeRequest};
 
 pub(super) fn register(table: &mut RouteTable) {
     table.add_plain(routes!(set_amp_state));
@@ -130,6 +131,10 @@ mod tests {
     use axum::Extension;
     use axum::body::Body;
     use axum::http::{Request, StatusCode};
+    use hasup_api::error::ErrorCode;
+    use hasup_api::handle::NodeHandle;
+    use hasup_api::response::ActionResponse;
+    use hasup_api::status::Status;
     use hasup_base::types::NodeMode;
     use http_body_util::BodyExt;
     use hyper::service::Service;
@@ -137,12 +142,8 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::api::error::ErrorCode;
-    use crate::api::response::ActionResponse;
-    use crate::api::status::Status;
     use crate::http::access::CallerOrigin;
     use crate::http::{ApiCredentials, fixture};
-    use crate::node::admin::handle::NodeHandle;
 
     const HA_STATE_PATH: &str = "/v1/server/ha/state";
     const HA_PRIORITY_PATH: &str = "/v1/server/ha/priority";

@@ -10,6 +10,8 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, Method, Response, StatusCode, header};
 use axum::routing::{MethodFilter, MethodRouter, on};
+use hasup_api::query::QueryParams;
+use hasup_api::status::Status;
 use hasup_base::config::Address;
 use hasup_base::role::RoleState;
 use hasup_base::sys::clock;
@@ -25,10 +27,8 @@ use utoipa::openapi::{Content, HttpMethod, Object, Paths, Required, ResponseBuil
 use super::Api;
 use super::access::Access;
 use super::openapi::BALANCER_TAG;
-use super::query::QueryParams;
 use super::retry_after::{has_no_active_node, retry_after};
 use super::route_table::RouteTable;
-use crate::api::status::Status;
 
 /// Maximum age of the published status for `/liveness` to succeed. Equals the heartbeat interval of the node's checks.
 const LIVENESS_MAX_STATUS_AGE: Duration = Duration::from_secs(15);
@@ -402,6 +402,8 @@ mod tests {
     use std::sync::Arc;
 
     use axum::http::Request;
+    use hasup_api::handle::NodeHandle;
+    use hasup_api::status::{NodeStatus, RaftRole};
     use hasup_base::role::RoleKind;
     use hasup_base::types::NodeId;
     use hasup_ha::record::MemberKind;
@@ -411,9 +413,7 @@ mod tests {
     use tokio::sync::watch;
 
     use super::*;
-    use crate::api::status::{NodeStatus, RaftRole};
     use crate::http::{ApiCredentials, fixture};
-    use crate::node::admin::handle::NodeHandle;
 
     /// Returns the status of a node in `state` whose PostgreSQL behaves as expected for that state.
     fn status_in_state(state: NodeState) -> Status {

@@ -9,6 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::request::ApiRequest;
+use hasup_api::response::ApiResponse;
+use hasup_api::status::Status;
+use hasup_api::ui::{UiLink, UiLinkBody};
 use hasup_base::config::{Address, Secret};
 use hasup_base::sys::unprivileged;
 use hasup_transport::Stream;
@@ -22,11 +27,6 @@ use tokio::net::{TcpStream, UnixStream, lookup_host};
 use tokio::time::{Instant, timeout, timeout_at};
 
 use self::encoding::{EncodedRequest, decode_response, encode_request};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::request::ApiRequest;
-use crate::api::response::ApiResponse;
-use crate::api::status::Status;
-use crate::api::ui::{UiLink, UiLinkBody};
 
 /// Timeout for connecting to one node before the client tries the next.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);

@@ -1,20 +1,13 @@
 //! The conversion of API errors to HTTP responses, and the errors that several handlers share.
 
 use axum::Json;
-use axum::http::{Method, StatusCode, Uri, header};
+use axum::http::{Method, Uri, header};
 use axum::response::{IntoResponse, Response};
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::ApiResponse;
 
 use super::Api;
 use super::retry_after::retry_after;
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::ApiResponse;
-
-impl IntoResponse for ApiError {
-    fn into_response(self) -> Response {
-        let status = StatusCode::from_u16(self.code.http_status()).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        (status, Json(self)).into_response()
-    }
-}
 
 /// Converts an error to a response, adding `Retry-After` if the error is retryable.
 pub(super) fn error_with_retry_after(api: &Api, error: ApiError) -> Response {
@@ -32,11 +25,6 @@ pub(super) fn json_or_error(api: &Api, outcome: Result<ApiResponse, ApiError>) -
         Ok(response) => Json(response).into_response(),
         Err(error) => error_with_retry_after(api, error),
     }
-}
-
-/// Returns the error for a malformed request. `problem` is a clause that says what is wrong.
-pub(super) fn bad_request(problem: &str) -> ApiError {
-    ApiError::new(ErrorCode::BadRequest, format!("Bad request: {problem}. Nothing was done. Correct it"))
 }
 
 /// Handles a request for an unknown path, or with a method that its path does not support.

@@ -13,17 +13,18 @@ use axum::extract::{FromRequest, FromRequestParts, Request};
 use axum::http::Uri;
 use axum::http::request::Parts;
 use axum::response::Response;
+use hasup_api::error::bad_request;
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::query::QueryParams;
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
 use hasup_base::types::{NodeMode, percent};
 use serde::de::DeserializeOwned;
 use tokio::time::timeout;
 
 use super::Api;
 use super::access::{Access, CallerOrigin, authorize_node_request};
-use super::errors::{bad_request, json_or_error};
-use super::query::QueryParams;
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
+use super::errors::json_or_error;
 
 /// Maximum size of a request body: the largest store value plus its encoding overhead.
 const BODY_BYTES_MAX: usize = 1024 * 1024;
@@ -130,14 +131,6 @@ impl ResourceName {
     pub(super) fn decode(encoded: &str) -> Result<Self, ApiError> {
         let name = percent::decode(encoded).map(Self);
         name.ok_or_else(|| bad_request("the path is not valid UTF-8 or contains an invalid escape"))
-    }
-}
-
-impl<S: Sync> FromRequestParts<S> for QueryParams {
-    type Rejection = Infallible;
-
-    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
-        Ok(Self::parse(parts.uri.query().unwrap_or_default()))
     }
 }
 

@@ -6,6 +6,11 @@ use std::sync::Arc;
 use axum::Router;
 use axum::body::Body;
 use axum::http::{Request, Response};
+use hasup_api::connection_limit::ConnectionTracker;
+use hasup_api::handle::NodeHandle;
+use hasup_api::request::NodeRequest;
+use hasup_api::response::{ActionResponse, ApiResponse};
+use hasup_api::status::Status;
 use hasup_base::role::Role;
 use hasup_base::types::NodeId;
 use hasup_store::raft::{Consensus, RaftTiming};
@@ -18,12 +23,7 @@ use tempfile::TempDir;
 use tokio::sync::{mpsc, watch};
 
 use super::access::CallerOrigin;
-use super::connection_limit::ConnectionTracker;
 use super::{Api, ApiCredentials};
-use crate::api::request::NodeRequest;
-use crate::api::response::{ActionResponse, ApiResponse};
-use crate::api::status::Status;
-use crate::node::admin::handle::NodeHandle;
 
 /// Returns a test API and the temporary directory of its store.
 pub(super) async fn api(handle: NodeHandle, access: ApiCredentials) -> (Api, TempDir) {

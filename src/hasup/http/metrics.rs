@@ -3,6 +3,11 @@
 use axum::extract::State;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::pool::PoolState;
+use hasup_api::progress::ProgressStatus;
+use hasup_api::status::{DiskUsage, Status};
+use hasup_api::verdict::{all_problems, evaluate_status};
 use hasup_base::sys::clock;
 use hasup_base::types::BootTime;
 use hasup_files::{DirectoryRole, DirectoryStatus};
@@ -17,11 +22,6 @@ use utoipa_axum::routes;
 use super::Api;
 use super::access::Access;
 use super::route_table::RouteTable;
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::pool::PoolState;
-use crate::api::progress::ProgressStatus;
-use crate::api::status::{DiskUsage, Status};
-use crate::api::verdict::{all_problems, evaluate_status};
 
 pub(super) fn register(table: &mut RouteTable) {
     table.add_plain(routes!(get_metrics)).allow(Access::Read);

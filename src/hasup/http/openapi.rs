@@ -6,6 +6,7 @@ mod tests;
 use std::sync::LazyLock;
 
 use axum::Json;
+use hasup_api::error::{ApiError, ErrorCode};
 use utoipa::ToSchema;
 use utoipa::openapi::path::Operation;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityRequirement, SecurityScheme};
@@ -17,7 +18,6 @@ use utoipa_axum::routes;
 
 use super::access::Access;
 use super::route_table::RouteTable;
-use crate::api::error::{ApiError, ErrorCode};
 
 /// The tag of the operations that are refused over TCP.
 pub(super) const ADMIN_SOCKET_TAG: &str = "admin-socket";

@@ -1,9 +1,8 @@
 //! The `Retry-After` header, sent if no node is active or a request should be retried later.
 
 use axum::http::HeaderValue;
+use hasup_api::status::Status;
 use hasup_ha::state::NodeState;
-
-use crate::api::status::Status;
 
 /// The time that a failover takes in addition to the lease duration, rounded up. It is usually a fraction of a second.
 const FAILOVER_OVERHEAD_SECONDS: u64 = 1;

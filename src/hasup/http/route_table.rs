@@ -12,15 +12,15 @@ use axum::handler::Handler;
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::{MethodRouter, any};
+use hasup_api::connection_limit::ConnectionSlot;
+use hasup_api::error::{ApiError, ErrorCode};
 use utoipa::openapi::OpenApi;
 use utoipa_axum::router::UtoipaMethodRouter;
 
 use super::access::{Access, CallerOrigin};
-use super::connection_limit::ConnectionSlot;
 use super::errors::{error_with_retry_after, not_found};
 use super::extract::LimitedBody;
 use super::{Api, openapi};
-use crate::api::error::{ApiError, ErrorCode};
 
 /// Maximum number of concurrent requests from callers without the API token: half of the node's total capacity.
 pub(super) const UNAUTHENTICATED_REQUESTS_MAX: usize = 512;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use hasup_api::connection_limit::{ConnectionSlot, ConnectionTracker};
 use hyper::Request;
 use hyper::body::Incoming;
 use hyper::server::conn::http1;
@@ -25,7 +26,6 @@ use tokio_util::sync::CancellationToken;
 
 use super::Api;
 use super::access::CallerOrigin;
-use super::connection_limit::{ConnectionSlot, ConnectionTracker};
 
 /// Maximum number of concurrent non-waiting connections per listener, so that an attacker cannot exhaust memory or file
 /// descriptors.

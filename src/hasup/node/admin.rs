@@ -3,7 +3,6 @@
 
 mod ca;
 mod cancel;
-pub mod handle;
 pub(super) mod mode;
 mod pause;
 pub(crate) mod peer_requests;
@@ -20,6 +19,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::credentials::{AclInfo, AgentInfo, AgentsInfo, CaBundle, JoinTokenInfo};
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::handle::QueuedApiRequest;
+use hasup_api::history::EventInfo;
+use hasup_api::request::NodeRequest;
+use hasup_api::response::{ActionResponse, ApiResponse};
 use hasup_base::config::Secret;
 use hasup_consul::{AclMode, Consul};
 use hasup_ha::options;
@@ -41,7 +46,6 @@ use self::restart::RollingRestarter;
 use self::salvage::{delete_salvage_entry, list_cluster_salvage, read_salvaged_rows};
 use self::terminated::{find_terminated_members, remove_terminated_members};
 use self::updates::UpdateCoordinator;
-use super::admin::handle::QueuedApiRequest;
 use super::backup::{self, BackupParts};
 use super::cluster::ca::{create_join_token, decrypt_cluster_ca};
 use super::cluster::errors::{ApiResult, refusal_error};
@@ -71,11 +75,6 @@ use super::recovery::rejoin::{FormerDatabaseAction, rejoin_recovered_cluster};
 use super::recovery::single_node::{preview_recovery, request_single_node_recovery};
 use super::recovery::store_repair::{self, StoreRepair};
 use super::status::why::{explain_active_role, fetch_and_merge_node_logs};
-use crate::api::credentials::{AclInfo, AgentInfo, AgentsInfo, CaBundle, JoinTokenInfo};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::history::EventInfo;
-use crate::api::request::NodeRequest;
-use crate::api::response::{ActionResponse, ApiResponse};
 use crate::node::cluster::ca_rotation::rotate_ca;
 
 /// The maximum time for which the response to an API request is held back until the node's status shows the change.

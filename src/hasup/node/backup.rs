@@ -29,6 +29,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use hasup_api::status::duration_millis;
 use hasup_base::role::Role;
 use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::sys::tasks::Tasks;
@@ -50,7 +51,6 @@ use super::cluster::Cluster;
 use super::database::LocalDatabase;
 use super::database::parts::DatabaseParts;
 use super::links::LinkParts;
-use crate::api::status::duration_millis;
 
 /// The interval at which the active node checks that it still holds the lease.
 const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(500);

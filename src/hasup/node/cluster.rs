@@ -37,6 +37,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
+pub(crate) use hasup_api::members::member_name;
+use hasup_api::status::{PauseStatus, PlannedSwitchoverInfo};
+use hasup_api::writes_blocked::WritesBlocked;
 use hasup_base::role::RoleState;
 use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::sys::tasks::Tasks;
@@ -68,9 +72,6 @@ use self::resolver::MemberDnsCache;
 use self::secret::NodeSecret;
 use self::silence::MemberSilences;
 use self::tcp_heartbeat::TcpHeartbeatPeers;
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::status::{PauseStatus, PlannedSwitchoverInfo};
-use crate::api::writes_blocked::WritesBlocked;
 
 /// Timeout for writing an event to the cluster's history. If no Raft leader accepts it in time, the event only appears
 /// in hasup's log.
@@ -435,11 +436,6 @@ pub(crate) fn with_member_names<T>(state: &ReplicatedState, render: impl FnOnce(
     let present = state.members.values().map(|member| (member.id, member.name.to_string()));
     let former = state.former_members.iter().map(|(node, name)| (*node, name.to_string()));
     with_node_names(former.chain(present).collect(), render)
-}
-
-/// Returns the current or last name of a member, or a text such as `node 7` if the id never belonged to one.
-pub(crate) fn member_name(node: NodeId, state: &ReplicatedState) -> String {
-    state.name_of(node).map_or_else(|| node.display_name().to_string(), ToString::to_string)
 }
 
 /// Converts the stored pause of automatic failover to its form in the status, with node names from `state`.

@@ -45,6 +45,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+pub(crate) use failure::PostgresFailureKind;
 use hasup_base::mutation::{Mutation, Mutations};
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::{BootTime, Generation, Lsn, NodeName, Timeline, WalPosition};
@@ -54,6 +55,11 @@ use hasup_postgres::guard::PostgresProcess;
 use hasup_postgres::{
     PgError, Postgres, PostgresCondition, SyncStandbyNamesSetting as PostgresNames, observe, replay_progress,
 };
+pub(crate) use history::{ForkPoint, RebuildSource};
+pub(crate) use long_job::RunningJob;
+pub(crate) use measurements::InterruptedBaseBackup;
+pub(crate) use observation::{PostgresObservation, parse_application_name};
+pub(crate) use timeline_limit::RecordedData;
 use tokio::sync::Notify;
 
 use self::failure::PostgresFailureTracker;
@@ -74,12 +80,6 @@ use self::startup::PostgresStartupMonitor;
 use self::timeline_limit::{OutsidePromotion, TimelineLimit};
 use self::tracker::PostgresStateTracker;
 use self::warnings::PostgresWarnings;
-pub(crate) use failure::PostgresFailureKind;
-pub(crate) use history::{ForkPoint, RebuildSource};
-pub(crate) use long_job::RunningJob;
-pub(crate) use measurements::InterruptedBaseBackup;
-pub(crate) use observation::{PostgresObservation, parse_application_name};
-pub(crate) use timeline_limit::RecordedData;
 
 /// Timeout for one observation of PostgreSQL.
 const OBSERVATION_TIMEOUT: Duration = Duration::from_secs(1);

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hasup_api::status::{Status, duration_millis};
 use hasup_base::sys::clock::wall_now;
 use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::restore_hold::is_on_hold;
@@ -22,7 +23,6 @@ use tokio::sync::watch;
 use self::queue::{LocalQueue, Queue};
 use super::cluster::Cluster;
 use super::cluster::receivers::Receivers;
-use crate::api::status::{Status, duration_millis};
 
 /// The interval at which the status, the history and the queues are checked while there are receivers.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -1,4 +1,4 @@
-//! Keeps log filters working that name the module paths of release 0.11.0 and earlier.
+//! Keeps log filters working that name the module paths of earlier releases.
 //!
 //! A log target is the path of the module that logs, so moving a module changes its target.
 
@@ -17,7 +17,10 @@ const RENAMED_TARGETS: &[(&str, &str)] = &[
     ("hasup::app::stand_ins", "hasup::daemon::peer_api_cache"),
     ("hasup::cli::begin", "hasup::cli::commands::startup"),
     ("hasup::cli::local", "hasup::cli::host::local"),
-    ("hasup::http::crowd", "hasup::http::connection_limit"),
+    ("hasup::http::connection_limit", "hasup_api::connection_limit"),
+    ("hasup::http::crowd", "hasup_api::connection_limit"),
+    ("hasup::http::ui::certificate", "hasup_ui::certificate"),
+    ("hasup::http::ui::recorder", "hasup_ui::recorder"),
     ("hasup::node::act", "hasup::node::control::act"),
     ("hasup::node::act", "hasup::node::control::rebuild"),
     ("hasup::node::act::aside", "hasup::node::control::rebuild"),

@@ -4,7 +4,6 @@ use futures_util::future::join_all;
 use hasup_base::config::Secret;
 use hasup_base::types::NodeId;
 use hasup_store::tables::{Command, NewMember, TransactionStep};
-
 use serde_json::{Value, json};
 
 use super::{
@@ -15,7 +14,6 @@ use crate::acl::records::{AclPolicy, AclToken, POLICY, READ_ONLY_POLICY_ID, TOKE
 use crate::acl::remove_step;
 use crate::acl::tokens::put_token_step;
 use crate::records::encode_record;
-
 use crate::tests::{start_consul_with, test_member};
 use crate::{AclMode, AclSettings, Consul, ConsulSettings, Deployment, WRITE_TIMEOUT};
 

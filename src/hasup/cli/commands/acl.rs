@@ -1,10 +1,9 @@
 //! `hasup acl`: turns ACLs of the Consul API on or off, and creates the management token.
 
 use clap::{Args, Subcommand, ValueEnum};
+use hasup_api::credentials::AclInfo;
+use hasup_api::request::NodeRequest;
 use hasup_consul::AclMode;
-
-use crate::api::credentials::AclInfo;
-use crate::api::request::NodeRequest;
 
 /// Arguments of `hasup acl`.
 #[derive(Debug, Args)]

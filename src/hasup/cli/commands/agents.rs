@@ -1,9 +1,9 @@
 //! `hasup agents`: lets Consul's client agents attach to the cluster, and lists them.
 
 use clap::{Args, Subcommand};
+use hasup_api::credentials::AgentsInfo;
+use hasup_api::request::NodeRequest;
 
-use crate::api::credentials::AgentsInfo;
-use crate::api::request::NodeRequest;
 use crate::cli::output::responses::format_table;
 
 /// Arguments of `hasup agents`.

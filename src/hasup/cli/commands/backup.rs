@@ -3,6 +3,12 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use hasup_api::backup::{
+    BackupEnableBody, BackupList, BackupRequest, BackupRequested, BackupStatus, EncryptionChoice, TimeRange,
+};
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
 use hasup_backup::catalog::format_utc;
 use hasup_base::types::ByteSize;
 use hasup_base::types::units::{format_seconds, parse_duration_or_seconds};
@@ -12,12 +18,6 @@ use super::backup_target::TargetFlags;
 use super::backup_verify::{self, RequestTarget};
 use super::cluster::format_response;
 use super::recovery_key;
-use crate::api::backup::{
-    BackupEnableBody, BackupList, BackupRequest, BackupRequested, BackupStatus, EncryptionChoice, TimeRange,
-};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
 use crate::cli::CliError;
 use crate::cli::args::Cli;
 use crate::cli::host::local;

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
+use hasup_api::backup::{BackupRequest, BackupStatus};
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
+use hasup_api::restore_copy::{RestoreStep, RestoreTestStatus};
 use hasup_base::sys::clock::wall_now;
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
 use tokio::time::{Instant, sleep};
 
-use crate::api::backup::{BackupRequest, BackupStatus};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
-use crate::api::restore_copy::{RestoreStep, RestoreTestStatus};
 use crate::cli::CliError;
 use crate::cli::output::responses::OutputWriter;
 use crate::cli::output::steps::StepLine;

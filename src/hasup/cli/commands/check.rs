@@ -2,10 +2,10 @@
 
 use std::process::ExitCode;
 
+use hasup_api::verdict::{MonitoringLevel, evaluate_status, shown_problems};
 use hasup_base::types::escape;
 use serde_json::json;
 
-use crate::api::verdict::{MonitoringLevel, evaluate_status, shown_problems};
 use crate::cli::CliError;
 use crate::cli::args::Cli;
 use crate::cli::host::local_status;
@@ -26,10 +26,10 @@ pub(crate) async fn run(cli: &Cli, out: OutputWriter) -> Result<ExitCode, CliErr
 
 #[cfg(test)]
 mod tests {
+    use hasup_api::status::{CONSENSUS_CHECK, CheckStatus, NodeProblemStatus};
     use hasup_ha::state::NodeState;
 
     use super::*;
-    use crate::api::status::{CONSENSUS_CHECK, CheckStatus, NodeProblemStatus};
     use crate::cli::output::responses::tests::example_status;
 
     #[test]

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use hasup_api::postgres::PostgresConfigInfo;
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
 use hasup_base::config::{Secret, SharedReport, parse_settings};
 use hasup_ha::options;
 use hasup_net::tls::Fingerprint;
@@ -12,9 +15,6 @@ use serde_json::json;
 use super::notify;
 use super::token::TokenCommand;
 use super::{acl, agents, backup, declared, dsn, moved, rebuild, replace, salvage, services, terminated, why};
-use crate::api::postgres::PostgresConfigInfo;
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
 use crate::cli::CliError;
 use crate::cli::args::{AccessCommand, CaCommand, Cli, Command, NodesCommand, OptionsCommand, PostgresCommand};
 use crate::cli::host::local;
@@ -341,7 +341,7 @@ fn options_text(options: &BTreeMap<String, String>) -> String {
     options.iter().map(|(name, value)| format!("{name}={value}\n")).collect()
 }
 
-fn dsn_text(dsn: &crate::api::postgres::Dsn) -> String {
+fn dsn_text(dsn: &hasup_api::postgres::Dsn) -> String {
     format!("{}\n{}", dsn.uri, dsn::describe_dsn_credentials(dsn))
 }
 
@@ -350,8 +350,8 @@ fn dsn_text(dsn: &crate::api::postgres::Dsn) -> String {
 pub(crate) fn format_cluster_started_output(
     name: &str,
     peer: &str,
-    dsn: Option<&crate::api::postgres::Dsn>,
-    token: &crate::api::credentials::NewJoinToken,
+    dsn: Option<&hasup_api::postgres::Dsn>,
+    token: &hasup_api::credentials::NewJoinToken,
     authority: Fingerprint,
 ) -> (serde_json::Value, String) {
     let value = json!({

@@ -13,6 +13,11 @@ use std::process::{Child, Command as Program, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
+use hasup_api::declared::NodeDeclarations;
+use hasup_api::error::ApiError;
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
+use hasup_api::status::Status;
 use hasup_base::config::{NodeConfig, Secret};
 use hasup_base::sys::fs::{ensure_dir, write_durably};
 use hasup_base::sys::input::{read_text, read_verbatim};
@@ -28,11 +33,6 @@ use zeroize::Zeroizing;
 
 use super::files;
 use super::readiness::STATUS_POLL_INTERVAL;
-use crate::api::declared::NodeDeclarations;
-use crate::api::error::ApiError;
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
-use crate::api::status::Status;
 use crate::cli::CliError;
 use crate::cli::args::{Cli, GlobalFlags, NodeFlags, PullFlags};
 use crate::cli::host::local::{self, LocalSettings};

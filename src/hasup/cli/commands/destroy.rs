@@ -8,6 +8,8 @@ use std::time::Duration;
 use std::{fs, io};
 
 use anyhow::Context;
+use hasup_api::request::NodeRequest;
+use hasup_api::status::Status;
 use hasup_base::config::NodeConfig;
 use hasup_base::sys::fs::{is_mount_point, write_durably};
 use hasup_base::sys::{optional, trusted, unprivileged};
@@ -16,8 +18,6 @@ use nix::unistd::{Uid, geteuid};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::api::request::NodeRequest;
-use crate::api::status::Status;
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::commands::updates::leftovers::remove_update_leftovers;

@@ -5,14 +5,14 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context;
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::postgres::Dsn;
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
 use hasup_base::config::Secret;
 use hasup_base::sys::unprivileged;
 use hasup_pool::program::Version;
 
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::postgres::Dsn;
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
 use crate::cli::CliError;
 use crate::cli::args::Cli;
 use crate::cli::host::local;

@@ -7,6 +7,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use hasup_api::declared::MirroredFilesInfo;
+use hasup_api::progress::{ProgressKind, ProgressStatus};
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
 use hasup_base::config::NodeConfig;
 use hasup_base::sys::clock::wall_now;
 use hasup_base::sys::tasks::Tasks;
@@ -21,10 +25,6 @@ use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep};
 
 use super::readiness::STATUS_POLL_INTERVAL;
-use crate::api::declared::MirroredFilesInfo;
-use crate::api::progress::{ProgressKind, ProgressStatus};
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
 use crate::cli::CliError;
 use crate::cli::args::{Cli, FilesCommand};
 use crate::cli::host::local;

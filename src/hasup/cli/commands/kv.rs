@@ -6,12 +6,12 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::kv::{KeyRequest, KvEntries, KvEntry};
+use hasup_api::response::ApiResponse;
 use serde::Serialize;
 
 use super::cluster;
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::kv::{KeyRequest, KvEntries, KvEntry};
-use crate::api::response::ApiResponse;
 use crate::cli::CliError;
 use crate::cli::args::{Cli, KvCommand};
 use crate::cli::host::local;

@@ -6,15 +6,15 @@
 
 use std::process::ExitCode;
 
+use hasup_api::error::ApiError;
+use hasup_api::request::NodeRequest;
+use hasup_api::status::{NodeStatus, Status};
 use hasup_base::config::Address;
 use hasup_base::sys::unprivileged;
 use hasup_ha::record::MemberKind;
 use hasup_ha::state::NodeState;
 use serde_json::json;
 
-use crate::api::error::ApiError;
-use crate::api::request::NodeRequest;
-use crate::api::status::{NodeStatus, Status};
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::host::local::{self, LocalSettings};

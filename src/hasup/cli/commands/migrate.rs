@@ -12,22 +12,23 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::{ArgGroup, Args, Subcommand};
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
 use hasup_base::sys::optional;
 use hasup_base::sys::unprivileged::run_unprivileged;
+use hasup_consul_config::AgentOptions;
+use hasup_consul_config::inspect_config;
 use nix::unistd::geteuid;
 
 use self::check::CheckFlags;
 use self::import::ImportRequest;
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
 use crate::cli::CliError;
-use crate::cli::agent::inspect_config;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::host::agent_dir;
 use crate::cli::host::local::LocalSettings;
 use crate::cli::output::responses::{OutputWriter, print_escaped_to_stderr};
 use crate::daemon;
-use crate::daemon::agent::{AgentOptions, ServerDirectory};
+use crate::daemon::agent::ServerDirectory;
 use crate::http::client::{ApiClient, ApiTarget};
 
 /// Subcommands of `hasup migrate`.

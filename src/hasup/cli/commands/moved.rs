@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use clap::Args;
+use hasup_api::request::NodeRequest;
 use hasup_base::config::Address;
 
 use super::cluster;
-use crate::api::request::NodeRequest;
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::host::local::LocalSettings;

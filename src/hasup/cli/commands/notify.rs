@@ -4,6 +4,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::anyhow;
 use clap::{Args, Subcommand, ValueEnum};
+use hasup_api::notify::{
+    AddReceiverBody, NotifyRequest, NotifyTestBody, NotifyTestReport, NotifyTestResult, ReceiverInfo, ReceiverList,
+};
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
+use hasup_api::status::format_unix_time;
 use hasup_base::config::Secret;
 use hasup_base::sys::input::{read_pem, read_text};
 use hasup_base::types::text::extract_token;
@@ -14,12 +20,6 @@ use hasup_notify::receiver::{
 use zeroize::Zeroizing;
 
 use super::cluster::format_response;
-use crate::api::notify::{
-    AddReceiverBody, NotifyRequest, NotifyTestBody, NotifyTestReport, NotifyTestResult, ReceiverInfo, ReceiverList,
-};
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
-use crate::api::status::format_unix_time;
 use crate::cli::CliError;
 use crate::cli::args::Cli;
 use crate::cli::host::local;

@@ -1,10 +1,10 @@
 //! `hasup pool`: enables, disables and shows the connection pool.
 
 use clap::{Args, Subcommand, value_parser};
+use hasup_api::pool::{NodePoolStatus, PoolEnableBody, PoolRequest, PoolStatus};
+use hasup_api::request::NodeRequest;
 use hasup_base::types::escape;
 
-use crate::api::pool::{NodePoolStatus, PoolEnableBody, PoolRequest, PoolStatus};
-use crate::api::request::NodeRequest;
 use crate::cli::output::responses::format_table;
 
 /// Arguments of `hasup pool`.

@@ -5,6 +5,10 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context;
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
+use hasup_api::status::{NodeStatus, RaftRole, Status};
 use hasup_base::config::NodeConfig;
 use hasup_ha::state::NodeState;
 use hasup_net::peer::join::JoinTokenText;
@@ -12,10 +16,6 @@ use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::{cluster, declared, start_from};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
-use crate::api::status::{NodeStatus, RaftRole, Status};
 use crate::cli::CliError;
 use crate::cli::output::progress::ProgressLine;
 use crate::cli::output::responses::{OutputWriter, print_escaped_to_stderr};

@@ -2,14 +2,14 @@
 
 use std::path::PathBuf;
 
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ActionResponse;
 use hasup_base::config::Address;
 use hasup_ha::state::NodeState;
 use tokio::time::sleep;
 
 use super::cluster;
 use super::readiness::STATUS_POLL_INTERVAL;
-use crate::api::request::NodeRequest;
-use crate::api::response::ActionResponse;
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::host::local::{self, LocalSettings};

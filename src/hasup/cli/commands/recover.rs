@@ -6,13 +6,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
+use hasup_api::recovery::{DAEMON_RESTART_TIMEOUT, RecoveryPreviewInfo};
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
+use hasup_api::status::Status;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
-use crate::api::recovery::{DAEMON_RESTART_TIMEOUT, RecoveryPreviewInfo};
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
-use crate::api::status::Status;
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::host::local::LocalSettings;

@@ -3,6 +3,9 @@
 use std::path::Path;
 
 use anyhow::{Context, bail};
+use hasup_api::backup::BackupRequest;
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
 use hasup_backup::encryption::Passphrase;
 use hasup_backup::target::TargetMarker;
 use hasup_base::config::NodeConfig;
@@ -13,9 +16,6 @@ use serde_json::json;
 use zeroize::Zeroizing;
 
 use super::declared::{ROOT_KEY_FILE, declarations_dir};
-use crate::api::backup::BackupRequest;
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::host::local::LocalSettings;

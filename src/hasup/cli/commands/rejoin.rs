@@ -4,12 +4,12 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use hasup_api::recovery::RejoinResponse;
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
 use hasup_ha::state::NodeState;
 use tokio::time::{Instant, sleep};
 
-use crate::api::recovery::RejoinResponse;
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::host::local::LocalSettings;

@@ -4,15 +4,15 @@
 use std::time::Duration;
 
 use anyhow::Context;
+use hasup_api::error::ErrorCode;
+use hasup_api::request::NodeRequest;
+use hasup_api::status::RaftRole;
 use hasup_base::config::NodeConfig;
 use hasup_base::sys::unprivileged;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
 use super::readiness::STATUS_POLL_INTERVAL;
-use crate::api::error::ErrorCode;
-use crate::api::request::NodeRequest;
-use crate::api::status::RaftRole;
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::host::local::{self, LocalSettings};

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
 use hasup_ha::record::MemberKind;
 use serde_json::json;
 
 use super::{cluster, declared};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
 use crate::cli::CliError;
 use crate::cli::args::Cli;
 use crate::cli::host::local;

@@ -5,19 +5,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
+use hasup_api::backup::BackupRequest;
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
+use hasup_api::restore_copy::{CopyPlanBody, CopyPollBody, CopyStartBody, CopyState, RestoreStep};
 use hasup_backup::engine::NodeConfig;
 use hasup_postgres::{PostgresLayout, PostgresPrograms, data_dir_major_version};
+use hasup_restore::fallback::CopyHost;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 use super::kept_database::{ClientProgram, TerminationSignals, signal_exit_code};
 use super::restore::RestoreFlags;
 use super::restore_choice::describe_stop;
-use crate::api::backup::BackupRequest;
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
-use crate::api::restore_copy::{CopyPlanBody, CopyPollBody, CopyStartBody, CopyState, RestoreStep};
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::host::local::{self, LocalSettings};
@@ -25,7 +26,6 @@ use crate::cli::host::privileges;
 use crate::cli::output::responses::{OutputWriter, print_escaped_to_stderr};
 use crate::cli::output::steps::StepLine;
 use crate::http::client::ApiClient;
-use crate::restore::fallback::CopyHost;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The time for which the command waits for a node that does not respond.

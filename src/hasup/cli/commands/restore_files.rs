@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
+use hasup_api::progress::{ProgressKind, ProgressStatus};
 use hasup_backup::catalog::format_utc;
 use hasup_backup::storage::Storage;
 use hasup_backup::target::Target;
@@ -24,7 +25,6 @@ use tempfile::TempDir;
 use tokio::runtime::{Builder, Runtime};
 
 use super::declared::declarations_dir;
-use crate::api::progress::{ProgressKind, ProgressStatus};
 use crate::cli::args::GlobalFlags;
 use crate::cli::output::progress::ProgressLine;
 use crate::cli::output::responses::print_escaped_to_stderr;

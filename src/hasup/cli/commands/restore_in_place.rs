@@ -3,6 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
+use hasup_api::backup::{BackupRequest, InPlaceRestoreBody, InPlaceRestoreState, InPlaceRestoreStatus};
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
 use hasup_backup::catalog::WalPoint;
 use hasup_base::types::escape::escape_line;
 use tokio::signal::unix::{SignalKind, signal};
@@ -11,10 +15,6 @@ use tokio::time::{Instant, sleep};
 use super::cluster::format_response;
 use super::restore::RestoreFlags;
 use super::restore_choice::describe_stop;
-use crate::api::backup::{BackupRequest, InPlaceRestoreBody, InPlaceRestoreState, InPlaceRestoreStatus};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
 use crate::cli::CliError;
 use crate::cli::args::Cli;
 use crate::cli::host::{local, prompt};

@@ -3,14 +3,14 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
+use hasup_api::request::NodeRequest;
+use hasup_api::salvage::{FILES_ID_PREFIX, SalvageEntryInfo, SalvageList, SalvageRow, SalvageRows};
 use hasup_base::types::escape::escape_line;
 use hasup_files::{LocalMirrorRequest, LocalMirrorResponse};
 use hasup_postgres::salvage::rows::OnConflict;
 
 use super::files::send_request_to_mirror_process;
 use super::kept_database::ClientArgs;
-use crate::api::request::NodeRequest;
-use crate::api::salvage::{FILES_ID_PREFIX, SalvageEntryInfo, SalvageList, SalvageRow, SalvageRows};
 use crate::cli::CliError;
 use crate::cli::args::Cli;
 use crate::cli::host::prompt;

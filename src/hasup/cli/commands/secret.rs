@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use clap::Subcommand;
+use hasup_api::request::NodeRequest;
 
-use crate::api::request::NodeRequest;
 use crate::cli::CliError;
 use crate::cli::host::prompt::prompt_yes_no;
 use crate::cli::time_args::parse_duration_flag;

@@ -14,6 +14,9 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use clap::Args;
+use hasup_api::backup::BackupRequest;
+use hasup_api::request::NodeRequest;
+use hasup_api::restored::RestoreOrigin;
 use hasup_backup::catalog::{RestoreChoice, WalPoint};
 use hasup_backup::keys::{self, FormatError, KeysBackup, KeysError};
 use hasup_backup::storage::Storage;
@@ -33,9 +36,6 @@ use super::cluster::format_response;
 use super::restore_choice::ChoiceFlags;
 use super::restore_files::FilesRestore;
 use super::{declared, recovery_key};
-use crate::api::backup::BackupRequest;
-use crate::api::request::NodeRequest;
-use crate::api::restored::RestoreOrigin;
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::host::local;
@@ -44,7 +44,6 @@ use crate::cli::host::privileges::{block_on_unprivileged, select_unprivileged_us
 use crate::cli::output::responses::OutputWriter;
 use crate::cli::output::responses::print_escaped_to_stderr;
 use crate::cli::past_time::{format_utc_and_local, parse_past_time};
-
 use crate::daemon::lock::DaemonLock;
 use crate::daemon::prepared_restore::{self, RestoreJournal};
 use crate::daemon::{self, InitRequest, bootstrap};

@@ -7,10 +7,13 @@ use std::process::Child;
 use std::time::Duration;
 
 use anyhow::Context;
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::status::Status;
 use hasup_base::config::{self, Address, ConfigSources, NodeConfig};
 use hasup_base::sys::fs::WRITE_PROBE_FILE;
 use hasup_base::sys::input::read_text;
 use hasup_base::sys::{current_exe, optional, unprivileged};
+use hasup_consul_config::{AgentCommandConfig, inspect_config, parse_args};
 use hasup_ha::options;
 use hasup_net::peer::join::RootTokenSuffix;
 use tokio::runtime::{Builder, Runtime};
@@ -21,10 +24,7 @@ use super::declared::{self, RootJoinTask};
 use super::join_files::require_empty_mirrored_directories;
 use super::readiness::{STATUS_POLL_INTERVAL, wait_for_node_and_print_next_steps};
 use super::start_from::{self, RestoreSource};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::status::Status;
 use crate::cli::CliError;
-use crate::cli::agent::{self, AgentCommandConfig};
 use crate::cli::args::{Cli, Command, GlobalFlags, NodeFlags, RootFlags, StartupFlags};
 use crate::cli::host::local::{
     LocalSettings, NODE_FILE, SAVED_FLAGS_FILE, create_node_dirs, is_orphaned_node_file, look_up_daemon_ids_if_root,
@@ -168,7 +168,10 @@ pub fn prepare_daemon(cli: &Cli) -> Result<Option<Daemon>, CliError> {
         Command::RootFiles(flags) => Ok(Some(Daemon::RootFiles(flags.clone()))),
         Command::RootBackup { declared } => Ok(Some(Daemon::RootBackup(declared.clone()))),
         Command::RootWatch => Ok(Some(Daemon::RootWatch)),
-        Command::Agent(passed) => Ok(agent::parse_args(&passed.words)?.map(|agent| Daemon::Agent(Box::new(agent)))),
+        Command::Agent(passed) => {
+            let agent = parse_args(&passed.words).map_err(|error| CliError::Usage(error.to_string()))?;
+            Ok(agent.map(|agent| Daemon::Agent(Box::new(agent))))
+        }
         Command::ExecApart(passed) => Ok(Some(Daemon::ExecApart { words: passed.words.clone() })),
         Command::ExecPostgres(passed) => Ok(Some(Daemon::ExecPostgres { words: passed.words.clone() })),
         _ => Ok(None),
@@ -554,7 +557,7 @@ pub async fn run_daemon(daemon: Daemon) -> Result<(), CliError> {
             }
             agent.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
             let AgentCommandConfig { options, args: words, .. } = *agent;
-            let reread = move || agent::inspect_config(&words).map(|agent| agent.options).map_err(|why| why.join("; "));
+            let reread = move || inspect_config(&words).map(|agent| agent.options).map_err(|why| why.join("; "));
             Ok(daemon::agent::run(options, Box::new(reread)).await?)
         }
         Daemon::ExecApart { words } => Err(anyhow::Error::new(current_exe::exec_in_new_session(&words)).into()),

@@ -2,10 +2,11 @@
 
 use std::time::Duration;
 
+use hasup_api::members::UnreachableMembers;
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
+
 use super::cluster;
-use crate::api::members::UnreachableMembers;
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
 use crate::cli::CliError;
 use crate::cli::args::Cli;
 use crate::cli::host::local;
@@ -58,8 +59,9 @@ fn confirm_removal(found: &UnreachableMembers) -> anyhow::Result<bool> {
 
 #[cfg(test)]
 mod tests {
+    use hasup_api::members::{RetainedNode, TerminatedNode};
+
     use super::*;
-    use crate::api::members::{RetainedNode, TerminatedNode};
 
     #[test]
     fn removed_and_kept_nodes_are_listed_with_reasons() {

@@ -4,9 +4,9 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
+use hasup_api::ui::UiLinkBody;
 use hasup_base::types::units::format_seconds;
 
-use crate::api::ui::UiLinkBody;
 use crate::cli::CliError;
 use crate::cli::args::Cli;
 use crate::cli::host::local;

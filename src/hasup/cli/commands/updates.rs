@@ -8,15 +8,15 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use hasup_api::error::ErrorCode;
+use hasup_api::request::NodeRequest;
+use hasup_api::updates::{UpdatePurpose, UpdatesEnabledBody, UpdatesRequest, UpdatesStatus};
 use hasup_base::sys::optional;
 use hasup_base::types::units::parse_duration_or_seconds;
 use serde_json::json;
 
 use self::lock::{LockSession, Patience, local_root_client, require_local_root};
 use super::cluster::format_response;
-use crate::api::error::ErrorCode;
-use crate::api::request::NodeRequest;
-use crate::api::updates::{UpdatePurpose, UpdatesEnabledBody, UpdatesRequest, UpdatesStatus};
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::host::local::{self, LocalSettings};

@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use clap::Args;
+use hasup_api::history::{ClusterLogs, NodeLogLine};
+use hasup_api::request::NodeRequest;
 use hasup_base::sys::clock::wall_now;
 use hasup_ha::why::{Observation, RoleExplanation};
 
-use crate::api::history::{ClusterLogs, NodeLogLine};
-use crate::api::request::NodeRequest;
 use crate::cli::output::responses::{format_lines, format_unix_time as shown};
 use crate::cli::time_args::{self, parse_duration_flag};
 

@@ -12,11 +12,10 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::SystemTime;
 
 use anyhow::{Context, bail};
+use hasup_api::updates::JOB_FAILURE_FILE;
 use hasup_base::sys::fs::{ensure_dir, remove_durably, write_durably};
 use hasup_base::sys::{optional, trusted};
 use rustix::process::{Flock, FlockType, fcntl_getlk};
-
-use crate::api::updates::JOB_FAILURE_FILE;
 
 /// Debian's program that installs the upgrades.
 pub(crate) const UNATTENDED_UPGRADE: &str = "/usr/bin/unattended-upgrade";

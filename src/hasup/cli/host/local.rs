@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use anyhow::Context;
+use hasup_api::status::Status;
 use hasup_base::config::{
     self, Address, ConfigFileText, ConfigSources, EffectiveSetting, MachineDefaults, NodeConfig, Secret,
 };
@@ -21,7 +22,6 @@ use hasup_base::types::text;
 use nix::unistd::{Gid, Group, Uid, User, fchown, getegid, geteuid, initgroups, setgid, setuid};
 
 use super::{config_access, settings_check};
-use crate::api::status::Status;
 use crate::cli::CliError;
 use crate::cli::args::{Cli, GlobalFlags, NodeFlags};
 use crate::cli::commands::declared;

@@ -3,15 +3,15 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
+use hasup_api::error::ApiError;
+use hasup_api::problem::{Problem, ProblemCode};
+use hasup_api::status::Status;
+use hasup_api::verdict::{all_problems, prepend_problem};
 use hasup_base::config::NodeConfig;
 use hasup_base::sys::{optional, unprivileged};
 
 use super::local::{self, LocalSettings};
 use super::systemd;
-use crate::api::error::ApiError;
-use crate::api::problem::{Problem, ProblemCode};
-use crate::api::status::Status;
-use crate::api::verdict::{all_problems, prepend_problem};
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::output::responses::format_unix_time;

@@ -4,9 +4,9 @@
 use std::fmt;
 
 use clap::ValueEnum;
+use hasup_api::postgres::user_timeout_ms_for_node_list;
 use hasup_base::types::percent;
 
-use crate::api::postgres::user_timeout_ms_for_node_list;
 use crate::cli::CliError;
 
 /// A PostgreSQL client driver for which `hasup dsn` can format the connection string.

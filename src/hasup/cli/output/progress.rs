@@ -3,9 +3,9 @@
 use std::io::{IsTerminal, Write};
 
 use anyhow::Context;
+use hasup_api::progress::{ProgressKind, ProgressStatus};
 use hasup_base::types::escape;
 
-use crate::api::progress::{ProgressKind, ProgressStatus};
 use crate::cli::CliError;
 
 /// Prints the progress of a long operation on standard error: as one updating line on a terminal, otherwise one line

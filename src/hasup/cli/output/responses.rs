@@ -3,6 +3,11 @@
 use std::io::{ErrorKind, Write};
 
 use anyhow::Context;
+use hasup_api::history::EventInfo;
+use hasup_api::problem::ProblemCode;
+pub(crate) use hasup_api::status::format_unix_time;
+use hasup_api::status::{CheckStatus, NodeStatus, Status};
+use hasup_api::verdict::{code_of_blocked_writes, shown_problems};
 use hasup_base::types::units::format_millis;
 use hasup_base::types::{ByteSize, escape};
 use hasup_ha::options::durability_name;
@@ -12,11 +17,6 @@ use hasup_services::{
 };
 use serde::Serialize;
 
-use crate::api::history::EventInfo;
-use crate::api::problem::ProblemCode;
-pub(crate) use crate::api::status::format_unix_time;
-use crate::api::status::{CheckStatus, NodeStatus, Status};
-use crate::api::verdict::{code_of_blocked_writes, shown_problems};
 use crate::cli::CliError;
 
 /// Writes a command's result to standard output, as text or as JSON.
@@ -222,7 +222,7 @@ fn node_table(status: &Status) -> String {
         ]
     };
     let excluded = status.excluded.iter().filter(|_| status.not_a_member.is_none());
-    let excluded_row = |node: &crate::api::status::ExcludedNode| {
+    let excluded_row = |node: &hasup_api::status::ExcludedNode| {
         let lag = if node.is_reachable { "-" } else { "silent" };
         [&node.name, &node.address, "excluded", "-", "-", lag, &node.version].map(str::to_owned).to_vec()
     };
@@ -365,12 +365,12 @@ pub(crate) fn format_history(events: &[EventInfo]) -> String {
 pub(crate) mod tests {
     use std::collections::BTreeMap;
 
+    use hasup_api::progress::{ProgressKind, ProgressStatus};
+    use hasup_api::status::RaftRole;
     use hasup_base::types::{Generation, Lsn, NodeId, Timeline};
     use hasup_ha::record::MemberKind;
 
     use super::*;
-    use crate::api::progress::{ProgressKind, ProgressStatus};
-    use crate::api::status::RaftRole;
 
     /// Returns the status of a three-node cluster: one node active, one lagging and one unreachable.
     pub(in crate::cli) fn example_status() -> Status {

@@ -2,9 +2,8 @@
 
 use std::io::{IsTerminal, Write};
 
+use hasup_api::restore_copy::RestoreStep;
 use hasup_base::types::escape::escape_line;
-
-use crate::api::restore_copy::RestoreStep;
 
 /// Prints the steps of a restore: as one updating line on a terminal, otherwise one line per step and per 10 %.
 #[derive(Debug, Default)]

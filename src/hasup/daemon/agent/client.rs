@@ -5,12 +5,12 @@ use std::sync::Arc;
 use anyhow::{Context, anyhow};
 use hasup_base::sys::tasks::Tasks;
 use hasup_consul::{ClientAgent, ClientAgentSettings, ServerDialer, ServerStream};
+use hasup_consul_config::{AgentOptions, ClusterSettings};
 use hasup_net::lan::{LanEndpoint, LanPurpose};
 use tempfile::TempDir;
 
 use super::frontend::{Frontend, StopReason};
 use super::lock_data_dir;
-use super::options::{AgentOptions, ClusterSettings};
 
 const NOT_STARTED: &str = "the agent did not start";
 

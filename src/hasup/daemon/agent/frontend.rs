@@ -11,8 +11,8 @@ use hasup_consul::{
     AclSettings, Consul, ConsulListener, ConsulSettings, Deployment, DnsListener, ReloadingCertificates,
     TableSizeLimits, UnixSocketPermissions,
 };
+use hasup_consul_config::{AgentOptions, AgentRole, UNIX_SOCKET_PREFIX};
 
-use super::options::{AgentOptions, AgentRole, UNIX_SOCKET_PREFIX};
 use super::reload::{LiveConfig, OptionsReader};
 use crate::daemon::notify_supervisor;
 use crate::daemon::signals::Signals;
@@ -87,7 +87,7 @@ impl Frontend {
         let config = Arc::clone(&self.config);
         consul.set_config_reloader(Box::new(move |consul| Box::pin(Arc::clone(&config).reload(consul))));
         if options.serves_ui {
-            crate::http::ui::enable_on_consul_port(consul);
+            hasup_ui::enable_on_consul_port(consul);
         }
         let http = if self.http.is_empty() { open_http(options).await? } else { std::mem::take(&mut self.http) };
         let (https_addresses, https): (Vec<_>, Vec<_>) = open_https(options, &self.config).await.into_iter().unzip();

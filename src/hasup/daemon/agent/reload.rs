@@ -6,11 +6,11 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use hasup_consul::{AgentDefinitions, Consul, ReloadingCertificates};
 use hasup_consul_cli::WatchEndpoint;
+use hasup_consul_config::{AgentOptions, UNIX_SOCKET_PREFIX};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
-use super::options::{AgentOptions, UNIX_SOCKET_PREFIX};
 use crate::telemetry;
 
 /// A callback that reads an agent's flags and configuration files again, or returns why they are invalid.

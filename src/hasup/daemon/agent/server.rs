@@ -22,16 +22,15 @@ use hasup_base::sys::optional;
 use hasup_base::sys::tasks::Tasks;
 use hasup_consul::Consul;
 use hasup_consul::servers::{self, FirstData};
+use hasup_consul_config::{AgentOptions, ClusterSettings};
 use hasup_net::lan::LanEndpoint;
 use hasup_store::{SingleNodeTransport, Store};
-
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 
 use self::directory::ServerDirectory;
 use self::lan_service::{LanService, ServerPhase};
 use super::frontend::{Frontend, StopReason};
-use super::options::{AgentOptions, ClusterSettings};
 use super::{lock_data_dir, start_in_memory_store};
 use crate::daemon::init_request::SAVED_FLAGS_FILE;
 use crate::daemon::lock::DaemonLock;

@@ -8,6 +8,7 @@ use anyhow::Context;
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::types::NodeId;
 use hasup_consul::Consul;
+use hasup_consul_config::AgentOptions;
 use hasup_ha::record::MemberKind;
 use hasup_store::raft::{Consensus, RaftTiming};
 use hasup_store::tables::{Command, NewMember};
@@ -15,7 +16,6 @@ use hasup_store::{SingleNodeTransport, Store};
 use tempfile::TempDir;
 
 use super::frontend::{Frontend, StopReason};
-use super::options::AgentOptions;
 use super::{ServerDirectory, lock_data_dir, start_in_memory_store};
 
 /// Timeout for the agent to become the leader of its single-node Raft group, and to register itself.

@@ -10,15 +10,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hasup_api::recovery::AuthenticatedEpochNotice;
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
 use hasup_base::config::Address;
 use hasup_net::tls::database::certificate_probe_client_config;
 use hasup_net::tls::epoch::probe_certificate_epoch;
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use crate::api::recovery::AuthenticatedEpochNotice;
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
 use crate::http::client::{ApiClient, ApiTarget};
 use crate::node::EpochProbeHandle;
 

@@ -1,18 +1,17 @@
 //! The client's encoding of API requests as HTTP, and its decoding of the responses.
 
+use hasup_api::backup::BackupRequest;
+use hasup_api::kv::KeyRequest;
+use hasup_api::notify::NotifyRequest;
+use hasup_api::pool::PoolRequest;
+use hasup_api::request::{ApiRequest, NodeRequest};
+use hasup_api::response::ApiResponse;
+use hasup_api::updates::UpdatesRequest;
 use hasup_base::config::Secret;
 use hasup_base::types::percent;
 use hasup_files::JsonPath;
 use http::Method;
 use serde_json::json;
-
-use crate::api::backup::BackupRequest;
-use crate::api::kv::KeyRequest;
-use crate::api::notify::NotifyRequest;
-use crate::api::pool::PoolRequest;
-use crate::api::request::{ApiRequest, NodeRequest};
-use crate::api::response::ApiResponse;
-use crate::api::updates::UpdatesRequest;
 
 /// An API request encoded as HTTP method, target and body.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -3,10 +3,9 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 
+use hasup_api::status::Status;
 use hasup_base::sys::fs::write_durably;
 use serde::{Deserialize, Serialize};
-
-use crate::api::status::Status;
 
 /// The cached API addresses of the members of every cluster that the client has contacted.
 ///

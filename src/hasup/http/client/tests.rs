@@ -2,17 +2,17 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use hasup_api::handle::NodeHandle;
+use hasup_api::kv::{KeyRequest, KvChanged, KvEntries};
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ActionResponse;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use super::*;
-use crate::api::kv::{KeyRequest, KvChanged, KvEntries};
-use crate::api::request::NodeRequest;
-use crate::api::response::ActionResponse;
 use crate::http::{ApiCredentials, BasicCredentials, bind_admin_socket, fixture, serve_admin, serve_tcp};
-use crate::node::admin::handle::NodeHandle;
 
 /// A fake node that accepts every request, served on a loopback port and an admin socket.
 struct FakeNodeServer {

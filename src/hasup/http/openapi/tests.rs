@@ -3,12 +3,12 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use hasup_api::response::ApiResponse;
+use hasup_api::status::Status;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value, json};
 
 use super::*;
-use crate::api::response::ApiResponse;
-use crate::api::status::Status;
 use crate::http::fixture::{ADMIN, MONITOR, STRANGER, TestRouter, described_operations};
 
 const MANUAL_PAGE: &str = include_str!("../../../manual/api.md");

@@ -1,14 +1,14 @@
 //! The operations on backups.
 
 use axum::response::Response;
+use hasup_api::backup::InPlaceRestoreBody;
+use hasup_api::backup::RecoveryKeyBody;
+use hasup_api::backup::{BackupEnableBody, BackupList, BackupNowBody, BackupRequest, BackupRequested, BackupStatus};
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ActionResponse;
+use hasup_api::restore_copy::{CopyPlan, CopyPlanBody, CopyPollBody, CopyStartBody, CopyState};
 use utoipa_axum::routes;
 
-use crate::api::backup::InPlaceRestoreBody;
-use crate::api::backup::RecoveryKeyBody;
-use crate::api::backup::{BackupEnableBody, BackupList, BackupNowBody, BackupRequest, BackupRequested, BackupStatus};
-use crate::api::request::NodeRequest;
-use crate::api::response::ActionResponse;
-use crate::api::restore_copy::{CopyPlan, CopyPlanBody, CopyPollBody, CopyStartBody, CopyState};
 use crate::http::extract::{JsonBody, NodeClient, OptionalJsonBody};
 use crate::http::openapi::ADMIN_SOCKET_TAG;
 use crate::http::route_table::RouteTable;

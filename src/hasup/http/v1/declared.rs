@@ -4,18 +4,18 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use axum::response::Response;
+use hasup_api::bodies::FilesWaitBody;
+use hasup_api::declared::{MirroredFilesInfo, NodeDeclarations};
+use hasup_api::error::ApiError;
+use hasup_api::error::bad_request;
+use hasup_api::query::QueryParams;
+use hasup_api::request::NodeRequest;
+use hasup_api::schemas::ReplicationConfirmation;
 use utoipa_axum::routes;
 
 use super::MAX_WAIT;
-use crate::api::bodies::FilesWaitBody;
-use crate::api::declared::{MirroredFilesInfo, NodeDeclarations};
-use crate::api::error::ApiError;
-use crate::api::request::NodeRequest;
-use crate::api::schemas::ReplicationConfirmation;
 use crate::http::access::Access;
-use crate::http::errors::bad_request;
 use crate::http::extract::{JsonBody, NodeClient};
-use crate::http::query::QueryParams;
 use crate::http::route_table::RouteTable;
 
 pub(super) fn register(table: &mut RouteTable) {

@@ -3,13 +3,13 @@
 use std::time::Duration;
 
 use axum::response::Response;
+use hasup_api::bodies::{ModeBody, PauseBody, PromoteBody, SwitchoverBody};
+use hasup_api::error::ApiError;
+use hasup_api::error::bad_request;
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ActionResponse;
 use utoipa_axum::routes;
 
-use crate::api::bodies::{ModeBody, PauseBody, PromoteBody, SwitchoverBody};
-use crate::api::error::ApiError;
-use crate::api::request::NodeRequest;
-use crate::api::response::ActionResponse;
-use crate::http::errors::bad_request;
 use crate::http::extract::{JsonBody, NodeClient, OptionalJsonBody, parse_mode};
 use crate::http::route_table::RouteTable;
 

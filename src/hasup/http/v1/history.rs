@@ -1,14 +1,14 @@
 //! The operations that report what has happened: the history, the reason for the active role, and the logs.
 
 use axum::response::Response;
+use hasup_api::error::ApiError;
+use hasup_api::history::{ClusterLogs, EventInfo};
+use hasup_api::query::QueryParams;
+use hasup_api::request::NodeRequest;
+use hasup_api::schemas::RoleExplanation;
 use utoipa_axum::routes;
 
-use crate::api::error::ApiError;
-use crate::api::history::{ClusterLogs, EventInfo};
-use crate::api::request::NodeRequest;
-use crate::api::schemas::RoleExplanation;
 use crate::http::extract::{NodeClient, query_number};
-use crate::http::query::QueryParams;
 use crate::http::route_table::RouteTable;
 
 pub(super) fn register(table: &mut RouteTable) {

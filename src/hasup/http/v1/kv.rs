@@ -7,17 +7,18 @@ use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use axum::http::{Method, Uri};
 use axum::response::Response;
+use hasup_api::connection_limit::ConnectionSlot;
+use hasup_api::error::ApiError;
+use hasup_api::error::bad_request;
+use hasup_api::kv::{KeyRequest, KvChanged, KvEntries};
+use hasup_api::query::QueryParams;
 use utoipa_axum::routes;
 
 use super::MAX_WAIT;
-use crate::api::error::ApiError;
-use crate::api::kv::{KeyRequest, KvChanged, KvEntries};
 use crate::http::Api;
 use crate::http::access::CallerOrigin;
-use crate::http::connection_limit::ConnectionSlot;
-use crate::http::errors::{bad_request, json_or_error, not_found};
+use crate::http::errors::{json_or_error, not_found};
 use crate::http::extract::{LimitedBody, ResourceName, query_number};
-use crate::http::query::QueryParams;
 use crate::http::route_table::RouteTable;
 use crate::node::cluster::kv::execute;
 

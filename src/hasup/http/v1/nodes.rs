@@ -6,18 +6,18 @@ use std::time::Duration;
 use axum::http::{Method, Uri};
 use axum::response::Response;
 use axum::routing::post;
+use hasup_api::bodies::{NodeBody, ShutdownBody, TerminatedBody};
+use hasup_api::error::ApiError;
+use hasup_api::members::UnreachableMembers;
+use hasup_api::query::QueryParams;
+use hasup_api::request::{DEFAULT_TERMINATED_THRESHOLD, NodeRequest};
+use hasup_api::response::ActionResponse;
 use utoipa::OpenApi;
 use utoipa_axum::routes;
 
-use crate::api::bodies::{NodeBody, ShutdownBody, TerminatedBody};
-use crate::api::error::ApiError;
-use crate::api::members::UnreachableMembers;
-use crate::api::request::{DEFAULT_TERMINATED_THRESHOLD, NodeRequest};
-use crate::api::response::ActionResponse;
 use crate::http::errors::not_found;
 use crate::http::extract::{JsonBody, NodeClient, OptionalJsonBody, ResourceName, query_number};
 use crate::http::openapi::{ADMIN_SOCKET_TAG, INTERNAL_TAG};
-use crate::http::query::QueryParams;
 use crate::http::route_table::RouteTable;
 
 pub(super) fn register(table: &mut RouteTable) {

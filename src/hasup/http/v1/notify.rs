@@ -1,11 +1,11 @@
 //! The operations on the receivers of notifications.
 
 use axum::response::Response;
+use hasup_api::notify::{AddReceiverBody, NotifyRequest, NotifyTestBody, NotifyTestReport, ReceiverList};
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ActionResponse;
 use utoipa_axum::routes;
 
-use crate::api::notify::{AddReceiverBody, NotifyRequest, NotifyTestBody, NotifyTestReport, ReceiverList};
-use crate::api::request::NodeRequest;
-use crate::api::response::ActionResponse;
 use crate::http::extract::{JsonBody, NodeClient, OptionalJsonBody, ResourceName};
 use crate::http::route_table::RouteTable;
 

@@ -1,11 +1,11 @@
 //! The operations on the connection pool.
 
 use axum::response::Response;
+use hasup_api::pool::{PoolEnableBody, PoolRequest, PoolStatus};
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ActionResponse;
 use utoipa_axum::routes;
 
-use crate::api::pool::{PoolEnableBody, PoolRequest, PoolStatus};
-use crate::api::request::NodeRequest;
-use crate::api::response::ActionResponse;
 use crate::http::extract::{NodeClient, OptionalJsonBody};
 use crate::http::route_table::RouteTable;
 

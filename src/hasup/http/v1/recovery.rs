@@ -1,17 +1,17 @@
 //! The operations for recovery after quorum loss, repair and salvage.
 
 use axum::response::Response;
+use hasup_api::bodies::{RecoverBody, RejoinBody};
+use hasup_api::query::QueryParams;
+use hasup_api::recovery::{AuthenticatedEpochNotice, RecoveryPreviewInfo, RejoinResponse};
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ActionResponse;
+use hasup_api::salvage::{SalvageList, SalvageRows};
 use utoipa_axum::routes;
 
-use crate::api::bodies::{RecoverBody, RejoinBody};
-use crate::api::recovery::{AuthenticatedEpochNotice, RecoveryPreviewInfo, RejoinResponse};
-use crate::api::request::NodeRequest;
-use crate::api::response::ActionResponse;
-use crate::api::salvage::{SalvageList, SalvageRows};
 use crate::http::access::Access;
 use crate::http::extract::{JsonBody, NodeClient, OptionalJsonBody, ResourceName};
 use crate::http::openapi::{ADMIN_SOCKET_TAG, INTERNAL_TAG};
-use crate::http::query::QueryParams;
 use crate::http::route_table::RouteTable;
 
 pub(super) fn register(table: &mut RouteTable) {

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 
 use axum::response::Response;
+use hasup_api::bodies::{AccessBody, RestartBody};
+use hasup_api::postgres::{Dsn, PostgresConfigInfo};
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ActionResponse;
 use utoipa_axum::routes;
 
-use crate::api::bodies::{AccessBody, RestartBody};
-use crate::api::postgres::{Dsn, PostgresConfigInfo};
-use crate::api::request::NodeRequest;
-use crate::api::response::ActionResponse;
 use crate::http::extract::{JsonBody, NodeClient, OptionalJsonBody};
 use crate::http::route_table::RouteTable;
 

@@ -4,12 +4,12 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::status::{NodeHealth, Status};
 use hasup_base::sys::clock::boot_now;
 use hasup_ha::state::NodeState;
 use utoipa_axum::routes;
 
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::status::{NodeHealth, Status};
 use crate::http::Api;
 use crate::http::access::Access;
 use crate::http::route_table::RouteTable;

@@ -1,29 +1,29 @@
 //! Tests of the router: decoding, authorization, limits, and the responses to unknown paths and methods.
 
-use hasup_backup::catalog::{RestoreChoice, WalPoint};
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::task::Poll;
 use std::time::Duration;
 
 use axum::body::{Body, Bytes};
+use hasup_api::backup::InPlaceRestoreBody;
+use hasup_api::backup::{BackupEnableBody, BackupRequest};
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::kv::KeyRequest;
+use hasup_api::notify::{AddReceiverBody, NotifyRequest, NotifyTestBody};
+use hasup_api::pool::{PoolEnableBody, PoolRequest};
+use hasup_api::recovery::AuthenticatedEpochNotice;
+use hasup_api::request::{ApiRequest, NodeRequest};
+use hasup_api::response::ApiResponse;
+use hasup_api::restore_copy::{CopyPlanBody, CopyPollBody, CopyStartBody};
+use hasup_api::updates::{UpdateFinishBody, UpdateLockBody, UpdatePurpose, UpdatesEnabledBody, UpdatesRequest};
+use hasup_backup::catalog::{RestoreChoice, WalPoint};
 use hasup_base::config::Secret;
 use hasup_base::types::{ClusterEpoch, NodeMode};
 use hasup_consul::AclMode;
 use hasup_notify::receiver::{Channel, Receiver};
 use utoipa_axum::routes;
 
-use crate::api::backup::InPlaceRestoreBody;
-use crate::api::backup::{BackupEnableBody, BackupRequest};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::kv::KeyRequest;
-use crate::api::notify::{AddReceiverBody, NotifyRequest, NotifyTestBody};
-use crate::api::pool::{PoolEnableBody, PoolRequest};
-use crate::api::recovery::AuthenticatedEpochNotice;
-use crate::api::request::{ApiRequest, NodeRequest};
-use crate::api::response::ApiResponse;
-use crate::api::restore_copy::{CopyPlanBody, CopyPollBody, CopyStartBody};
-use crate::api::updates::{UpdateFinishBody, UpdateLockBody, UpdatePurpose, UpdatesEnabledBody, UpdatesRequest};
 use crate::http::client::encoding::{decode_response, encode_request};
 use crate::http::fixture::{ADMIN, Caller, LOCAL_USER, MONITOR, OPERATOR, STRANGER, TestRouter, described_operations};
 use crate::http::openapi::{ADMIN_SOCKET_TAG, BALANCER_TAG};

@@ -1,11 +1,11 @@
 //! The operations on the update lock. None of them installs or reboots anything.
 
 use axum::response::Response;
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ActionResponse;
+use hasup_api::updates::{UpdateFinishBody, UpdateLockBody, UpdateLockProgress, UpdatesEnabledBody, UpdatesRequest};
 use utoipa_axum::routes;
 
-use crate::api::request::NodeRequest;
-use crate::api::response::ActionResponse;
-use crate::api::updates::{UpdateFinishBody, UpdateLockBody, UpdateLockProgress, UpdatesEnabledBody, UpdatesRequest};
 use crate::http::extract::{JsonBody, NodeClient};
 use crate::http::openapi::ADMIN_SOCKET_TAG;
 use crate::http::route_table::RouteTable;

@@ -1,5 +1,7 @@
 //! The API requests that export and replace the cluster's certificate authority (CA).
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::ActionResponse;
 use hasup_base::config::Secret;
 use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::types::NodeId;
@@ -11,8 +13,6 @@ use hasup_net::tls::{CertificateAuthority, NodeCredentials, NodeIdentity, TlsCon
 use hasup_store::tables::releases::member_without_named_records;
 use hasup_store::tables::{Command, ReplicatedState};
 
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::ActionResponse;
 use crate::node::cluster::ca::{decrypt_cluster_ca, retire_ca};
 use crate::node::cluster::ca_rotation::is_rotating;
 use crate::node::cluster::errors::{ApiResult, refusal_error};

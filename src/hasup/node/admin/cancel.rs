@@ -1,12 +1,12 @@
 //! `hasup nodes cancel`: drops the removal, the rebuild or the replacement of a member while it still waits.
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::ActionResponse;
 use hasup_base::types::NodeId;
 use hasup_ha::operations::membership::assignment_depends_on;
 use hasup_ha::record::{EventKind, OperatorGoals};
 use hasup_store::tables::{Command, ReplicatedState};
 
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT, find_member};
 

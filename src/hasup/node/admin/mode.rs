@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::ActionResponse;
 use hasup_base::sys::fs::write_durably;
 use hasup_base::types::{NodeId, NodeMode};
 use hasup_ha::record::{EventKind, Member, MemberKind};
 use hasup_store::tables::{Command, ReplicatedState};
 use tokio::time::sleep;
 
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT, find_member};
 use crate::node::links::declared_health::SwitchoverRequirement;

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use hasup_api::error::ApiError;
+use hasup_api::response::ActionResponse;
 use hasup_base::sys::clock::wall_now;
 use hasup_ha::pause::Pause;
 use hasup_ha::record::{DecisionExplanation, EventKind, OperatorGoals};
 use hasup_store::tables::{Command, ReplicatedState, releases};
 
-use crate::api::error::ApiError;
-use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 use crate::node::cluster::pause::build_resume_command;
 use crate::node::cluster::{Cluster, OPERATOR_REQUEST_RULE, STORE_WRITE_TIMEOUT, pause_status};

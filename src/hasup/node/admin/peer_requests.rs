@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use hasup_api::response::ApiResponse;
 use hasup_base::codec;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::{NodeId, Timeline};
@@ -16,7 +17,6 @@ use hasup_store::tables::ReplicatedState;
 
 use super::restart::RollingRestarter;
 use super::salvage::list_local_salvage;
-use crate::api::response::ApiResponse;
 use crate::node::backup::{self, BackupParts};
 use crate::node::cluster::notice::PeerNotice;
 use crate::node::cluster::peer_service::{PeerServiceExtension, peer_refusal_because};

@@ -3,6 +3,9 @@
 
 use std::sync::Arc;
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::ActionResponse;
+use hasup_api::status::format_unix_time;
 use hasup_base::sys::clock::wall_now;
 use hasup_base::types::Generation;
 use hasup_ha::heartbeat::NodeReport;
@@ -14,9 +17,6 @@ use hasup_ha::record::{DecisionExplanation, EventKind, HistoryEvent, OperatorGoa
 use hasup_ha::state::NodeState;
 use hasup_store::tables::{Command, ReplicatedState};
 
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::ActionResponse;
-use crate::api::status::format_unix_time;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 use crate::node::cluster::operations::require_admission;
 use crate::node::cluster::{

@@ -5,6 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::postgres::PostgresConfigInfo;
+use hasup_api::response::ApiResponse;
 use hasup_base::config::{ClusterPostgresConfig, ClusterPostgresConfigError, SharedReport};
 use hasup_base::types::NodeId;
 use hasup_ha::record::{EventKind, MemberKind};
@@ -16,9 +19,6 @@ use hasup_postgres::slots::logical_sync;
 use hasup_postgres::{HBA_RULES_KEY, PgError};
 use hasup_store::tables::{Command, ReplicatedState, releases};
 
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::postgres::PostgresConfigInfo;
-use crate::api::response::ApiResponse;
 use crate::node::cluster::errors::{ApiResult, format_error_chain, refusal_error};
 use crate::node::cluster::notice::PeerNotice;
 use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT, member_name};
@@ -34,12 +34,6 @@ use crate::node::links::pool::{self, ConnectionPool};
 const SQL_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first release that supports changing `wal_level`.
 const FIRST_RELEASE_WITH_WAL_LEVEL: [u32; 3] = [0, 9, 0];
-
-impl From<ClusterPostgresConfigError> for ApiError {
-    fn from(error: ClusterPostgresConfigError) -> Self {
-        Self::new(ErrorCode::BadRequest, error.to_string())
-    }
-}
 
 fn validation_unavailable_error(error: &PgError) -> ApiError {
     let text = format!(

@@ -3,13 +3,13 @@
 
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::ActionResponse;
 use hasup_ha::operations::Operation;
 use hasup_ha::record::{DataMember, EventKind, Member, MemberKind, OperatorGoals};
 use hasup_store::tables::ReplicatedState;
 use tokio::time::timeout;
 
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 use crate::node::cluster::operations::start_member_change;
 use crate::node::cluster::pause::require_not_paused;

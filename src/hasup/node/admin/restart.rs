@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::ActionResponse;
 use hasup_base::types::NodeId;
 use hasup_ha::operations::Operation;
 use hasup_ha::operations::restart::{RestartAction, RestartKind, RestartStep, RollingRestart, plan_restart};
@@ -15,8 +17,6 @@ use hasup_store::tables::{Command, ReplicatedState};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::postgres::nodes_without_report;
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, format_error_chain, refusal_error};
 use crate::node::cluster::operations::{
     blocking_operation, current_epoch, describe_operation, require_admission, running_restart, start_operation,

@@ -5,6 +5,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hasup_api::error::ApiError;
+use hasup_api::response::{ActionResponse, ApiResponse};
+use hasup_api::salvage::{FILES_ID_PREFIX, SalvageEntryInfo, SalvageFiles, SalvageList, SalvageRow, SalvageRows};
 use hasup_base::sys::optional;
 use hasup_files::DirectoryRole;
 use hasup_ha::record::MemberKind;
@@ -16,9 +19,6 @@ use hasup_postgres::salvage::rows::{LostRows, export_script};
 use hasup_postgres::{PgError, PostgresLayout};
 use hasup_services::RootClient;
 
-use crate::api::error::ApiError;
-use crate::api::response::{ActionResponse, ApiResponse};
-use crate::api::salvage::{FILES_ID_PREFIX, SalvageEntryInfo, SalvageFiles, SalvageList, SalvageRow, SalvageRows};
 use crate::node::cluster::errors::{ApiResult, format_error_chain, refusal_error};
 use crate::node::cluster::{Cluster, with_member_names};
 use crate::node::database::LocalDatabase;

@@ -6,6 +6,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::ActionResponse;
+use hasup_api::status::format_unix_time;
 use hasup_base::types::NodeId;
 use hasup_ha::operations::Operation;
 use hasup_ha::operations::ca_rotation::CaRotation;
@@ -15,9 +18,6 @@ use hasup_net::tls::{CertificateAuthority, ClusterSecret};
 use hasup_store::tables::{Command, ReplicatedState};
 use tokio::time::{sleep, timeout};
 
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::ActionResponse;
-use crate::api::status::format_unix_time;
 use crate::node::backup::target::reencrypt_settings;
 use crate::node::cluster::ca_rotation::{new_rotation, trusted_cas};
 use crate::node::cluster::errors::{ApiResult, format_error_chain, refusal_error};

@@ -3,15 +3,15 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use hasup_api::error::ApiError;
+use hasup_api::members::{RetainedNode, TerminatedNode, UnreachableMembers};
+use hasup_api::response::ActionResponse;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::NodeId;
 use hasup_base::types::units::format_seconds;
 use hasup_ha::quorum::majority_of_every;
 use hasup_ha::record::{Assignment, DataMember};
 
-use crate::api::error::ApiError;
-use crate::api::members::{RetainedNode, TerminatedNode, UnreachableMembers};
-use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 use crate::node::cluster::removal::{ROTATION_ADVICE, RemovalCause, remove_member};
 use crate::node::cluster::{Cluster, find_member, member_name};

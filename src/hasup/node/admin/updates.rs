@@ -8,19 +8,20 @@ mod readiness;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::{ActionResponse, ApiResponse};
+use hasup_api::status::Status;
+use hasup_api::updates::{UpdateLockProgress, UpdatePurpose, UpdatesRequest};
 use hasup_base::sys::clock::{boot_id, boot_now, wall_now};
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::types::{BootId, BootTime, NodeId};
 use hasup_ha::operations::Operation;
+use hasup_ha::operations::update::{Obstacle, Requester, UpdateRecord, UpdateStep, WorkReport};
 use hasup_ha::record::{DecisionExplanation, EventKind, HistoryEvent, MemberKind};
 use hasup_store::tables::{Command, ReplicatedState, releases};
 use tokio::sync::watch;
 
 use self::readiness::{cluster_obstacle, node_problem};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::{ActionResponse, ApiResponse};
-use crate::api::status::Status;
-use crate::api::updates::{UpdateLockProgress, UpdatePurpose, UpdatesRequest};
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 use crate::node::cluster::operations::{blocking_operation, describe_operation, start_operation};
 use crate::node::cluster::{Cluster, member_name};
@@ -28,7 +29,6 @@ use crate::node::links::declared_health::SwitchoverRequirement;
 use crate::node::links::files::held_deletion_message;
 use crate::node::links::pool::records::PoolReports;
 use crate::node::links::switchover::{SwitchoverCoordinator, SwitchoverReadiness};
-use hasup_ha::operations::update::{Obstacle, Requester, UpdateRecord, UpdateStep, WorkReport};
 
 /// The first release whose Raft leader keeps the active role away from the lock's holder.
 const UPDATE_LOCK_RELEASE: [u32; 3] = [0, 15, 0];

@@ -12,6 +12,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
+use hasup_api::error::{ApiError, ErrorCode};
 use hasup_backup::catalog::{DatabaseCatalog, Stanza, WalHistory, format_utc};
 use hasup_backup::engine::{Engine, EngineError};
 use hasup_backup::inventory::{self, ArchiveListing};
@@ -24,6 +25,7 @@ use hasup_ha::record::{DecisionExplanation, EventKind};
 use hasup_postgres::wal::archive::{self, PrimaryWal, WalMark};
 use hasup_postgres::wal::position::segment_name;
 use hasup_postgres::wal::timeline_history::history_file_name;
+use hasup_restore::catalog::{RebuildError, rebuild};
 use hasup_store::tables::{UnreadableRecord, releases};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -34,12 +36,10 @@ use super::peer::{self, BackupPeerRequest};
 use super::records::{BackupResults, CatalogRecord};
 use super::target::OpenTarget;
 use super::{now_ms, probe, retention};
-use crate::api::error::{ApiError, ErrorCode};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
 use crate::node::cluster::operations::latest_restore;
 use crate::node::database::LocalDatabase;
-use crate::restore::catalog::{RebuildError, rebuild};
 
 /// The interval at which complete segments are looked for.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);

@@ -5,17 +5,17 @@
 
 use std::sync::Arc;
 
+use hasup_api::error::ApiError;
 use hasup_backup::catalog::{CATALOG_KEY, DatabaseCatalog};
 use hasup_backup::storage::StorageError;
 use hasup_base::types::Generation;
+use hasup_restore::catalog::download;
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::records::CatalogRecord;
 use super::target::OpenTarget;
-use crate::api::error::ApiError;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::refusal_error;
-use crate::restore::catalog::download;
 
 /// A failure to read or write the catalog.
 #[derive(Debug, thiserror::Error)]

@@ -13,10 +13,10 @@ use hasup_base::sys::optional;
 use hasup_base::types::{Lsn, Timeline};
 use hasup_postgres::wal::archive::PrimaryWal;
 use hasup_postgres::wal::position::segment_name;
+use hasup_restore::catalog::fetch_history;
 
 use super::catalog::CatalogCopies;
 use super::target::OpenTarget;
-use crate::restore::catalog::fetch_history;
 
 /// The way in which the primary's WAL can be added to the target.
 #[derive(Debug, Clone, PartialEq, Eq)]

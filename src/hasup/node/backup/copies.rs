@@ -4,9 +4,15 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::restore_copy::{CopyPollBody, CopyStartBody, CopyState, RestoreStep, RestoredObject};
 use hasup_backup::catalog::{PlanError, RestoreChoice, RestorePlan, WalPoint};
 use hasup_base::sys::clock::boot_now;
 use hasup_ha::record::MemberKind;
+use hasup_restore::copy::RestoredCopy;
+use hasup_restore::fallback::CopyHost;
+use hasup_restore::load::{LoadRequest, Loaded};
+use hasup_restore::{RestoreError, copy_dir, database, table};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
@@ -14,13 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::records::{BackupSettings, CatalogRecord};
 use super::sql_sessions::ActiveNodeSql;
 use super::{BackupParts, now_ms};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::restore_copy::{CopyPollBody, CopyStartBody, CopyState, RestoreStep, RestoredObject};
 use crate::node::cluster::errors::refusal_error;
-use crate::restore::copy::RestoredCopy;
-use crate::restore::fallback::CopyHost;
-use crate::restore::load::{LoadRequest, Loaded};
-use crate::restore::{RestoreError, copy_dir, database, table};
 
 pub(super) const FLUSH_TIMEOUT: Duration = Duration::from_secs(90);
 /// The number of flushes for one plan. One is enough unless the active node's clock is behind.
@@ -255,30 +255,5 @@ pub(super) async fn clean_up_continuously(parts: Arc<BackupParts>) {
             let _retried = parts.sql_sessions.drop_abandoned_objects().await;
         }
         sleep(CLEANUP_INTERVAL).await;
-    }
-}
-
-impl From<RestoreError> for ApiError {
-    fn from(error: RestoreError) -> Self {
-        match &error {
-            RestoreError::UnknownOutcome(_) => Self::new(ErrorCode::Unknown, error.to_string()),
-            RestoreError::Refused(_) | RestoreError::NoSpace { .. } => {
-                refusal_error(format!("Nothing was restored: {error}"))
-            }
-            RestoreError::Rejected(_) => Self::new(
-                ErrorCode::Internal,
-                format!(
-                    "Nothing was restored: {error}.\nIf a role is missing, create it. If a type or function is missing, \
-                     restore the whole database. --shell shows the data in any case"
-                ),
-            ),
-            RestoreError::Engine(_)
-            | RestoreError::Recovery(_)
-            | RestoreError::Read { .. }
-            | RestoreError::Unrestorable(_)
-            | RestoreError::Disconnected(_)
-            | RestoreError::Postgres(_)
-            | RestoreError::File { .. } => Self::new(ErrorCode::Internal, format!("Nothing was restored: {error}")),
-        }
     }
 }

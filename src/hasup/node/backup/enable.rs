@@ -4,6 +4,8 @@ use std::os::unix::fs::MetadataExt;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hasup_api::backup::{BackupEnableBody, BackupRequested, EncryptionChoice};
+use hasup_api::error::{ApiError, ErrorCode};
 use hasup_backup::engine::Engine;
 use hasup_backup::keys::{self, FormatError, KeysError};
 use hasup_backup::schedule::BackupPolicy;
@@ -18,8 +20,6 @@ use super::probe::{self, SHARED_PROBE_KEY};
 use super::records::{BackupResults, BackupSettings, StoredPassphrase};
 use super::target::OpenTarget;
 use super::{BackupParts, health, now_ms, requests};
-use crate::api::backup::{BackupEnableBody, BackupRequested, EncryptionChoice};
-use crate::api::error::{ApiError, ErrorCode};
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
 use crate::node::cluster::member_name;
 

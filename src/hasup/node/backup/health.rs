@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use hasup_api::backup::{BackupRunInfo, BackupStatus, RunningBackup, TimeRange};
+use hasup_api::problem::{Problem, ProblemCode, messages_of};
 use hasup_backup::catalog::{DatabaseCatalog, Stanza, format_utc};
 use hasup_backup::schedule::{self, BACKUP_AGE_MAX_MS, BackupPolicy};
 use hasup_base::types::units::format_seconds;
@@ -15,8 +17,6 @@ use super::now_ms;
 use super::records::{BackupResults, BackupSettings, CatalogRecord, RecordCache};
 use super::runner::{BackupRunner, full_backup_state};
 use super::verify::{self, RestoreTests};
-use crate::api::backup::{BackupRunInfo, BackupStatus, RunningBackup, TimeRange};
-use crate::api::problem::{Problem, ProblemCode, messages_of};
 use crate::node::cluster::Cluster;
 
 /// The time beyond the configured delay after which the archive counts as behind. It allows for a failover.

@@ -8,9 +8,13 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::backup::{InPlaceRestoreBody, InPlaceRestoreState, InPlaceRestoreStatus};
+use hasup_api::error::ApiError;
+use hasup_api::response::ActionResponse;
 use hasup_backup::catalog::{RestorePlan, format_utc};
 use hasup_base::types::NodeId;
 use hasup_ha::operations::Operation;
+use hasup_ha::operations::in_place::{CopyState, RestorePhase, Verdict, are_enough, judge_copies};
 use hasup_ha::record::{DecisionExplanation, EventKind, HistoryEvent, MemberKind};
 use hasup_ha::why::IN_PLACE_RULE;
 use hasup_store::tables::releases::all_members_run_at_least;
@@ -20,14 +24,10 @@ use tokio::time::{Instant, sleep};
 use super::records::{BackupSettings, CatalogRecord};
 use super::target::no_target_error;
 use super::{BackupParts, now_ms};
-use crate::api::backup::{InPlaceRestoreBody, InPlaceRestoreState, InPlaceRestoreStatus};
-use crate::api::error::ApiError;
-use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 use crate::node::cluster::operations::{InPlaceRestore, describe_stop, latest_restore};
 use crate::node::cluster::operations::{require_admission, start_operation};
 use crate::node::cluster::{Cluster, member_name};
-use hasup_ha::operations::in_place::{CopyState, RestorePhase, Verdict, are_enough, judge_copies};
 
 /// The interval at which a running restore is looked at.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -14,6 +14,7 @@ use hasup_backup::engine::{EngineError, inspect};
 use hasup_backup::inventory::{ArchiveListing, Inventory, InventoryError};
 use hasup_base::types::Timeline;
 use hasup_ha::record::{DecisionExplanation, EventKind};
+use hasup_restore::catalog::fetch_history;
 use hasup_store::tables::UnreadableRecord;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
@@ -24,7 +25,6 @@ use super::target::OpenTarget;
 use super::verify::RestoreTests;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::format_error_chain;
-use crate::restore::catalog::fetch_history;
 
 /// The interval between listings. One costs a request for each backup, and one for a thousand objects.
 const LISTING_INTERVAL: Duration = Duration::from_secs(3600);

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use hasup_api::backup::BackupEnableBody;
+use hasup_api::error::{ApiError, ErrorCode};
 use hasup_base::types::NodeId;
 use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
@@ -11,8 +13,6 @@ use serde::{Deserialize, Serialize};
 use super::records::BackupSettings;
 use super::sql_sessions::SqlRequest;
 use super::{BackupParts, enable, probe};
-use crate::api::backup::BackupEnableBody;
-use crate::api::error::{ApiError, ErrorCode};
 use crate::node::cluster::{Cluster, member_name, with_member_names};
 
 /// The time allowed for the network, in addition to the time for the work that a request asks for.

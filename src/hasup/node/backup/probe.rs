@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::error::ApiError;
 use hasup_backup::engine::Engine;
 use hasup_backup::target::{Location, TargetMarker};
 use hasup_store::tables::ReplicatedState;
@@ -13,7 +14,6 @@ use tokio::time::timeout;
 
 use super::records::{BackupResults, BackupSettings};
 use super::target::{OpenTarget, TargetHandle};
-use crate::api::error::ApiError;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
 

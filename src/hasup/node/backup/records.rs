@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use hasup_api::error::{ApiError, ErrorCode};
 use hasup_backup::catalog::{BackupKind, DatabaseCatalog};
 use hasup_backup::encryption::PassphraseId;
 use hasup_backup::schedule::{BackupPolicy, Failure, RunHistory};
@@ -13,7 +14,6 @@ use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
-use crate::api::error::{ApiError, ErrorCode};
 use crate::node::cluster::Cluster;
 
 /// The target and the policy that an operator has chosen.

@@ -3,6 +3,10 @@
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use hasup_api::backup::{BackupList, BackupRequest, BackupRequested, BackupStatus, StoredBackup};
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::{ActionResponse, ApiResponse};
+use hasup_api::restore_copy::CopyPlan;
 use hasup_backup::catalog::{DatabaseBackup, format_utc};
 use hasup_ha::record::{EventKind, HistoryEvent, MemberKind};
 use hasup_store::UnconfirmedRead;
@@ -14,10 +18,6 @@ use super::records::{BackupResults, BackupSettings, CatalogRecord};
 use super::target::no_target_error;
 use super::{BackupParts, enable, health, now_ms, probe};
 use super::{copies, verify};
-use crate::api::backup::{BackupList, BackupRequest, BackupRequested, BackupStatus, StoredBackup};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::{ActionResponse, ApiResponse};
-use crate::api::restore_copy::CopyPlan;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{ApiResult, format_error_chain, refusal_error};
 
@@ -109,7 +109,7 @@ pub(super) async fn list_here(parts: &BackupParts) -> Result<BackupList, ApiErro
         BackupList { target: target.settings.location.to_string(), restorable: Vec::new(), backups: Vec::new() };
     if parts.cluster.local_node.has_database {
         let stored = CatalogRecord::of(&parts.cluster.store.state(), &target.settings)?;
-        let uploaded = crate::restore::catalog::download(&target.storage).await;
+        let uploaded = hasup_restore::catalog::download(&target.storage).await;
         if let Some(known) = uploaded.map_err(|error| unreadable(error.to_string()))?.or(stored) {
             let inspection = Inspection::take(&parts.cluster, &target, known.clone()).await;
             let catalog = inspection.map_err(|error| unreadable(format_error_chain(&error)))?.catalog();

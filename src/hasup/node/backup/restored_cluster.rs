@@ -7,6 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::problem::{Problem, ProblemCode};
+use hasup_api::response::{ActionResponse, ApiResponse};
+use hasup_api::restored::{RestoreOrigin, RestoredStatus};
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_ha::record::EventKind;
 use hasup_postgres::restored_cluster::{ARCHIVE_SETTINGS, resume_subscriptions};
@@ -14,10 +18,6 @@ use hasup_store::tables::restore_hold::{RestoreHold, is_on_hold};
 use hasup_store::tables::{Command, ReplicatedState, StoredRecord, UnreadableRecord};
 use serde::{Deserialize, Serialize};
 
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::problem::{Problem, ProblemCode};
-use crate::api::response::{ActionResponse, ApiResponse};
-use crate::api::restored::{RestoreOrigin, RestoredStatus};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::format_error_chain;
 use crate::node::database::LocalDatabase;

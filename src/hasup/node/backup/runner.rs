@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::progress::{ProgressKind, ProgressStatus};
 use hasup_backup::catalog::{BackupKind, DatabaseBackup, DatabaseCatalog};
 use hasup_backup::schedule::{self, CompletedRun, Failure, FullBackup};
 use hasup_base::types::Generation;
@@ -19,7 +20,6 @@ use super::now_ms;
 use super::records::{BackupResults, CatalogRecord, StartedRun};
 use super::target::OpenTarget;
 use super::verify::RestoreTests;
-use crate::api::progress::{ProgressKind, ProgressStatus};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::format_error_chain;
 use crate::node::database::LocalDatabase;

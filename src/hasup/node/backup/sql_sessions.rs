@@ -11,20 +11,20 @@ use std::time::Duration;
 
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use hasup_api::error::{ApiError, ErrorCode};
 use hasup_base::types::{ByteSize, NodeId};
 use hasup_postgres::client::TextRows;
 use hasup_postgres::{PgError, PgSession};
+use hasup_restore::sandbox::ClusterSql;
+use hasup_restore::{RestoreError, copy_dir, database, staging};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, timeout};
 
 use super::peer::{self, BackupPeerRequest};
-use crate::api::error::{ApiError, ErrorCode};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
 use crate::node::database::LocalDatabase;
-use crate::restore::sandbox::ClusterSql;
-use crate::restore::{RestoreError, copy_dir, database, staging};
 
 /// The text in one request. JSON may make it six times as long, and a frame has at most 2 MiB.
 const PIECE_BYTES: usize = 256 << 10;

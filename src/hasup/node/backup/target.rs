@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use hasup_api::error::{ApiError, ErrorCode};
 use hasup_backup::encryption::Passphrase;
 use hasup_backup::engine::{Engine, LocalPostgres, NodeConfig};
 use hasup_backup::storage::{Storage, instance_role};
@@ -15,7 +16,6 @@ use tokio::sync::Mutex;
 use zeroize::Zeroizing;
 
 use super::records::{BackupSettings, StoredPassphrase};
-use crate::api::error::{ApiError, ErrorCode};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
 use crate::node::database::LocalDatabase;

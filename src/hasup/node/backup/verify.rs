@@ -8,11 +8,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use hasup_api::backup::BackupRequested;
+use hasup_api::error::ApiError;
+use hasup_api::problem::{Problem, ProblemCode};
+use hasup_api::restore_copy::{RestoreStep, RestoreTestStatus, RunningRestoreTest};
 use hasup_backup::catalog::{ChecksumReport, DatabaseBackup, DatabaseCatalog, RestorePlan, Stanza, format_utc};
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::NodeId;
 use hasup_ha::record::MemberKind;
 use hasup_ha::state::NodeState;
+use hasup_restore::ProgressSink;
+use hasup_restore::copy::RestoredCopy;
 use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -23,15 +29,9 @@ use super::inspection::{self, Inspection};
 use super::records::{BackupResults, BackupSettings, CatalogRecord};
 use super::target::{OpenTarget, no_target_error};
 use super::{BackupParts, now_ms};
-use crate::api::backup::BackupRequested;
-use crate::api::error::ApiError;
-use crate::api::problem::{Problem, ProblemCode};
-use crate::api::restore_copy::{RestoreStep, RestoreTestStatus, RunningRestoreTest};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
 use crate::node::cluster::operations::latest_restore;
-use crate::restore::ProgressSink;
-use crate::restore::copy::RestoredCopy;
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -366,7 +366,7 @@ async fn test_database(
     // A failure to archive has its own warning, and what the archive holds can be tested all the same.
     let _reported = parts.archiver.flush(FLUSH_TIMEOUT).await;
     // A restore on new machines has only the target's catalog, so that one is tested.
-    let catalog = crate::restore::catalog::download(&target.storage).await.map_err(|error| error.to_string())?;
+    let catalog = hasup_restore::catalog::download(&target.storage).await.map_err(|error| error.to_string())?;
     let catalog = catalog.ok_or("the target has lost its catalog of backups")?;
     let known = CatalogRecord::of(&parts.cluster.store.state(), &target.settings).map_err(|error| error.to_string())?;
     let newest = async {

@@ -21,6 +21,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::problem::{Problem, ProblemCode};
 use hasup_base::types::{Generation, NodeId};
 use hasup_ha::record::{DecisionExplanation, EventKind, HistoryEvent, Member};
 use hasup_net::peer::{DaemonRunId, MemberAddresses, PeerAddress, PeerClient, PeerRefusal, PeerRequest, PeerResponse};
@@ -33,8 +35,6 @@ use tokio::runtime::Handle;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use super::{Cluster, member_name};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::problem::{Problem, ProblemCode};
 
 /// Timeout for writing a member's new address to the store.
 const ADDRESS_WRITE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -13,6 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::problem::{Problem, ProblemCode};
 use hasup_base::config::Address;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::sys::fs::{remove_durably, write_durably};
@@ -29,8 +31,6 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 
 use super::find_member;
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::problem::{Problem, ProblemCode};
 
 const FILE_NAME: &str = "address-hints.json";
 /// Timeout of one probe: the 2 s that a dial may take, and 1 s for the response.

@@ -2,6 +2,9 @@
 
 use std::time::Duration;
 
+use hasup_api::credentials::NewJoinToken;
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::ApiResponse;
 use hasup_base::config::Secret;
 use hasup_base::sys::clock::wall_now;
 use hasup_ha::record::{ClusterSecrets, Member};
@@ -13,9 +16,6 @@ use serde::{Deserialize, Serialize};
 
 use super::errors::{ApiResult, refusal_error};
 use super::{Cluster, STORE_WRITE_TIMEOUT};
-use crate::api::credentials::NewJoinToken;
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::ApiResponse;
 
 /// The maximum validity period of a join token. A token that outlives its purpose is a security risk.
 const MAX_JOIN_TOKEN_TTL: Duration = Duration::from_secs(365 * 24 * 3600);

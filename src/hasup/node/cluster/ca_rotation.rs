@@ -6,6 +6,10 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::problem::{Problem, ProblemCode};
+use hasup_api::response::ActionResponse;
+use hasup_api::status::format_unix_time;
 use hasup_base::sys::clock::wall_now;
 use hasup_ha::operations::Operation;
 use hasup_ha::operations::ca_rotation::{CaRotation, RotationStep};
@@ -19,10 +23,6 @@ use super::ca::{decrypt_cluster_ca, retire_ca};
 use super::errors::{ApiResult, format_error_chain, refusal_error};
 use super::operations::start_operation;
 use super::{Cluster, STORE_WRITE_TIMEOUT, member_name};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::problem::{Problem, ProblemCode};
-use crate::api::response::ActionResponse;
-use crate::api::status::format_unix_time;
 
 /// The first release whose nodes confirm the steps of a rotation.
 const FIRST_RELEASE: [u32; 3] = [0, 15, 0];

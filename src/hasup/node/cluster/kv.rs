@@ -3,16 +3,15 @@
 
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::kv::{KeyRequest, KvChanged, KvEntries, KvEntry};
+use hasup_api::response::ApiResponse;
 use hasup_store::tables::command::VALUE_BYTES_MAX;
 use hasup_store::tables::{
     Bytes, Command, CommandRejection, CommandReply, KvCommand, KvTableEntry, ReplicatedState, WatchTarget,
 };
 use hasup_store::{Store, WriteError};
 use tokio::time::Instant;
-
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::kv::{KeyRequest, KvChanged, KvEntries, KvEntry};
-use crate::api::response::ApiResponse;
 
 /// Timeout for a key-value write, including the search for a Raft leader.
 const KV_WRITE_TIMEOUT: Duration = Duration::from_secs(8);

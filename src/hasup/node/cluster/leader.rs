@@ -11,6 +11,7 @@ use std::time::Duration;
 use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::types::{Generation, NodeId};
 use hasup_ha::assign::{AssignmentChange, AssignmentWaitReason, LeaderPlan, assign};
+use hasup_ha::operations::in_place::RestorePhase;
 use hasup_ha::operations::membership::is_rebuild_over;
 use hasup_ha::record::{
     Assignment, AssignmentReason, DataMember, DecisionExplanation, EventKind, HistoryEvent, OperatorGoals, ResignReason,
@@ -26,7 +27,6 @@ use super::removal::finish_interrupted_removals;
 use super::replacement::finish_member_replacements;
 use super::views::{LeaderViewInputs, LeaderViewState};
 use super::{Cluster, STORE_WRITE_TIMEOUT, member_name, with_member_names};
-use hasup_ha::operations::in_place::RestorePhase;
 
 /// Timeout for one proposal by the Raft leader. Its outcome is then unknown until the next round observes it.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -6,6 +6,8 @@
 
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::ActionResponse;
 use hasup_base::types::NodeId;
 use hasup_ha::record::{EventKind, Member, OperatorGoals};
 use hasup_store::raft::RaftStatus;
@@ -15,8 +17,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::errors::{ApiResult, refusal_error};
 use super::version::require_all_versions_support_rebuild;
 use super::{Cluster, STORE_WRITE_TIMEOUT, find_member, member_name};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::ActionResponse;
 
 /// The maximum time to wait for a member's heartbeats to cease before the report that it has lost its Raft log is
 /// refused.

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use futures_util::future::try_join_all;
+use hasup_api::error::ApiError;
 use hasup_backup::catalog::{RestorePlan, format_utc};
 use hasup_base::sys::clock::wall_now;
 use hasup_base::types::{ClusterEpoch, NodeId};
@@ -21,7 +22,6 @@ use tokio::time::{Instant, sleep};
 
 use super::errors::refusal_error;
 use super::{Cluster, STORE_WRITE_TIMEOUT, member_name};
-use crate::api::error::ApiError;
 
 /// The first release that starts operations exclusively, and performs its steps of a rolling restart.
 const OPERATIONS_RELEASE: [u32; 3] = [0, 18, 0];

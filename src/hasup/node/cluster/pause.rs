@@ -1,13 +1,13 @@
 //! The end of a pause, and the check that refuses a request during one.
 
+use hasup_api::error::ApiError;
+use hasup_api::status::format_unix_time;
 use hasup_base::sys::clock::wall_now;
 use hasup_ha::record::{DecisionExplanation, EventKind, HistoryEvent, OperatorGoals};
 use hasup_store::tables::{Command, ReplicatedState};
 
 use super::errors::refusal_error;
 use super::{Cluster, LEADER_WRITE_TIMEOUT, OPERATOR_REQUEST_RULE, pause_status};
-use crate::api::error::ApiError;
-use crate::api::status::format_unix_time;
 
 /// On the Raft leader, ends a timed pause that has expired.
 pub(crate) async fn end_expired_pause(cluster: &Cluster, state: &ReplicatedState) {

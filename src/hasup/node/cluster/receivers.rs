@@ -2,12 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hasup_api::problem::{Problem, ProblemCode};
+use hasup_api::status::format_unix_time;
 use hasup_notify::receiver::Receiver;
 use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord};
 use serde::{Deserialize, Serialize};
-
-use crate::api::problem::{Problem, ProblemCode};
-use crate::api::status::format_unix_time;
 
 /// The receivers that operators have added.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

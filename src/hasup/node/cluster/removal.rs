@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::ActionResponse;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::{BootTime, NodeId};
 use hasup_ha::operations::membership::{ReplicaView, TooFewReplicas, assignment_depends_on};
@@ -13,8 +15,6 @@ use tokio::time::sleep;
 use super::errors::{ApiResult, refusal_error};
 use super::operations::{removal_of, start_member_change};
 use super::{Cluster, OPERATOR_REQUEST_RULE, STORE_WRITE_TIMEOUT, find_member, member_name};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::ActionResponse;
 
 /// Timeout for a member that is being removed to leave the voter sets and the synchronous standby sets.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);

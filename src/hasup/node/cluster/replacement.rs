@@ -11,6 +11,8 @@
 
 use std::collections::BTreeSet;
 
+use hasup_api::error::ApiError;
+use hasup_api::response::ActionResponse;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::{NodeId, NodeName};
 use hasup_ha::heartbeat::{NodeReport, PeerView};
@@ -26,8 +28,6 @@ use super::operations::start_operation;
 use super::removal::is_ready_for_removal;
 use super::version::require_all_versions_support_rebuild;
 use super::{Cluster, STORE_WRITE_TIMEOUT, find_member, member_name};
-use crate::api::error::ApiError;
-use crate::api::response::ActionResponse;
 
 /// Returns the name that a lost member gets when its successor takes its name.
 fn lost_member_name(name: &NodeName, node: NodeId) -> NodeName {

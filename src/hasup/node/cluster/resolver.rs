@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use hasup_api::problem::{Problem, ProblemCode};
 use hasup_base::config::{Address, Host};
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::{BootTime, NodeId};
@@ -22,7 +23,6 @@ use tokio::net::lookup_host;
 use tokio::time::timeout;
 
 use super::Cluster;
-use crate::api::problem::{Problem, ProblemCode};
 
 /// The interval for resolving the members' host names again.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(3);
@@ -181,10 +181,10 @@ pub(crate) async fn refresh_member_dns_cache(cluster: Arc<Cluster>) {
 
 #[cfg(test)]
 mod tests {
+    use hasup_api::problem::messages_of;
     use hasup_ha::record::MemberKind;
 
     use super::*;
-    use crate::api::problem::messages_of;
 
     #[test]
     fn cached_addresses_survive_a_dns_outage() {

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hasup_api::credentials::ApiKeys;
 use hasup_base::config::Secret;
 use hasup_base::sys::fs::write_durably;
 use hasup_base::types::{NodeId, hex};
@@ -15,7 +16,6 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::ca_rotation::{is_rotating, trusted_cas};
-use crate::api::credentials::ApiKeys;
 
 /// The key derivation context for encrypting the replaced secrets. It must not change.
 const FORMER_SECRETS_CONTEXT: &str = "hasup 2026 former cluster secrets";

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hasup_api::problem::{Problem, ProblemCode};
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::{BootTime, NodeId};
 use hasup_net::peer::{PeerRequest, PeerResponse};
@@ -19,7 +20,6 @@ use parking_lot::Mutex;
 use tokio::time::{sleep, timeout};
 
 use super::{Cluster, member_name};
-use crate::api::problem::{Problem, ProblemCode};
 
 /// The time without a UDP response after which a peer also gets heartbeats over TCP: five heartbeat intervals.
 const UDP_SILENCE_THRESHOLD: Duration = Duration::from_millis(500);

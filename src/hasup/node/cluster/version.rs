@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::error::ApiError;
 use hasup_base::codec::{self, EncodingFormat};
 use hasup_base::types::NodeId;
 use hasup_ha::record::Member;
@@ -13,7 +14,6 @@ use tokio::time::sleep;
 
 use super::Cluster;
 use super::errors::refusal_error;
-use crate::api::error::ApiError;
 
 const HASUP_VERSION: &str = env!("CARGO_PKG_VERSION");
 /// Timeout for one attempt to update the version in this node's member record.

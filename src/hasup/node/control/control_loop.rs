@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::status::Status;
 use hasup_base::mutation::Mutations;
 use hasup_base::role::{RoleKind, RoleState};
 use hasup_base::sys::clock::boot_now;
@@ -26,7 +27,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::act::StepExecutor;
 use super::held_role::ActiveRoleFileWriter;
-use crate::api::status::Status;
 use crate::node::cluster::errors::format_error_chain;
 use crate::node::cluster::views::{AssignmentAndDivergenceTimes, deprioritized_among, nofailover_members};
 use crate::node::cluster::{Cluster, member_name, with_member_names};
@@ -678,11 +678,11 @@ fn is_handover_requested(cluster: &Cluster, guard: &GuardLink) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use crate::node::cluster::initial_node_plan;
     use hasup_base::types::Generation;
     use hasup_ha::heartbeat::ActiveNodeReport;
 
     use super::*;
+    use crate::node::cluster::initial_node_plan;
 
     fn plan_with_state(state: NodeState, waiting_on: &[NodeWaitReason]) -> NodePlan {
         NodePlan { state, waiting_on: waiting_on.to_vec(), ..initial_node_plan() }

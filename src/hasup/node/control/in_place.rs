@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_base::types::Timeline;
+use hasup_ha::operations::in_place::SwitchRules;
 use hasup_ha::persistent_state::DataState;
 use hasup_ha::record::{DecisionExplanation, EventKind, MemberKind};
 use hasup_ha::view::{NodeView, PostgresJob};
@@ -25,7 +26,6 @@ use crate::node::database::parts::DatabaseParts;
 use crate::node::database::password::AppPasswordSync;
 use crate::node::database::restored_copy::{PreparedCopy, SwitchJournal, SwitchStep};
 use crate::node::database::{LocalDatabase, PostgresFailureKind, RunningJob};
-use hasup_ha::operations::in_place::SwitchRules;
 
 /// The time that PostgreSQL gets to exit in an immediate stop before it is killed.
 const SIGKILL_DELAY: Duration = Duration::from_millis(500);

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hasup_api::problem::{Problem, ProblemCode};
 use hasup_base::config::{ClusterPostgresConfig, SharedReport};
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::types::NodeId;
@@ -20,7 +21,6 @@ use tokio::time::timeout;
 
 use super::LocalDatabase;
 use super::access_rules::AccessRuleSync;
-use crate::api::problem::{Problem, ProblemCode};
 use crate::node::cluster::errors::format_error_chain;
 use crate::node::cluster::{Cluster, member_name};
 

@@ -8,12 +8,12 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader};
 use std::net::{IpAddr, SocketAddr};
 
+use hasup_api::problem::{Problem, ProblemCode};
 use hasup_net::peer::PostgresListenStatus;
 use hasup_services::{AddressState, AddressStatus};
 use parking_lot::Mutex;
 
 use super::cluster_settings::join_with_and;
-use crate::api::problem::{Problem, ProblemCode};
 
 /// The kernel's tables of TCP sockets. Each lists the listening sockets first.
 const SOCKET_TABLES: [&str; 2] = ["/proc/self/net/tcp", "/proc/self/net/tcp6"];

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use hasup_api::progress::ProgressStatus;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::types::{Lsn, NodeId};
@@ -19,7 +20,6 @@ use parking_lot::Mutex;
 use super::SQL_TIMEOUT;
 use super::progress::ProgressMeter;
 use super::tracker::PostgresStateTracker;
-use crate::api::progress::ProgressStatus;
 use crate::node::cluster::errors::format_error_chain;
 use crate::node::cluster::member_name;
 

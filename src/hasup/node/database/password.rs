@@ -14,6 +14,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::{ActionResponse, ApiResponse};
 use hasup_base::codec;
 use hasup_base::config::Secret;
 use hasup_base::sys::fs::write_durably;
@@ -30,8 +32,6 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::LocalDatabase;
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::{ActionResponse, ApiResponse};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::format_error_chain;
 

@@ -2,10 +2,9 @@
 
 use std::time::Duration;
 
+use hasup_api::progress::{ProgressKind, ProgressStatus};
 use hasup_base::types::units::format_seconds;
 use hasup_base::types::{BootTime, ByteSize, Lsn};
-
-use crate::api::progress::{ProgressKind, ProgressStatus};
 
 /// The time without progress after which the status reports a stall.
 const STALL_THRESHOLD: Duration = Duration::from_secs(5);

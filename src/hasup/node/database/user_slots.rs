@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use hasup_api::problem::{Problem, ProblemCode};
 use hasup_base::codec;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
@@ -29,7 +30,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
 use super::{LocalDatabase, SHORT_QUERY_TIMEOUT};
-use crate::api::problem::{Problem, ProblemCode};
 use crate::node::cluster::errors::format_error_chain;
 use crate::node::cluster::{Cluster, member_name};
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::problem::{Problem, ProblemCode, messages_of};
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::BootTime;
 use hasup_postgres::config::validate::RejectedSetting;
@@ -18,7 +19,6 @@ use super::maintenance::Maintenance;
 use super::requirements::RequirementsChecker;
 use super::settings::PostgresStartSettingsValidator;
 use super::tracker::PostgresStateTracker;
-use crate::api::problem::{Problem, ProblemCode, messages_of};
 use crate::node::cluster::errors::format_error_chain;
 
 /// The interval for querying PostgreSQL for warnings.

@@ -6,8 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::status::Status;
 use hasup_base::config::{Address, ConsulConfig, ConsulHttpsConfig, OptionalListener, SocketConfig};
-
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::types::NodeName;
 use hasup_consul::{
@@ -15,7 +15,6 @@ use hasup_consul::{
     ManagedCatalogEntries, ManagedServicePlacement, ReloadingCertificates, ScriptCheckPolicy, UnixSocketPermissions,
     UnreachableDurationsCallback,
 };
-
 use hasup_net::tls::store::TlsPaths;
 use hasup_services::ServiceState;
 use hasup_store::Store;
@@ -26,7 +25,6 @@ use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::client_agents::ClientAgentPort;
-use crate::api::status::Status;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::silence::MemberSilences;
 

@@ -11,6 +11,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hasup_api::declared::NodeDeclarations;
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::ApiResponse;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::types::NodeId;
 use hasup_ha::record::Member;
@@ -23,9 +26,6 @@ use hasup_store::tables::restore_hold::is_on_hold;
 use parking_lot::Mutex;
 
 use super::declared_health::DeclaredItemHealthMonitor;
-use crate::api::declared::NodeDeclarations;
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::ApiResponse;
 use crate::node::cluster::errors::refusal_error;
 use crate::node::cluster::{Cluster, find_member, member_name};
 use crate::node::database::cluster_settings::join_with_and;

@@ -8,6 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hasup_api::problem::{Problem, ProblemCode};
+use hasup_api::status::{DeclaredItemStatus, duration_millis};
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::types::{BootTime, NodeId};
@@ -23,8 +25,6 @@ use hasup_store::tables::ReplicatedState;
 use parking_lot::Mutex;
 
 use super::services::{SERVICE_FAILURE_THRESHOLD, node_that_switched_over_for_service, required_service_rule_text};
-use crate::api::problem::{Problem, ProblemCode};
-use crate::api::status::{DeclaredItemStatus, duration_millis};
 use crate::node::cluster::{Cluster, member_name};
 use crate::node::database::reachability::PostgresReachability;
 use crate::node::database::{LocalDatabase, listeners};

@@ -6,6 +6,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::postgres::{Dsn, user_timeout_ms_for_node_list};
+use hasup_api::status::{DeclaredItemStatus, format_unix_time};
 use hasup_base::sys::optional;
 use hasup_base::types::percent;
 use hasup_ha::record::{Member, MemberKind};
@@ -19,8 +21,6 @@ use tokio::time::timeout;
 use super::declared_health::DeclaredItemHealthMonitor;
 use super::pool::records::PoolSettings;
 use super::relay::LocalRelayPorts;
-use crate::api::postgres::{Dsn, user_timeout_ms_for_node_list};
-use crate::api::status::{DeclaredItemStatus, format_unix_time};
 use crate::node::cluster::Cluster;
 use crate::node::database::LocalDatabase;
 use crate::node::database::password::{APPLICATION_ROLE, AppPasswordSync, passfile_path};

@@ -5,6 +5,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::declared::MirroredFilesInfo;
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::ApiResponse;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_files::{
@@ -18,9 +21,6 @@ use parking_lot::Mutex;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep};
 
-use crate::api::declared::MirroredFilesInfo;
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::ApiResponse;
 use crate::node::cluster::{Cluster, with_member_names};
 
 /// The first release that relays messages for mirrored directories.

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::problem::{Problem, ProblemCode};
+use hasup_api::status::format_unix_time;
 use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::types::{BootTime, ByteSize};
@@ -15,8 +17,6 @@ use parking_lot::Mutex;
 use super::declared::DeclaredTomlComparer;
 use super::declared_health::DeclaredItemHealthMonitor;
 use super::files::MirrorProcessLink;
-use crate::api::problem::{Problem, ProblemCode};
-use crate::api::status::format_unix_time;
 use crate::node::cluster::Cluster;
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -197,8 +197,9 @@ fn replica_lag_reason(one: &DirectoryStatus) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use hasup_api::problem::messages_of;
+
     use super::*;
-    use crate::api::problem::messages_of;
 
     fn uploads_status(node: &str, role: DirectoryRole, equal: bool, lag_ms: u64) -> DirectoryStatus {
         let (name, node) = ("uploads".to_owned(), node.to_owned());

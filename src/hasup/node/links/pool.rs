@@ -15,6 +15,8 @@ mod supervisor;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hasup_api::pool::{NodePoolStatus, PoolStatus};
+use hasup_api::problem::{Problem, ProblemCode, messages_of};
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::types::hex;
 use hasup_ha::record::MemberKind;
@@ -26,8 +28,6 @@ use self::pause::PauseControl;
 use self::records::{PoolReports, PoolSettings};
 use self::supervisor::PoolSupervisor;
 use super::relay::LocalRelayPorts;
-use crate::api::pool::{NodePoolStatus, PoolStatus};
-use crate::api::problem::{Problem, ProblemCode, messages_of};
 use crate::node::cluster::Cluster;
 use crate::node::database::LocalDatabase;
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hasup_api::error::{ApiError, ErrorCode};
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::NodeId;
 use hasup_files::DirectoryRole;
@@ -19,7 +20,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::declared::DeclaredTomlComparer;
 use super::declared_health::DeclaredItemHealthMonitor;
 use super::files::MirrorProcessLink;
-use crate::api::error::{ApiError, ErrorCode};
 use crate::node::cluster::{Cluster, member_name};
 
 /// The first release whose active node also responds for a cluster with a database or without mirrored directories.

@@ -4,8 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::{ActionResponse, ApiResponse};
 use hasup_base::config::Secret;
-
 use hasup_base::types::{NodeId, NodeName};
 use hasup_consul::{Consul, servers};
 use hasup_ha::view::MembershipStatus;
@@ -15,8 +16,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::declared_health::SwitchoverRequirement;
 use super::switchover::SwitchoverCoordinator;
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::{ActionResponse, ApiResponse};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::ca::create_join_token;
 use crate::node::cluster::errors::{ApiResult, refusal_error};

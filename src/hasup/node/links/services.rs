@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use hasup_api::problem::{Problem, ProblemCode};
 use hasup_base::role::RoleSince;
 use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::types::BootTime;
@@ -23,7 +24,6 @@ use super::interrupted_jobs::JobsForHooksToResume;
 use super::relay::LocalRelayPorts;
 use super::switchover::SwitchoverCoordinator;
 use super::timers::SystemdTimerHandover;
-use crate::api::problem::{Problem, ProblemCode};
 use crate::node::cluster::{Cluster, member_name};
 
 /// Timeout for services to stop during a handover, while clients are still served. Each service has its own shorter

@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::ActionResponse;
 use hasup_base::types::{Generation, NodeId, NodeName};
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::operations::Operation;
@@ -19,8 +21,6 @@ use tokio::time::{Instant, timeout_at};
 use super::declared_health::{DeclaredItemHealthMonitor, SwitchoverRequirement};
 use super::files::{MirrorProcessLink, held_deletion_message};
 use super::mirror_status::MirrorStatusCache;
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::response::ActionResponse;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 use crate::node::cluster::operations::updating_node;
 use crate::node::cluster::operations::{conflict_error, start_operation};

@@ -2,6 +2,12 @@
 
 use std::sync::Arc;
 
+use hasup_api::error::ApiError;
+use hasup_api::operations::OperationStatus;
+use hasup_api::problem::Problem;
+use hasup_api::status::Status;
+use hasup_api::verdict::{all_problems, evaluate_status};
+use hasup_api::writes_blocked::WritesBlockedReason;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::types::BootTime;
@@ -13,12 +19,6 @@ use tokio::sync::watch;
 
 use super::queue::{LocalQueue, SharedQueue};
 use super::{POLL_INTERVAL, now_ms};
-use crate::api::error::ApiError;
-use crate::api::operations::OperationStatus;
-use crate::api::problem::Problem;
-use crate::api::status::Status;
-use crate::api::verdict::{all_problems, evaluate_status};
-use crate::api::writes_blocked::WritesBlockedReason;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::receivers::Receivers;
 

@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hasup_api::error::ApiError;
 use hasup_base::sys::fs::write_durably;
 use hasup_notify::outbox::Outbox;
 use hasup_store::tables::{EventId, ReplicatedState, StoredRecord};
@@ -13,7 +14,6 @@ use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use super::POLL_INTERVAL;
-use crate::api::error::ApiError;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::receivers::Receivers;
 

@@ -3,6 +3,11 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::notify::{
+    AddReceiverBody, NotifyRequest, NotifyTestReport, NotifyTestResult, ReceiverInfo, ReceiverList,
+};
+use hasup_api::response::{ActionResponse, ApiResponse};
 use hasup_ha::record::{EventKind, Member};
 use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
@@ -20,11 +25,6 @@ use uuid::Uuid;
 
 use super::queue::SharedQueue;
 use super::{now_ms, sender};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::notify::{
-    AddReceiverBody, NotifyRequest, NotifyTestReport, NotifyTestResult, ReceiverInfo, ReceiverList,
-};
-use crate::api::response::{ActionResponse, ApiResponse};
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 use crate::node::cluster::receivers::{DeliveryFailures, Receivers};
 use crate::node::cluster::{Cluster, with_member_names};

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hasup_api::error::ApiError;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_notify::delivery::{DeliveryError, FailureKind, Sender, deliver};
 use hasup_notify::message::Message;
@@ -12,7 +13,6 @@ use tokio::time::Instant;
 use super::queue::Queue;
 use super::requests::deliver_from;
 use super::{POLL_INTERVAL, now_ms};
-use crate::api::error::ApiError;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::receivers::{DeliveryFailure, DeliveryFailures, Receivers};
 

@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hasup_api::status::duration_millis;
 use hasup_base::sys::clock::wall_now;
 use hasup_base::sys::fs::write_durably;
 use hasup_base::types::{ClusterEpoch, NodeId};
@@ -30,7 +31,6 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 
 use super::rejoin::{FormerDatabaseAction, call_recovered_member, rejoin_recovered_cluster};
-use crate::api::status::duration_millis;
 use crate::node::cluster::errors::format_error_chain;
 use crate::node::cluster::{Cluster, member_name, with_member_names};
 use crate::node::database::LocalDatabase;

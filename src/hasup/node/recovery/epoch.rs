@@ -16,6 +16,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hasup_api::recovery::{AuthenticatedEpochDetails, AuthenticatedEpochNotice};
+use hasup_api::status::ExcludedNode;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::fs::{remove_durably, write_durably};
 use hasup_base::sys::optional;
@@ -40,8 +42,6 @@ use tokio::runtime::Handle;
 use tokio::time::sleep;
 
 use super::auto_rejoin::{AutoRejoinBlocker, auto_rejoin_blocker_reason};
-use crate::api::recovery::{AuthenticatedEpochDetails, AuthenticatedEpochNotice};
-use crate::api::status::ExcludedNode;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::ca::retired_cas;
 use crate::node::links::dsn::bracket_ipv6_host;

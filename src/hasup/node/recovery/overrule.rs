@@ -5,6 +5,8 @@
 
 use std::time::Duration;
 
+use hasup_api::problem::{Problem, ProblemCode};
+use hasup_api::status::duration_millis;
 use hasup_base::sys::clock::wall_now;
 use hasup_base::types::{ClusterEpoch, NodeId};
 use hasup_ha::epoch::OVERRULE_TIMEOUT;
@@ -15,8 +17,6 @@ use hasup_store::{Store, WriteError};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::api::problem::{Problem, ProblemCode};
-use crate::api::status::duration_millis;
 use crate::node::cluster::member_name;
 
 /// The delay before retrying a failed store write that overrules an epoch or confirms that its node has stopped.

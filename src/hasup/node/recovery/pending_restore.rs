@@ -2,16 +2,16 @@
 
 use std::io;
 
+use hasup_api::error::ApiError;
 use hasup_base::sys::optional;
+use hasup_ha::operations::in_place::RestoreSurvivor;
 use hasup_postgres::PostgresLayout;
 use hasup_store::tables::{ReplicatedState, recovery};
 
-use crate::api::error::ApiError;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
 use crate::node::cluster::operations::{describe_stop, latest_restore};
 use crate::node::database::LocalDatabase;
 use crate::node::database::restored_copy::{PreparedCopy, SwitchJournal, SwitchJournalFile, SwitchStep};
-use hasup_ha::operations::in_place::RestoreSurvivor;
 
 /// The outcome of an unfinished in-place restore if the cluster is recovered on this node.
 pub(super) struct RestorePreview {

@@ -8,6 +8,9 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use hasup_api::error::ApiError;
+use hasup_api::recovery::RejoinResponse;
+use hasup_api::response::ApiResponse;
 use hasup_base::config::Secret;
 use hasup_base::sys::fs::write_durably;
 use hasup_base::sys::optional;
@@ -25,9 +28,6 @@ use tokio::runtime::Handle;
 
 use super::auto_rejoin::AutoRejoinBlocker;
 use super::epoch::{check_may_rejoin, superseded_epoch_message};
-use crate::api::error::ApiError;
-use crate::api::recovery::RejoinResponse;
-use crate::api::response::ApiResponse;
 use crate::node::cluster::ca::create_join_token;
 use crate::node::cluster::errors::refusal_error;
 use crate::node::cluster::{Cluster, with_member_names};

@@ -3,6 +3,9 @@
 
 use std::path::{Path, PathBuf};
 
+use hasup_api::error::ApiError;
+use hasup_api::recovery::RecoveryPreviewInfo;
+use hasup_api::response::{ActionResponse, ApiResponse};
 use hasup_base::sys::clock::{boot_id, boot_now};
 use hasup_base::sys::fs::{remove_durably, write_durably};
 use hasup_base::sys::optional;
@@ -21,9 +24,6 @@ use super::auto_rejoin::AutoRejoinBlocker;
 use super::epoch::{separate_cluster_advice, superseded_epoch_message};
 use super::liveness_probe::find_running_nodes;
 use super::pending_restore::{self, RestorePreview};
-use crate::api::error::ApiError;
-use crate::api::recovery::RecoveryPreviewInfo;
-use crate::api::response::{ActionResponse, ApiResponse};
 use crate::node::cluster::errors::refusal_error;
 use crate::node::cluster::peer_service::FIRST_NODE_PRIORITY;
 use crate::node::cluster::{Cluster, member_name};

@@ -20,6 +20,10 @@ use std::time::Duration;
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use hasup_api::error::ApiError;
+use hasup_api::problem::{Problem, ProblemCode};
+use hasup_api::response::{ActionResponse, ApiResponse};
+use hasup_api::salvage::SalvageEntryInfo;
 use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::sys::fs::{remove_durably, write_durably, write_durably_with};
 use hasup_base::sys::optional;
@@ -37,10 +41,6 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::api::error::ApiError;
-use crate::api::problem::{Problem, ProblemCode};
-use crate::api::response::{ActionResponse, ApiResponse};
-use crate::api::salvage::SalvageEntryInfo;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
 use crate::node::cluster::{Cluster, member_name};
 use crate::node::database::LocalDatabase;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use hasup_api::status::{CONSENSUS_CHECK, CheckStatus, DISK_SPACE_CHECK, HEARTBEAT_CHECK, duration_millis};
 use hasup_base::types::{BootTime, NodeId};
 use hasup_ha::quorum::majority_of_every;
 use hasup_ha::record::{ClusterOptions, MemberKind, Multiplier};
@@ -14,7 +15,6 @@ use hasup_services::{AddressState, RootClient, ServiceState, ServiceStatus};
 use hasup_store::raft::RaftStatus;
 
 use super::disk::{DISK_CHECK_INTERVAL, MachineMonitor};
-use crate::api::status::{CONSENSUS_CHECK, CheckStatus, DISK_SPACE_CHECK, HEARTBEAT_CHECK, duration_millis};
 use crate::node::cluster::{Cluster, member_name};
 use crate::node::database::LocalDatabase;
 use crate::node::database::access_rules::AccessRuleSync;

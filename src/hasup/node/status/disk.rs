@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use hasup_api::status::DiskUsage;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::sys::fs::{WRITE_PROBE_FILE, is_read_only, probe_writable, write_durably};
@@ -17,7 +18,6 @@ use hasup_ha::persistent_state::DataState;
 use tokio::sync::watch;
 
 use super::host_events::log_if_disk_stalled;
-use crate::api::status::DiskUsage;
 use crate::node::cluster::Cluster;
 use crate::node::database::LocalDatabase;
 use crate::node::database::access_rules::AccessRuleSync;

@@ -255,7 +255,7 @@ async fn maintain_alive_marker(cluster: Arc<Cluster>, failure: Option<String>) {
     while !cluster.is_shutting_down() {
         let alive = AliveMarker {
             boot,
-            at_ms: crate::api::status::duration_millis(wall_now()),
+            at_ms: hasup_api::status::duration_millis(wall_now()),
             killed_for_memory: oom_kill_count(),
         };
         let path = path.clone();
@@ -275,7 +275,7 @@ fn strip_advice(failure: &str) -> String {
 
 fn log_unclean_exit(before: Option<&AliveMarker>, boot: BootId, generation: Generation, failure: Option<String>) {
     let last =
-        before.map(|before| format!(" It still ran at {}.", crate::api::status::format_unix_time(before.at_ms / 1000)));
+        before.map(|before| format!(" It still ran at {}.", hasup_api::status::format_unix_time(before.at_ms / 1000)));
     let failed = failure.map(|failure| format!(" It could not start again at first: {failure}"));
     let last = [last, failed].into_iter().flatten().collect::<String>();
     let is_same_boot = before.is_some_and(|before| before.boot == boot);

@@ -1,6 +1,7 @@
 //! Lists the running operations for the status, `hasup why` and notifications. A record that cannot be read has its own
 //! warning.
 
+use hasup_api::operations::OperationStatus;
 use hasup_base::types::NodeId;
 use hasup_ha::operations::Operation;
 use hasup_ha::operations::ca_rotation::CaRotation;
@@ -11,7 +12,6 @@ use hasup_ha::operations::update::UpdateRecord;
 use hasup_ha::record::EventKind;
 use hasup_store::tables::ReplicatedState;
 
-use crate::api::operations::OperationStatus;
 use crate::node::backup::in_place;
 use crate::node::cluster::ca_rotation::describe_rotation;
 use crate::node::cluster::member_name;

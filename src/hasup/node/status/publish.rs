@@ -10,6 +10,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::problem::{Problem, ProblemCode, ProblemSeverity, messages_of};
+use hasup_api::status::{
+    ClusterStatus, MemberLinks, NodeProblemStatus, NodeStatus, PostgresStatus, RaftRole, SoftwareVersions, Status,
+    duration_millis,
+};
+use hasup_api::verdict::list_problems;
 use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::types::{BootTime, Generation, Lsn, NodeId};
 use hasup_ha::condition::NodeCondition;
@@ -35,12 +41,6 @@ use super::operations::running_operations;
 use super::records::RecordMonitor;
 use super::takeover::{TakeoverPhaseSample, TakeoverTimer};
 use super::writes_blocked::{self, ExclusionCause};
-use crate::api::problem::{Problem, ProblemCode, ProblemSeverity, messages_of};
-use crate::api::status::{
-    ClusterStatus, MemberLinks, NodeProblemStatus, NodeStatus, PostgresStatus, RaftRole, SoftwareVersions, Status,
-    duration_millis,
-};
-use crate::api::verdict::list_problems;
 use crate::node::backup::BackupParts;
 use crate::node::backup::restored_cluster;
 use crate::node::cluster::ca_rotation::ca_rotation_warning;

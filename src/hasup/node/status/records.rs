@@ -4,14 +4,18 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::problem::{Problem, ProblemCode};
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
+use hasup_ha::operations::ca_rotation::CaRotation;
+use hasup_ha::operations::restart::RollingRestart;
+use hasup_ha::operations::secret_rotation::RotatedSecret;
+use hasup_ha::operations::update::UpdateRecord;
 use hasup_store::tables::restore_hold::RestoreHold;
 use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord};
 use parking_lot::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
 
-use crate::api::problem::{Problem, ProblemCode};
 use crate::node::backup::files::RecoveryKeyIds;
 use crate::node::backup::keys::KeysFailure;
 use crate::node::backup::records::{BackupResults, BackupSettings, CatalogRecord};
@@ -23,10 +27,6 @@ use crate::node::cluster::operations::InPlaceRestore;
 use crate::node::cluster::operations::Orders;
 use crate::node::cluster::receivers::{DeliveryFailures, Receivers};
 use crate::node::links::pool::records::{PoolReports, PoolSettings};
-use hasup_ha::operations::ca_rotation::CaRotation;
-use hasup_ha::operations::restart::RollingRestart;
-use hasup_ha::operations::secret_rotation::RotatedSecret;
-use hasup_ha::operations::update::UpdateRecord;
 
 /// The shortest interval between two scans.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);

@@ -1,12 +1,11 @@
 //! The timings of this node's last takeover of the active role, phase by phase. They show where the time of an outage
 //! went.
 
+use hasup_api::takeover::TakeoverTimings;
 use hasup_base::types::Generation;
 use hasup_ha::heartbeat::PeerView;
 use hasup_ha::plan::NodePlan;
 use hasup_ha::view::NodeView;
-
-use crate::api::takeover::TakeoverTimings;
 
 /// Records the time of each phase of a takeover, from the rounds of the control loop.
 #[derive(Debug, Default)]

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hasup_api::history::{ClusterLogs, NodeLogLine};
+use hasup_api::response::ApiResponse;
+use hasup_api::status::duration_millis;
 use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_ha::state::NodeState;
 use hasup_ha::why::{
@@ -13,9 +16,6 @@ use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
 use hasup_store::tables::EventId;
 
-use crate::api::history::{ClusterLogs, NodeLogLine};
-use crate::api::response::ApiResponse;
-use crate::api::status::duration_millis;
 use crate::node::cluster::errors::{ApiResult, format_error_chain};
 use crate::node::cluster::{Cluster, member_name, with_member_names};
 use crate::node::links::interrupted_jobs::interrupted_job_facts;

@@ -6,15 +6,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use hasup_api::status::{CONSENSUS_CHECK, NodeStatus, Status};
+use hasup_api::writes_blocked::{WritesBlocked, WritesBlockedReason};
 use hasup_base::types::{BootTime, NodeId};
 use hasup_files::{DirectoryRole, DirectoryStatus};
 use hasup_ha::heartbeat::NodeReport;
 use hasup_ha::quorum::{PositionReport, covers_every_commit, majority_of};
 use hasup_ha::record::{Assignment, MemberKind};
 use hasup_ha::state::NodeState;
-
-use crate::api::status::{CONSENSUS_CHECK, NodeStatus, Status};
-use crate::api::writes_blocked::{WritesBlocked, WritesBlockedReason};
 
 /// The grace period before reporting a condition that also occurs in every failover or standby restart. Without it, the
 /// operator would get drastic advice for something that resolves itself.

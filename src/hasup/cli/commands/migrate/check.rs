@@ -9,13 +9,13 @@ use clap::Args;
 use hasup_consul::snapshot::{SnapshotError, inspect_snapshot};
 use hasup_consul::{AclMode, has_node_token};
 use hasup_consul_cli::{AgentReadError, AgentReader};
+use hasup_consul_config::inspect_config;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
 use super::findings::{AgentFiles, Level, Observations, SnapshotFailure, evaluate};
 use super::formation::FormationSettings;
 use crate::cli::CliError;
-use crate::cli::agent::inspect_config;
 use crate::cli::output::responses::OutputWriter;
 
 /// The directory in which Consul's packages keep the configuration.

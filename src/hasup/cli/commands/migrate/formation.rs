@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, ToSocketAddrs};
 
-use crate::daemon::agent::{AgentOptions, AgentRole};
+use hasup_consul_config::{AgentOptions, AgentRole};
 
 /// The settings of a server that decide whether it forms a cluster with the others.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

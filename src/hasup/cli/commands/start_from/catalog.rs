@@ -9,9 +9,9 @@ use hasup_backup::target::Target;
 use hasup_base::config::NodeConfig;
 use hasup_postgres::PostgresPrograms;
 use hasup_postgres::wal::timeline_history::history_file_name;
+use hasup_restore::catalog::{download, rebuild};
 
 use crate::cli::output::responses::print_escaped_to_stderr;
-use crate::restore::catalog::{download, rebuild};
 
 /// Reads the target's catalog, or rebuilds a lost one in memory. With `needs_end`, a rebuilt one must reach the end of the
 /// archive. Also returns whether the catalog lacks the archive's last timeline.

@@ -6,6 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, bail, ensure};
+use hasup_api::progress::{ProgressKind, ProgressStatus};
 use hasup_backup::catalog::{RestoreChoice, RestoreFault, RestorePlan};
 use hasup_backup::engine::{Engine, EngineError, FetchedWal, RestoreOptions};
 use hasup_backup::storage::{Storage, instance_role};
@@ -17,7 +18,6 @@ use hasup_postgres::layout::{disk_usage_bytes, free_bytes, remove_dir, sync_dir}
 use hasup_postgres::offline_recovery::{LIBRARIES_SETTING, OfflineRecovery, RecoveryEnd};
 use hasup_postgres::{PostgresLayout, PostgresPrograms, restored_cluster};
 
-use crate::api::progress::{ProgressKind, ProgressStatus};
 use crate::cli::commands::restore_choice::describe_stop;
 use crate::cli::output::progress::ProgressLine;
 use crate::cli::output::responses::print_escaped_to_stderr;

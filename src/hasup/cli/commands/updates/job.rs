@@ -4,11 +4,11 @@ use std::path::Path;
 use std::process::{ExitCode, ExitStatus};
 use std::time::Duration;
 
+use hasup_api::updates::UpdatePurpose;
+use hasup_api::writes_blocked::WritesBlockedReason;
 use hasup_base::sys::optional;
 
 use super::lock::{LockSession, Patience, current_damage, wait_for_apt};
-use crate::api::updates::UpdatePurpose;
-use crate::api::writes_blocked::WritesBlockedReason;
 use crate::cli::CliError;
 use crate::cli::host::apt::{self, RunMode};
 use crate::cli::host::systemd;

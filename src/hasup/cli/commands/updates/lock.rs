@@ -5,16 +5,16 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::time::Duration;
 
 use anyhow::Context;
+use hasup_api::error::ErrorCode;
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
+use hasup_api::updates::{UpdateFinishBody, UpdateLockBody, UpdatePurpose, UpdatesRequest};
 use nix::unistd::geteuid;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-use crate::api::error::ErrorCode;
-use crate::api::request::NodeRequest;
-use crate::api::response::ApiResponse;
-use crate::api::updates::{UpdateFinishBody, UpdateLockBody, UpdatePurpose, UpdatesRequest};
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::host::apt;

@@ -8,7 +8,7 @@ use anyhow::Context;
 use futures_util::future::join_all;
 use hasup_base::config::NodeConfig;
 use hasup_base::sys::clock::wall_now;
-
+use hasup_consul_config::ClusterSettings;
 use hasup_ha::formation::{
     EmptyServer, FormationStep, FormationView, FormationWaitReason, ImportOffer, decide_formation,
 };
@@ -19,7 +19,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::directory::{Founding, SavedFormation, ServerDirectory};
 use super::lan_service::{LanService, ServerPhase};
 use super::protocol::{ServerRequest, ServerResponse};
-use crate::daemon::agent::ClusterSettings;
 use crate::daemon::{InitRequest, is_member};
 
 /// The interval between rounds during the first [`EAGER_DURATION`], and afterwards.

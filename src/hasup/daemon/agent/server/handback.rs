@@ -14,13 +14,13 @@ use hasup_base::sys::clock::wall_now;
 use hasup_base::sys::fs::{create_dir, fsync_dir, write_durably, write_durably_with};
 use hasup_consul::snapshot::write_snapshot_file;
 use hasup_consul::{AclMode, servers};
+use hasup_consul_config::AgentOptions;
 use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::agent_cluster::is_retired;
 use hasup_store::tables::catalog::Health;
 use serde_json::json;
 
 use super::directory::{Handback, SavedFormation, ServerDirectory};
-use crate::daemon::agent::AgentOptions;
 use crate::daemon::recovery::remove_dir_if_exists;
 use crate::node::links::servers::ServerGroup;
 

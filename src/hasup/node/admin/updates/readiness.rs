@@ -1,11 +1,10 @@
 //! Decides from a node's status whether the cluster can spare that node, and whether a node is healthy.
 
+use hasup_api::backup::InPlaceRestoreState;
+use hasup_api::status::{NodeStatus, Status};
+use hasup_ha::operations::update::Obstacle;
 use hasup_ha::record::MemberKind;
 use hasup_ha::state::NodeState;
-
-use crate::api::backup::InPlaceRestoreState;
-use crate::api::status::{NodeStatus, Status};
-use hasup_ha::operations::update::Obstacle;
 
 /// The replication lag up to which a standby counts as caught up. A busy one is never without lag.
 const LAG_BYTES_MAX: u64 = 64 << 20;

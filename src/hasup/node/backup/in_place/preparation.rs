@@ -6,9 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
 use hasup_backup::catalog::RestorePlan;
 use hasup_backup::engine::{EngineError, FetchedWal, RestoreOptions};
 use hasup_base::types::ByteSize;
+use hasup_ha::operations::in_place::{CopyState, RestorePhase};
 use hasup_postgres::controldata::system_identifier;
 use hasup_postgres::layout::free_bytes;
 use hasup_postgres::offline_recovery::{LIBRARIES_SETTING, OfflineRecovery};
@@ -19,12 +21,10 @@ use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use super::{POLL_INTERVAL, abandon, restore_event, update};
-use crate::api::error::{ApiError, ErrorCode};
 use crate::node::backup::{BackupParts, now_ms, verify};
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
 use crate::node::cluster::operations::{InPlaceRestore, latest_restore};
 use crate::node::database::restored_copy::PreparedCopy;
-use hasup_ha::operations::in_place::{CopyState, RestorePhase};
 
 /// The free space that a node needs beyond the database and a tenth of it, for the WAL of both copies.
 const SPARE_BYTES: u64 = 256 << 20;

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hasup_api::error::{ApiError, ErrorCode};
 use hasup_base::types::{Generation, NodeId};
 use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
@@ -11,7 +12,6 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::{ConnectionPool, provision};
-use crate::api::error::{ApiError, ErrorCode};
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
 use crate::node::cluster::{Cluster, with_member_names};
 

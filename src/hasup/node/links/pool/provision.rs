@@ -6,6 +6,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use hasup_api::error::ApiError;
 use hasup_base::types::{Generation, hex};
 use hasup_pool::sizing::Capacity;
 use hasup_pool::{POOL_ROLE, login};
@@ -19,7 +20,6 @@ use tokio::time::{sleep, timeout};
 
 use super::derive_password;
 use super::records::{PoolReports, PoolSettings};
-use crate::api::error::ApiError;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
 use crate::node::database::{LocalDatabase, SHORT_QUERY_TIMEOUT};

@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hasup_api::error::ApiError;
 use hasup_base::types::NodeId;
 use hasup_pool::sizing::Capacity;
 use hasup_store::tables::{ReplicatedState, StoredRecord};
 use serde::{Deserialize, Serialize};
 
-use crate::api::error::ApiError;
 use crate::node::cluster::Cluster;
 
 /// The settings that an operator has chosen. The record exists while the pool is enabled.

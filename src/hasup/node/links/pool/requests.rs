@@ -3,6 +3,9 @@
 use std::time::Duration;
 
 use futures_util::future::join_all;
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::pool::{DEFAULT_POOL_PORT, NodePoolStatus, PoolEnableBody, PoolRequest, PoolState, PoolStatus};
+use hasup_api::response::{ActionResponse, ApiResponse};
 use hasup_ha::record::{EventKind, Member};
 use hasup_pool::program::may_start_elsewhere;
 use hasup_store::tables::releases::all_members_run_at_least;
@@ -13,9 +16,6 @@ use super::provision::{SHARE_TIMEOUT, share_access_hash};
 use super::records::{PoolReports, PoolSettings};
 use super::supervisor::FRESH_STATUS_TIMEOUT;
 use super::{ConnectionPool, build_status};
-use crate::api::error::{ApiError, ErrorCode};
-use crate::api::pool::{DEFAULT_POOL_PORT, NodePoolStatus, PoolEnableBody, PoolRequest, PoolState, PoolStatus};
-use crate::api::response::{ActionResponse, ApiResponse};
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 
 /// Timeout for a node to check that it could run a pool.

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use hasup_api::pool::{NodePoolStatus, PoolState};
 use hasup_base::sys::fs::{ensure_dir, write_durably};
 use hasup_base::sys::optional;
 use hasup_base::sys::rotate::{LOG_BYTES_MAX, rotate};
@@ -25,7 +26,6 @@ use tokio::time::{Instant, sleep, timeout};
 use super::pause::{ConsoleState, DRAIN_TIMEOUT, PauseControl};
 use super::records::{PoolReports, PoolSettings};
 use super::{derive_password, pool_directory};
-use crate::api::pool::{NodePoolStatus, PoolState};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::format_error_chain;
 use crate::node::database::LocalDatabase;

@@ -9,13 +9,13 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use futures_util::{FutureExt, StreamExt};
+use hasup_api::status::duration_millis;
 use hasup_base::sys::clock::wall_now;
 use hasup_base::sys::log_tap::{self, TappedLogEvent};
 use hasup_ha::state::NodeState;
 use hasup_ha::why::{LogLine, NodeLogReport};
 use tracing::Level;
 
-use crate::api::status::duration_millis;
 use crate::node::cluster::{Cluster, with_member_names};
 
 /// The size at which the recent log is rotated, replacing the previous file. It holds a few weeks of a typical node's

@@ -2,12 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use hasup_api::status::{CONSENSUS_CHECK, NodeStatus};
 use hasup_base::types::NodeId;
 use hasup_ha::quorum::majority_of;
 use hasup_ha::record::{Assignment, MemberKind};
 use hasup_ha::state::NodeState;
-
-use crate::api::status::{CONSENSUS_CHECK, NodeStatus};
 
 /// Returns why no failover would happen although enough nodes are reachable, with the consequences, or `None` if it
 /// would. `without_raft` are the nodes whose Raft has stopped, and `me` is the reporting node.
@@ -51,11 +50,11 @@ pub(super) fn failover_blocker(
 
 #[cfg(test)]
 mod tests {
+    use hasup_api::status::CheckStatus;
     use hasup_base::types::{DataIncarnation, Generation, Lsn, Timeline, WalPosition};
     use hasup_ha::record::{AssignmentReason, DataMember, SyncStandbySet};
 
     use super::*;
-    use crate::api::status::CheckStatus;
     use crate::node::status::publish::tests::standby_status;
 
     #[test]

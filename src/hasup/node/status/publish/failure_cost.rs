@@ -2,14 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use hasup_api::status::NodeStatus;
 use hasup_base::types::NodeId;
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::quorum::failure_tolerance;
 use hasup_ha::record::{Assignment, MemberKind, SyncStandbySet};
 use hasup_ha::state::NodeState;
 use hasup_ha::view::NodeView;
-
-use crate::api::status::NodeStatus;
 
 /// Returns how many arbitrary nodes can fail now without stopping writes. `idle` are the standbys that are reachable
 /// but not streaming.

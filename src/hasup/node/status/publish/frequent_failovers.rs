@@ -1,5 +1,7 @@
 //! The status messages for an active role that moves repeatedly.
 
+use hasup_api::problem::{Problem, ProblemCode};
+use hasup_api::status::ClusterStatus;
 use hasup_ha::assign::{self, AssignmentWaitReason};
 use hasup_ha::plan::NodePlan;
 use hasup_ha::record::{AssignmentReason, ResignReason};
@@ -7,8 +9,6 @@ use hasup_ha::view::NodeView;
 use hasup_store::tables::ReplicatedState;
 
 use super::latest_report;
-use crate::api::problem::{Problem, ProblemCode};
-use crate::api::status::ClusterStatus;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::views::{automatic_failovers_last_hour, unhealthy_resignations_last_hour};
 

@@ -1,14 +1,14 @@
 //! Derives the status and the warnings of system updates from the store's record, so that all nodes show the same.
 //! Only the failure of a job that never reached the store is a local warning.
 
+use hasup_api::problem::{Problem, ProblemCode, messages_of};
+use hasup_api::updates::{JOB_FAILURE_FILE, UpdateLockInfo, UpdatePurpose, UpdatesStatus, WaitingUpdateInfo};
 use hasup_base::sys::optional;
 use hasup_base::types::NodeId;
+use hasup_ha::operations::update::UpdateRecord;
 use hasup_store::tables::ReplicatedState;
 
-use crate::api::problem::{Problem, ProblemCode, messages_of};
-use crate::api::updates::{JOB_FAILURE_FILE, UpdateLockInfo, UpdatePurpose, UpdatesStatus, WaitingUpdateInfo};
 use crate::node::cluster::member_name;
-use hasup_ha::operations::update::UpdateRecord;
 
 /// The seconds after which a held lock causes a warning. An upgrade with the reboot of a large machine takes less.
 const LOCK_WARNING_SECONDS: u64 = 3600;
@@ -110,10 +110,10 @@ mod tests {
     use std::sync::Arc;
 
     use hasup_base::types::BootId;
+    use hasup_ha::operations::update::{Obstacle, Requester};
 
     use super::*;
     use crate::node::cluster::tests::member;
-    use hasup_ha::operations::update::{Obstacle, Requester};
 
     #[test]
     fn lock_and_waits_cause_warnings_only_once_they_last() {

@@ -1,5 +1,7 @@
 //! The status warnings about the cluster's members, each with a hint for the operator.
 
+use hasup_api::problem::{Problem, ProblemCode};
+use hasup_api::status::{ExcludedNode, NodeStatus, PauseStatus};
 use hasup_base::types::{BootTime, ByteSize, NodeId};
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::heartbeat::HeartbeatView;
@@ -7,8 +9,6 @@ use hasup_ha::record::MemberKind;
 use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::agent_cluster::is_agent_cluster;
 
-use crate::api::problem::{Problem, ProblemCode};
-use crate::api::status::{ExcludedNode, NodeStatus, PauseStatus};
 use crate::node::database::cluster_settings::join_with_and;
 
 /// Returns the warnings about the cluster's members. `others` returns the names of the members that reach a node which
@@ -131,8 +131,9 @@ pub(crate) fn missing_software_warnings(state: &ReplicatedState, pulse: &Heartbe
 
 #[cfg(test)]
 mod tests {
+    use hasup_api::problem::messages_of;
+
     use super::*;
-    use crate::api::problem::messages_of;
     use crate::node::status::publish::tests::standby_status;
 
     #[test]

@@ -1,13 +1,13 @@
 //! Tests of the blocked-writes diagnosis with synthetic reports. `raft-tests/process/blocked.rs` follows the advice on
 //! real nodes.
 
+use hasup_api::status::{CheckStatus, PauseStatus};
 use hasup_base::types::{DataIncarnation, Generation, Lsn, Timeline, WalPosition};
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::heartbeat::{ActiveNodeReport, DataReport, FinalWalPosition};
 use hasup_ha::record::{AssignmentReason, DataMember, SyncStandbySet};
 
 use super::*;
-use crate::api::status::{CheckStatus, PauseStatus};
 use crate::node::status::publish::tests::standby_status;
 
 const GENERATION: Generation = Generation(2);

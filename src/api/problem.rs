@@ -1,0 +1,153 @@
+//! Problems: the conditions that need an operator, as each part of a node reports them.
+
+mod code;
+
+use hasup_ha::condition::NodeCondition;
+use hasup_notify::tracker::text_key;
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+pub use self::code::ProblemCode;
+
+/// How urgent a problem is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum ProblemSeverity {
+    /// The cluster works, but is less protected than it should be.
+    Warning,
+    /// Something that the cluster or a node is needed for has stopped.
+    Critical,
+}
+
+impl ProblemSeverity {
+    /// Returns the severity's name, as in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Warning => "warning",
+            Self::Critical => "critical",
+        }
+    }
+}
+
+/// The thing that has a problem. It is empty for the cluster as a whole.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ToSchema)]
+pub struct ProblemSubject {
+    /// The name of the node.
+    pub node: Option<String>,
+    /// The name of the service, check, slot, receiver or other item.
+    pub name: Option<String>,
+}
+
+/// A condition that needs an operator. Its code and subject identify it on all nodes and over time.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Problem {
+    pub code: ProblemCode,
+    pub subject: ProblemSubject,
+    /// The severity, which is at least that of the problem's consequences.
+    pub severity: ProblemSeverity,
+    /// The time since which the reporting daemon has seen the problem, in Unix seconds. `None` if unknown.
+    pub since: Option<u64>,
+    /// The description for people, with the details. Its wording may change.
+    pub message: String,
+    /// The usual remedy for problems with this code.
+    pub advice: String,
+    /// The code of the problem that explains this one, and is shown in its place.
+    pub caused_by: Option<ProblemCode>,
+}
+
+impl Problem {
+    /// Creates a warning about the cluster as a whole.
+    pub fn new(code: ProblemCode, message: impl Into<String>) -> Self {
+        Self {
+            code,
+            subject: ProblemSubject::default(),
+            severity: ProblemSeverity::Warning,
+            since: None,
+            message: message.into(),
+            advice: code.advice().to_owned(),
+            caused_by: None,
+        }
+    }
+
+    /// Creates the problem that the node `name` has reported in a heartbeat as `condition`.
+    pub fn from_condition(condition: NodeCondition, name: &str, message: String) -> Self {
+        let code = match condition {
+            NodeCondition::RaftStoppedDiskFull | NodeCondition::RaftStopped => ProblemCode::RaftStopped,
+            NodeCondition::DiskFull => ProblemCode::DiskFull,
+            NodeCondition::DiskLow => ProblemCode::DiskLow,
+            NodeCondition::DiskReadOnly => ProblemCode::DiskReadOnly,
+            NodeCondition::ClocksDiffer => ProblemCode::ClocksDiffer,
+            NodeCondition::DatabaseMissing => ProblemCode::DatabaseMissing,
+            NodeCondition::DatabaseForeign => ProblemCode::DatabaseForeign,
+            NodeCondition::PostgresUnreached => ProblemCode::PostgresUnreachable,
+            NodeCondition::PostgresShut => ProblemCode::PostgresNotAccepting,
+            NodeCondition::SettingsRefused => ProblemCode::SettingsRejected,
+            NodeCondition::PartsMissing => ProblemCode::SoftwareMissing,
+            NodeCondition::ServicesBlocked => ProblemCode::DeclaredService,
+            NodeCondition::AccessRulesPending | NodeCondition::ClientsRejected => ProblemCode::ClientsRejected,
+        };
+        Self::new(code, message).on_node(name).critical_if(condition.is_critical())
+    }
+
+    /// Makes `node` the subject.
+    #[must_use]
+    pub fn on_node(mut self, node: impl ToString) -> Self {
+        self.subject.node = Some(node.to_string());
+        self
+    }
+
+    /// Makes the item `name` the subject, in addition to a node.
+    #[must_use]
+    pub fn named(mut self, name: impl ToString) -> Self {
+        self.subject.name = Some(name.to_string());
+        self
+    }
+
+    /// Raises the severity to critical.
+    #[must_use]
+    pub fn critical(self) -> Self {
+        self.critical_if(true)
+    }
+
+    /// Raises the severity to critical if `is_critical` is set.
+    #[must_use]
+    pub fn critical_if(self, is_critical: bool) -> Self {
+        Self { severity: if is_critical { ProblemSeverity::Critical } else { self.severity }, ..self }
+    }
+
+    pub fn is_critical(&self) -> bool {
+        self.severity == ProblemSeverity::Critical
+    }
+
+    /// Returns whether the subject is the node `name` or one of its items.
+    pub fn is_about(&self, name: &str) -> bool {
+        self.subject.node.as_deref() == Some(name)
+    }
+
+    /// Returns the text that identifies the problem in notifications: its code and subject, and the start of its
+    /// message if one subject can have several problems with that code.
+    pub fn key(&self) -> String {
+        let ProblemSubject { node, name } = &self.subject;
+        let (node, name) = (node.as_deref().unwrap_or_default(), name.as_deref().unwrap_or_default());
+        let key = format!("{}/{node}/{name}", self.code.as_str());
+        if self.code.may_repeat() { format!("{key}/{}", text_key(&self.message)) } else { key }
+    }
+}
+
+/// Returns the messages of `problems`, as the fields called `warnings` list them.
+pub fn messages_of(problems: &[Problem]) -> Vec<String> {
+    problems.iter().map(|problem| problem.message.clone()).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn different_problems_of_one_code_and_subject_have_different_keys() {
+        let key = |code, message: &str| Problem::new(code, message).on_node("n1").key();
+        let unreadable = |name: &str| key(ProblemCode::RecordUnreadable, &format!("the record {name} is unreadable"));
+        assert_ne!(unreadable("backup"), unreadable("pool"));
+        assert_eq!(key(ProblemCode::DiskLow, "n1 has little space"), key(ProblemCode::DiskLow, "it is nearly full"));
+    }
+}

@@ -1,0 +1,214 @@
+//! A temporary, read-only copy of the database as of an earlier time.
+//!
+//! Its [temporary server](hasup_postgres::temporary_server) never runs as a primary, as it would then start the
+//! subscriptions and consume what their publishers hold for the cluster. A single-user backend
+//! [ends the recovery](hasup_postgres::offline_recovery), and a standby without a source of WAL serves the result. A
+//! standby that paused at the time would keep the locks of unfinished transactions.
+
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use hasup_backup::catalog::RestorePlan;
+use hasup_backup::engine::{Engine, EngineError, FetchedWal, RestoreOptions};
+use hasup_postgres::client::TextRows;
+use hasup_postgres::offline_recovery::{OfflineRecovery, RecoveryEnd};
+use hasup_postgres::temporary_server::{Durability, TemporaryServer, node_libraries, run_on_new_thread};
+use hasup_postgres::{ControlData, PgError, PostgresLayout, PostgresPrograms};
+use tokio::process::Command;
+
+use super::copy_dir::CopyDir;
+use super::{ProgressSink, RestoreError};
+
+const QUERY_TIMEOUT: Duration = Duration::from_secs(300);
+/// The space set aside for WAL. Restartpoints remove replayed segments, and the free space is watched in any case.
+const WAL_BYTES_MAX: u64 = 2 << 30;
+/// The least number of locks that the copy can hold. Unlike the source's clients, `pg_dump` locks every table at once.
+const LOCKS_MIN: u64 = 150_000;
+/// The options of a client, which override the defaults that the owner of a database has chosen.
+const CLIENT_OPTIONS: &str =
+    r"-c role=none -c default_transaction_isolation=read\ committed -c lc_monetary=C -c standard_conforming_strings=on";
+
+/// A restored copy. Call [`remove`](Self::remove) at the end. If it is dropped instead, its server stops, and the
+/// daemon deletes its files.
+#[derive(Debug)]
+pub struct RestoredCopy {
+    server: TemporaryServer,
+    directory: CopyDir,
+}
+
+impl RestoredCopy {
+    /// Checks the disk space, and creates the directory for a copy on the node with the layout `node`.
+    pub async fn prepare(
+        node: &PostgresLayout,
+        programs: PostgresPrograms,
+        plan: &RestorePlan,
+        is_low_priority: bool,
+    ) -> Result<Self, RestoreError> {
+        if rustix::process::geteuid().is_root() {
+            return Err(RestoreError::Refused("a copy of the database is never restored as root".to_owned()));
+        }
+
+        let libraries = node_libraries(&programs, node).await;
+        let bytes = plan.backup.database_bytes + wal_bytes(plan).min(WAL_BYTES_MAX);
+        let data_dir = node.data_dir.clone();
+        let directory = run_blocking(move || CopyDir::create(&data_dir, bytes)).await?;
+        let layout =
+            PostgresLayout { data_dir: directory.runtime_dir(), pgdata: directory.path().join("pgdata"), owner: None };
+        let mut server = TemporaryServer::new(programs, layout, Durability::Disposable);
+        server.is_low_priority = is_low_priority;
+        server.add_libraries(&libraries);
+        Ok(Self { server, directory })
+    }
+
+    /// Copies the backup, and replays the archive up to the plan's time or point, or else as far as the archive is known to go.
+    /// Leaves the copy shut down, and returns where replay has ended.
+    pub async fn restore(
+        &mut self,
+        engine: &Engine,
+        plan: &RestorePlan,
+        progress: ProgressSink<'_>,
+    ) -> Result<RecoveryEnd, RestoreError> {
+        // With a time, PostgreSQL reports a missing segment as an error instead of taking it for the end.
+        let plan = &RestorePlan { at_ms: plan.at_ms.or(Some(plan.archived_until_ms)), ..plan.clone() };
+        let (layout, tablespaces_dir) = (self.server.layout.clone(), self.directory.path().join("tablespaces"));
+        let options =
+            RestoreOptions { tablespaces: Some(tablespaces_dir.clone()), is_low_priority: self.server.is_low_priority };
+        let report = |percent: f64| progress("copying the backup", Some(percent as u64));
+        report(0.0);
+        tokio::select! {
+            restored = engine.restore(plan, &layout.pgdata, &options, report) => restored?,
+            full = self.directory.wait_until_full() => return Err(full),
+        }
+        self.server.prepare()?;
+        // The source's own settings, such as timeouts, must not affect reading the copy.
+        layout.write_volatile(&layout.pgdata.join("postgresql.auto.conf"), b"")?;
+        let recovery = OfflineRecovery {
+            programs: self.server.programs.clone(),
+            settings: engine.recovery_settings(plan, &layout.pgdata)?,
+            pgdata: layout.pgdata,
+            scratch_dir: layout.data_dir,
+            tablespaces_dir,
+        };
+        let total = wal_bytes(plan).div_ceil(plan.segment_bytes.max(1)).max(1);
+        let report = |segments: u64| progress("replaying WAL", Some((segments * 100 / total).min(100)));
+        report(0);
+        let end = tokio::select! {
+            end = recovery.replay_and_end_recovery_with(&mut self.server, report) => end,
+            full = self.directory.wait_until_full() => return Err(full),
+        };
+        if end.is_err() && engine.is_replaced() {
+            return Err(EngineError::TargetChanged.into());
+        }
+        if end.is_err()
+            && let Some(fault) = FetchedWal::read(plan, &recovery.pgdata)?.explain_failure()
+        {
+            return Err(EngineError::from(fault).into());
+        }
+        end.map_err(into_restore_error)
+    }
+
+    /// Starts the read-only server, and waits until it accepts connections.
+    pub async fn start(&mut self) -> Result<(), RestoreError> {
+        let control = ControlData::read(&self.server.programs, &self.server.layout).await?;
+        let overrides = [
+            ("recovery_target_timeline", "current".to_owned()),
+            ("max_locks_per_transaction", control.locks_per_transaction_for(LOCKS_MIN).to_string()),
+            ("timezone", "UTC".to_owned()),
+        ];
+        self.server.serve(&overrides).await.map_err(into_restore_error)
+    }
+
+    /// Returns a command for one of PostgreSQL's programs that is directed at the copy and dies with this thread.
+    pub(super) fn command(&self, program: &str) -> Result<Command, RestoreError> {
+        let mut command = self.server.command(program)?;
+        command.env("PGOPTIONS", CLIENT_OPTIONS);
+        Ok(command)
+    }
+
+    /// Verifies the checksums of all pages, if the database has them. The copy must be shut down.
+    pub async fn verify_checksums(&self) -> Result<(), RestoreError> {
+        if !ControlData::read(&self.server.programs, &self.server.layout).await?.checksums {
+            return Ok(());
+        }
+        run_to_end("pg_checksums", self.command("pg_checksums")?.arg("--check").arg(&self.server.layout.pgdata)).await
+    }
+
+    /// Reads every row of every database that accepts connections.
+    pub async fn read_everything(&self, progress: ProgressSink<'_>) -> Result<(), RestoreError> {
+        let databases = self.database_names().await?;
+        for (index, database) in databases.iter().enumerate() {
+            progress("reading all rows", Some((index * 100 / databases.len()) as u64));
+            run_to_end("pg_dump", self.command("pg_dump")?.env("PGDATABASE", database)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the names of the databases that accept connections.
+    pub async fn database_names(&self) -> Result<Vec<String>, RestoreError> {
+        let sql = "select datname from pg_database where datallowconn and datconnlimit <> -2 order by 1";
+        let rows = match self.query("postgres", sql).await {
+            Err(_) => self.query("template1", sql).await?,
+            Ok(rows) => rows,
+        };
+        Ok(rows.into_iter().flatten().flatten().collect())
+    }
+
+    /// Refuses a database that the copy does not have.
+    pub async fn require_database(&self, name: &str) -> Result<(), RestoreError> {
+        let names = self.database_names().await?;
+        if names.iter().any(|found| found == name) {
+            return Ok(());
+        }
+        Err(RestoreError::Refused(format!("there was no database `{name}` at that time, only: {}", names.join(", "))))
+    }
+
+    pub(super) async fn query(&self, database: &str, sql: &str) -> Result<TextRows, RestoreError> {
+        let mut session = self.server.connect(database, QUERY_TIMEOUT).await?;
+        Ok(session.query("read the catalog of the restored copy", sql, QUERY_TIMEOUT).await?)
+    }
+
+    /// Returns the path of a client program of the server's version.
+    pub fn program(&self, name: &str) -> PathBuf {
+        self.server.programs.path(name)
+    }
+
+    /// Returns the environment variables that direct a client to the copy.
+    pub fn client_environment(&self) -> [(&'static str, String); 4] {
+        self.server.client_environment()
+    }
+
+    /// Stops the server and deletes the copy. If that fails, the daemon tries again later.
+    pub async fn remove(self) {
+        let Self { mut server, directory } = self;
+        server.stop().await;
+        let _retried = run_blocking(move || directory.remove()).await;
+    }
+}
+
+/// Returns the most WAL that the plan may have to replay.
+fn wal_bytes(plan: &RestorePlan) -> u64 {
+    plan.archive_end.0.saturating_sub(plan.backup.start_lsn.0)
+}
+
+fn into_restore_error(error: PgError) -> RestoreError {
+    if let PgError::Replay(log) = error { RestoreError::Recovery(log) } else { error.into() }
+}
+
+async fn run_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, RestoreError> + Send + 'static,
+) -> Result<T, RestoreError> {
+    let failed = |error| RestoreError::Refused(format!("the thread for the copy's files failed: {error}"));
+    run_on_new_thread(work).await.map_err(failed)?
+}
+
+async fn run_to_end(program: &'static str, command: &mut Command) -> Result<(), RestoreError> {
+    let failed = |error: std::io::Error| RestoreError::Read { program, message: error.to_string() };
+    let child = command.stderr(Stdio::piped()).kill_on_drop(true).spawn().map_err(failed)?;
+    let output = child.wait_with_output().await.map_err(failed)?;
+    if output.status.success() {
+        return Ok(());
+    }
+    let message = String::from_utf8_lossy(&output.stderr).lines().take(4).collect::<Vec<_>>().join("\n");
+    Err(RestoreError::Read { program, message: if message.is_empty() { output.status.to_string() } else { message } })
+}

@@ -1,0 +1,135 @@
+//! The cluster's history, and the explanation of `hasup why` for any point in it.
+
+use std::time::Duration;
+
+use hasup_api::error::ApiError;
+use hasup_api::members::member_name;
+use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
+use hasup_ha::record::{EventKind, HistoryEvent};
+use hasup_ha::why::Observation;
+use hasup_store::tables::ReplicatedState;
+use maud::{Markup, html};
+
+use super::Visit;
+use super::actions::unexpected_response;
+use super::components::{Page, Tone, badge, banner, card, facts, messages, prose, shorten_to, table, text, time, url};
+use super::listing::Listing;
+use super::mask::mask_message;
+
+/// The kinds of events with which a node becomes active.
+const ROLE_CHANGES: [EventKind; 4] =
+    [EventKind::Assigned, EventKind::Reassigned, EventKind::SwitchedOver, EventKind::Recovered];
+/// The kinds of events that show a failure.
+const INCIDENTS: [EventKind; 9] = [
+    EventKind::Reassigned,
+    EventKind::OperatorNeeded,
+    EventKind::NodeCloned,
+    EventKind::NodeDiskRestored,
+    EventKind::PromotedByHand,
+    EventKind::ServiceFailed,
+    EventKind::Recovered,
+    EventKind::RecoveryOverruled,
+    EventKind::StoreRepaired,
+];
+/// Maximum number of facts of one event in the list, and of characters of each.
+const FACTS_MAX: (usize, usize) = (6, 300);
+
+fn is_any(event: &HistoryEvent, kinds: &[EventKind]) -> bool {
+    kinds.iter().any(|kind| event.is(*kind))
+}
+
+/// Returns the time at which the active node became active, in Unix milliseconds.
+pub(super) fn last_role_change_ms(state: &ReplicatedState) -> Option<u64> {
+    state.events.iter().rev().find(|stored| is_any(&stored.event, &ROLE_CHANGES)).map(|stored| stored.event.at_ms)
+}
+
+fn kind(event: &HistoryEvent) -> Markup {
+    let tone = match (is_any(event, &INCIDENTS), is_any(event, &ROLE_CHANGES)) {
+        (true, _) => Tone::Warning,
+        (false, true) => Tone::Info,
+        (false, false) => Tone::Neutral,
+    };
+    badge(tone, &event.kind.replace('_', " "))
+}
+
+/// Renders the last `count` events, newest first.
+pub(super) fn recent(visit: &Visit<'_>, count: usize) -> Markup {
+    let state = visit.store.state();
+    let events = state.events.iter().rev().take(count).map(|stored| &stored.event);
+    let rows = events.map(|event| [time(event.at_ms), kind(event), prose(&event.why.step)]);
+    table(["Time", "Event", "Result"], rows, "Nothing has happened yet.")
+}
+
+pub(super) fn render(visit: &Visit<'_>) -> Page {
+    let state = visit.store.state();
+    // Search the masked text, as matches would otherwise reveal a secret letter by letter.
+    let searched = |event: &&HistoryEvent| {
+        let facts: Vec<_> = event.why.facts.iter().chain([&event.why.step]).map(|fact| mask_message(fact)).collect();
+        format!("{} {}", event.kind.replace('_', " "), facts.join(" "))
+    };
+    let listing = Listing::new(visit.query, state.events.iter().rev().map(|stored| &stored.event), searched);
+    let rows = listing.rows.iter().map(|event| {
+        let (why, at) = (&event.why, (event.at_ms / 1000).to_string());
+        let reasons = html! {
+            span.name { (prose(&why.step)) }
+            ul.reasons {
+                @for fact in why.facts.iter().take(FACTS_MAX.0) {
+                    li { (prose(&shorten_to(&mask_message(fact), FACTS_MAX.1))) }
+                }
+                @if why.facts.len() > FACTS_MAX.0 { li { (prose("`hasup history` has more")) } }
+            }
+            small {
+                "Rule: " (why.rule) " · generation " (event.generation.to_string()) " · recorded by "
+                (member_name(event.by, &state)) " · "
+                a href=(url("events/why", &[("at", &at)])) { "Explain the active role at this time" }
+            }
+        };
+        [time(event.at_ms), kind(event), reasons]
+    });
+    let content = table(["Time", "Event", "Result and reasons"], rows, listing.if_empty("Nothing has happened yet."));
+    let refresh = visit.query.get("q").is_none().then_some(Duration::from_secs(2));
+    let tools = html! { a.button href="/ui/events/why" { "Explain the active role" } };
+    Page::new("Events", refresh, tools, listing.render("events", &[], content))
+}
+
+fn observations(title: &str, all: &[Observation]) -> Markup {
+    let rows = all.iter().map(|seen| [time(seen.at_ms), text(&seen.node), prose(&seen.text)]);
+    html! { @if !all.is_empty() { (card(title, table(["Time", "Node", "Observation"], rows, ""))) } }
+}
+
+/// Renders `hasup why` for the Unix time in the parameter `at`, or for now.
+pub(super) async fn render_explanation(visit: &Visit<'_>) -> Result<Page, ApiError> {
+    let at = visit.query.get("at").and_then(|at| at.parse::<u64>().ok());
+    let ApiResponse::Why(why) = visit.handle.request(NodeRequest::Why { at }).await? else {
+        return Err(unexpected_response());
+    };
+    let change = why.active.as_ref().zip(why.since_ms).map(|(active, since_ms)| {
+        let before = why.before.as_ref().filter(|before| *before != active);
+        (
+            "Change",
+            html! {
+                (active) " became active at " (time(since_ms)) @if let Some(before) = before { ", after " (before) }
+            },
+        )
+    });
+    let parts = [("Cause", &why.cause), ("Rule", &why.rule), ("Result", &why.step), ("Setting", &why.setting)];
+    let parts = parts.into_iter().filter(|(_, part)| !part.is_empty()).map(|(label, part)| (label, prose(part)));
+    let gaps = why.waiting_on.iter().chain(&why.missing).map(|gap| (Tone::Warning, gap.as_str()));
+    let body = html! {
+        @if let Some(at) = at { p.lead { "As of " (time(at.saturating_mul(1000))) "." } }
+        @if let Some(blocked) = &why.writes_blocked { (banner(Tone::Critical, "", prose(blocked))) }
+        @if !why.operations.is_empty() {
+            (card("Running operations", messages(why.operations.iter().map(|it| (Tone::Info, it.as_str())))))
+        }
+        (card("The last change of the active role", facts(change.into_iter().chain(parts))))
+        @if !why.waiting_on.is_empty() || !why.missing.is_empty() { (card("Waiting or not known", messages(gaps))) }
+        (observations("Evidence", &why.facts))
+        (observations("Later incidents that moved no role", &why.later))
+        (observations("Each node's last report", &why.states))
+        (observations("Interrupted jobs", &why.jobs))
+    };
+    let title =
+        why.active.as_ref().map_or("Why no node is active".to_owned(), |node| format!("Why {node} became active"));
+    Ok(Page::new(&title, None, html! { a.button href="/ui/events" { "All events" } }, body))
+}
