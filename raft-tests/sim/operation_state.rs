@@ -89,6 +89,8 @@ pub struct NodeOperations {
     pub journal: Option<SwitchJournal>,
     /// The boot in which root's job waits for the update lock.
     pub reboot_wanted_in: Option<u64>,
+    /// The boot in which that job has begun its work, and the time at which it reboots the machine.
+    pub reboot: Option<(u64, Time)>,
     /// The CAs that the node trusts, and the one that has issued its certificate.
     pub trusted: Vec<String>,
     pub issuer: String,

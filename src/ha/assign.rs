@@ -191,6 +191,18 @@ impl LeaderPlanner<'_> {
                 "its order is cleared",
             );
         }
+        let mut others =
+            self.view.members.keys().filter(|node| **node != self.a.node && self.is_remaining_data_node(**node));
+        if let Some(goal) = self.view.goals.switchover.as_ref().filter(|_| self.a.opened)
+            && !others.any(|node| goal.to.is_none_or(|to| to == *node))
+        {
+            return self.plan_with_reason(
+                AssignmentChange::ClearSwitchover,
+                "the target of the switchover is being removed, or is no member",
+                "L7",
+                "its order is cleared",
+            );
+        }
         if let Some(active) = holder {
             if self.is_revoked_by_any_node() {
                 if active.is_primary {

@@ -9,7 +9,7 @@ use hasup_base::types::{BootId, ClusterEpoch, Generation, NodeId};
 use hasup_ha::heartbeat::NodeReport;
 use hasup_ha::operations::ca_rotation::{CaRotation, RotationStep};
 use hasup_ha::operations::in_place::{InPlaceRestore, are_enough};
-use hasup_ha::operations::membership::{ReplicaView, is_rebuild_over, removal};
+use hasup_ha::operations::membership::{ReplicaView, abandoned_removal, is_rebuild_over, removal};
 use hasup_ha::operations::restart::{RestartAction, RestartKind, RestartStep, RollingRestart, plan_restart};
 use hasup_ha::operations::secret_rotation::{RotatedSecret, SecretRotation, SecretStep};
 use hasup_ha::operations::update::{Requester, UpdatePurpose, UpdateStep, can_another_take_over};
@@ -164,8 +164,9 @@ fn start(
     };
     let request = match kind {
         OperationKind::Switchover => {
-            goals.switchover =
-                Some(SwitchoverGoal { from: assignment.generation, to: standby.filter(|_| target.is_multiple_of(2)) });
+            let is_updating = |node: &NodeId| records.updates.lock_of(*node).is_some();
+            let to = standby.filter(|it| target.is_multiple_of(2) && !is_updating(it));
+            goals.switchover = Some(SwitchoverGoal { from: assignment.generation, to });
             do_all_stream(world, node, state).then_some(Operation::Switchover).filter(|_| standby.is_some())?
         }
         OperationKind::RollingRestart => {
@@ -250,7 +251,7 @@ pub fn take_steps(world: &mut World, node: usize) {
         return;
     }
     let mut next = (state.operations.clone(), state.goals.clone());
-    for step in [update, restart, in_place::take_step, rotate_ca, rotate_secret, drop_finished_rebuilds] {
+    for step in [update, restart, in_place::take_step, rotate_ca, rotate_secret, drop_ended_goals] {
         step(world, node, &state, &mut next);
         if (&next.0, &next.1) != (&state.operations, &state.goals) {
             let has_locked = next.0.updates.lock.is_some() && state.operations.updates.lock.is_none();
@@ -304,6 +305,15 @@ fn update(world: &mut World, node: usize, state: &ClusterState, (records, goals)
     else {
         return;
     };
+    // Once the work has begun, the node may go down at any moment.
+    let reboot = world.nodes[node].operations.reboot.filter(|(boot, _)| is_wanted && *boot == world.nodes[node].boots);
+    if let Some((_, at)) = reboot {
+        if at <= now {
+            world.nodes[node].operations.reboot_wanted_in = None;
+            faults::inject(world, Fault::Power { target: NodeSelector::Node(node), lasts: 6 * SECOND });
+        }
+        return;
+    }
     let is_healthy = do_all_stream(world, node, state);
     let is_settled = state.goals.switchover.is_none() && assignment.voter_sets.len() == 1;
     if is_wanted
@@ -318,8 +328,7 @@ fn update(world: &mut World, node: usize, state: &ClusterState, (records, goals)
             // In a cluster of two nodes, the only vote follows the active role a moment later.
             UpdateStep::Work if assignment.voter_sets[0].iter().eq([&by.node]) => {}
             UpdateStep::Work => {
-                world.nodes[node].operations.reboot_wanted_in = None;
-                faults::inject(world, Fault::Power { target: NodeSelector::Node(node), lasts: 6 * SECOND });
+                world.nodes[node].operations.reboot = Some((world.nodes[node].boots, now + world.rng.millis(0, 2_000)));
             }
         }
     } else if let Some(daemon) = world.nodes[node].daemon.as_mut().filter(|_| !is_wanted) {
@@ -379,8 +388,11 @@ fn rotate_secret(world: &mut World, node: usize, state: &ClusterState, (records,
     }
 }
 
-fn drop_finished_rebuilds(world: &mut World, node: usize, state: &ClusterState, (_, goals): &mut OperationState) {
+fn drop_ended_goals(world: &mut World, node: usize, state: &ClusterState, (_, goals): &mut OperationState) {
     if world.raft.leader == Some(node) {
+        if let Some(active) = abandoned_removal(goals, state.record.as_ref().map(|(it, _)| it)) {
+            *goals = goals.without_removal(active);
+        }
         let reported = |member| report_of(world, node, member).and_then(|it| it.data).map(|it| it.incarnation);
         goals.rebuilding.retain(|it| {
             !is_rebuild_over(*it, active_node(state), state.members.contains_key(&it.node), reported(it.node))

@@ -33,6 +33,11 @@ pub fn is_rebuild_over(
     active == Some(data.node) || !is_member || reported.is_some_and(|now| now > data.incarnation)
 }
 
+/// Returns the node whose removal ends without effect, because a failover has made it the active one.
+pub fn abandoned_removal(goals: &OperatorGoals, assignment: Option<&Assignment>) -> Option<NodeId> {
+    assignment.filter(|it| it.opened && goals.removing.contains(&it.node)).map(|it| it.node)
+}
+
 /// The facts from which the remaining copies of the database are counted.
 #[derive(Debug, Clone, Copy)]
 pub struct ReplicaView<'a> {

@@ -7,7 +7,7 @@ use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::response::ActionResponse;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::{BootTime, NodeId};
-use hasup_ha::operations::membership::{ReplicaView, TooFewReplicas, assignment_depends_on};
+use hasup_ha::operations::membership::{ReplicaView, TooFewReplicas, abandoned_removal, assignment_depends_on};
 use hasup_ha::record::{DecisionExplanation, EventKind, Member, MemberKind};
 use hasup_store::tables::{Command, ReplicatedState, exclusion, releases};
 use tokio::time::sleep;
@@ -87,7 +87,9 @@ pub(crate) async fn remove_member(cluster: &Cluster, name: &str, cause: RemovalC
     };
     let waited = tokio::time::timeout(REMOVAL_TIMEOUT, is_out).await.is_ok();
     if is_cancelled(&cluster.store.state()) && is_cancelled(&*cluster.store.read().await?) {
-        return Err(refusal_error(format!("The removal of {name} was cancelled. It stays a member")));
+        return Err(refusal_error(format!(
+            "The removal of {name} was cancelled. It stays a member. `hasup history` says why"
+        )));
     }
     if !waited {
         return Err(ApiError::new(
@@ -183,13 +185,22 @@ pub(crate) fn require_enough_remaining_replicas(
     )))
 }
 
-/// On the Raft leader, completes removals whose command was interrupted. `since` records when each was first seen
-/// with only its last step missing.
+/// On the Raft leader, completes removals whose command was interrupted, and cancels that of the active node. `since`
+/// records when each was first seen with only its last step missing.
 pub(crate) async fn finish_interrupted_removals(
     cluster: &Cluster,
     state: &ReplicatedState,
     since: &mut BTreeMap<NodeId, BootTime>,
 ) {
+    if let Some(node) = abandoned_removal(&state.goals, state.assignment.as_ref().map(|it| &*it.value)) {
+        let name = member_name(node, state);
+        let (facts, step) = (vec![format!("{name} has become active")], format!("the removal of {name} is cancelled"));
+        let event = cluster.setting_change_event(EventKind::MemberChanged, facts, step);
+        let command = Command::set_goals(Some(state.goals.index), state.goals.without_removal(node));
+        if let Err(error) = cluster.store.write(command, event, STORE_WRITE_TIMEOUT).await {
+            tracing::info!(%error, "could not cancel the removal of {name} yet, retrying");
+        }
+    }
     let now = boot_now();
     let is_out = |id: &NodeId| {
         let record = state.assignment.as_ref();
