@@ -112,8 +112,8 @@ fn excluded_nodes_rejoin_a_survivor_that_has_another_address_secret_and_ca() {
     let _slot = acquire_test_slot();
     let mut nodes = form_cluster(TestNode::three_in_subnet(136), &TOLERANT_LEASE);
     let [survivor, two, three] = &mut nodes;
-    two.kill();
-    three.kill();
+    two.stop();
+    three.stop();
     survivor.wait_for_status("a minority", |status| status["cluster"]["majority"] == false);
     survivor.json(&["recover", "--off", "n2,n3"]);
     survivor.json(&ROTATE);
@@ -123,7 +123,9 @@ fn excluded_nodes_rejoin_a_survivor_that_has_another_address_secret_and_ca() {
     survivor.run_with(&["--host-ip", "127.0.136.9"]);
     survivor.wait_for_status("a primary", |status| status["active_ready"] == true);
 
+    // Together, they could write to their Raft log before the survivor finds them.
     two.run();
+    survivor.wait_for_status("the first node", |status| status["nodes"][1]["state"] == "standby");
     three.run();
     survivor.wait_for_status("both nodes", is_healthy_cluster);
     wait_until_all_are_healthy(&nodes);

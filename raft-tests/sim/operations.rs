@@ -136,6 +136,7 @@ fn overlapping_operations_keep_every_invariant_and_end() {
 
 #[test]
 fn operations_without_admission_are_detected_by_blocked_commits() {
-    let blocked = |seed| run_seed(seed, true, false).0.violation.filter(|violation| violation.rule == "gap");
-    assert!(find_lowest_seed(2_000, blocked).is_some());
+    let pair = OperationKind::Update as u64 * OperationKind::ALL.len() as u64 + OperationKind::Rebuild as u64;
+    let blocked = |round| run_seed(round * PAIRS + pair, true, false).0.violation.filter(|it| it.rule == "gap");
+    assert!(find_lowest_seed(500, blocked).is_some());
 }
