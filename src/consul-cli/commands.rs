@@ -102,14 +102,16 @@ const COMMANDS: &[Command] = commands! {
     "monitor" "" "Print the agent's log as it is written" agent::MONITOR, Agent agent::monitor;
     "operator autopilot get-config" "" "Print the Autopilot configuration" &[], Servers operator::get_autopilot;
     "operator autopilot set-config" "" "Change the Autopilot configuration" operator::SET_AUTOPILOT, Servers operator::set_autopilot;
+    "operator autopilot state" "" "Print the health of the servers and the failure tolerance" operator::AUTOPILOT_STATE, Servers operator::autopilot_state;
     "operator raft list-peers" "" "List the servers of the Raft group" &[], Servers operator::list_peers;
     "operator raft remove-peer" "" "Remove a server from the Raft group" operator::REMOVE_PEER, Servers operator::remove_peer;
+    "operator raft transfer-leader" "" "Make another server the leader" operator::TRANSFER_LEADER, Servers operator::transfer_leader;
     "reload" "" "Reload the agent's configuration files" &[], Agent agent::reload;
     "services deregister" "[FILE...]" "Remove services from the agent" catalog::DEREGISTER, Servers catalog::deregister;
     "services register" "[FILE...]" "Register services at the agent" catalog::REGISTER, Servers catalog::register;
     "snapshot inspect" "FILE" "Print what a snapshot holds" snapshot::INSPECT, None snapshot::inspect;
     "snapshot restore" "FILE" "Replace all data by those of a snapshot" snapshot::RESTORE, Servers snapshot::restore;
-    "snapshot save" "FILE" "Write all data to a file" &[], Servers snapshot::save;
+    "snapshot save" "FILE" "Write all data to a file" snapshot::SAVE, Servers snapshot::save;
     "tls ca create" "" "Create a CA for the agents' certificates" certificates::CREATE_CA, None certificates::create_ca;
     "tls cert create" "" "Create a certificate for a server, a client agent or this command" certificates::CREATE_CERTIFICATE, None certificates::create_certificate;
     "validate" "FILE_OR_FOLDER..." "Check configuration files for errors" validate::VALIDATE, None validate::run;
@@ -157,6 +159,14 @@ pub(crate) async fn run(words: &[OsString], agent_validator: AgentConfigValidato
     }
     if before_program.clone().next().is_some_and(asks_version) {
         return report_result(agent::version(&ParsedArgs::default()).await, String::new);
+    }
+    // The entrypoint of Consul's image recognizes a command by `consul --help NAME`.
+    if let Some((_, named)) = words.split_first().filter(|_| has_help_flag(&words[..1])) {
+        if let Some(command) = COMMANDS.iter().find(|command| match_command_name(named, command.name).is_some()) {
+            print_escaped(command.help());
+            return 0;
+        }
+        return print_group_usage(&[named, &words[..1]].concat());
     }
     if let Some((name, why)) = UNSUPPORTED_COMMANDS.iter().find(|(name, _)| match_command_name(words, name).is_some()) {
         print_error(format!("hasup has no `consul {name}`: {why}"));

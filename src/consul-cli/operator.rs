@@ -4,11 +4,13 @@ use serde_json::{Value, json};
 
 use crate::client::{AgentClient, AgentRequest};
 use crate::flags::{Flag, FlagType, ParsedArgs, duration_flag, number_flag, parse_go_bool, string_flag};
-use crate::output::{array_items, format_columns, print_escaped, string_field as text_of};
+use crate::output::{array_items, format_columns, print_escaped, print_raw, string_field as text_of};
 use crate::{CommandError, CommandResult};
 
 pub(crate) const REMOVE_PEER: &[Flag] =
     &[string_flag("address", "host:port of the server's Raft"), string_flag("id", "ID of the server")];
+pub(crate) const TRANSFER_LEADER: &[Flag] = &[string_flag("id", "ID of the server that is to lead; default: any")];
+pub(crate) const AUTOPILOT_STATE: &[Flag] = &[string_flag("format", "pretty or json; default: pretty")];
 pub(crate) const SET_AUTOPILOT: &[Flag] = &[
     string_flag(
         "cleanup-dead-servers",
@@ -78,6 +80,61 @@ pub(crate) async fn remove_peer(given: &ParsedArgs) -> CommandResult {
     let done = AgentClient::new(given)?.send(AgentRequest::delete("operator/raft/peer").with_param(kind, value)).await;
     done.map_err(|error| CommandError::new(format!("Error removing peer: {error}")))?;
     print_escaped(format!("Removed peer with {kind} {value:?}"));
+    Ok(0)
+}
+
+pub(crate) async fn transfer_leader(given: &ParsedArgs) -> CommandResult {
+    let request =
+        AgentRequest::post("operator/raft/transfer-leader").with_param_if_set("id", given.value_or_empty("id"));
+    let done = AgentClient::new(given)?.send(request).await;
+    done.map_err(|error| CommandError::new(format!("Error transferring leadership: {error}")))?;
+    print_escaped("Success");
+    Ok(0)
+}
+
+/// Formats the response of `/v1/operator/autopilot/state`.
+fn format_autopilot_state(state: &Value) -> String {
+    const CLUSTER: [(&str, &str); 3] =
+        [("Healthy", "Healthy"), ("Failure Tolerance", "FailureTolerance"), ("Leader", "Leader")];
+    const SERVER: [(&str, &str); 10] = [
+        ("Name", "Name"),
+        ("Address", "Address"),
+        ("Version", "Version"),
+        ("Status", "Status"),
+        ("Node Type", "NodeType"),
+        ("Node Status", "NodeStatus"),
+        ("Healthy", "Healthy"),
+        ("Last Contact", "LastContact"),
+        ("Last Term", "LastTerm"),
+        ("Last Index", "LastIndex"),
+    ];
+    let line = |(label, field): (&str, &str), of: &Value, width: usize| {
+        let value = of[field].as_str().map_or_else(|| of[field].to_string(), str::to_owned);
+        format!("{:width$}{value}", format!("{label}:"))
+    };
+    let mut lines = CLUSTER.map(|row| line(row, state, 30)).to_vec();
+    lines.push("Voters:".to_owned());
+    lines.extend(array_items(&state["Voters"]).iter().map(|id| format!("   {}", id.as_str().unwrap_or_default())));
+    lines.push("Servers:".to_owned());
+    for (id, server) in state["Servers"].as_object().into_iter().flatten() {
+        lines.push(format!("   {id}"));
+        lines.extend(SERVER.map(|row| format!("      {}", line(row, server, 17))));
+        if let Some(meta) = server["Meta"].as_object().filter(|meta| !meta.is_empty()) {
+            lines.push("      Meta".to_owned());
+            lines.extend(meta.iter().map(|(key, value)| format!("         {key:?}: {value}")));
+        }
+    }
+    lines.join("\n")
+}
+
+pub(crate) async fn autopilot_state(given: &ParsedArgs) -> CommandResult {
+    let state = AgentClient::new(given)?.fetch_json(AgentRequest::get("operator/autopilot/state")).await;
+    let state = state.map_err(|error| CommandError::new(format!("Error querying Autopilot state: {error}")))?;
+    match given.value("format").unwrap_or("pretty") {
+        "pretty" => print_escaped(format_autopilot_state(&state)),
+        "json" => print_raw(crate::output::json(&state, "    ")),
+        other => return Err(CommandError::new(format!("Unknown format: {other}"))),
+    }
     Ok(0)
 }
 

@@ -7,10 +7,11 @@ use std::io::Write;
 use std::path::Path;
 
 use hasup_consul::snapshot::ACCEPT_LOSS_PARAMETER;
+use serde_json::Value;
 
 use crate::client::{AgentClient, AgentRequest};
 use crate::flags::{Flag, ParsedArgs, bool_flag, number_flag, string_flag};
-use crate::output::{print_escaped, print_raw};
+use crate::output::{print_escaped, print_raw, string_field};
 use crate::settings::{go_error_text, go_open_error};
 use crate::{CommandError, CommandResult};
 
@@ -20,6 +21,9 @@ pub(crate) const INSPECT: &[Flag] = &[
     bool_flag("kvdetails", "Print the space used by keys"),
     string_flag("kvfilter", "Count only keys that begin with this, with -kvdetails"),
 ];
+
+pub(crate) const SAVE: &[Flag] =
+    &[string_flag("append-filename", "Any of version, dc, node and status, with commas, to add to the file's name")];
 
 pub(crate) const RESTORE: &[Flag] =
     &[bool_flag(ACCEPT_LOSS_PARAMETER, "Restore even if that drops data that hasup cannot hold, such as intentions")];
@@ -32,9 +36,31 @@ fn file_argument(given: &ParsedArgs) -> Result<String, CommandError> {
     }
 }
 
+/// Inserts the facts about the agent that `wanted` lists before the extension of the file `name`.
+fn with_agent_facts(name: &str, wanted: &str, agent: &Value) -> String {
+    let extension = Path::new(name).extension().map(|it| format!(".{}", it.display())).unwrap_or_default();
+    let status = if agent["Stats"]["consul"]["leader"] == "true" { "leader" } else { "follower" };
+    let config = |field| string_field(&agent["Config"], field);
+    let facts = [
+        ("version", config("Version")),
+        ("dc", config("Datacenter")),
+        ("node", config("NodeName")),
+        ("status", status),
+    ];
+    let facts = facts.into_iter().filter(|(fact, _)| wanted.split(',').any(|it| it.trim() == *fact));
+    // The agent must not choose the directory.
+    let suffix: String = facts.map(|(_, value)| format!("-{}", value.replace('/', "_"))).collect();
+    format!("{}{suffix}{extension}", name.strip_suffix(&extension).unwrap_or(name))
+}
+
 pub(crate) async fn save(given: &ParsedArgs) -> CommandResult {
-    let name = file_argument(given)?;
+    let mut name = file_argument(given)?;
     let client = AgentClient::new(given)?;
+    if let Some(wanted) = given.value("append-filename") {
+        let agent = client.fetch_json(AgentRequest::get("agent/self")).await;
+        let agent = agent.map_err(|error| CommandError::new(format!("Error connecting to Consul agent: {error}")))?;
+        name = with_agent_facts(&name, wanted, &agent);
+    }
     let unsaved = |error: &dyn std::fmt::Display| CommandError::new(format!("Error saving snapshot: {error}"));
     let mut begun = client.send_streaming(AgentRequest::get("snapshot")).await.map_err(|error| unsaved(&error))?;
     if begun.status != 200 {
