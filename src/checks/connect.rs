@@ -41,8 +41,9 @@ pub(super) async fn connect(
     let stream = TcpStream::connect((host, port)).await;
     let stream = stream.map_err(|error| ConnectError::Tcp(format_dial_error(&join_host_port(host, port), &error)))?;
     let Some(options) = tls_options else { return Ok(Box::new(stream)) };
-    let name = if options.name.is_empty() { host } else { &options.name };
-    let mut config = tls::client_config(options.skip_verify);
+    let tls = tls::CheckTls::current();
+    let name = [&options.name, &tls.server_name].into_iter().find(|name| !name.is_empty()).map_or(host, String::as_str);
+    let mut config = if options.skip_verify { tls.unverified } else { tls.verifying };
     if options.speaks_http2 {
         Arc::make_mut(&mut config).alpn_protocols = vec![b"h2".to_vec()];
     }

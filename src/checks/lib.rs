@@ -25,6 +25,7 @@ use hasup_base::types::Health;
 pub use http::HttpProbe;
 pub use http2::Http2Probe;
 use serde::{Deserialize, Serialize};
+pub use tls::{AgentTls, use_agent_tls};
 pub use tls_probe::TlsProbe;
 use tokio::net::TcpStream;
 use tokio::time::timeout;

@@ -142,6 +142,8 @@ pub(super) fn take_cluster_settings(
             datacenter: datacenter.to_owned(),
             domain: domain.trim_end_matches('.').to_ascii_lowercase(),
             keys: take_gossip_keys(taken, data_dir)?,
+            accepts_without_key: taken.take_optional_bool("encrypt_verify_incoming")? == Some(false),
+            dials_without_key: taken.take_optional_bool("encrypt_verify_outgoing")? == Some(false),
             tls: take_lan_tls_settings(taken)?,
         },
         leaves_on_terminate: taken.take_optional_bool("leave_on_terminate")?.unwrap_or(!is_server),

@@ -159,6 +159,15 @@ const OPTION_DEFINITIONS: &[OptionDefinition] = &[
             Some(())
         },
     },
+    OptionDefinition {
+        name: "consul_server_addresses",
+        valid_values: "listed or any",
+        get: |options| if options.admits_unlisted_servers { "any" } else { "listed" }.to_owned(),
+        set: |options, text| {
+            options.admits_unlisted_servers = ["listed", "any"].contains(&text).then_some(text == "any")?;
+            Some(())
+        },
+    },
 ];
 
 const DEFAULT_DATACENTER: &str = "dc1";

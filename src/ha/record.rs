@@ -416,6 +416,9 @@ pub struct ClusterOptions {
     /// The names that Consul's clients see. Since 0.13.0.
     #[serde(default)]
     pub consul: ConsulNames,
+    /// Whether the servers of `hasup agent` admit a server at any address. Since 0.18.0.
+    #[serde(default)]
+    pub admits_unlisted_servers: bool,
 }
 
 /// The datacenter and the DNS domain of a cluster's Consul API. `None` stands for the default, which is all that older
@@ -447,6 +450,7 @@ impl Default for ClusterOptions {
             limits: ClusterTimeouts::default(),
             minority: MinorityOptions::default(),
             consul: ConsulNames::default(),
+            admits_unlisted_servers: false,
         }
     }
 }

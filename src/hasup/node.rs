@@ -449,7 +449,10 @@ impl Node {
         tasks.spawn("declared health", Arc::clone(&links.declared_health).poll_declared_health());
         links.consul_ports.spawn_consul_listeners(parts.consul, tasks);
 
-        backup.spawn_tasks(tasks);
+        // Any agent may be able to become a server, and must not make the others write files or run programs.
+        if !cluster.local_node.is_agent {
+            backup.spawn_tasks(tasks);
+        }
         tasks.spawn("notifications", notify::run(Arc::clone(&cluster), status));
         tasks.spawn("control loop", control_loop.run());
         let advance_planned_switchover = move |state: Arc<ReplicatedState>| {

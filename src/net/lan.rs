@@ -17,7 +17,7 @@ mod certificates;
 #[cfg(test)]
 mod tests;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
@@ -26,7 +26,7 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 use hasup_transport::tls::start_tls;
 use parking_lot::Mutex;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::time::{Instant, timeout};
 use tokio_rustls::{TlsAcceptor, TlsStream};
 use zeroize::Zeroizing;
@@ -59,6 +59,16 @@ impl GossipKey {
         matches!(bytes.len(), 16 | 24 | 32).then_some(Self(bytes))
     }
 
+    /// Returns the key in Base64.
+    pub fn to_base64(&self) -> String {
+        BASE64_STANDARD.encode(&*self.0)
+    }
+
+    /// Returns the key of the agents that have none.
+    fn public() -> Self {
+        Self(Zeroizing::default())
+    }
+
     fn mac(&self, side: &str, session: &[u8; 32]) -> blake3::Hash {
         let key = Zeroizing::new(blake3::derive_key("hasup 2026 LAN port", &self.0));
         blake3::Hasher::new_keyed(&key).update(side.as_bytes()).update(session).finalize()
@@ -80,6 +90,10 @@ pub struct LanSecurity {
     pub domain: String,
     /// The gossip keys, of which the peer must have one. If there are none, the peer must have none either.
     pub keys: Vec<GossipKey>,
+    /// Whether dialers without a key are accepted too (`encrypt_verify_incoming = false`).
+    pub accepts_without_key: bool,
+    /// Whether servers without a key are dialed too (`encrypt_verify_outgoing = false`).
+    pub dials_without_key: bool,
     pub tls: LanTlsSettings,
 }
 
@@ -102,6 +116,8 @@ pub struct LanPeer {
     pub is_certified_server: bool,
     /// Whether a client agent was accepted without the certificate that `verify_incoming` asks for, as with `auto_encrypt`.
     pub lacks_certificate: bool,
+    /// Whether the dialer was accepted without a gossip key.
+    pub lacks_key: bool,
 }
 
 /// The reason why an acceptor refused a dialer. The discriminant is sent, and 0 means that the dialer was accepted.
@@ -144,6 +160,8 @@ pub enum LanError {
 /// One agent's side of the LAN port, for both dialing and accepting.
 pub struct LanEndpoint {
     security: LanSecurity,
+    /// The gossip keys in use, which are at first those of `security`.
+    keys: Mutex<Vec<GossipKey>>,
     source: Option<IpAddr>,
     /// The certificates in use, and when their files were last read.
     certificates: Mutex<(Arc<LanCertificates>, Instant)>,
@@ -162,7 +180,30 @@ impl LanEndpoint {
     /// [`LanError::Settings`] names the unusable file or the missing setting.
     pub fn new(security: LanSecurity, source: Option<IpAddr>) -> Result<Self, LanError> {
         let certificates = Arc::new(LanCertificates::load(&security.tls).map_err(LanError::Settings)?);
-        Ok(Self { security, source, certificates: Mutex::new((certificates, Instant::now())) })
+        let keys = Mutex::new(security.keys.clone());
+        Ok(Self { security, keys, source, certificates: Mutex::new((certificates, Instant::now())) })
+    }
+
+    /// Returns the gossip keys in use, the primary one first.
+    pub fn gossip_keys(&self) -> Vec<GossipKey> {
+        self.keys.lock().clone()
+    }
+
+    /// Replaces the gossip keys for new connections.
+    pub fn set_gossip_keys(&self, keys: Vec<GossipKey>) {
+        *self.keys.lock() = keys;
+    }
+
+    /// Completes a handshake with this endpoint itself on loopback, as an agent with the same files would.
+    ///
+    /// # Errors
+    /// Two agents with these settings would refuse each other.
+    pub async fn rehearse(&self, purpose: LanPurpose) -> Result<(), LanError> {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+        let accepted = async { self.accept(listener.accept().await?.0).await };
+        let (dialed, _accepted) =
+            tokio::join!(self.connect(listener.local_addr()?, purpose), timeout(HANDSHAKE_TIMEOUT, accepted));
+        dialed.map(drop)
     }
 
     /// Connects to the LAN port of the server at `address`.
@@ -204,7 +245,7 @@ impl LanEndpoint {
         }
         let session = stream.get_ref().1.export_keying_material([0; 32], EXPORTER_LABEL, None);
         let session = session.map_err(io::Error::other)?;
-        let keys = self.keys();
+        let keys = self.keys(self.security.dials_without_key);
         let keys = &keys[..keys.len().min(KEYS_MAX)];
         let mut hello = vec![u8::from(purpose == LanPurpose::ClientAgent), keys.len() as u8];
         hello.extend(self.datacenter_hash().as_bytes());
@@ -237,7 +278,7 @@ impl LanEndpoint {
         let purpose = if stream.read_u8().await? == 0 { LanPurpose::Server } else { LanPurpose::ClientAgent };
         let count = usize::from(stream.read_u8().await?).min(KEYS_MAX);
         let datacenter = read_hash(&mut stream).await?;
-        let (keys, mut shared) = (self.keys(), None);
+        let (keys, mut shared) = (self.keys(self.security.accepts_without_key), None);
         for _ in 0..count {
             let offered = read_hash(&mut stream).await?;
             shared = shared.or_else(|| keys.iter().find(|key| key.mac("dialer", &session) == offered));
@@ -265,15 +306,15 @@ impl LanEndpoint {
         stream.write_all(&response).await?;
         stream.flush().await?;
         verdict?;
-        Ok((
-            stream.into(),
-            LanPeer { purpose, address, is_certified_server: needs_server_certificate, lacks_certificate },
-        ))
+        let (is_certified_server, lacks_key) = (needs_server_certificate, shared == Some(&GossipKey::public()));
+        Ok((stream.into(), LanPeer { purpose, address, is_certified_server, lacks_certificate, lacks_key }))
     }
 
-    /// Returns the gossip keys, or else a public one, so that agents without keys accept only each other.
-    fn keys(&self) -> Vec<GossipKey> {
-        if self.security.keys.is_empty() { vec![GossipKey(Zeroizing::default())] } else { self.security.keys.clone() }
+    /// Returns the gossip keys, followed by the public one if there are none or they are `optional`.
+    fn keys(&self, optional: bool) -> Vec<GossipKey> {
+        let mut keys = self.gossip_keys();
+        keys.extend((optional || keys.is_empty()).then(GossipKey::public));
+        keys
     }
 
     fn datacenter_hash(&self) -> blake3::Hash {

@@ -31,6 +31,22 @@ fn refusal(result: Result<LanPeer, LanError>) -> LanRefusal {
 }
 
 #[tokio::test]
+async fn each_stage_of_turning_encryption_on_works_with_the_next() {
+    let stage = |number: u8| LanSecurity {
+        accepts_without_key: number < 3,
+        dials_without_key: number < 2,
+        ..security(if number == 0 { &[] } else { &[1] })
+    };
+    for (dialer, acceptor) in [(0, 1), (1, 0), (1, 2), (2, 1), (2, 3), (3, 2)] {
+        let peer = connect(&stage(dialer), LanPurpose::Server, &stage(acceptor)).await.unwrap();
+        assert_eq!(peer.lacks_key, dialer == 0 || acceptor == 0, "{dialer} to {acceptor}");
+    }
+    for (dialer, acceptor) in [(0, 3), (2, 0)] {
+        assert_eq!(refusal(connect(&stage(dialer), LanPurpose::Server, &stage(acceptor)).await), LanRefusal::WrongKey);
+    }
+}
+
+#[tokio::test]
 async fn agents_need_a_common_key_and_datacenter() {
     let peer = connect(&security(&[2, 1]), LanPurpose::Server, &security(&[3, 1])).await.unwrap();
     assert_eq!(
@@ -39,7 +55,8 @@ async fn agents_need_a_common_key_and_datacenter() {
             purpose: LanPurpose::Server,
             address: [127, 0, 0, 9].into(),
             is_certified_server: false,
-            lacks_certificate: false
+            lacks_certificate: false,
+            lacks_key: false,
         }
     );
     assert!(connect(&security(&[]), LanPurpose::ClientAgent, &security(&[])).await.is_ok());

@@ -213,6 +213,8 @@ pub struct RaftStatus {
     pub leader: Option<NodeId>,
     /// Whether this node believes that it is the leader. Without quorum, that belief can be stale for a long time.
     pub is_leader: bool,
+    /// Whether this node is running for election.
+    pub is_candidate: bool,
     pub term: u64,
     /// The voter set, or the old and the new set during a change.
     pub voters: Vec<BTreeSet<NodeId>>,
@@ -906,6 +908,7 @@ fn leadership_from_metrics(seen: &RaftMetrics<TypeConfig>, log: &dyn RaftLogHand
     RaftStatus {
         leader: seen.current_leader.map(NodeId),
         is_leader: seen.state == ServerState::Leader,
+        is_candidate: seen.state == ServerState::Candidate,
         term: seen.current_term,
         is_settled: voters.len() <= 1 && seen.membership_config == seen.committed_membership_config,
         voters,

@@ -96,7 +96,8 @@ pub fn member_too_old_for_options<'a>(state: &'a ReplicatedState, options: &Clus
 }
 
 fn can_read_options(member: &Member, options: &ClusterOptions) -> bool {
-    options.consul == ConsulNames::default() || member.runs_at_least(CONSUL_NAMES_RELEASE)
+    (options.consul == ConsulNames::default() || member.runs_at_least(CONSUL_NAMES_RELEASE))
+        && (!options.admits_unlisted_servers || member.runs_at_least([0, 18, 0]))
 }
 
 /// Returns the members whose release does not support pausing. While there are any, no pause may be written,

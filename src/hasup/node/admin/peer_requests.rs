@@ -96,6 +96,11 @@ impl PeerDispatcher {
 
     async fn dispatch_upper_request(&self, from: NodeId, request: PeerRequest) -> Result<PeerResponse, PeerRefusal> {
         match request {
+            PeerRequest::Backup(_) | PeerRequest::Files(_) | PeerRequest::Declared { with_text: true }
+                if self.cluster.local_node.is_agent =>
+            {
+                Err(PeerRefusal::Unsupported)
+            }
             PeerRequest::TimelineHistory { timeline } => self.timeline_history_response(timeline),
             PeerRequest::Checkpoint { generation } => {
                 let current = self
