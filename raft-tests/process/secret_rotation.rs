@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use raft_tests::http::HttpRequest;
@@ -44,6 +44,26 @@ fn accepts(member: &TestNode, token: &str, session: &str) -> [bool; 2] {
     [with_token, with_session].map(|request| request.send().unwrap().status != 401)
 }
 
+/// Starts to receive the WAL of `primary` with the certificate of `node`.
+fn stream_wal_as(node: &TestNode, primary: &TestNode) -> Child {
+    let directory = primary.folder.path().join("received");
+    fs::create_dir(&directory).unwrap();
+    let (certificate, key) = (node.data_dir().join("tls/node.crt"), directory.with_extension("key"));
+    fs::copy(node.data_dir().join("tls/node.key"), &key).unwrap();
+    let login = format!(
+        "host={} port={} user=hasup_replication sslmode=require sslcert={} sslkey={} application_name=outsider",
+        primary.host,
+        primary.ports[2],
+        certificate.display(),
+        key.display()
+    );
+    let mut receiver = Command::new(postgres_bin_dir().join("pg_receivewal"));
+    let receiver = receiver.args(["--no-loop", "-d", &login, "-D"]).arg(directory).spawn().unwrap();
+    let streams = "select count(*) from pg_stat_replication where application_name = 'outsider'";
+    wait_until(TIMEOUT, || require!(primary.sql(streams) == "1", "pg_receivewal has not connected"));
+    receiver
+}
+
 fn create_join_token(node: &TestNode) -> String {
     node.json(&["token", "create"])["join_token"].as_str().unwrap().to_owned()
 }
@@ -58,6 +78,9 @@ fn removed_machine_has_no_rights_once_the_secret_is_replaced() {
     let [one, two, mut removed] = form_cluster(TestNode::three_in_subnet(135), &TOLERANT_LEASE);
     let (token, session, join_token) = (read(&removed, "api.token"), open_session(&removed), create_join_token(&one));
     let (ca, password) = (read(&one, "tls/ca.crt"), read(&one, "postgres/app.password"));
+    let bundle = one.folder.path().join("bundle");
+    fs::write(&bundle, one.hasup(&["ca", "export"]).out).unwrap();
+    let mut receiver = stream_wal_as(&removed, &one);
     removed.kill();
     one.wait_for_status("a lost node", |status| status["nodes"][2]["is_reachable"] == false);
     one.hasup(&ROTATE).assert_fails(3, &["n3 is unreachable", "Nothing was changed"]);
@@ -65,6 +88,8 @@ fn removed_machine_has_no_rights_once_the_secret_is_replaced() {
     assert!(removal.code == Some(0) && removal.out.contains("`hasup secret rotate`"), "{removal:?}");
     one.hasup(&ROTATE[..2]).assert_fails(3, &["--yes"]);
     assert_eq!(accepts(&two, &token, &session), [true, true]);
+
+    assert!(receiver.try_wait().unwrap().is_none(), "the removal alone leaves the session open");
 
     let generation = one.json(&["status"])["cluster"]["generation"].clone();
     two.json(&ROTATE);
@@ -76,6 +101,9 @@ fn removed_machine_has_no_rights_once_the_secret_is_replaced() {
         });
         assert_eq!(read(member, "postgres/app.password"), password);
     }
+
+    wait_until(TIMEOUT, || require!(receiver.try_wait().unwrap().is_some(), "the removed machine still receives WAL"));
+    one.hasup(&["ca", "import", bundle.to_str().unwrap()]).assert_fails(3, &["from before `hasup secret rotate`"]);
 
     // With an overlap, the rotation is a running operation until it is finished.
     one.json(&["secret", "rotate", "--overlap", "30d"]);
@@ -90,6 +118,8 @@ fn removed_machine_has_no_rights_once_the_secret_is_replaced() {
     removed.run();
     removed.wait_for_status("its removal", |it| it["not_a_member"].to_string().contains("no longer a member"));
     assert_eq!(read(&removed, "api.token"), token);
+    removed.json(&["recover", "--force", "--off", "n1,n2"]);
+    removed.wait_for_status("the rebuttal", |it| it["not_a_member"].to_string().contains("was overruled"));
     removed.kill();
 
     let mut new = TestNode::new(4);
@@ -131,6 +161,31 @@ fn excluded_nodes_rejoin_a_survivor_that_has_another_address_secret_and_ca() {
     wait_until_all_are_healthy(&nodes);
     assert!(nodes.iter().all(|node| read(node, "api.token") == read(&nodes[0], "api.token")));
     fail_over(&mut nodes, |active| drop(active.sql("create table rejoined ()")));
+}
+
+#[test]
+#[ignore = "full"]
+fn excluded_and_removed_machine_cannot_stop_the_cluster_after_a_rotation() {
+    if let Some(why) = subnet_skip_reason() {
+        return skip("excluded_and_removed_machine_cannot_stop_the_cluster_after_a_rotation", &why);
+    }
+    let _slot = acquire_test_slot();
+    let [mut survivor, mut two, mut three] = form_cluster(TestNode::three_in_subnet(138), &TOLERANT_LEASE);
+    two.stop();
+    three.stop();
+    survivor.wait_for_status("a minority", |status| status["cluster"]["majority"] == false);
+    survivor.json(&["recover", "--off", "n2,n3"]);
+    survivor.json(&["nodes", "remove", "n3"]);
+    survivor.json(&ROTATE);
+    survivor.stop();
+
+    three.run();
+    three.wait_for_status("a minority", |status| status["state"] == "minority");
+    three.json(&["recover", "--force", "--off", "n1,n2"]);
+    survivor.run();
+    three.wait_for_status("the rebuttal", |it| it["not_a_member"].to_string().contains("was overruled"));
+    survivor.wait_for_status("a primary", |status| status["active_ready"] == true && status["not_a_member"].is_null());
+    survivor.sql("create table continued ()");
 }
 
 #[test]

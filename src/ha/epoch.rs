@@ -276,8 +276,7 @@ impl EpochTracker {
             return None;
         }
         if self.context.overruled.contains(&epoch) {
-            let details = EpochDetails { overrules: Some(epoch), ..EpochDetails::default() };
-            return Some(EpochNotice { epoch: self.own.overruling(epoch), details });
+            return Some(self.rebuttal(epoch));
         }
         self.is_overruled |= details.overrules == Some(self.own);
         if !epoch.supersedes(self.own) || self.superseding.contains_key(&epoch) || self.contested.contains_key(&epoch) {
@@ -292,6 +291,18 @@ impl EpochTracker {
             None => self.supersede(epoch, origin),
         }
         None
+    }
+
+    fn rebuttal(&self, epoch: ClusterEpoch) -> EpochNotice {
+        let details = EpochDetails { overrules: Some(epoch), ..EpochDetails::default() };
+        EpochNotice { epoch: self.own.overruling(epoch), details }
+    }
+
+    /// Returns the notice that stops a machine which announces `epoch` under a replaced cluster secret, if that epoch
+    /// would otherwise stop this node.
+    pub fn rebut_outsider(&self, epoch: ClusterEpoch) -> Option<EpochNotice> {
+        let is_rival = epoch.supersedes(self.own) && !epoch.is_same_cluster(self.own);
+        is_rival.then(|| self.rebuttal(epoch))
     }
 
     /// Returns the notice of this node's own epoch. `has_stopped` is whether the node has stopped serving.

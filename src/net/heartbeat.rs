@@ -90,6 +90,8 @@ struct HeartbeatTransport {
     /// Stale members from an earlier cluster epoch. They are notified of the new epoch, and their heartbeats are
     /// otherwise ignored.
     stale_members: Mutex<BTreeSet<NodeId>>,
+    /// The stale members whose datagrams have no effect.
+    distrusted: Mutex<BTreeSet<NodeId>>,
     /// For each peer, the send time of the newest heartbeat that it acknowledged over UDP. Initially the time at which
     /// it became a peer.
     last_acknowledged: Mutex<BTreeMap<NodeId, BootTime>>,
@@ -151,6 +153,7 @@ impl HeartbeatService {
             sealer: Mutex::new(HeartbeatCipher::new(config.me, &config.cluster_id, config.secret)),
             addresses: Mutex::new(BTreeMap::new()),
             stale_members: Mutex::default(),
+            distrusted: Mutex::default(),
             last_acknowledged: Mutex::new(BTreeMap::new()),
             sockets,
             senders,
@@ -184,6 +187,11 @@ impl HeartbeatService {
     /// Replaces the set of peers. Heartbeats from any other node are ignored.
     pub fn set_peers(&self, peers: &[HeartbeatPeer]) {
         self.set_members(peers, &[]);
+    }
+
+    /// Ignores the datagrams of the stale members `nodes`, which still get epoch notices.
+    pub fn distrust(&self, nodes: BTreeSet<NodeId>) {
+        *self.shared.distrusted.lock() = nodes;
     }
 
     /// Replaces the set of peers and the set of stale members that a recovery excluded. Every heartbeat from a stale
@@ -404,6 +412,9 @@ impl HeartbeatTransport {
             && !self.addresses.lock().get(&from).is_some_and(|known| known.contains(&source))
         {
             self.notice_sources.lock().insert(from, source);
+        }
+        if self.distrusted.lock().contains(&from) {
+            return None;
         }
         let received = self.core.lock().receive(boot_now(), from, datagram);
         if let Some((generation, end)) = received.lease {

@@ -12,6 +12,9 @@ use super::PgError;
 use super::config::settings::{FETCH_ROLE, REPLICATION_ROLE, REWIND_ROLE};
 use super::control::Postgres;
 
+/// The time that a standby gets to stream again before the next one is disconnected.
+const RECONNECT_TIME: Duration = Duration::from_secs(1);
+
 /// The stored password verifier and login status of a PostgreSQL role.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct RoleLogin {
@@ -85,6 +88,28 @@ pub async fn set_for_node_roles(postgres: &Postgres, password: &str, limit: Dura
     let verifier = scram_sha_256(password.as_bytes());
     for role in roles {
         session.query(what, &format!("alter role {role} password '{verifier}'"), limit).await?;
+    }
+    Ok(())
+}
+
+/// Ends all sessions of the roles that nodes log in with. Synchronous standbys are disconnected one at a time, so that
+/// commits continue.
+///
+/// # Errors
+/// Fails if PostgreSQL does not respond.
+pub async fn end_sessions_of_nodes(postgres: &Postgres, limit: Duration) -> Result<(), PgError> {
+    let what = "end the sessions of other nodes";
+    let mut session = postgres.new_session(limit).await?;
+    let list = format!(
+        "select pid, coalesce(sync_state <> 'async', false) from pg_stat_activity a left join pg_stat_replication using (pid) \
+         where a.usename in ('{REPLICATION_ROLE}', '{FETCH_ROLE}', '{REWIND_ROLE}') order by 2"
+    );
+    for row in session.query(what, &list, limit).await? {
+        let [Some(pid), is_synchronous] = &row[..] else { continue };
+        session.query(what, &format!("select pg_terminate_backend({pid})"), limit).await?;
+        if is_synchronous.as_deref() == Some("t") {
+            tokio::time::sleep(RECONNECT_TIME).await;
+        }
     }
     Ok(())
 }

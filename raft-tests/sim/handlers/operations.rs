@@ -223,6 +223,7 @@ fn start(
                 id: world.now.to_string(),
                 sealed: BTreeMap::new(),
                 former: Vec::new(),
+                exposed_cas: BTreeSet::new(),
                 rotation,
             });
             Operation::SecretRotation

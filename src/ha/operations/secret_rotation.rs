@@ -21,6 +21,8 @@ pub struct RotatedSecret {
     pub sealed: BTreeMap<NodeId, Vec<u8>>,
     /// The replaced secrets, encrypted with this one.
     pub former: Vec<u8>,
+    /// The fingerprints of the CAs whose keys were encrypted with a replaced secret. They must never be trusted again.
+    pub exposed_cas: BTreeSet<String>,
     /// The rotation to this secret, until it has ended.
     pub rotation: Option<SecretRotation>,
 }
@@ -102,6 +104,7 @@ mod tests {
                 id: String::new(),
                 sealed: nodes(sealed).into_iter().map(|node| (node, Vec::new())).collect(),
                 former: Vec::new(),
+                exposed_cas: BTreeSet::new(),
                 rotation: Some(rotation),
             };
             let trusted: Vec<String> = trusted.split(' ').map(str::to_owned).collect();

@@ -30,6 +30,7 @@ use hasup_consul::{AclMode, Consul};
 use hasup_ha::options;
 use hasup_ha::record::EventKind;
 use hasup_services::RootClient;
+use hasup_store::UnconfirmedRead;
 use hasup_store::tables::releases;
 use hasup_store::tables::{Command, ReplicatedState};
 use tokio::sync::mpsc;
@@ -200,6 +201,13 @@ impl ApiRequestDispatcher {
         }
     }
 
+    fn no_quorum_error(&self) -> ApiError {
+        let name = self.cluster.local_node.name.as_str();
+        let why = self.cluster.membership.own_removal_message(name, &self.cluster.store.state());
+        let why = why.unwrap_or_else(|| format!("{name} has no quorum. `hasup status` says what to do"));
+        ApiError::new(ErrorCode::NoMajority, format!("Nothing was done. {why}"))
+    }
+
     /// Handles an API request. For a change that this node's status shows, delays the response until the status
     /// reflects it.
     async fn handle_request_and_await_status(&self, request: NodeRequest, limit: Instant) -> ApiResult {
@@ -217,6 +225,9 @@ impl ApiRequestDispatcher {
             ApiError::new(ErrorCode::Unknown, message)
         };
         let answer = timeout_at(limit, self.dispatch_api_request(request)).await.unwrap_or_else(|_| Err(late()));
+        // That error advises a flag which only the commands for keys have.
+        let answer =
+            answer.map_err(|error| if error == UnconfirmedRead.into() { self.no_quorum_error() } else { error });
         if is_shown && answer.is_ok() {
             // The request has succeeded even if the status is not updated in time.
             let _late = timeout(STATUS_UPDATE_TIMEOUT, self.wait_for_status_update()).await;
@@ -410,7 +421,7 @@ impl ApiRequestDispatcher {
                 .map_err(|error| ApiError::new(ErrorCode::BadRequest, error.to_string()))?;
             if let Some(old) = releases::member_too_old_for_options(state, &changed) {
                 let text = format!(
-                    "{} runs hasup {}, which does not know consul_datacenter and consul_domain. Nothing was changed. \
+                    "{} runs hasup {}, which does not know all of these options. Nothing was changed. \
                      Upgrade all nodes first",
                     old.name, old.version
                 );

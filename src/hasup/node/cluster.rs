@@ -30,7 +30,7 @@ pub(crate) mod tcp_heartbeat;
 pub(crate) mod version;
 pub(crate) mod views;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -287,6 +287,14 @@ impl Cluster {
             addresses: self.heartbeat_addresses(member, &member.peer_addresses),
         };
         exclusion::excluded_members(state).map(peer).collect()
+    }
+
+    /// Returns the excluded machines that were removed, if the cluster secret has been replaced. They keep their
+    /// heartbeat keys, with which they could announce a recovery and so stop the cluster.
+    pub(crate) fn distrusted_machines(&self, state: &ReplicatedState) -> BTreeSet<NodeId> {
+        let is_rotated = !self.secret.keyring().former.is_empty();
+        let excluded = exclusion::excluded_members(state).map(|member| member.id);
+        excluded.filter(|node| is_rotated && exclusion::is_removed(state, *node)).collect()
     }
 
     /// Returns the error with which Raft has stopped, if any. A stop during the daemon's own shutdown does not count.

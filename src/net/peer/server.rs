@@ -46,6 +46,11 @@ const REQUESTS_MAX: usize = 1024;
 /// Maximum number of connections on the peer port. Each member needs only a few, so only a bug reaches it.
 const CONNECTIONS_MAX: usize = 2048;
 
+/// Maximum number of connections with a certificate from a retired CA, whose key any former member has.
+const UNAUTHENTICATED_MAX: usize = 64;
+/// The time after which such a connection is closed.
+const UNAUTHENTICATED_LIFETIME: Duration = Duration::from_secs(30);
+
 /// The service that handles the requests that arrive on the peer port.
 pub trait PeerService: Send + Sync + 'static {
     /// Handles a member's request. The future is dropped when the request's timeout expires.
@@ -84,6 +89,7 @@ struct ServerState {
     handshakes: Mutex<HandshakeLimiter>,
     throttle: Mutex<JoinThrottle>,
     joins: Semaphore,
+    unauthenticated: Semaphore,
     /// Former members that have tried to connect, so that each is logged only once.
     logged_non_members: Mutex<BTreeSet<NodeId>>,
 }
@@ -110,6 +116,7 @@ pub async fn serve(listener: TcpListener, tls: Arc<TlsContext>, service: Arc<dyn
         handshakes: Mutex::default(),
         throttle: Mutex::default(),
         joins: Semaphore::new(JOINS_MAX),
+        unauthenticated: Semaphore::new(UNAUTHENTICATED_MAX),
         logged_non_members: Mutex::default(),
     });
     let mut connections = JoinSet::new();
@@ -239,16 +246,23 @@ impl MemberConnection {
     }
 
     async fn serve(self, stream: TlsStream<TcpStream>) {
-        if let Err(because) = self.serve_requests(stream).await {
+        let ended = if self.shared.tls.accepts_chain_now(&self.chain) {
+            self.serve_requests(stream, true).await
+        } else if let Ok(_permit) = self.shared.unauthenticated.try_acquire() {
+            timeout(UNAUTHENTICATED_LIFETIME, self.serve_requests(stream, false)).await.unwrap_or(Ok(()))
+        } else {
+            Err("too many connections with retired certificates".to_owned())
+        };
+        if let Err(because) = ended {
             tracing::debug!(remote = %self.remote, node = %self.identity.name, because, "peer connection ended");
         }
     }
 
-    async fn serve_requests(&self, mut stream: TlsStream<TcpStream>) -> Result<(), String> {
+    async fn serve_requests(&self, mut stream: TlsStream<TcpStream>, is_authenticated: bool) -> Result<(), String> {
         move_to_current_runtime(stream.get_mut().0).map_err(|error| error.to_string())?;
         let (mut reader, mut writer) = split(stream);
         let mut changes = self.shared.tls.changes();
-        let is_authenticated = self.shared.tls.accepts_chain_now(&self.chain);
+        let is_authenticated = is_authenticated && self.shared.tls.accepts_chain_now(&self.chain);
         if self.access(is_authenticated) == PeerAccess::None {
             if self.shared.record_non_member(&self.identity) {
                 tracing::warn!(remote = %self.remote, node = %self.identity.node, name = %self.identity.name,
@@ -269,7 +283,8 @@ impl MemberConnection {
         let (hand_over, mut frames) = mpsc::channel(1);
         let reading = async {
             loop {
-                match read_frame(&mut reader, PAYLOAD_MAX).await {
+                match read_frame(&mut reader, if is_authenticated { PAYLOAD_MAX } else { NON_MEMBER_PAYLOAD_MAX }).await
+                {
                     Ok(Some(frame)) => {
                         if hand_over.send(frame).await.is_err() {
                             return "closed".to_owned();

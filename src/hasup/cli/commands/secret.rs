@@ -1,5 +1,6 @@
 //! `hasup secret rotate`: its flags, and the confirmation of a rotation without an overlap.
 
+use std::io::IsTerminal;
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -38,6 +39,9 @@ impl SecretCommand {
             return Err(CliError::Refused(format!(
                 "{CONSEQUENCE} Nothing was changed. Pass --yes, or --overlap 7d for time to hand out the new CA"
             )));
+        }
+        if std::io::stderr().is_terminal() {
+            eprintln!("Replacing the cluster secret. The cluster continues with that if you interrupt this command");
         }
         Ok(NodeRequest::SecretRotate { overlap: overlap.unwrap_or_default() })
     }

@@ -7,13 +7,14 @@ use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::types::NodeId;
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::operations::Operation;
+use hasup_ha::operations::secret_rotation::RotatedSecret;
 use hasup_ha::record::ClusterSecrets;
 use hasup_net::peer::MemberAddresses;
 use hasup_net::tls::{CertificateAuthority, NodeCredentials, NodeIdentity, TlsContext, TlsError};
 use hasup_store::tables::releases::member_without_named_records;
 use hasup_store::tables::{Command, ReplicatedState};
 
-use crate::node::cluster::ca::{decrypt_cluster_ca, retire_ca};
+use crate::node::cluster::ca::{ca_fingerprint, decrypt_cluster_ca, retire_ca};
 use crate::node::cluster::ca_rotation::is_rotating;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 use crate::node::cluster::operations::require_admission;
@@ -49,7 +50,15 @@ pub(super) async fn import_ca(cluster: &Cluster, bundle: &Secret) -> ApiResult {
         }
         let expected = state.trust.as_ref().map_or(0, |trust| trust.index);
         let older = state.trust.as_ref().map(|trust| trust.value.ca_certificates.clone()).unwrap_or_default();
-        let authority = CertificateAuthority::import(bundle.expose()).map_err(bad)?.with_older_certificates(&older);
+        let authority = CertificateAuthority::import(bundle.expose()).map_err(bad)?;
+        let exposed = state.record::<RotatedSecret>()?.map(|secret| secret.exposed_cas).unwrap_or_default();
+        if authority.certificates().iter().any(|certificate| exposed.contains(&ca_fingerprint(certificate))) {
+            return Err(refusal_error(
+                "This file is from before `hasup secret rotate`, so a removed machine may have the key of its CA. \
+                 Nothing was changed. Destroy the file, and back up the current CA with `hasup ca export`",
+            ));
+        }
+        let authority = authority.with_older_certificates(&older);
         let mut trust = authority.to_encrypted_record(&cluster.secret.current()).map_err(bad)?;
         if let Some(old) = &state.trust {
             // Keep the fields that do not belong to the CA.

@@ -19,7 +19,7 @@ pub(super) async fn cancel_member_change(cluster: &Cluster, name: &str) -> ApiRe
     let id = find_member(&*cluster.store.read().await?, name)?.id;
     let command = |state: &ReplicatedState| {
         let mut goals = OperatorGoals::clone(&state.goals);
-        let is_removal = goals.removing.contains(&id);
+        let (is_removal, is_replacement) = (goals.removing.contains(&id), goals.replacing.contains_key(&id));
         if (is_removal && !is_needed(state, id)) || goals.replacing.get(&id).is_some_and(Option::is_some) {
             return Err(refusal_error(format!(
                 "The removal of {name} has come too far, and continues. Nothing was changed"
@@ -42,13 +42,14 @@ pub(super) async fn cancel_member_change(cluster: &Cluster, name: &str) -> ApiRe
         let step = format!("{} of {name} is cancelled", cancelled.join(" and "));
         let fact = format!("an operator cancelled it on {}", cluster.local_node.name);
         let event = cluster.setting_change_event(EventKind::MemberChanged, vec![fact], format!("the {step}"));
-        Ok((Command::set_goals(Some(state.goals.index), goals), event, (step, is_removal)))
+        Ok((Command::set_goals(Some(state.goals.index), goals), event, (step, is_removal, is_replacement)))
     };
-    let (step, was_removal) = cluster.store.read_modify_write(command, STORE_WRITE_TIMEOUT).await?;
+    let (step, was_removal, was_replacement) = cluster.store.read_modify_write(command, STORE_WRITE_TIMEOUT).await?;
     if was_removal && !is_needed(&*cluster.store.read().await?, id) {
         let text =
             format!("The removal of {name} may have completed first. `hasup nodes list` shows whether it is a member");
         return Err(ApiError::new(ErrorCode::Unknown, text));
     }
-    Ok(ActionResponse::response(format!("The {step}")))
+    let tokens = ". Its join token stays valid; `hasup token list` and `hasup token revoke` withdraw it";
+    Ok(ActionResponse::response(format!("The {step}{}", if was_replacement { tokens } else { "" })))
 }

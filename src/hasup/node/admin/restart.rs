@@ -440,7 +440,7 @@ fn describe_end(restart: &RollingRestart, active: NodeId, state: &ReplicatedStat
     }
     if restart.is_cancelled || restart.finished < restart.steps.len() {
         return Err(refusal_error(format!(
-            "{restarted}, and the restart was then cancelled. Run the command again to continue"
+            "{restarted}, and the restart was then cancelled. Run the command again to restart the others"
         )));
     }
     Ok(ActionResponse::response(match state.assignment.as_ref().map(|record| record.node) {

@@ -7,30 +7,39 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::operations::OperationStatus;
 use hasup_api::response::ActionResponse;
 use hasup_api::status::format_unix_time;
+use hasup_base::sys::fs::write_durably;
+use hasup_base::sys::optional;
 use hasup_base::types::NodeId;
 use hasup_ha::operations::Operation;
 use hasup_ha::operations::ca_rotation::CaRotation;
 use hasup_ha::operations::secret_rotation::{RotatedSecret, SecretRotation, SecretStep};
 use hasup_ha::record::{ClusterSecrets, EventKind, HistoryEvent};
-use hasup_net::tls::{CertificateAuthority, ClusterSecret};
+use hasup_net::tls::{CertificateAuthority, ClusterSecret, NodeCredentials};
 use hasup_store::tables::{Command, ReplicatedState};
 use tokio::time::{sleep, timeout};
 
 use crate::node::backup::target::reencrypt_settings;
+use crate::node::cluster::ca::{ca_fingerprint, retired_cas};
 use crate::node::cluster::ca_rotation::{new_rotation, trusted_cas};
 use crate::node::cluster::errors::{ApiResult, format_error_chain, refusal_error};
 use crate::node::cluster::operations::{require_admission, start_operation, supports_operations};
 use crate::node::cluster::secret::{encrypt_former_secrets, next_secret_step};
 use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT};
 use crate::node::database::password::{AppPasswordSync, seal_application_password};
+use crate::node::status::operations::running_operations;
 
 /// The time for which the command waits for the rotation. It normally takes about ten seconds.
 const ROTATION_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval for noticing a new Raft leader, and for retrying a failed step.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The time that PostgreSQL gets to load the CA file without the old CA.
+const RELOAD_TIME: Duration = Duration::from_secs(1);
+/// The file with the id of the last secret after whose rotation the sessions of nodes were ended.
+const SESSIONS_ENDED_FILE: &str = "tls/sessions-ended";
 
 fn internal_error(error: impl std::error::Error) -> ApiError {
     ApiError::new(ErrorCode::Internal, format_error_chain(&error))
@@ -60,7 +69,8 @@ pub(super) async fn order(cluster: &Cluster, overlap: Duration) -> ApiResult {
     let keyring = cluster.secret.keyring().rotated(ClusterSecret::generate().map_err(internal_error)?);
     let (id, former) = (keyring.current.id(), encrypt_former_secrets(&keyring).map_err(internal_error)?);
     let start = |state: &ReplicatedState| {
-        if state.record::<RotatedSecret>()?.is_some_and(|latest| latest.id != keyring.former[0].id()) {
+        let latest = state.record::<RotatedSecret>()?;
+        if latest.as_ref().is_some_and(|latest| latest.id != keyring.former[0].id()) {
             return Err(refusal_error("The cluster secret has just been replaced. Nothing was changed"));
         }
         let rotation = SecretRotation {
@@ -70,7 +80,11 @@ pub(super) async fn order(cluster: &Cluster, overlap: Duration) -> ApiResult {
             overlap_seconds: overlap.as_secs(),
         };
         let sealed = seal_for_members(&keyring.current, state)?;
-        let record = RotatedSecret { id: id.clone(), sealed, former: former.clone(), rotation: Some(rotation) };
+        let mut exposed_cas = latest.map(|latest| latest.exposed_cas).unwrap_or_default();
+        exposed_cas
+            .extend(trusted_cas(state).iter().chain(retired_cas(state).certificates()).map(|it| ca_fingerprint(it)));
+        let record =
+            RotatedSecret { id: id.clone(), sealed, former: former.clone(), exposed_cas, rotation: Some(rotation) };
         Ok(Command::set_record(state, Some(&record)))
     };
     let fact = format!("an operator ordered it on {}", cluster.local_node.name);
@@ -82,9 +96,9 @@ pub(super) async fn order(cluster: &Cluster, overlap: Duration) -> ApiResult {
     )
     .await?;
     let overlap_end = timeout(ROTATION_TIMEOUT, wait_for_end_or_overlap(cluster, &id)).await.map_err(|_| {
-        let text = "The cluster secret is not fully replaced yet. The cluster continues with that; `hasup status` shows what \
-                    it waits for";
-        ApiError::new(ErrorCode::Unknown, text)
+        let step = running_operations(&cluster.store.state()).into_iter().find(OperationStatus::is_rotation);
+        let step = step.map(|operation| format!(" Now {}", operation.step)).unwrap_or_default();
+        ApiError::new(ErrorCode::Unknown, format!("The rotation has not ended yet, and continues.{step}"))
     })??;
     Ok(ActionResponse::response(describe_result(cluster, overlap_end)))
 }
@@ -119,7 +133,7 @@ fn describe_result(cluster: &Cluster, overlap_end: Option<u64>) -> String {
     format!(
         "The cluster secret is replaced. Join tokens and sessions of the web UI have ended. Programs with a copy of \
          api.token or metrics.token need the new one from {directory}.\n{ca}\nA removed machine still knows its own data, \
-         {password}Consul's tokens, the credentials of backups and notifications, and root.key. `hasup manual \
+         {password}Consul's tokens, the key of client agents, the credentials of backups and notifications, and root.key. `hasup manual \
          certificates` says how to change them"
     )
 }
@@ -188,7 +202,10 @@ async fn advance(
         installed.map_err(internal_error)?.map_err(internal_error)?;
         tracing::info!("this node uses the new cluster secret");
     }
-    let Some(rotation) = record.rotation.as_ref().filter(|_| state.members.contains_key(&me)) else { return Ok(()) };
+    let Some(rotation) = &record.rotation else { return end_former_sessions(cluster, passwords, record).await };
+    if !state.members.contains_key(&me) {
+        return Ok(());
+    }
     if !rotation.using.contains(&me) {
         passwords.apply_replication_password().await.map_err(internal_error)?;
         return update(cluster, record, None, |it| it.rotation.iter_mut().for_each(|it| _ = it.using.insert(me))).await;
@@ -220,6 +237,31 @@ async fn advance(
                 .await
         }
     }
+}
+
+/// Ends the sessions that a removed machine may still have in this node's PostgreSQL, once after each rotation.
+async fn end_former_sessions(
+    cluster: &Cluster,
+    passwords: &AppPasswordSync,
+    record: &RotatedSecret,
+) -> Result<(), ApiError> {
+    let (data_dir, id) = (cluster.local_node.data_dir.clone(), record.id.clone());
+    let (marker, exposed) = (data_dir.join(SESSIONS_ENDED_FILE), record.exposed_cas.clone());
+    let read = {
+        let marker = marker.clone();
+        tokio::task::spawn_blocking(move || (optional::read(marker), NodeCredentials::load(&data_dir)))
+    };
+    let (done_for, credentials) = read.await.map_err(internal_error)?;
+    if done_for.map_err(internal_error)?.is_some_and(|done| done == id.as_bytes()) {
+        return Ok(());
+    }
+    if credentials.map_err(internal_error)?.ca_certificates.iter().any(|ca| exposed.contains(&ca_fingerprint(ca))) {
+        return Err(ApiError::new(ErrorCode::Unavailable, "this node still trusts the old CA"));
+    }
+    sleep(RELOAD_TIME).await;
+    passwords.end_sessions_of_nodes().await.map_err(internal_error)?;
+    let written = tokio::task::spawn_blocking(move || write_durably(&marker, id.as_bytes(), 0o600)).await;
+    written.map_err(internal_error)?.map_err(internal_error)
 }
 
 /// Applies `change` to the record, unless the rotation of `known` has ended.

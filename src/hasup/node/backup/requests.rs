@@ -9,7 +9,6 @@ use hasup_api::response::{ActionResponse, ApiResponse};
 use hasup_api::restore_copy::CopyPlan;
 use hasup_backup::catalog::{DatabaseBackup, format_utc};
 use hasup_ha::record::{EventKind, HistoryEvent, MemberKind};
-use hasup_store::UnconfirmedRead;
 
 use super::in_place;
 use super::inspection::Inspection;
@@ -30,16 +29,6 @@ const RESPONSE_MARGIN: Duration = Duration::from_secs(10);
 
 /// Handles an API request about backups.
 pub(crate) async fn handle(parts: &BackupParts, request: BackupRequest) -> ApiResult {
-    dispatch(parts, request).await.map_err(|error| match error == ApiError::from(UnconfirmedRead) {
-        // The general message advises a flag that only commands for keys have.
-        true => {
-            ApiError::new(error.code, "No Raft leader answered. Nothing was done. Check `hasup status`, then try again")
-        }
-        false => error,
-    })
-}
-
-async fn dispatch(parts: &BackupParts, request: BackupRequest) -> ApiResult {
     let limit = request.response_timeout().saturating_sub(RESPONSE_MARGIN);
     match request {
         BackupRequest::RecoveryKeyShown { id } => super::files::record_shown_key(&parts.cluster, &id).await,

@@ -34,6 +34,11 @@ pub(crate) fn retired_cas(state: &ReplicatedState) -> RetiredCas {
     state.record::<RetiredCasRecord>().ok().flatten().unwrap_or_default().0
 }
 
+/// Identifies the certificate `pem`, however its lines are broken.
+pub(crate) fn ca_fingerprint(pem: &str) -> String {
+    blake3::hash(pem.split_whitespace().collect::<String>().as_bytes()).to_hex().to_string()
+}
+
 /// Lets the CA `old` vouch for its `successor`, so that former members can still verify the members. This must precede
 /// the change, which discards the old key.
 pub(crate) async fn retire_ca(cluster: &Cluster, old: &CertificateAuthority, successor: &str) -> Result<(), ApiError> {

@@ -13,6 +13,7 @@ use hasup_api::status::format_unix_time;
 use hasup_base::sys::clock::wall_now;
 use hasup_ha::operations::Operation;
 use hasup_ha::operations::ca_rotation::{CaRotation, RotationStep};
+use hasup_ha::operations::secret_rotation::RotatedSecret;
 use hasup_ha::record::ClusterSecrets;
 use hasup_ha::record::EventKind;
 use hasup_net::tls::{CertificateAuthority, NodeCredentials, TlsError};
@@ -31,6 +32,8 @@ const DEFAULT_OVERLAP: Duration = Duration::from_secs(30 * 24 * 3600);
 const EXPIRY_MARGIN: Duration = Duration::from_secs(24 * 3600);
 /// The remaining overlap from which a rotation is a warning instead of a note, in seconds.
 const OVERLAP_WARNING_SECONDS: u64 = 7 * 24 * 3600;
+/// The time within which a rotation normally ends after its overlap, in seconds.
+const LAST_STEPS_SECONDS: u64 = 60;
 /// The interval for noticing the end of the overlap or a new Raft leader, and for retrying a failed step.
 const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -137,11 +140,17 @@ pub(crate) fn is_rotating(state: &ReplicatedState) -> bool {
     !matches!(state.record::<CaRotation>(), Ok(None))
 }
 
-/// Returns the warning about a rotation of the CA whose overlap has less than a week left at the Unix time `now`.
-pub(crate) fn ca_rotation_warning(state: &ReplicatedState, now: u64) -> Option<Problem> {
+/// Returns the warning about a rotation of the CA whose overlap has less than a week left at the Unix time `now`. The
+/// last steps get [`LAST_STEPS_SECONDS`] while all members are reachable.
+pub(crate) fn ca_rotation_warning(cluster: &Cluster, state: &ReplicatedState, now: u64) -> Option<Problem> {
     // An unreadable record has its own warning.
     let rotation = state.record::<CaRotation>().ok()??;
-    (rotation.overlap_ends_at.saturating_sub(now) <= OVERLAP_WARNING_SECONDS)
+    let order = state.events.iter().rev().find(|stored| stored.event.is(EventKind::OptionsChanged));
+    let ended_at = rotation.overlap_ends_at.max(order.map_or(0, |stored| stored.event.at_ms / 1000));
+    let is_finishing = rotation.overlap_ends_at <= now
+        && now.abs_diff(ended_at) < LAST_STEPS_SECONDS
+        && state.members.keys().all(|node| cluster.current_heartbeat_report(*node).is_some());
+    (rotation.overlap_ends_at.saturating_sub(now) <= OVERLAP_WARNING_SECONDS && !is_finishing)
         .then(|| Problem::new(ProblemCode::CaRotation, describe_rotation(&rotation, state)))
 }
 
@@ -154,15 +163,17 @@ pub(crate) fn describe_rotation(rotation: &CaRotation, state: &ReplicatedState) 
             format_unix_time(rotation.overlap_ends_at)
         ),
         RotationStep::WaitFor(nodes) => format!(
-            "the overlap is over, but the old CA stays trusted until hasup has changed the certificates of {}. Start a \
-             node that is down, or remove it if it is lost",
+            "the old CA stays trusted until hasup has changed the certificates of {}. If a node is down, start it, or \
+             remove it if it is lost",
             nodes.iter().map(|node| member_name(*node, state)).collect::<Vec<_>>().join(", ")
         ),
         RotationStep::SignWithNewCa | RotationStep::DistrustOlderCas | RotationStep::DeleteRecord => {
-            "the overlap is over, and the nodes are changing to the new CA".to_owned()
+            "the nodes are changing to the new CA".to_owned()
         }
     };
-    format!("the CA is being rotated: {progress}")
+    let secret = state.record::<RotatedSecret>().ok().flatten().filter(|secret| secret.rotation.is_some());
+    let exposed = "the cluster secret is replaced, but a removed machine can still pose as a member while ";
+    format!("{}the CA is being rotated: {progress}", secret.map_or("", |_| exposed))
 }
 
 /// Takes this node's part in rotations of the CA. Runs until the node stops.

@@ -189,9 +189,10 @@ pub(crate) fn conflict_error(running: Operation, state: &ReplicatedState) -> Api
         Operation::CaRotation => {
             "Give clients the new CA, run `hasup ca rotate --finish`, and try again a few seconds later"
         }
-        Operation::InPlaceRestore { .. } | Operation::SecretRotation => {
-            "Try again when `hasup status` shows that it has ended"
+        Operation::SecretRotation => {
+            "`hasup status` shows what that waits for. `hasup ca rotate --finish` ends an overlap of the CAs"
         }
+        Operation::InPlaceRestore { .. } => "Try again when `hasup status` shows that it has ended",
     };
     refusal_error(format!("Nothing was done, because {}. {advice}", describe_operation(running, state)))
 }

@@ -437,6 +437,7 @@ impl ControlLoop {
     /// Passes membership changes on to the heartbeats, the peer client and PostgreSQL's access rules.
     fn propagate_membership(&mut self, state: &ReplicatedState) {
         self.cluster.heartbeats.set_timing(ProtocolTiming::from_options(&state.options));
+        self.cluster.heartbeats.distrust(self.cluster.distrusted_machines(state));
         let resolved = (self.cluster.network.resolver.version(), self.cluster.network.hints.version());
         let is_new = self.members_index != Some(state.members_index);
         let isolated = self.cluster.consensus.audit_findings().borrow().isolated.clone();

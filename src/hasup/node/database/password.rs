@@ -115,6 +115,14 @@ impl AppPasswordSync {
         Ok(())
     }
 
+    /// Ends the sessions that other nodes have in this node's PostgreSQL. Members reconnect.
+    pub(crate) async fn end_sessions_of_nodes(&self) -> Result<(), PasswordSyncError> {
+        if self.database.postgres.postmaster().is_some() {
+            password::end_sessions_of_nodes(&self.database.postgres, PASSWORD_WRITE_TIMEOUT).await?;
+        }
+        Ok(())
+    }
+
     /// Keeps this node's password files in sync with the cluster's password. Runs until the node stops.
     pub(crate) async fn maintain_password_files(self: Arc<Self>) {
         let mut states = self.cluster.store.records();

@@ -151,7 +151,9 @@ impl DeclaredTomlComparer {
         };
         let name = &member.name;
         let untold = |because: &str| {
-            refusal_error(format!("{DECLARED_FILE_NAME} of {name} cannot be had: {because}. Nothing was changed"))
+            refusal_error(format!(
+                "{DECLARED_FILE_NAME} of {name} could not be fetched: {because}. Nothing was changed"
+            ))
         };
         let text = if member.id == self.cluster.local_node.me {
             self.read_local_declared_toml().await.map_err(|because| untold(&because))?

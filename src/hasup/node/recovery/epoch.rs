@@ -115,7 +115,10 @@ fn verify_epoch_notice(cluster: &Cluster, sent: &AuthenticatedEpochNotice) -> Op
 
 /// Handles an epoch notice from the API. Returns the rebuttal to send back if its epoch is overruled.
 fn receive_epoch_notice(cluster: &Cluster, verified: &VerifiedNotice) -> Option<AuthenticatedEpochNotice> {
-    let rebuttal = verified.is_trusted.then(|| cluster.heartbeats.receive_notice(verified.notice))??;
+    let rebuttal = match verified.is_trusted {
+        true => cluster.heartbeats.receive_notice(verified.notice)?,
+        false => cluster.heartbeats.epochs(|epochs| epochs.rebut_outsider(verified.notice.epoch))?,
+    };
     Some(authenticate_epoch_notice(cluster, &verified.secret, rebuttal))
 }
 

@@ -100,12 +100,12 @@ impl Listing<'_> {
         let step = match secret.and_then(|record| next_secret_step(&record, self.state)) {
             None => return Some(self.entry(Operation::CaRotation, ca?, None)),
             Some(SecretStep::SealFor(nodes) | SecretStep::WaitFor(nodes)) => format!(
-                "the cluster secret is being replaced, and the old one still works on {}. Start a node that is down, or \
-                 remove it if it is lost",
+                "the cluster secret is being replaced, which waits for {}. If a node is down, start it, or remove it if it \
+                 is lost",
                 nodes.into_iter().map(|node| self.name(node)).collect::<Vec<_>>().join(", ")
             ),
             Some(SecretStep::Reencrypt | SecretStep::RotateCa | SecretStep::WaitForCa | SecretStep::Finish) => {
-                format!("the cluster secret is replaced, and {}", ca.as_deref().unwrap_or("the CA follows"))
+                ca.unwrap_or_else(|| "the cluster secret is replaced, and the CA follows".to_owned())
             }
         };
         Some(self.entry(Operation::SecretRotation, step, None))
@@ -130,9 +130,13 @@ impl Listing<'_> {
         for (node, successor) in goals.replacing.iter().filter(|(node, _)| is_member(node)) {
             let step = match successor {
                 Some(next) => {
-                    format!("{} is being replaced, once {} has caught up", self.name(*node), self.name(*next))
+                    format!(
+                        "{} will be removed once its replacement {} has caught up",
+                        self.name(*node),
+                        self.name(*next)
+                    )
                 }
-                None => format!("{} is being replaced, once a machine joins under its name", self.name(*node)),
+                None => format!("{} will be replaced by the next machine that joins under its name", self.name(*node)),
             };
             let entry =
                 self.entry(Operation::LostNodeRemoval(*node), step, cancel(*node, successor.is_none()).as_deref());

@@ -339,9 +339,15 @@ impl StatusPublisher {
             self.ready = Some(taken);
         }
         // Without a quorum, the records of operations may be outdated.
-        let operations = if cluster.majority { running_operations(state) } else { Vec::new() };
-        let rotation = ca_rotation_warning(state, wall_now().as_secs());
-        let noted = operations.iter().filter(|it| !rotation.as_ref().is_some_and(|warning| it.step == warning.message));
+        let mut operations = running_operations(state);
+        for operation in operations.iter_mut().filter(|_| !cluster.majority) {
+            (operation.step, operation.cancel) =
+                (format!("when this node last had a quorum, {}", operation.step), None);
+        }
+        let rotation = ca_rotation_warning(&self.cluster, state, wall_now().as_secs());
+        let noted = operations
+            .iter()
+            .filter(|it| !rotation.as_ref().is_some_and(|warning| it.step.ends_with(&warning.message)));
         cluster.notes.splice(0..0, noted.map(ToString::to_string));
         problems.extend(rotation);
         problems.extend(self.mirror_status.stale_replica_warnings());
