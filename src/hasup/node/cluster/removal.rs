@@ -60,11 +60,13 @@ pub(crate) async fn remove_member(cluster: &Cluster, name: &str, cause: RemovalC
                  `hasup destroy --yes` there"
         )));
     }
-    if is_active(&state) {
-        return Err(refusal_error(format!(
+    let require_not_active = |state: &ReplicatedState| match is_active(state) {
+        true => Err(refusal_error(format!(
             "{name} is active and was not removed. Run `hasup switchover` first, then repeat this"
-        )));
-    }
+        ))),
+        false => Ok(()),
+    };
+    require_not_active(&state)?;
     let (fact, rule) = match cause {
         RemovalCause::Operator => (format!("an operator asked to remove {name}"), OPERATOR_REQUEST_RULE),
         RemovalCause::Autopilot => (format!("{name} is dead, and enough other servers vote"), "cleanup_dead_servers"),
@@ -72,6 +74,7 @@ pub(crate) async fn remove_member(cluster: &Cluster, name: &str, cause: RemovalC
     };
     let why = DecisionExplanation { facts: vec![fact], rule: rule.to_owned(), step: format!("removes {name}") };
     let ordered = |state: &ReplicatedState| {
+        require_not_active(state)?;
         require_enough_remaining_replicas(cluster, state, id, "Nothing was removed")?;
         Ok(state.goals.with_removal(id))
     };

@@ -8,6 +8,7 @@
 //! A notice is authenticated with the cluster secret, and any node may forward it. [`ha::epoch`](hasup_ha::epoch)
 //! decides whether it counts. Notices are also sent under replaced secrets and CAs, but none is accepted under them.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -144,8 +145,10 @@ pub(crate) fn superseded_epoch_message(cluster: &Cluster, auto_rejoin_blocker: &
     let newer = cluster.heartbeats.superseding_epoch()?.number();
     let state = cluster.store.state();
     let others = state.members.values().map(AsRef::as_ref).chain(exclusion::excluded_members(&state));
-    let others: Vec<&str> =
+    // A machine that was excluded several times is recorded under several ids.
+    let others: BTreeSet<&str> =
         others.filter(|other| other.id != cluster.local_node.me).map(|other| other.name.as_str()).collect();
+    let others = Vec::from_iter(others);
     let off = if others.is_empty() { String::new() } else { format!(" --off {}", others.join(",")) };
     let stopped = cluster.wording(
         "PostgreSQL is stopped here, and its database is kept",

@@ -1,6 +1,7 @@
 //! `hasup recover`, which recovers the cluster as a single node: the checks and the preview for the operator, and the
 //! persisted request that the next start executes (L26).
 
+use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 use hasup_api::error::ApiError;
@@ -213,17 +214,19 @@ fn check_recovery(
         (member.name.to_string(), heard)
     };
     let apart = exclusion::excluded_members(&state).filter(|_| survey.superseded_by.is_some());
+    let apart: BTreeSet<String> = apart.map(|member| member.name.to_string()).collect();
     let mut may_be_lost = match off.is_empty() {
         true => format!("The data of {name} stay. What the other node took while they were apart is not in them."),
         false => describe_possible_data_loss(cluster, &state, &off),
     };
+    may_be_lost.push_str(&format!(" A removal or a rotation of secrets that {name} has not learned of is undone."));
     let in_place_restore = restore.map(|restore| restore.description.clone());
     may_be_lost.extend(in_place_restore.iter().map(|description| format!(" {description}")));
     Ok(RecoveryPreviewInfo {
         node: name.to_owned(),
         in_place_restore,
         may_be_lost,
-        apart: apart.map(|member| member.name.to_string()).collect(),
+        apart: apart.into_iter().collect(),
         off: off.into_iter().map(silence).collect(),
         answering: answering.into_iter().map(|member| member.name.to_string()).collect(),
     })
