@@ -3,11 +3,11 @@
 use std::fs;
 
 use nix::sys::signal::Signal;
-use raft_tests::program::acquire_test_slot;
+use raft_tests::program::{acquire_test_slot, earlier_release, skip};
 use raft_tests::wait::wait_for_true;
 use serde_json::Value;
 
-use crate::test_agent::{TIMEOUT, TestAgent, join_settings, leader_of, server_settings};
+use crate::test_agent::{GOSSIP_KEY, TIMEOUT, TestAgent, join_settings, leader_of, server_settings};
 
 fn start_servers(subnet: u8, listed: u8) -> [TestAgent; 3] {
     let mut servers = [1, 2, 3].map(|number| TestAgent::new(subnet, number, &server_settings(subnet, listed)));
@@ -65,6 +65,7 @@ fn three_servers_form_a_cluster_and_replace_one_that_lost_its_disk() {
 fn consuls_commands_add_and_remove_servers() {
     let _slot = acquire_test_slot();
     let [mut one, mut two, mut three] = start_servers(2, 3);
+    one.run(&["options", "set", "consul_server_addresses=listed"]);
     let mut four = TestAgent::new(2, 4, &format!("server = true\n{}", join_settings(2, 3)));
     four.start();
     four.wait_for_log("is not in `retry_join` of the server");
@@ -77,12 +78,17 @@ fn consuls_commands_add_and_remove_servers() {
     one.run(&["consul", "operator", "raft", "remove-peer", &format!("-address={}:8300", four.host)]);
     one.wait_for_servers(&[&one, &two, &three]);
 
+    two.call("PUT agent/service/register", r#"{"Name": "web"}"#);
+    two.call("PUT agent/service/maintenance/web?enable=true", "");
+    let web_checks = |server: &TestAgent| server.get("health/checks/web").as_array().unwrap().len();
+    assert_eq!(web_checks(&two), 1);
     two.run(&["consul", "leave"]);
     assert_eq!(two.wait_for_exit(), Some(0));
     one.wait_for_servers(&[&one, &three]);
     wait_for_true("a catalog without it", TIMEOUT, || node_names(&one) == ["Node_1", "Node_3"]);
     two.start();
     one.wait_for_servers(&[&one, &two, &three]);
+    wait_for_true("its service in maintenance", TIMEOUT, || web_checks(&one) == 1);
 
     three.signal(Signal::SIGINT);
     assert_eq!(three.wait_for_exit(), Some(0));
@@ -155,6 +161,150 @@ fn last_server_is_recovered_and_the_lost_ones_join_it() {
 }
 
 #[test]
+fn servers_form_through_a_seed_and_find_each_other_at_new_addresses() {
+    let _slot = acquire_test_slot();
+    let mut servers =
+        [0, 1, 1].into_iter().zip(1..).map(|(listed, n)| TestAgent::new(70, n, &server_settings(70, listed)));
+    let mut servers: [TestAgent; 3] = std::array::from_fn(|_| servers.next().unwrap());
+    servers.iter_mut().for_each(TestAgent::start);
+    servers[0].call("PUT kv/kept", "1");
+    servers[0].wait_for_log("any agent can become a server");
+
+    let mut clone = TestAgent::new(70, 4, &server_settings(70, 1));
+    fs::create_dir(clone.data_dir()).unwrap();
+    fs::copy(servers[0].data_dir().join("node-id"), clone.data_dir().join("node-id")).unwrap();
+    clone.start();
+    clone.wait_for_log("conflicts with the running server");
+    clone.kill();
+
+    servers.iter_mut().for_each(TestAgent::kill);
+    for server in &mut servers {
+        let file = server.config_dir().join("consul.hcl");
+        fs::write(&file, fs::read_to_string(&file).unwrap().replace("127.48.70.", "127.48.71.")).unwrap();
+        server.host = server.host.replace(".70.", ".71.");
+        server.start();
+    }
+    for server in &servers {
+        assert_eq!(server.call("GET kv/kept?raw", "").text(), "1");
+    }
+}
+
+#[test]
+fn peers_file_recovers_the_last_server_once() {
+    let _slot = acquire_test_slot();
+    let [mut one, mut two, mut three] = start_servers(72, 3);
+    one.call("GET kv/kept", "");
+    [&mut two, &mut three].into_iter().for_each(TestAgent::lose_disk);
+    one.stop();
+    let file = one.data_dir().join("raft/peers.json");
+    fs::create_dir_all(file.parent().unwrap()).unwrap();
+    fs::write(&file, format!(r#"["{}:8300"]"#, two.host)).unwrap();
+    one.start();
+    assert_eq!(one.wait_for_exit(), Some(1));
+    one.wait_for_log("does not list this server");
+
+    let id = fs::read_to_string(one.data_dir().join("node-id")).unwrap();
+    fs::write(&file, format!(r#"[{{"id": "{id}", "address": "{}:8300", "non_voter": false}}]"#, one.host)).unwrap();
+    [&mut one, &mut two, &mut three].into_iter().for_each(TestAgent::start);
+    one.wait_for_servers(&[&one, &two, &three]);
+    assert_eq!(three.call("GET kv/kept?raw", "").text(), "1");
+    one.wait_for_log("peers.json is deleted");
+    assert_eq!(one.log().matches("recovering the cluster as a single node").count(), 1);
+}
+
+#[test]
+fn single_server_and_its_agent_rotate_keys_log_and_report_metrics() {
+    let _slot = acquire_test_slot();
+    let statsd = std::net::UdpSocket::bind("127.48.73.1:0").unwrap();
+    let telemetry = format!("telemetry {{ dogstatsd_addr = \"{}\" }}\n", statsd.local_addr().unwrap());
+    let settings = format!("server = true\nbootstrap_expect = 1\n{telemetry}{}", join_settings(73, 0));
+    let (mut server, mut agent) = (TestAgent::new(73, 1, &settings), TestAgent::new(73, 2, &join_settings(73, 1)));
+    let log_file = agent.config_dir().join("agent.log");
+    let more = |rack: &str| {
+        let check = r#"check { id = "shop" name = "shop" ttl = "1s" status = "passing" }"#;
+        format!("log_file = {log_file:?}\nauto_reload_config = true\nnode_meta {{ rack = \"{rack}\" }}\n{check}\n")
+    };
+    fs::write(agent.config_dir().join("more.hcl"), more("a")).unwrap();
+    agent.start();
+    let check = |agent: &TestAgent| agent.command(&["check"]).output().unwrap().status.code();
+    agent.wait_for_log("hasup agent running");
+    assert_eq!(check(&agent), Some(2));
+    server.start();
+    agent.call("PUT kv/a", "1");
+    wait_for_true("a passing check", TIMEOUT, || check(&agent) == Some(0));
+    assert!(server.run(&["status"]).contains("is the leader, 1 server"));
+
+    wait_for_true("a logged status", TIMEOUT, || {
+        fs::read_to_string(&log_file).unwrap().contains("now critical check=shop")
+    });
+    fs::write(agent.config_dir().join("more.hcl"), more("bb")).unwrap();
+    wait_for_true("a reload", TIMEOUT, || server.get("catalog/node/Node_2")["Node"]["Meta"]["rack"] == "bb");
+    assert!(server.call("GET agent/metrics?format=prometheus", "").text().contains("consul_kvs_apply_count 1\n"));
+    statsd.set_read_timeout(Some(TIMEOUT)).unwrap();
+    wait_for_true("a gauge", TIMEOUT, || {
+        let mut datagram = [0; 2000];
+        let length = statsd.recv(&mut datagram).unwrap();
+        String::from_utf8_lossy(&datagram[..length]).contains("consul.members.clients:1|g")
+    });
+
+    let new = server.run(&["consul", "keygen"]).trim().to_owned();
+    for step in [format!("-install={new}"), format!("-use={new}"), format!("-remove={GOSSIP_KEY}")] {
+        agent.run(&["consul", "keyring", &step]);
+    }
+    let mut outdated = TestAgent::new(73, 3, &join_settings(73, 1));
+    outdated.start();
+    server.wait_for_log("an agent at 127.48.73.3 was refused");
+    [&mut agent, &mut server].into_iter().for_each(TestAgent::kill);
+    assert_eq!(check(&agent), Some(2));
+    [&mut agent, &mut server].into_iter().for_each(TestAgent::start);
+    assert_eq!(agent.call("GET kv/a?raw", "").text(), "1");
+}
+
+#[test]
+#[ignore = "extended"]
+fn agents_of_0_15_0_are_upgraded_with_their_registrations_and_locks() {
+    let old = match earlier_release("0.15.0") {
+        Ok(old) => old,
+        Err(why) => return skip("agents_of_0_15_0_are_upgraded_with_their_registrations_and_locks", &why),
+    };
+    let _slot = acquire_test_slot();
+    let settings = |number| if number < 4 { server_settings(74, 3) } else { join_settings(74, 3) };
+    let mut agents = [1, 2, 3, 4].map(|n| TestAgent::new(74, n, &(settings(n) + "enable_script_checks = true\n")));
+    agents.iter_mut().for_each(|agent| agent.start_program(&old));
+    let marker = |agent: &TestAgent| agent.config_dir().join("healthy");
+    let count = |agent: &TestAgent, status: &str| {
+        let checks = agent.get(&format!("health/state/{status}"));
+        checks.as_array().unwrap().iter().filter(|check| check["ServiceName"] == "web").count()
+    };
+    for agent in &agents {
+        fs::write(marker(agent), "").unwrap();
+        let script = serde_json::json!({"CheckID": "script", "Args": ["cat", marker(agent)], "Interval": "1s", "Status": "passing"});
+        let ttl = serde_json::json!({"CheckID": "ttl", "TTL": "10m", "Status": "passing"});
+        agent.call("PUT agent/service/register", &serde_json::json!({"Name": "web", "Checks": [script, ttl]}).to_string());
+        agent.call("PUT agent/service/register", r#"{"Name": "drained"}"#);
+        agent.call("PUT agent/service/maintenance/drained?enable=true", "");
+        let session = agent.call("PUT session/create", r#"{"Checks": ["serfHealth", "ttl", "script"]}"#).json();
+        let lock = format!("PUT kv/locks/{}?acquire={}", agent.name, session["ID"].as_str().unwrap());
+        assert_eq!(agent.call(&lock, "").text().trim(), "true");
+    }
+    for at in 0..4 {
+        agents[at].kill();
+        agents[at].start();
+        agents[at].call("PUT agent/check/pass/ttl", "");
+        agents[at].call("GET operator/autopilot/health", "");
+    }
+    let locks = agents[0].get("kv/locks/?recurse");
+    assert_eq!(locks.as_array().unwrap().iter().filter(|lock| lock["Session"].is_string()).count(), 4);
+    assert_eq!((count(&agents[0], "passing"), agents[0].get("health/checks/drained").as_array().unwrap().len()), (8, 4));
+    agents.iter().for_each(|agent| fs::remove_file(marker(agent)).unwrap());
+    wait_for_true("results of the adopted scripts", TIMEOUT, || count(&agents[0], "warning") == 4);
+
+    let mut unlisted = TestAgent::new(74, 5, &server_settings(74, 3));
+    unlisted.start();
+    unlisted.wait_for_log("is not in `retry_join` of the server");
+}
+
+#[test]
 fn servers_with_consuls_data_import_once_and_hand_it_back() {
     let _slot = acquire_test_slot();
     let mut source = TestAgent::new(6, 1, &format!("server = true\nbootstrap_expect = 1\n{}", join_settings(6, 1)));
@@ -219,8 +369,6 @@ fn servers_with_consuls_data_import_once_and_hand_it_back() {
 #[test]
 fn member_whose_state_is_unreadable_does_not_start_as_an_empty_server() {
     let mut server = TestAgent::new(62, 1, "server = true\nbootstrap_expect = 1\n");
-    // A standalone agent would refuse the default name.
-    fs::write(server.config_dir().join("name.hcl"), "node_name = \"one\"").unwrap();
     fs::create_dir_all(server.data_dir().join("hasup")).unwrap();
     // A link to itself fails for root too.
     std::os::unix::fs::symlink("cluster", server.data_dir().join("hasup/cluster")).unwrap();

@@ -118,7 +118,8 @@ fn removed_machine_has_no_rights_once_the_secret_is_replaced() {
     removed.run();
     removed.wait_for_status("its removal", |it| it["not_a_member"].to_string().contains("no longer a member"));
     assert_eq!(read(&removed, "api.token"), token);
-    removed.json(&["recover", "--force", "--off", "n1,n2"]);
+    let forced = removed.hasup(&["recover", "--force", "--off", "n1,n2"]);
+    assert!(forced.code == Some(0) || forced.err.contains("was overruled"), "{forced:?}");
     removed.wait_for_status("the rebuttal", |it| it["not_a_member"].to_string().contains("was overruled"));
     removed.kill();
 

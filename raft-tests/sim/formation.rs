@@ -37,6 +37,8 @@ struct Server {
     side: u64,
     /// The responses of the round in progress, and the number of servers that were dialed.
     round: (Vec<(SocketAddr, ServerStatus)>, usize),
+    /// The servers that this one has learned of since its start.
+    learned: BTreeSet<usize>,
 }
 
 struct Cluster {
@@ -51,6 +53,10 @@ struct Formation {
     servers: Vec<Server>,
     clusters: Vec<Cluster>,
     has_lost_disk: bool,
+    /// Whether `bootstrap_expect` is a majority of all servers, so that it suffices without `retry_join`.
+    expects_majority: bool,
+    /// Whether all servers list only the first one, and learn of each other through it.
+    has_seed: bool,
     defect: Option<Defect>,
     trace: Vec<String>,
 }
@@ -77,10 +83,28 @@ impl Formation {
                 consul_idle_ms: is_migration.then_some(20),
                 was_member: false,
             };
-            Server { disk, cluster: None, is_up: rng.chance(500), side: 0, round: Default::default() }
+            Server {
+                disk,
+                cluster: None,
+                is_up: rng.chance(500),
+                side: 0,
+                round: Default::default(),
+                learned: BTreeSet::new(),
+            }
         };
         let servers = (0..count).map(server).collect();
-        Self { rng, servers, clusters: Vec::new(), has_lost_disk: false, defect, trace: Vec::new() }
+        let expects_majority = expects > count / 2;
+        let has_seed = expects_majority && rng.chance(400);
+        Self {
+            rng,
+            servers,
+            clusters: Vec::new(),
+            has_lost_disk: false,
+            expects_majority,
+            has_seed,
+            defect,
+            trace: Vec::new(),
+        }
     }
 
     fn reaches(&self, from: usize, to: usize) -> bool {
@@ -107,6 +131,7 @@ impl Formation {
             }
             _ => {
                 (server.is_up, server.round) = (self.rng.chance(500), Default::default());
+                server.learned.clear();
                 if self.defect == Some(Defect::VolatilePromise) {
                     server.disk.state.promise = None;
                 }
@@ -123,16 +148,30 @@ impl Formation {
         if next < self.servers.len() {
             let peer = &self.servers[next];
             let status = if peer.cluster.is_some() { ServerStatus::Member } else { ServerStatus::Empty(peer.disk) };
-            let arrives = self.reaches(at, next) && !self.rng.chance(loss_per_mille);
+            let is_known = !self.has_seed || next == 0 || self.servers[at].learned.contains(&next);
+            let arrives = is_known && self.reaches(at, next) && !self.rng.chance(loss_per_mille);
+            if arrives {
+                // A member names only the members, and learns nothing.
+                let named = |server: &usize| match peer.cluster {
+                    Some(cluster) => self.servers[*server].cluster == Some(cluster),
+                    None => peer.learned.contains(server),
+                };
+                let mut known: BTreeSet<usize> = (0..self.servers.len()).filter(named).chain([at, next]).collect();
+                known.append(&mut self.servers[at].learned);
+                self.servers[next].learned.extend(&known);
+                self.servers[at].learned = known;
+            }
             self.servers[at].round.0.extend(arrives.then_some((address(next), status)));
             self.servers[at].round.1 += 1;
             return Ok(());
         }
         let listed = (0..self.servers.len()).filter(|_| self.defect != Some(Defect::NoMajority));
+        let listed = listed.filter(|server| !self.has_seed || *server == 0);
         let view = FormationView {
             me: self.servers[at].disk,
             address: address(at),
             listed: listed.map(|server| Some(address(server))).collect(),
+            has_waited: self.expects_majority && self.rng.chance(500),
             responses: std::mem::take(&mut self.servers[at].round).0,
         };
         let step = decide_formation(&view);

@@ -219,6 +219,9 @@ pub struct ClusterStatus {
     /// 0.12.0.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub no_database: bool,
+    /// Whether the members are servers of `hasup agent`. Since 0.18.0.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub consul_servers: bool,
 }
 
 /// The contacts and replication streams between the members, as far as the reporting node knows them.

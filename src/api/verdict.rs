@@ -134,7 +134,11 @@ fn availability_problems(status: &Status) -> Vec<Problem> {
         Some(node) => (node.state != Some(NodeState::Active))
             .then(|| format!("{} was made active and {}", node.name, node.describe_inactive_state())),
     };
-    problems.extend(inactive.map(|message| Problem::new(ProblemCode::NoActiveNode, message)));
+    let of_servers = |message| match status.cluster.consul_servers {
+        true => "the servers cannot change their membership at present".to_owned(),
+        false => message,
+    };
+    problems.extend(inactive.map(of_servers).map(|message| Problem::new(ProblemCode::NoActiveNode, message)));
     problems.into_iter().map(Problem::critical).collect()
 }
 
@@ -203,12 +207,19 @@ pub fn prepend_problem(status: &mut Status, problem: Problem) {
     status.problems.insert(status.problems.partition_point(|known| known.severity > problem.severity), problem);
 }
 
+/// Describes the servers of `hasup agent` by their leader and their number.
+pub fn describe_servers(status: &Status) -> String {
+    let (leader, count) = (status.raft_leader.as_deref().unwrap_or("no server"), status.nodes.len());
+    format!("{leader} is the leader, {count} {}", if count == 1 { "server" } else { "servers" })
+}
+
 /// Evaluates the cluster status for monitoring. Returns the worst level and all reasons, worst first.
 pub fn evaluate_status(status: &Status) -> (MonitoringLevel, Vec<String>) {
     let problems = shown_problems(status);
     let level = match problems.first().map(|worst| worst.severity) {
         Some(ProblemSeverity::Critical) => MonitoringLevel::Critical,
         Some(ProblemSeverity::Warning) => MonitoringLevel::Warning,
+        None if status.cluster.consul_servers => return (MonitoringLevel::Ok, vec![describe_servers(status)]),
         None => {
             let active = status.active.as_deref().unwrap_or_default();
             let nodes = status.nodes.len();

@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use hasup_base::config::Host;
 use hasup_base::sys::optional;
 use hasup_base::types::NodeName;
+use hasup_consul::config_file::{SettingRow, Support};
 use hasup_net::lan::{DEFAULT_LAN_PORT, GossipKey, LanSecurity, LanTlsSettings};
 use serde_json::{Map, Value};
 
@@ -21,48 +22,37 @@ pub(super) enum RoleKind {
     Client,
 }
 
-const SINGLE_DATACENTER: &str = "hasup runs a single datacenter, without WAN federation";
-const NO_AUTO_CONFIG: &str = "hasup does not hand out configuration; give each agent its own gossip key and tokens";
-const NOT_ENTERPRISE: &str = "hasup does not have this feature of Consul Enterprise";
-
-/// The settings that a server or client agent refuses if they are enabled, each with the reason.
-const UNSUPPORTED: [(&str, &str); 12] = [
-    ("retry_join_wan", SINGLE_DATACENTER),
-    ("start_join_wan", SINGLE_DATACENTER),
-    ("primary_gateways", SINGLE_DATACENTER),
-    ("connect.enable_mesh_gateway_wan_federation", SINGLE_DATACENTER),
-    ("auto_config.enabled", NO_AUTO_CONFIG),
-    ("auto_config.authorization.enabled", NO_AUTO_CONFIG),
-    ("audit.enabled", NOT_ENTERPRISE),
-    ("non_voting_server", NOT_ENTERPRISE),
-    ("read_replica", NOT_ENTERPRISE),
-    ("segment", NOT_ENTERPRISE),
-    ("segments", NOT_ENTERPRISE),
-    ("serf_lan_allowed_cidrs", "hasup does not filter its LAN port by address; use a firewall rule"),
-];
-
-/// Determines the agent's role. `is_dev` is true with `-dev`.
+/// Determines the agent's role. `is_dev` is true with `-dev`. Unless it `may_found`, a server that would found a cluster
+/// alone is standalone.
 pub(super) fn take_role(
     taken: &mut RemainingSettings,
     is_dev: bool,
+    may_found: bool,
     data_dir: Option<&Path>,
 ) -> Result<RoleKind, AgentConfigError> {
     let (is_server, bootstraps) = (taken.take_optional_bool("server")?, taken.take_bool("bootstrap")?);
     let expected = taken.take_integer("bootstrap_expect")?.unwrap_or(0);
     let expected = u16::try_from(expected)
         .map_err(|_| usage_error(format!("bootstrap_expect = {expected} is not valid: use a number of servers")))?;
-    let has_peers = expected > 1 || taken.is_enabled("retry_join") || taken.is_enabled("start_join");
-    if is_dev && has_peers {
-        return Err(usage_error(
-            "-dev runs a single server in memory, so `retry_join`, `start_join` and `bootstrap_expect` cannot be \
-             honoured. Nothing was started. Use -server and -data-dir for a cluster",
-        ));
+    let joins = taken.is_enabled("retry_join") || taken.is_enabled("start_join");
+    match (is_dev, joins, expected) {
+        (true, _, 2..) => {
+            return Err(usage_error(
+                "-dev keeps its data in memory, so `bootstrap_expect` cannot be honoured. Nothing was started. Use \
+                 -server and -data-dir for a cluster",
+            ));
+        }
+        (true, true, _) => return Ok(RoleKind::Client),
+        (true, false, _) => return Ok(RoleKind::Standalone),
+        (false, ..) => {}
     }
     // A member that loses its `retry_join` must not start again as a new, empty server.
     let is_member = data_dir.map_or(Ok(false), |dir| optional::exists(dir.join("hasup/cluster")));
     // On an error, the agent starts as a member and reports it then. `consul validate` may lack access to the directory.
     let is_member = is_member.unwrap_or(true);
-    if is_dev || is_server.unwrap_or(bootstraps) && !has_peers && !is_member {
+    let has_standalone_data = data_dir.is_some_and(|dir| optional::exists(dir.join("hasup/log")).unwrap_or(false));
+    let founds = may_found && is_server == Some(true) && (bootstraps || expected == 1) && !has_standalone_data;
+    if is_server.unwrap_or(bootstraps) && !joins && expected <= 1 && !is_member && !founds {
         return Ok(RoleKind::Standalone);
     }
     match (is_server.unwrap_or(false), bootstraps, expected) {
@@ -80,12 +70,13 @@ pub(super) fn find_unsupported(settings: &RemainingSettings, role: RoleKind, dat
     let text = |name: &str| settings.0.get(name).and_then(Value::as_str).filter(|text| !text.is_empty());
     // The standalone agent has no peers, so only a request to join some is refused.
     let applies = |name: &str| role != RoleKind::Standalone || name.ends_with("join_wan");
-    let mut found: Vec<_> = UNSUPPORTED.into_iter().filter(|(name, _)| settings.is_enabled(name)).collect();
+    let refused = settings.0.iter().filter_map(|(name, value)| {
+        let row = SettingRow::find(name).filter(|row| row.support == Support::Refused && row.is_turned_on(value))?;
+        (name != "partition" || value != "default").then_some((name.as_str(), row.text))
+    });
+    let mut found: Vec<_> = refused.collect();
     if text("primary_datacenter").is_some_and(|primary| !primary.eq_ignore_ascii_case(datacenter)) {
-        found.push(("primary_datacenter", SINGLE_DATACENTER));
-    }
-    if text("partition").is_some_and(|partition| partition != "default") {
-        found.push(("partition", NOT_ENTERPRISE));
+        found.push(("primary_datacenter", "hasup runs a single datacenter, without WAN federation"));
     }
     for name in ["retry_join", "start_join"] {
         let mut entries = settings.0.get(name).and_then(Value::as_array).into_iter().flatten();
@@ -103,7 +94,7 @@ pub(super) struct ClusterContext<'a> {
     pub(super) role: RoleKind,
     pub(super) listen: IpAddr,
     pub(super) datacenter: &'a str,
-    pub(super) data_dir: &'a Path,
+    pub(super) data_dir: Option<&'a Path>,
 }
 
 /// Extracts the settings of a server or client agent. It leaves the TLS settings that HTTPS shares.
@@ -133,6 +124,8 @@ pub(super) fn take_cluster_settings(
         }
     }
     let domain = taken.clone().take_string("domain")?.unwrap_or_else(|| "consul".to_owned());
+    let keeps_keyring = !taken.take_bool("disable_keyring_file")?;
+    let keyring_file = data_dir.filter(|_| keeps_keyring).map(|dir| dir.join("serf/local.keyring"));
     Ok(ClusterSettings {
         listen,
         lan_port,
@@ -141,11 +134,12 @@ pub(super) fn take_cluster_settings(
         security: LanSecurity {
             datacenter: datacenter.to_owned(),
             domain: domain.trim_end_matches('.').to_ascii_lowercase(),
-            keys: take_gossip_keys(taken, data_dir)?,
+            keys: take_gossip_keys(taken, keyring_file.as_deref())?,
             accepts_without_key: taken.take_optional_bool("encrypt_verify_incoming")? == Some(false),
             dials_without_key: taken.take_optional_bool("encrypt_verify_outgoing")? == Some(false),
             tls: take_lan_tls_settings(taken)?,
         },
+        keyring_file,
         leaves_on_terminate: taken.take_optional_bool("leave_on_terminate")?.unwrap_or(!is_server),
         leaves_on_interrupt: !taken.take_optional_bool("skip_leave_on_interrupt")?.unwrap_or(is_server),
         autopilot: take_autopilot_settings(taken)?,
@@ -167,16 +161,13 @@ fn parse_join_address(entry: &str, default_port: u16) -> Option<String> {
 }
 
 /// Returns the gossip keys. As in Consul, the keyring in the data directory replaces `encrypt`, as it follows rotations.
-fn take_gossip_keys(taken: &mut RemainingSettings, data_dir: &Path) -> Result<Vec<GossipKey>, AgentConfigError> {
+fn take_gossip_keys(taken: &mut RemainingSettings, keyring: Option<&Path>) -> Result<Vec<GossipKey>, AgentConfigError> {
     let configured = taken.take_string("encrypt")?.map(|text| {
         GossipKey::from_base64(&text)
             .ok_or_else(|| usage_error("encrypt is not valid: use a key as `consul keygen` prints it"))
     });
     let configured = configured.transpose()?.into_iter().collect();
-    if taken.take_bool("disable_keyring_file")? {
-        return Ok(configured);
-    }
-    let path = data_dir.join("serf/local.keyring");
+    let Some(path) = keyring else { return Ok(configured) };
     let unusable = |why: &str| {
         usage_error(format!(
             "cannot use the gossip keys in {}: {why}. Nothing was started. Repair the file, or remove it to use \
@@ -184,7 +175,7 @@ fn take_gossip_keys(taken: &mut RemainingSettings, data_dir: &Path) -> Result<Ve
             path.display()
         ))
     };
-    let Some(bytes) = optional::found(std::fs::read(&path)).map_err(|error| unusable(&error.to_string()))? else {
+    let Some(bytes) = optional::found(std::fs::read(path)).map_err(|error| unusable(&error.to_string()))? else {
         return Ok(configured);
     };
     let texts: Vec<String> = serde_json::from_slice(&bytes).unwrap_or_default();
@@ -281,7 +272,8 @@ mod tests {
         for (text, expected) in [
             ("server = true", "standalone"),
             ("bootstrap = true", "standalone"),
-            ("server = true bootstrap_expect = 1 retry_join = []", "standalone"),
+            ("server = true bootstrap_expect = 1 retry_join = []", "server Some(1) false false"),
+            ("server = true bootstrap = true unknown_key = 1", "standalone"),
             ("server = true bootstrap_expect = 3", "server Some(3) false false"),
             ("server = true bootstrap = true start_join = [\"a\"]", "server Some(1) false false"),
             ("server = true retry_join = [\"a\"] leave_on_terminate = true", "server None true false"),
@@ -299,8 +291,11 @@ mod tests {
     }
 
     #[test]
-    fn a_member_of_a_cluster_never_starts_as_a_standalone_agent() {
+    fn the_data_directory_keeps_an_agent_standalone_or_a_member() {
         let folder = tempfile::tempdir().unwrap();
+        std::fs::create_dir_all(folder.path().join("hasup/log")).unwrap();
+        let role = options(&format!("server = true bootstrap = true data_dir = {:?}", folder.path())).unwrap().role;
+        assert!(matches!(role, AgentRole::Standalone), "{role:?}");
         std::fs::create_dir_all(folder.path().join("hasup/cluster")).unwrap();
         let role = options(&format!("server = true data_dir = {:?}", folder.path())).unwrap().role;
         assert!(matches!(role, AgentRole::Server(_)), "{role:?}");
@@ -360,7 +355,7 @@ mod tests {
 
     #[test]
     fn every_unsupported_setting_is_refused_by_name() {
-        for (name, _) in UNSUPPORTED {
+        for name in SettingRow::keys(Support::Refused).map(|name| name.trim_end_matches(".*")) {
             let text = name.rsplit('.').fold("true".to_owned(), |value, key| format!("{{\"{key}\":{value}}}"));
             assert!(options(&text).unwrap_err().contains(&format!("`{name}` is not supported")), "{name}");
         }

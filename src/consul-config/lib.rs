@@ -16,23 +16,28 @@ mod ports;
 mod settings;
 mod sources;
 mod template;
+mod tuning;
 
+use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use hasup_base::config::{LogConfig, LogFormat};
 use hasup_base::types::NodeName;
-use hasup_consul::{AgentDefinitions, ScriptCheckPolicy};
+use hasup_consul::config_file::{SettingRow, Support};
+use hasup_consul::{AgentDefinitions, AutoCertificate, ScriptCheckPolicy};
 use hasup_consul_cli::AgentWatch;
 use hasup_net::lan::LanEndpoint;
-use hasup_store::tables::command::VALUE_BYTES_MAX;
 
 use self::addresses::Machine;
 use self::cluster::{ClusterContext, RoleKind};
-pub use self::options::{AgentOptions, AgentRole, ClusterSettings, UNIX_SOCKET_PREFIX};
+pub use self::options::{
+    AgentOptions, AgentRole, CheckTlsFiles, ClusterSettings, LogFile, LogOutputs, UNIX_SOCKET_PREFIX,
+};
 use self::settings::RemainingSettings;
 use self::sources::MergedSettings;
+use self::tuning::LenientSettings;
 
 /// A flag or file that is invalid, or that requests an unsupported feature.
 #[derive(Debug, thiserror::Error)]
@@ -47,7 +52,7 @@ Usage: hasup agent -dev [OPTIONS]
        hasup agent -config-dir /etc/consul.d
 
 Options, as those of Consul's agent:
-  -dev                    Run a single server that keeps everything in memory
+  -dev                    Run a single server that keeps everything in memory; with -join, a client agent
   -server                 Run a server; without this, run a client agent
   -data-dir DIR           Keep the data there
   -retry-join ADDR        Address of a server of the cluster; may be repeated
@@ -79,6 +84,8 @@ Options, as those of Consul's agent:
   -hcl TEXT               Read options from this text, after all files; may be repeated
   -log-level LEVEL        trace, debug, info, warn or error; default: info
   -log-json               Log in JSON
+  -log-file FILE          Also log to this file, which is rotated daily
+  -syslog                 Also log to syslog
   -pid-file FILE          Write the process id there while the agent runs
 
 Addresses may be templates such as '{{ GetInterfaceIP \"eth0\" }}'. Consul's other flags are accepted too: see
@@ -137,7 +144,30 @@ fn usage_error(text: impl Into<String>) -> AgentConfigError {
     AgentConfigError(text.into())
 }
 
+/// Earlier releases ran a new single server as the standalone agent, which needs fewer settings. It still does so if its
+/// settings suit only that.
 fn build_agent_config(merged: MergedSettings, machine: &Machine) -> Result<AgentCommandConfig, AgentConfigError> {
+    let standalone = build_with_role(merged.clone(), machine, false).ok();
+    let standalone = standalone.filter(|agent| matches!(agent.options.role, AgentRole::Standalone));
+    match (build_with_role(merged, machine, true), standalone) {
+        (Ok(mut agent), Some(standalone)) if agent.options.role.cluster().is_some() => {
+            agent.options.standalone_fallback = Some(Box::new(standalone.options));
+            Ok(agent)
+        }
+        (Err(why), Some(mut standalone)) => {
+            let why = why.0.replace(". Nothing was started", "").replace('\n', "; ");
+            standalone.warnings.push(format!("the server runs standalone because of this: {why}"));
+            Ok(standalone)
+        }
+        (built, _) => built,
+    }
+}
+
+fn build_with_role(
+    merged: MergedSettings,
+    machine: &Machine,
+    may_found: bool,
+) -> Result<AgentCommandConfig, AgentConfigError> {
     let mut taken = RemainingSettings(merged.settings);
     let is_dev = taken.take_bool("dev")?;
     let data_dir = taken.take_string("data_dir")?.map(PathBuf::from);
@@ -157,7 +187,7 @@ fn build_agent_config(merged: MergedSettings, machine: &Machine) -> Result<Agent
     if !datacenter.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_')) {
         return Err(usage_error(format!("datacenter = {datacenter:?} is not valid: use only a-z, 0-9, - and _")));
     }
-    let kind = cluster::take_role(&mut taken, is_dev, data_dir.as_deref())?;
+    let kind = cluster::take_role(&mut taken, is_dev, may_found, data_dir.as_deref())?;
     let is_standalone = kind == RoleKind::Standalone;
     let unknown = merged.unknown.iter().map(|key| format!("invalid config key {key}"));
     let (mut refusals, mut warnings) = (cluster::find_unsupported(&taken, kind, &datacenter), Vec::new());
@@ -166,17 +196,43 @@ fn build_agent_config(merged: MergedSettings, machine: &Machine) -> Result<Agent
     if !refusals.is_empty() {
         return Err(usage_error(format!("{}. Nothing was started", refusals.join("\n"))));
     }
-    let (listen, advertise) = machine.take_bind_and_advertise(&mut taken, is_standalone)?;
-    let role = match data_dir.as_deref().filter(|_| !is_standalone) {
-        None => AgentRole::Standalone,
-        Some(data_dir) => {
-            let context = ClusterContext { role: kind, listen, datacenter: &datacenter, data_dir };
-            let cluster = cluster::take_cluster_settings(&mut taken, machine, context)?;
-            if kind == RoleKind::Client { AgentRole::Client(cluster) } else { AgentRole::Server(cluster) }
+    let (listen, advertise) = machine.take_bind_and_advertise(&mut taken, is_standalone || is_dev)?;
+    let mut lenient = LenientSettings { taken: &mut taken, warnings: &mut warnings };
+    let (own_tls, (dns_names, addresses)) = (lenient.own_tls_files(), lenient.certificate_names());
+    let telemetry = lenient.telemetry(machine, own_tls.certificate.clone().map(|(certificate, _)| certificate));
+    let (tuning, log_outputs, raft_multiplier) = (lenient.tuning(), lenient.log_outputs(), lenient.raft_multiplier());
+    let tagged_addresses = lenient.tagged_addresses(machine);
+    let check_tls = lenient.is_on("enable_agent_tls_for_checks").then_some(own_tls);
+    let watched_paths = if lenient.is_on("auto_reload_config") { merged.paths } else { Vec::new() };
+    let is_issued = kind == RoleKind::Client && taken.is_enabled("auto_encrypt.tls") && taken.is_enabled("ports.https");
+    let issued = data_dir.as_ref().filter(|_| is_issued).map(|dir| dir.join("hasup/auto-encrypt.pem"));
+    let context =
+        |listen| ClusterContext { role: kind, listen, datacenter: &datacenter, data_dir: data_dir.as_deref() };
+    let (role, dev_port) = match kind {
+        RoleKind::Standalone if is_dev => {
+            let listen = if listen.is_unspecified() { advertise } else { listen };
+            let port = cluster::take_cluster_settings(&mut taken.clone(), machine, context(listen));
+            let port = port.inspect_err(|why| warnings.push(format!("no client agent can join: {why}")));
+            (AgentRole::Standalone, port.ok())
+        }
+        RoleKind::Standalone => {
+            warnings.push(
+                "a standalone server admits no other agents: see \"Roles\" in `hasup manual consul-config`".to_owned(),
+            );
+            (AgentRole::Standalone, None)
+        }
+        RoleKind::Client => {
+            (AgentRole::Client(cluster::take_cluster_settings(&mut taken, machine, context(listen))?), None)
+        }
+        RoleKind::Server { .. } => {
+            (AgentRole::Server(cluster::take_cluster_settings(&mut taken, machine, context(listen))?), None)
         }
     };
     let (node, catalog_name) = take_node_names(&mut taken, machine, is_standalone)?;
     let [http, https, dns] = ports::take_client_addresses(&mut taken, machine)?;
+    let certificates = ports::take_https_certificate_settings(&mut taken, issued.clone())?;
+    let issued =
+        issued.filter(|path| !https.is_empty() && certificates.as_ref().is_some_and(|files| files.key == *path));
     let options = AgentOptions {
         role,
         acl: acl::take_acl_settings(&mut taken, &datacenter, data_dir.as_deref())?,
@@ -191,7 +247,7 @@ fn build_agent_config(merged: MergedSettings, machine: &Machine) -> Result<Agent
         https,
         http_rules: ports::take_http_rules(&mut taken)?,
         serves_ui: taken.take_bool("ui_config.enabled")? | taken.take_bool("ui")?,
-        certificates: ports::take_https_certificate_settings(&mut taken)?,
+        certificates,
         socket_owner: ports::take_unix_socket_owner_and_mode(&mut taken)?,
         dns_settings: dns::take_dns_settings(&mut taken, machine, &dns)?,
         dns,
@@ -206,12 +262,25 @@ fn build_agent_config(merged: MergedSettings, machine: &Machine) -> Result<Agent
         log: take_log_settings(&mut taken)?,
         definitions: AgentDefinitions { services: taken.take_list("services"), checks: taken.take_list("checks") },
         watches: take_watches(&mut taken)?,
+        log_outputs,
+        tuning,
+        telemetry,
+        tagged_addresses,
+        raft_multiplier,
+        check_tls,
+        auto_certificate: issued.map(|path| AutoCertificate { path, dns_names, addresses }),
+        watched_paths,
+        dev_port,
+        standalone_fallback: None,
     };
     options.definitions.validate(options.scripts).map_err(|why| usage_error(format!("{why}. Nothing was started")))?;
     if !options.watches.is_empty() && options.http.is_empty() && options.https.is_empty() {
         return Err(usage_error("`watches` need an HTTP or HTTPS port, but both are disabled. Nothing was started"));
     }
-    warnings.extend(find_differences(&taken, &options));
+    if !options.https.is_empty() && options.certificates.is_none() {
+        warnings.push("the HTTPS port stays closed without `cert_file` and `key_file`".to_owned());
+    }
+    warnings.extend(take_differences(&mut taken));
     ignored.splice(..0, taken.0.into_keys());
     Ok(AgentCommandConfig { options, ignored, warnings, args: Vec::new() })
 }
@@ -223,11 +292,10 @@ fn take_node_names(
     is_standalone: bool,
 ) -> Result<(NodeName, String), AgentConfigError> {
     let configured = taken.take_string("node_name")?;
-    if is_standalone {
-        let name = configured.unwrap_or_else(|| machine.host_name.split('.').next().unwrap_or_default().to_owned());
-        let node: NodeName = name.to_ascii_lowercase().parse().map_err(|_| {
-            usage_error(format!("node_name = {name:?} is not valid: use a-z, 0-9, - and dots, like `db1`"))
-        })?;
+    let first_label = machine.host_name.split('.').next().unwrap_or_default();
+    if is_standalone
+        && let Ok(node) = configured.as_deref().unwrap_or(first_label).to_ascii_lowercase().parse::<NodeName>()
+    {
         return Ok((node.clone(), node.to_string()));
     }
     let name = configured.as_deref().unwrap_or(&machine.host_name).trim();
@@ -268,28 +336,14 @@ fn take_watches(taken: &mut RemainingSettings) -> Result<Vec<AgentWatch>, AgentC
     taken.take_list("watches").iter().enumerate().map(parse).collect()
 }
 
-/// Describes the settings without effect whose absence an operator would notice.
-fn find_differences(unused: &RemainingSettings, options: &AgentOptions) -> Vec<String> {
-    let exceeds_value_limit = |name: &str| {
-        let limit = unused.0.get(name).and_then(serde_json::Value::as_u64);
-        limit.is_some_and(|limit| limit > VALUE_BYTES_MAX as u64)
-    };
-    let differences = [
-        (
-            unused.is_enabled("log_file") || unused.is_enabled("enable_syslog"),
-            "`log_file` and `enable_syslog` have no effect: hasup logs to standard error, which systemd sends to the \
-             journal",
-        ),
-        (
-            exceeds_value_limit("limits.kv_max_value_size") || exceeds_value_limit("limits.txn_max_req_len"),
-            "`limits` cannot raise the size of values and transactions: hasup refuses those above 512 KiB",
-        ),
-        (
-            !options.https.is_empty() && options.certificates.is_none(),
-            "the HTTPS port stays closed without `cert_file` and `key_file`: `auto_encrypt` issues no certificates",
-        ),
-    ];
-    differences.into_iter().filter(|(applies, _)| *applies).map(|(_, text)| text.to_owned()).collect()
+/// Removes the settings without effect whose absence an operator would notice, and describes them.
+fn take_differences(unused: &mut RemainingSettings) -> Vec<String> {
+    let mut names_by_reason: BTreeMap<&str, Vec<String>> = BTreeMap::new();
+    unused.0.retain(|name, value| {
+        let row = SettingRow::find(name).filter(|row| row.support == Support::Warned && row.is_turned_on(value));
+        row.map(|row| names_by_reason.entry(row.text).or_default().push(format!("`{name}`"))).is_none()
+    });
+    names_by_reason.into_iter().map(|(reason, names)| format!("no effect of {}: {reason}", names.join(", "))).collect()
 }
 
 #[cfg(test)]
@@ -332,7 +386,7 @@ mod tests {
         let agent = agent(&["-config-file", file.to_str().unwrap()]).unwrap();
         assert_eq!((agent.options.http, agent.options.server_port), (vec!["127.0.0.1:28500".to_owned()], 6));
         assert_eq!(agent.options.data_dir, Some(PathBuf::from("/tmp/x")));
-        assert!(agent.ignored.contains(&"performance.raft_multiplier".to_owned()), "{:?}", agent.ignored);
+        assert_eq!(agent.options.raft_multiplier, Some(1));
     }
 
     #[test]
@@ -375,7 +429,7 @@ mod tests {
     #[test]
     fn only_the_standalone_agent_starts_with_an_unknown_key() {
         let words = ["-data-dir=/d", "-bind=10.1.0.5", "-server", "-hcl", "retry_jion = [\"a\"]"];
-        assert_eq!(agent(&words).unwrap().warnings, ["invalid config key retry_jion in -hcl"]);
+        assert_eq!(agent(&words).unwrap().warnings[0], "invalid config key retry_jion in -hcl");
         let refusal = agent(&[&words[..], &["-bootstrap-expect=3"]].concat()).unwrap_err();
         assert!(refusal.starts_with("invalid config key retry_jion in -hcl"), "{refusal}");
     }
@@ -388,12 +442,44 @@ mod tests {
             autopilot { min_quorum = 3 server_stabilization_time = "1.5s" } retry_join_wan = []
             acl { enabled = true down_policy = "deny" enable_token_persistence = true }"#;
         let AgentCommandConfig { options, ignored, warnings, .. } = agent(&["-hcl", text]).unwrap();
-        let expected = "connect.enabled limits.kv_max_value_size log_file ports.grpc_tls retry_join_wan";
+        assert_eq!(options.log_outputs.file.unwrap().path, PathBuf::from("/var/log/consul.log"));
+        assert!(warnings[0].contains("524288 applies") && warnings[1].contains("`connect.enabled`, `ports.grpc_tls`"));
         assert!(options.serves_ui);
-        assert_eq!((ignored.join(" ").as_str(), warnings.len()), (expected, 2));
+        assert_eq!((ignored.join(" ").as_str(), warnings.len()), ("retry_join_wan", 2));
         let autopilot = Value::from(options.role.cluster().unwrap().autopilot.clone());
         assert_eq!(autopilot, serde_json::json!({ "MinQuorum": 3, "ServerStabilizationTime": "1500ms" }));
         assert_eq!((options.bind.as_str(), options.acl.token_file), ("192.168.1.5", Some("/d/acl-tokens.json".into())));
+    }
+
+    #[test]
+    fn each_setting_is_treated_as_the_table_says() {
+        let server = "server = true bootstrap_expect = 3 data_dir = \"/d\" bind_addr = \"10.1.0.5\"";
+        let with = |key: &str, value: &str| {
+            let text =
+                key.replace('*', "x").rsplit('.').fold(value.to_owned(), |inner, key| format!("{{\"{key}\":{inner}}}"));
+            agent(&["-hcl", server, "-hcl", &text])
+        };
+        let is_ignored = |key: &str| with(key, "\"1\"").is_ok_and(|agent| !agent.ignored.is_empty());
+        let keys = |support| {
+            SettingRow::keys(support).filter(|key| !key.starts_with("tls.") && *key != "limits.request_limits.*")
+        };
+        assert_eq!(keys(Support::Applied).filter(|key| is_ignored(key)).collect::<Vec<_>>(), [""; 0]);
+        assert_eq!(
+            keys(Support::Harmless)
+                .filter(|key| with(key, "\"1\"").is_ok_and(|it| !it.warnings.is_empty()))
+                .collect::<Vec<_>>(),
+            [""; 0]
+        );
+        let warns =
+            |key: &str| ["true", "false"].iter().any(|on| with(key, on).is_ok_and(|it| !it.warnings.is_empty()));
+        assert_eq!(keys(Support::Warned).filter(|key| !warns(key)).collect::<Vec<_>>(), [""; 0]);
+    }
+
+    #[test]
+    fn invalid_values_of_formerly_ignored_settings_cause_only_warnings() {
+        let agent =
+            with_file(r#"{"max_query_time":"soon","limits":{"rpc_rate":"x"},"advertise_addr_wan":"a b"}"#).unwrap();
+        assert_eq!((agent.warnings.len(), agent.options.tuning), (3, hasup_consul::AgentTuning::default()));
     }
 
     #[test]
@@ -426,7 +512,7 @@ mod tests {
     #[test]
     fn invalid_and_unsupported_flags_are_explained() {
         for (words, told) in [
-            (vec!["-dev", "-retry-join", "10.0.0.1"], "for a cluster"),
+            (vec!["-dev", "-bootstrap-expect=3"], "for a cluster"),
             (vec!["-dev", "-retry-join-wan", "10.0.0.1"], "WAN federation"),
             (vec!["-bootstrap-expect=3", "-data-dir=/d"], "'server = true'"),
             (vec![], "-dev"),

@@ -8,7 +8,8 @@ use std::time::Duration;
 use hasup_base::config::LogConfig;
 use hasup_base::types::NodeName;
 use hasup_consul::{
-    AclSettings, AgentDefinitions, CertificateFiles, DnsSettings, HttpRules, ScriptCheckPolicy, UnixSocketPermissions,
+    AclSettings, AgentDefinitions, AgentTuning, AutoCertificate, CertificateFiles, DnsSettings, HttpRules,
+    ScriptCheckPolicy, TelemetrySettings, UnixSocketPermissions,
 };
 use hasup_consul_cli::AgentWatch;
 use hasup_net::lan::LanSecurity;
@@ -62,12 +63,53 @@ pub struct AgentOptions {
     /// The services and checks in the configuration files.
     pub definitions: AgentDefinitions,
     pub watches: Vec<AgentWatch>,
+    pub log_outputs: LogOutputs,
+    pub tuning: AgentTuning,
+    pub telemetry: TelemetrySettings,
+    /// The node's tagged addresses that differ from `bind`.
+    pub tagged_addresses: BTreeMap<String, String>,
+    pub raft_multiplier: Option<u32>,
+    /// The identity that checks use, with `enable_agent_tls_for_checks`.
+    pub check_tls: Option<CheckTlsFiles>,
+    /// The HTTPS certificate that a client agent obtains by `auto_encrypt`. `certificates` then names its file.
+    pub auto_certificate: Option<AutoCertificate>,
+    /// The files and directories whose changes cause a reload, with `auto_reload_config`.
+    pub watched_paths: Vec<PathBuf>,
+    /// With `-dev`, the settings of the port on which client agents can join.
+    pub dev_port: Option<ClusterSettings>,
+    /// For a new single server, the options with which it runs standalone if it cannot open its ports.
+    pub standalone_fallback: Option<Box<AgentOptions>>,
+}
+
+/// The destinations of the log besides standard error.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LogOutputs {
+    pub file: Option<LogFile>,
+    /// The code of the facility, if the log goes to syslog.
+    pub syslog_facility: Option<u8>,
+}
+
+/// Consul's `log_file`, and the size and the age at which it is rotated.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct LogFile {
+    pub path: PathBuf,
+    pub bytes_max: Option<u64>,
+    pub age_max: Duration,
+    pub rotated_files_max: Option<usize>,
+}
+
+/// The agent's CAs, its certificate with the key, and `server_name`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct CheckTlsFiles {
+    pub ca: Option<PathBuf>,
+    pub certificate: Option<(PathBuf, PathBuf)>,
+    pub server_name: String,
 }
 
 /// The part that an agent plays in its datacenter.
 #[derive(Debug, Clone)]
 pub enum AgentRole {
-    /// A single server without peers or client agents.
+    /// A single server that never has peers.
     Standalone,
     /// One of the servers of a cluster.
     Server(ClusterSettings),
@@ -87,6 +129,8 @@ pub struct ClusterSettings {
     /// The number of servers that form a new cluster, which is 1 with `bootstrap`. `None` if this agent only joins.
     pub bootstrap_expect: Option<u16>,
     pub security: LanSecurity,
+    /// The file that keeps the gossip keys, unless there is none to be kept.
+    pub keyring_file: Option<PathBuf>,
     /// Whether SIGTERM makes the agent leave the cluster (`leave_on_terminate`).
     pub leaves_on_terminate: bool,
     /// Whether SIGINT makes the agent leave the cluster (the opposite of `skip_leave_on_interrupt`).

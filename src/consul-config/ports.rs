@@ -71,8 +71,10 @@ pub(super) fn take_unix_socket_owner_and_mode(
 
 /// Extracts the paths of the HTTPS certificate, its key and the client CA, and the TLS versions and ciphers, from the
 /// agent's settings. Returns `None` without a certificate and key. Consul's newer `tls` sections take precedence.
+/// `issued` is the file with both that `auto_encrypt` provides otherwise.
 pub(super) fn take_https_certificate_settings(
     taken: &mut RemainingSettings,
+    issued: Option<PathBuf>,
 ) -> Result<Option<CertificateFiles>, AgentConfigError> {
     let mut path = |name: &str| -> Result<Option<PathBuf>, AgentConfigError> {
         let mut found = None;
@@ -90,7 +92,7 @@ pub(super) fn take_https_certificate_settings(
     // This applies only to traffic between agents.
     taken.take_bool("verify_incoming_rpc")?;
     let policy = take_tls_policy(taken)?;
-    let Some((certificate, key)) = certificate.zip(key) else { return Ok(None) };
+    let Some((certificate, key)) = certificate.zip(key).or(issued.clone().zip(issued)) else { return Ok(None) };
     let clients = file.or(folder);
     if asks && clients.is_none() {
         return Err(usage_error(

@@ -61,8 +61,10 @@ enum SettingsSource {
 }
 
 /// The settings of `hasup agent`, merged from its flags and configuration files.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub(super) struct MergedSettings {
+    /// The files and directories that were named.
+    pub(super) paths: Vec<PathBuf>,
     /// All options, keyed by their name in a configuration file.
     pub(super) settings: BTreeMap<String, Value>,
     /// The paths in configuration directories that were skipped because they are not `.hcl` or `.json` files.
@@ -127,6 +129,7 @@ impl MergedSettings {
             }
             SettingsSource::Path(path) => {
                 let listing = config_file::list(path, format).map_err(refused)?;
+                self.paths.push(path.clone());
                 self.skipped.extend(listing.skipped);
                 listing.files.iter().try_for_each(|file| {
                     self.add(&file.display().to_string(), config_file::read(file, format).map_err(refused)?)

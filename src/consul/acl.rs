@@ -358,6 +358,14 @@ fn recovery_authorizer(settings: &ConsulSettings) -> Authorizer {
 /// # Errors
 /// The token is unknown.
 pub(crate) async fn authorizer(consul: &Consul, request: &Request) -> Result<Arc<Authorizer>, HttpError> {
+    let mut consul = consul;
+    let server;
+    if let Some(own) =
+        consul.client().and_then(|client| client.own_server.as_ref()).filter(|_| !request.is_from_config_file)
+    {
+        server = own.api()?;
+        consul = &server;
+    }
     if let Some(client) = consul.client().filter(|_| !request.is_from_config_file) {
         let secret = effective_token(consul, request);
         if consul.current_acl_mode() != AclMode::Off

@@ -14,7 +14,7 @@ use tokio::time::timeout;
 
 pub(crate) use self::cluster::{
     ALIVE_SILENCE_MAX, CONSUL_VERSION, all_members, force_leave, handle_agent_self, host, join, lan_port, leave,
-    member_host_port, members, metrics, monitor, placeholder_network_coordinate, refuse_membership_change, reload,
+    member_host_port, members, monitor, placeholder_network_coordinate, refuse_membership_change, reload,
     remove_member, version,
 };
 pub(crate) use self::health::{handle_local_service_health_by_id, handle_local_service_health_by_name};

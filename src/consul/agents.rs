@@ -10,7 +10,7 @@
 //! to another server at any time.
 
 mod connection;
-mod entries;
+pub(crate) mod entries;
 mod key;
 pub(crate) mod liveness;
 pub(crate) mod membership;

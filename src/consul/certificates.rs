@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_base::sys::optional;
+use hasup_checks::AgentTls;
 use parking_lot::Mutex;
 use rustls::crypto::ring;
 use rustls::pki_types::pem::PemObject;
@@ -134,7 +135,7 @@ impl ReloadingCertificates {
     }
 
     /// Reloads the certificate files, and returns whether they had changed.
-    fn reload_if_changed(&self) -> Result<bool, String> {
+    pub(crate) fn reload_if_changed(&self) -> Result<bool, String> {
         let files = self.files.lock();
         let read = CertificateContents::load(&files)?;
         if read == self.current.lock().1 {
@@ -155,6 +156,30 @@ pub fn explain_certificate_error(error: &dyn std::fmt::Display) -> String {
         }
         told => told,
     }
+}
+
+/// Returns the Unix time at which the first certificate in the file at `path` expires.
+pub(crate) fn expiry_of(path: &Path) -> Option<u64> {
+    let certificate = CertificateDer::from_pem_slice(&read_pem_file(path).ok()?).ok()?;
+    x509_parser::parse_x509_certificate(&certificate).ok()?.1.validity().not_after.timestamp().try_into().ok()
+}
+
+/// Reads the CAs, and the certificate with its key, that an agent's checks use. This blocks on disk I/O.
+///
+/// # Errors
+/// A message that names the unusable file and the reason.
+pub fn load_check_tls(ca: Option<&Path>, own: Option<(&Path, &Path)>, server_name: &str) -> Result<AgentTls, String> {
+    let chain = |path: &Path| -> Result<Vec<_>, String> {
+        let found: Result<_, _> = CertificateDer::pem_slice_iter(&read_pem_file_or_dir(path)?).collect();
+        found.map_err(|error| file_error(path, &error))
+    };
+    let key = |path: &Path| PrivateKeyDer::from_pem_slice(&read_pem_file(path)?).map_err(|why| file_error(path, &why));
+    let certificate = own.map(|(certificate, key_file)| Ok::<_, String>((chain(certificate)?, key(key_file)?)));
+    Ok(AgentTls {
+        authorities: ca.map(chain).transpose()?.unwrap_or_default(),
+        certificate: certificate.transpose()?,
+        server_name: server_name.to_owned(),
+    })
 }
 
 fn file_error(path: &Path, why: &dyn fmt::Display) -> String {

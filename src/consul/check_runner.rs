@@ -25,8 +25,8 @@ use crate::go::quoted;
 use crate::limits;
 use crate::records::{CheckMethod, CheckRecord, decode_record, encode_record};
 
-/// Maximum delay before a changed check output is written to the catalog if the status is unchanged.
-const OUTPUT_SYNC_INTERVAL: Duration = Duration::from_secs(300);
+/// Maximum interval between two passes over the checks.
+const IDLE_INTERVAL: Duration = Duration::from_secs(300);
 /// The output of a check whose TTL has expired without a report.
 const TTL_EXPIRED_OUTPUT: &str = "TTL expired";
 /// Delay before a failed catalog write is retried.
@@ -169,7 +169,7 @@ pub(crate) async fn report_ttl_check(
     let check = state.catalog.checks.get(&(node, name.clone())).ok_or(NoTtlError)?;
     let record: CheckRecord = decode_record(&check.record.body);
     record.ttl().ok_or(NoTtlError)?;
-    let output = truncate_output(output, record.max_stored_output_bytes());
+    let output = truncate_output(output, record.max_stored_output_bytes(&consul.settings().tuning));
     {
         let mut checks = consul.inner.upkeep.checks.lock();
         let (upkeep, made_at) = (record.upkeep().cloned().unwrap_or(CheckMethod::None), check.record.create_index);
@@ -221,7 +221,7 @@ impl RegistrationGuard<'_> {
 
 /// Writes a check's latest result if the catalog differs. Returns `false` if the write failed.
 async fn sync_to_catalog(consul: &Consul, id: &CatalogName) -> bool {
-    let _shared = consul.inner.upkeep.registering.read().await;
+    let (_shared, tuning) = (consul.inner.upkeep.registering.read().await, &consul.settings().tuning);
     let node = CatalogName::from(consul.settings().node.as_str());
     loop {
         let state = consul.store().state();
@@ -229,8 +229,11 @@ async fn sync_to_catalog(consul: &Consul, id: &CatalogName) -> bool {
         let (mut latest, has_grown) = {
             let checks = consul.inner.upkeep.checks.lock();
             let Some(kept) = checks.get(id) else { return true };
-            let Some(latest) = kept.latest.clone() else { return true };
-            let is_old = kept.written_at.elapsed() >= OUTPUT_SYNC_INTERVAL;
+            let Some(mut latest) = kept.latest.clone() else { return true };
+            if tuning.discards_check_output {
+                latest.output.clear();
+            }
+            let is_old = kept.written_at.elapsed() >= tuning.check_update_interval;
             let output = decode_record::<CheckRecord>(&check.record.body).output;
             if latest.health == check.health && (latest.output == output || !is_old) {
                 return true;
@@ -244,6 +247,7 @@ async fn sync_to_catalog(consul: &Consul, id: &CatalogName) -> bool {
         if matches!(room, Some(Err(_))) {
             latest.output = OUTPUT_NOT_KEPT.to_owned();
         }
+        let health = latest.health;
         match consul.apply_internal_steps(result_update_steps(&node, id, check, latest)).await {
             Ok(Err(failures)) if matches!(failures[..], [(0, TransactionFailure::Stale { .. }), ..]) => {
                 // This node may not have applied the newer registration yet.
@@ -253,6 +257,12 @@ async fn sync_to_catalog(consul: &Consul, id: &CatalogName) -> bool {
                     .await;
             }
             Ok(_) => {
+                match health {
+                    _ if health == check.health => {}
+                    Health::Passing => tracing::info!(check = %id, "a check is now passing"),
+                    Health::Warning => tracing::warn!(check = %id, "a check is now warning"),
+                    Health::Critical => tracing::warn!(check = %id, "a check is now critical"),
+                }
                 if let Some(kept) = consul.inner.upkeep.checks.lock().get_mut(id) {
                     kept.written_at = Instant::now();
                 }
@@ -370,7 +380,7 @@ fn reconcile_checks(
     let state = consul.store().state();
     let (now, own) = (Instant::now(), local_checks(consul, &state));
     let seen = state.watch_index(&WatchTarget::Catalog);
-    let mut due = PendingCheckWork { seen, own, changed: Vec::new(), overdue: Vec::new(), next: OUTPUT_SYNC_INTERVAL };
+    let mut due = PendingCheckWork { seen, own, changed: Vec::new(), overdue: Vec::new(), next: IDLE_INTERVAL };
     checks.retain(|id, _| due.own.contains_key(id));
     if is_on_hold(&state) {
         // A probe could reach the systems of the original cluster. The checks keep their restored status.
@@ -454,7 +464,7 @@ fn spawn_probe_task(
         return None;
     }
     let (interval, limit) = (Duration::from_millis(interval_ms.max(1)), Duration::from_millis(timeout_ms.max(1)));
-    let (id, most) = (id.clone(), record.max_stored_output_bytes());
+    let (id, most) = (id.clone(), record.max_stored_output_bytes(&consul.settings().tuning));
     // Stagger the first runs after a start.
     let spread = u32::from(*blake3::hash(id.as_bytes()).as_bytes().first().unwrap_or(&0));
     let number = consul.inner.upkeep.next_task_number.fetch_add(1, Ordering::Relaxed);

@@ -8,9 +8,11 @@
 //! ```
 //!
 //! The local store is an in-memory Raft group of one, whose catalog holds only this node. The handlers of `/v1/agent`
-//! and the check runner therefore work as on a server, and need no server.
+//! and the check runner therefore work as on a server, and need no server. A server has such an agent too: see
+//! [`colocated`].
 
 mod aliases;
+pub(crate) mod colocated;
 pub(crate) mod endpoints;
 pub(crate) mod forward;
 pub(crate) mod link;
@@ -21,11 +23,13 @@ mod sync;
 mod tests;
 pub(crate) mod tokens;
 
+use std::collections::BTreeSet;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_base::config::Secret;
 use hasup_base::mutation::Mutations;
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::types::NodeId;
@@ -38,16 +42,19 @@ use hasup_store::{SingleNodeTransport, Store};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use self::link::Link;
+use self::colocated::OwnServer;
+use self::link::{CallError, Link};
 pub use self::link::{ServerDialer, ServerStream};
 use self::owners::Owners;
 use self::saved::{SavedIdentity, StateFiles};
 use self::tokens::ResolvedTokens;
 use crate::acl::{self, AgentTokenKind};
-use crate::agents::protocol::{AgentIdentity, Heartbeat, LeaveRequest, SentSecret};
-use crate::leader_tasks::default_tagged_addresses;
+use crate::agents::protocol::{AgentIdentity, CertificateRequest, Heartbeat, LeaveRequest, SentSecret};
+use crate::leader_tasks::tagged_addresses;
 use crate::records::{CheckRecord, NodeRecord, decode_record, encode_record};
-use crate::{Consul, ConsulSettings, Deployment, WRITE_TIMEOUT, check_runner};
+use crate::{
+    AclMode, AclSettings, Consul, ConsulSettings, Deployment, WRITE_TIMEOUT, check_runner, keyring, telemetry,
+};
 
 /// Scales the timers of the local Raft group, which has no peers to watch, so that an idle agent rarely wakes up.
 const RAFT_MULTIPLIER: u32 = 300;
@@ -66,7 +73,16 @@ pub struct ClientAgentSettings {
     pub lan_port: u16,
     /// The LAN ports of servers as `host:port`.
     pub retry_join: Vec<String>,
-    pub dialer: ServerDialer,
+    /// `None` for the agent inside a server.
+    pub dialer: Option<ServerDialer>,
+}
+
+/// The state of a client agent, for monitoring.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct AgentHealth {
+    /// Whether a server with a leader has confirmed the agent's last heartbeat.
+    pub is_member: bool,
+    pub problems: Vec<String>,
 }
 
 /// The reason why a client agent did not start, or did not leave.
@@ -90,9 +106,12 @@ pub enum ClientAgentError {
 /// The state that only a client agent has.
 pub(crate) struct ClientState {
     identity: AgentIdentity,
-    node: NodeRecord,
+    id: String,
+    address: String,
     lan_port: u16,
     pub(crate) link: Link,
+    /// Takes the place of `link` in the agent inside a server.
+    pub(crate) own_server: Option<OwnServer>,
     tokens: ResolvedTokens,
     owners: Mutex<Owners>,
     files: StateFiles,
@@ -102,16 +121,32 @@ pub(crate) struct ClientState {
     sync_wanted: Notify,
     /// The digest of the node's entries in the catalog, if the last round of anti-entropy has not changed them.
     synced_digest: Mutex<Option<u64>>,
+    /// The newly registered services whose tags have not reached the catalog. It is locked during a round.
+    round: tokio::sync::Mutex<BTreeSet<CatalogName>>,
+    /// The changes that the last round could not make.
+    refusals: Mutex<BTreeSet<String>>,
 }
 
 impl ClientState {
+    fn node(&self, consul: &Consul) -> NodeRecord {
+        let (settings, segment) = (consul.settings(), ("consul-network-segment".to_owned(), String::new()));
+        NodeRecord {
+            id: self.id.clone(),
+            tagged_addresses: tagged_addresses(&self.address, &settings.tagged_addresses),
+            address: self.address.clone(),
+            meta: std::iter::once(segment).chain(settings.meta.clone()).collect(),
+            ..NodeRecord::default()
+        }
+    }
+
     fn heartbeat(&self, consul: &Consul) -> Heartbeat {
         Heartbeat {
             agent: self.identity.clone(),
-            node: self.node.clone(),
+            node: self.node(consul),
             port: self.lan_port,
             version: env!("CARGO_PKG_VERSION").to_owned(),
             token: node_token(consul),
+            gossip_keys: keyring::own_fingerprints(consul),
         }
     }
 }
@@ -146,21 +181,22 @@ impl ClientAgent {
             None => None,
         };
         let id = settings.id.clone().unwrap_or(node_id).to_ascii_lowercase();
-        let settings = ConsulSettings { deployment: Deployment::Client, id: Some(id.clone()), ..settings };
-        let (consensus, store) = start_local_store(&files.scratch_dir(), tasks).await?;
-        let segment = ("consul-network-segment".to_owned(), String::new());
-        let node = NodeRecord {
-            id,
-            tagged_addresses: default_tagged_addresses(&own.address),
-            address: own.address,
-            meta: std::iter::once(segment).chain(settings.meta.clone()).collect(),
-            ..NodeRecord::default()
-        };
+        let mut settings = ConsulSettings { deployment: Deployment::Client, id: Some(id.clone()), ..settings };
+        let own_server = own.dialer.is_none().then(OwnServer::default);
+        if own_server.is_some() {
+            // The server resolves all tokens.
+            settings.acl = AclSettings { mode: AclMode::Deny, ..AclSettings::default() };
+        }
+        let (consensus, store) = start_local_store(tasks).await?;
         let client = Arc::new(ClientState {
             identity: AgentIdentity { name: settings.node.clone(), credential },
-            node,
+            id,
+            address: own.address,
             lan_port: own.lan_port,
             link: Link::new(own.dialer, own.retry_join, saved.servers.clone()),
+            own_server,
+            round: tokio::sync::Mutex::default(),
+            refusals: Mutex::default(),
             tokens: ResolvedTokens::default(),
             owners: Mutex::default(),
             files,
@@ -183,14 +219,59 @@ impl ClientAgent {
     /// be registered before, because anti-entropy removes from the catalog what the agent does not have.
     pub async fn run(self) {
         let (consul, client) = (&self.consul, &*self.client);
+        let with_servers = async {
+            if client.own_server.is_none() {
+                tokio::join!(
+                    link::run(consul, client),
+                    sync::run(consul, client),
+                    aliases::run(consul, client),
+                    telemetry::run(consul)
+                );
+            }
+        };
+        tokio::join!(check_runner::run(consul), saved::run(consul, client), with_servers);
+    }
 
-        tokio::join!(
-            check_runner::run(consul),
-            link::run(consul, client),
-            sync::run(consul, client),
-            aliases::run(consul, client),
-            saved::run(consul, client),
-        );
+    /// Makes this the agent of `server`, in place of the server's API from an earlier membership.
+    pub fn attach_to(&self, server: &Consul) {
+        server.inner.own_agent.get_or_init(|| self.consul.clone());
+        self.client.own_server.iter().for_each(|own| own.attach(server));
+    }
+
+    /// Releases the server's API when its membership ends.
+    pub fn detach(&self) {
+        self.client.own_server.iter().for_each(OwnServer::detach);
+    }
+
+    /// Adopts the services and checks that the catalog has for the server's node, unless this agent has written them.
+    /// `was_member` says whether the server was a member when its process started.
+    ///
+    /// # Errors
+    /// The cluster has no leader. The call can be repeated.
+    pub async fn adopt_entries(&self, was_member: bool) -> Result<(), String> {
+        colocated::adopt_at_start(&self.consul, &self.client, was_member).await.map_err(|error| error.text)
+    }
+
+    /// Keeps the catalog of the server that this agent is attached to up to date, while polled. The entries must have
+    /// been adopted, and the definitions registered.
+    pub async fn synchronize(self) {
+        let (consul, client) = (&self.consul, &*self.client);
+        tokio::join!(colocated::run(consul, client), sync::run(consul, client), aliases::run(consul, client));
+    }
+
+    /// Returns the agent's state for monitoring.
+    pub async fn health(&self) -> AgentHealth {
+        let is_member = self.client.link.is_member();
+        let mut problems =
+            if is_member { Vec::from_iter(self.client.refusals.lock().clone()) } else { self.client.link.problems() };
+        problems.extend(saved::failure(&self.client).await);
+        AgentHealth { is_member, problems }
+    }
+
+    pub(crate) async fn request_certificate(&self, hosts: Vec<String>, limit: Duration) -> Result<Secret, CallError> {
+        let request =
+            CertificateRequest { agent: self.client.identity.clone(), token: node_token(&self.consul), hosts };
+        self.client.link.call(&request, limit).await.map(|pem| pem.0)
     }
 
     /// Removes the agent's node from the catalog, which ends its sessions. [`Self::run`] must have been dropped, or
@@ -201,7 +282,7 @@ impl ClientAgent {
     pub async fn leave(&self) -> Result<(), ClientAgentError> {
         let request = LeaveRequest {
             agent: self.client.identity.clone(),
-            address: self.client.node.address.clone(),
+            address: self.client.address.clone(),
             token: node_token(&self.consul),
         };
         let left = self.client.link.call_once_on_any_server(&request, LEAVE_TIMEOUT).await;
@@ -210,6 +291,7 @@ impl ClientAgent {
 
     /// Saves the agent's state, and closes its connections and its local store.
     pub async fn close(self) {
+        self.detach();
         saved::save_or_log(&self.consul, &self.client).await;
         self.client.link.close();
         self.consensus.shutdown().await;
@@ -222,15 +304,15 @@ pub(crate) async fn save_if_client(consul: &Consul) -> Result<(), String> {
     saved::save(consul, client).await.map_err(|error| error.to_string())
 }
 
-async fn start_local_store(scratch: &Path, tasks: &Tasks) -> Result<(Consensus, Store), ClientAgentError> {
+async fn start_local_store(tasks: &Tasks) -> Result<(Consensus, Store), ClientAgentError> {
     fn failed(error: impl std::fmt::Display) -> ClientAgentError {
         ClientAgentError::Store(error.to_string())
     }
     let parts = RaftParts {
         me: NodeId(1),
         log: MemoryLog::default(),
-        machine: StateMachine::open(&scratch.join("snapshots")).map_err(failed)?,
-        incoming: scratch.join("incoming"),
+        machine: StateMachine::without_snapshots(),
+        incoming: PathBuf::new(),
         timing: RaftTiming::scaled(RAFT_MULTIPLIER),
         compaction: COMPACTION,
         mutations: Mutations::of_this_process(),

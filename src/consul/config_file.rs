@@ -4,12 +4,15 @@
 //! an unknown key in a section that controls access is an error: an agent must never start more open than its files
 //! say.
 
+mod support;
+
 use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
 use serde_json::{Map, Value};
 
+pub use self::support::{SettingRow, Support};
 use crate::hcl;
 
 /// The size limit of one file. Thousands of service definitions take less; a log or a device named by mistake is
@@ -23,56 +26,12 @@ const SINGULARS: [(&str, &str); 2] = [("service", "services"), ("check", "checks
 
 /// Prefixes of the configuration keys that control access: ACLs, TLS and listeners.
 const ACCESS_PREFIXES: [&str; 7] = ["acl", "tls", "verify_", "http_config", "unix_sockets", "addresses", "ports"];
-/// Consul's known access-control keys, except the sections of `tls`. A trailing `*` matches any suffix.
-const ACCESS_KEYS: &str = "acl.enabled acl.default_policy acl.down_policy acl.policy_ttl acl.role_ttl acl.token_ttl \
-    acl.disabled_ttl acl.enable_key_list_policy acl.enable_token_replication acl.enable_token_persistence \
-    acl.msp_disable_bootstrap acl.tokens.initial_management acl.tokens.master acl.tokens.default acl.tokens.agent \
-    acl.tokens.agent_recovery acl.tokens.agent_master acl.tokens.replication acl.tokens.dns \
-    acl.tokens.config_file_service_registration acl.tokens.managed_service_provider.* acl_agent_master_token \
-    acl_agent_token acl_datacenter acl_default_policy acl_down_policy acl_enable_key_list_policy acl_enforce_version_8 \
-    acl_master_token acl_replication_token acl_token acl_ttl tls_cipher_suites tls_min_version \
-    tls_prefer_server_cipher_suites verify_incoming verify_incoming_https verify_incoming_rpc verify_outgoing \
-    verify_server_hostname http_config.block_endpoints http_config.allow_write_http_from http_config.use_cache \
-    http_config.max_header_bytes http_config.read_timeout http_config.read_header_timeout http_config.write_timeout \
-    http_config.idle_timeout http_config.response_headers.* unix_sockets.user unix_sockets.group unix_sockets.mode \
-    addresses.dns addresses.http addresses.https addresses.grpc addresses.grpc_tls addresses.rpc ports.dns ports.http \
-    ports.https ports.grpc ports.grpc_tls ports.rpc ports.serf_lan ports.serf_wan ports.server ports.proxy_min_port \
-    ports.proxy_max_port ports.sidecar_min_port ports.sidecar_max_port ports.expose_min_port ports.expose_max_port";
 const TLS_SECTIONS: [&str; 4] = ["tls.defaults.", "tls.https.", "tls.grpc.", "tls.internal_rpc."];
 const TLS_KEYS: &str = "ca_file ca_path cert_file key_file tls_min_version tls_cipher_suites verify_incoming \
     verify_outgoing verify_server_hostname use_auto_cert";
 /// Configuration keys that restrict access. One that appears outside its proper section would have no effect, so it is
 /// reported as unknown.
 const RESTRICTING_KEYS: [&str; 3] = ["default_policy", "block_endpoints", "allow_write_http_from"];
-
-/// Consul's keys that do not control access, from release 1.0 on. `name.*` accepts anything below `name`.
-const OTHER_KEYS: &str = "advertise_addr advertise_addr_ipv4 advertise_addr_ipv6 advertise_addr_wan \
-    advertise_addr_wan_ipv4 advertise_addr_wan_ipv6 advertise_reconnect_timeout alt_domain audit.* auto_config.* \
-    auto_encrypt.allow_tls auto_encrypt.dns_san auto_encrypt.ip_san auto_encrypt.tls auto_reload_config \
-    autopilot.cleanup_dead_servers autopilot.disable_upgrade_migration autopilot.last_contact_threshold \
-    autopilot.max_trailing_logs autopilot.min_quorum autopilot.redundancy_zone_tag \
-    autopilot.server_stabilization_time autopilot.upgrade_version_tag bind_addr bootstrap bootstrap_expect ca_file \
-    ca_path cache.* cert_file check.* check_output_max_size check_update_interval checks client_addr cloud.* \
-    config_entries.* connect.* data_dir datacenter default_intention_policy default_query_time \
-    disable_anonymous_signature disable_coordinates disable_host_node_id disable_http_unprintable_char_filter \
-    disable_keyring_file disable_kv_key_validation disable_remote_exec disable_update_check discard_check_output \
-    discovery_max_stale dns_config.a_record_limit dns_config.allow_stale dns_config.cache_max_age \
-    dns_config.disable_compression dns_config.enable_additional_node_meta_txt dns_config.enable_truncate \
-    dns_config.max_stale dns_config.node_ttl dns_config.only_passing dns_config.prefer_namespace \
-    dns_config.recursor_strategy dns_config.recursor_timeout dns_config.service_ttl.* dns_config.soa.expire \
-    dns_config.soa.min_ttl dns_config.soa.refresh dns_config.soa.retry dns_config.udp_answer_limit \
-    dns_config.use_cache domain enable_acl_replication enable_agent_tls_for_checks enable_central_service_config \
-    enable_debug enable_local_script_checks enable_script_checks enable_syslog encrypt encrypt_verify_incoming \
-    encrypt_verify_outgoing experiments gossip_lan.* gossip_wan.* key_file leave_on_terminate license_path limits.* \
-    locality.* log_file log_json log_level log_rotate_bytes log_rotate_duration log_rotate_max_files max_query_time \
-    node_id node_meta.* node_name non_voting_server partition peering.* performance.* pid_file primary_datacenter \
-    primary_gateways primary_gateways_interval protocol raft_boltdb.* raft_logstore.* raft_prevote_disabled \
-    raft_protocol raft_snapshot_interval raft_snapshot_threshold raft_trailing_logs read_replica reconnect_timeout \
-    reconnect_timeout_wan recursors rejoin_after_leave reporting.* retry_interval retry_interval_wan retry_join \
-    retry_join_wan retry_max retry_max_wan rpc.* segment segments.* serf_lan serf_lan_allowed_cidrs serf_wan \
-    serf_wan_allowed_cidrs server server_name server_rejoin_age_max service.* services session_ttl_min \
-    skip_leave_on_interrupt snapshot_agent.* start_join start_join_wan syslog_facility tagged_addresses.* telemetry.* \
-    translate_wan_addrs ui ui_config.* ui_content_path ui_dir use_streaming_backend watches xds.*";
 
 /// The parsed settings of one Consul configuration file.
 pub type ConfigFileSettings = Map<String, Value>;
@@ -266,21 +225,15 @@ fn parse_literal(word: &str) -> Option<Value> {
 /// Returns the keys that Consul does not know. The fields of definitions and of sections without effect in hasup are not
 /// examined.
 pub fn find_unknown_keys(settings: &ConfigFileSettings) -> Vec<String> {
-    let is_other_key = |path: &str| {
-        OTHER_KEYS.split_whitespace().any(|key| match key.strip_suffix(".*") {
-            Some(section) => path.strip_prefix(section).is_some_and(|rest| rest.is_empty() || rest.starts_with('.')),
-            None => key == path,
-        })
-    };
     let mut keys = dotted_keys("", settings);
-    keys.retain(|path| !is_other_key(path) && !is_access_key(path));
+    keys.retain(|path| !is_known(path));
     keys
 }
 
 /// Returns the keys that seem to control access but are not Consul's, such as `acl.enable` or `acls.enabled`.
 pub fn find_unknown_access_control_keys(settings: &ConfigFileSettings) -> Vec<String> {
     let mut keys = dotted_keys("", settings);
-    keys.retain(|path| is_about_access(path) && !is_access_key(path));
+    keys.retain(|path| is_about_access(path) && !is_known_access_key(path));
     keys
 }
 
@@ -304,12 +257,17 @@ fn is_about_access(path: &str) -> bool {
     ACCESS_PREFIXES.iter().any(|prefix| path.starts_with(prefix)) || RESTRICTING_KEYS.contains(&last)
 }
 
-fn is_access_key(path: &str) -> bool {
-    let matches = |key: &str| key.strip_suffix('*').map_or(key == path, |prefix| path.starts_with(prefix));
+fn is_known(path: &str) -> bool {
     match TLS_SECTIONS.iter().find_map(|section| path.strip_prefix(section)) {
         Some(key) => TLS_KEYS.split_whitespace().any(|known| known == key),
-        None => ACCESS_KEYS.split_whitespace().any(matches),
+        None => SettingRow::find(path).is_some(),
     }
+}
+
+/// Returns whether `path` is one of Consul's keys in a section that controls access. A value in place of a block is not.
+fn is_known_access_key(path: &str) -> bool {
+    let is_block = SettingRow::find(&format!("{path}.x")).is_some() && path.matches('.').count() < 2;
+    ACCESS_PREFIXES.iter().any(|prefix| path.starts_with(prefix)) && is_known(path) && !is_block
 }
 
 #[cfg(test)]

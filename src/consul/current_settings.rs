@@ -1,4 +1,5 @@
-//! The settings of the Consul API as they follow a cluster's options `consul_datacenter` and `consul_domain`.
+//! The settings of the Consul API as they follow an agent's reloads, or a cluster's options `consul_datacenter` and
+//! `consul_domain`.
 
 use std::sync::OnceLock;
 
@@ -7,7 +8,7 @@ use hasup_ha::record::ConsulNames;
 use crate::{Consul, ConsulSettings};
 
 /// The initial settings and each later version. Old versions are kept, so that a request can borrow its settings
-/// without a lock for as long as it blocks. The list grows only when an operator changes a name.
+/// without a lock for as long as it blocks. The list grows only when an operator changes a setting.
 pub(crate) struct SettingsHistory {
     settings: ConsulSettings,
     next: OnceLock<Box<SettingsHistory>>,
@@ -32,7 +33,23 @@ impl SettingsHistory {
         settings.datacenter = names.datacenter.clone().unwrap_or(settings.datacenter);
         // The option accepts only valid domains.
         settings.dns.domain = names.domain.as_ref().and_then(|name| name.parse().ok()).unwrap_or(settings.dns.domain);
-        self.last().next.get_or_init(|| Box::new(Self::new(settings)));
+        self.push(settings);
+    }
+
+    fn push(&self, settings: ConsulSettings) {
+        let mut version = Box::new(Self::new(settings));
+        while let Err(refused) = self.last().next.set(version) {
+            version = refused;
+        }
+    }
+}
+
+/// Applies the settings in `reloaded` that Consul reloads.
+pub(crate) fn reload(consul: &Consul, reloaded: &ConsulSettings) {
+    let (current, ConsulSettings { meta, dns, tuning, telemetry, .. }) = (consul.settings(), reloaded.clone());
+    if (&meta, &dns, &tuning, &telemetry) != (&current.meta, &current.dns, &current.tuning, &current.telemetry) {
+        consul.inner.settings.push(ConsulSettings { meta, dns, tuning, telemetry, ..current.clone() });
+        consul.inner.reloads.send_replace(());
     }
 }
 

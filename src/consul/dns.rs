@@ -42,7 +42,7 @@ use crate::query::record::PreparedQuery;
 const QUORUM_READ_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Settings of the DNS interface. The defaults are Consul's.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DnsSettings {
     /// The domain under which nodes and services are served.
     pub domain: DnsDomain,
@@ -269,6 +269,7 @@ async fn resolve(consul: &Consul, message: &[u8], transport: Transport) -> Optio
 
 /// Finds the records for a query, or returns `None` if it must be forwarded to the recursors.
 async fn find_dns_records(consul: &Consul, query: &Query, has_edns: bool) -> Option<DnsAnswer> {
+    let began = tokio::time::Instant::now();
     let mut inputs = LookupInputs {
         settings: &consul.settings().dns,
         node: &consul.settings().node,
@@ -285,6 +286,7 @@ async fn find_dns_records(consul: &Consul, query: &Query, has_edns: bool) -> Opt
         // Each external name is resolved only once.
         unknown.retain(|name| !inputs.outside.contains_key(name));
         if unknown.is_empty() {
+            consul.inner.telemetry.time(crate::telemetry::Timer::DnsQuery, began.elapsed());
             return Some(answer);
         }
         inputs.outside.extend(recursors::resolve_names_via_recursors(inputs.settings, unknown).await);

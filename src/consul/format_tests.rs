@@ -42,6 +42,9 @@ fn formats_are_unchanged() {
         .json::<protocol::AliasRequest>("agent alias")
         .json::<protocol::TokenRequest>("agent token")
         .json::<crate::acl::AclRule>("agent token rule")
+        .json::<protocol::CertificateRequest>("agent certificate request")
+        .json::<crate::auto_encrypt::CaRecord>("CA of auto_encrypt")
+        .json::<crate::servers::ServerRecord>("server")
         .json::<DnsRequest>("agent DNS request")
         .json::<DnsResponse>("agent DNS response")
         .assert_unchanged();

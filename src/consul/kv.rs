@@ -292,7 +292,7 @@ pub(crate) fn invalid_session_message(id: &str) -> String {
 pub(crate) fn rejection_to_http_error(reason: &CommandRejection) -> HttpError {
     let status = match reason {
         CommandRejection::ReservedKey { .. } => StatusCode::FORBIDDEN,
-        CommandRejection::ValueLength { .. } => return too_large(None, "kv_max_value_size"),
+        CommandRejection::ValueLength { .. } => return too_large(None, VALUE_BYTES_MAX, "kv_max_value_size"),
         _ => StatusCode::BAD_REQUEST,
     };
     HttpError::new(status, reason.to_string())
@@ -300,10 +300,10 @@ pub(crate) fn rejection_to_http_error(reason: &CommandRejection) -> HttpError {
 
 /// Returns the error for a body that exceeds the value size limit, which Consul calls `setting`. Clients match on
 /// `too large`.
-pub(crate) fn too_large(bytes: Option<u64>, setting: &str) -> HttpError {
+pub(crate) fn too_large(bytes: Option<u64>, limit: usize, setting: &str) -> HttpError {
     let bytes = bytes.map(|bytes| format!("({bytes} bytes)")).unwrap_or_default();
     let text = format!(
-        "Request body{bytes} too large, max size: {VALUE_BYTES_MAX} bytes. \
+        "Request body{bytes} too large, max size: {limit} bytes. \
          See https://www.consul.io/docs/agent/options.html#{setting}."
     );
     HttpError::new(StatusCode::PAYLOAD_TOO_LARGE, text)

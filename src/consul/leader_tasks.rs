@@ -242,7 +242,11 @@ fn member_sync_steps(consul: &Consul, state: &ReplicatedState, tenure: Duration)
         instances.filter(|(node, ..)| !is_member(node) && has_left(node) && !servers::has_unreadable_record(state))
     {
         if let Some(member) = renamed {
-            steps.extend(move_registrations_steps(state, node, &CatalogName::from(member.name.as_str())));
+            steps.extend(move_registrations_steps(
+                state,
+                node,
+                &CatalogName::from(servers::catalog_name(state, member)),
+            ));
         }
         steps.push(TransactionStep::RemoveNode { name: node.clone() });
     }
@@ -258,15 +262,19 @@ pub(crate) fn member_steps(
 ) -> Vec<TransactionStep> {
     let name = CatalogName::from(servers::catalog_name(state, member));
     let mut meta = BTreeMap::from([("consul-network-segment".to_owned(), String::new())]);
+    let mut tagged = BTreeMap::new();
     match servers::server_record(state, member.id) {
-        Some(record) => meta.extend(record.meta),
+        Some(record) => {
+            meta.extend(record.meta);
+            tagged = record.tagged_addresses;
+        }
         None if consul.settings().deployment == Deployment::Standalone => meta.extend(consul.settings().meta.clone()),
         None => {}
     }
     let (address, port) = member_host_port(member);
     let node = NodeRecord {
         id: consul.node_uuid(state, &name),
-        tagged_addresses: default_tagged_addresses(&address),
+        tagged_addresses: tagged_addresses(&address, &tagged),
         address,
         meta,
         ..NodeRecord::default()
@@ -340,7 +348,7 @@ pub(crate) fn derive_node_uuid(state: &ReplicatedState, name: &str) -> String {
 }
 
 /// Builds a node's `TaggedAddresses` (`lan`, `wan` and their IPv4 or IPv6 variants) from one address.
-pub(crate) fn default_tagged_addresses(address: &str) -> BTreeMap<String, String> {
+pub(crate) fn tagged_addresses(address: &str, configured: &BTreeMap<String, String>) -> BTreeMap<String, String> {
     let family = match address.parse::<std::net::IpAddr>() {
         Ok(std::net::IpAddr::V4(_)) => Some("ipv4"),
         Ok(std::net::IpAddr::V6(_)) => Some("ipv6"),
@@ -350,7 +358,7 @@ pub(crate) fn default_tagged_addresses(address: &str) -> BTreeMap<String, String
         let of_family = family.map(|family| format!("{net}_{family}"));
         [Some(net.to_owned()), of_family].into_iter().flatten()
     });
-    tags.map(|tag| (tag, address.to_owned())).collect()
+    tags.map(|tag| (tag, address.to_owned())).chain(configured.clone()).collect()
 }
 
 /// Renews a session on the Raft leader, forwarding the request if necessary. Returns whether the session exists.

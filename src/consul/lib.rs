@@ -7,12 +7,12 @@
 //! clients ──► dns: nodes and services by name ◄───────────────────────────────────────┘
 //! on the Raft leader:  leader_tasks: expires sessions, and keeps the members in the catalog
 //! on every node:       check_runner: runs the checks that are registered on that node
-//! client agents:       client: the agent itself; agents: what the servers do for it
+//! `hasup agent`:       client: a client agent, or the agent inside a server; agents: what the servers do for them
 //! ```
 //!
 //! Consul's terms and quirks stay in this crate. Anything that must be decided at one index of the Raft log is a
-//! [`TransactionStep`] of the core. There is no separate agent state: a registration is written to the tables
-//! immediately, so it survives a restart.
+//! [`TransactionStep`] of the core. A node and the standalone agent have no separate agent state: a registration is
+//! written to the tables immediately, so it survives a restart.
 //!
 //! Deliberately absent: the service mesh and multiple datacenters. Reads of them return what a Consul that does not use
 //! them would.
@@ -29,6 +29,7 @@
 mod acl;
 mod agent;
 mod agents;
+mod auto_encrypt;
 mod autopilot;
 mod budget;
 mod catalog;
@@ -46,6 +47,7 @@ pub mod hcl;
 mod health;
 mod host_info;
 mod http_rules;
+pub mod keyring;
 mod kv;
 mod leader_tasks;
 mod leadership;
@@ -68,8 +70,11 @@ pub mod servers;
 mod session;
 pub mod snapshot;
 mod stubs;
+mod telemetry;
 #[cfg(test)]
 mod tests;
+mod throttle;
+mod tuning;
 mod txn;
 mod ui;
 mod unreadable;
@@ -92,6 +97,7 @@ use hasup_store::tables::{ReplicatedState, TransactionFailure, TransactionStep, 
 use hasup_store::{Store, TransactionResult, WriteError};
 use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
+use tokio::time::Instant;
 
 use self::acl::AclState;
 pub use self::acl::{AclDownPolicy, AclMode, AclSettings, has_node_token};
@@ -100,14 +106,15 @@ pub use self::agents::{
     AgentOrigin, ClientAgentInfo, client_agent_key, disable_client_agents, enable_client_agents, list_client_agents,
     serve_client_agent,
 };
+pub use self::auto_encrypt::{AutoCertificate, prepare_certificate_file, renew_certificate};
 use self::budget::HttpBudget;
 pub use self::budget::cpu::CpuThrottle;
 pub use self::certificates::{
-    CertificateFiles, ReloadingCertificates, TlsVersionAndCiphers, explain_certificate_error,
+    CertificateFiles, ReloadingCertificates, TlsVersionAndCiphers, explain_certificate_error, load_check_tls,
 };
 use self::check_runner::CheckRunnerState;
 use self::client::ClientState;
-pub use self::client::{ClientAgent, ClientAgentError, ClientAgentSettings, ServerDialer, ServerStream};
+pub use self::client::{AgentHealth, ClientAgent, ClientAgentError, ClientAgentSettings, ServerDialer, ServerStream};
 use self::current_settings::SettingsHistory;
 use self::definitions::DefinitionState;
 pub use self::definitions::{AgentDefinitions, ConfigReloader};
@@ -121,6 +128,10 @@ pub use self::listener::{ConsulListener, UnixSocketPermissions};
 pub use self::managed::{ManagedCatalogEntries, ManagedServicePlacement};
 use self::reply::HttpError;
 pub use self::server::serve;
+pub use self::telemetry::TelemetrySettings;
+use self::telemetry::{Telemetry, Timer};
+use self::throttle::Throttles;
+pub use self::tuning::{AgentTuning, QueryTime, RateLimit, RequestLimits};
 pub use self::unreadable::{UnreadableTableRecord, check_records};
 pub use self::web_ui::{ApiCallError, ApiCaller, WebUiHandler};
 
@@ -194,6 +205,14 @@ pub struct ConsulSettings {
     pub agent_data_dir: Option<PathBuf>,
     /// The rules of an agent's `http_config`.
     pub http_rules: HttpRules,
+    /// The node's tagged addresses that differ from its address.
+    pub tagged_addresses: BTreeMap<String, String>,
+    pub tuning: AgentTuning,
+    pub telemetry: TelemetrySettings,
+    /// Whether a server has `auto_encrypt.allow_tls`.
+    pub issues_agent_certificates: bool,
+    /// The `performance.raft_multiplier` of a server.
+    pub raft_multiplier: Option<u32>,
 }
 
 impl Default for ConsulSettings {
@@ -212,6 +231,11 @@ impl Default for ConsulSettings {
             temp_dir: std::env::temp_dir(),
             agent_data_dir: None,
             http_rules: HttpRules::default(),
+            tagged_addresses: BTreeMap::new(),
+            tuning: AgentTuning::default(),
+            telemetry: TelemetrySettings::default(),
+            issues_agent_certificates: false,
+            raft_multiplier: None,
         }
     }
 }
@@ -234,8 +258,15 @@ struct ConsulInner {
     direct_heartbeats: DirectHeartbeats,
     /// The state of a client agent. It is never set on a server.
     client: OnceLock<Arc<ClientState>>,
+    /// The agent that has the services and checks of a server of `hasup agent`.
+    own_agent: OnceLock<Consul>,
+    keyring: OnceLock<Arc<dyn keyring::GossipKeyring>>,
+    telemetry: Telemetry,
+    throttles: Throttles,
     upkeep: CheckRunnerState,
     has_left: watch::Sender<bool>,
+    /// Notified when a reload has changed the settings.
+    reloads: watch::Sender<()>,
     definitions: DefinitionState,
 
     /// Set only on a server of `hasup agent`.
@@ -285,6 +316,10 @@ impl Consul {
             (SnapshotPermits::default(), AclState::new(&settings.acl), watch::Sender::new(None));
         Self {
             inner: Arc::new(ConsulInner {
+                telemetry: Telemetry::new(settings.deployment.is_agent()),
+                throttles: Throttles::default(),
+                own_agent: OnceLock::new(),
+                keyring: OnceLock::new(),
                 settings: SettingsHistory::new(settings),
                 store,
                 silences,
@@ -294,6 +329,7 @@ impl Consul {
                 client: OnceLock::new(),
                 upkeep,
                 has_left,
+                reloads: watch::Sender::new(()),
                 definitions,
                 membership: std::sync::OnceLock::new(),
                 programs,
@@ -311,14 +347,23 @@ impl Consul {
     /// Runs the background tasks while polled: health checks, hasup's own catalog entries and, on the Raft leader,
     /// session expiry.
     pub async fn run_background_tasks(self) {
-        servers::wait_until_open(&self).await;
-        tokio::join!(
-            leader_tasks::run(&self),
-            agents::liveness::run(&self),
-            check_runner::run(&self),
-            managed::run(&self),
-            current_settings::follow_cluster_options(&self)
-        );
+        let checks = async {
+            // A server's own agent runs its checks.
+            if self.settings().deployment != Deployment::Server {
+                check_runner::run(&self).await;
+            }
+        };
+        let once_open = async {
+            servers::wait_until_open(&self).await;
+            tokio::join!(
+                leader_tasks::run(&self),
+                agents::liveness::run(&self),
+                checks,
+                managed::run(&self),
+                current_settings::follow_cluster_options(&self)
+            );
+        };
+        tokio::join!(once_open, telemetry::run(&self));
     }
 
     /// Handles an encoded request that another member sends to this node as the Raft leader, and returns the encoded
@@ -351,7 +396,21 @@ impl Consul {
     /// # Errors
     /// A message that describes the invalid definition or the failed write. The call can be repeated.
     pub async fn register_definitions(&self, definitions: &AgentDefinitions) -> Result<(), String> {
-        definitions::apply(self, definitions).await
+        let applied = definitions::apply(self.agent(), definitions).await;
+        client::colocated::publish_changes(self.agent()).await;
+        applied
+    }
+
+    /// Applies the reloadable settings among `reloaded`.
+    pub fn reload_settings(&self, reloaded: &ConsulSettings) {
+        for consul in std::iter::once(self).chain(self.inner.own_agent.get()) {
+            current_settings::reload(consul, reloaded);
+        }
+    }
+
+    /// Returns the API that has this node's services and checks.
+    fn agent(&self) -> &Self {
+        self.inner.own_agent.get().unwrap_or(self)
     }
 
     /// Sets the callback that [`Self::reload`] uses. Only the first call has an effect.
@@ -373,7 +432,7 @@ impl Consul {
         let definitions = reloader(self.clone()).await?;
         // A server registers the latest definitions once it has joined its cluster. Before that, its tables are not the
         // cluster's, and what it took over from Consul would be lost.
-        if self.inner.definitions.has_been_applied().await {
+        if self.agent().inner.definitions.has_been_applied().await {
             self.register_definitions(&definitions).await
         } else {
             Ok(())
@@ -527,7 +586,12 @@ impl Consul {
         if !releases::supports_transactions(&self.store().state()) {
             return Err(self.tables_unavailable_error());
         }
-        transaction.await.map_err(|error| match error {
+        let began = Instant::now();
+        let result = transaction.await;
+        if result.is_ok() && self.client().is_none() {
+            self.inner.telemetry.time(Timer::RaftCommit, began.elapsed());
+        }
+        result.map_err(|error| match error {
             WriteError::NoLeader => HttpError::no_leader(),
             other => HttpError::internal(other.to_string()),
         })

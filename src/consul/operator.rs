@@ -100,7 +100,12 @@ pub(crate) async fn remove_raft_peer(consul: &Consul, request: Request) -> Resul
     let (state, kind) = (consul.store().state(), if request.has("id") { "id" } else { "address" });
     let wanted = request.get(kind);
     let is_wanted = |member: &Member| member_address(member) == wanted || member_uuid(consul, &state, member) == wanted;
-    match state.members.values().find(|member| is_wanted(member)) {
+    let mut found = state.members.values().filter(|member| is_wanted(member));
+    match found.next() {
+        Some(_) if found.next().is_some() => Err(HttpError::internal(format!(
+            "nothing was changed: several servers have the {kind} {}. Name one by its address",
+            quoted(wanted)
+        ))),
         Some(member) => remove_member(consul, member.id).await,
         None if consul.inner.membership.get().is_none() => {
             refuse_membership_change("To remove a node, run `hasup nodes remove`")
@@ -109,12 +114,14 @@ pub(crate) async fn remove_raft_peer(consul: &Consul, request: Request) -> Resul
     }
 }
 
-/// Transfers Raft leadership to the named server, or else to the standby with the most Raft log. This requires an
-/// explicit ACL rule, because without a token the caller could be any local user.
+/// Transfers Raft leadership to the named server, or else to the standby with the most Raft log. On a node, this
+/// requires an explicit ACL rule, because without a token the caller could be any local user.
 pub(crate) async fn handle_transfer_raft_leadership(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     read::check_datacenter(consul.settings(), &request)?;
-    if !acl::authorizer(consul, &request).await?.allows_by_explicit_rule(AccessLevel::Write, AclResource::Operator, "")
-    {
+    let rights = acl::authorizer(consul, &request).await?;
+    if consul.settings().deployment == crate::Deployment::Server {
+        rights.require(AccessLevel::Write, AclResource::Operator, "")?;
+    } else if !rights.allows_by_explicit_rule(AccessLevel::Write, AclResource::Operator, "") {
         return refuse_membership_change(
             "hasup moves the leadership of Raft by itself; to move the active role, run `hasup switchover`",
         );

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Once;
 use std::time::Duration;
 
-use hasup_checks::{HealthProbe, MAX_OUTPUT_BYTES};
+use hasup_checks::HealthProbe;
 use hasup_store::tables::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -207,8 +207,9 @@ impl CheckRecord {
     }
 
     /// Returns the maximum number of output bytes that are stored for the check.
-    pub(crate) fn max_stored_output_bytes(&self) -> usize {
-        if self.output_bytes_max == 0 { MAX_OUTPUT_BYTES } else { self.output_bytes_max.min(MAX_OUTPUT_BYTES) }
+    pub(crate) fn max_stored_output_bytes(&self, tuning: &crate::AgentTuning) -> usize {
+        let most = tuning.check_output_bytes_max;
+        if self.output_bytes_max == 0 { most } else { self.output_bytes_max.min(most) }
     }
 
     /// Returns the TTL, if this is a TTL check.

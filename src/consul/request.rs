@@ -12,16 +12,12 @@ use hyper::{HeaderMap, Method};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode, utf8_percent_encode};
 
 use crate::Consul;
+use crate::QueryTime;
 use crate::budget::BudgetClass;
 use crate::budget::connections::TrackedConnection;
 use crate::go::json::{self, JsonFields};
 use crate::go::{duration, parse_u64, quoted};
 use crate::reply::HttpError;
-
-/// The time for which a blocking query waits for a change if the request sets no `wait`.
-const WAIT_DEFAULT: Duration = Duration::from_secs(300);
-/// The upper limit on a blocking query's `wait` parameter.
-const WAIT_MAX: Duration = Duration::from_secs(600);
 
 /// Characters that are percent-encoded in a query string.
 const QUERY_ENCODE_SET: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'.').remove(b'~');
@@ -55,6 +51,9 @@ pub(crate) struct Request {
     pub(crate) is_from_config_file: bool,
     /// The node name of the client agent that has forwarded the request, if one has.
     pub(crate) client_agent: Option<String>,
+    /// Whether that agent was accepted without a gossip key.
+    pub(crate) lacks_gossip_key: bool,
+    pub(crate) query_time: QueryTime,
     /// Whether the client accepts plain text instead of JSON.
     pub(crate) accepts_text: bool,
     /// The staleness that the client accepts with `?cached`, if its `Cache-Control` header limits that.
@@ -81,6 +80,8 @@ impl Request {
             body,
             is_from_config_file: false,
             client_agent: None,
+            lacks_gossip_key: false,
+            query_time: QueryTime::default(),
             accepts_text: false,
             cache_max_age: None,
             file: None,
@@ -196,10 +197,10 @@ impl Request {
     /// Returns the maximum wait of a blocking query.
     pub(crate) fn parse_blocking_wait(&self) -> Result<Duration, HttpError> {
         let wait = match self.get("wait") {
-            "" => WAIT_DEFAULT,
+            "" => Duration::ZERO,
             text => duration::parse(text).map_err(|_| HttpError::bad_request("Invalid wait time"))?,
         };
-        Ok(if wait.is_zero() { WAIT_DEFAULT } else { wait.min(WAIT_MAX) })
+        Ok(if wait.is_zero() { self.query_time.default } else { wait }.min(self.query_time.max))
     }
 
     /// Returns the index and maximum wait of a blocking query, or `None` if the request does not block.

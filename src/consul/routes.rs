@@ -7,12 +7,15 @@ use futures_util::future::BoxFuture;
 use hyper::header::{HeaderName, LOCATION};
 use hyper::{Method, StatusCode};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
+use tokio::time::Instant;
 
 use crate::acl::AclMode;
+use crate::client::colocated;
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
+use crate::telemetry::{self, Timer};
 use crate::{Consul, acl, agent, autopilot, catalog, event, health, kv, operator, session, snapshot, stubs, txn, ui};
-use crate::{operator_reports, query};
+use crate::{auto_encrypt, keyring, operator_reports, query};
 
 type Handler = for<'a> fn(&'a Consul, Request) -> BoxFuture<'a, Result<HttpReply, HttpError>>;
 
@@ -69,7 +72,7 @@ pub(crate) const ROUTES: &[Route] = routes! {
     "agent/host" GET Plain agent::host,
     "agent/version" GET Plain agent::version,
     "agent/members" GET Plain agent::members,
-    "agent/metrics" GET Plain agent::metrics,
+    "agent/metrics" GET Plain telemetry::handle_metrics,
     "agent/monitor" GET Plain agent::monitor,
     "agent/reload" PUT Plain agent::reload,
     "agent/join/" PUT Plain agent::join,
@@ -115,7 +118,7 @@ pub(crate) const ROUTES: &[Route] = routes! {
     "operator/autopilot/health" GET Plain operator::handle_get_autopilot_health,
     "operator/autopilot/state" GET Plain operator_reports::autopilot_state,
     "operator/usage" GET Read operator_reports::usage,
-    "operator/keyring" ALL Plain stubs::keyring,
+    "operator/keyring" ALL Plain keyring::handle,
     "event/fire/" PUT Plain event::fire,
     "event/list" GET Read event::list,
     "snapshot" GET Plain snapshot::save,
@@ -169,6 +172,8 @@ pub(crate) const ROUTES: &[Route] = routes! {
     "acl/" ALL Plain acl::reject_unsupported_acl_endpoint,
     "connect/intentions" ALL Indexed stubs::empty_list,
     "connect/intentions/match" GET Indexed stubs::match_no_intentions,
+    "connect/ca/roots" GET Plain auto_encrypt::handle_roots,
+    "agent/connect/ca/roots" GET Plain auto_encrypt::handle_roots,
     "connect/" ALL Plain stubs::reject_mesh_request,
     "config" PUT Plain stubs::reject_mesh_request,
     "config/" ALL Read stubs::config,
@@ -198,7 +203,13 @@ async fn dispatch(
         request.validate_read_parameters()?;
     }
     let is_indented = request.has("pretty");
-    let reply = match handler(consul, request).await {
+    let timer = Timer::of_request(&request.method, path).map(|timer| (timer, Instant::now()));
+    let handled = match consul.inner.own_agent.get().filter(|_| colocated::is_local_route(path)) {
+        Some(agent) => Box::pin(colocated::handle(agent, path, request, |request| handler(agent, request))).await,
+        None => handler(consul, request).await,
+    };
+    timer.inspect(|(timer, began)| consul.inner.telemetry.time(*timer, began.elapsed()));
+    let reply = match handled {
         // A server without tables knows no token yet, and clients discard one that is refused.
         Err(fault)
             if fault.status == StatusCode::FORBIDDEN

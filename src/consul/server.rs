@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hasup_base::types::percent::has_valid_escapes;
-use hasup_store::tables::command::VALUE_BYTES_MAX;
 use http_body_util::{BodyExt, Either};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::ACCEPT;
@@ -38,13 +37,13 @@ use crate::reply::{Body, HttpError, HttpReply};
 use crate::request::{Request, cache_max_age, percent_decode_path};
 use crate::routes::{RouteMatch, find_route};
 use crate::snapshot::authorize_snapshot;
-use crate::web_ui;
+use crate::telemetry::Counter;
+use crate::{throttle, web_ui};
 
 /// Timeout for an idle connection and for reading a request's head. Clients keep connections open for minutes.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Timeout for reading a request body.
 pub(crate) const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-const TLS_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum body size of requests other than those for keys and snapshots.
 const BODY_BYTES: usize = 512 << 10;
 /// Maximum number of query parameters. Each takes about a hundred bytes while the request blocks, however short it is.
@@ -85,13 +84,21 @@ pub async fn serve(port: ConsulListener, consul: Consul, stop: CancellationToken
         let (consul, stop) = (consul.clone(), stop.clone());
         let client = consul.inner.budget.connections.open(acl::budget_class_of_new_connection(&consul));
         let stream = MemoryAccountedStream { stream, connection: Arc::clone(&client) };
-        let may_write = consul.settings().http_rules.allows_writes_from(&from);
+        let limit = consul.settings().tuning.limits.connections_per_client_max;
+        let counted = limit.and_then(|_| throttle::count_connection(&consul, &from));
+        let admission = Admission {
+            may_write: consul.settings().http_rules.allows_writes_from(&from),
+            exceeds_limit: counted.as_ref().zip(limit).is_some_and(|(counted, limit)| counted.ordinal > limit),
+        };
         open.spawn(async move {
+            let _counted = counted;
             let serving = async {
                 match tls {
-                    None => serve_connection(stream, Arc::clone(&client), may_write, consul, stop).await,
+                    None => serve_connection(stream, Arc::clone(&client), admission, consul, stop).await,
                     // Box the TLS handshake, as it takes more memory than an idle connection.
-                    Some(acceptor) => Box::pin(serve_tls_connection(acceptor, stream, from, consul, stop)).await,
+                    Some(acceptor) => {
+                        Box::pin(serve_tls_connection(acceptor, stream, from, admission, consul, stop)).await
+                    }
                 }
             };
             tokio::select! {
@@ -107,18 +114,26 @@ pub async fn serve(port: ConsulListener, consul: Consul, stop: CancellationToken
     while open.join_next().await.is_some() {}
 }
 
+/// What the address of a client allows its connection.
+#[derive(Clone, Copy)]
+struct Admission {
+    may_write: bool,
+    /// Whether the client has more connections than `limits.http_max_conns_per_client`.
+    exceeds_limit: bool,
+}
+
 /// Performs the TLS handshake and then serves the connection.
 async fn serve_tls_connection(
     acceptor: TlsAcceptor,
     stream: MemoryAccountedStream<Box<dyn ClientStream>>,
     from: String,
+    admission: Admission,
     consul: Consul,
     stop: CancellationToken,
 ) {
     let client = Arc::clone(&stream.connection);
-    let may_write = consul.settings().http_rules.allows_writes_from(&from);
-    match timeout(TLS_HANDSHAKE_TIMEOUT, acceptor.accept(stream)).await {
-        Ok(Ok(stream)) => serve_connection(stream, client, may_write, consul, stop).await,
+    match timeout(consul.settings().tuning.limits.tls_handshake_timeout, acceptor.accept(stream)).await {
+        Ok(Ok(stream)) => serve_connection(stream, client, admission, consul, stop).await,
         // Log the reason, as the client only learns that its certificate is unknown.
         Ok(Err(error)) if is_certificate_error(&error) => {
             tracing::info!(%from, "a client's certificate was rejected: {}", crate::explain_certificate_error(&error));
@@ -137,7 +152,7 @@ fn is_certificate_error(error: &std::io::Error) -> bool {
 async fn serve_connection<S>(
     stream: S,
     client: Arc<TrackedConnection>,
-    may_write: bool,
+    Admission { may_write, exceeds_limit }: Admission,
     consul: Consul,
     stop: CancellationToken,
 ) where
@@ -149,6 +164,7 @@ async fn serve_connection<S>(
         let answer: std::pin::Pin<Box<dyn Future<Output = _> + Send>> = Box::pin(async move {
             let rules = &consul.settings().http_rules;
             let outcome = match rules.check(request.method(), request.uri().path(), may_write) {
+                _ if exceeds_limit => throttle::too_many_connections().into(),
                 Ok(()) => match web_ui::handler_for(&consul, request.uri().path()) {
                     Some(ui) => Box::pin(web_ui::serve(&consul, &client, ui, request)).await.into(),
                     None => handle_request(&consul, &client, request, None).await,
@@ -166,6 +182,7 @@ async fn serve_connection<S>(
     });
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT).max_buf_size(HEAD_BYTES);
+    builder.keep_alive(!exceeds_limit);
     let mut serving = std::pin::pin!(builder.serve_connection(TokioIo::new(WriteTimeoutStream::new(stream)), service));
     let ended = tokio::select! {
         ended = serving.as_mut() => Some(ended),
@@ -192,16 +209,22 @@ impl<T: Into<HttpReply>> From<T> for Outcome {
     }
 }
 
-/// Handles a request that the client agent of `node` has forwarded to this server.
+/// The client agent that has forwarded a request.
+pub(crate) struct Forwarder {
+    pub(crate) node: String,
+    pub(crate) lacks_key: bool,
+}
+
+/// Handles a request that a client agent has forwarded to this server.
 pub(crate) async fn handle_forwarded_request(
     consul: &Consul,
     stream: &Arc<TrackedConnection>,
     request: HttpRequest<Incoming>,
-    node: String,
+    agent: Forwarder,
 ) -> HttpReply {
     let headers: usize = request.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
     stream.record_received(headers + request.uri().path_and_query().map_or(0, |target| target.as_str().len()));
-    match handle_request(consul, stream, request, Some(node)).await {
+    match handle_request(consul, stream, request, Some(agent)).await {
         Outcome::Reply(reply) => reply,
         Outcome::Relayed(_) => HttpError::internal("this agent is not a server").into(),
     }
@@ -211,9 +234,13 @@ async fn handle_request(
     consul: &Consul,
     client: &Arc<TrackedConnection>,
     request: HttpRequest<Incoming>,
-    client_agent: Option<String>,
+    client_agent: Option<Forwarder>,
 ) -> Outcome {
-    let (head, body) = request.into_parts();
+    let (mut head, body) = request.into_parts();
+    let tuning = &consul.settings().tuning;
+    if let Some(bound) = tuning.discovery_max_stale.filter(|_| client_agent.is_none()) {
+        allow_stale_discovery(&mut head, bound);
+    }
     if !has_valid_escapes(head.uri.path()) {
         return HttpError::bad_request("400 Bad Request").into();
     }
@@ -239,6 +266,9 @@ async fn handle_request(
         )
         .into();
     }
+    if is_for_servers && let Err(refusal) = throttle::admit(consul, &head.method, client_agent.is_some()) {
+        return refusal.into();
+    }
     let forwarder = consul.client().filter(|_| is_for_servers);
     let query = head.uri.query().unwrap_or_default();
     if query.split('&').count() > PARAMETERS_MAX {
@@ -246,7 +276,8 @@ async fn handle_request(
     }
     let request = Request::new(head.method.clone(), path[words..].to_vec(), query, Bytes::new());
     let mut request = request.with_token_from_headers(&head.headers);
-    request.client_agent = client_agent;
+    request.lacks_gossip_key = client_agent.as_ref().is_some_and(|agent| agent.lacks_key);
+    (request.client_agent, request.query_time) = (client_agent.map(|agent| agent.node), tuning.query_time);
     let class = acl::budget_class(consul, &request).await;
     client.start_request(class);
     (request.class, request.connection) = (class, Some(Arc::clone(client)));
@@ -314,6 +345,21 @@ async fn handle_request(
     reply.into()
 }
 
+/// Lets a read of the catalog or of health be stale by up to `bound`, unless it chooses a consistency mode.
+fn allow_stale_discovery(head: &mut Parts, bound: Duration) {
+    let (path, query) = (head.uri.path(), head.uri.query().unwrap_or_default());
+    let is_mode =
+        |pair: &str| matches!(pair.split('=').next(), Some("stale" | "max_stale" | "consistent" | "leader" | "cached"));
+    let is_discovery =
+        head.method == Method::GET && (path.starts_with("/v1/catalog/") || path.starts_with("/v1/health/"));
+    if is_discovery
+        && !query.split('&').any(is_mode)
+        && let Ok(uri) = format!("{path}?max_stale={}ms&{query}", bound.as_millis()).parse()
+    {
+        head.uri = uri;
+    }
+}
+
 /// Forwards a request of a client agent's client to a server.
 async fn relay(
     consul: &Consul,
@@ -323,7 +369,10 @@ async fn relay(
     upload: Option<Incoming>,
 ) -> Outcome {
     // The future is large, and would otherwise be part of every blocking query on a server.
-    Box::pin(forward::forward(consul, agent, head, request, upload)).await.map_or_else(Outcome::from, Outcome::Relayed)
+    let relayed = Box::pin(forward::forward(consul, agent, head, request, upload)).await;
+    let has_failed = !relayed.as_ref().is_ok_and(|response| !response.status().is_server_error());
+    consul.inner.telemetry.count(Counter::ClientRpcFailed, has_failed.into());
+    relayed.map_or_else(Outcome::from, Outcome::Relayed)
 }
 
 /// Returns the part of a path that is safe to log, without a token's secret. The query string is never logged, as it
@@ -361,17 +410,21 @@ pub(crate) async fn read_body<'a>(
     path: &[u8],
     body: Incoming,
 ) -> Result<(Bytes, BodyMemoryReservation<'a>), HttpError> {
-    let limit = if matches!(path, [b'k', b'v', b'/', ..] | b"txn") { VALUE_BYTES_MAX } else { BODY_BYTES };
-    let setting = if path == b"txn" { "txn_max_req_len" } else { "kv_max_value_size" };
+    let limits = consul.settings().tuning.limits;
+    let (limit, setting) = match path {
+        b"txn" => (limits.transaction_bytes_max, "txn_max_req_len"),
+        [b'k', b'v', b'/', ..] => (limits.value_bytes_max, "kv_max_value_size"),
+        _ => (BODY_BYTES, "kv_max_value_size"),
+    };
     let announced = body.size_hint().exact();
     let is_denied = request.class == BudgetClass::Restricted && announced.is_none_or(|len| len <= limit as u64);
-    let read = consul.inner.budget.bodies.read(body, request.class.pick(SMALL_BODY_BYTES, limit)).await;
+    let read = consul.inner.budget.bodies.read(body, request.class.pick(SMALL_BODY_BYTES.min(limit), limit)).await;
     read.map_err(|error| match error {
         // Only writes need a large body, and this client may write nothing.
         BodyError::TooLarge if is_denied => acl::resolve_authorizer_in_state(consul, &consul.store().state(), request)
             .err()
             .unwrap_or_else(permission_denied),
-        BodyError::TooLarge => too_large(announced, setting),
+        BodyError::TooLarge => too_large(announced, limit, setting),
         BodyError::Incomplete => HttpError::bad_request(error.to_string()),
         BodyError::Stalled => HttpError::new(StatusCode::REQUEST_TIMEOUT, error.to_string()),
     })

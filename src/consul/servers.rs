@@ -25,7 +25,7 @@ use crate::autopilot::{self, AutopilotConfig};
 use crate::leader_tasks::member_steps;
 use crate::records::{decode_record, encode_record, try_decode_record};
 use crate::reply::HttpError;
-use crate::{AclMode, Consul, Deployment, WRITE_TIMEOUT};
+use crate::{AclMode, Consul, Deployment, WRITE_TIMEOUT, keyring};
 
 /// The kind of the [`ServerRecord`]s, whose ids are node ids.
 pub(crate) const SERVER_KIND: &str = "server";
@@ -44,9 +44,30 @@ pub struct ServerRecord {
     pub name: String,
     pub uuid: String,
     pub meta: BTreeMap<String, String>,
-    /// The server's `retry_join`, from whose addresses all members admit servers.
+    /// The server's `retry_join`, from whose addresses all members admit servers under the address rule.
     pub retry_join: Vec<String>,
     pub acl_mode: AclMode,
+    /// The fields below exist since 0.18.0.
+    #[serde(default)]
+    pub tagged_addresses: BTreeMap<String, String>,
+    #[serde(default)]
+    pub raft_multiplier: Option<u32>,
+    /// The fingerprints of the server's gossip keys.
+    #[serde(default)]
+    pub gossip_keys: Vec<String>,
+}
+
+/// The reason why a server has not written its record.
+#[derive(Debug, thiserror::Error)]
+pub enum AnnounceError {
+    #[error(
+        "this server has the same node ID as the server {0}, and stops because of that conflict. Delete the \
+         file `node-id` in its data directory or set another `node_id`, and start it again"
+    )]
+    DuplicateId(String),
+    /// The call can be repeated.
+    #[error("{0}")]
+    NotWritten(String),
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -209,17 +230,65 @@ pub async fn begin(consul: &Consul, servers: usize, data: FirstData<'_>) -> Resu
     }
 }
 
+fn own_record(consul: &Consul, state: &ReplicatedState, retry_join: &[String]) -> ServerRecord {
+    let settings = consul.settings();
+    ServerRecord {
+        name: settings.node.clone(),
+        uuid: settings.id.clone().unwrap_or_else(|| crate::leader_tasks::derive_node_uuid(state, &settings.node)),
+        meta: settings.meta.clone(),
+        retry_join: retry_join.to_vec(),
+        acl_mode: settings.acl.mode,
+        tagged_addresses: settings.tagged_addresses.clone(),
+        raft_multiplier: settings.raft_multiplier,
+        gossip_keys: keyring::own_fingerprints(consul),
+    }
+}
+
+/// Returns the members that have the node ID `uuid`.
+pub fn members_with_id<'a>(state: &'a ReplicatedState, uuid: &'a str) -> impl Iterator<Item = &'a Member> {
+    let has_id =
+        move |member: &&Member| server_record(state, member.id).is_some_and(|it| it.uuid.eq_ignore_ascii_case(uuid));
+    state.members.values().map(AsRef::as_ref).filter(has_id)
+}
+
+/// Follows the cluster's gossip keys, and announces this server again whenever its record is outdated. Runs while
+/// polled. The server must have announced itself.
+pub async fn keep_announced(consul: Consul, retry_join: Vec<String>) {
+    let mut reloads = consul.inner.reloads.subscribe();
+    loop {
+        let (state, mut pause) = (consul.store().state(), Duration::from_secs(3600));
+        if let Err(why) = keyring::follow(&consul, keyring::stored_keys(&state)).await {
+            tracing::warn!("the server keeps its former gossip keys: {why}");
+            pause = WRITE_TIMEOUT;
+        }
+        let is_current = server_record(&state, consul.store().me()) == Some(own_record(&consul, &state, &retry_join));
+        if !is_current && announce(&consul, &retry_join).await.is_err() {
+            pause = OPENING_INTERVAL * 10;
+        }
+        let seen = state.watch_index(&WatchTarget::Catalog);
+        drop(state);
+        tokio::select! {
+            _ = consul.store().wait(&WatchTarget::Catalog, seen, pause) => {}
+            _ = reloads.changed() => {}
+        }
+    }
+}
+
 /// Writes this server's record and its node in the catalog.
 ///
 /// # Errors
-/// A message that explains why they were not written, or may not have been.
-pub async fn announce(consul: &Consul, retry_join: Vec<String>) -> Result<(), String> {
-    let (state, me, settings) = (read(consul).await?, consul.store().me(), consul.settings());
-    let member = state.members.get(&me).ok_or("this server is not a member")?;
-    let uuid = settings.id.clone().unwrap_or_else(|| crate::leader_tasks::derive_node_uuid(&state, &settings.node));
-    let (name, meta, acl_mode) = (settings.node.clone(), settings.meta.clone(), settings.acl.mode);
-    let record = ServerRecord { name, uuid, meta, retry_join, acl_mode };
-    let mut steps = Vec::new();
+/// They were not written, or may not have been.
+pub async fn announce(consul: &Consul, retry_join: &[String]) -> Result<(), AnnounceError> {
+    let (state, me) = (read(consul).await.map_err(AnnounceError::NotWritten)?, consul.store().me());
+    let member = state.members.get(&me).ok_or_else(|| AnnounceError::NotWritten("it is not a member".to_owned()))?;
+    let record = own_record(consul, &state, retry_join);
+    // Earlier releases admitted servers with equal IDs, and those stay.
+    let is_new_id = members_with_id(&state, &record.uuid).all(|owner| owner.id != me);
+    if let Some(owner) = members_with_id(&state, &record.uuid).next().filter(|_| is_new_id) {
+        return Err(AnnounceError::DuplicateId(catalog_name(&state, owner)));
+    }
+    let mut steps =
+        Vec::from_iter(is_new_id.then(|| TransactionStep::ExpectAccess { index: state.catalog.access.index() }));
     for (former, delete) in former_servers(&state).filter(|(former, _)| former.name == record.name) {
         // A new machine does not inherit the services and locks of the one whose name it has taken.
         if former.uuid != record.uuid {
@@ -230,7 +299,7 @@ pub async fn announce(consul: &Consul, retry_join: Vec<String>) -> Result<(), St
     let id = me.0.to_string().into();
     steps.push(TransactionStep::PutAccess { kind: SERVER_KIND.into(), id, body: encode_record(&record) });
     steps.extend(member_steps(consul, &with_steps_applied(&state, &steps), member, false));
-    write(consul, steps).await
+    write(consul, steps).await.map_err(AnnounceError::NotWritten)
 }
 
 /// Returns once the cluster is open. Until then, the Raft leader opens it when it has all its voters.

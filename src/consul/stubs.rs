@@ -5,23 +5,11 @@ use std::collections::BTreeMap;
 
 use hyper::{Method, StatusCode};
 
+use crate::Consul;
 use crate::go::quoted;
 use crate::read;
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
-use crate::{Consul, Deployment};
-
-/// Refuses keyring requests. Without other agents, the error is the one that Consul returns without gossip encryption.
-pub(crate) async fn keyring(consul: &Consul, _: Request) -> Result<HttpReply, HttpError> {
-    if matches!(consul.settings().deployment, Deployment::Server | Deployment::Client) {
-        return Err(HttpError::internal(
-            "hasup's gossip keys are managed in files, not through the API: see `hasup manual consul-cluster`",
-        ));
-    }
-    Err(HttpError::internal(
-        "Keyring is empty (encryption not enabled): hasup has no gossip, and its nodes talk over TLS",
-    ))
-}
 
 /// Responds to a read with an empty list, and refuses writes.
 pub(crate) async fn empty_list(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {

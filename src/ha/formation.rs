@@ -77,6 +77,8 @@ pub struct FormationView {
     pub address: SocketAddr,
     /// The addresses in `retry_join`, with `None` for a name that does not resolve.
     pub listed: Vec<Option<SocketAddr>>,
+    /// Whether the server has waited long enough for the listed addresses, so that silent ones no longer count.
+    pub has_waited: bool,
     /// The responses of this round, by the address that was dialed. A server may reach itself.
     pub responses: Vec<(SocketAddr, ServerStatus)>,
 }
@@ -132,11 +134,9 @@ impl fmt::Display for FormationWaitReason {
             Self::Candidate(server) => {
                 write!(f, "the server at {server} is to found the cluster. Its log says what it waits for")
             }
-            Self::Promises { have, need } => write!(
-                f,
-                "{have} of {need} servers are ready to form a cluster. It needs `bootstrap_expect` servers, and a \
-                 majority of those in `retry_join`"
-            ),
+            Self::Promises { have, need } => {
+                write!(f, "{have} of {need} servers are ready to form a cluster. It needs `bootstrap_expect` servers")
+            }
         }
     }
 }
@@ -226,7 +226,7 @@ fn count_promises(view: &FormationView, servers: &[(SocketAddr, &EmptyServer)]) 
     for address in &view.listed {
         match servers.iter().find(|(at, _)| Some(*at) == *address) {
             Some((_, server)) => drop(listed.insert(server.state.id)),
-            None => silent += 1,
+            None => silent += usize::from(!view.has_waited),
         }
     }
     let majority = majority_of(listed.len() + silent);
@@ -258,6 +258,7 @@ mod tests {
             me,
             address: address(me.state.id.0),
             listed: listed.iter().map(|id| Some(address(*id))).collect(),
+            has_waited: false,
             responses: others.iter().map(|other| (address(other.state.id.0), ServerStatus::Empty(*other))).collect(),
         })
     }

@@ -120,7 +120,7 @@ fn run(cli: &mut Cli) -> Result<ExitCode, CliError> {
             Ok(ExitCode::SUCCESS)
         }
         Some(Daemon::Agent(agent)) => {
-            telemetry::init(&agent.options.log).context("set up logs")?;
+            telemetry::init_with_outputs(&agent.options.log, &agent.options.log_outputs).context("set up logs")?;
             let runtime = Builder::new_multi_thread().worker_threads(WORKER_THREADS).enable_all().build();
             let runtime = runtime.context("start the runtime")?;
             let ended = runtime.block_on(cli::run_daemon(Daemon::Agent(agent)));

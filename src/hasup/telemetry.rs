@@ -1,5 +1,6 @@
 //! Logging setup. Logs go to standard error, where the journal or another supervisor collects them.
 
+mod outputs;
 mod renamed_targets;
 
 use std::fmt;
@@ -10,15 +11,18 @@ use hasup_base::config::{LogConfig, LogFormat};
 use hasup_base::sys::journal::{self, JournalPriority};
 use hasup_base::sys::log_tap::{self, TappedLogEvent};
 use hasup_base::types::escape;
+use hasup_consul_config::LogOutputs;
 use tracing::field::{Field, Visit};
 use tracing::subscriber::Interest;
 use tracing::{Event, Level, Metadata, Subscriber};
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::format::{DefaultFields, FmtSpan, Format, Writer};
-use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields, MakeWriter};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::registry::LookupSpan;
 use tracing_subscriber::{EnvFilter, Layer, Registry, layer, reload};
+
+use self::outputs::{RotatingFile, Syslog};
 
 /// The handle through which [`set_level`] replaces the filter of the log.
 static FILTER: OnceLock<reload::Handle<EnvFilter, Registry>> = OnceLock::new();
@@ -49,6 +53,14 @@ pub enum TelemetryError {
 /// # Errors
 /// Fails if the filter is invalid or logging was already initialized.
 pub fn init(log: &LogConfig) -> Result<(), TelemetryError> {
+    init_with_outputs(log, &LogOutputs::default())
+}
+
+/// Like [`init`], and also logs to `outputs`. One that is unusable causes a warning, and is tried again for each line.
+///
+/// # Errors
+/// As for [`init`].
+pub fn init_with_outputs(log: &LogConfig, outputs: &LogOutputs) -> Result<(), TelemetryError> {
     let (filter, handle) = reload::Layer::new(parse_filter(&log.level)?);
     FILTER.set(handle).ok();
     let in_journal = journal::stderr_is_journal();
@@ -71,9 +83,33 @@ pub fn init(log: &LogConfig) -> Result<(), TelemetryError> {
         }
         (LogFormat::Text, false) => lines.fmt_fields(EscapedFields).boxed(),
     };
+    let (mut layers, mut warnings) = (vec![lines], Vec::new());
+    if let Some(settings) = &outputs.file {
+        let (file, path) = (RotatingFile::new(settings.clone()), settings.path.display());
+        warnings.extend(file.append(b"").err().map(|error| format!("cannot write the `log_file` {path}: {error}")));
+        layers.push(output_layer(file, log.format));
+    }
+    if let Some(facility) = outputs.syslog_facility {
+        let opened = Syslog::new(facility).map(|syslog| layers.push(output_layer(syslog, log.format)));
+        warnings
+            .extend(opened.and_then(|()| Syslog::probe()).err().map(|error| format!("cannot log to syslog: {error}")));
+    }
     let logs =
-        tracing_subscriber::registry().with(lines.with_filter(filter)).with(LogTapLayer.with_filter(LogTapFilter));
-    tracing::subscriber::set_global_default(logs).map_err(TelemetryError::AlreadyInitialized)
+        tracing_subscriber::registry().with(layers.with_filter(filter)).with(LogTapLayer.with_filter(LogTapFilter));
+    tracing::subscriber::set_global_default(logs).map_err(TelemetryError::AlreadyInitialized)?;
+    warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
+    Ok(())
+}
+
+fn output_layer<W>(writer: W, format: LogFormat) -> Box<dyn Layer<Registry> + Send + Sync>
+where
+    W: for<'a> MakeWriter<'a> + Send + Sync + 'static,
+{
+    let lines = tracing_subscriber::fmt::layer().with_writer(writer).log_internal_errors(false).with_ansi(false);
+    match format {
+        LogFormat::Json => lines.json().boxed(),
+        LogFormat::Text => lines.fmt_fields(EscapedFields).boxed(),
+    }
 }
 
 /// Changes the level of the log at run time.

@@ -1,4 +1,4 @@
-//! Agent endpoints for the node itself and its cluster, such as `self`, `members`, `metrics` and `monitor`.
+//! Agent endpoints for the node itself and its cluster, such as `self`, `members` and `monitor`.
 
 use std::convert::Infallible;
 use std::time::Duration;
@@ -8,7 +8,6 @@ use futures_util::StreamExt;
 use futures_util::future::ready;
 use hasup_base::sys::log_tap::{self, TappedLogEvent};
 use hasup_base::types::{NodeId, escape};
-use hasup_checks::MAX_OUTPUT_BYTES;
 use hasup_ha::record::Member;
 use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::agent_cluster::is_agent_cluster;
@@ -24,8 +23,8 @@ use crate::acl::{AccessLevel, AclMode, AclResource};
 use crate::agents::{liveness, membership};
 use crate::filter::{ResultFilter, schema};
 use crate::go::{duration, quoted};
-use crate::leadership::{ServerLiveness, known_leader};
-use crate::operator::{leader_address, servers_health};
+use crate::leadership::ServerLiveness;
+use crate::operator::leader_address;
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
 use crate::{Consul, ScriptCheckPolicy, host_info, servers, view};
@@ -146,7 +145,7 @@ pub(crate) async fn handle_agent_self(consul: &Consul, request: Request) -> Resu
             "NodeID": id, "Revision": "", "Server": true, "Version": CONSUL_VERSION, "SessionTTLMin": ttl_min,
         },
         "DebugConfig": {
-            "ACLsEnabled": acl::acl_mode(consul.settings(), &state) != AclMode::Off, "CheckOutputMaxSize": MAX_OUTPUT_BYTES, "ConnectEnabled": false, "Datacenter": settings.datacenter,
+            "ACLsEnabled": acl::acl_mode(consul.settings(), &state) != AclMode::Off, "CheckOutputMaxSize": settings.tuning.check_output_bytes_max, "ConnectEnabled": false, "Datacenter": settings.datacenter,
             "EnableLocalScriptChecks": settings.scripts != ScriptCheckPolicy::Off,
             "EnableRemoteScriptChecks": settings.scripts == ScriptCheckPolicy::All, "GRPCPort": -1, "GRPCTLSPort": -1,
             "DNSAddrs": dns.addresses, "DNSPort": dns.port, "DNSDomain": dns.domain,
@@ -262,45 +261,6 @@ pub(crate) async fn force_leave(consul: &Consul, request: Request) -> Result<Htt
         return remove_member(consul, member.id).await;
     }
     Err(HttpError::internal(format!("agent: No node found with name '{name}'")))
-}
-
-/// Handles `/v1/agent/metrics`: returns gauges under Consul's names, as JSON or in Prometheus format.
-pub(crate) async fn metrics(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
-    require_agent_access(consul, &request, AccessLevel::Read).await?;
-    let (state, known) = (consul.store().state(), consul.store().leadership().borrow().clone());
-    let catalog = &state.catalog;
-    let count = |number: usize| u64::try_from(number).unwrap_or(u64::MAX);
-    let servers = servers_health(consul).await;
-    let gauges = [
-        ("consul.autopilot.failure_tolerance", count(servers.failure_tolerance)),
-        ("consul.autopilot.healthy", u64::from(servers.is_healthy)),
-        ("consul.raft.applied_index", known.applied),
-        ("consul.raft.last_index", known.last_log),
-        ("consul.state.kv_entries", count(state.table.len())),
-        ("consul.state.nodes", count(catalog.nodes.len())),
-        ("consul.state.service_instances", count(catalog.services.len())),
-        ("consul.state.sessions", count(catalog.sessions.len())),
-        ("consul.server.isLeader", u64::from(known_leader(consul) == Some(consul.store().me()))),
-        ("consul.runtime.alloc_bytes", host_info::read_own_proc_status_field("VmRSS")),
-        ("consul.runtime.num_goroutines", host_info::read_own_proc_status_field("Threads")),
-        ("consul.runtime.sys_bytes", host_info::read_own_proc_status_field("VmSize")),
-    ];
-    // The other gauges of a client agent would describe its local store, not the cluster.
-    let gauges: Vec<_> = gauges
-        .into_iter()
-        .filter(|(name, _)| consul.client().is_none() || name.starts_with("consul.runtime."))
-        .collect();
-    if request.get("format") == "prometheus" {
-        let lines = gauges.iter().map(|(name, value)| {
-            let name = name.replace('.', "_");
-            format!("# TYPE {name} gauge\n{name} {value}\n")
-        });
-        return Ok(HttpReply::text(lines.collect::<String>()));
-    }
-    let shown: Vec<Value> =
-        gauges.iter().map(|(name, value)| json!({ "Name": name, "Value": value, "Labels": Map::new() })).collect();
-    let at = host_info::metrics_timestamp();
-    Ok(HttpReply::json(&json!({ "Timestamp": at, "Gauges": shown, "Points": [], "Counters": [], "Samples": [] })))
 }
 
 /// Handles `/v1/agent/monitor`: streams this node's log lines to the client.

@@ -22,8 +22,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use super::protocol::{
-    AgentCall, AliasRequest, CatalogUpdate, EntriesRequest, Heartbeat, LeaveRequest, MembersRequest, NODE_HEADER,
-    Standing, TokenRequest, TokenRules, UPDATE_BYTES_MAX,
+    AgentCall, AliasRequest, CatalogUpdate, CertificateRequest, EntriesRequest, Heartbeat, LeaveRequest,
+    MembersRequest, NODE_HEADER, Standing, TokenRequest, TokenRules, UPDATE_BYTES_MAX,
 };
 use super::{entries, membership};
 use crate::acl::{self, AclResource};
@@ -32,7 +32,7 @@ use crate::budget::connections::{HEAD_BYTES, TrackedConnection};
 use crate::dns::remote::{self, DnsRequest};
 use crate::reply::{Body, HttpError, HttpReply};
 use crate::request::percent_decode_path;
-use crate::{Consul, agent, server};
+use crate::{Consul, agent, auto_encrypt, server};
 
 /// The number of bytes of a request body that an agent may send before the server reads them.
 const STREAM_WINDOW_BYTES: u32 = 64 << 10;
@@ -119,6 +119,8 @@ pub struct AgentOrigin {
     /// Whether the agent lacks a required certificate. Consul's `auto_encrypt` issues one for a token that may write the
     /// agent's node, so such a token takes its place.
     pub lacks_certificate: bool,
+    /// Whether the agent has no gossip key. It is then not given any.
+    pub lacks_key: bool,
 }
 
 /// Serves a client agent until it disconnects or `stop` is cancelled. The caller must have authenticated
@@ -170,6 +172,7 @@ struct AgentPeer {
     class: Mutex<BudgetClass>,
     /// Whether the agent has neither a required certificate nor a token in its place.
     is_unverified: AtomicBool,
+    lacks_key: bool,
 }
 
 impl AgentPeer {
@@ -179,6 +182,7 @@ impl AgentPeer {
             connection: consul.inner.budget.connections.open(class),
             class: Mutex::new(class),
             is_unverified: origin.lacks_certificate.into(),
+            lacks_key: origin.lacks_key,
         }
     }
 }
@@ -196,7 +200,13 @@ async fn handle(consul: &Consul, peer: &AgentPeer, request: HttpRequest<Incoming
     }
     if let Some(node) = request.headers().get(NODE_HEADER) {
         let node = String::from_utf8_lossy(&percent_decode_path(node.to_str().unwrap_or_default())).into_owned();
-        return Ok(server::handle_forwarded_request(consul, &stream, request, node).await);
+        return Ok(server::handle_forwarded_request(
+            consul,
+            &stream,
+            request,
+            server::Forwarder { node, lacks_key: peer.lacks_key },
+        )
+        .await);
     }
     stream.start_request(class);
     let (head, body) = request.into_parts();
@@ -239,7 +249,8 @@ async fn handle_call(consul: &Consul, peer: &AgentPeer, path: &str, body: &[u8])
                     });
                     peer.is_unverified.store(may_write.is_err(), Relaxed);
                 }
-                let response = membership::handle_heartbeat(consul, &heartbeat).await;
+                let mut response = membership::handle_heartbeat(consul, &heartbeat).await;
+                response.keyring.take_if(|_| peer.lacks_key);
                 match response.standing {
                     Standing::Member => *peer.class.lock() = BudgetClass::Trusted,
                     Standing::Refused(_) => *peer.class.lock() = acl::budget_class_of_new_connection(consul),
@@ -252,7 +263,10 @@ async fn handle_call(consul: &Consul, peer: &AgentPeer, path: &str, body: &[u8])
         LeaveRequest::PATH => respond(body, |leave| membership::handle_leave(consul, leave)).await,
         EntriesRequest::PATH => respond(body, |request| entries::handle_entries(consul, request)).await,
         CatalogUpdate::PATH => respond(body, |update| entries::handle_update(consul, update)).await,
-        AliasRequest::PATH => respond(body, |alias| entries::handle_alias(consul, alias)).await,
+        AliasRequest::PATH => {
+            respond(body, |alias| entries::wait_for_alias(consul, alias, entries::Sender::ClientAgent)).await
+        }
+        CertificateRequest::PATH => respond(body, |request| auto_encrypt::handle_certificate(consul, request)).await,
         DnsRequest::PATH => respond(body, |request| remote::handle_dns_request(consul, request)).await,
         MembersRequest::PATH => {
             respond(body, |_: MembersRequest| async { Ok(agent::all_members(consul, false)) }).await

@@ -23,6 +23,14 @@ use crate::{Consul, check_runner, limits};
 /// Maximum time for which the query of an alias check blocks.
 const ALIAS_WAIT: Duration = Duration::from_secs(300);
 
+/// The kind of agent whose request is handled.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Sender {
+    ClientAgent,
+    /// The agent inside this server, which needs no token.
+    OwnAgent,
+}
+
 /// Reads the tables consistently, and fails unless the node is bound to `agent`.
 async fn state_for(consul: &Consul, agent: &AgentIdentity) -> Result<std::sync::Arc<ReplicatedState>, HttpError> {
     let state = consul.read().await?;
@@ -44,6 +52,7 @@ struct UpdatePlan<'a> {
     consul: &'a Consul,
     state: &'a ReplicatedState,
     node: CatalogName,
+    sender: Sender,
     /// The names of the node's services by ID, after the changes that were accepted so far.
     services: BTreeMap<CatalogName, CatalogName>,
     /// Whether the catalog has no room for the update.
@@ -54,6 +63,9 @@ impl UpdatePlan<'_> {
     /// Returns the step for `change`, if it is valid and one of `tokens` permits it.
     fn accept(&mut self, change: &EntryChange, tokens: &[SentSecret]) -> Result<TransactionStep, HttpError> {
         let permits = |token| {
+            if self.sender == Sender::OwnAgent {
+                return Ok(());
+            }
             let rights = acl::resolve_authorizer_in_state(self.consul, self.state, &request_with(token))?;
             self.authorize(&rights, change)
         };
@@ -104,7 +116,9 @@ impl UpdatePlan<'_> {
                 refuse("only the servers change this check")
             }
             EntryChange::PutService(ServiceEntry { id, name, record }) => {
-                if **id == *CONSUL_SERVICE || name.eq_ignore_ascii_case(CONSUL_SERVICE) {
+                if **id == *CONSUL_SERVICE
+                    || name.eq_ignore_ascii_case(CONSUL_SERVICE) && self.sender != Sender::OwnAgent
+                {
                     return refuse("only servers have the service consul");
                 }
                 let decoded = serde_json::from_str::<ServiceRecord>(record);
@@ -149,14 +163,22 @@ impl UpdatePlan<'_> {
     }
 }
 
-/// Applies the permitted changes of `update` atomically. Returns the reason for each change that was refused.
 pub(super) async fn handle_update(consul: &Consul, update: CatalogUpdate) -> Result<Vec<Option<String>>, HttpError> {
-    let state = state_for(consul, &update.agent).await?;
+    apply_update(consul, &*state_for(consul, &update.agent).await?, &update, Sender::ClientAgent).await
+}
+
+/// Applies the permitted changes of `update` atomically. Returns the reason for each change that was refused.
+pub(crate) async fn apply_update(
+    consul: &Consul,
+    state: &ReplicatedState,
+    update: &CatalogUpdate,
+    sender: Sender,
+) -> Result<Vec<Option<String>>, HttpError> {
     let node = CatalogName::from(update.agent.name.as_str());
     let plan = |is_full| {
         let services = state.catalog.services_of(&node).map(|(id, service)| (id.clone(), service.name.clone()));
-        let mut plan = UpdatePlan { consul, state: &state, node: node.clone(), services: services.collect(), is_full };
-        let mut steps = vec![expect_same_node_check(&state, &node)];
+        let mut plan = UpdatePlan { consul, state, node: node.clone(), sender, services: services.collect(), is_full };
+        let mut steps = vec![expect_same_node_check(state, &node)];
         let refusals = update.changes.iter().map(|(change, tokens)| plan.accept(change, tokens));
         let refusals: Vec<_> =
             refusals.map(|step| step.map(|step| steps.push(step)).err().map(|why| why.text)).collect();
@@ -165,14 +187,27 @@ pub(super) async fn handle_update(consul: &Consul, update: CatalogUpdate) -> Res
     let (steps, refusals) = plan(false);
     let room = limits::reserve_table_space(consul, &steps);
     let (steps, refusals) = if room.is_ok() { (steps, refusals) } else { plan(true) };
-    if steps.len() > 1 && consul.apply_internal_steps(steps).await?.is_err() {
-        return Err(HttpError::internal("nothing was changed: the node was changed concurrently"));
+    if steps.len() > 1 {
+        let changed = |_| HttpError::internal("nothing was changed: the node was changed concurrently");
+        let index = consul.apply_internal_steps(steps).await?.map_err(changed)?;
+        if sender == Sender::OwnAgent {
+            // The agent's client may read this server's replica next.
+            let _is_applied = consul.store().states().wait_for(|applied| applied.index >= index).await.is_ok();
+        }
     }
     Ok(refusals)
 }
 
-fn evaluate_alias(consul: &Consul, state: &ReplicatedState, alias: &AliasRequest) -> Result<AliasResponse, HttpError> {
-    let rights = acl::resolve_authorizer_in_state(consul, state, &request_with(alias.token.as_ref()))?;
+fn evaluate_alias(
+    consul: &Consul,
+    state: &ReplicatedState,
+    alias: &AliasRequest,
+    sender: Sender,
+) -> Result<AliasResponse, HttpError> {
+    let rights = match sender {
+        Sender::ClientAgent => acl::resolve_authorizer_in_state(consul, state, &request_with(alias.token.as_ref()))?,
+        Sender::OwnAgent => std::sync::Arc::default(),
+    };
     let target = state.catalog.services.get(&(alias.node.as_str().into(), alias.service.as_str().into()));
     if !rights.may_read_instance(&alias.node, target.map_or("", |service| &service.name)) {
         let output = "Permission denied: the token of this check may not read its target".to_owned();
@@ -183,14 +218,19 @@ fn evaluate_alias(consul: &Consul, state: &ReplicatedState, alias: &AliasRequest
 }
 
 /// Returns the result of an alias check as soon as it differs from the one that the agent has.
-pub(super) async fn handle_alias(consul: &Consul, alias: AliasRequest) -> Result<AliasResponse, HttpError> {
+pub(crate) async fn wait_for_alias(
+    consul: &Consul,
+    alias: AliasRequest,
+    sender: Sender,
+) -> Result<AliasResponse, HttpError> {
     if alias.node.is_empty() {
         return Err(HttpError::bad_request("Missing node"));
     }
     let until = Instant::now() + ALIAS_WAIT;
     let mut state = consul.read().await?;
     loop {
-        let (result, left) = (evaluate_alias(consul, &state, &alias)?, until.saturating_duration_since(Instant::now()));
+        let (result, left) =
+            (evaluate_alias(consul, &state, &alias, sender)?, until.saturating_duration_since(Instant::now()));
         if alias.known.as_ref() != Some(&result) || left.is_zero() {
             return Ok(result);
         }

@@ -23,8 +23,8 @@ use crate::{Consul, Deployment};
 
 /// Time that the agent of an imported node has to send its first heartbeat.
 const IMPORT_GRACE_PERIOD: Duration = Duration::from_secs(60);
-/// Time after which an agent that has failed or left is removed, as with Consul's `reconnect_timeout`.
-const REAP_TIMEOUT: Duration = Duration::from_secs(72 * 3600);
+/// Timeout of one wait for the first client agent.
+const IDLE_WAIT: Duration = Duration::from_secs(3600);
 /// Interval at which the leader looks for expired deadlines.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A longer pause between two checks means that the leader was stalled, and has not read its heartbeats either.
@@ -49,7 +49,7 @@ impl AgentDeadlines {
         &self,
         state: &ReplicatedState,
         expects_imports: bool,
-        failure_timeout: Duration,
+        (failure_timeout, reconnect_timeout): (Duration, Duration),
         now: Instant,
         now_ms: u64,
     ) -> Vec<TransactionStep> {
@@ -86,7 +86,7 @@ impl AgentDeadlines {
         let silent = state.catalog.access.all(AGENT).filter(|(name, _)| !membership::is_alive(state, name));
         for (name, record) in silent.filter(|(name, _)| !membership::is_server(state, name)) {
             let record: AgentRecord = decode_record(&record.body);
-            let is_old = Duration::from_millis(now_ms.saturating_sub(record.gone_at_ms)) >= REAP_TIMEOUT;
+            let is_old = Duration::from_millis(now_ms.saturating_sub(record.gone_at_ms)) >= reconnect_timeout;
             let forget = || TransactionStep::RemoveAccess { kind: AGENT.into(), id: name.clone() };
             let change = match record.status {
                 // A client or a restore has removed the node. If its agent still runs, it registers the node again.
@@ -197,7 +197,7 @@ async fn run_as_leader(consul: &Consul) {
         let expects_imports = consul.settings().deployment == Deployment::Server || client_agent_key(consul).is_some();
         let is_in_use = expects_imports || store.state().catalog.access.all(AGENT).next().is_some();
         if !is_in_use {
-            store.wait(&WatchTarget::Catalog, seen, REAP_TIMEOUT).await;
+            store.wait(&WatchTarget::Catalog, seen, IDLE_WAIT).await;
             continue;
         }
         let has_quorum = leads_quorum(consul).await;
@@ -206,7 +206,17 @@ async fn run_as_leader(consul: &Consul) {
             deadlines.restart();
         } else if releases::all_members_run_at_least(&state, CLIENT_AGENTS_RELEASE) {
             let timeout = node_failure_timeout(store.timing());
-            write(consul, deadlines.due_steps(&state, expects_imports, timeout, now, membership::now_ms())).await;
+            write(
+                consul,
+                deadlines.due_steps(
+                    &state,
+                    expects_imports,
+                    (timeout, consul.settings().tuning.reconnect_timeout),
+                    now,
+                    membership::now_ms(),
+                ),
+            )
+            .await;
         }
         drop(state);
         sleep(CHECK_INTERVAL).await;

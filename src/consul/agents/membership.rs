@@ -17,6 +17,7 @@ use super::protocol::{
 };
 use crate::acl::{self, AclMode, AclResource};
 use crate::agent::{CONSUL_VERSION, lan_port, member_host_port};
+use crate::keyring::{self, KEYS_MAX};
 use crate::records::{CheckRecord, NodeRecord, decode_record, encode_record, try_decode_record};
 use crate::reply::HttpError;
 use crate::request::Request;
@@ -48,6 +49,9 @@ pub(crate) struct AgentRecord {
     pub(crate) status: AgentStatus,
     /// The Unix time in milliseconds at which the agent failed or left.
     pub(crate) gone_at_ms: u64,
+    /// The fingerprints of the agent's gossip keys. Since 0.18.0.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub(crate) gossip_keys: Vec<String>,
 }
 
 /// The state of a client agent. The discriminants are those of Serf, which `/v1/agent/members` reports.
@@ -122,13 +126,13 @@ pub(super) fn node_check_step(name: &str, health: Health) -> TransactionStep {
 }
 
 /// Returns the record of `agent`, if its node is bound to it and has not left.
-pub(super) fn own_record(state: &ReplicatedState, agent: &AgentIdentity) -> Option<AgentRecord> {
+pub(crate) fn own_record(state: &ReplicatedState, agent: &AgentIdentity) -> Option<AgentRecord> {
     let record = AgentRecord::find(state, &agent.name)?;
     (record.belongs_to(agent) && record.status != AgentStatus::Left && !is_server(state, &agent.name)).then_some(record)
 }
 
 /// Returns a request that stands for a client agent's use of `token`, to resolve its permissions.
-pub(super) fn request_with(token: Option<&SentSecret>) -> Request {
+pub(crate) fn request_with(token: Option<&SentSecret>) -> Request {
     let mut request = Request::new(hyper::Method::GET, Vec::new(), "", bytes::Bytes::new());
     (request.token, request.client_agent) = (token.map(|token| token.0.clone()), Some(String::new()));
     request
@@ -180,6 +184,7 @@ fn join_steps(
         version: heartbeat.version.clone(),
         status: AgentStatus::Alive,
         gone_at_ms: 0,
+        gossip_keys: heartbeat.gossip_keys.iter().filter(|it| it.len() <= 16).take(KEYS_MAX).cloned().collect(),
     };
     if steps.is_empty() && own.as_ref() == Some(&record) && is_alive(state, name) {
         return Ok(steps);
@@ -296,6 +301,7 @@ pub(super) async fn handle_heartbeat(consul: &Consul, heartbeat: &Heartbeat) -> 
         servers: servers.collect(),
         acl_mode: acl::acl_mode(consul.settings(), &state),
         digest: if standing == Standing::Member { entries_digest(&state, &heartbeat.agent.name) } else { 0 },
+        keyring: keyring::stored_keys(&state).filter(|_| standing == Standing::Member),
         standing,
         hold_timeout: Some(crate::leadership::agent_hold_timeout(consul.store().timing())),
     }

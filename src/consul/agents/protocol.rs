@@ -44,6 +44,7 @@ calls! {
     "/agent/update" CatalogUpdate => Vec<Option<String>>,
     "/agent/alias" AliasRequest => AliasResponse,
     "/agent/token" TokenRequest => TokenRules,
+    "/agent/certificate" CertificateRequest => SentSecret,
     "/agent/dns" crate::dns::remote::DnsRequest => Option<crate::dns::remote::DnsResponse>,
 }
 
@@ -69,6 +70,9 @@ pub(crate) struct Heartbeat {
     /// The agent's release of hasup.
     pub(crate) version: String,
     pub(crate) token: Option<SentSecret>,
+    /// The fingerprints of the agent's gossip keys. Since 0.18.0.
+    #[serde(default)]
+    pub(crate) gossip_keys: Vec<String>,
 }
 
 /// A server's response to a [`Heartbeat`].
@@ -82,6 +86,9 @@ pub(crate) struct HeartbeatResponse {
     /// The time after this heartbeat for which the agent holds requests, which depends on Raft's timers. Since 0.16.0.
     #[serde(default)]
     pub(crate) hold_timeout: Option<Duration>,
+    /// The cluster's gossip keys, if they were changed through the API. Since 0.18.0.
+    #[serde(default)]
+    pub(crate) keyring: Option<Vec<SentSecret>>,
 }
 
 /// The result of a heartbeat.
@@ -113,6 +120,14 @@ pub(crate) struct LeaveRequest {
     /// The address of the agent's node, which tells it from a copy with the same identity.
     pub(crate) address: String,
     pub(crate) token: Option<SentSecret>,
+}
+
+/// A request for a certificate and its key in PEM, for the agent's HTTPS port. Since 0.18.0.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CertificateRequest {
+    pub(crate) agent: AgentIdentity,
+    pub(crate) token: Option<SentSecret>,
+    pub(crate) hosts: Vec<String>,
 }
 
 /// A request for all servers and client agents. In Consul too, every holder of the gossip key knows them.

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 
 use super::link::CallError;
 use super::{ClientState, apply_locally, jitter, set_status_step};
+use crate::agents::entries::{self, Sender};
 use crate::agents::protocol::{AliasRequest, AliasResponse};
 use crate::records::{CheckMethod, CheckRecord, decode_record};
 use crate::{Consul, check_runner};
@@ -33,12 +34,18 @@ fn remote_aliases(consul: &Consul, client: &ClientState) -> BTreeMap<CatalogName
     aliases.collect()
 }
 
+async fn ask(client: &ClientState, query: &AliasRequest) -> Result<AliasResponse, CallError> {
+    let Some(own) = &client.own_server else { return client.link.call(query, QUERY_TIMEOUT).await };
+    let server = own.api().map_err(CallError::Refused)?;
+    entries::wait_for_alias(&server, query.clone(), Sender::OwnAgent).await.map_err(CallError::Refused)
+}
+
 /// Writes each result of the query `alias` to the check `id`.
 async fn follow(consul: &Consul, client: &ClientState, id: &CatalogName, alias: &(AliasRequest, u64)) {
     let mut query = alias.0.clone();
     loop {
         query.token = client.owners.lock().token_of_check(consul, id);
-        let (result, has_failed) = match client.link.call(&query, QUERY_TIMEOUT).await {
+        let (result, has_failed) = match ask(client, &query).await {
             Ok(result) => (Some(result), false),
             Err(CallError::Refused(error)) if error.status == StatusCode::FORBIDDEN => {
                 (Some(AliasResponse { health: Health::Critical, output: error.text }), true)

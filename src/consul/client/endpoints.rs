@@ -57,8 +57,8 @@ pub(crate) async fn handle<'a>(
 
 fn own_member_json(consul: &Consul, client: &ClientState) -> Value {
     let record = AgentRecord {
-        id: client.node.id.clone(),
-        address: client.node.address.clone(),
+        id: client.id.clone(),
+        address: client.address.clone(),
         port: client.lan_port,
         version: env!("CARGO_PKG_VERSION").to_owned(),
         ..AgentRecord::default()

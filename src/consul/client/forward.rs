@@ -17,7 +17,7 @@ use crate::{Consul, acl};
 
 /// Returns whether the servers handle requests for `path`, which is given without the leading `/v1/`.
 pub(crate) fn is_for_servers(path: &[u8]) -> bool {
-    !path.starts_with(b"agent/") || path.starts_with(b"agent/force-leave/")
+    !path.starts_with(b"agent/") || path.starts_with(b"agent/force-leave/") || path == b"agent/connect/ca/roots"
 }
 
 /// Builds the request to a server. It carries the caller's token, or else this agent's default token.

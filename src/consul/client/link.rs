@@ -134,7 +134,7 @@ pub(super) struct LinkStatus {
 
 /// The connection of a client agent, and the servers that it can switch to.
 pub(crate) struct Link {
-    dialer: ServerDialer,
+    dialer: Option<ServerDialer>,
     retry_join: Vec<String>,
     pub(super) status: watch::Sender<LinkStatus>,
     /// Requests the next heartbeat at once.
@@ -145,7 +145,7 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    pub(super) fn new(dialer: ServerDialer, retry_join: Vec<String>, servers: Vec<KnownServer>) -> Self {
+    pub(super) fn new(dialer: Option<ServerDialer>, retry_join: Vec<String>, servers: Vec<KnownServer>) -> Self {
         let responded_at = Instant::now();
         let hold_until = responded_at + agent_hold_timeout(RaftTiming::default());
         let status =
@@ -164,6 +164,17 @@ impl Link {
     pub(super) fn close(&self) {
         self.background.lock().abort_all();
         self.status.send_modify(|status| status.connection = None);
+    }
+
+    /// Returns whether a leader has confirmed a recent heartbeat.
+    pub(super) fn is_member(&self) -> bool {
+        let status = self.status.borrow();
+        status.is_member && Instant::now() < status.hold_until
+    }
+
+    /// Describes the last problem with each server.
+    pub(super) fn problems(&self) -> Vec<String> {
+        self.problems.lock().iter().map(|(server, problem)| format!("{server}: {problem}")).collect()
     }
 
     pub(super) fn current(&self) -> Option<ServerConnection> {
@@ -273,7 +284,9 @@ impl Link {
     }
 
     async fn connect(&self, address: SocketAddr) -> Result<ServerConnection, CallError> {
-        let stream = (self.dialer)(address).await.map_err(|error| CallError::NoResponse(error.to_string()))?;
+        let stream = self.dialer.as_ref().ok_or(CallError::NoServer)?(address)
+            .await
+            .map_err(|error| CallError::NoResponse(error.to_string()))?;
         let mut builder = Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
@@ -352,7 +365,12 @@ async fn heartbeat(
     connection: &ServerConnection,
     limit: Duration,
 ) -> Result<bool, CallError> {
-    let response = connection.call(&client.heartbeat(consul), limit).await?;
+    let mut response = connection.call(&client.heartbeat(consul), limit).await?;
+    match crate::keyring::follow(consul, response.keyring.take()).await {
+        Ok(false) => {}
+        Ok(true) => client.link.heartbeat_wanted.notify_one(),
+        Err(why) => tracing::warn!("the agent keeps its former gossip keys: {why}"),
+    }
     let has_leader = response.standing != Standing::NoLeader;
     if has_leader {
         tokens::store_acl_mode_of_servers(consul, response.acl_mode).await;

@@ -105,8 +105,8 @@ impl Owners {
 /// registration lock and apply the steps next.
 pub(crate) fn record_registration(consul: &Consul, request: &Request, steps: &[TransactionStep]) {
     let Some(client) = consul.client() else { return };
-    let owner =
-        Owner { token: request.token.clone().map(SentSecret), is_from_config_file: request.is_from_config_file };
+    let token = request.token.clone().filter(|_| client.own_server.is_none());
+    let owner = Owner { token: token.map(SentSecret), is_from_config_file: request.is_from_config_file };
     let mut owners = client.owners.lock();
     for step in steps {
         if let TransactionStep::PutService { id, .. } = step {

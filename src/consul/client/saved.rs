@@ -5,19 +5,23 @@
 //! | `identity.json` | the credential, and a node ID in case none is configured | once |
 //! | `state.json` | services, checks with their status, tokens, and the servers | durably, before a change is confirmed |
 //! | `ttl.json` | when each TTL check expires | without `fsync`, after each report |
+//! | `state.spare` | room for the next `state.json`, in case the disk is full | when the state has grown |
 
 use std::collections::BTreeMap;
+use std::fs::File;
 use std::io;
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_base::config::Secret;
-use hasup_base::sys::fs::{ensure_dir, write_durably, write_volatile};
+use hasup_base::sys::fs::{ensure_dir, fsync_dir, write_durably, write_volatile};
 use hasup_base::sys::optional;
 use hasup_checks::HealthProbe;
 use hasup_store::tables::catalog::{CatalogName, Health};
 use hasup_store::tables::{TransactionStep, WatchTarget};
+use rustix::fs::{CWD, RenameFlags, renameat_with};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Mutex;
@@ -37,7 +41,10 @@ use crate::records::{CheckMethod, CheckRecord, encode_record};
 const IDENTITY_FILE: &str = "identity.json";
 const STATE_FILE: &str = "state.json";
 const TTL_FILE: &str = "ttl.json";
-/// The directory for the snapshots of the local store, which starts empty.
+const SPARE_FILE: &str = "state.spare";
+/// The size by which the spare file exceeds the state.
+const SPARE_MARGIN_BYTES: usize = 64 << 10;
+/// A directory that releases before 0.18.0 have used.
 const SCRATCH_DIR: &str = "scratch";
 /// Delay before a failed save is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(10);
@@ -115,7 +122,7 @@ impl StateFiles {
     pub(super) fn open(dir: &Path) -> Result<(Self, SavedIdentity, SavedState), ClientAgentError> {
         ensure_dir(dir, 0o700).map_err(file_error(dir))?;
         let files = Self { dir: dir.to_owned(), written: Arc::default() };
-        let (scratch, path) = (files.scratch_dir(), dir.join(IDENTITY_FILE));
+        let (scratch, path) = (dir.join(SCRATCH_DIR), dir.join(IDENTITY_FILE));
         optional::found(std::fs::remove_dir_all(&scratch)).map_err(file_error(&scratch))?;
         let identity = match load(&path)? {
             Some(identity) => identity,
@@ -128,9 +135,27 @@ impl StateFiles {
         };
         Ok((files, identity, load(&dir.join(STATE_FILE))?.unwrap_or_default()))
     }
+}
 
-    pub(super) fn scratch_dir(&self) -> PathBuf {
-        self.dir.join(SCRATCH_DIR)
+/// Replaces the state file durably. On a full disk, it overwrites the spare file and exchanges the two.
+fn write_state(dir: &Path, state: &[u8]) -> io::Result<()> {
+    let (path, spare) = (dir.join(STATE_FILE), dir.join(SPARE_FILE));
+    let room = optional::metadata(&spare)?.map_or(0, |found| found.len() as usize);
+    match write_durably(&path, state, 0o600) {
+        Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) && room > 0 => {
+            let mut padded = state.to_vec();
+            padded.resize(room.max(state.len()), b' ');
+            let file = File::options().write(true).open(&spare)?;
+            file.write_all_at(&padded, 0).and_then(|()| file.sync_data())?;
+            renameat_with(CWD, &spare, CWD, &path, RenameFlags::EXCHANGE)?;
+            fsync_dir(dir)
+        }
+        Ok(()) if room < state.len() + SPARE_MARGIN_BYTES / 2 => {
+            // The state is saved, and the next save tries this again.
+            let _has_room = write_durably(&spare, &vec![b' '; state.len() + SPARE_MARGIN_BYTES], 0o600).is_ok();
+            Ok(())
+        }
+        written => written,
     }
 }
 
@@ -143,7 +168,7 @@ pub(super) async fn restore(consul: &Consul, client: &ClientState, saved: SavedS
         loaded => loaded?.unwrap_or_default(),
     };
     let mut steps = vec![
-        TransactionStep::PutNode { name: node.clone(), body: encode_record(&client.node) },
+        TransactionStep::PutNode { name: node.clone(), body: encode_record(&client.node(consul)) },
         acl_mode_step(saved.acl_mode),
     ];
     {
@@ -204,17 +229,16 @@ pub(super) async fn save(consul: &Consul, client: &ClientState) -> Result<(), Cl
     if (written.state, written.ttl) == (state_hash, ttl_hash) {
         return Ok(());
     }
-    let (state_file, ttl_file) = (client.files.dir.join(STATE_FILE), client.files.dir.join(TTL_FILE));
+    let dir = client.files.dir.clone();
     // The blocking task holds the lock, so that a closed connection cannot let an older state overtake a newer one.
     let write = move || {
         if written.ttl != ttl_hash {
-            written.ttl = None;
-            write_volatile(&ttl_file, &deadlines).map_err(file_error(&ttl_file))?;
-            written.ttl = ttl_hash;
+            // With outdated deadlines, a check is critical after a restart until its next report.
+            written.ttl = write_volatile(&dir.join(TTL_FILE), &deadlines).ok().and(ttl_hash);
         }
         if written.state != state_hash {
             written.state = None;
-            write_durably(&state_file, &saved, 0o600).map_err(file_error(&state_file))?;
+            write_state(&dir, &saved).map_err(file_error(&dir.join(STATE_FILE)))?;
             written.state = state_hash;
         }
         written.is_failing = false;
@@ -230,6 +254,12 @@ pub(super) async fn save_or_log(consul: &Consul, client: &ClientState) -> bool {
         tracing::error!("the agent's state is not saved, so a restart would lose recent changes: {error}");
     }
     false
+}
+
+/// Describes the failure of the last save.
+pub(super) async fn failure(client: &ClientState) -> Option<String> {
+    let is_failing = client.files.written.lock().await.is_failing;
+    is_failing.then(|| format!("the agent's state cannot be saved in {}", client.files.dir.display()))
 }
 
 /// Saves the agent's state whenever a check or the list of servers changes.

@@ -12,7 +12,7 @@ use hasup_store::tables::{TransactionStep, WatchTarget};
 use tokio::time::sleep;
 
 use super::link::CallError;
-use super::{ClientState, apply_locally, jitter, saved, set_status_step};
+use super::{ClientState, apply_locally, colocated, jitter, saved, set_status_step};
 use crate::agents::protocol::{
     CatalogUpdate, CheckEntry, EntriesRequest, EntryChange, NodeEntries, SentSecret, ServiceEntry, UPDATE_BYTES_MAX,
 };
@@ -144,6 +144,7 @@ async fn plan(
     new: &mut BTreeSet<CatalogName>,
 ) -> Vec<AuthorizedChange> {
     let _registering = check_runner::lock_check_registrations(consul).await;
+    colocated::adopt(consul, client, remote, false).await;
     new.append(&mut client.owners.lock().newly_registered);
     let is_takeover = client.owners.lock().binding != remote.binding;
     let mut steps = tag_adoption_steps(consul, remote, new);
@@ -166,19 +167,21 @@ async fn plan(
         .collect()
 }
 
-/// Runs one round. Returns a message for each change that was refused.
-/// `new` has the newly registered services whose tags have not reached the catalog.
-async fn sync_once(
-    consul: &Consul,
-    client: &ClientState,
-    new: &mut BTreeSet<CatalogName>,
-) -> Result<BTreeSet<String>, CallError> {
-    let remote = client.link.call(&EntriesRequest { agent: client.identity.clone() }, CALL_TIMEOUT).await?;
+/// Runs one round. Returns whether changes were refused.
+pub(super) async fn sync_once(consul: &Consul, client: &ClientState) -> Result<bool, CallError> {
+    let new = &mut *client.round.lock().await;
+    let remote = match &client.own_server {
+        Some(own) => colocated::read_entries(consul, own).await.map_err(CallError::Refused)?,
+        None => client.link.call(&EntriesRequest { agent: client.identity.clone() }, CALL_TIMEOUT).await?,
+    };
     let (mut refusals, mut still_new) = (BTreeSet::new(), BTreeSet::new());
     let mut has_changed = false;
     for changes in batches(plan(consul, client, &remote, new).await) {
         let update = CatalogUpdate { agent: client.identity.clone(), changes };
-        let reasons = client.link.call(&update, CALL_TIMEOUT).await?;
+        let reasons = match &client.own_server {
+            Some(own) => colocated::write_entries(own, &update).await.map_err(CallError::Refused)?,
+            None => client.link.call(&update, CALL_TIMEOUT).await?,
+        };
         has_changed |= reasons.contains(&None);
         for ((change, _), why) in update.changes.iter().zip(reasons) {
             let Some(why) = why else { continue };
@@ -192,29 +195,29 @@ async fn sync_once(
     saved::save_or_log(consul, client).await;
     // After a change, the former digest would mean that the change was undone, as by a restore.
     *client.synced_digest.lock() = (!has_changed).then_some(remote.digest);
-    Ok(refusals)
+    let mut logged = client.refusals.lock();
+    refusals.difference(&logged).for_each(|refusal| tracing::warn!("{refusal}. The agent keeps trying"));
+    *logged = refusals;
+    Ok(!logged.is_empty())
 }
 
 /// Runs anti-entropy whenever the agent is a member.
 pub(super) async fn run(consul: &Consul, client: &ClientState) {
     let mut statuses = client.link.status.subscribe();
-    let (mut new, mut logged) = (BTreeSet::new(), BTreeSet::new());
     loop {
-        if statuses.wait_for(|status| status.is_member).await.is_err() {
+        if statuses.wait_for(|status| status.is_member || client.own_server.is_some()).await.is_err() {
             return;
         }
         let seen = consul.store().state().watch_index(&WatchTarget::Catalog);
-        let refusals = match sync_once(consul, client, &mut new).await {
-            Ok(refusals) => refusals,
+        let pause = match sync_once(consul, client).await {
+            Ok(false) => SYNC_INTERVAL,
+            Ok(true) => REFUSAL_RETRY_DELAY,
             Err(error) => {
                 tracing::debug!(%error, "a round of anti-entropy failed, and is repeated");
                 sleep(FAILURE_RETRY_DELAY + jitter(FAILURE_RETRY_DELAY)).await;
                 continue;
             }
         };
-        refusals.difference(&logged).for_each(|refusal| tracing::warn!("{refusal}. The agent keeps trying"));
-        let pause = if refusals.is_empty() { SYNC_INTERVAL } else { REFUSAL_RETRY_DELAY };
-        logged = refusals;
         tokio::select! {
             _ = consul.store().wait(&WatchTarget::Catalog, seen, pause + jitter(pause / 2)) => {}
             () = client.sync_wanted.notified() => {}

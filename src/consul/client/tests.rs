@@ -100,8 +100,11 @@ impl Server {
                 }
                 let ((agent, near), (far, server)) = (duplex(1 << 16), duplex(1 << 16));
                 let cut = network.connections.lock().clone();
-                let origin =
-                    AgentOrigin { address: address.ip(), lacks_certificate: network.lacks_certificates.load(Relaxed) };
+                let origin = AgentOrigin {
+                    address: address.ip(),
+                    lacks_certificate: network.lacks_certificates.load(Relaxed),
+                    lacks_key: false,
+                };
                 tokio::spawn(serve_client_agent(server, origin, consul, CancellationToken::new()));
                 tokio::spawn(async move {
                     let ((mut from_agent, mut to_agent), (mut from_server, mut to_server)) = (split(near), split(far));
@@ -141,14 +144,9 @@ impl Server {
     /// Applies what a leader that took office now would decide after `elapsed` without any heartbeat.
     async fn pass_time(&self, elapsed: Duration) {
         let (deadlines, state, now) = (AgentDeadlines::default(), self.consul.store().state(), Instant::now());
-        deadlines.due_steps(&state, true, NODE_FAILURE_TIMEOUT_MIN, now, now_ms());
-        let steps = deadlines.due_steps(
-            &state,
-            true,
-            NODE_FAILURE_TIMEOUT_MIN,
-            now + elapsed,
-            now_ms() + elapsed.as_millis() as u64,
-        );
+        let timeouts = (NODE_FAILURE_TIMEOUT_MIN, self.consul.settings().tuning.reconnect_timeout);
+        deadlines.due_steps(&state, true, timeouts, now, now_ms());
+        let steps = deadlines.due_steps(&state, true, timeouts, now + elapsed, now_ms() + elapsed.as_millis() as u64);
         assert!(apply_locally(&self.consul, steps).await);
     }
 }
@@ -176,7 +174,7 @@ impl Agent {
             address: address.to_owned(),
             lan_port: 8301,
             retry_join: vec!["127.0.0.1:8301".to_owned()],
-            dialer: server.dialer(),
+            dialer: Some(server.dialer()),
         };
         let tasks = Tasks::new();
         let agent = ClientAgent::open(settings, own, &tasks).await.unwrap();

@@ -488,9 +488,9 @@ pub enum Command {
     Acl(AclFlags),
     /// List Consul client agents, or let them attach to this cluster
     Agents(AgentsFlags),
-    /// Run a standalone Consul API for development and tests
+    /// Run a Consul server or client agent, with Consul's flags and files
     ///
-    /// Example: hasup agent -dev
+    /// Example: hasup agent -config-dir /etc/consul.d
     Agent(PassthroughArgs),
     /// Run a command of the Consul-compatible CLI
     ///

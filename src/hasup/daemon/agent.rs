@@ -2,6 +2,8 @@
 
 mod client;
 mod frontend;
+mod health_socket;
+mod keyring;
 mod node_id;
 mod reload;
 mod server;
@@ -9,7 +11,7 @@ mod standalone;
 
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::Context;
@@ -23,6 +25,7 @@ use hasup_store::raft::state_machine::StateMachine;
 use hasup_store::raft::{CompactionPolicy, Consensus, MemoryLog, RaftParts, RaftTiming};
 
 use self::frontend::Frontend;
+pub(crate) use self::health_socket::read_client_agent_health;
 pub use self::reload::OptionsReader;
 pub(crate) use self::server::directory::{ServerDirectory, StagedImport};
 use super::lock::{DaemonLock, LockError};
@@ -35,6 +38,12 @@ use super::raise_open_file_limit;
 pub async fn run(mut options: AgentOptions, files: OptionsReader) -> anyhow::Result<()> {
     raise_open_file_limit();
     codec::switch_to_format_2();
+    if let Some(standalone) = options.standalone_fallback.take()
+        && let Err(why) = server::check_can_start(&options).await
+    {
+        tracing::warn!("the server runs standalone, and admits no other agents, because of this: {why:#}");
+        options = *standalone;
+    }
     if let (Some(folder), Some(_), None) = (&options.data_dir, options.role.cluster(), &options.id) {
         options.id = Some(node_id::read_or_create(folder)?);
     }
@@ -65,12 +74,12 @@ fn lock_data_dir(folder: &Path) -> anyhow::Result<DaemonLock> {
     })
 }
 
-async fn start_in_memory_store(scratch: &Path, tasks: &Tasks) -> anyhow::Result<Consensus> {
+async fn start_in_memory_store(tasks: &Tasks) -> anyhow::Result<Consensus> {
     let foundation = RaftParts {
         me: NodeId(1),
         log: MemoryLog::default(),
-        machine: StateMachine::open(&scratch.join("snapshots"))?,
-        incoming: scratch.join("incoming"),
+        machine: StateMachine::without_snapshots(),
+        incoming: PathBuf::new(),
         timing: RaftTiming::default(),
         compaction: CompactionPolicy::default(),
         mutations: Mutations::of_this_process(),

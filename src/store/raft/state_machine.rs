@@ -114,6 +114,7 @@ impl SnapshotSize {
 /// published state, except for client data ([`is_client_data`](crate::tables::Command::is_client_data)).
 #[derive(Debug)]
 pub struct StateMachine {
+    /// The directory of the snapshots. It is empty if there are none.
     folder: PathBuf,
     state: Arc<ReplicatedState>,
     applied: Option<LogId>,
@@ -126,6 +127,21 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
+    /// Creates an empty state machine that never uses the disk. Its snapshots are empty, so it suits only a Raft group
+    /// of one with a log in memory.
+    pub fn without_snapshots() -> Self {
+        Self {
+            folder: PathBuf::new(),
+            state: Arc::new(ReplicatedState::new()),
+            applied: None,
+            membership: StoredMembership::default(),
+            stored: Arc::default(),
+            publish: watch::Sender::new(Arc::new(AppliedState::default())),
+            records: watch::Sender::new(0),
+            captures: StateCaptures::default(),
+        }
+    }
+
     /// Loads the newest snapshot in `folder`, or starts with the empty state. This blocks on disk I/O.
     pub fn open(folder: &Path) -> Result<Self, SnapshotError> {
         fs::create_dir_all(folder)?;
@@ -140,17 +156,7 @@ impl StateMachine {
             }
         }
         names.sort();
-        let (publish, _) = watch::channel(Arc::new(AppliedState::default()));
-        let mut machine = Self {
-            folder: folder.to_owned(),
-            state: Arc::new(ReplicatedState::new()),
-            applied: None,
-            membership: StoredMembership::default(),
-            stored: Arc::default(),
-            publish,
-            records: watch::Sender::new(0),
-            captures: StateCaptures::default(),
-        };
+        let mut machine = Self { folder: folder.to_owned(), ..Self::without_snapshots() };
         if let Some(newest) = names.pop() {
             let file = SnapshotFile::open(&newest)?;
             let (meta, state) = load_snapshot(&file)?;
@@ -325,6 +331,9 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = SnapshotFile;
 
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
+        if self.folder.as_os_str().is_empty() {
+            return Ok(Snapshot { meta: self.meta.clone(), snapshot: SnapshotFile::open(Path::new("/dev/null"))? });
+        }
         let (folder, stored) = (self.folder.clone(), self.stored.clone());
         let (state, meta) = (self.state.clone(), self.meta.clone());
         run_blocking(move || {

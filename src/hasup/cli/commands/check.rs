@@ -1,5 +1,6 @@
 //! `hasup check`: one line of output and an exit code for monitoring systems.
 
+use std::path::Path;
 use std::process::ExitCode;
 
 use hasup_api::verdict::{MonitoringLevel, evaluate_status, shown_problems};
@@ -8,20 +9,38 @@ use serde_json::json;
 
 use crate::cli::CliError;
 use crate::cli::args::Cli;
-use crate::cli::host::local_status;
+use crate::cli::host::{agent_dir, local_status};
 use crate::cli::output::responses::OutputWriter;
+use crate::daemon::agent::read_client_agent_health;
 
 pub(crate) async fn run(cli: &Cli, out: OutputWriter) -> Result<ExitCode, CliError> {
-    let ((verdict, reasons), problems) = match local_status::fetch_status(cli).await {
-        Ok(fetched) => {
-            let status = fetched.into_status_with_local_problem();
-            (evaluate_status(&status), shown_problems(&status))
-        }
-        Err(error) => ((MonitoringLevel::Unknown, vec![error.to_string()]), Vec::new()),
+    let ((verdict, reasons), problems) = match agent_dir::find_client_agent(cli) {
+        Some(directory) => (evaluate_client_agent(&directory.own_dir().join("client")).await, Vec::new()),
+        None => match local_status::fetch_status(cli).await {
+            Ok(fetched) => {
+                let status = fetched.into_status_with_local_problem();
+                (evaluate_status(&status), shown_problems(&status))
+            }
+            Err(error) => ((MonitoringLevel::Unknown, vec![error.to_string()]), Vec::new()),
+        },
     };
     let text = format!("HASUP {}: {}", verdict.label(), escape::escape_line(&reasons.join("; ")));
     out.print(&json!({"verdict": verdict.label(), "reasons": reasons, "problems": problems}), &text)?;
     Ok(ExitCode::from(verdict as u8))
+}
+
+async fn evaluate_client_agent(state_dir: &Path) -> (MonitoringLevel, Vec<String>) {
+    match read_client_agent_health(state_dir).await {
+        Ok(health) if !health.is_member => {
+            let summary = "the client agent is not a member of a cluster with a leader".to_owned();
+            (MonitoringLevel::Critical, std::iter::once(summary).chain(health.problems).collect())
+        }
+        Ok(health) if health.problems.is_empty() => {
+            (MonitoringLevel::Ok, vec!["the client agent is a member".to_owned()])
+        }
+        Ok(health) => (MonitoringLevel::Warning, health.problems),
+        Err(error) => (MonitoringLevel::Critical, vec![format!("the client agent does not respond: {error}")]),
+    }
 }
 
 #[cfg(test)]

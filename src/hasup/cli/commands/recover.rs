@@ -67,10 +67,11 @@ pub(crate) async fn run(cli: &Cli, off: &[String], force: bool, out: OutputWrite
     let began = Instant::now();
     let life = |status: &Status| status.cluster.cluster_generation;
     loop {
-        if let Ok(status) = own.status().await
-            && before.as_ref().map(life) != Some(life(&status))
-            && status.active_ready
-        {
+        let recovered = own.status().await.ok().filter(|status| before.as_ref().map(life) != Some(life(status)));
+        if let Some(stopped) = recovered.as_ref().and_then(|status| status.not_a_member.clone()) {
+            return Err(CliError::Refused(stopped));
+        }
+        if recovered.is_some_and(|status| status.active_ready) {
             let text =
                 recovered_message(&info, began.elapsed(), ServerDirectory::holds_cluster_of_agent(&config.data_dir));
             let result = json!({

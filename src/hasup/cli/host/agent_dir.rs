@@ -44,11 +44,10 @@ pub fn redirect_to_agent(cli: &mut Cli) -> Result<bool, CliError> {
         _ => return Ok(false),
     };
     let Some(directory) = candidate_directories(cli).into_iter().find(is_server) else {
-        let client =
-            candidate_directories(cli).into_iter().find(|directory| directory.own_dir().join("client").is_dir());
+        let client = find_client_agent(cli).filter(|_| !matches!(cli.command, Command::Check));
         return client.map_or(Ok(false), |directory| {
             Err(CliError::Refused(format!(
-                "{} belongs to a client agent. Nothing was done. Run this on a server, or use `consul members`",
+                "{} belongs to a client agent. Nothing was done. Run this on a server, or use `hasup check`",
                 directory.data_dir().display()
             )))
         });
@@ -68,6 +67,12 @@ pub fn redirect_to_agent(cli: &mut Cli) -> Result<bool, CliError> {
     }
     point_at(&mut cli.reach, &directory);
     Ok(true)
+}
+
+/// Returns the data directory of the client agent that the command is meant for.
+pub(crate) fn find_client_agent(cli: &Cli) -> Option<ServerDirectory> {
+    let is_client = |directory: &ServerDirectory| directory.own_dir().join("client").is_dir() && !is_server(directory);
+    candidate_directories(cli).into_iter().find(is_client)
 }
 
 /// Sets the flags to the node in `directory`.

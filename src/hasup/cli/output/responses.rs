@@ -7,7 +7,7 @@ use hasup_api::history::EventInfo;
 use hasup_api::problem::ProblemCode;
 pub(crate) use hasup_api::status::format_unix_time;
 use hasup_api::status::{CheckStatus, NodeStatus, Status};
-use hasup_api::verdict::{code_of_blocked_writes, shown_problems};
+use hasup_api::verdict::{code_of_blocked_writes, describe_servers, shown_problems};
 use hasup_base::types::units::format_millis;
 use hasup_base::types::{ByteSize, escape};
 use hasup_ha::options::durability_name;
@@ -227,7 +227,16 @@ fn node_table(status: &Status) -> String {
         [&node.name, &node.address, "excluded", "-", "-", lag, &node.version].map(str::to_owned).to_vec()
     };
     let rows: Vec<_> = status.nodes.iter().map(row).chain(excluded.clone().map(excluded_row)).collect();
-    let mut text = format_table(&["NAME", "ADDRESS", "STATE", "RAFT", "PRIORITY", "LAG", "VERSION"], &rows);
+    let mut text = if status.cluster.consul_servers {
+        let states = status.nodes.iter().map(|node| if node.is_reachable { "alive" } else { "failed" });
+        let of_server = |(row, state): (&Vec<String>, &str)| {
+            [&row[0], &row[1], state, &row[3], &row[6]].map(str::to_owned).to_vec()
+        };
+        let rows: Vec<_> = rows.iter().zip(states.chain(std::iter::repeat("excluded"))).map(of_server).collect();
+        format_table(&["NAME", "ADDRESS", "STATE", "RAFT", "VERSION"], &rows)
+    } else {
+        format_table(&["NAME", "ADDRESS", "STATE", "RAFT", "PRIORITY", "LAG", "VERSION"], &rows)
+    };
     for node in excluded {
         let name = &node.name;
         let next = match node.is_reachable {
@@ -280,7 +289,10 @@ pub(crate) fn format_status(status: &Status, notice: Option<&str>) -> String {
     } else {
         format!(", durability {}", durability_name(cluster.durability))
     };
-    text += &format!("cluster {name}, generation {}: {active}{durability}\n", cluster.generation);
+    text += &match cluster.consul_servers {
+        true => format!("cluster {name}: {}\n", describe_servers(status)),
+        false => format!("cluster {name}, generation {}: {active}{durability}\n", cluster.generation),
+    };
     if !cluster.failure_cost.is_empty() && status.writes_blocked.is_none() {
         text += &format!("{}\n", cluster.failure_cost);
     }

@@ -9,11 +9,11 @@ use hasup_base::sys::fs::{remove_durably, write_durably};
 use hasup_base::sys::tasks::Tasks;
 use hasup_consul::{
     AclSettings, Consul, ConsulListener, ConsulSettings, Deployment, DnsListener, ReloadingCertificates,
-    TableSizeLimits, UnixSocketPermissions,
+    UnixSocketPermissions,
 };
 use hasup_consul_config::{AgentOptions, AgentRole, UNIX_SOCKET_PREFIX};
 
-use super::reload::{LiveConfig, OptionsReader};
+use super::reload::{LiveConfig, OptionsReader, apply_check_tls, reloadable_settings};
 use crate::daemon::notify_supervisor;
 use crate::daemon::signals::Signals;
 
@@ -43,12 +43,16 @@ impl Frontend {
     pub(super) async fn open(options: &AgentOptions, files: OptionsReader) -> anyhow::Result<Self> {
         let (http, signals) = (open_http(options).await?, Signals::install()?);
         let config = Arc::new(LiveConfig::new(options, files));
+        if let Err(why) = apply_check_tls(options).await {
+            tracing::warn!("checks do not use the agent's certificate: {why}");
+        }
         Ok(Self { options: options.clone(), config, signals, http, has_announced: false })
     }
 
     /// Returns the settings of the agent's Consul API, which puts temporary files into `temp_dir`.
     pub(super) fn consul_settings(&self, temp_dir: PathBuf) -> ConsulSettings {
-        let options = &self.options;
+        let (options, latest) = (&self.options, self.config.latest());
+        let security = options.role.cluster().map(|cluster| &cluster.security);
         ConsulSettings {
             node: options.catalog_name.clone(),
             datacenter: options.datacenter.clone(),
@@ -60,17 +64,23 @@ impl Frontend {
                 AgentRole::Client(_) => Deployment::Client,
             },
             id: options.id.clone(),
-            meta: options.meta.clone(),
-            dns: options.dns_settings.clone(),
             acl: AclSettings {
                 reset_file: options.data_dir.as_ref().map(|folder| folder.join("acl-bootstrap-reset")),
-                ..self.config.latest().acl.clone()
+                ..latest.acl.clone()
             },
-            limits: TableSizeLimits::default(),
             agent_data_dir: options.data_dir.clone(),
             http_rules: options.http_rules.clone(),
             temp_dir,
+            tagged_addresses: options.tagged_addresses.clone(),
+            issues_agent_certificates: security.is_some_and(|security| security.tls.admits_agents_without_certificate),
+            raft_multiplier: options.raft_multiplier,
+            ..reloadable_settings(&latest)
         }
+    }
+
+    /// Returns the certificate of the HTTPS ports, if they are open.
+    pub(super) fn https_certificates(&self) -> Option<Arc<ReloadingCertificates>> {
+        self.config.certificates.lock().clone()
     }
 
     /// Returns a future that registers the agent's services and checks with `consul`, whose node must be in the
@@ -110,8 +120,14 @@ impl Frontend {
         }
         print_banner(options, &https_addresses, &dns_addresses);
         if let Some(file) = &options.pid_file {
-            write_durably(file, std::process::id().to_string().as_bytes(), 0o644)
-                .with_context(|| format!("write the process id to {}", file.display()))?;
+            match write_durably(file, std::process::id().to_string().as_bytes(), 0o644) {
+                Err(error) if error.kind() == std::io::ErrorKind::StorageFull => {
+                    tracing::warn!(%error, "could not write the process id to {}", file.display());
+                    // The id of an earlier process would misdirect signals.
+                    remove_durably(file).with_context(|| format!("remove {}", file.display()))?;
+                }
+                written => written.with_context(|| format!("write the process id to {}", file.display()))?,
+            }
         }
         notify_supervisor(&[sd_notify::NotifyState::Ready]);
         Ok(())
@@ -124,13 +140,16 @@ impl Frontend {
         let reason = |leaves: bool| if leaves { StopReason::Leave } else { StopReason::Stop };
         let Signals { hangup, terminate, interrupt } = &mut self.signals;
         let reloads = async {
-            while hangup.recv().await.is_some() {
+            loop {
+                tokio::select! {
+                    Some(()) = hangup.recv() => {}
+                    () = self.config.wait_for_changed_files() => {}
+                }
                 match consul.reload().await {
                     Ok(()) => tracing::info!("reloaded the configuration"),
                     Err(why) => tracing::warn!(why, "could not reload the configuration"),
                 }
             }
-            std::future::pending().await
         };
         tokio::select! {
             reason = reloads => reason,

@@ -1,10 +1,12 @@
-//! The settings of `hasup agent` that a reload changes: log level, tokens, certificates, definitions and watches.
+//! The settings of `hasup agent` that a reload changes, as in Consul.
 
 use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::{Duration, SystemTime};
 
 use futures_util::future::join_all;
-use hasup_consul::{AgentDefinitions, Consul, ReloadingCertificates};
+use hasup_consul::{AgentDefinitions, Consul, ConsulSettings, ReloadingCertificates, config_file, load_check_tls};
 use hasup_consul_cli::WatchEndpoint;
 use hasup_consul_config::{AgentOptions, UNIX_SOCKET_PREFIX};
 use parking_lot::Mutex;
@@ -12,6 +14,12 @@ use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use crate::telemetry;
+
+/// The interval at which `auto_reload_config` looks at the files.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The size and the time of the last change of each configuration file that is readable.
+type FileVersions = Vec<(PathBuf, u64, SystemTime)>;
 
 /// A callback that reads an agent's flags and configuration files again, or returns why they are invalid.
 pub type OptionsReader = Box<dyn Fn() -> Result<AgentOptions, String> + Send + Sync>;
@@ -23,6 +31,8 @@ pub(super) struct LiveConfig {
     initial: AgentOptions,
     /// The options of the last successful reload.
     latest: watch::Sender<Arc<AgentOptions>>,
+    /// The watched files as of the last automatic reload.
+    seen: Mutex<FileVersions>,
     /// The certificate of the HTTPS ports, once they are open.
     pub(super) certificates: Mutex<Option<Arc<ReloadingCertificates>>>,
 }
@@ -30,7 +40,8 @@ pub(super) struct LiveConfig {
 impl LiveConfig {
     pub(super) fn new(options: &AgentOptions, read: OptionsReader) -> Self {
         let latest = watch::Sender::new(Arc::new(options.clone()));
-        Self { read, initial: options.clone(), latest, certificates: Mutex::default() }
+        let seen = Mutex::new(file_versions(&options.watched_paths));
+        Self { read, initial: options.clone(), latest, seen, certificates: Mutex::default() }
     }
 
     pub(super) fn latest(&self) -> Arc<AgentOptions> {
@@ -46,6 +57,8 @@ impl LiveConfig {
         if let Some((certificates, files)) = certificates.zip(options.certificates.clone()) {
             certificates.replace_files(files).await?;
         }
+        apply_check_tls(&options).await?;
+        consul.reload_settings(&reloadable_settings(&options));
         telemetry::set_level(&options.log.level).map_err(|error| error.to_string())?;
         consul.replace_configured_acl_tokens(&options.acl).await;
         let settings = settings_that_need_a_restart(&self.initial, &options).join(", ");
@@ -55,6 +68,21 @@ impl LiveConfig {
         let definitions = options.definitions.clone();
         self.latest.send_replace(Arc::new(options));
         Ok(definitions)
+    }
+
+    /// Returns once the watched files have changed, and then stayed the same for a moment.
+    pub(super) async fn wait_for_changed_files(&self) {
+        let mut previous = None;
+        while !self.initial.watched_paths.is_empty() {
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            let paths = self.initial.watched_paths.clone();
+            let Ok(now) = spawn_blocking(move || file_versions(&paths)).await else { continue };
+            if previous.as_ref() == Some(&now) && std::mem::replace(&mut *self.seen.lock(), now.clone()) != now {
+                return;
+            }
+            previous = Some(now);
+        }
+        std::future::pending().await
     }
 
     /// Runs the watches against the agent's own port, restarts them after each reload, and never returns.
@@ -74,6 +102,39 @@ impl LiveConfig {
             }
         }
     }
+}
+
+fn file_versions(paths: &[PathBuf]) -> FileVersions {
+    let files = paths.iter().filter_map(|path| config_file::list(path, None).ok()).flat_map(|listing| listing.files);
+    let version = |path: PathBuf| {
+        let found = std::fs::metadata(&path).ok()?;
+        Some((path, found.len(), found.modified().ok()?))
+    };
+    files.filter_map(version).collect()
+}
+
+/// Returns the default settings of the Consul API, with those of `options` that a reload changes.
+pub(super) fn reloadable_settings(options: &AgentOptions) -> ConsulSettings {
+    ConsulSettings {
+        meta: options.meta.clone(),
+        dns: options.dns_settings.clone(),
+        tuning: options.tuning.clone(),
+        telemetry: options.telemetry.clone(),
+        ..ConsulSettings::default()
+    }
+}
+
+/// Makes checks use the agent's certificate if `options` say so.
+pub(super) async fn apply_check_tls(options: &AgentOptions) -> Result<(), String> {
+    let files = options.check_tls.clone();
+    let apply = spawn_blocking(move || {
+        let tls = files.map(|files| {
+            let own = files.certificate.as_ref().map(|(certificate, key)| (certificate.as_path(), key.as_path()));
+            load_check_tls(files.ca.as_deref(), own, &files.server_name)
+        });
+        hasup_checks::use_agent_tls(tls.transpose()?).map_err(|error| error.to_string())
+    });
+    apply.await.map_err(|error| error.to_string())?
 }
 
 /// Returns the first port that the agent opened with the options `initial`, and the certificate in `latest`.
@@ -101,7 +162,8 @@ fn settings_that_need_a_restart(old: &AgentOptions, new: &AgentOptions) -> Vec<&
         ),
         ("enable_script_checks", old.scripts != new.scripts),
         ("http_config", old.http_rules != new.http_rules),
-        ("node_meta", old.meta != new.meta),
+        ("log_file and enable_syslog", old.log_outputs != new.log_outputs),
+        ("performance.raft_multiplier", old.raft_multiplier != new.raft_multiplier),
         ("tls.internal_rpc", lan_tls(old) != lan_tls(new)),
     ];
     changes.into_iter().filter(|(_, is_changed)| *is_changed).map(|(name, _)| name).collect()

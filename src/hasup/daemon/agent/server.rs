@@ -9,6 +9,7 @@ pub(super) mod directory;
 mod formation;
 mod handback;
 mod lan_service;
+mod peers_file;
 mod protocol;
 
 use std::net::{IpAddr, SocketAddr};
@@ -16,21 +17,24 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use hasup_api::handle::NodeHandle;
+use hasup_api::request::NodeRequest;
 use hasup_base::config::{ConfigFileText, ConfigSources, MachineDefaults, NodeConfig, load_config};
 use hasup_base::sys::fs::{remove_durably, write_durably};
-use hasup_base::sys::optional;
 use hasup_base::sys::tasks::Tasks;
-use hasup_consul::Consul;
-use hasup_consul::servers::{self, FirstData};
+use hasup_consul::servers::{self, AnnounceError, FirstData};
+use hasup_consul::{ClientAgent, ClientAgentSettings, Consul, keyring};
 use hasup_consul_config::{AgentOptions, ClusterSettings};
-use hasup_net::lan::LanEndpoint;
+use hasup_store::tables::ReplicatedState;
 use hasup_store::{SingleNodeTransport, Store};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, UdpSocket};
 use tokio::time::sleep;
 
 use self::directory::ServerDirectory;
 use self::lan_service::{LanService, ServerPhase};
+use self::peers_file::PeersFile;
 use super::frontend::{Frontend, StopReason};
+use super::keyring::KeyedEndpoint;
 use super::{lock_data_dir, start_in_memory_store};
 use crate::daemon::init_request::SAVED_FLAGS_FILE;
 use crate::daemon::lock::DaemonLock;
@@ -54,7 +58,10 @@ struct Server<'a> {
     config_text: String,
     directory: ServerDirectory,
     lan: Arc<LanService>,
-
+    /// The agent that has the server's own services and checks.
+    agent: ClientAgent,
+    /// Whether the server was a member when its process started.
+    was_member: bool,
     /// An API without tables, which responds while the server is not a member.
     placeholder: Consul,
 }
@@ -76,47 +83,89 @@ pub(super) async fn run(
     let _lock = lock_data_dir(data_dir)?;
     let directory = ServerDirectory::new(std::path::absolute(data_dir)?);
     directory.prepare()?;
-    warn_about_weak_settings(cluster, &directory);
-    let advertised: IpAddr = options.bind.parse().context("the advertised address is not an IP address")?;
-    let source = Some(cluster.listen).filter(|address| !address.is_unspecified());
-    let endpoint = LanEndpoint::new(cluster.security.clone(), source).context("the server did not start")?;
-    let listener = TcpListener::bind((cluster.listen, cluster.lan_port)).await.with_context(|| {
-        format!(
-            "the server did not start: cannot listen on port {} of {} for other agents. If Consul still runs here, \
-             stop it",
-            cluster.lan_port, cluster.listen
-        )
-    })?;
+    let (lan, listener) = open_lan_port(options, cluster).await.context("the server did not start")?;
+    PeersFile::accept_new(&directory, options.id.as_deref(), lan.server_address)?;
     let (config, config_text) = node_config(options, cluster, &directory)?;
-    let addresses = [cluster.lan_port, options.server_port].map(|port| SocketAddr::new(advertised, port));
-    let lan = Arc::new(LanService::new(endpoint, addresses, cluster.retry_join.clone()));
 
     let tasks = Tasks::new();
-    // This store is never initialized, so its directory stays empty.
-    let consensus = start_in_memory_store(&directory.own_dir().join("placeholder"), &tasks).await?;
+    // This store is never initialized.
+    let consensus = start_in_memory_store(&tasks).await?;
     let (store, woken) = Store::new(consensus.clone(), SingleNodeTransport);
     tasks.spawn("store waiters", woken);
     let settings = frontend.consul_settings(directory.own_dir());
-    let placeholder = Consul::new(settings, store, Arc::new(Default::default));
+    let placeholder = Consul::new(settings.clone(), store, Arc::new(Default::default));
     servers::set_membership(&placeholder, lan.clone());
     tasks.spawn("LAN port", Arc::clone(&lan).serve(listener));
+    let (state_dir, address) = (directory.own_dir().join("client"), options.bind.clone());
+    let own =
+        ClientAgentSettings { state_dir, address, lan_port: cluster.lan_port, retry_join: Vec::new(), dialer: None };
+    let agent = ClientAgent::open(settings, own, &tasks)
+        .await
+        .map_err(|why| anyhow::anyhow!("the server did not start: {why}"))?;
+    let checks = tasks.child();
+    checks.spawn("own agent", agent.clone().run());
 
-    let server = Server { options, cluster, config, config_text, directory, lan, placeholder };
+    let was_member = is_member(&config.data_dir);
+    let server = Server { options, cluster, config, config_text, directory, lan, agent, was_member, placeholder };
     let ended = loop {
         let (node_tasks, ports) = (tasks.child(), tasks.child());
         let ended = server.run_membership(frontend, &node_tasks, ports.clone()).await;
         server.lan.set_phase(ServerPhase::Busy);
         ports.drain().await;
         node_tasks.drain().await;
+        server.agent.detach();
         match ended {
             Ok(MembershipEnd::StartOver) => ports::wait_for_heartbeat_port_release(&server.config.api).await,
             Ok(MembershipEnd::Stop(reason)) => break Ok(reason),
             Err(error) => break Err(error),
         }
     };
+    checks.drain().await;
+    server.agent.close().await;
     tasks.drain().await;
     consensus.shutdown().await;
     ended
+}
+
+async fn open_lan_port(
+    options: &AgentOptions,
+    cluster: &ClusterSettings,
+) -> anyhow::Result<(Arc<LanService>, TcpListener)> {
+    let advertised: IpAddr = options.bind.parse().context("the advertised address is not an IP address")?;
+    let keyed = KeyedEndpoint::new(cluster)?;
+    let listener = TcpListener::bind((cluster.listen, cluster.lan_port)).await.with_context(|| {
+        format!(
+            "cannot listen on port {} of {} for other agents. If Consul still runs here, stop it",
+            cluster.lan_port, cluster.listen
+        )
+    })?;
+    let addresses = [cluster.lan_port, options.server_port].map(|port| SocketAddr::new(advertised, port));
+    Ok((Arc::new(LanService::new(keyed, addresses, cluster.retry_join.clone())), listener))
+}
+
+/// Fails if a server with `options` could not open its ports and its admin socket. It changes nothing.
+pub(super) async fn check_can_start(options: &AgentOptions) -> anyhow::Result<()> {
+    let (cluster, data_dir) = options.role.cluster().zip(options.data_dir.as_ref()).context("it is no server")?;
+    let _lan = open_lan_port(options, cluster).await?;
+    let in_use = |port| move || format!("cannot listen on port {port} of {}", cluster.listen);
+    TcpListener::bind((cluster.listen, options.server_port)).await.with_context(in_use(options.server_port))?;
+    UdpSocket::bind((cluster.listen, cluster.lan_port)).await.with_context(in_use(cluster.lan_port))?;
+    let (config, _) = node_config(options, cluster, &ServerDirectory::new(std::path::absolute(data_dir)?))?;
+    let socket = std::os::unix::net::SocketAddr::from_pathname(config.admin_socket());
+    socket.map(drop).context("the path of the data directory is too long for a socket")
+}
+
+/// Lets client agents join the standalone agent `consul`.
+pub(super) async fn serve_client_agents(
+    options: &AgentOptions,
+    port: &ClusterSettings,
+    consul: &Consul,
+    tasks: &Tasks,
+) -> anyhow::Result<()> {
+    let (lan, listener) = open_lan_port(options, port).await?;
+    lan.set_phase(ServerPhase::Standalone { consul: consul.clone(), stop: tasks.stop_token() });
+    tasks.spawn("LAN port", lan.serve(listener));
+    Ok(())
 }
 
 impl Server<'_> {
@@ -134,7 +183,7 @@ impl Server<'_> {
             .context("save the server's settings for hasup's commands")?;
         frontend.serve(&self.placeholder, &ports).await?;
         let begin = tokio::select! {
-            begin = formation::decide_start(&self.directory, &self.lan, self.cluster, config) => begin?,
+            begin = formation::decide_start(&self.directory, &self.lan, self.cluster, config, self.options.id.clone()) => begin?,
             reason = frontend.wait_for_stop(&self.placeholder, tasks) => return Ok(MembershipEnd::Stop(reason)),
         };
         self.lan.set_phase(ServerPhase::Busy);
@@ -147,9 +196,12 @@ impl Server<'_> {
         remove_durably(&self.directory.waiting_path()).context("remove the note that the server waits")?;
         let group = running.node.servers();
         servers::set_membership(group.consul(), self.lan.clone());
+        keyring::set_gossip_keyring(group.consul(), self.lan.keyed.clone());
+        self.agent.attach_to(group.consul());
         self.lan.set_phase(ServerPhase::Member { group: group.clone(), stop: tasks.stop_token() });
         tasks.spawn("autopilot", group.clone().run_autopilot());
         tasks.spawn("cancel removal", group.clone().cancel_own_removal());
+        tasks.spawn("moved servers", Arc::clone(&self.lan).find_moved_servers(group.clone()));
         ports.drain().await;
         let served = self.serve_as_member(frontend, &running, tasks).await;
 
@@ -212,10 +264,13 @@ impl Server<'_> {
     ) -> anyhow::Result<MemberEvent> {
         let group = running.node.servers();
         frontend.serve(group.consul(), tasks).await?;
+        if let Some(file) = PeersFile::pending(&self.directory)? {
+            tasks.spawn("peers.json", file.recover(group.clone(), Arc::clone(&self.lan), running.node.handle()));
+        }
         let register = frontend.register_definitions(group.consul());
         let duties = async {
             tokio::select! {
-                done = self.enter_cluster(&group, register) => done?,
+                done = self.enter_cluster(&group, running.node.handle(), register, tasks) => done?,
                 () = handback::wait_for_retirement(&group) => {}
             }
             handback::hand_back_once_retired(&group, &self.directory, self.options).await;
@@ -233,7 +288,9 @@ impl Server<'_> {
     async fn enter_cluster(
         &self,
         group: &ServerGroup,
+        node: NodeHandle,
         register: impl Future<Output = Result<(), String>>,
+        tasks: &Tasks,
     ) -> anyhow::Result<()> {
         let consul = group.consul();
         let founding = self.directory.load_formation()?.founding.filter(|_| !servers::has_begun(&group.state()));
@@ -246,10 +303,16 @@ impl Server<'_> {
             let begun = servers::begin(consul, founding.servers, data).await;
             begun.map_err(|why| anyhow::anyhow!("the new cluster did not get its first data: {why}"))?;
         }
-        while let Err(why) = servers::announce(consul, self.cluster.retry_join.clone()).await {
-            tracing::debug!(why, "could not announce this server yet");
+        let former_multiplier = servers::server_record(&group.state(), group.me()).and_then(|it| it.raft_multiplier);
+        while let Err(error) = servers::announce(consul, &self.cluster.retry_join).await {
+            match error {
+                AnnounceError::NotWritten(why) => tracing::debug!(why, "could not announce this server yet"),
+                AnnounceError::DuplicateId(_) => return Err(error.into()),
+            }
             sleep(RETRY_DELAY).await;
         }
+        warn_about_open_admission(self.cluster, &group.state());
+        tasks.spawn("server record", servers::keep_announced(consul.clone(), self.cluster.retry_join.clone()));
         if !servers::is_open(&group.state()) {
             tracing::info!("the new cluster serves clients once all its servers have joined");
         }
@@ -265,8 +328,16 @@ impl Server<'_> {
             tracing::warn!(why, "could not create the ACL tokens of the configuration, retrying");
             sleep(RETRY_DELAY).await;
         }
+        while let Err(why) = self.agent.adopt_entries(self.was_member).await {
+            tracing::debug!(why, "could not read this server's services and checks yet");
+            sleep(RETRY_DELAY).await;
+        }
         if let Err(why) = register.await {
             tracing::error!("{why}. The server runs without it. Correct the cause, and run `consul reload`");
+        }
+        tasks.spawn("anti-entropy", self.agent.clone().synchronize());
+        if self.options.raft_multiplier.or(former_multiplier).is_some() {
+            apply_raft_multiplier(group, &node).await;
         }
         Ok(())
     }
@@ -279,18 +350,32 @@ enum MemberEvent {
     Removed,
 }
 
-fn warn_about_weak_settings(cluster: &ClusterSettings, directory: &ServerDirectory) {
-    let tls = &cluster.security.tls;
-    if cluster.security.keys.is_empty() && !tls.verifies_server_hostname {
-        tracing::warn!(
-            "neither `encrypt` nor `verify_server_hostname` is set: whoever has an address in `retry_join` can join as \
-             a server"
-        );
+/// Sets the cluster's option to the highest `raft_multiplier` of all servers.
+async fn apply_raft_multiplier(group: &ServerGroup, node: &NodeHandle) {
+    let state = group.state();
+    let configured = state.members.keys().filter_map(|id| servers::server_record(&state, *id)?.raft_multiplier);
+    let highest = configured.max().unwrap_or(1);
+    let changes = [("consul_raft_multiplier".to_owned(), highest.to_string())].into();
+    if highest != state.options.raft_multiplier
+        && let Err(error) = node.request(NodeRequest::OptionsSet { changes }).await
+    {
+        tracing::warn!(%error, "could not apply `raft_multiplier`. Run `hasup options set consul_raft_multiplier={highest}`");
     }
-    // An unreadable directory costs only this hint.
-    if optional::exists(directory.consul_raft_dir().join("peers.json")).unwrap_or(false) {
-        tracing::warn!("raft/peers.json has no effect. To recover from a lost quorum, run `hasup recover`");
-    }
+}
+
+fn warn_about_open_admission(cluster: &ClusterSettings, state: &ReplicatedState) {
+    let security = &cluster.security;
+    let has_key = !security.keys.is_empty() && !security.accepts_without_key;
+    let who = match (state.options.admits_unlisted_servers, has_key || security.tls.verifies_incoming) {
+        _ if security.tls.verifies_server_hostname => return,
+        (true, true) => "any agent",
+        (true, false) => "whoever reaches this server's ports",
+        (false, false) => "whoever has an address in `retry_join`",
+        (false, true) => return,
+    };
+    tracing::warn!(
+        "without `verify_server_hostname`, {who} can become a server and read all data: see `hasup manual consul-cluster`"
+    );
 }
 
 /// Derives a member name from a name in the catalog. A name that is not a short DNS label gets a hash, so that two names

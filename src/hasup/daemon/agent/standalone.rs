@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::types::NodeId;
-use hasup_consul::Consul;
+use hasup_consul::{Consul, servers};
 use hasup_consul_config::AgentOptions;
 use hasup_ha::record::MemberKind;
 use hasup_store::raft::{Consensus, RaftTiming};
@@ -16,7 +16,7 @@ use hasup_store::{SingleNodeTransport, Store};
 use tempfile::TempDir;
 
 use super::frontend::{Frontend, StopReason};
-use super::{ServerDirectory, lock_data_dir, start_in_memory_store};
+use super::{ServerDirectory, lock_data_dir, server, start_in_memory_store};
 
 /// Timeout for the agent to become the leader of its single-node Raft group, and to register itself.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,13 +24,13 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Runs the standalone agent until a signal or a client stops it.
 pub(super) async fn run(options: &AgentOptions, frontend: &mut Frontend) -> anyhow::Result<StopReason> {
     let tasks = Tasks::new();
-    // Even an in-memory store needs a directory for snapshots. It is deleted when the agent exits.
+    // An agent without a data directory keeps snapshots in transfer here. It is deleted when the agent exits.
     let scratch = TempDir::new().context("create a directory for snapshots")?;
     if let Some(folder) = &options.data_dir {
         anyhow::ensure!(
             ServerDirectory::new(folder.clone()).consul_modified_ms()?.is_none(),
-            "{} holds the data of a Consul server. Nothing was changed. To move that data to hasup, add the server's \
-             own address to `retry_join`, and follow `hasup manual consul-migrate`. Otherwise choose another directory \
+            "{} holds the data of a Consul server. Nothing was changed. To move that data to hasup, set \
+             `bootstrap_expect`, and follow `hasup manual consul-migrate`. Otherwise choose another directory \
              with -data-dir",
             folder.display()
         );
@@ -39,7 +39,7 @@ pub(super) async fn run(options: &AgentOptions, frontend: &mut Frontend) -> anyh
     let _lock = options.data_dir.as_deref().map(lock_data_dir).transpose()?;
     let consensus = match &options.data_dir {
         Some(folder) => open_persistent_store(folder).await?,
-        None => start_in_memory_store(scratch.path(), &tasks).await?,
+        None => start_in_memory_store(&tasks).await?,
     };
     if !consensus.is_initialized().await.context("check whether the store is initialized")? {
         consensus.initialize_single().await.context("initialize the store")?;
@@ -54,9 +54,16 @@ pub(super) async fn run(options: &AgentOptions, frontend: &mut Frontend) -> anyh
         .init_acls()
         .await
         .map_err(|why| anyhow::anyhow!("the agent did not start: could not create its ACL tokens: {why}"))?;
+    servers::announce(&consul, &[]).await.context("the agent did not start")?;
+    tasks.spawn("server record", servers::keep_announced(consul.clone(), Vec::new()));
     tasks.spawn("consul", consul.clone().run_background_tasks());
     consul.wait_until_registered().await;
     frontend.register_definitions(&consul).await.map_err(|why| anyhow::anyhow!("the agent did not start: {why}"))?;
+    if let Some(port) = &options.dev_port
+        && let Err(why) = server::serve_client_agents(options, port, &consul, &tasks).await
+    {
+        tracing::info!("no client agent can join: {why:#}");
+    }
     frontend.serve(&consul, &tasks).await?;
     let reason = frontend.wait_for_stop(&consul, &tasks).await;
     tasks.drain().await;

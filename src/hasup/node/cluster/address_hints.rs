@@ -225,7 +225,7 @@ impl AddressHints {
         }
         self.replace(hints, changing).await?;
         let found = found.join(" and ");
-        tracing::warn!("an operator gave this node new addresses of its peers: {found}");
+        tracing::warn!("this node uses new addresses of its peers: {found}");
         Ok(format!(
             "This node now reaches {found}. Run the same command on the other nodes. Once they have a quorum, the \
              cluster records the new addresses; then give your clients the new connection string (`hasup dsn`)"

@@ -1,6 +1,7 @@
 //! The membership of a cluster that the servers of `hasup agent` have formed: admitting, leaving, removing, Autopilot's
 //! clean-up of dead servers, and retiring in favor of Consul.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -54,20 +55,55 @@ impl ServerGroup {
         self.cluster.store.state()
     }
 
-    /// Prepares the join of a trusted server, and returns its join token. A member with the server's name or address
-    /// but another key has lost its disk, and is removed first.
-    pub(crate) async fn admit(&self, name: &NodeName, address: &str, key: [u8; 32]) -> Result<Secret, ApiError> {
+    pub(crate) fn me(&self) -> NodeId {
+        self.cluster.local_node.me
+    }
+
+    pub(crate) fn name(&self) -> NodeName {
+        self.cluster.local_node.name.clone()
+    }
+
+    pub(crate) fn has_leader(&self) -> bool {
+        self.cluster.store.leader_contact().leader.is_some()
+    }
+
+    /// Returns the term and the index of the last entry in this server's Raft log.
+    pub(crate) fn log_end(&self) -> Option<(u64, u64)> {
+        self.cluster.consensus.log_end()
+    }
+
+    /// Dials the member `name` at `address` from now on, if it passes the checks of `hasup nodes moved`.
+    pub(crate) async fn follow_moved_server(&self, name: &NodeName, address: SocketAddr) -> Result<(), ApiError> {
+        let (state, hints, address) = (self.state(), &self.cluster.network.hints, address.to_string());
+        let member = state.members.values().find(|member| member.name == *name && member.id != self.me());
+        if member.is_some_and(|member| !hints.addresses_of(member).contains(&address)) {
+            hints.set(&[(name.to_string(), address)].into()).await?;
+        }
+        Ok(())
+    }
+
+    /// Prepares the join of a trusted server, and returns its join token. A member with the server's name, address or
+    /// node ID but another key has lost its disk, and is removed first.
+    pub(crate) async fn admit(
+        &self,
+        name: &NodeName,
+        address: &str,
+        key: [u8; 32],
+        uuid: Option<&str>,
+    ) -> Result<Secret, ApiError> {
         let state = self.cluster.store.read().await?;
         if !servers::has_begun(&state) || is_retired(&state) {
             return Err(refusal_error("The cluster is still being founded, or has handed its data back to Consul"));
         }
         for member in state.members.values().filter(|member| member.pulse_key != key) {
-            if member.name != *name && !member.peer_addresses.iter().any(|known| known == address) {
+            let has_same_id =
+                uuid.is_some_and(|uuid| servers::members_with_id(&state, uuid).any(|it| it.id == member.id));
+            if member.name != *name && !member.peer_addresses.iter().any(|known| known == address) && !has_same_id {
                 continue;
             }
             if self.is_reachable(member.id) {
                 return Err(refusal_error(format!(
-                    "The server {} at {} is running. Give the new server another `node_name` and address",
+                    "The new server conflicts with the running server {} at {}. Give it another `node_name`, address and `node-id`",
                     member.name,
                     member.peer_addresses.join(", ")
                 )));

@@ -410,8 +410,14 @@ impl EpochProbeHandle {
     /// Returns the notice of this node's epoch, or of the one that has superseded it, under each secret that the recipient
     /// may have.
     pub fn current_notices(&self) -> Vec<AuthenticatedEpochNotice> {
-        let (keyring, notice) = (self.cluster.secret.keyring(), self.cluster.heartbeats.newest_notice());
-        keyring.all().map(|secret| authenticate_epoch_notice(&self.cluster, secret, notice)).collect()
+        let (keyring, newest) = (self.cluster.secret.keyring(), self.cluster.heartbeats.newest_notice());
+        // In a conflict of two recoveries, the other side either stops too or overrules this one.
+        let own = self.cluster.heartbeats.epochs(|epochs| {
+            let is_conflict = epochs.superseded_by().is_some_and(|other| other.number() == epochs.own().number());
+            (is_conflict && !epochs.is_overruled()).then(|| epochs.own_notice(boot_now(), false))
+        });
+        let notices = keyring.all().flat_map(|secret| std::iter::once(newest).chain(own).map(move |it| (secret, it)));
+        notices.map(|(secret, notice)| authenticate_epoch_notice(&self.cluster, secret, notice)).collect()
     }
 
     /// Handles another node's epoch notice. Returns the rebuttal to send back if its epoch is overruled.

@@ -31,6 +31,7 @@ use hasup_postgres::{ConnectionUsage, PostgresCondition};
 use hasup_services::{RootClient, RootStatus};
 use hasup_store::raft::RaftStatus;
 use hasup_store::tables::ReplicatedState;
+use hasup_store::tables::agent_cluster::is_agent_cluster;
 use hasup_store::tables::agent_cluster::is_retired;
 
 use self::failure_cost::{describe_failure_cost, tolerated_failures, waiting_commits_message};
@@ -725,6 +726,7 @@ fn cluster_status(
         overruled: Vec::new(),
         restored: restored_cluster::status(state),
         no_database: !view.has_database(),
+        consul_servers: is_agent_cluster(state),
         id: identity.map(|identity| identity.id.clone()).unwrap_or_default(),
         name: identity.map(|identity| identity.name.clone()).unwrap_or_default(),
         cluster_generation: identity.map(|identity| identity.generation).unwrap_or_default(),
@@ -743,6 +745,7 @@ fn cluster_status(
                     "The cluster is paused: if the active node is lost, {what} stop until it is back or the pause ends."
                 )
             }
+            _ if is_agent_cluster(state) => failure_cost::describe_failure_cost_of_servers(record, majority, nodes),
             Some(hindrance) => hindrance,
             None if !view.has_database() => {
                 failure_cost::describe_failure_cost_without_database(record, majority, nodes)

@@ -1,7 +1,7 @@
 //! The rounds in which an empty server finds its cluster or founds one (L32).
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -24,6 +24,8 @@ use crate::daemon::{InitRequest, is_member};
 /// The interval between rounds during the first [`EAGER_DURATION`], and afterwards.
 const ROUND_INTERVALS: (Duration, Duration) = (Duration::from_millis(150), Duration::from_secs(1));
 const EAGER_DURATION: Duration = Duration::from_secs(120);
+/// How long a server waits for the addresses in `retry_join` before `bootstrap_expect` alone decides.
+const SILENCE_WAIT: Duration = Duration::from_secs(5);
 /// How long a server listens for members before it founds a cluster alone. That is many heartbeat intervals.
 const HEARTBEAT_WAIT: Duration = Duration::from_millis(1500);
 
@@ -33,6 +35,7 @@ pub(super) async fn decide_start(
     lan: &LanService,
     cluster: &ClusterSettings,
     config: &NodeConfig,
+    uuid: Option<String>,
 ) -> anyhow::Result<InitRequest> {
     if is_member(&config.data_dir) {
         return Ok(InitRequest::load(&config.data_dir)?);
@@ -40,9 +43,10 @@ pub(super) async fn decide_start(
     let mut saved = directory.load_formation()?;
     let begin = match saved.founding {
         Some(_) => None,
-        None => run_rounds(directory, lan, cluster, config, &mut saved).await?,
+        None => run_rounds(directory, lan, cluster, config, uuid, &mut saved).await?,
     };
-    let begin = begin.unwrap_or(InitRequest::Start { options: Default::default(), adopt: false, restore: false });
+    let options = [("consul_server_addresses".to_owned(), "any".to_owned())].into();
+    let begin = begin.unwrap_or(InitRequest::Start { options, adopt: false, restore: false });
     directory.save_formation(&SavedFormation { consul_modified_ms: directory.consul_modified_ms()?, ..saved })?;
     begin.save(&config.data_dir, None)?;
     Ok(begin)
@@ -54,11 +58,12 @@ async fn run_rounds(
     lan: &LanService,
     cluster: &ClusterSettings,
     config: &NodeConfig,
+    uuid: Option<String>,
     saved: &mut SavedFormation,
 ) -> anyhow::Result<Option<InitRequest>> {
     let keys = NodePrivateKeys::load_or_generate(&config.data_dir).context("create this server's keys")?;
     let (name, key) = (config.node_name.clone(), keys.heartbeat_public_key());
-    let admit = ServerRequest::Admit { name, address: lan.server_address, key };
+    let admit = ServerRequest::Admit { name, address: lan.server_address, key, uuid };
     let (began, mut reported) = (Instant::now(), String::new());
     loop {
         let (import, now) = (directory.staged_import()?, wall_now().as_millis() as u64);
@@ -74,7 +79,7 @@ async fn run_rounds(
             was_member: directory.has_left_cluster()?,
         };
         lan.set_phase(ServerPhase::Empty(me));
-        let (view, mut notes) = observe(lan, cluster, me).await;
+        let (view, mut notes) = observe(lan, cluster, me, began.elapsed() > SILENCE_WAIT).await;
         let reason = match decide_formation(&view) {
             FormationStep::Persist(state) => {
                 saved.state = state;
@@ -82,7 +87,8 @@ async fn run_rounds(
                 continue;
             }
             FormationStep::Found { servers } => {
-                let is_alone = servers == 1 && import.is_none();
+                // No other machine can have joined a server on this address.
+                let is_alone = servers == 1 && import.is_none() && lan.address.ip() != Ipv4Addr::LOCALHOST;
                 let sender = if is_alone { listen_for_heartbeat(cluster).await? } else { None };
                 let Some(member) = sender else {
                     tracing::info!(servers, imports = import.is_some(), "this server founds the cluster");
@@ -134,7 +140,12 @@ async fn listen_for_heartbeat(cluster: &ClusterSettings) -> anyhow::Result<Optio
 }
 
 /// Asks all trusted servers for their status. Also returns a note for each that has none.
-async fn observe(lan: &LanService, cluster: &ClusterSettings, me: EmptyServer) -> (FormationView, Vec<String>) {
+async fn observe(
+    lan: &LanService,
+    cluster: &ClusterSettings,
+    me: EmptyServer,
+    has_waited: bool,
+) -> (FormationView, Vec<String>) {
     let trusted = lan.trusted();
     let resolved = join_all(trusted.iter().map(async |entry| (entry, lan.resolve(entry).await))).await;
     let (mut listed, mut notes) = (BTreeSet::new(), Vec::new());
@@ -156,5 +167,5 @@ async fn observe(lan: &LanService, cluster: &ClusterSettings, me: EmptyServer) -
         }
     }
     let listed = listed.into_iter().map(Some).chain(std::iter::repeat_n(None, unresolved)).collect();
-    (FormationView { me, address: lan.address, listed, responses }, notes)
+    (FormationView { me, address: lan.address, listed, has_waited, responses }, notes)
 }

@@ -1,21 +1,22 @@
 //! A server's LAN port, and its knowledge of which addresses belong to servers.
 //!
-//! Client agents have the gossip key too. A peer therefore counts as a server only with a server's certificate, or at a
-//! trusted address: one in `retry_join`, one that an operator has joined, or one that a trusted server trusts.
+//! As in Consul, every authenticated peer may be a server, unless the cluster has the address rule. A peer then needs a
+//! server's certificate or a trusted address: one in a member's `retry_join`, or one that an operator has joined.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::Context;
 use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
-use hasup_base::types::NodeId;
-use hasup_consul::AgentOrigin;
+use hasup_base::types::{NodeId, NodeName};
 use hasup_consul::servers::{self, ServerMembership};
+use hasup_consul::{AgentOrigin, Consul};
 use hasup_ha::formation::{EmptyServer, ServerStatus};
-use hasup_net::lan::{DEFAULT_LAN_PORT, LanEndpoint, LanError, LanPeer, LanPurpose, LanStream};
+use hasup_net::lan::{DEFAULT_LAN_PORT, LanError, LanPeer, LanPurpose, LanStream};
 use hasup_store::tables::agent_cluster::is_retired;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream, lookup_host};
@@ -23,7 +24,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
-use super::protocol::{ServerRequest, ServerResponse, receive, send};
+use super::protocol::{MemberIdentity, ServerRequest, ServerResponse, receive, send};
+use crate::daemon::agent::keyring::KeyedEndpoint;
 use crate::node::links::servers::ServerGroup;
 
 /// Timeout for a server's status, so that a dead address does not delay a round of formation for long.
@@ -40,6 +42,9 @@ const HANDSHAKES_MAX: (usize, usize) = (512, 64);
 /// Minimum interval between two warnings about refused peers.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
+/// The interval at which a member without a leader looks for the others.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+
 /// The membership phase of a server, which determines its responses on the LAN port.
 #[derive(Clone)]
 pub(super) enum ServerPhase {
@@ -51,11 +56,16 @@ pub(super) enum ServerPhase {
         /// Cancelled when the node stops.
         stop: CancellationToken,
     },
+    /// The agent runs with `-dev`, and admits only client agents.
+    Standalone {
+        consul: Consul,
+        stop: CancellationToken,
+    },
 }
 
 /// Serves the LAN port of a server, and sends requests to those of the others.
 pub(super) struct LanService {
-    endpoint: LanEndpoint,
+    pub(super) keyed: Arc<KeyedEndpoint>,
     /// The advertised LAN port.
     pub(super) address: SocketAddr,
     /// The advertised server port.
@@ -67,16 +77,38 @@ pub(super) struct LanService {
     /// The number of unauthenticated connections by source address.
     handshakes: Mutex<BTreeMap<IpAddr, usize>>,
     warned_at: Mutex<Option<Instant>>,
+    /// The server ports at which members have claimed to be since the last search.
+    sightings: Mutex<BTreeMap<NodeName, SocketAddr>>,
+    awaits_recovery: AtomicBool,
 }
 
 impl LanService {
-    pub(super) fn new(endpoint: LanEndpoint, addresses: [SocketAddr; 2], retry_join: Vec<String>) -> Self {
+    pub(super) fn new(keyed: Arc<KeyedEndpoint>, addresses: [SocketAddr; 2], retry_join: Vec<String>) -> Self {
         let ([address, server_address], phase) = (addresses, Mutex::new(ServerPhase::Busy));
-        let (learned, handshakes, warned_at) = Default::default();
-        Self { endpoint, address, server_address, retry_join, learned, phase, handshakes, warned_at }
+        let (learned, handshakes, warned_at, sightings, awaits_recovery) = Default::default();
+        Self {
+            keyed,
+            address,
+            server_address,
+            retry_join,
+            learned,
+            phase,
+            handshakes,
+            warned_at,
+            sightings,
+            awaits_recovery,
+        }
+    }
+
+    pub(super) fn set_awaits_recovery(&self, awaits: bool) {
+        self.awaits_recovery.store(awaits, Ordering::Relaxed);
     }
 
     pub(super) fn set_phase(&self, phase: ServerPhase) {
+        // Any agent may have named addresses to an empty server, and the cluster may have the address rule.
+        if matches!(phase, ServerPhase::Member { .. }) {
+            self.learned.lock().clear();
+        }
         *self.phase.lock() = phase;
     }
 
@@ -110,7 +142,7 @@ impl LanService {
         }
     }
 
-    /// Takes over the addresses that a trusted server trusts. A member relies on the store instead.
+    /// Takes over the addresses that another server knows. A member relies on the store instead.
     fn learn(&self, addresses: Vec<String>) {
         if matches!(self.phase(), ServerPhase::Empty(_)) {
             self.trust(addresses);
@@ -125,7 +157,7 @@ impl LanService {
 
     async fn call(&self, to: SocketAddr, request: &ServerRequest, limit: Duration) -> anyhow::Result<ServerResponse> {
         let exchange = async {
-            let mut stream = self.endpoint.connect(to, LanPurpose::Server).await?;
+            let mut stream = self.keyed.endpoint.connect(to, LanPurpose::Server).await?;
             send(&mut stream, request).await?;
             receive(&mut stream).await
         };
@@ -152,6 +184,46 @@ impl LanService {
         request: &ServerRequest,
     ) -> anyhow::Result<ServerResponse> {
         self.call(address, request, ADMIT_TIMEOUT).await
+    }
+
+    fn own_identity(&self, group: &ServerGroup) -> MemberIdentity {
+        let awaits_recovery = self.awaits_recovery.load(Ordering::Relaxed);
+        MemberIdentity { name: group.name(), address: self.server_address, log_end: group.log_end(), awaits_recovery }
+    }
+
+    fn record_sighting(&self, group: &ServerGroup, identity: &MemberIdentity) {
+        if group.state().members.values().any(|member| member.name == identity.name) {
+            self.sightings.lock().insert(identity.name.clone(), identity.address);
+        }
+    }
+
+    /// Exchanges identities with the members whose LAN port is at `entry`, which is `host:port`.
+    pub(super) async fn identify(&self, entry: &str) -> Vec<MemberIdentity> {
+        let ServerPhase::Member { group, .. } = self.phase() else { return Vec::new() };
+        let request = ServerRequest::Identify(self.own_identity(&group));
+        let others = self.resolve(entry).await.into_iter().filter(|address| *address != self.address);
+        let responses = join_all(others.map(|address| self.call(address, &request, STATUS_TIMEOUT))).await;
+        let identity =
+            |response| if let Ok(ServerResponse::Identity(identity)) = response { Some(identity) } else { None };
+        responses.into_iter().filter_map(identity).inspect(|identity| self.record_sighting(&group, identity)).collect()
+    }
+
+    /// While this member has no leader, looks for the others at new addresses. Runs until the node stops.
+    pub(super) async fn find_moved_servers(self: Arc<Self>, group: ServerGroup) {
+        loop {
+            sleep(SEARCH_INTERVAL).await;
+            if group.has_leader() || !group.state().options.admits_unlisted_servers {
+                self.sightings.lock().clear();
+                continue;
+            }
+            join_all(self.trusted().iter().map(|entry| self.identify(entry))).await;
+            let sightings = std::mem::take(&mut *self.sightings.lock());
+            for (name, address) in sightings {
+                if let Err(error) = group.follow_moved_server(&name, address).await {
+                    self.warn(&format!("the server {name} is not used at its new address: {}", error.message));
+                }
+            }
+        }
     }
 
     /// Serves the LAN port until the task is cancelled.
@@ -200,7 +272,7 @@ impl LanService {
     }
 
     async fn serve_connection(self: Arc<Self>, tcp: TcpStream, from: IpAddr) {
-        let (mut stream, peer) = match self.endpoint.accept(tcp).await {
+        let (mut stream, peer) = match self.keyed.endpoint.accept(tcp).await {
             Ok(accepted) => accepted,
             Err(error) => {
                 match error {
@@ -228,15 +300,22 @@ impl LanService {
 
     /// Serves a client agent while this server serves clients. Otherwise the agent tries another server.
     async fn serve_client_agent(&self, stream: LanStream, peer: LanPeer) {
-        let ServerPhase::Member { group, stop } = self.phase() else { return };
-        if servers::is_serving(group.consul(), &group.state()) {
-            let agent = AgentOrigin { address: peer.address, lacks_certificate: peer.lacks_certificate };
-            hasup_consul::serve_client_agent(stream, agent, group.consul().clone(), stop).await;
-        }
+        let (consul, stop) = match self.phase() {
+            ServerPhase::Member { group, stop } if servers::is_serving(group.consul(), &group.state()) => {
+                (group.consul().clone(), stop)
+            }
+            ServerPhase::Standalone { consul, stop } => (consul, stop),
+            _ => return,
+        };
+        let LanPeer { address, lacks_certificate, lacks_key, .. } = peer;
+        hasup_consul::serve_client_agent(stream, AgentOrigin { address, lacks_certificate, lacks_key }, consul, stop)
+            .await;
     }
 
-    async fn is_server(&self, peer: LanPeer) -> bool {
-        if peer.is_certified_server {
+    async fn is_server(&self, peer: LanPeer, phase: &ServerPhase) -> bool {
+        let has_address_rule =
+            matches!(phase, ServerPhase::Member { group, .. } if !group.state().options.admits_unlisted_servers);
+        if peer.is_certified_server || !has_address_rule {
             return true;
         }
         let trusted = self.trusted();
@@ -245,7 +324,8 @@ impl LanService {
     }
 
     async fn respond(&self, peer: LanPeer, request: ServerRequest) -> ServerResponse {
-        if !self.is_server(peer).await {
+        let phase = self.phase();
+        if !self.is_server(peer, &phase).await {
             let why = format!(
                 "{0} is not in `retry_join` of the server at {1}, so it cannot join as a server. Add it there, or run \
                  `consul join {0}` there",
@@ -255,23 +335,32 @@ impl LanService {
             self.warn(&why);
             return ServerResponse::Refused(why);
         }
-        match (request, self.phase()) {
+        match (request, phase) {
+            (_, ServerPhase::Standalone { .. }) => {
+                ServerResponse::Refused("an agent with -dev admits no servers".to_owned())
+            }
             (ServerRequest::Hello { known }, phase) => {
-                self.learn(known);
+                if matches!(phase, ServerPhase::Empty(_)) {
+                    self.learn(known);
+                }
                 let status = match phase {
                     ServerPhase::Empty(server) => Some(ServerStatus::Empty(server)),
                     ServerPhase::Member { group, .. } if !is_retired(&group.state()) => Some(ServerStatus::Member),
-                    ServerPhase::Member { .. } | ServerPhase::Busy => None,
+                    _ => None,
                 };
                 ServerResponse::Status { status, known: self.trusted().into_iter().collect() }
             }
-            (ServerRequest::Admit { name, address, key }, ServerPhase::Member { group, .. }) => {
-                match group.admit(&name, &address.to_string(), key).await {
+            (ServerRequest::Identify(identity), ServerPhase::Member { group, .. }) => {
+                self.record_sighting(&group, &identity);
+                ServerResponse::Identity(self.own_identity(&group))
+            }
+            (ServerRequest::Admit { name, address, key, uuid }, ServerPhase::Member { group, .. }) => {
+                match group.admit(&name, &address.to_string(), key, uuid.as_deref()).await {
                     Ok(token) => ServerResponse::Admitted { token, address: self.server_address },
                     Err(error) => ServerResponse::Refused(error.message),
                 }
             }
-            (ServerRequest::Admit { .. }, ServerPhase::Empty(_) | ServerPhase::Busy) => {
+            (_, ServerPhase::Empty(_) | ServerPhase::Busy) => {
                 ServerResponse::Refused("the server is not a member".to_owned())
             }
         }
@@ -287,7 +376,8 @@ impl LanService {
         };
         let resolved = *self.resolve(&entry).await.first().context("the name does not resolve")?;
         // Only a server listens on its LAN port. It may not trust this one yet, so its refusal of a request is no obstacle.
-        self.endpoint
+        self.keyed
+            .endpoint
             .connect(resolved, LanPurpose::Server)
             .await
             .context("no server responds there. A client agent joins by its own `retry_join`")?;

@@ -26,7 +26,24 @@ pub(super) enum ServerRequest {
         address: SocketAddr,
         /// The sender's public key for heartbeats, by which the member recognizes a repeated request.
         key: [u8; 32],
+        /// The sender's node ID. Since 0.18.0.
+        #[serde(default)]
+        uuid: Option<String>,
     },
+    /// Tells a member where the sender is, and asks for the same. Since 0.18.0.
+    Identify(MemberIdentity),
+}
+
+/// A member's claim about itself. Its certificate at `address` is the proof.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub(super) struct MemberIdentity {
+    pub(super) name: NodeName,
+    /// The member's server port.
+    pub(super) address: SocketAddr,
+    /// The term and the index of the last entry in its Raft log.
+    pub(super) log_end: Option<(u64, u64)>,
+    /// Whether it was started with a `peers.json`.
+    pub(super) awaits_recovery: bool,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -43,6 +60,7 @@ pub(super) enum ServerResponse {
         /// The member's server port.
         address: SocketAddr,
     },
+    Identity(MemberIdentity),
     /// The request was refused for this reason.
     Refused(String),
 }

@@ -140,6 +140,23 @@ pub(super) fn describe_unready_standby(record: &Assignment, nodes: &[NodeStatus]
     ))
 }
 
+/// Describes what the loss of a server of `hasup agent` would cost.
+pub(super) fn describe_failure_cost_of_servers(
+    record: Option<&Assignment>,
+    majority: bool,
+    nodes: &[NodeStatus],
+) -> String {
+    match record.map_or(0, |record| tolerated_failures_without_database(record, nodes)) {
+        _ if !majority => "This server cannot reach a majority of the servers. Ask another one.".to_owned(),
+        _ if nodes.len() == 1 => {
+            "This is the only server. Losing it loses all data that is not in a snapshot.".to_owned()
+        }
+        0 => "Losing one more server may stop all writes.".to_owned(),
+        1 => "Losing any one server loses no data; writes continue within seconds.".to_owned(),
+        many => format!("Losing any {many} servers loses no data; writes continue within seconds."),
+    }
+}
+
 /// Describes for the operator of a cluster without a database what a node failure would cost right now.
 pub(super) fn describe_failure_cost_without_database(
     record: Option<&Assignment>,

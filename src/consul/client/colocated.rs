@@ -1,0 +1,187 @@
+//! The agent inside a server. It has its own services and checks like a client agent, and calls its server directly.
+//!
+//! The server has authorized each registration, so the catalog takes them without a token. What `/v1/catalog/register`
+//! has added to the node stays.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use futures_util::future::BoxFuture;
+use hasup_checks::HealthProbe;
+use hasup_store::tables::{TransactionStep, WatchTarget};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::{ClientState, apply_locally, endpoints, sync};
+use crate::agents::entries::{Sender, apply_update};
+use crate::agents::protocol::{CatalogUpdate, CheckEntry, NodeEntries, entries_digest};
+use crate::records::{CheckMethod, CheckRecord, ServiceRecord};
+use crate::reply::{HttpError, HttpReply};
+use crate::request::Request;
+use crate::{Consul, WRITE_TIMEOUT, check_runner};
+
+/// Timeout of one wait for a change.
+const IDLE_WAIT: Duration = Duration::from_secs(3600);
+/// The time for which a response waits until its change has reached the catalog.
+const PUBLISH_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The link of an agent to the server in its process.
+#[derive(Default)]
+pub(crate) struct OwnServer {
+    /// The server's API while it is a member.
+    consul: Mutex<Option<Consul>>,
+    /// The binding of the catalog whose entries were last adopted.
+    adopted: Mutex<String>,
+    /// Whether anti-entropy runs, which it does once the agent has all its entries.
+    is_synchronizing: watch::Sender<bool>,
+}
+
+impl OwnServer {
+    pub(super) fn attach(&self, server: &Consul) {
+        *self.consul.lock() = Some(server.clone());
+    }
+
+    pub(super) fn detach(&self) {
+        self.is_synchronizing.send_replace(false);
+        *self.consul.lock() = None;
+    }
+
+    pub(crate) fn api(&self) -> Result<Consul, HttpError> {
+        self.consul.lock().clone().ok_or_else(HttpError::no_leader)
+    }
+}
+
+/// Handles a request for a [local route](is_local_route) with the handler `usual`.
+pub(crate) async fn handle<'a>(
+    agent: &Consul,
+    route: &str,
+    request: Request,
+    usual: impl FnOnce(Request) -> BoxFuture<'a, Result<HttpReply, HttpError>>,
+) -> Result<HttpReply, HttpError> {
+    let Some((client, own)) = agent.client().and_then(|client| Some((client, client.own_server.as_ref()?))) else {
+        return Err(HttpError::no_leader());
+    };
+    // Until its first round, the agent may lack entries that only the catalog has.
+    if client.owners.lock().binding.is_empty() {
+        let mut is_synchronizing = own.is_synchronizing.subscribe();
+        let has_begun = timeout(WRITE_TIMEOUT, is_synchronizing.wait_for(|is| *is)).await.is_ok();
+        has_begun.then_some(()).ok_or_else(HttpError::no_leader)?;
+    }
+    let index = || agent.store().state().watch_index(&WatchTarget::Catalog);
+    let (before, is_read) = (index(), request.method == hyper::Method::GET);
+    let reply = endpoints::handle(agent, client, route.as_bytes(), request, usual).await;
+    if !is_read && index() != before {
+        publish_changes(agent).await;
+    }
+    reply
+}
+
+/// On the agent inside a server, sends its changes to the catalog now, so that a client can read its own write.
+pub(crate) async fn publish_changes(agent: &Consul) {
+    let Some(client) = agent.client() else { return };
+    let has_leader = |own: &OwnServer| own.api().is_ok_and(|server| !server.store().is_leader_lost());
+    if client.own_server.as_ref().is_some_and(|own| *own.is_synchronizing.borrow() && has_leader(own)) {
+        // Anti-entropy repeats a round that fails.
+        let _outcome = timeout(PUBLISH_TIMEOUT, sync::sync_once(agent, client)).await;
+    }
+}
+
+/// Returns whether a server hands requests for the route `path` to its agent.
+pub(crate) fn is_local_route(path: &str) -> bool {
+    ["agent/service", "agent/check", "agent/health/", "agent/maintenance"].iter().any(|prefix| path.starts_with(prefix))
+}
+
+fn check_record(check: &CheckEntry) -> CheckRecord {
+    serde_json::from_str(&check.record).unwrap_or_default()
+}
+
+/// Reads the entries of the node that are the agent's concern: those that an agent has registered, and those that this
+/// one has too.
+pub(super) async fn read_entries(consul: &Consul, own: &OwnServer) -> Result<NodeEntries, HttpError> {
+    let (state, node) = (own.api()?.read().await?, &consul.settings().node);
+    let (mut entries, local) = (NodeEntries::of(&state, node), consul.store().state());
+    entries.services.retain(|service| {
+        serde_json::from_str(&service.record).is_ok_and(|record: ServiceRecord| record.is_agents)
+            || local.catalog.services.contains_key(&(node.as_str().into(), service.id.clone()))
+    });
+    entries.checks.retain(|check| {
+        check_record(check).upkeep().is_some()
+            || local.catalog.checks.contains_key(&(node.as_str().into(), check.id.clone()))
+    });
+    let cluster = state.identity.as_ref().map_or("", |identity| identity.id.as_str());
+    Ok(NodeEntries { binding: format!("{cluster}/{}", state.table.restored_at()), ..entries })
+}
+
+/// Writes `update` to the catalog. Returns the reason for each change that was refused.
+pub(super) async fn write_entries(own: &OwnServer, update: &CatalogUpdate) -> Result<Vec<Option<String>>, HttpError> {
+    let server = own.api()?;
+    let state = server.read().await?;
+    apply_update(&server, &state, update, Sender::OwnAgent).await
+}
+
+/// Adds the entries of `remote` that the agent lacks, if it has not written that catalog itself: after an upgrade, an
+/// import or a restore. The caller must hold the registration lock.
+pub(super) async fn adopt(consul: &Consul, client: &ClientState, remote: &NodeEntries, adopts_scripts: bool) {
+    let Some(own) = &client.own_server else { return };
+    if client.owners.lock().binding == remote.binding || *own.adopted.lock() == remote.binding {
+        return;
+    }
+    let node = &consul.settings().node;
+    let local = NodeEntries::of(&consul.store().state(), node);
+    let services: BTreeSet<_> = local.services.iter().map(|service| &service.id).collect();
+    let checks: BTreeSet<_> = local.checks.iter().map(|check| &check.id).collect();
+    // Any server can write the tables, and must not thereby run a program here. A check whose probe has stayed with
+    // another agent would keep its status forever.
+    let can_run = |check: &CheckEntry| match check_record(check) {
+        record if record.kind == "maintenance" => true,
+        record => match record.upkeep() {
+            Some(CheckMethod::Look { probe: HealthProbe::Command { .. }, .. }) => adopts_scripts,
+            method => !matches!(method, None | Some(CheckMethod::None)),
+        },
+    };
+    let missing = remote.checks.iter().filter(|check| !checks.contains(&check.id));
+    let (adopted, refused): (Vec<_>, Vec<_>) = missing.partition(|check| can_run(check));
+    for check in &refused {
+        tracing::warn!(check = %check.id, "a check in the catalog cannot be adopted. Register it or its service again");
+    }
+    let is_unchecked = |id| refused.iter().any(|check| check.service.as_ref() == Some(id));
+    let mut steps = Vec::new();
+    for service in remote.services.iter().filter(|it| !services.contains(&it.id) && !is_unchecked(&it.id)).cloned() {
+        let (id, name, body) = (service.id, service.name, service.record.into());
+        steps.push(TransactionStep::PutService { node: node.as_str().into(), id, name, body });
+    }
+    for check in adopted.into_iter().cloned() {
+        let CheckEntry { id, service, health, record } = check;
+        steps.push(TransactionStep::PutCheck { node: node.as_str().into(), id, service, health, body: record.into() });
+    }
+    for step in steps {
+        apply_locally(consul, vec![step]).await;
+    }
+    own.adopted.lock().clone_from(&remote.binding);
+}
+
+/// Adopts the node's entries before the agent's files are applied. `was_member` says whether the server was a member
+/// when it started, so that entries which this agent has never written are those of an earlier release.
+pub(super) async fn adopt_at_start(consul: &Consul, client: &ClientState, was_member: bool) -> Result<(), HttpError> {
+    let remote = read_entries(consul, client.own_server.as_ref().ok_or_else(HttpError::no_leader)?).await?;
+    let _registering = check_runner::lock_check_registrations(consul).await;
+    let is_upgrade = was_member && client.owners.lock().binding.is_empty();
+    adopt(consul, client, &remote, is_upgrade).await;
+    Ok(())
+}
+
+/// Requests a round of anti-entropy whenever the catalog has other entries than the last round saw.
+pub(super) async fn run(consul: &Consul, client: &ClientState) {
+    let Some((own, Ok(server))) = client.own_server.as_ref().map(|own| (own, own.api())) else { return };
+    own.is_synchronizing.send_replace(true);
+    loop {
+        let state = server.store().state();
+        if *client.synced_digest.lock() != Some(entries_digest(&state, &consul.settings().node)) {
+            client.sync_wanted.notify_one();
+        }
+        let seen = state.watch_index(&WatchTarget::Catalog);
+        drop(state);
+        server.store().wait(&WatchTarget::Catalog, seen, IDLE_WAIT).await;
+    }
+}

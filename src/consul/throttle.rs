@@ -1,0 +1,107 @@
+//! Enforces the configured [`RequestLimits`](crate::RequestLimits) on rates and on connections per client.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use hyper::{Method, StatusCode};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::Consul;
+use crate::reply::HttpError;
+use crate::telemetry::Counter;
+use crate::tuning::RateLimit;
+
+/// The requests that have recently been admitted, less those that the rate has made up for.
+#[derive(Default)]
+struct Bucket(Mutex<Option<(f64, Instant)>>);
+
+impl Bucket {
+    fn admits(&self, limit: Option<RateLimit>, now: Instant) -> bool {
+        let Some(RateLimit { per_second, burst }) = limit else { return true };
+        let mut state = self.0.lock();
+        let level =
+            state.map_or(0.0, |(level, at)| (level - now.duration_since(at).as_secs_f64() * per_second).max(0.0));
+        let has_room = level + 1.0 <= burst;
+        *state = Some((level + f64::from(u8::from(has_room)), now));
+        has_room
+    }
+}
+
+#[derive(Default)]
+pub(crate) struct Throttles {
+    rpc: Bucket,
+    reads: Bucket,
+    writes: Bucket,
+    connections: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
+}
+
+/// A connection that counts for its client's address until it is dropped.
+pub(crate) struct ClientConnection {
+    connections: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
+    address: IpAddr,
+    /// The number of the client's connections when this one was opened, including itself.
+    pub(crate) ordinal: usize,
+}
+
+impl Drop for ClientConnection {
+    fn drop(&mut self) {
+        let mut connections = self.connections.lock();
+        match connections.get_mut(&self.address) {
+            Some(count @ 2..) => *count -= 1,
+            _ => drop(connections.remove(&self.address)),
+        }
+    }
+}
+
+/// Counts a connection from `peer`. Returns `None` for a Unix socket.
+pub(crate) fn count_connection(consul: &Consul, peer: &str) -> Option<ClientConnection> {
+    let (address, connections) =
+        (peer.parse::<SocketAddr>().ok()?.ip(), Arc::clone(&consul.inner.throttles.connections));
+    let ordinal = *connections.lock().entry(address).and_modify(|count| *count += 1).or_insert(1);
+    Some(ClientConnection { connections, address, ordinal })
+}
+
+pub(crate) fn too_many_connections() -> HttpError {
+    HttpError::new(
+        StatusCode::TOO_MANY_REQUESTS,
+        "Your IP is issuing too many concurrent connections, please rate limit your calls\n",
+    )
+}
+
+/// Admits a request that needs a server. `is_forwarded` says whether a client agent has already admitted it.
+pub(crate) fn admit(consul: &Consul, method: &Method, is_forwarded: bool) -> Result<(), HttpError> {
+    let (limits, throttles, now) = (consul.settings().tuning.limits, &consul.inner.throttles, Instant::now());
+    let refusal = |text| Err(HttpError::new(StatusCode::TOO_MANY_REQUESTS, text));
+    if !is_forwarded {
+        consul.inner.telemetry.count(Counter::ClientRpc, 1);
+        if !throttles.rpc.admits(limits.rpc, now) {
+            consul.inner.telemetry.count(Counter::ClientRpcExceeded, 1);
+            return refusal("RPC rate limit exceeded");
+        }
+    }
+    let (bucket, limit) =
+        if method == Method::GET { (&throttles.reads, limits.reads) } else { (&throttles.writes, limits.writes) };
+    if consul.client().is_none() && !bucket.admits(limit, now) {
+        return refusal("rate limit exceeded, try a different server");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[test]
+    fn burst_is_admitted_at_once_and_then_only_the_rate() {
+        let (bucket, start) = (Bucket::default(), Instant::now());
+        let admitted = |seconds| {
+            let (limit, now) = (RateLimit { per_second: 2.0, burst: 5.0 }, start + Duration::from_secs(seconds));
+            (0..100).filter(|_| bucket.admits(Some(limit), now)).count()
+        };
+        assert_eq!([0, 1, 2, 60].map(admitted), [5, 2, 2, 5]);
+    }
+}

@@ -1,0 +1,53 @@
+//! The socket through which `hasup check` reads the state of a client agent. It writes one JSON document to each
+//! connection.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsRawFd;
+use std::path::Path;
+use std::time::Duration;
+
+use hasup_base::sys::optional;
+use hasup_consul::{AgentHealth, ClientAgent};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::time::{sleep, timeout};
+
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_BYTES_MAX: u64 = 1 << 20;
+
+/// Returns a path of the socket that is short enough for any data directory, and valid while `state_dir` is open.
+fn socket_path(state_dir: &File) -> String {
+    format!("/proc/self/fd/{}/health.sock", state_dir.as_raw_fd())
+}
+
+/// Serves the socket in `state_dir` until the task is cancelled. The caller must hold the lock of the data directory.
+pub(super) async fn serve(agent: ClientAgent, state_dir: impl AsRef<Path>) {
+    let bind = |directory: File| {
+        optional::found(std::fs::remove_file(socket_path(&directory)))?;
+        UnixListener::bind(socket_path(&directory))
+    };
+    let listener = match File::open(state_dir).and_then(bind) {
+        Ok(listener) => listener,
+        Err(error) => return tracing::warn!(%error, "`hasup check` cannot reach this agent, as its socket is not open"),
+    };
+    loop {
+        let respond =
+            async |mut stream: UnixStream| stream.write_all(&serde_json::to_vec(&agent.health().await)?).await;
+        match listener.accept().await {
+            // The caller reports a missing response.
+            Ok((stream, _)) => drop(timeout(EXCHANGE_TIMEOUT, respond(stream)).await),
+            Err(_) => sleep(EXCHANGE_TIMEOUT / 10).await,
+        }
+    }
+}
+
+/// Reads the state of the client agent whose directory is `state_dir`.
+pub(crate) async fn read_client_agent_health(state_dir: &Path) -> io::Result<AgentHealth> {
+    let (directory, mut response) = (File::open(state_dir)?, Vec::new());
+    let read = async {
+        UnixStream::connect(socket_path(&directory)).await?.take(RESPONSE_BYTES_MAX).read_to_end(&mut response).await
+    };
+    timeout(EXCHANGE_TIMEOUT, read).await??;
+    Ok(serde_json::from_slice(&response)?)
+}
