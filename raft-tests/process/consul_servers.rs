@@ -280,7 +280,10 @@ fn agents_of_0_15_0_are_upgraded_with_their_registrations_and_locks() {
         fs::write(marker(agent), "").unwrap();
         let script = serde_json::json!({"CheckID": "script", "Args": ["cat", marker(agent)], "Interval": "1s", "Status": "passing"});
         let ttl = serde_json::json!({"CheckID": "ttl", "TTL": "10m", "Status": "passing"});
-        agent.call("PUT agent/service/register", &serde_json::json!({"Name": "web", "Checks": [script, ttl]}).to_string());
+        agent.call(
+            "PUT agent/service/register",
+            &serde_json::json!({"Name": "web", "Checks": [script, ttl]}).to_string(),
+        );
         agent.call("PUT agent/service/register", r#"{"Name": "drained"}"#);
         agent.call("PUT agent/service/maintenance/drained?enable=true", "");
         let session = agent.call("PUT session/create", r#"{"Checks": ["serfHealth", "ttl", "script"]}"#).json();
@@ -295,7 +298,10 @@ fn agents_of_0_15_0_are_upgraded_with_their_registrations_and_locks() {
     }
     let locks = agents[0].get("kv/locks/?recurse");
     assert_eq!(locks.as_array().unwrap().iter().filter(|lock| lock["Session"].is_string()).count(), 4);
-    assert_eq!((count(&agents[0], "passing"), agents[0].get("health/checks/drained").as_array().unwrap().len()), (8, 4));
+    assert_eq!(
+        (count(&agents[0], "passing"), agents[0].get("health/checks/drained").as_array().unwrap().len()),
+        (8, 4)
+    );
     agents.iter().for_each(|agent| fs::remove_file(marker(agent)).unwrap());
     wait_for_true("results of the adopted scripts", TIMEOUT, || count(&agents[0], "warning") == 4);
 

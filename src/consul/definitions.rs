@@ -30,8 +30,8 @@ use self::persisted::PersistedRegistrations;
 use crate::go::json::JsonFields;
 use crate::records::CheckMethod;
 use crate::registration::{
-    CheckRegistrationForm, config_service_to_registration_json, default_service_check_id, parse_service_registration,
-    read_check, validate_service,
+    CheckRegistrationForm, config_service_to_registration_json, default_service_check_id, drop_unknown_status,
+    parse_service_registration, read_check, validate_service,
 };
 use crate::reply::HttpError;
 use crate::request::Request;
@@ -159,10 +159,16 @@ impl AgentDefinitions {
             validate_service_and_checks(&mut config_service_to_registration_json(service), allows_scripts)
                 .map_err(|why| describe_failure("service", service, &why))?;
         }
-        self.checks.iter().try_for_each(|check| {
+        self.checks_to_register().iter().try_for_each(|check| {
             validate_check(check, CheckRegistrationForm::Standalone, allows_scripts)
                 .map_err(|why| describe_failure("check", check, &why))
         })
+    }
+
+    fn checks_to_register(&self) -> Vec<Value> {
+        let mut checks = self.checks.clone();
+        checks.iter_mut().filter_map(Value::as_object_mut).for_each(drop_unknown_status);
+        checks
     }
 
     /// Returns the IDs of all defined services and checks. The services must be in the form of registrations.
@@ -220,7 +226,7 @@ async fn store_record(
 pub(crate) async fn apply(consul: &Consul, definitions: &AgentDefinitions) -> Result<(), String> {
     definitions.validate(consul.settings().scripts)?;
     let services = definitions.services.iter().map(config_service_to_registration_json).collect();
-    let mut definitions = AgentDefinitions { services, checks: definitions.checks.clone() };
+    let mut definitions = AgentDefinitions { services, checks: definitions.checks_to_register() };
     let data_dir = consul.settings().agent_data_dir.as_deref();
     let mut kept = consul.inner.definitions.record.lock().await;
     if let Some(folder) = data_dir.filter(|_| kept.is_none()) {

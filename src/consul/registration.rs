@@ -63,9 +63,16 @@ pub(crate) fn config_service_to_registration_json(service: &Value) -> Value {
             if let Some(id) = check.remove("id").or_else(|| check.remove("ID")) {
                 check.insert("CheckID".to_owned(), id);
             }
+            drop_unknown_status(check);
         }
     }
     service
+}
+
+/// Makes a check in a configuration file start as critical if its status is unknown. Consul accepts any there.
+pub(crate) fn drop_unknown_status(check: &mut serde_json::Map<String, Value>) {
+    let is_unknown = |status: &str| response_types::parse_status(status).is_none();
+    check.retain(|name, value| !(name.eq_ignore_ascii_case("status") && value.as_str().is_some_and(is_unknown)));
 }
 
 /// Parses the service fields that agent and catalog registrations share.

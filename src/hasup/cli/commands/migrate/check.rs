@@ -70,7 +70,7 @@ async fn observe(flags: &CheckFlags) -> Observations {
         Err(AgentReadError(why)) => Err(SnapshotFailure::Unreadable(why)),
     };
     Observations {
-        files: inspect_files(flags),
+        files: inspect_files(flags).await,
         agent: fetch_json(&reader, "agent/self").await,
         members: fetch_json(&reader, "agent/members").await,
         datacenters: fetch_json(&reader, "catalog/datacenters").await,
@@ -115,14 +115,14 @@ impl CheckFlags {
     }
 }
 
-fn inspect_files(flags: &CheckFlags) -> AgentFiles {
+async fn inspect_files(flags: &CheckFlags) -> AgentFiles {
     let words = match flags.agent_args() {
         Ok(words) => words,
         Err(why) => return AgentFiles::Unreadable(why),
     };
     match inspect_config(&words) {
         Ok(agent) => AgentFiles::Accepted {
-            formation: FormationSettings::from_options(&agent.options),
+            formation: FormationSettings::from_options(&agent.options).await,
             lacks_node_token: agent.options.acl.mode == AclMode::Deny && !has_node_token(&agent.options.acl),
             node: agent.options.catalog_name,
             datacenter: agent.options.datacenter,

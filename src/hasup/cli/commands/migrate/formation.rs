@@ -2,7 +2,8 @@
 
 use std::net::IpAddr;
 
-use hasup_consul_config::{AgentOptions, AgentRole};
+use hasup_consul_config::{AgentOptions, AgentRole, ClusterSettings};
+use hasup_net::lan::{LanEndpoint, LanError, LanPurpose};
 
 /// The settings of a server that decide whether it forms a cluster with the others.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -12,12 +13,14 @@ pub(super) struct FormationSettings {
     expects: Option<u16>,
     /// Whether the server has a `retry_join`.
     joins: bool,
+    /// The reason why two servers with this one's certificates would refuse each other.
+    handshake_error: Option<String>,
     pub(super) leaves_on_terminate: bool,
 }
 
 impl FormationSettings {
     /// Returns `None` for a client agent.
-    pub(super) fn from_options(options: &AgentOptions) -> Option<Self> {
+    pub(super) async fn from_options(options: &AgentOptions) -> Option<Self> {
         match &options.role {
             AgentRole::Client(_) => None,
             AgentRole::Standalone => Some(Self { is_standalone: true, ..Self::default() }),
@@ -25,6 +28,7 @@ impl FormationSettings {
                 is_standalone: false,
                 expects: cluster.bootstrap_expect,
                 joins: !cluster.retry_join.is_empty(),
+                handshake_error: rehearse_handshake(cluster).await.err().map(|error| error.to_string()),
                 leaves_on_terminate: cluster.leaves_on_terminate,
             }),
         }
@@ -42,8 +46,17 @@ impl FormationSettings {
         if !self.joins && addresses.len() > 1 {
             problems.push("add the other servers to `retry_join`, so that they find each other at once".to_owned());
         }
+        problems.extend(self.handshake_error.iter().map(|error| {
+            format!(
+                "issue a certificate with `consul tls cert create -server`, as hasup does not accept this one: {error}"
+            )
+        }));
         problems
     }
+}
+
+async fn rehearse_handshake(cluster: &ClusterSettings) -> Result<(), LanError> {
+    LanEndpoint::new(cluster.security.clone(), None)?.rehearse(LanPurpose::Server).await
 }
 
 #[cfg(test)]

@@ -195,7 +195,7 @@ async fn capture(directory: &ServerDirectory, request: &ImportRequest<'_>) -> Re
         ));
     }
     let addresses: Vec<_> = peers.iter().filter_map(|peer| Some(peer.parse::<SocketAddr>().ok()?.ip())).collect();
-    let problems = FormationSettings::from_options(request.options).unwrap_or_default().problems(&addresses);
+    let problems = FormationSettings::from_options(request.options).await.unwrap_or_default().problems(&addresses);
     if !problems.is_empty() {
         return Err(CliError::Refused(format!(
             "the servers would not form a cluster as hasup. Nothing was imported. On each server, {}",
