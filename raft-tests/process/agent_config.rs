@@ -99,7 +99,7 @@ fn a_reload_applies_definitions_tokens_and_the_log_level_or_nothing() {
     assert!(!machine.read("log").contains("Request finished"));
 
     machine.write("wrong", "");
-    assert_eq!(machine.run("consul validate conf"), "Configuration is valid!\n");
+    assert!(machine.run("consul validate conf").ends_with("Configuration is valid!\n"));
     machine.run(&format!("kill -HUP {}", machine.agent.as_ref().unwrap().id()));
     wait_for_true("the reload", WAIT_TIMEOUT, || machine.read("log").contains("reloaded the configuration"));
     assert_eq!(machine.run("consul catalog services"), "consul\nweb\n");

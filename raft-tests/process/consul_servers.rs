@@ -290,11 +290,11 @@ fn agents_of_0_15_0_are_upgraded_with_their_registrations_and_locks() {
         let lock = format!("PUT kv/locks/{}?acquire={}", agent.name, session["ID"].as_str().unwrap());
         assert_eq!(agent.call(&lock, "").text().trim(), "true");
     }
-    for at in 0..4 {
-        agents[at].kill();
-        agents[at].start();
-        agents[at].call("PUT agent/check/pass/ttl", "");
-        agents[at].call("GET operator/autopilot/health", "");
+    for agent in &mut agents {
+        agent.kill();
+        agent.start();
+        agent.call("PUT agent/check/pass/ttl", "");
+        agent.call("GET operator/autopilot/health", "");
     }
     let locks = agents[0].get("kv/locks/?recurse");
     assert_eq!(locks.as_array().unwrap().iter().filter(|lock| lock["Session"].is_string()).count(), 4);

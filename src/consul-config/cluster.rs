@@ -65,6 +65,13 @@ pub(super) fn take_role(
     }
 }
 
+/// Removes `retry_join_wan` if it names only `127.0.0.1` or `localhost`, as Bitnami's image does by default.
+pub(super) fn take_wan_join_of_itself(taken: &mut RemainingSettings) -> bool {
+    let entries = taken.clone().take_strings("retry_join_wan").unwrap_or_default();
+    let is_itself = !entries.is_empty() && entries.iter().all(|entry| entry == "127.0.0.1" || entry == "localhost");
+    is_itself && taken.0.remove("retry_join_wan").is_some()
+}
+
 /// Returns one message for each setting that requests a feature which hasup does not have.
 pub(super) fn find_unsupported(settings: &RemainingSettings, role: RoleKind, datacenter: &str) -> Vec<String> {
     let text = |name: &str| settings.0.get(name).and_then(Value::as_str).filter(|text| !text.is_empty());
@@ -106,7 +113,10 @@ pub(super) fn take_cluster_settings(
     let is_server = role != RoleKind::Client;
     let lan_port = taken.take_port("ports.serf_lan", DEFAULT_LAN_PORT)?;
     let lan_port = lan_port.ok_or_else(|| usage_error("ports.serf_lan cannot be disabled: use a port from 1"))?;
-    if machine.take_ip(taken, "serf_lan")?.is_some_and(|address| is_server && address != listen) {
+    if machine
+        .take_ip(taken, "serf_lan")?
+        .is_some_and(|address| is_server && address != listen && !address.is_unspecified())
+    {
         return Err(usage_error(
             "`serf_lan` differs from `bind_addr`, but a server opens both of its ports on one address. Nothing was \
              started. Set `bind_addr` to that address",
@@ -359,6 +369,10 @@ mod tests {
             let text = name.rsplit('.').fold("true".to_owned(), |value, key| format!("{{\"{key}\":{value}}}"));
             assert!(options(&text).unwrap_err().contains(&format!("`{name}` is not supported")), "{name}");
         }
+        assert!(
+            options(r#"server = true bootstrap_expect = 3 retry_join_wan = ["127.0.0.1"] serf_lan = "0.0.0.0""#)
+                .is_ok()
+        );
         let all = options(r#"retry_join = ["provider=aws secret_access_key=hidden"] primary_datacenter = "other""#);
         let all = all.unwrap_err();
         assert!(all.contains("cloud auto-join") && all.contains("`primary_datacenter`") && !all.contains("hidden"));

@@ -190,7 +190,11 @@ fn build_with_role(
     let kind = cluster::take_role(&mut taken, is_dev, may_found, data_dir.as_deref())?;
     let is_standalone = kind == RoleKind::Standalone;
     let unknown = merged.unknown.iter().map(|key| format!("invalid config key {key}"));
-    let (mut refusals, mut warnings) = (cluster::find_unsupported(&taken, kind, &datacenter), Vec::new());
+    let mut warnings = Vec::new();
+    if cluster::take_wan_join_of_itself(&mut taken) {
+        warnings.push("no effect of `retry_join_wan`: it names only this machine".to_owned());
+    }
+    let mut refusals = cluster::find_unsupported(&taken, kind, &datacenter);
     // Earlier releases started the standalone agent despite unknown keys.
     if is_standalone { &mut warnings } else { &mut refusals }.extend(unknown);
     if !refusals.is_empty() {
@@ -217,7 +221,7 @@ fn build_with_role(
         }
         RoleKind::Standalone => {
             warnings.push(
-                "a standalone server admits no other agents: see \"Roles\" in `hasup manual consul-config`".to_owned(),
+                "without `bootstrap_expect` or `retry_join` in its files or flags, the server admits no other agents: see \"Roles\" in `hasup manual consul-config`".to_owned(),
             );
             (AgentRole::Standalone, None)
         }

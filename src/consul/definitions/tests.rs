@@ -142,3 +142,10 @@ async fn consuls_saved_registrations_are_taken_over_once_for_each_run_of_consul(
     restart(&consul).register_definitions(&defined).await.unwrap();
     assert_eq!(registered(&consul).await, ALL);
 }
+
+#[test]
+fn unknown_initial_status_is_accepted_in_files() {
+    let check = json!({"name": "c", "ttl": "1s", "status": "failing"});
+    let definitions = AgentDefinitions { services: vec![json!({"name": "s", "check": check})], checks: vec![check] };
+    assert_eq!(definitions.validate(ScriptCheckPolicy::Off), Ok(()));
+}
