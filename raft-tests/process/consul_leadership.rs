@@ -172,7 +172,7 @@ fn server_whose_raft_has_stopped_on_a_full_disk_is_not_healthy() {
         Err(why) => return skip("server_whose_raft_has_stopped_on_a_full_disk_is_not_healthy", &why),
     };
     servers.iter_mut().for_each(TestAgent::start);
-    servers[2].call("PUT kv/kept", "1");
+    servers[2].call("PUT agent/service/register", r#"{"Name": "web", "Check": {"TTL": "10m", "Status": "passing"}}"#);
     assert_eq!(servers[0].get("operator/autopilot/health")["FailureTolerance"], 1);
     assert_blocking_queries_fail(&[&servers[2].host], || {
         wait_for_true("the stop of Raft", TIMEOUT, || {
@@ -182,6 +182,10 @@ fn server_whose_raft_has_stopped_on_a_full_disk_is_not_healthy() {
         });
     });
     assert_server_reports_no_leader(&servers[2].host);
+    for (report, status) in [("fail", "critical"), ("pass", "passing")] {
+        servers[2].call(&format!("PUT agent/check/{report}/service:web"), "");
+        wait_for_true("the check's status", TIMEOUT, || servers[0].get("health/checks/web")[0]["Status"] == status);
+    }
     for server in &servers[..2] {
         wait_until(TIMEOUT, || {
             let health: Value = serde_json::from_slice(&get(&server.host, "operator/autopilot/health").body).unwrap();

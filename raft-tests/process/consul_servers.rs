@@ -7,7 +7,7 @@ use raft_tests::program::{acquire_test_slot, earlier_release, skip};
 use raft_tests::wait::wait_for_true;
 use serde_json::Value;
 
-use crate::test_agent::{GOSSIP_KEY, TIMEOUT, TestAgent, join_settings, leader_of, server_settings};
+use crate::test_agent::{GOSSIP_KEY, TIMEOUT, TestAgent, agent_host, join_settings, leader_of, server_settings};
 
 fn start_servers(subnet: u8, listed: u8) -> [TestAgent; 3] {
     let mut servers = [1, 2, 3].map(|number| TestAgent::new(subnet, number, &server_settings(subnet, listed)));
@@ -35,6 +35,7 @@ fn three_servers_form_a_cluster_and_replace_one_that_lost_its_disk() {
         assert_eq!((response.status, response.text().as_str()), (500, "No cluster leader"));
     }
     assert!(servers[0].run_failing(&["status"]).contains("not a member of a cluster yet"));
+    assert_eq!(servers[0].command(&["check"]).output().unwrap().status.code(), Some(2));
 
     servers[1].start();
     servers[0].call("PUT kv/kept", "1");
@@ -131,14 +132,20 @@ fn server_with_other_settings_neither_opens_the_store_nor_founds_a_second_cluste
     servers.iter_mut().for_each(TestAgent::start);
     servers[0].call("PUT kv/secret?token=root", "1");
     assert_eq!(servers[0].request("GET kv/secret", "").unwrap().status, 403);
+    let external = r#"{"Node": "Node_1", "SkipNodeUpdate": true, "Address": "10.0.0.1", "Service": {"Service": "db"}}"#;
+    servers[0].call("PUT catalog/register?token=root", external);
+    let token =
+        servers[0].call("PUT acl/token?token=root", r#"{"ServiceIdentities": [{"ServiceName": "web"}]}"#).json();
+    let register = format!("PUT agent/service/register?token={}", token["SecretID"].as_str().unwrap());
+    servers[0].call(&register, r#"{"Name": "web"}"#);
+    assert_eq!(servers[0].request(&register, r#"{"ID": "db", "Name": "web"}"#).unwrap().status, 403);
 
     servers[0].lose_disk();
     let file = servers[0].config_dir().join("consul.hcl");
     let alone = format!("server = true\nbootstrap_expect = 1\n{}", join_settings(7, 1));
     fs::write(&file, fs::read_to_string(&file).unwrap().replace(&settings(1), &alone)).unwrap();
     servers[0].start();
-    servers[0].wait_for_log("founds no second one");
-    assert_eq!(servers[0].get("status/leader"), "");
+    assert_eq!(servers[0].call("GET kv/secret?raw&token=root", "").text(), "1");
 }
 
 #[test]
@@ -169,6 +176,10 @@ fn servers_form_through_a_seed_and_find_each_other_at_new_addresses() {
     servers.iter_mut().for_each(TestAgent::start);
     servers[0].call("PUT kv/kept", "1");
     servers[0].wait_for_log("any agent can become a server");
+    servers[0].lose_disk();
+    servers[0].start();
+    servers[0].call("GET kv/kept", "");
+    servers[0].wait_for_servers(&servers.each_ref());
 
     let mut clone = TestAgent::new(70, 4, &server_settings(70, 1));
     fs::create_dir(clone.data_dir()).unwrap();
@@ -195,7 +206,9 @@ fn peers_file_recovers_the_last_server_once() {
     let [mut one, mut two, mut three] = start_servers(72, 3);
     one.call("GET kv/kept", "");
     [&mut two, &mut three].into_iter().for_each(TestAgent::lose_disk);
-    one.stop();
+    wait_for_true("no leader", TIMEOUT, || one.get("status/leader") == "");
+    assert!(one.run_failing(&["consul", "leave"]).contains("stops without leaving"));
+    one.wait_for_exit();
     let file = one.data_dir().join("raft/peers.json");
     fs::create_dir_all(file.parent().unwrap()).unwrap();
     fs::write(&file, format!(r#"["{}:8300"]"#, two.host)).unwrap();
@@ -247,6 +260,11 @@ fn single_server_and_its_agent_rotate_keys_log_and_report_metrics() {
         String::from_utf8_lossy(&datagram[..length]).contains("consul.members.clients:1|g")
     });
 
+    let mut namesake = TestAgent::at(agent_host(73, 4), 2, &format!("server = true\n{}", join_settings(73, 1)));
+    namesake.start();
+    namesake.wait_for_log("conflicts with the live client agent Node_2");
+    namesake.kill();
+
     let new = server.run(&["consul", "keygen"]).trim().to_owned();
     for step in [format!("-install={new}"), format!("-use={new}"), format!("-remove={GOSSIP_KEY}")] {
         agent.run(&["consul", "keyring", &step]);
@@ -256,8 +274,11 @@ fn single_server_and_its_agent_rotate_keys_log_and_report_metrics() {
     server.wait_for_log("an agent at 127.48.73.3 was refused");
     [&mut agent, &mut server].into_iter().for_each(TestAgent::kill);
     assert_eq!(check(&agent), Some(2));
+    // Like a server that has missed the rotation, this one starts with the removed key.
+    fs::remove_file(server.data_dir().join("serf/local.keyring")).unwrap();
     [&mut agent, &mut server].into_iter().for_each(TestAgent::start);
     assert_eq!(agent.call("GET kv/a?raw", "").text(), "1");
+    assert!(fs::metadata(outdated.data_dir().join("serf/local.keyring")).is_err());
 }
 
 #[test]
@@ -316,6 +337,7 @@ fn servers_with_consuls_data_import_once_and_hand_it_back() {
     let mut source = TestAgent::new(6, 1, &format!("server = true\nbootstrap_expect = 1\n{}", join_settings(6, 1)));
     source.start();
     source.call("PUT kv/kept", "imported");
+    source.call("PUT agent/service/register", r#"{"Name": "web", "Check": {"TTL": "10m", "Status": "passing"}}"#);
     let snapshot = source.data_dir().join("backup.snap");
     fs::write(&snapshot, source.call("GET snapshot", "").body).unwrap();
     let import = ["migrate", "consul", "--import", snapshot.to_str().unwrap()];
@@ -330,6 +352,7 @@ fn servers_with_consuls_data_import_once_and_hand_it_back() {
     servers.iter().for_each(|server| server.wait_for_log("has data of Consul, which a new cluster would lack"));
     servers[1].run(&import);
     assert_eq!(servers[0].call("GET kv/kept?raw", "").text(), "imported");
+    servers[0].call("PUT agent/check/warn/service:web", "");
     servers[0].call("PUT kv/kept", "changed");
     assert!(servers[1].run_failing(&import).contains("only a new cluster imports"));
     servers.iter_mut().for_each(TestAgent::kill);

@@ -130,6 +130,30 @@ fn require_service_or_node_write(consul: &Consul, rights: &Authorizer, service: 
     }
 }
 
+/// On the agent inside a server, requires write access to the entries in the server's catalog that `steps` replace.
+fn require_replaced_entries_write(
+    consul: &Consul,
+    rights: &Authorizer,
+    steps: &[TransactionStep],
+) -> Result<(), HttpError> {
+    let Some(own) = consul.client().and_then(|client| client.own_server.as_ref()) else { return Ok(()) };
+    let state = own.api()?.store().state();
+    let owner_of_replaced = |step: &TransactionStep| match step {
+        TransactionStep::PutService { node, id, .. } => {
+            Some(state.catalog.services.get(&(node.clone(), id.clone()))?.name.to_string())
+        }
+        TransactionStep::PutCheck { node, id, .. } => {
+            let service = &state.catalog.checks.get(&(node.clone(), id.clone()))?.service;
+            Some(service_name_by_id(&state, node, service.as_deref().unwrap_or_default()))
+        }
+        _ => None,
+    };
+    steps
+        .iter()
+        .filter_map(owner_of_replaced)
+        .try_for_each(|owner| require_service_or_node_write(consul, rights, &owner))
+}
+
 /// Requires write access to the local check that the request names. Fails with 404 if there is none.
 async fn require_check_write(consul: &Consul, request: &Request) -> Result<(), HttpError> {
     let rights = acl::authorizer(consul, request).await?;
@@ -195,6 +219,7 @@ pub(crate) async fn register_check(consul: &Consul, request: Request) -> Result<
     let (health, record) = carry_over_check_state(consul, &state, &id, health, record);
     let service = (!service_id.is_empty()).then(|| CatalogName::from(service_id.as_str()));
     let step = TransactionStep::PutCheck { node, id: id.clone(), service, health, body: encode_record(&record) };
+    require_replaced_entries_write(consul, &rights, std::slice::from_ref(&step))?;
     crate::client::owners::record_registration(consul, &request, std::slice::from_ref(&step));
     match apply_and_wait_locally(consul, vec![step]).await? {
         Ok(()) => {

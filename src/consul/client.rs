@@ -244,12 +244,12 @@ impl ClientAgent {
     }
 
     /// Adopts the services and checks that the catalog has for the server's node, unless this agent has written them.
-    /// `was_member` says whether the server was a member when its process started.
+    /// `is_upgraded` says whether the server became a member under a release before 0.18.0.
     ///
     /// # Errors
     /// The cluster has no leader. The call can be repeated.
-    pub async fn adopt_entries(&self, was_member: bool) -> Result<(), String> {
-        colocated::adopt_at_start(&self.consul, &self.client, was_member).await.map_err(|error| error.text)
+    pub async fn adopt_entries(&self, is_upgraded: bool) -> Result<(), String> {
+        colocated::adopt_at_start(&self.consul, &self.client, is_upgraded).await.map_err(|error| error.text)
     }
 
     /// Keeps the catalog of the server that this agent is attached to up to date, while polled. The entries must have

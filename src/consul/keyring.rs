@@ -62,6 +62,13 @@ pub(crate) fn stored_keys(state: &ReplicatedState) -> Option<Vec<SentSecret>> {
     try_decode_record(&state.catalog.access.get(KEYRING, KEYRING)?.body)
 }
 
+/// Returns whether a peer that has proved the key with `key_hash` may learn the keys in `state`. A server that has missed
+/// a rotation accepts a removed key until it has caught up.
+pub fn may_learn_keys(state: &ReplicatedState, key_hash: Option<[u8; 32]>) -> bool {
+    let is_proved = |key: &SentSecret| key_hash == Some(blake3::hash(key.0.expose().as_bytes()).into());
+    stored_keys(state).is_none_or(|keys| keys.iter().any(is_proved))
+}
+
 /// Makes the cluster's `keys` this agent's. Returns whether they have changed.
 pub(crate) async fn follow(consul: &Consul, keys: Option<Vec<SentSecret>>) -> Result<bool, String> {
     let keys: Vec<Secret> = keys.into_iter().flatten().map(|key| key.0).collect();
@@ -86,37 +93,43 @@ pub(crate) async fn handle(consul: &Consul, request: Request) -> Result<HttpRepl
     let is_read = request.method == Method::GET;
     let wanted = if is_read { AccessLevel::Read } else { AccessLevel::Write };
     acl::authorizer(consul, &request).await?.require(wanted, AclResource::Keyring, "")?;
-    if request.lacks_gossip_key {
-        return Err(HttpError::forbidden("Permission denied: this agent has no gossip key"));
-    }
     if consul.settings().deployment != Deployment::Server || own_keys(consul).is_empty() {
         return Err(HttpError::internal("Keyring is empty (encryption not enabled)"));
     }
-    let state = consul.read().await?;
-    let keys = stored_keys(&state).map_or_else(|| own_keys(consul), |keys| keys.into_iter().map(|key| key.0).collect());
-    if is_read {
-        return Ok(list(consul, &state, &keys));
+    if request.lacks_gossip_key {
+        return Err(HttpError::forbidden("Permission denied: this agent has no current gossip key"));
     }
-    let key = go::parse_base64(request.decode(|fields| fields.string("Key"))?.trim()).ok();
-    let key = key.filter(|bytes| matches!(bytes.len(), 16 | 24 | 32));
-    let key = Secret::new(
-        BASE64_STANDARD.encode(key.ok_or_else(|| HttpError::bad_request("key size must be 16, 24 or 32 bytes"))?),
-    );
-    if !releases::all_members_run_at_least(&state, KEYRING_RELEASE) {
-        return Err(HttpError::internal(
-            "nothing was changed: some servers run a hasup older than 0.18.0. Upgrade them",
-        ));
-    }
-    let changed = change(&request.method, keys, key, &reports(&state)).map_err(HttpError::internal)?;
-    let body = encode_record(&changed.iter().cloned().map(SentSecret).collect::<Vec<_>>());
-    let steps = vec![
-        TransactionStep::ExpectAccess { index: state.catalog.access.index() },
-        TransactionStep::PutAccess { kind: KEYRING.into(), id: KEYRING.into(), body },
-    ];
-    if consul.apply_internal_steps(steps).await?.is_err() {
-        return Err(HttpError::internal("nothing was changed: the agents have changed concurrently. Try again"));
-    }
-    let expected = fingerprints(&changed);
+    let expected = loop {
+        let state = consul.read().await?;
+        let keys =
+            stored_keys(&state).map_or_else(|| own_keys(consul), |keys| keys.into_iter().map(|key| key.0).collect());
+        if is_read {
+            return Ok(list(consul, &state, &keys));
+        }
+        let key = go::parse_base64(request.decode(|fields| fields.string("Key"))?.trim()).ok();
+        let key = key.filter(|bytes| matches!(bytes.len(), 16 | 24 | 32));
+        let key = Secret::new(
+            BASE64_STANDARD.encode(key.ok_or_else(|| HttpError::bad_request("key size must be 16, 24 or 32 bytes"))?),
+        );
+        if !releases::all_members_run_at_least(&state, KEYRING_RELEASE) {
+            return Err(HttpError::internal(
+                "nothing was changed: some servers run a hasup older than 0.18.0. Upgrade them",
+            ));
+        }
+        let lacks_key = |node: &_| servers::server_record(&state, *node).is_none_or(|it| it.gossip_keys.is_empty());
+        if state.members.keys().any(lacks_key) {
+            return Err(HttpError::internal("nothing was changed: a server has no gossip key, and would learn these"));
+        }
+        let changed = change(&request.method, keys, key, &reports(&state)).map_err(HttpError::internal)?;
+        let body = encode_record(&changed.iter().cloned().map(SentSecret).collect::<Vec<_>>());
+        let steps = vec![
+            TransactionStep::ExpectAccess { index: state.catalog.access.index() },
+            TransactionStep::PutAccess { kind: KEYRING.into(), id: KEYRING.into(), body },
+        ];
+        if consul.apply_internal_steps(steps).await?.is_ok() {
+            break fingerprints(&changed);
+        }
+    };
     let missing = |state: &ReplicatedState| -> Vec<String> {
         reports(state).into_iter().filter(|(_, has)| *has != expected).map(|(name, _)| name).collect()
     };

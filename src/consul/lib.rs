@@ -265,6 +265,7 @@ struct ConsulInner {
     throttles: Throttles,
     upkeep: CheckRunnerState,
     has_left: watch::Sender<bool>,
+    leave_result: watch::Sender<Option<Result<(), String>>>,
     /// Notified when a reload has changed the settings.
     reloads: watch::Sender<()>,
     definitions: DefinitionState,
@@ -329,6 +330,7 @@ impl Consul {
                 client: OnceLock::new(),
                 upkeep,
                 has_left,
+                leave_result: watch::Sender::new(None),
                 reloads: watch::Sender::new(()),
                 definitions,
                 membership: std::sync::OnceLock::new(),

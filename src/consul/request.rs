@@ -51,11 +51,13 @@ pub(crate) struct Request {
     pub(crate) is_from_config_file: bool,
     /// The node name of the client agent that has forwarded the request, if one has.
     pub(crate) client_agent: Option<String>,
-    /// Whether that agent was accepted without a gossip key.
+    /// Whether that agent has not proved a current gossip key.
     pub(crate) lacks_gossip_key: bool,
     pub(crate) query_time: QueryTime,
     /// Whether the client accepts plain text instead of JSON.
     pub(crate) accepts_text: bool,
+    /// Whether the client accepts Prometheus's format.
+    pub(crate) accepts_prometheus: bool,
     /// The staleness that the client accepts with `?cached`, if its `Cache-Control` header limits that.
     pub(crate) cache_max_age: Option<Duration>,
     /// A body that is too large for memory, spooled to a file.
@@ -83,6 +85,7 @@ impl Request {
             lacks_gossip_key: false,
             query_time: QueryTime::default(),
             accepts_text: false,
+            accepts_prometheus: false,
             cache_max_age: None,
             file: None,
             class: BudgetClass::Trusted,

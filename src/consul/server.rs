@@ -266,7 +266,7 @@ async fn handle_request(
         )
         .into();
     }
-    if is_for_servers && let Err(refusal) = throttle::admit(consul, &head.method, client_agent.is_some()) {
+    if is_for_servers && let Err(refusal) = throttle::admit(consul, &head.method, path, client_agent.is_some()) {
         return refusal.into();
     }
     let forwarder = consul.client().filter(|_| is_for_servers);
@@ -323,6 +323,8 @@ async fn handle_request(
     let accepted = head.headers.get(ACCEPT).and_then(|accepted| accepted.to_str().ok());
     let accepts_text = accepted.is_some_and(|accepted| accepted.starts_with("text/plain"));
     request.accepts_text = accepts_text;
+    request.accepts_prometheus =
+        accepted.is_some_and(|it| it.contains("application/openmetrics-text") || it.contains("version=0.0.4"));
     request.cache_max_age = cache_max_age(&head.headers);
     let began = Instant::now();
     let handling = match consul.client() {

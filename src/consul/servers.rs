@@ -16,11 +16,13 @@ use futures_util::future::BoxFuture;
 use hasup_base::types::NodeId;
 use hasup_ha::record::Member;
 use hasup_store::tables::agent_cluster::{CLUSTER_KIND, RETIRED_ID, is_agent_cluster, is_retired};
+use hasup_store::tables::catalog::CatalogName;
 use hasup_store::tables::transaction::with_steps_applied;
 use hasup_store::tables::{ReplicatedState, TransactionStep, WatchTarget};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
+use crate::agents::membership::{AGENT, AgentRecord, is_alive};
 use crate::autopilot::{self, AutopilotConfig};
 use crate::leader_tasks::member_steps;
 use crate::records::{decode_record, encode_record, try_decode_record};
@@ -57,6 +59,30 @@ pub struct ServerRecord {
     pub gossip_keys: Vec<String>,
 }
 
+/// A live client agent, by its name, that has either the name or the node ID of a new server.
+#[derive(Debug, thiserror::Error)]
+#[error("the new server conflicts with the live client agent {0}. Give it another `node_name` and `node-id`")]
+pub struct ClientAgentConflict(String);
+
+/// Returns the client agents that have the name or the node ID of a server, but not both.
+fn rival_agents<'a>(state: &'a ReplicatedState, name: &'a str, uuid: &'a str) -> impl Iterator<Item = &'a CatalogName> {
+    let agents =
+        state.catalog.access.all(AGENT).map(|(other, record)| (other, decode_record::<AgentRecord>(&record.body)));
+    let bound = agents.filter(|(_, record)| !record.credential_hash.is_empty());
+    bound
+        .filter(|(other, record)| other.eq_ignore_ascii_case(name) != record.id.eq_ignore_ascii_case(uuid))
+        .map(|(other, _)| other)
+}
+
+/// Checks that a new server with this name and node ID would take no live client agent's node.
+///
+/// # Errors
+/// It would.
+pub fn check_no_live_rival(state: &ReplicatedState, name: &str, uuid: &str) -> Result<(), ClientAgentConflict> {
+    let live = rival_agents(state, name, uuid).find(|other| is_alive(state, other));
+    live.map_or(Ok(()), |other| Err(ClientAgentConflict(other.to_string())))
+}
+
 /// The reason why a server has not written its record.
 #[derive(Debug, thiserror::Error)]
 pub enum AnnounceError {
@@ -65,6 +91,8 @@ pub enum AnnounceError {
          file `node-id` in its data directory or set another `node_id`, and start it again"
     )]
     DuplicateId(String),
+    #[error("{0}")]
+    ClientAgent(ClientAgentConflict),
     /// The call can be repeated.
     #[error("{0}")]
     NotWritten(String),
@@ -89,6 +117,11 @@ pub trait ServerMembership: Send + Sync {
 pub fn set_membership(consul: &Consul, membership: Arc<dyn ServerMembership>) {
     // Only the first call has an effect.
     let _ = consul.inner.membership.set(membership);
+}
+
+/// Gives the result of a server's leave to the client that has requested it.
+pub fn report_leave(consul: &Consul, result: Result<(), String>) {
+    consul.inner.leave_result.send_replace(Some(result));
 }
 
 /// Returns the record of a member, or `None` if it is no agent or has not written a readable one yet.
@@ -289,6 +322,14 @@ pub async fn announce(consul: &Consul, retry_join: &[String]) -> Result<(), Anno
     }
     let mut steps =
         Vec::from_iter(is_new_id.then(|| TransactionStep::ExpectAccess { index: state.catalog.access.index() }));
+    if server_record(&state, me).is_none() && consul.settings().deployment == Deployment::Server {
+        check_no_live_rival(&state, &record.name, &record.uuid).map_err(AnnounceError::ClientAgent)?;
+        for rival in rival_agents(&state, &record.name, &record.uuid) {
+            steps.push(TransactionStep::RemoveNode { name: rival.clone() });
+        }
+        // A client agent that has become this server keeps its node.
+        steps.push(TransactionStep::RemoveAccess { kind: AGENT.into(), id: record.name.as_str().into() });
+    }
     for (former, delete) in former_servers(&state).filter(|(former, _)| former.name == record.name) {
         // A new machine does not inherit the services and locks of the one whose name it has taken.
         if former.uuid != record.uuid {

@@ -71,7 +71,7 @@ pub(crate) fn too_many_connections() -> HttpError {
 }
 
 /// Admits a request that needs a server. `is_forwarded` says whether a client agent has already admitted it.
-pub(crate) fn admit(consul: &Consul, method: &Method, is_forwarded: bool) -> Result<(), HttpError> {
+pub(crate) fn admit(consul: &Consul, method: &Method, path: &[u8], is_forwarded: bool) -> Result<(), HttpError> {
     let (limits, throttles, now) = (consul.settings().tuning.limits, &consul.inner.throttles, Instant::now());
     let refusal = |text| Err(HttpError::new(StatusCode::TOO_MANY_REQUESTS, text));
     if !is_forwarded {
@@ -83,7 +83,8 @@ pub(crate) fn admit(consul: &Consul, method: &Method, is_forwarded: bool) -> Res
     }
     let (bucket, limit) =
         if method == Method::GET { (&throttles.reads, limits.reads) } else { (&throttles.writes, limits.writes) };
-    if consul.client().is_none() && !bucket.admits(limit, now) {
+    let is_exempt = path.starts_with(b"status/") || path.starts_with(b"operator/");
+    if consul.client().is_none() && !is_exempt && !bucket.admits(limit, now) {
         return refusal("rate limit exceeded, try a different server");
     }
     Ok(())

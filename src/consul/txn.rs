@@ -78,6 +78,18 @@ struct KvOperation {
 }
 
 impl TxnOperation {
+    /// Returns the size of the value that the operation writes to a key.
+    fn value_bytes(&self) -> usize {
+        use TransactionStep::{Lock, Put, Unlock};
+        match self {
+            Self::Key(KvOperation {
+                step: Some(Put { value, .. } | Lock { value, .. } | Unlock { value, .. }),
+                ..
+            }) => value.len(),
+            _ => 0,
+        }
+    }
+
     /// Parses one item of a transaction. Returns `None` if it contains no operation.
     fn read(item: &Value) -> Result<Option<Self>, String> {
         let item = JsonFields::from_value(item)?
@@ -292,6 +304,10 @@ impl TxnPlan {
 /// Handles `/v1/txn`: runs the request's key and catalog operations atomically.
 pub(crate) async fn handle(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
     let asked = parse_operations(&request)?;
+    let limit = consul.settings().tuning.limits.value_bytes_max;
+    if let Some(bytes) = asked.iter().map(TxnOperation::value_bytes).find(|bytes| *bytes > limit) {
+        return Err(crate::kv::too_large(Some(bytes as u64), limit, "kv_max_value_size"));
+    }
     let is_write = asked.iter().any(TxnOperation::is_write);
     let asks_catalog = asked.iter().any(|one| matches!(one, TxnOperation::Catalog(_)));
     let mut seen = None;

@@ -116,8 +116,8 @@ pub struct LanPeer {
     pub is_certified_server: bool,
     /// Whether a client agent was accepted without the certificate that `verify_incoming` asks for, as with `auto_encrypt`.
     pub lacks_certificate: bool,
-    /// Whether the dialer was accepted without a gossip key.
-    pub lacks_key: bool,
+    /// The BLAKE3 hash of the dialer's gossip key in Base64, or `None` if it was accepted without one.
+    pub key_hash: Option<[u8; 32]>,
 }
 
 /// The reason why an acceptor refused a dialer. The discriminant is sent, and 0 means that the dialer was accepted.
@@ -306,8 +306,11 @@ impl LanEndpoint {
         stream.write_all(&response).await?;
         stream.flush().await?;
         verdict?;
-        let (is_certified_server, lacks_key) = (needs_server_certificate, shared == Some(&GossipKey::public()));
-        Ok((stream.into(), LanPeer { purpose, address, is_certified_server, lacks_certificate, lacks_key }))
+        let is_certified_server = needs_server_certificate;
+        let key_hash = shared
+            .filter(|key| **key != GossipKey::public())
+            .map(|key| blake3::hash(key.to_base64().as_bytes()).into());
+        Ok((stream.into(), LanPeer { purpose, address, is_certified_server, lacks_certificate, key_hash }))
     }
 
     /// Returns the gossip keys, followed by the public one if there are none or they are `optional`.

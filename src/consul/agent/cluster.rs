@@ -215,6 +215,9 @@ pub(crate) async fn join(consul: &Consul, request: Request) -> Result<HttpReply,
     let Some(member) =
         state.members.values().find(|member| member_host_port(member).0 == host || member.name.as_str() == host)
     else {
+        if consul.is_agent() {
+            return Err(HttpError::forbidden("a standalone agent joins nobody. Start it with `-join` or `retry_join`"));
+        }
         return refuse_membership_change("To add a node, run `hasup join` there");
     };
     let (address, own_port) = member_host_port(member);
@@ -241,6 +244,11 @@ pub(crate) async fn leave(consul: &Consul, request: Request) -> Result<HttpReply
         return refuse_membership_change("To take this node out of the cluster, run `hasup leave`");
     }
     consul.inner.has_left.send_replace(true);
+    // Only a server that is a member has an agent of its own.
+    if consul.inner.own_agent.get().is_some() {
+        let result = consul.inner.leave_result.subscribe().wait_for(Option::is_some).await.map(|result| result.clone());
+        result.ok().flatten().transpose().map_err(HttpError::internal)?;
+    }
     Ok(HttpReply::empty())
 }
 

@@ -381,6 +381,7 @@ pub(crate) async fn register_service(consul: &Consul, request: Request) -> Resul
             steps.extend(gone.map(|(id, _)| TransactionStep::RemoveCheck { node: node.clone(), id: id.clone() }));
         }
     }
+    super::require_replaced_entries_write(consul, &rights, &steps)?;
     client::owners::record_registration(consul, &request, &steps);
     apply_and_wait_locally(consul, steps)
         .await?

@@ -3,9 +3,9 @@
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ use crate::budget::connections::{HEAD_BYTES, TrackedConnection};
 use crate::dns::remote::{self, DnsRequest};
 use crate::reply::{Body, HttpError, HttpReply};
 use crate::request::percent_decode_path;
-use crate::{Consul, agent, auto_encrypt, server};
+use crate::{Consul, agent, auto_encrypt, keyring, server};
 
 /// The number of bytes of a request body that an agent may send before the server reads them.
 const STREAM_WINDOW_BYTES: u32 = 64 << 10;
@@ -119,8 +119,8 @@ pub struct AgentOrigin {
     /// Whether the agent lacks a required certificate. Consul's `auto_encrypt` issues one for a token that may write the
     /// agent's node, so such a token takes its place.
     pub lacks_certificate: bool,
-    /// Whether the agent has no gossip key. It is then not given any.
-    pub lacks_key: bool,
+    /// The hash of the gossip key that the agent has proved, if any.
+    pub key_hash: Option<[u8; 32]>,
 }
 
 /// Serves a client agent until it disconnects or `stop` is cancelled. The caller must have authenticated
@@ -172,17 +172,24 @@ struct AgentPeer {
     class: Mutex<BudgetClass>,
     /// Whether the agent has neither a required certificate nor a token in its place.
     is_unverified: AtomicBool,
-    lacks_key: bool,
+    key_hash: Option<[u8; 32]>,
+    /// Whether the agent's key was in the keyring at its first heartbeat that reached a leader.
+    has_current_key: OnceLock<bool>,
 }
 
 impl AgentPeer {
+    fn may_learn_keys(&self) -> bool {
+        self.key_hash.is_some() && self.has_current_key.get() == Some(&true)
+    }
+
     fn new(consul: &Consul, origin: AgentOrigin) -> Self {
         let class = acl::budget_class_of_new_connection(consul);
         Self {
             connection: consul.inner.budget.connections.open(class),
             class: Mutex::new(class),
             is_unverified: origin.lacks_certificate.into(),
-            lacks_key: origin.lacks_key,
+            key_hash: origin.key_hash,
+            has_current_key: OnceLock::new(),
         }
     }
 }
@@ -193,6 +200,9 @@ async fn handle(consul: &Consul, peer: &AgentPeer, request: HttpRequest<Incoming
     peer.connection.start_request(class);
     let is_own_call = [Heartbeat::PATH, LeaveRequest::PATH].contains(&request.uri().path())
         && !request.headers().contains_key(NODE_HEADER);
+    if peer.key_hash.is_some() && peer.has_current_key.get() == Some(&false) {
+        return Err(HttpError::forbidden("Permission denied: this agent's gossip key was removed from the keyring"));
+    }
     if peer.is_unverified.load(Relaxed) && !is_own_call {
         return Err(HttpError::forbidden(
             "Permission denied: this agent has no certificate, and its agent token may not write its node",
@@ -204,7 +214,7 @@ async fn handle(consul: &Consul, peer: &AgentPeer, request: HttpRequest<Incoming
             consul,
             &stream,
             request,
-            server::Forwarder { node, lacks_key: peer.lacks_key },
+            server::Forwarder { node, lacks_key: !peer.may_learn_keys() },
         )
         .await);
     }
@@ -250,7 +260,11 @@ async fn handle_call(consul: &Consul, peer: &AgentPeer, path: &str, body: &[u8])
                     peer.is_unverified.store(may_write.is_err(), Relaxed);
                 }
                 let mut response = membership::handle_heartbeat(consul, &heartbeat).await;
-                response.keyring.take_if(|_| peer.lacks_key);
+                if response.standing != Standing::NoLeader {
+                    peer.has_current_key
+                        .get_or_init(|| keyring::may_learn_keys(&consul.store().state(), peer.key_hash));
+                }
+                response.keyring.take_if(|_| !peer.may_learn_keys());
                 match response.standing {
                     Standing::Member => *peer.class.lock() = BudgetClass::Trusted,
                     Standing::Refused(_) => *peer.class.lock() = acl::budget_class_of_new_connection(consul),

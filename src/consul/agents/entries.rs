@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hasup_store::tables::catalog::{CatalogName, Health};
 use hasup_store::tables::{ReplicatedState, TransactionStep, WatchTarget};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use super::membership::{AGENT, expect_same_node_check, own_record, request_with};
 use super::protocol::{
@@ -22,6 +22,8 @@ use crate::{Consul, check_runner, limits};
 
 /// Maximum time for which the query of an alias check blocks.
 const ALIAS_WAIT: Duration = Duration::from_secs(300);
+/// Timeout for a committed change to be applied on this server.
+const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The kind of agent whose request is handled.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -136,8 +138,11 @@ impl UpdatePlan<'_> {
                 })
             }
             EntryChange::PutCheck(CheckEntry { id, service, health, record }) => {
-                // No server must ever run a probe that an agent has chosen.
-                let is_valid = |record: CheckRecord| !record.is_managed && record.upkeep() == Some(&CheckMethod::None);
+                // No server must ever run a probe that a client agent has chosen.
+                let is_valid = |record: CheckRecord| {
+                    !record.is_managed
+                        && (self.sender == Sender::OwnAgent || record.upkeep() == Some(&CheckMethod::None))
+                };
                 if id.is_empty() || !serde_json::from_str(record).is_ok_and(is_valid) {
                     return refuse("the check is invalid");
                 }
@@ -178,7 +183,7 @@ pub(crate) async fn apply_update(
     let plan = |is_full| {
         let services = state.catalog.services_of(&node).map(|(id, service)| (id.clone(), service.name.clone()));
         let mut plan = UpdatePlan { consul, state, node: node.clone(), sender, services: services.collect(), is_full };
-        let mut steps = vec![expect_same_node_check(state, &node)];
+        let mut steps = Vec::new();
         let refusals = update.changes.iter().map(|(change, tokens)| plan.accept(change, tokens));
         let refusals: Vec<_> =
             refusals.map(|step| step.map(|step| steps.push(step)).err().map(|why| why.text)).collect();
@@ -186,13 +191,17 @@ pub(crate) async fn apply_update(
     };
     let (steps, refusals) = plan(false);
     let room = limits::reserve_table_space(consul, &steps);
-    let (steps, refusals) = if room.is_ok() { (steps, refusals) } else { plan(true) };
-    if steps.len() > 1 {
+    let (mut steps, refusals) = if room.is_ok() { (steps, refusals) } else { plan(true) };
+    if !steps.is_empty() {
+        if sender == Sender::ClientAgent {
+            steps.insert(0, expect_same_node_check(state, &node));
+        }
         let changed = |_| HttpError::internal("nothing was changed: the node was changed concurrently");
         let index = consul.apply_internal_steps(steps).await?.map_err(changed)?;
-        if sender == Sender::OwnAgent {
+        if sender == Sender::OwnAgent && consul.store().leadership().borrow().failed.is_none() {
             // The agent's client may read this server's replica next.
-            let _is_applied = consul.store().states().wait_for(|applied| applied.index >= index).await.is_ok();
+            let mut states = consul.store().states();
+            let _is_applied = timeout(APPLY_TIMEOUT, states.wait_for(|applied| applied.index >= index)).await.is_ok();
         }
     }
     Ok(refusals)

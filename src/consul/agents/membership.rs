@@ -99,7 +99,7 @@ fn credential_hash(agent: &AgentIdentity) -> String {
 }
 
 /// Returns whether `serfHealth` of the node exists and is not critical.
-pub(super) fn is_alive(state: &ReplicatedState, name: &str) -> bool {
+pub(crate) fn is_alive(state: &ReplicatedState, name: &str) -> bool {
     state.catalog.checks.get(&(name.into(), NODE_CHECK.into())).is_some_and(|check| check.health != Health::Critical)
 }
 

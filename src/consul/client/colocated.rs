@@ -4,18 +4,20 @@
 //! has added to the node stays.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use hasup_checks::HealthProbe;
-use hasup_store::tables::{TransactionStep, WatchTarget};
+use hasup_store::tables::catalog::CatalogName;
+use hasup_store::tables::{ReplicatedState, TransactionStep, WatchTarget};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::{ClientState, apply_locally, endpoints, sync};
 use crate::agents::entries::{Sender, apply_update};
-use crate::agents::protocol::{CatalogUpdate, CheckEntry, NodeEntries, entries_digest};
+use crate::agents::protocol::{CatalogUpdate, CheckEntry, EntryChange, NodeEntries, entries_digest};
 use crate::records::{CheckMethod, CheckRecord, ServiceRecord};
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
@@ -35,6 +37,8 @@ pub(crate) struct OwnServer {
     adopted: Mutex<String>,
     /// Whether anti-entropy runs, which it does once the agent has all its entries.
     is_synchronizing: watch::Sender<bool>,
+    /// The entries that were sent since the last consistent read, which a stopped replica may lack.
+    unseen: Mutex<NodeEntries>,
 }
 
 impl OwnServer {
@@ -96,10 +100,21 @@ fn check_record(check: &CheckEntry) -> CheckRecord {
     serde_json::from_str(&check.record).unwrap_or_default()
 }
 
+fn has_raft_stopped(server: &Consul) -> bool {
+    server.store().leadership().borrow().failed.is_some()
+}
+
+/// Reads the server's tables. One whose Raft has stopped, as on a full disk, has only an outdated replica, but can still
+/// send its checks' results to the leader.
+async fn read_tables(server: &Consul) -> Result<Arc<ReplicatedState>, HttpError> {
+    if has_raft_stopped(server) { Ok(server.store().state()) } else { server.read().await }
+}
+
 /// Reads the entries of the node that are the agent's concern: those that an agent has registered, and those that this
 /// one has too.
 pub(super) async fn read_entries(consul: &Consul, own: &OwnServer) -> Result<NodeEntries, HttpError> {
-    let (state, node) = (own.api()?.read().await?, &consul.settings().node);
+    let server = own.api()?;
+    let (state, node) = (read_tables(&server).await?, &consul.settings().node);
     let (mut entries, local) = (NodeEntries::of(&state, node), consul.store().state());
     entries.services.retain(|service| {
         serde_json::from_str(&service.record).is_ok_and(|record: ServiceRecord| record.is_agents)
@@ -110,13 +125,40 @@ pub(super) async fn read_entries(consul: &Consul, own: &OwnServer) -> Result<Nod
             || local.catalog.checks.contains_key(&(node.as_str().into(), check.id.clone()))
     });
     let cluster = state.identity.as_ref().map_or("", |identity| identity.id.as_str());
-    Ok(NodeEntries { binding: format!("{cluster}/{}", state.table.restored_at()), ..entries })
+    entries.binding = format!("{cluster}/{}", state.table.restored_at());
+    let mut unseen = own.unseen.lock();
+    if !has_raft_stopped(&server) {
+        *unseen = NodeEntries::default();
+        return Ok(entries);
+    }
+    if consul.client().is_none_or(|client| client.owners.lock().binding != entries.binding) {
+        return Err(HttpError::no_leader());
+    }
+    // The catalog may have anything that was ever sent. So all local entries are written, and all others removed.
+    let key = |id: &CatalogName| (node.as_str().into(), id.clone());
+    entries.services.extend(unseen.services.iter().cloned());
+    entries.services.retain(|service| !local.catalog.services.contains_key(&key(&service.id)));
+    entries.checks.extend(unseen.checks.iter().cloned());
+    entries.checks.retain(|check| !local.catalog.checks.contains_key(&key(&check.id)));
+    Ok(entries)
 }
 
 /// Writes `update` to the catalog. Returns the reason for each change that was refused.
 pub(super) async fn write_entries(own: &OwnServer, update: &CatalogUpdate) -> Result<Vec<Option<String>>, HttpError> {
     let server = own.api()?;
-    let state = server.read().await?;
+    let state = read_tables(&server).await?;
+    for (change, _) in &update.changes {
+        let mut unseen = own.unseen.lock();
+        match change {
+            EntryChange::PutService(new) if unseen.services.iter().all(|it| it.id != new.id) => {
+                unseen.services.push(new.clone())
+            }
+            EntryChange::PutCheck(new) if unseen.checks.iter().all(|it| it.id != new.id) => {
+                unseen.checks.push(new.clone())
+            }
+            _ => {}
+        }
+    }
     apply_update(&server, &state, update, Sender::OwnAgent).await
 }
 
@@ -143,7 +185,7 @@ pub(super) async fn adopt(consul: &Consul, client: &ClientState, remote: &NodeEn
     let missing = remote.checks.iter().filter(|check| !checks.contains(&check.id));
     let (adopted, refused): (Vec<_>, Vec<_>) = missing.partition(|check| can_run(check));
     for check in &refused {
-        tracing::warn!(check = %check.id, "a check in the catalog cannot be adopted. Register it or its service again");
+        tracing::info!(check = %check.id, "a check in the catalog is not adopted. Unless the files define it, it is removed with its service");
     }
     let is_unchecked = |id| refused.iter().any(|check| check.service.as_ref() == Some(id));
     let mut steps = Vec::new();
@@ -161,12 +203,12 @@ pub(super) async fn adopt(consul: &Consul, client: &ClientState, remote: &NodeEn
     own.adopted.lock().clone_from(&remote.binding);
 }
 
-/// Adopts the node's entries before the agent's files are applied. `was_member` says whether the server was a member
-/// when it started, so that entries which this agent has never written are those of an earlier release.
-pub(super) async fn adopt_at_start(consul: &Consul, client: &ClientState, was_member: bool) -> Result<(), HttpError> {
+/// Adopts the node's entries before the agent's files are applied. `is_upgraded` says whether the server became a
+/// member under an earlier release, which kept its entries only in the catalog.
+pub(super) async fn adopt_at_start(consul: &Consul, client: &ClientState, is_upgraded: bool) -> Result<(), HttpError> {
     let remote = read_entries(consul, client.own_server.as_ref().ok_or_else(HttpError::no_leader)?).await?;
     let _registering = check_runner::lock_check_registrations(consul).await;
-    let is_upgrade = was_member && client.owners.lock().binding.is_empty();
+    let is_upgrade = is_upgraded && client.owners.lock().binding.is_empty();
     adopt(consul, client, &remote, is_upgrade).await;
     Ok(())
 }

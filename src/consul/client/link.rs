@@ -399,7 +399,11 @@ async fn try_address(consul: &Consul, client: &ClientState, address: SocketAddr,
         match attempt.await {
             Ok(true) => return,
             Ok(false) => {}
-            Err(error) => client.link.log_problem(&address.to_string(), &format!("cannot reach the server: {error}")),
+            Err(error) => {
+                client.link.log_problem(&address.to_string(), &format!("cannot reach the server: {error}"));
+                // A new connection may prove a newer gossip key.
+                open.take_if(|_| matches!(error, CallError::Refused(_)));
+            }
         }
         sleep(RETRY_DELAY + jitter(RETRY_DELAY)).await;
     }

@@ -67,8 +67,9 @@ pub(super) fn wanted_entries(consul: &Consul) -> NodeEntries {
             let result = check_runner::evaluate_alias(consul, &state, &check.id, node, service);
             (check.health, record.output) = (result.health, result.output);
         }
-        // A probe can contain secrets, such as headers, and concerns only this agent.
-        let record = encode_record(&record.with_check_method(CheckMethod::None));
+        // A probe can contain secrets, such as headers. A server's stays in the catalog, for snapshots.
+        let is_of_server = consul.client().is_some_and(|client| client.own_server.is_some());
+        let record = encode_record(&if is_of_server { record } else { record.with_check_method(CheckMethod::None) });
         check.record = String::from_utf8_lossy(&record).into_owned();
     }
     entries

@@ -103,7 +103,7 @@ impl Server {
                 let origin = AgentOrigin {
                     address: address.ip(),
                     lacks_certificate: network.lacks_certificates.load(Relaxed),
-                    lacks_key: false,
+                    key_hash: None,
                 };
                 tokio::spawn(serve_client_agent(server, origin, consul, CancellationToken::new()));
                 tokio::spawn(async move {

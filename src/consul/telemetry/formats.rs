@@ -13,9 +13,9 @@ pub(crate) async fn handle_metrics(consul: &Consul, request: Request) -> Result<
     acl::authorizer(consul, &request).await?.require(AccessLevel::Read, AclResource::Agent, &settings.node)?;
     let gauges = gauges::read(consul).await;
     let intervals = consul.inner.telemetry.0.as_ref().map(|intervals| intervals.lock().clone());
-    Ok(match request.get("format") {
-        "prometheus" => HttpReply::text(to_prometheus(&settings.telemetry, &gauges, intervals.as_ref())),
-        _ => HttpReply::json(&to_json(&settings.telemetry, &gauges, &intervals.unwrap_or_default())),
+    Ok(match request.get("format") == "prometheus" || request.accepts_prometheus {
+        true => HttpReply::text(to_prometheus(&settings.telemetry, &gauges, intervals.as_ref())),
+        false => HttpReply::json(&to_json(&settings.telemetry, &gauges, &intervals.unwrap_or_default())),
     })
 }
 

@@ -22,6 +22,7 @@ pub struct RotatedSecret {
     /// The replaced secrets, encrypted with this one.
     pub former: Vec<u8>,
     /// The fingerprints of the CAs whose keys were encrypted with a replaced secret. They must never be trusted again.
+    #[serde(default)]
     pub exposed_cas: BTreeSet<String>,
     /// The rotation to this secret, until it has ended.
     pub rotation: Option<SecretRotation>,

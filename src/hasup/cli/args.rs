@@ -488,7 +488,7 @@ pub enum Command {
     Acl(AclFlags),
     /// List Consul client agents, or let them attach to this cluster
     Agents(AgentsFlags),
-    /// Run a Consul server or client agent, with Consul's flags and files
+    /// Run a Consul server or client agent from Consul's files
     ///
     /// Example: hasup agent -config-dir /etc/consul.d
     Agent(PassthroughArgs),

@@ -30,7 +30,9 @@ struct OpenFile {
 
 impl RotatingFile {
     pub(super) fn new(settings: LogFile) -> Self {
-        Self { settings, open: Mutex::default() }
+        let file = Self { settings, open: Mutex::default() };
+        file.delete_old_files();
+        file
     }
 
     /// Appends `line`. The file is opened again after any failure.
@@ -53,24 +55,34 @@ impl RotatingFile {
         Ok(OpenFile { file, created_at: created.unwrap_or_else(wall_now) })
     }
 
+    /// Returns the parts of a rotated file's name before and after its time.
+    fn name_parts(&self) -> (String, String) {
+        let path = &self.settings.path;
+        let (stem, extension) = (path.file_stem().unwrap_or_default(), path.extension().unwrap_or("log".as_ref()));
+        (format!("{}-", stem.display()), format!(".{}", extension.display()))
+    }
+
     fn rotate(&self) -> io::Result<()> {
-        let path = std::path::absolute(&self.settings.path)?;
-        let prefix = format!("{}-", path.file_stem().unwrap_or_default().display());
-        let suffix = format!(".{}", path.extension().unwrap_or("log".as_ref()).display());
+        let (path, (prefix, suffix)) = (&self.settings.path, self.name_parts());
         // Another program may have moved the file away.
-        optional::found(fs::rename(&path, path.with_file_name(format!("{prefix}{}{suffix}", wall_now().as_nanos()))))?;
-        let (Some(kept), Some(directory)) = (self.settings.rotated_files_max, path.parent()) else { return Ok(()) };
+        optional::found(fs::rename(path, path.with_file_name(format!("{prefix}{}{suffix}", wall_now().as_nanos()))))?;
+        self.delete_old_files();
+        Ok(())
+    }
+
+    /// Deletes the rotated files beyond the limit. Those that cannot be deleted are tried at the next rotation.
+    fn delete_old_files(&self) {
+        let Some(kept) = self.settings.rotated_files_max else { return };
+        let (directory, (prefix, suffix)) = (self.settings.path.with_file_name("."), self.name_parts());
         let with_time = |entry: fs::DirEntry| -> Option<(u128, PathBuf)> {
             let name = entry.file_name().into_string().ok()?;
             let digits = name.strip_prefix(&prefix)?.strip_suffix(&suffix).filter(|digits| digits.len() >= 19)?;
             Some((digits.parse().ok()?, entry.path()))
         };
-        // The file is rotated even if the old ones cannot be listed or deleted.
         let mut rotated: Vec<_> =
             fs::read_dir(directory).into_iter().flatten().flatten().filter_map(with_time).collect();
         rotated.sort();
         rotated.iter().rev().skip(kept).for_each(|(_, old)| drop(fs::remove_file(old)));
-        Ok(())
     }
 }
 

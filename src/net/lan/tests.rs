@@ -39,7 +39,7 @@ async fn each_stage_of_turning_encryption_on_works_with_the_next() {
     };
     for (dialer, acceptor) in [(0, 1), (1, 0), (1, 2), (2, 1), (2, 3), (3, 2)] {
         let peer = connect(&stage(dialer), LanPurpose::Server, &stage(acceptor)).await.unwrap();
-        assert_eq!(peer.lacks_key, dialer == 0 || acceptor == 0, "{dialer} to {acceptor}");
+        assert_eq!(peer.key_hash.is_none(), dialer == 0 || acceptor == 0, "{dialer} to {acceptor}");
     }
     for (dialer, acceptor) in [(0, 3), (2, 0)] {
         assert_eq!(refusal(connect(&stage(dialer), LanPurpose::Server, &stage(acceptor)).await), LanRefusal::WrongKey);
@@ -56,7 +56,7 @@ async fn agents_need_a_common_key_and_datacenter() {
             address: [127, 0, 0, 9].into(),
             is_certified_server: false,
             lacks_certificate: false,
-            lacks_key: false,
+            key_hash: Some(blake3::hash(security(&[1]).keys[0].to_base64().as_bytes()).into()),
         }
     );
     assert!(connect(&security(&[]), LanPurpose::ClientAgent, &security(&[])).await.is_ok());

@@ -14,9 +14,11 @@ use crate::cli::output::responses::OutputWriter;
 use crate::daemon::agent::read_client_agent_health;
 
 pub(crate) async fn run(cli: &Cli, out: OutputWriter) -> Result<ExitCode, CliError> {
-    let ((verdict, reasons), problems) = match agent_dir::find_client_agent(cli) {
-        Some(directory) => (evaluate_client_agent(&directory.own_dir().join("client")).await, Vec::new()),
-        None => match local_status::fetch_status(cli).await {
+    let ((verdict, reasons), problems) = match (agent_dir::find_client_agent(cli), agent_dir::reason_for_waiting(cli)?)
+    {
+        (Some(directory), _) => (evaluate_client_agent(&directory.own_dir().join("client")).await, Vec::new()),
+        (None, Some(reason)) => ((MonitoringLevel::Critical, vec![reason]), Vec::new()),
+        (None, None) => match local_status::fetch_status(cli).await {
             Ok(fetched) => {
                 let status = fetched.into_status_with_local_problem();
                 (evaluate_status(&status), shown_problems(&status))

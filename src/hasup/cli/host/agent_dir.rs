@@ -44,6 +44,12 @@ pub fn redirect_to_agent(cli: &mut Cli) -> Result<bool, CliError> {
         _ => return Ok(false),
     };
     let Some(directory) = candidate_directories(cli).into_iter().find(is_server) else {
+        if let Some(standalone) = candidate_directories(cli).iter().find(|it| it.own_dir().join("log").is_dir()) {
+            return Err(CliError::Refused(format!(
+                "{} belongs to a standalone agent. Nothing was done. Use `consul info`",
+                standalone.data_dir().display()
+            )));
+        }
         let client = find_client_agent(cli).filter(|_| !matches!(cli.command, Command::Check));
         return client.map_or(Ok(false), |directory| {
             Err(CliError::Refused(format!(
@@ -60,13 +66,21 @@ pub fn redirect_to_agent(cli: &mut Cli) -> Result<bool, CliError> {
         )));
     }
     work_as_owner(&directory)?;
-    if let Ok(reason) = unprivileged::read_to_string(&directory.waiting_path()) {
-        let is_running = daemon::is_running(&directory.cluster_dir())?;
-        let state = if is_running { "" } else { "`hasup agent` is not running. When it last ran, " };
-        return Err(CliError::Failed(anyhow::anyhow!("{state}{reason}")));
-    }
     point_at(&mut cli.reach, &directory);
-    Ok(true)
+    match reason_for_waiting(cli)? {
+        Some(reason) if !matches!(cli.command, Command::Check) => Err(CliError::Failed(anyhow::Error::msg(reason))),
+        _ => Ok(true),
+    }
+}
+
+/// Returns why the server that the flags [point at](point_at) is no member of a cluster, if it is none.
+pub(crate) fn reason_for_waiting(cli: &Cli) -> Result<Option<String>, CliError> {
+    let data_dir = cli.reach.data_dir.as_deref().and_then(|dir| dir.strip_suffix("/hasup/cluster"));
+    let Some(directory) = data_dir.map(|dir| ServerDirectory::new(dir.into())) else { return Ok(None) };
+    let Ok(reason) = unprivileged::read_to_string(&directory.waiting_path()) else { return Ok(None) };
+    let is_running = daemon::is_running(&directory.cluster_dir())?;
+    let state = if is_running { "" } else { "`hasup agent` is not running. When it last ran, " };
+    Ok(Some(format!("{state}{reason}")))
 }
 
 /// Returns the data directory of the client agent that the command is meant for.

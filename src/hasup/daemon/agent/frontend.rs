@@ -12,6 +12,7 @@ use hasup_consul::{
     UnixSocketPermissions,
 };
 use hasup_consul_config::{AgentOptions, AgentRole, UNIX_SOCKET_PREFIX};
+use tokio::signal::unix::{SignalKind, signal};
 
 use super::reload::{LiveConfig, OptionsReader, apply_check_tls, reloadable_settings};
 use crate::daemon::notify_supervisor;
@@ -42,6 +43,8 @@ impl Frontend {
     /// Opens the HTTP ports, so that an agent that cannot serve them fails before it changes anything.
     pub(super) async fn open(options: &AgentOptions, files: OptionsReader) -> anyhow::Result<Self> {
         let (http, signals) = (open_http(options).await?, Signals::install()?);
+        // Consul's runbooks send this signal to log metrics. The handler stays, so that it does not end the process.
+        drop(signal(SignalKind::user_defined1()).context("set up signal handling")?);
         let config = Arc::new(LiveConfig::new(options, files));
         if let Err(why) = apply_check_tls(options).await {
             tracing::warn!("checks do not use the agent's certificate: {why}");

@@ -60,8 +60,6 @@ struct Server<'a> {
     lan: Arc<LanService>,
     /// The agent that has the server's own services and checks.
     agent: ClientAgent,
-    /// Whether the server was a member when its process started.
-    was_member: bool,
     /// An API without tables, which responds while the server is not a member.
     placeholder: Consul,
 }
@@ -105,8 +103,7 @@ pub(super) async fn run(
     let checks = tasks.child();
     checks.spawn("own agent", agent.clone().run());
 
-    let was_member = is_member(&config.data_dir);
-    let server = Server { options, cluster, config, config_text, directory, lan, agent, was_member, placeholder };
+    let server = Server { options, cluster, config, config_text, directory, lan, agent, placeholder };
     let ended = loop {
         let (node_tasks, ports) = (tasks.child(), tasks.child());
         let ended = server.run_membership(frontend, &node_tasks, ports.clone()).await;
@@ -183,7 +180,7 @@ impl Server<'_> {
             .context("save the server's settings for hasup's commands")?;
         frontend.serve(&self.placeholder, &ports).await?;
         let begin = tokio::select! {
-            begin = formation::decide_start(&self.directory, &self.lan, self.cluster, config, self.options.id.clone()) => begin?,
+            begin = formation::decide_start(&self.directory, &self.lan, self.cluster, config, self.options.id.clone().map(|id| (self.options.catalog_name.clone(), id))) => begin?,
             reason = frontend.wait_for_stop(&self.placeholder, tasks) => return Ok(MembershipEnd::Stop(reason)),
         };
         self.lan.set_phase(ServerPhase::Busy);
@@ -202,15 +199,16 @@ impl Server<'_> {
         tasks.spawn("autopilot", group.clone().run_autopilot());
         tasks.spawn("cancel removal", group.clone().cancel_own_removal());
         tasks.spawn("moved servers", Arc::clone(&self.lan).find_moved_servers(group.clone()));
+        tasks.spawn("absent servers", Arc::clone(&self.lan).greet_absent_servers(group.clone()));
         ports.drain().await;
         let served = self.serve_as_member(frontend, &running, tasks).await;
 
         let mut is_removed = matches!(served, Ok(MemberEvent::Removed));
         if matches!(served, Ok(MemberEvent::Stop(StopReason::Leave))) {
-            match group.leave().await {
-                Ok(()) => is_removed = true,
-                Err(why) => tracing::warn!("this server stops without leaving its cluster: {why}"),
-            }
+            let left =
+                group.leave().await.map_err(|why| format!("this server stops without leaving its cluster: {why}"));
+            is_removed = left.as_ref().inspect_err(|why| tracing::warn!("{why}")) == Ok(&true);
+            servers::report_leave(group.consul(), left.map(drop));
         }
         let (reason, end) = match served {
             Ok(MemberEvent::Node(reason)) => (reason, Ok(None)),
@@ -307,7 +305,7 @@ impl Server<'_> {
         while let Err(error) = servers::announce(consul, &self.cluster.retry_join).await {
             match error {
                 AnnounceError::NotWritten(why) => tracing::debug!(why, "could not announce this server yet"),
-                AnnounceError::DuplicateId(_) => return Err(error.into()),
+                AnnounceError::DuplicateId(_) | AnnounceError::ClientAgent(_) => return Err(error.into()),
             }
             sleep(RETRY_DELAY).await;
         }
@@ -328,7 +326,8 @@ impl Server<'_> {
             tracing::warn!(why, "could not create the ACL tokens of the configuration, retrying");
             sleep(RETRY_DELAY).await;
         }
-        while let Err(why) = self.agent.adopt_entries(self.was_member).await {
+        let is_upgraded = !self.directory.load_formation()?.has_own_agent;
+        while let Err(why) = self.agent.adopt_entries(is_upgraded).await {
             tracing::debug!(why, "could not read this server's services and checks yet");
             sleep(RETRY_DELAY).await;
         }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context;
+use hasup_base::sys::optional;
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::types::NodeId;
 use hasup_consul::{Consul, servers};
@@ -33,6 +34,15 @@ pub(super) async fn run(options: &AgentOptions, frontend: &mut Frontend) -> anyh
              `bootstrap_expect`, and follow `hasup manual consul-migrate`. Otherwise choose another directory \
              with -data-dir",
             folder.display()
+        );
+    }
+    if let Some(directory) = options.data_dir.clone().map(ServerDirectory::new) {
+        anyhow::ensure!(
+            optional::exists(directory.own_dir().join("log"))?
+                || directory.staged_import()?.is_none() && !directory.has_left_cluster()?,
+            "{} holds an import or the state of a server, which a standalone agent would lack. Nothing was changed. \
+             Correct the cause that the warning above names",
+            directory.own_dir().display()
         );
     }
     // The lock is held until the agent exits.

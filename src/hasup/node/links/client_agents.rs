@@ -131,7 +131,7 @@ impl ClientAgentPort {
                 Some(handshake) = handshakes.join_next() => match handshake {
                     // The key admits no servers to this kind of cluster.
                     Ok(Ok((stream, peer))) if peer.purpose == LanPurpose::ClientAgent => {
-                        let origin = AgentOrigin { address: peer.address, lacks_certificate: peer.lacks_certificate, lacks_key: peer.lacks_key };
+                        let origin = AgentOrigin { address: peer.address, lacks_certificate: peer.lacks_certificate, key_hash: peer.key_hash };
                         agents.spawn(serve_client_agent(stream, origin, self.consul.clone(), stop.clone()));
                     }
                     Ok(Err(error)) => tracing::debug!(%error, "a connection to the LAN port was refused"),

@@ -67,6 +67,17 @@ impl ServerGroup {
         self.cluster.store.leader_contact().leader.is_some()
     }
 
+    pub(crate) fn is_leader(&self) -> bool {
+        self.cluster.store.leader_contact().leader == Some(self.me())
+    }
+
+    /// Returns the LAN ports of the members that this server hears, including itself.
+    pub(crate) fn live_lan_addresses(&self) -> Vec<String> {
+        let state = self.state();
+        let is_live = |id| id == self.me() || self.cluster.current_heartbeat_report(id).is_some();
+        state.members.values().filter(|member| is_live(member.id)).map(|member| member.api_address.clone()).collect()
+    }
+
     /// Returns the term and the index of the last entry in this server's Raft log.
     pub(crate) fn log_end(&self) -> Option<(u64, u64)> {
         self.cluster.consensus.log_end()
@@ -89,12 +100,16 @@ impl ServerGroup {
         name: &NodeName,
         address: &str,
         key: [u8; 32],
-        uuid: Option<&str>,
+        node: Option<(String, String)>,
     ) -> Result<Secret, ApiError> {
         let state = self.cluster.store.read().await?;
         if !servers::has_begun(&state) || is_retired(&state) {
             return Err(refusal_error("The cluster is still being founded, or has handed its data back to Consul"));
         }
+        if let Some((name, uuid)) = &node {
+            servers::check_no_live_rival(&state, name, uuid).map_err(|error| refusal_error(error.to_string()))?;
+        }
+        let uuid = node.as_ref().map(|(_, uuid)| uuid);
         for member in state.members.values().filter(|member| member.pulse_key != key) {
             let has_same_id =
                 uuid.is_some_and(|uuid| servers::members_with_id(&state, uuid).any(|it| it.id == member.id));
@@ -134,10 +149,10 @@ impl ServerGroup {
         remove_member(&self.cluster, member.name.as_str(), RemovalCause::Operator).await
     }
 
-    /// Removes this server from the cluster.
-    pub(crate) async fn leave(&self) -> Result<(), String> {
+    /// Removes this server from the cluster. Returns `false` for the only server, which stays.
+    pub(crate) async fn leave(&self) -> Result<bool, String> {
         if self.state().members.len() == 1 {
-            return Err("it is the only server".to_owned());
+            return Ok(false);
         }
         // The members stop responding once the removal is committed, so the request may never complete.
         let refusal = async {
@@ -148,7 +163,7 @@ impl ServerGroup {
         };
         tokio::select! {
             biased;
-            () = self.wait_for_own_removal() => Ok(()),
+            () = self.wait_for_own_removal() => Ok(true),
             why = refusal => Err(why),
             () = sleep(LEAVE_TIMEOUT) => Err("the other servers did not confirm it in time".to_owned()),
         }

@@ -3,6 +3,7 @@
 //! ```text
 //! raft/                     Consul's own; read only for its age, and replaced when the data is handed back
 //! hasup/cluster/            the node's data directory, with formation.json
+//! hasup/client/             the services and checks of the server itself
 //! hasup/cluster.removed/    the same, from before this server last left its cluster
 //! hasup/cluster.retired/    the same, from before the data was handed back to Consul
 //! hasup/import.snap, .json  a snapshot of Consul that a new cluster is to start with
@@ -63,6 +64,9 @@ pub(super) struct SavedFormation {
     /// The result of [`ServerDirectory::consul_modified_ms`] when the server became a member.
     pub(super) consul_modified_ms: Option<u64>,
     pub(super) handback: Option<Handback>,
+    /// Whether the server has kept its own services and checks since it became a member. Since 0.18.0.
+    #[serde(default)]
+    pub(super) has_own_agent: bool,
 }
 
 /// The data directory of a server of `hasup agent`.
@@ -190,7 +194,8 @@ impl ServerDirectory {
             return Ok(saved);
         }
         let state = FormationState { id: ServerId(u64::from_le_bytes(random_bytes()?)), attempt: 0, promise: None };
-        let saved = SavedFormation { state, founding: None, consul_modified_ms: None, handback: None };
+        let saved =
+            SavedFormation { state, founding: None, consul_modified_ms: None, handback: None, has_own_agent: false };
         self.save_formation(&saved).map(|()| saved)
     }
 
@@ -198,7 +203,7 @@ impl ServerDirectory {
         write_json(&self.formation_path(), saved)
     }
 
-    pub(super) fn staged_import(&self) -> anyhow::Result<Option<StagedImport>> {
+    pub(crate) fn staged_import(&self) -> anyhow::Result<Option<StagedImport>> {
         Ok(read_json(self.import_description_path())?)
     }
 

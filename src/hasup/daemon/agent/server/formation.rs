@@ -35,7 +35,7 @@ pub(super) async fn decide_start(
     lan: &LanService,
     cluster: &ClusterSettings,
     config: &NodeConfig,
-    uuid: Option<String>,
+    node: Option<(String, String)>,
 ) -> anyhow::Result<InitRequest> {
     if is_member(&config.data_dir) {
         return Ok(InitRequest::load(&config.data_dir)?);
@@ -43,11 +43,15 @@ pub(super) async fn decide_start(
     let mut saved = directory.load_formation()?;
     let begin = match saved.founding {
         Some(_) => None,
-        None => run_rounds(directory, lan, cluster, config, uuid, &mut saved).await?,
+        None => run_rounds(directory, lan, cluster, config, node, &mut saved).await?,
     };
     let options = [("consul_server_addresses".to_owned(), "any".to_owned())].into();
     let begin = begin.unwrap_or(InitRequest::Start { options, adopt: false, restore: false });
-    directory.save_formation(&SavedFormation { consul_modified_ms: directory.consul_modified_ms()?, ..saved })?;
+    directory.save_formation(&SavedFormation {
+        consul_modified_ms: directory.consul_modified_ms()?,
+        has_own_agent: true,
+        ..saved
+    })?;
     begin.save(&config.data_dir, None)?;
     Ok(begin)
 }
@@ -58,12 +62,12 @@ async fn run_rounds(
     lan: &LanService,
     cluster: &ClusterSettings,
     config: &NodeConfig,
-    uuid: Option<String>,
+    node: Option<(String, String)>,
     saved: &mut SavedFormation,
 ) -> anyhow::Result<Option<InitRequest>> {
     let keys = NodePrivateKeys::load_or_generate(&config.data_dir).context("create this server's keys")?;
     let (name, key) = (config.node_name.clone(), keys.heartbeat_public_key());
-    let admit = ServerRequest::Admit { name, address: lan.server_address, key, uuid };
+    let admit = ServerRequest::Admit { name, address: lan.server_address, key, node };
     let (began, mut reported) = (Instant::now(), String::new());
     loop {
         let (import, now) = (directory.staged_import()?, wall_now().as_millis() as u64);

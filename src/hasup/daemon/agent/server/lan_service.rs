@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use hasup_base::types::{NodeId, NodeName};
 use hasup_consul::servers::{self, ServerMembership};
-use hasup_consul::{AgentOrigin, Consul};
+use hasup_consul::{AgentOrigin, Consul, keyring};
 use hasup_ha::formation::{EmptyServer, ServerStatus};
 use hasup_net::lan::{DEFAULT_LAN_PORT, LanError, LanPeer, LanPurpose, LanStream};
 use hasup_store::tables::agent_cluster::is_retired;
@@ -44,6 +44,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The interval at which a member without a leader looks for the others.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(2);
+const GREETING_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The membership phase of a server, which determines its responses on the LAN port.
 #[derive(Clone)]
@@ -226,6 +227,22 @@ impl LanService {
         }
     }
 
+    /// On the leader, makes the cluster known at the listed addresses that no live member has. A seed server lists
+    /// nobody, and would not find back after losing its disk or its membership. Runs until the node stops.
+    pub(super) async fn greet_absent_servers(self: Arc<Self>, group: ServerGroup) {
+        loop {
+            sleep(GREETING_INTERVAL).await;
+            if !group.is_leader() {
+                continue;
+            }
+            let live = group.live_lan_addresses();
+            let resolved = join_all(self.trusted().iter().map(|entry| self.resolve(entry))).await;
+            let absent: BTreeSet<_> =
+                resolved.into_iter().flatten().filter(|it| !live.contains(&it.to_string())).collect();
+            join_all(absent.into_iter().map(|address| self.query_status(address))).await;
+        }
+    }
+
     /// Serves the LAN port until the task is cancelled.
     pub(super) async fn serve(self: Arc<Self>, listener: TcpListener) {
         let mut open = JoinSet::new();
@@ -307,8 +324,8 @@ impl LanService {
             ServerPhase::Standalone { consul, stop } => (consul, stop),
             _ => return,
         };
-        let LanPeer { address, lacks_certificate, lacks_key, .. } = peer;
-        hasup_consul::serve_client_agent(stream, AgentOrigin { address, lacks_certificate, lacks_key }, consul, stop)
+        let LanPeer { address, lacks_certificate, key_hash, .. } = peer;
+        hasup_consul::serve_client_agent(stream, AgentOrigin { address, lacks_certificate, key_hash }, consul, stop)
             .await;
     }
 
@@ -354,8 +371,12 @@ impl LanService {
                 self.record_sighting(&group, &identity);
                 ServerResponse::Identity(self.own_identity(&group))
             }
-            (ServerRequest::Admit { name, address, key, uuid }, ServerPhase::Member { group, .. }) => {
-                match group.admit(&name, &address.to_string(), key, uuid.as_deref()).await {
+            (ServerRequest::Admit { name, address, key, node }, ServerPhase::Member { group, .. }) => {
+                match group.admit(&name, &address.to_string(), key, node).await {
+                    // The state is current now, while this server's own keys may not be yet.
+                    Ok(_) if !keyring::may_learn_keys(&group.state(), peer.key_hash) => {
+                        ServerResponse::Refused("a new server needs a key from the cluster's keyring".to_owned())
+                    }
                     Ok(token) => ServerResponse::Admitted { token, address: self.server_address },
                     Err(error) => ServerResponse::Refused(error.message),
                 }

@@ -18,7 +18,7 @@ use hasup_consul::servers;
 use hasup_ha::record::Member;
 use hasup_store::tables::ReplicatedState;
 use serde::Deserialize;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::directory::ServerDirectory;
 use super::lan_service::LanService;
@@ -27,6 +27,8 @@ use crate::daemon::is_member;
 use crate::node::links::servers::ServerGroup;
 
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// The time in which a server reads its log and finds the others, so that a wait is not worth a warning.
+const STARTUP_DURATION: Duration = Duration::from_secs(5);
 
 /// An entry of the file, for Raft protocol 3 or 2.
 #[derive(Debug, Deserialize)]
@@ -37,10 +39,15 @@ enum ListedServer {
 }
 
 impl ListedServer {
+    fn address(&self) -> &str {
+        let (Self::Current { address, .. } | Self::Address(address)) = self;
+        address
+    }
+
     fn is(&self, id: Option<&str>, addresses: &[String]) -> bool {
         match self {
             Self::Current { id: listed, .. } if id.is_some_and(|id| id.eq_ignore_ascii_case(listed.trim())) => true,
-            Self::Current { address, .. } | Self::Address(address) => addresses.contains(address),
+            _ => addresses.iter().any(|address| address == self.address()),
         }
     }
 
@@ -63,6 +70,8 @@ impl PeersFile {
     /// Takes over a file that an operator has written since the last start. `id` and `address` are this server's.
     pub(super) fn accept_new(directory: &ServerDirectory, id: Option<&str>, address: SocketAddr) -> anyhow::Result<()> {
         let given = directory.consul_raft_dir().join("peers.json");
+        // Runbooks expect the directory. Without it, the operator gets the error.
+        let _is_created = fs::create_dir_all(directory.consul_raft_dir()).is_ok();
         let modified = |path: PathBuf| optional::found(fs::metadata(path).and_then(|found| found.modified()));
         let Some(written_at) = modified(given.clone())? else { return Ok(()) };
         let cluster_dir = directory.cluster_dir();
@@ -101,10 +110,11 @@ impl PeersFile {
     /// Runs until the server has a leader again.
     pub(super) async fn recover(self, group: ServerGroup, lan: Arc<LanService>, node: NodeHandle) {
         lan.set_awaits_recovery(true);
-        let mut logged = String::new();
+        let (mut logged, began) = (String::new(), Instant::now());
         while !group.has_leader() {
             if let Err(why) = self.recover_if_newest(&group, &lan, &node).await
                 && why != logged
+                && began.elapsed() > STARTUP_DURATION
             {
                 tracing::warn!("the recovery from peers.json waits: {why}");
                 logged = why;
@@ -114,7 +124,7 @@ impl PeersFile {
         lan.set_awaits_recovery(false);
         match remove_durably(&self.path) {
             Ok(_) => tracing::info!(
-                "the cluster has a leader, so peers.json is deleted. `consul force-leave` removes dead servers"
+                "the cluster has a leader, so peers.json is deleted. `hasup nodes remove` removes lost servers"
             ),
             Err(error) => {
                 tracing::error!(%error, "could not delete {}. Delete it before the next start", self.path.display())
@@ -124,21 +134,26 @@ impl PeersFile {
 
     async fn recover_if_newest(&self, group: &ServerGroup, lan: &LanService, node: &NodeHandle) -> Result<(), String> {
         let (state, own) = (group.state(), (group.log_end(), group.me()));
-        if self.listed.iter().any(|listed| !state.members.values().any(|member| listed.is_member(&state, member))) {
-            return Err("it lists a server that is not a member. Stop this server, and write the file again".to_owned());
-        }
-        let others = state.members.values().filter(|member| member.id != group.me());
-        let (survivors, lost): (Vec<_>, Vec<_>) =
-            others.partition(|member| self.listed.iter().any(|listed| listed.is_member(&state, member)));
-        for member in survivors {
-            let (name, identity) = (&member.name, lan.identify(&member.api_address).await);
+        let mut lost = state.members.clone();
+        lost.remove(&group.me());
+        for listed in &self.listed {
+            let (address, member) = (listed.address(), state.members.values().find(|it| listed.is_member(&state, it)));
+            let member =
+                member.ok_or_else(|| format!("{address} is no member. Stop this server, and write the file again"))?;
+            if lost.remove(&member.id).is_none() {
+                continue;
+            }
+            // The file may give the server a new address.
+            let (host, port) = (address.rsplit_once(':').unwrap_or_default().0, member.api_address.rsplit(':').next());
+            let (name, identity) = (&member.name, lan.identify(&format!("{host}:{}", port.unwrap_or_default())).await);
             let identity = identity.into_iter().find(|identity| identity.name == *name && identity.awaits_recovery);
             let identity = identity.ok_or_else(|| format!("{name} is listed, but does not run with that file yet"))?;
+            group.follow_moved_server(name, identity.address).await.map_err(|error| error.message)?;
             if (identity.log_end, member.id) > own {
                 return Err(format!("{name} has the newest log. It recovers the cluster, and this server rejoins"));
             }
         }
-        let off = lost.iter().map(|member| member.name.to_string()).collect();
+        let off = lost.values().map(|member| member.name.to_string()).collect();
         node.request(NodeRequest::Recover { off, force: false }).await.map_err(|error| error.message)?;
         // The node restarts, which cancels this task.
         std::future::pending().await

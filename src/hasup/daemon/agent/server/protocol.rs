@@ -26,9 +26,9 @@ pub(super) enum ServerRequest {
         address: SocketAddr,
         /// The sender's public key for heartbeats, by which the member recognizes a repeated request.
         key: [u8; 32],
-        /// The sender's node ID. Since 0.18.0.
+        /// The sender's name in the catalog, and its node ID. Since 0.18.0.
         #[serde(default)]
-        uuid: Option<String>,
+        node: Option<(String, String)>,
     },
     /// Tells a member where the sender is, and asks for the same. Since 0.18.0.
     Identify(MemberIdentity),
