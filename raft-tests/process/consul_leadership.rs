@@ -172,6 +172,7 @@ fn server_whose_raft_has_stopped_on_a_full_disk_is_not_healthy() {
         Err(why) => return skip("server_whose_raft_has_stopped_on_a_full_disk_is_not_healthy", &why),
     };
     servers.iter_mut().for_each(TestAgent::start);
+    servers[2].call("PUT kv/kept", "1");
     servers[2].call("PUT agent/service/register", r#"{"Name": "web", "Check": {"TTL": "10m", "Status": "passing"}}"#);
     assert_eq!(servers[0].get("operator/autopilot/health")["FailureTolerance"], 1);
     assert_blocking_queries_fail(&[&servers[2].host], || {
