@@ -57,7 +57,7 @@ impl<'a> Datacenter<'a> {
         let mut client = TestAgent::new(SUBNET, 4, &(own + &shared));
         servers.iter_mut().for_each(|server| server.start_program(consul));
         servers[0].call("PUT kv/ready", "");
-        client.start_program(consul);
+        start_until_it_responds(&mut client, consul);
         let datacenter = Self { consul, servers, client };
         datacenter.wait_until_complete();
         datacenter
@@ -116,6 +116,21 @@ impl<'a> Datacenter<'a> {
     }
 }
 
+/// Starts `agent`, and again if it panics, as systemd would. Consul 1.7's client agent has a race at startup with ACLs.
+fn start_until_it_responds(agent: &mut TestAgent, program: &Path) {
+    let panics = |agent: &TestAgent| agent.log().matches("panic: runtime error").count();
+    let mut seen = panics(agent);
+    agent.start_program(program);
+    wait_for_true("a response", TIMEOUT, || {
+        if panics(agent) > seen {
+            seen += 1;
+            agent.kill();
+            agent.start_program(program);
+        }
+        agent.request("GET status/leader", "").is_some()
+    });
+}
+
 /// Stops `agents` together, as `systemctl restart` on several machines would, and starts each with `program`.
 fn restart_with(agents: Vec<&mut TestAgent>, program: &Path) {
     std::thread::scope(|scope| {
@@ -123,7 +138,7 @@ fn restart_with(agents: Vec<&mut TestAgent>, program: &Path) {
             scope.spawn(move || {
                 agent.signal(Signal::SIGTERM);
                 agent.wait_for_exit();
-                agent.start_program(program);
+                start_until_it_responds(agent, program);
             });
         }
     });
