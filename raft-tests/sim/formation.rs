@@ -141,6 +141,10 @@ impl Formation {
 
     /// Lets an empty server dial one more server or, at the end of its round, decide. Its responses age meanwhile.
     fn advance(&mut self, at: usize, loss_per_mille: u64) -> Result<(), &'static str> {
+        // A cluster greets the listed servers that are absent.
+        if self.servers[at].is_up && self.servers[at].cluster.is_some() && self.reaches(at, 0) {
+            self.servers[0].learned.insert(at);
+        }
         if !self.servers[at].is_up || self.servers[at].cluster.is_some() {
             return Ok(());
         }

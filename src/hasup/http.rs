@@ -2,7 +2,7 @@
 //!
 //! Access rules: the admin socket has full access and is protected by its file mode. Over TCP, a route needs the API
 //! token unless it is registered as open or as readable, which means open from loopback and with the metrics token. A
-//! few requests are refused everywhere but on the admin socket. The web [`ui`] has sessions of its own.
+//! few requests are refused everywhere but on the admin socket. The web [UI](hasup_ui) has sessions of its own.
 //!
 //! No plaintext leaves the machine: [`serve_tcp`] requires TLS on a non-loopback address and accepts plain HTTP only
 //! from this machine. The one exception is opt-in: [`serve_balancers`] reveals the nodes' roles and nothing else.

@@ -24,7 +24,7 @@ mod waiters;
 #[cfg(test)]
 mod format_tests;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -433,6 +433,19 @@ impl Store {
     async fn write_once(&self, proposal: &Proposal, within: Duration) -> ProposalOutcome {
         let consensus = &self.inner.consensus;
         let leadership = consensus.leadership().borrow().clone();
+        if leadership.failed.is_some() {
+            // A node whose Raft has stopped learns of no new leader, so it tries all other voters.
+            let voters: BTreeSet<NodeId> = leadership.voters.into_iter().flatten().collect();
+            let (mut outcome, each) = (ProposalOutcome::NotDone, within / voters.len().max(1) as u32);
+            for voter in voters.into_iter().filter(|voter| *voter != consensus.me()) {
+                match self.inner.leader.propose(voter, proposal, each).await {
+                    ProposalOutcome::NotDone => {}
+                    ProposalOutcome::Unknown => outcome = ProposalOutcome::Unknown,
+                    replied => return replied,
+                }
+            }
+            return outcome;
+        }
         match leadership.leader {
             Some(leader) if leader == consensus.me() => self.propose_locally(proposal, within).await,
             Some(leader) => self.inner.leader.propose(leader, proposal, within).await,

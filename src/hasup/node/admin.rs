@@ -1,4 +1,4 @@
-//! The admin group: dispatches API requests, which arrive through the [`NodeHandle`](handle::NodeHandle), and the peer
+//! The admin group: dispatches API requests, which arrive through the [`NodeHandle`](hasup_api::handle::NodeHandle), and the peer
 //! requests that the cluster group does not handle itself. Its submodules hold the handlers.
 
 mod ca;
