@@ -119,6 +119,8 @@ impl TimelineLimit {
     pub(super) fn create_if_missing(&self, recorded: RecordedData) -> Result<(), PgError> {
         match (self.read(), recorded.assigned_timeline) {
             (Some(_), _) => Ok(()),
+            // This node has no PostgreSQL.
+            (None, _) if !exists(&self.postgres.layout().config_dir())? => Ok(()),
             (None, Some(assigned)) if recorded.is_intact => self.allow_promotion(assigned),
             (None, _) => self.reset(),
         }
