@@ -114,7 +114,7 @@ pub async fn serve(port: ConsulListener, consul: Consul, stop: CancellationToken
     while open.join_next().await.is_some() {}
 }
 
-/// What the address of a client allows its connection.
+/// The restrictions on a connection that follow from its source address.
 #[derive(Clone, Copy)]
 struct Admission {
     may_write: bool,

@@ -1,4 +1,4 @@
-//! What hasup does with each of Consul's settings. The manual's page `consul-settings` is the table.
+//! The support level of each Consul setting, parsed from the tables of the manual's page `consul-settings`.
 //!
 //! A row lists keys in backticks. `name.*` stands for every key that begins so, and the longest match decides.
 
