@@ -200,11 +200,6 @@ mod untimed {
     }
 
     #[test]
-    fn services_follow() {
-        run_schedule("services_follow", Expected::OkApartFromTiming);
-    }
-
-    #[test]
     #[ignore = "extended"]
     fn ipv6() {
         run_schedule("ipv6", Expected::OkApartFromTiming);

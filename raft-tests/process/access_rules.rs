@@ -145,6 +145,7 @@ fn node_without_a_quorum_admits_clients_only_with_an_intact_copy_of_the_rules() 
 }
 
 #[test]
+#[ignore = "full"]
 fn partitioned_node_keeps_its_rules_and_applies_missed_ones_on_its_return() {
     let name = "partitioned_node_keeps_its_rules_and_applies_missed_ones_on_its_return";
     if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {

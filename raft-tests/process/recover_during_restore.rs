@@ -93,7 +93,7 @@ fn restore_that_is_being_prepared_is_abandoned() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn committed_restore_completes_before_the_first_write() {
     if let Some(why) = backup_skip_reason() {
         return skip("committed_restore_completes_before_the_first_write", &why);

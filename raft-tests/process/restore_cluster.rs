@@ -243,7 +243,7 @@ fn declared_dir(node: &TestNode) -> [String; 2] {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn lost_cluster_returns_and_stays_on_hold_through_joins_restarts_and_failovers() {
     if let Some(why) = skip_reason() {
         return skip("lost_cluster_returns_and_stays_on_hold_through_joins_restarts_and_failovers", &why);
