@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use hasup_base::sys::clock::wall_now;
 use hasup_net::tls::store::TlsPaths;
 use hasup_net::tls::{CertificateAuthority, NodeCertificateRequest, NodeCredentials, issue};
+use nix::sys::signal::Signal;
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
@@ -120,10 +121,10 @@ fn sighup_loads_a_replaced_certificate_and_rejects_an_invalid_one() {
     let new = issue::issue_node_certificate(&authority, &request, wall_now()).unwrap();
 
     fs::write(&certificate, "no certificate").unwrap();
-    node.send_sighup();
+    node.signal_daemon(Signal::SIGHUP);
     node.wait_for_status("the bad one is told", |_| node.log().contains("The present one stays in use"));
     fs::write(&certificate, &new).unwrap();
-    node.send_sighup();
+    node.signal_daemon(Signal::SIGHUP);
     node.wait_for_status("the new one is in use", |_| node.log().contains("was replaced on disk"));
     assert_eq!(fs::read_to_string(&certificate).unwrap(), new, "it was renewed at once: {}", node.log());
     assert_serves_certificate_on_disk(&node, node.ports[0], ["-alpn", "hasup-join/1"]);

@@ -149,7 +149,7 @@ fn expire_certificate(node: &TestNode) {
     let ended =
         issue::issue_node_certificate(&authority, &request, wall_now() - Duration::from_secs(400 * 86400)).unwrap();
     fs::write(TlsPaths::in_data_dir(&node.data_dir()).certificate, ended).unwrap();
-    node.send_sighup();
+    node.signal_daemon(Signal::SIGHUP);
 }
 
 /// Starts three nodes on test network `number`. Reports the test as skipped and returns `None` if this machine cannot

@@ -336,9 +336,8 @@ impl TestNode {
         }
     }
 
-    /// Sends SIGHUP to the daemon.
-    pub(crate) fn send_sighup(&self) {
-        process::send_signal(self.daemon.iter().filter_map(|child| i32::try_from(child.id()).ok()), Signal::SIGHUP);
+    pub(crate) fn signal_daemon(&self, signal: Signal) {
+        process::send_signal(self.daemon.iter().filter_map(|child| i32::try_from(child.id()).ok()), signal);
     }
 
     /// Kills only the daemon. The guard and PostgreSQL keep running.

@@ -165,6 +165,37 @@ fn excluded_nodes_rejoin_a_survivor_that_has_another_address_secret_and_ca() {
 }
 
 #[test]
+#[ignore = "extended"]
+fn rotation_that_the_survivor_has_missed_is_repeated_after_a_rejoin() {
+    if let Some(why) = subnet_skip_reason() {
+        return skip("rotation_that_the_survivor_has_missed_is_repeated_after_a_rejoin", &why);
+    }
+    let _slot = acquire_test_slot();
+    // With this lease, a dead node counts as reachable for long enough to start the rotation.
+    let [mut one, mut two, mut survivor] = form_cluster(TestNode::three_in_subnet(139), &TOLERANT_LEASE);
+    let (token, session) = (read(&one, "api.token"), open_session(&one));
+    survivor.kill();
+    let mut order = one.command(&ROTATE).spawn().unwrap();
+    wait_until(TIMEOUT, || require!(read(&one, "api.token") != token, "the rotation has not begun"));
+    [&mut one, &mut two].into_iter().for_each(TestNode::kill);
+    order.wait().unwrap();
+    survivor.run();
+    survivor.wait_for_status("a minority", |status| status["state"] == "minority");
+    survivor.json(&["recover", "--off", "n1,n2"]);
+    assert_eq!(accepts(&survivor, &token, &session), [true, true]);
+
+    one.run();
+    one.wait_for_status("the exclusion", |it| it["not_a_member"].to_string().contains("hasup rejoin"));
+    one.json(&["rejoin"]);
+    one.wait_for_status("the warning", |it| it["problems"].to_string().contains("secret_rotation_lost"));
+    one.wait_for_status("the end", |it| {
+        it["operations"] == json!([]) && !it["problems"].to_string().contains("secret_rotation_lost")
+    });
+    assert!([&one, &survivor].iter().all(|member| accepts(member, &token, &session) == [false, false]));
+    assert!(survivor.hasup(&["history", "--json"]).out.contains("a recovery has undone the rotation"));
+}
+
+#[test]
 #[ignore = "full"]
 fn excluded_and_removed_machine_cannot_stop_the_cluster_after_a_rotation() {
     if let Some(why) = subnet_skip_reason() {

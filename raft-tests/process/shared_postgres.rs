@@ -1,7 +1,7 @@
 //! Test of the PostgreSQL settings and `pg_hba.conf` rules that all nodes share.
 
 use std::fs;
-use std::process::{Child, Command};
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use hasup_chaos::process::send_signal;
@@ -101,7 +101,7 @@ fn one_command_changes_settings_and_access_rules_on_all_nodes() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn interrupted_restart_continues_and_does_not_affect_later_switchovers() {
     if let Some(why) = postgres_skip_reason() {
         return skip("interrupted_restart_continues_and_does_not_affect_later_switchovers", &why);
@@ -168,7 +168,7 @@ fn rolling_restart_excludes_other_operations_and_survives_its_nodes() {
     let (mut order, held) = start_held_restart(&nodes);
     nodes[2].hasup(&["postgres", "restart", "--all"]).assert_fails(3, &["a rolling restart is running"]);
     nodes[2].json(&["postgres", "restart", "--cancel"]);
-    for words in [&["switchover", "n218"][..], &["nodes", "rebuild", "n218"]] {
+    for words in [&["switchover", "n218"][..], &["nodes", "rebuild", "n218"], &["nodes", "remove", "n218"]] {
         nodes[2].hasup(words).assert_fails(3, &["a rolling restart is running"]);
     }
     send_signal(held, Signal::SIGCONT);
@@ -215,4 +215,16 @@ fn of_two_simultaneous_rebuilds_only_one_starts_at_a_time() {
     assert!(codes.contains(&Some(0)) && codes.iter().all(|code| matches!(code, Some(0 | 3))), "{codes:?}");
     wait_until_all_are_healthy(&nodes);
     nodes[0].sql("create table written ()");
+
+    // A rebuild waits for a node whose daemon is suspended, and can be cancelled until then.
+    nodes[1].signal_daemon(Signal::SIGSTOP);
+    let order = nodes[0].command(&["nodes", "rebuild", "n217"]).stderr(Stdio::piped()).spawn().unwrap();
+    nodes[2].wait_for_status("the rebuild", |status| status["operations"][0]["kind"] == "rebuild");
+    nodes[2].json(&["nodes", "cancel", "n217"]);
+    let ended = order.wait_with_output().unwrap();
+    nodes[1].signal_daemon(Signal::SIGCONT);
+    assert!(
+        ended.status.code() == Some(3) && String::from_utf8_lossy(&ended.stderr).contains("was cancelled"),
+        "{ended:?}"
+    );
 }

@@ -466,6 +466,7 @@ impl Node {
             "secret rotation",
             admin::secret_rotation::follow_record(Arc::clone(&cluster), Arc::clone(&database.app_password)),
         );
+        tasks.spawn("lost secret rotation", admin::secret_rotation::repeat_lost_rotation(Arc::clone(&cluster)));
         tasks.spawn("update lock", updates.release_lock_when_healthy());
         tasks.spawn("mode", admin::mode::apply_configured_mode(Arc::clone(&cluster), parts.mode));
         tasks.spawn("wake on store", cluster::wake_on_store_change(Arc::clone(&cluster)));

@@ -155,6 +155,7 @@ impl Cluster {
                 shutdown: watch::Sender::new(None),
                 is_exiting: AtomicBool::new(false),
                 writes_blocked: Mutex::default(),
+                peers_file_wait: Mutex::default(),
                 are_services_blocked: AtomicBool::new(false),
                 finished_takeover: Mutex::default(),
             },
@@ -389,6 +390,8 @@ pub(crate) struct PublishedNodeState {
     pub(crate) is_exiting: AtomicBool,
     /// The reason why writes are blocked, as last published.
     pub(crate) writes_blocked: Mutex<Option<WritesBlocked>>,
+    /// On a server of `hasup agent`, the reason why its recovery from `peers.json` has not happened yet.
+    pub(crate) peers_file_wait: Mutex<Option<String>>,
     /// In a cluster without a database, whether this node could not run what is declared for the active role.
     pub(crate) are_services_blocked: AtomicBool,
     /// While a removal is pending, the generation whose active node is known to have all confirmed files.

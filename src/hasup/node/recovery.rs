@@ -26,6 +26,7 @@
 pub mod auto_rejoin;
 pub(crate) mod epoch;
 pub(crate) mod liveness_probe;
+pub(crate) mod lost_rotation;
 pub(crate) mod overrule;
 pub(crate) mod pending_restore;
 pub(crate) mod preservation;

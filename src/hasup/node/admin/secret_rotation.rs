@@ -3,6 +3,7 @@
 //! [`hasup_ha::operations::secret_rotation`] has the record and decides the steps.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,6 +20,7 @@ use hasup_ha::operations::secret_rotation::{RotatedSecret, SecretRotation, Secre
 use hasup_ha::record::{ClusterSecrets, EventKind, HistoryEvent};
 use hasup_net::tls::{CertificateAuthority, ClusterSecret, NodeCredentials};
 use hasup_store::tables::{Command, ReplicatedState};
+use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::node::backup::target::reencrypt_settings;
@@ -29,6 +31,7 @@ use crate::node::cluster::operations::{require_admission, start_operation, suppo
 use crate::node::cluster::secret::{encrypt_former_secrets, next_secret_step};
 use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT};
 use crate::node::database::password::{AppPasswordSync, seal_application_password};
+use crate::node::recovery::lost_rotation::KnownRotations;
 use crate::node::status::operations::running_operations;
 
 /// The time for which the command waits for the rotation. It normally takes about ten seconds.
@@ -36,6 +39,8 @@ const ROTATION_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The interval for noticing a new Raft leader, and for retrying a failed step.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between attempts to repeat a lost rotation. A rejoining node uses its join token within this time.
+const REPEAT_INTERVAL: Duration = Duration::from_secs(10);
 /// The time that PostgreSQL gets to load the CA file without the old CA.
 const RELOAD_TIME: Duration = Duration::from_secs(1);
 /// The file with the id of the last secret after whose rotation the sessions of nodes were ended.
@@ -51,6 +56,63 @@ fn event(cluster: &Cluster, fact: String, step: &str) -> Option<HistoryEvent> {
 
 /// Replaces the cluster secret and the CA. Responds at the end, or once an `overlap` of the CAs has begun.
 pub(super) async fn order(cluster: &Cluster, overlap: Duration) -> ApiResult {
+    rotate(cluster, overlap, format!("an operator ordered it on {}", cluster.local_node.name)).await
+}
+
+/// Repeats a rotation that a recovery has undone, if this node knew of one before it rejoined.
+pub(crate) async fn repeat_lost_rotation(cluster: Arc<Cluster>) {
+    let (name, mut known_tokens) = (&cluster.local_node.name, None);
+    let set_warning = |warning| *cluster.secret.lost_rotation_warning.lock() = warning;
+    let undone = "a recovery has undone `hasup secret rotate`, so the old cluster secret and API token work again";
+    loop {
+        let data_dir = cluster.local_node.data_dir.clone();
+        let known = match spawn_blocking(move || KnownRotations::load(&data_dir))
+            .await
+            .map_err(io::Error::other)
+            .flatten()
+        {
+            Ok(Some(known)) => known,
+            Ok(None) => return set_warning(None),
+            Err(error) => {
+                return set_warning(Some(format!(
+                    "{name} cannot tell whether a recovery has undone `hasup secret rotate`: {error}. Run that command, \
+                     delete the file, and restart hasup there"
+                )));
+            }
+        };
+        // Only the recovered cluster can confirm a read.
+        let Some(state) = cluster.store.read().await.ok().filter(|_| cluster.heartbeats.superseding_epoch().is_none())
+        else {
+            sleep(RETRY_INTERVAL).await;
+            continue;
+        };
+        let latest = state.record::<RotatedSecret>();
+        let id = latest.map(|latest| latest.map_or_else(|| cluster.secret.current().id(), |record| record.id));
+        if id.is_ok_and(|id| !known.replaced.contains(&id)) {
+            let data_dir = cluster.local_node.data_dir.clone();
+            // A file that stays has the same result after the next start.
+            let _is_removed = spawn_blocking(move || KnownRotations::remove(&data_dir)).await;
+            return set_warning(None);
+        }
+        // A rotation revokes the join tokens, so it waits until no other node is about to use one for its rejoin.
+        let tokens = Some(state.tokens.values().map(|token| token.id.clone()).collect::<BTreeSet<_>>());
+        drop(state);
+        if tokens == known_tokens {
+            let fact = format!("a recovery has undone the rotation that {name} knew of");
+            match rotate(&cluster, Duration::from_secs(known.overlap_seconds), fact).await {
+                Ok(_) => continue,
+                Err(error) => set_warning(Some(format!("{undone}. {name} cannot repeat it yet: {}", error.message))),
+            }
+        } else {
+            set_warning(Some(format!("{undone}. {name} is about to repeat it")));
+        }
+        known_tokens = tokens;
+        sleep(REPEAT_INTERVAL).await;
+    }
+}
+
+/// Starts a rotation and waits for it. `fact` gives the cause, for the history.
+async fn rotate(cluster: &Cluster, overlap: Duration, fact: String) -> ApiResult {
     let state = cluster.store.read().await?;
     if !supports_operations(&state) {
         return Err(refusal_error(
@@ -87,7 +149,6 @@ pub(super) async fn order(cluster: &Cluster, overlap: Duration) -> ApiResult {
             RotatedSecret { id: id.clone(), sealed, former: former.clone(), exposed_cas, rotation: Some(rotation) };
         Ok(Command::set_record(state, Some(&record)))
     };
-    let fact = format!("an operator ordered it on {}", cluster.local_node.name);
     start_operation(
         cluster,
         Operation::SecretRotation,
@@ -198,7 +259,7 @@ async fn advance(
     let Some(keyring) = cluster.secret.keyring_in(record, me).map_err(internal_error)? else { return Ok(()) };
     if keyring != *cluster.secret.keyring() {
         let node = Arc::clone(cluster);
-        let installed = tokio::task::spawn_blocking(move || node.secret.install(keyring)).await;
+        let installed = spawn_blocking(move || node.secret.install(keyring)).await;
         installed.map_err(internal_error)?.map_err(internal_error)?;
         tracing::info!("this node uses the new cluster secret");
     }
@@ -249,7 +310,7 @@ async fn end_former_sessions(
     let (marker, exposed) = (data_dir.join(SESSIONS_ENDED_FILE), record.exposed_cas.clone());
     let read = {
         let marker = marker.clone();
-        tokio::task::spawn_blocking(move || (optional::read(marker), NodeCredentials::load(&data_dir)))
+        spawn_blocking(move || (optional::read(marker), NodeCredentials::load(&data_dir)))
     };
     let (done_for, credentials) = read.await.map_err(internal_error)?;
     if done_for.map_err(internal_error)?.is_some_and(|done| done == id.as_bytes()) {
@@ -260,7 +321,7 @@ async fn end_former_sessions(
     }
     sleep(RELOAD_TIME).await;
     passwords.end_sessions_of_nodes().await.map_err(internal_error)?;
-    let written = tokio::task::spawn_blocking(move || write_durably(&marker, id.as_bytes(), 0o600)).await;
+    let written = spawn_blocking(move || write_durably(&marker, id.as_bytes(), 0o600)).await;
     written.map_err(internal_error)?.map_err(internal_error)
 }
 

@@ -28,6 +28,8 @@ pub(crate) struct NodeSecret {
     api_keys: watch::Sender<ApiKeys>,
     /// Held while the files are written.
     files: Mutex<()>,
+    /// The warning that the cluster uses a secret again that an operator had replaced.
+    pub(crate) lost_rotation_warning: Mutex<Option<String>>,
 }
 
 impl NodeSecret {
@@ -38,6 +40,7 @@ impl NodeSecret {
             api_keys: watch::Sender::new(derive_api_keys(&keyring.current)),
             keyring: Mutex::new(Arc::new(keyring)),
             files: Mutex::default(),
+            lost_rotation_warning: Mutex::default(),
         }
     }
 

@@ -36,6 +36,7 @@ use hasup_net::tls::ClusterSecret;
 use hasup_net::tls::config::MemberProtocol;
 use hasup_services::{RootClient, RootStatus};
 use hasup_store::raft::ElectionBlock;
+use hasup_store::tables::agent_cluster::is_agent_cluster;
 use hasup_store::tables::{ReplicatedState, exclusion};
 use parking_lot::Mutex;
 use subtle::ConstantTimeEq;
@@ -150,12 +151,14 @@ pub(crate) fn superseded_epoch_message(cluster: &Cluster, auto_rejoin_blocker: &
         others.filter(|other| other.id != cluster.local_node.me).map(|other| other.name.as_str()).collect();
     let others = Vec::from_iter(others);
     let off = if others.is_empty() { String::new() } else { format!(" --off {}", others.join(",")) };
-    let stopped = cluster.wording(
-        "PostgreSQL is stopped here, and its database is kept",
-        "It never becomes active, and its files and keys are kept",
-    );
-    let salvage = cluster.wording("this database", "the files and keys of this node");
-    let separate_cluster = separate_cluster_advice(cluster);
+    let (stopped, salvage) = match (cluster.local_node.is_agent, cluster.local_node.has_database) {
+        (true, _) => ("It serves no clients, and its data are kept", "the keys of this server"),
+        (false, true) => ("PostgreSQL is stopped here, and its database is kept", "this database"),
+        (false, false) => {
+            ("It never becomes active, and its files and keys are kept", "the files and keys of this node")
+        }
+    };
+    let (join_as_new, separate_cluster) = (join_as_new_advice(cluster), separate_cluster_advice(cluster));
     let instead = match cluster.local_node.kind {
         MemberKind::Witness => format!("{name} is a witness, so it has no data to continue with instead"),
         MemberKind::Data => format!(
@@ -166,7 +169,7 @@ pub(crate) fn superseded_epoch_message(cluster: &Cluster, auto_rejoin_blocker: &
     Some(if cluster.heartbeats.epochs(|epochs| epochs.is_overruled()) {
         format!(
             "The recovery of {name} was overruled: the cluster was running all along, and this machine is a clone or \
-             was removed. {stopped}. To join the cluster, run `hasup destroy --yes` here, then `hasup join`. \
+             was removed. {stopped}. To join the cluster, {join_as_new}. \
              {separate_cluster}. {instead}"
         )
     } else if newer > own {
@@ -200,6 +203,9 @@ fn unreachable_members(cluster: &Cluster, state: &ReplicatedState) -> Vec<NodeId
 
 /// Returns the advice for using a clone's data as a separate cluster.
 pub(crate) fn separate_cluster_advice(cluster: &Cluster) -> &'static str {
+    if cluster.local_node.is_agent {
+        return "To start a separate cluster, import a snapshot: see `hasup manual consul-cluster`";
+    }
     cluster.wording(
         "To use its database as a separate cluster, see \"Clones\" in `hasup manual recovery`",
         "To use its files in a separate cluster, run `hasup destroy --yes` and `hasup start --no-postgres` there",
@@ -211,12 +217,27 @@ pub(crate) fn check_may_rejoin(state: &ReplicatedState, node: NodeId) -> Result<
     if exclusion::rejoin_candidates(state).any(|excluded| excluded.id == node) {
         return Ok(());
     }
-    Err(match state.members.contains_key(&node) {
-        true => "the original of this node is still a member. Run `hasup destroy --yes` and `hasup join` on the clone",
-        false => {
+    Err(match (state.members.contains_key(&node), is_agent_cluster(state)) {
+        (true, false) => {
+            "the original of this node is still a member. Run `hasup destroy --yes` and `hasup join` on the clone"
+        }
+        (false, false) => {
             "it was removed, or another machine has taken its place. Run `hasup destroy --yes` and `hasup join` there"
         }
+        (true, true) => "the original of this server is still a member. Start the clone with an empty data directory",
+        (false, true) => {
+            "it was removed, or another server has taken its place. Stop it, move `hasup/cluster` out of its data \
+             directory, and start it"
+        }
     })
+}
+
+/// Returns the advice for joining the cluster as a new member, as a clause.
+pub(super) fn join_as_new_advice(cluster: &Cluster) -> &'static str {
+    match cluster.local_node.is_agent {
+        true => "stop this server, move `hasup/cluster` out of its data directory, and start it",
+        false => "run `hasup destroy --yes` here, then `hasup join`",
+    }
 }
 
 /// Returns the machines that a recovery excluded and that may still rejoin.

@@ -15,6 +15,7 @@ use hasup_base::config::Secret;
 use hasup_base::sys::fs::write_durably;
 use hasup_base::sys::optional;
 use hasup_base::types::NodeId;
+use hasup_ha::operations::secret_rotation::RotatedSecret;
 use hasup_ha::record::Member;
 use hasup_net::peer::client::UnknownOutcomeReason;
 use hasup_net::peer::{NotSentReason, PeerAddress, PeerClient, PeerError, PeerRefusal, PeerRequest, PeerResponse};
@@ -27,7 +28,8 @@ use subtle::ConstantTimeEq;
 use tokio::runtime::Handle;
 
 use super::auto_rejoin::AutoRejoinBlocker;
-use super::epoch::{check_may_rejoin, superseded_epoch_message};
+use super::epoch::{check_may_rejoin, join_as_new_advice, superseded_epoch_message};
+use super::lost_rotation::KnownRotations;
 use crate::node::cluster::ca::create_join_token;
 use crate::node::cluster::errors::refusal_error;
 use crate::node::cluster::{Cluster, with_member_names};
@@ -287,8 +289,11 @@ pub(crate) async fn rejoin_recovered_cluster(
             aside: aside.clone(),
             keeps_data: former == FormerDatabaseAction::Keep,
         };
-        order
-            .save(&cluster.local_node.data_dir)
+        let data_dir = &cluster.local_node.data_dir;
+        let rotation = state.record::<RotatedSecret>()?;
+        rotation
+            .map_or(Ok(()), |record| KnownRotations::save(&record, &cluster.secret.keyring(), data_dir))
+            .and_then(|()| order.save(data_dir))
             .map_err(|error| refusal_error(format!("{error}. Nothing was done")))?;
         tracing::warn!(to = %member.name, "this node joins the cluster that went on without it; restarting hasup for that");
         cluster.signals.restart_requested.notify_one();
@@ -304,7 +309,8 @@ pub(crate) async fn rejoin_recovered_cluster(
         "No node of the recovered cluster can be reached ({}). Nothing was done. Open the peer port (UDP and TCP) \
          to the recovered node, or run `hasup nodes moved NODE=ADDRESS` here if it has a new address, and try again. \
          Or copy the {data} of {name} elsewhere, as {items} that the \
-         cluster lacks, and then run `hasup destroy --yes` and `hasup join` here",
-        why.join("; ")
+         cluster lacks, and then {}",
+        why.join("; "),
+        join_as_new_advice(cluster)
     )))
 }

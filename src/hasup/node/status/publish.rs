@@ -307,7 +307,7 @@ impl StatusPublisher {
         let mut problems =
             member_warnings(state, &me, cluster.majority, &nodes, |node| peers_reaching(node, state, view));
         problems.extend(node_problems);
-        problems.extend(excluded_nodes_warning(nodes.len(), &excluded));
+        problems.extend(excluded_nodes_warning(state, &excluded));
         problems.extend(cluster.paused.as_ref().map(|pause| pause_warning(pause, view.has_database())));
         problems.extend(restored_cluster::warnings(state));
         problems.extend(self.not_streaming.not_streaming_warnings(view.now, &idle, view.has_database()));
@@ -370,6 +370,7 @@ impl StatusPublisher {
         problems.extend(self.cluster.network.tcp_heartbeats.warnings(view.now, state));
         let weak = self.database.warnings.weak_commit_settings();
         problems.extend(with_codes([
+            (ProblemCode::SecretRotationLost, self.cluster.secret.lost_rotation_warning.lock().clone()),
             (ProblemCode::DeclarationsDiffer, self.declarations.declarations_mismatch_warning(state)),
             (ProblemCode::WeakCommitSettings, weak.as_deref().and_then(commit_settings::weak_commit_warning)),
         ]));
@@ -508,6 +509,7 @@ fn writes_blocked_inputs<'a>(
         needs_operator: is_failover_waiting_for_operator(cluster, state, view, plan),
         is_stalled: view.postgres.stalled_for > view.timing.write_stall_limit,
         is_agent: cluster.local_node.is_agent,
+        peers_file_wait: cluster.role.peers_file_wait.lock().clone(),
         is_retired: is_retired(state),
     }
 }

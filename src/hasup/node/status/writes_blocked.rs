@@ -15,6 +15,8 @@ use hasup_ha::quorum::{PositionReport, covers_every_commit, majority_of};
 use hasup_ha::record::{Assignment, MemberKind};
 use hasup_ha::state::NodeState;
 
+use crate::node::database::cluster_settings::join_with_and;
+
 /// The grace period before reporting a condition that also occurs in every failover or standby restart. Without it, the
 /// operator would get drastic advice for something that resolves itself.
 const GRACE_PERIOD: Duration = Duration::from_secs(5);
@@ -48,6 +50,8 @@ pub(crate) struct BlockedWritesDiagnosisInputs<'a> {
     pub(crate) is_stalled: bool,
     /// Whether the node is a server of `hasup agent`, which has no unit named `hasup`.
     pub(crate) is_agent: bool,
+    /// The reason why a recovery from `peers.json` has not happened yet.
+    pub(crate) peers_file_wait: Option<String>,
     /// Whether the cluster has handed its data back to Consul.
     pub(crate) is_retired: bool,
 }
@@ -180,7 +184,7 @@ fn writes_blocked_by(reason: WritesBlockedReason, cause: &str, next: &str) -> Wr
 }
 
 fn join_node_names<'a>(nodes: impl IntoIterator<Item = &'a NodeStatus>) -> String {
-    nodes.into_iter().map(|node| node.name.as_str()).collect::<Vec<_>>().join(" and ")
+    join_with_and(nodes.into_iter().map(|node| node.name.as_str()))
 }
 
 fn diagnose_exclusion(me: &str, exclusion: ExclusionCause, notice: &str) -> WritesBlocked {
@@ -215,6 +219,10 @@ fn diagnose_no_quorum(
     let complete = |node: &&NodeStatus| facts.reports.get(&node.id).is_some_and(|it| has_complete_database(it));
     let survivor = status.nodes.iter().filter(complete).max_by_key(|node| (node.timeline, node.lsn, node.name == *me));
     let last_resort = match survivor {
+        _ if facts.is_agent => {
+            "switch them off, and use `raft/peers.json` or `hasup recover`: see `hasup manual consul-cluster`"
+                .to_owned()
+        }
         Some(node) => format!("switch them off and run `hasup recover` on {}", node.name),
         None if status.cluster.no_database => {
             "start a new cluster: `hasup recover` needs a node that holds the data".to_owned()
@@ -223,6 +231,13 @@ fn diagnose_no_quorum(
             "restore a backup (`hasup manual backup`): `hasup recover` needs a node with a complete database".to_owned()
         }
     };
+    if let Some(reason) = &facts.peers_file_wait {
+        return WritesBlocked {
+            reason: WritesBlockedReason::NoQuorum,
+            summary: format!("Writes are blocked on {me}: {cause}."),
+            next: format!("The recovery from peers.json waits: {reason}."),
+        };
+    }
     if status.is_elsewhere {
         return WritesBlocked {
             reason: WritesBlockedReason::AddressChanged,

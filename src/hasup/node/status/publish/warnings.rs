@@ -71,8 +71,10 @@ pub(super) fn member_warnings(
             1 => "one failure".to_owned(),
             more => format!("{more} failures"),
         };
+        let (members, more) =
+            if is_agent_cluster(state) { ("servers", "server") } else { ("nodes", "node, or a witness") };
         let message = format!(
-            "an even number of nodes has no advantage: {} survive {losses}, as {} would. Add one more node, or a witness",
+            "an even number of {members} has no advantage: {} survive {losses}, as {} would. Add one more {more}",
             nodes.len(),
             nodes.len() - 1
         );
@@ -93,20 +95,26 @@ pub(super) fn member_warnings(
     warnings
 }
 
-/// Returns the warning that a recovery has left too few `members` for a failover, until nodes have joined or an operator
+/// Returns the warning that a recovery has left too few members for a failover, until nodes have joined or an operator
 /// has removed the `excluded` ones.
-pub(super) fn excluded_nodes_warning(members: usize, excluded: &[ExcludedNode]) -> Option<Problem> {
-    let cost = match members {
+pub(super) fn excluded_nodes_warning(state: &ReplicatedState, excluded: &[ExcludedNode]) -> Option<Problem> {
+    let cost = match state.members.len() {
         _ if excluded.is_empty() => return None,
         1 => "Only one node has the data, and none can take over",
         2 => "Two nodes are too few for a failover",
         _ => return None,
     };
-    let message = format!(
-        "a recovery has excluded {}. {cost}. Start those machines so that they rejoin, or run `hasup join` on new ones. \
-         To do without one, run `hasup nodes remove NODE`",
-        join_with_and(excluded.iter().map(|node| node.name.as_str()))
-    );
+    let names = join_with_and(excluded.iter().map(|node| node.name.as_str()));
+    let message = match is_agent_cluster(state) {
+        true => format!(
+            "a recovery has excluded {names}, and too few servers remain to survive a failure. Start those servers or \
+             new ones. To do without one, run `consul force-leave NAME`"
+        ),
+        false => format!(
+            "a recovery has excluded {names}. {cost}. Start those machines so that they rejoin, or run `hasup join` on \
+             new ones. To do without one, run `hasup nodes remove NODE`"
+        ),
+    };
     Some(Problem::new(ProblemCode::NodesExcluded, message))
 }
 

@@ -127,6 +127,7 @@ impl ClusterFixture {
         [BootTime(1), BootTime(1) + GRACE_PERIOD].map(|now| {
             let facts = BlockedWritesDiagnosisInputs {
                 is_agent: false,
+                peers_file_wait: None,
                 is_retired: false,
                 now,
                 assignment: self.assignment.as_ref(),

@@ -1,0 +1,45 @@
+//! Keeps the knowledge of a rotation of the cluster secret that a recovery may have undone.
+//!
+//! A survivor that was down when a rotation began recovers the cluster with the old secret. Only the excluded nodes know
+//! of the rotation, and a rejoin replaces their store and their secret. So they save what they know before they rejoin.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use hasup_base::sys::fs::{remove_durably, write_durably};
+use hasup_base::sys::optional;
+use hasup_ha::operations::secret_rotation::RotatedSecret;
+use hasup_net::tls::{ClusterSecret, SecretKeyring};
+use serde::{Deserialize, Serialize};
+
+/// What a rejoining node knew of the rotations of the cluster secret.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct KnownRotations {
+    /// The ids of the secrets that an operator has ordered to be replaced.
+    pub(crate) replaced: BTreeSet<String>,
+    /// The overlap of the two CAs in the last order.
+    pub(crate) overlap_seconds: u64,
+}
+
+impl KnownRotations {
+    fn path(data_dir: &Path) -> PathBuf {
+        data_dir.join("known-rotations.json")
+    }
+
+    pub(crate) fn load(data_dir: &Path) -> io::Result<Option<Self>> {
+        optional::read_json(Self::path(data_dir))
+    }
+
+    /// Adds the secrets of `keyring` that `record` replaces to the file in `data_dir`.
+    pub(super) fn save(record: &RotatedSecret, keyring: &SecretKeyring, data_dir: &Path) -> io::Result<()> {
+        let mut known = Self::load(data_dir)?.unwrap_or_default();
+        known.replaced.extend(keyring.all().map(ClusterSecret::id).filter(|id| *id != record.id));
+        known.overlap_seconds = record.rotation.as_ref().map_or(known.overlap_seconds, |it| it.overlap_seconds);
+        write_durably(&Self::path(data_dir), &serde_json::to_vec(&known).map_err(io::Error::other)?, 0o600)
+    }
+
+    pub(crate) fn remove(data_dir: &Path) -> io::Result<()> {
+        remove_durably(&Self::path(data_dir)).map(drop)
+    }
+}
