@@ -195,6 +195,11 @@ fn server_whose_raft_has_stopped_on_a_full_disk_is_not_healthy() {
             require!(summary == json!([false, 0, 2]), "{health}")
         });
     }
+
+    // No supervisor restarts this server.
+    std::fs::remove_file(servers[2].data_dir().join("fill")).unwrap();
+    servers[2].call("PUT kv/kept", "2");
+    assert_eq!(servers[2].call("GET kv/kept?raw", "").text(), "2");
 }
 
 #[test]

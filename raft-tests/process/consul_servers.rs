@@ -216,9 +216,22 @@ fn peers_file_recovers_the_last_server_once() {
     assert_eq!(one.wait_for_exit(), Some(1));
     one.wait_for_log("does not list this server");
 
+    fs::write(&file, format!(r#"["{}:8300", "{}:8300"]"#, one.host, two.host)).unwrap();
+    one.start();
+    wait_for_true("the reason in the status", TIMEOUT, || {
+        let status = String::from_utf8(one.command(&["status"]).output().unwrap().stdout).unwrap();
+        status.contains("peers.json waits: node-2") && !status.contains("active")
+    });
+    one.kill();
+
     let id = fs::read_to_string(one.data_dir().join("node-id")).unwrap();
     fs::write(&file, format!(r#"[{{"id": "{id}", "address": "{}:8300", "non_voter": false}}]"#, one.host)).unwrap();
-    [&mut one, &mut two, &mut three].into_iter().for_each(TestAgent::start);
+    one.start();
+    one.call("PUT agent/force-leave/Node_3", "");
+    wait_for_true("one excluded server", TIMEOUT, || {
+        one.run(&["status"]).matches("was excluded by a recovery").count() == 1
+    });
+    [&mut two, &mut three].into_iter().for_each(TestAgent::start);
     one.wait_for_servers(&[&one, &two, &three]);
     assert_eq!(three.call("GET kv/kept?raw", "").text(), "1");
     one.wait_for_log("peers.json is deleted");
@@ -325,6 +338,20 @@ fn agents_of_0_15_0_are_upgraded_with_their_registrations_and_locks() {
     );
     agents.iter().for_each(|agent| fs::remove_file(marker(agent)).unwrap());
     wait_for_true("results of the adopted scripts", TIMEOUT, || count(&agents[0], "warning") == 4);
+
+    // A server returns to the old release, and is upgraded again.
+    let server = &mut agents[2];
+    server.kill();
+    server.start_program(&old);
+    server.call("PUT agent/service/register", r#"{"Name": "between"}"#);
+    server.call("PUT agent/service/deregister/drained", "");
+    server.kill();
+    server.start();
+    server.call("PUT agent/service/register", r#"{"Name": "after"}"#);
+    wait_for_true("the adopted services", TIMEOUT, || {
+        let node = server.get("catalog/node/Node_3");
+        node["Services"].as_object().unwrap().keys().eq(["after", "between", "consul", "web"])
+    });
 
     let mut unlisted = TestAgent::new(74, 5, &server_settings(74, 3));
     unlisted.start();

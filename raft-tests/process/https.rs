@@ -4,6 +4,7 @@
 use std::fs::{self, File};
 use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
+use std::os::unix::net::UnixDatagram;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -15,6 +16,7 @@ use serde_json::json;
 use tempfile::TempDir;
 
 use crate::node::TestNode;
+use crate::test_agent::{TestAgent, join_settings};
 
 /// Timeout for an expected event, generous enough for a busy machine.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -180,4 +182,52 @@ fn https_is_open_to_other_machines_only_while_acls_are_enabled() {
     node.json(&["acl", "disable"]);
     wait_for_true("the end of the port for other machines", WAIT_TIMEOUT, || !is_open());
     wait_for_true("word of that", WAIT_TIMEOUT, || told().contains("other machines reach that address"));
+}
+
+#[test]
+fn client_agent_serves_https_by_auto_encrypt_limits_requests_and_logs_to_syslog() {
+    let folder = TempDir::new().unwrap();
+    let folder = folder.path();
+    TestCa::new(folder, "ca").issue(folder, "server");
+    let [ca, certificate, key] = ["ca.crt", "server.crt", "server.key"].map(|name| folder.join(name));
+    let tls = format!("ca_file = {ca:?}\nverify_outgoing = true\n");
+    let settings = format!(
+        "server = true\nbootstrap_expect = 1\n{tls}cert_file = {certificate:?}\nkey_file = {key:?}\n\
+         auto_encrypt {{ allow_tls = true }}\nconnect {{ enabled = true }}\n{}",
+        join_settings(75, 0)
+    );
+    let mut server = TestAgent::new(75, 1, &settings);
+    let settings = format!(
+        "{tls}auto_encrypt {{ tls = true }}\nports {{ https = 8501 }}\nenable_syslog = true\n\
+         limits {{ http_max_conns_per_client = 2 }}\n{}",
+        join_settings(75, 1)
+    );
+    let mut agent = TestAgent::new(75, 2, &settings);
+
+    // The agent gets a /dev of its own, in which the test has the socket of syslog.
+    let syslog = UnixDatagram::bind(folder.join("log")).unwrap();
+    let (here, binary) = (folder.display(), hasup_binary().display());
+    let script = format!(
+        "#!/bin/sh\nexec unshare --mount sh -ec 'cd {here}; touch null urandom; mount --bind /dev/null null; \
+         mount --bind /dev/urandom urandom; mount --rbind {here} /dev; exec {binary} \"$@\"' - \"$@\"\n"
+    );
+    fs::write(folder.join("start"), script).unwrap();
+    assert!(run_shell(folder, "install -m 755 start with-syslog").is_some());
+    server.start();
+    agent.start_program(&folder.join("with-syslog"));
+    syslog.set_read_timeout(Some(WAIT_TIMEOUT)).unwrap();
+    let mut line = [0; 2000];
+    let length = syslog.recv(&mut line).unwrap();
+    // The priority is that of the facility local0, with any severity.
+    let line = String::from_utf8_lossy(&line[..length]);
+    assert!(line.starts_with("<13") && line.contains("consul"), "{line}");
+
+    server.call("PUT kv/a", "1");
+    let curl = format!("curl -fsSk https://{}:8501/v1/kv/a?raw", agent.host);
+    wait_for_true("a response over HTTPS", WAIT_TIMEOUT, || run_shell(folder, &curl).as_deref() == Some("1"));
+
+    let held = [(); 2].map(|()| TcpStream::connect((agent.host.as_str(), 8500)).unwrap());
+    wait_for_true("a refusal", WAIT_TIMEOUT, || agent.request("GET kv/a", "").is_none_or(|it| it.status == 429));
+    drop(held);
+    agent.call("GET kv/a", "");
 }

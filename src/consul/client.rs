@@ -25,7 +25,7 @@ pub(crate) mod tokens;
 
 use std::collections::BTreeSet;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -52,6 +52,7 @@ use crate::acl::{self, AgentTokenKind};
 use crate::agents::protocol::{AgentIdentity, CertificateRequest, Heartbeat, LeaveRequest, SentSecret};
 use crate::leader_tasks::tagged_addresses;
 use crate::records::{CheckRecord, NodeRecord, decode_record, encode_record};
+use crate::reply::HttpError;
 use crate::{
     AclMode, AclSettings, Consul, ConsulSettings, Deployment, WRITE_TIMEOUT, check_runner, keyring, telemetry,
 };
@@ -210,6 +211,11 @@ impl ClientAgent {
         Ok(Self { consul, client, consensus })
     }
 
+    /// Returns the file in `state_dir` that has an agent's services and checks.
+    pub fn state_file(state_dir: &Path) -> PathBuf {
+        state_dir.join(saved::STATE_FILE)
+    }
+
     /// Returns the agent's Consul API.
     pub fn consul(&self) -> &Consul {
         &self.consul
@@ -342,11 +348,17 @@ async fn start_local_store(tasks: &Tasks) -> Result<(Consensus, Store), ClientAg
 
 /// Applies `steps` to the local store, and waits until they are visible. Returns whether they were applied.
 async fn apply_locally(consul: &Consul, steps: Vec<TransactionStep>) -> bool {
+    try_apply_locally(consul, steps).await.unwrap_or(false)
+}
+
+/// Like [`apply_locally`], but tells a failure of the store, which is an error, from steps that its tables refuse.
+async fn try_apply_locally(consul: &Consul, steps: Vec<TransactionStep>) -> Result<bool, HttpError> {
     if steps.is_empty() {
-        return true;
+        return Ok(true);
     }
-    let Ok(Ok(index)) = consul.apply_internal_steps(steps).await else { return false };
-    consul.store().states().wait_for(|applied| applied.index >= index).await.is_ok()
+    let Ok(index) = consul.apply_internal_steps(steps).await? else { return Ok(false) };
+    let is_visible = consul.store().states().wait_for(|applied| applied.index >= index).await.is_ok();
+    is_visible.then_some(true).ok_or_else(|| HttpError::internal("the agent's local store has stopped"))
 }
 
 /// Returns the step that sets the status and output of a local check, or `None` if there is no such check.

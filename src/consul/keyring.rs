@@ -25,7 +25,7 @@ use crate::request::Request;
 use crate::{Consul, Deployment, go, servers};
 
 /// The kind and the id of the record with the keys. Snapshots leave it alone.
-const KEYRING: &str = "keyring";
+pub(crate) const KEYRING: &str = "keyring";
 /// The first release whose agents follow the record.
 const KEYRING_RELEASE: [u32; 3] = [0, 18, 0];
 pub(crate) const KEYS_MAX: usize = 16;
@@ -58,15 +58,16 @@ pub(crate) fn own_fingerprints(consul: &Consul) -> Vec<String> {
 }
 
 /// Returns the cluster's keys, or `None` if they were never changed through the API.
-pub(crate) fn stored_keys(state: &ReplicatedState) -> Option<Vec<SentSecret>> {
-    try_decode_record(&state.catalog.access.get(KEYRING, KEYRING)?.body)
+pub(crate) fn stored_keys(state: &ReplicatedState) -> Result<Option<Vec<SentSecret>>, HttpError> {
+    let unreadable = || HttpError::internal("the cluster's keyring cannot be read. Upgrade this server");
+    state.catalog.access.get(KEYRING, KEYRING).map(|it| try_decode_record(&it.body).ok_or_else(unreadable)).transpose()
 }
 
 /// Returns whether a peer that has proved the key with `key_hash` may learn the keys in `state`. A server that has missed
 /// a rotation accepts a removed key until it has caught up.
 pub fn may_learn_keys(state: &ReplicatedState, key_hash: Option<[u8; 32]>) -> bool {
     let is_proved = |key: &SentSecret| key_hash == Some(blake3::hash(key.0.expose().as_bytes()).into());
-    stored_keys(state).is_none_or(|keys| keys.iter().any(is_proved))
+    stored_keys(state).is_ok_and(|keys| keys.is_none_or(|keys| keys.iter().any(is_proved)))
 }
 
 /// Makes the cluster's `keys` this agent's. Returns whether they have changed.
@@ -102,7 +103,7 @@ pub(crate) async fn handle(consul: &Consul, request: Request) -> Result<HttpRepl
     let expected = loop {
         let state = consul.read().await?;
         let keys =
-            stored_keys(&state).map_or_else(|| own_keys(consul), |keys| keys.into_iter().map(|key| key.0).collect());
+            stored_keys(&state)?.map_or_else(|| own_keys(consul), |keys| keys.into_iter().map(|key| key.0).collect());
         if is_read {
             return Ok(list(consul, &state, &keys));
         }

@@ -577,7 +577,8 @@ impl Consul {
     }
 
     fn write_timeout(&self) -> Duration {
-        WRITE_TIMEOUT.max(hold_timeout(self.store().timing()))
+        // An agent's local store has no elections to wait for, and very slow timers.
+        if self.client().is_some() { WRITE_TIMEOUT } else { WRITE_TIMEOUT.max(hold_timeout(self.store().timing())) }
     }
 
     /// Runs `transaction` if all members support Consul's tables.

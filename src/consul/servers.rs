@@ -38,6 +38,8 @@ const OPENING_INTERVAL: Duration = Duration::from_millis(50);
 /// Autopilot never leaves fewer voters than this. With fewer, removing a dead one would not raise the failure
 /// tolerance, and would keep it from restoring the quorum later.
 const VOTERS_KEPT: usize = 3;
+/// Maximum length of a member name, which is part of the path of the admin socket.
+const MEMBER_NAME_BYTES_MAX: usize = 40;
 
 /// The replicated part of a server's Consul configuration. Each server writes its own when it starts.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -149,6 +151,19 @@ pub fn strictest_acl_mode(state: &ReplicatedState) -> AclMode {
 /// Returns a member's name in the catalog.
 pub fn catalog_name(state: &ReplicatedState, member: &Member) -> String {
     server_record(state, member.id).map_or_else(|| member.name.to_string(), |record| record.name)
+}
+
+/// Derives a member name from a name in the catalog. A name that is not a short DNS label gets a hash, so that two names
+/// stay distinct.
+pub fn member_name(catalog_name: &str) -> String {
+    let name = catalog_name.to_ascii_lowercase();
+    let label: String = name.chars().map(|letter| if letter.is_ascii_alphanumeric() { letter } else { '-' }).collect();
+    let label = label.trim_matches('-');
+    if label == name && (1..=MEMBER_NAME_BYTES_MAX).contains(&label.len()) {
+        return name;
+    }
+    let hash = blake3::hash(name.as_bytes()).to_hex();
+    format!("{}-{}", &label[..label.len().min(MEMBER_NAME_BYTES_MAX - 7)], &hash[..6]).trim_matches('-').to_owned()
 }
 
 /// Returns the member whose name in the catalog is `name`, ignoring case.
@@ -290,7 +305,8 @@ pub async fn keep_announced(consul: Consul, retry_join: Vec<String>) {
     let mut reloads = consul.inner.reloads.subscribe();
     loop {
         let (state, mut pause) = (consul.store().state(), Duration::from_secs(3600));
-        if let Err(why) = keyring::follow(&consul, keyring::stored_keys(&state)).await {
+        // The status reports a keyring that cannot be read.
+        if let Err(why) = keyring::follow(&consul, keyring::stored_keys(&state).ok().flatten()).await {
             tracing::warn!("the server keeps its former gossip keys: {why}");
             pause = WRITE_TIMEOUT;
         }
@@ -415,4 +431,22 @@ fn handback_id(node: NodeId) -> String {
 
 fn marker_step(id: &str) -> TransactionStep {
     TransactionStep::PutAccess { kind: CLUSTER_KIND.into(), id: id.into(), body: Default::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use hasup_base::types::NodeName;
+
+    use super::*;
+
+    #[test]
+    fn every_catalog_name_has_its_own_member_name() {
+        assert_eq!(member_name("Consul-1"), "consul-1");
+        let (long, longer) = ("a".repeat(100), "a".repeat(101));
+        let names = ["a.b", "a_b", "a-b", "é", "_", "-a", &long, &longer].map(member_name);
+        assert_eq!(names.iter().collect::<std::collections::BTreeSet<_>>().len(), names.len());
+        for name in names {
+            assert!(name.len() <= MEMBER_NAME_BYTES_MAX && name.parse::<NodeName>().unwrap().is_label(), "{name}");
+        }
+    }
 }

@@ -11,7 +11,9 @@ use crate::acl::records::{
     POLICY, ROLE, SETTING, TOKEN,
 };
 use crate::agents::membership::{AGENT, AgentRecord};
+use crate::agents::protocol::SentSecret;
 use crate::autopilot::{AUTOPILOT_RECORD, AutopilotConfig};
+use crate::keyring::KEYRING;
 use crate::query::record::{PREPARED_QUERY, PreparedQuery};
 use crate::records::{CheckRecord, EventRecord, NodeRecord, ServiceRecord, SessionRecord};
 use crate::servers::{FORMATION_ID, FormationRecord, SERVER_KIND, ServerRecord};
@@ -62,6 +64,7 @@ pub fn check_records(state: &ReplicatedState) -> Result<(), UnreadableTableRecor
     let (catalog, access) = (&state.catalog, &state.catalog.access);
     check_acl_records(access)?;
     check_kind::<ServerRecord>(access, SERVER_KIND)?;
+    check_kind::<Vec<SentSecret>>(access, KEYRING)?;
     check_kind::<AgentRecord>(access, AGENT)?;
     check_kind::<AutopilotConfig>(access, AUTOPILOT_RECORD)?;
     check_kind::<PreparedQuery>(access, PREPARED_QUERY)?;

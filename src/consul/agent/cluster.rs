@@ -11,6 +11,7 @@ use hasup_base::types::{NodeId, escape};
 use hasup_ha::record::Member;
 use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::agent_cluster::is_agent_cluster;
+use hasup_store::tables::exclusion;
 use http_body_util::{BodyExt, StreamBody};
 use hyper::body::Frame;
 use serde_json::{Map, Value, json};
@@ -267,6 +268,13 @@ pub(crate) async fn force_leave(consul: &Consul, request: Request) -> Result<Htt
             return Ok(HttpReply::empty());
         }
         return remove_member(consul, member.id).await;
+    }
+    // The record with an excluded server's name in the catalog may be gone.
+    let member_name = servers::member_name(&name);
+    if let Some(excluded) =
+        exclusion::rejoin_candidates(&state).find(|it| [member_name.as_str(), &name].contains(&it.name.as_str()))
+    {
+        return remove_member(consul, excluded.id).await;
     }
     Err(HttpError::internal(format!("agent: No node found with name '{name}'")))
 }

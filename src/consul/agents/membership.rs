@@ -301,7 +301,7 @@ pub(super) async fn handle_heartbeat(consul: &Consul, heartbeat: &Heartbeat) -> 
         servers: servers.collect(),
         acl_mode: acl::acl_mode(consul.settings(), &state),
         digest: if standing == Standing::Member { entries_digest(&state, &heartbeat.agent.name) } else { 0 },
-        keyring: keyring::stored_keys(&state).filter(|_| standing == Standing::Member),
+        keyring: keyring::stored_keys(&state).ok().flatten().filter(|_| standing == Standing::Member),
         standing,
         hold_timeout: Some(crate::leadership::agent_hold_timeout(consul.store().timing())),
     }

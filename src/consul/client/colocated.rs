@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::{ClientState, apply_locally, endpoints, sync};
+use super::{ClientState, endpoints, sync, try_apply_locally};
 use crate::agents::entries::{Sender, apply_update};
 use crate::agents::protocol::{CatalogUpdate, CheckEntry, EntryChange, NodeEntries, entries_digest};
 use crate::records::{CheckMethod, CheckRecord, ServiceRecord};
@@ -163,11 +163,17 @@ pub(super) async fn write_entries(own: &OwnServer, update: &CatalogUpdate) -> Re
 }
 
 /// Adds the entries of `remote` that the agent lacks, if it has not written that catalog itself: after an upgrade, an
-/// import or a restore. The caller must hold the registration lock.
-pub(super) async fn adopt(consul: &Consul, client: &ClientState, remote: &NodeEntries, adopts_scripts: bool) {
-    let Some(own) = &client.own_server else { return };
+/// import or a restore. The caller must hold the registration lock. After an error, anti-entropy must not run, as it would
+/// remove the entries that the agent still lacks.
+pub(super) async fn adopt(
+    consul: &Consul,
+    client: &ClientState,
+    remote: &NodeEntries,
+    adopts_scripts: bool,
+) -> Result<(), HttpError> {
+    let Some(own) = &client.own_server else { return Ok(()) };
     if client.owners.lock().binding == remote.binding || *own.adopted.lock() == remote.binding {
-        return;
+        return Ok(());
     }
     let node = &consul.settings().node;
     let local = NodeEntries::of(&consul.store().state(), node);
@@ -198,9 +204,11 @@ pub(super) async fn adopt(consul: &Consul, client: &ClientState, remote: &NodeEn
         steps.push(TransactionStep::PutCheck { node: node.as_str().into(), id, service, health, body: record.into() });
     }
     for step in steps {
-        apply_locally(consul, vec![step]).await;
+        // The tables refuse only the other checks of a service that is not adopted.
+        try_apply_locally(consul, vec![step]).await?;
     }
     own.adopted.lock().clone_from(&remote.binding);
+    Ok(())
 }
 
 /// Adopts the node's entries before the agent's files are applied. `is_upgraded` says whether the server became a
@@ -209,8 +217,7 @@ pub(super) async fn adopt_at_start(consul: &Consul, client: &ClientState, is_upg
     let remote = read_entries(consul, client.own_server.as_ref().ok_or_else(HttpError::no_leader)?).await?;
     let _registering = check_runner::lock_check_registrations(consul).await;
     let is_upgrade = is_upgraded && client.owners.lock().binding.is_empty();
-    adopt(consul, client, &remote, is_upgrade).await;
-    Ok(())
+    adopt(consul, client, &remote, is_upgrade).await
 }
 
 /// Requests a round of anti-entropy whenever the catalog has other entries than the last round saw.

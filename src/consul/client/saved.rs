@@ -39,7 +39,7 @@ use crate::agents::protocol::{CheckEntry, KnownServer, NodeEntries, SentSecret, 
 use crate::records::{CheckMethod, CheckRecord, encode_record};
 
 const IDENTITY_FILE: &str = "identity.json";
-const STATE_FILE: &str = "state.json";
+pub(super) const STATE_FILE: &str = "state.json";
 const TTL_FILE: &str = "ttl.json";
 const SPARE_FILE: &str = "state.spare";
 /// The size by which the spare file exceeds the state.

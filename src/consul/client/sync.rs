@@ -12,11 +12,12 @@ use hasup_store::tables::{TransactionStep, WatchTarget};
 use tokio::time::sleep;
 
 use super::link::CallError;
-use super::{ClientState, apply_locally, colocated, jitter, saved, set_status_step};
+use super::{ClientState, colocated, jitter, saved, set_status_step, try_apply_locally};
 use crate::agents::protocol::{
     CatalogUpdate, CheckEntry, EntriesRequest, EntryChange, NodeEntries, SentSecret, ServiceEntry, UPDATE_BYTES_MAX,
 };
 use crate::records::{CheckMethod, CheckRecord, ServiceRecord, encode_record};
+use crate::reply::HttpError;
 use crate::{Consul, check_runner};
 
 /// Minimum interval between rounds while nothing changes, as in Consul.
@@ -143,9 +144,9 @@ async fn plan(
     client: &ClientState,
     remote: &NodeEntries,
     new: &mut BTreeSet<CatalogName>,
-) -> Vec<AuthorizedChange> {
+) -> Result<Vec<AuthorizedChange>, HttpError> {
     let _registering = check_runner::lock_check_registrations(consul).await;
-    colocated::adopt(consul, client, remote, false).await;
+    colocated::adopt(consul, client, remote, false).await?;
     new.append(&mut client.owners.lock().newly_registered);
     let is_takeover = client.owners.lock().binding != remote.binding;
     let mut steps = tag_adoption_steps(consul, remote, new);
@@ -153,7 +154,7 @@ async fn plan(
         steps.extend(status_adoption_steps(consul, remote));
     }
     for step in steps {
-        apply_locally(consul, vec![step]).await;
+        try_apply_locally(consul, vec![step]).await?;
     }
     let mut owners = client.owners.lock();
     if is_takeover {
@@ -162,10 +163,8 @@ async fn plan(
     }
     owners.forget_removed(&consul.store().state(), &consul.settings().node.as_str().into());
     let changes = differences(&wanted_entries(consul), remote).into_iter();
-    changes
-        .map(|change| (owners.tokens_for(consul, &change), change))
-        .map(|(tokens, change)| (change, tokens))
-        .collect()
+    let authorized = changes.map(|change| (owners.tokens_for(consul, &change), change));
+    Ok(authorized.map(|(tokens, change)| (change, tokens)).collect())
 }
 
 /// Runs one round. Returns whether changes were refused.
@@ -177,7 +176,7 @@ pub(super) async fn sync_once(consul: &Consul, client: &ClientState) -> Result<b
     };
     let (mut refusals, mut still_new) = (BTreeSet::new(), BTreeSet::new());
     let mut has_changed = false;
-    for changes in batches(plan(consul, client, &remote, new).await) {
+    for changes in batches(plan(consul, client, &remote, new).await.map_err(CallError::Refused)?) {
         let update = CatalogUpdate { agent: client.identity.clone(), changes };
         let reasons = match &client.own_server {
             Some(own) => colocated::write_entries(own, &update).await.map_err(CallError::Refused)?,

@@ -756,3 +756,32 @@ async fn dns_uses_the_agents_token_domain_and_recursors() {
     assert_eq!(resolve("inside.node.corp.").await, "ServFail");
     assert_eq!(resolve("www.example.org.").await, "NoError 9 10.2.2.2");
 }
+
+#[tokio::test]
+async fn agent_of_a_server_removes_nothing_that_it_has_failed_to_adopt() {
+    let server = Server::start(AclSettings::default()).await;
+    server.send("PUT agent/service/register", json!({ "Name": "web" })).await;
+    let (folder, tasks) = (TempDir::new().unwrap(), Tasks::new());
+    let own = ClientAgentSettings {
+        state_dir: folder.path().join("client"),
+        address: "10.0.0.9".to_owned(),
+        lan_port: 8301,
+        retry_join: Vec::new(),
+        dialer: None,
+    };
+    let agent = ClientAgent::open(settings_of(&server.consul.settings().node, NODE_ID), own, &tasks).await.unwrap();
+    agent.attach_to(&server.consul);
+    agent.consensus.shutdown().await;
+    assert!(sync::sync_once(&agent.consul, &agent.client).await.is_err());
+    assert_eq!(server.list("catalog/service/web", "ServiceID").await, json!(["web"]));
+}
+
+#[tokio::test]
+async fn unreadable_keyring_admits_nobody_and_is_reported() {
+    let server = Server::start(AclSettings::default()).await;
+    assert!(keyring::may_learn_keys(&server.consul.store().state(), None));
+    let (kind, id) = (keyring::KEYRING.into(), keyring::KEYRING.into());
+    assert!(apply_locally(&server.consul, vec![TransactionStep::PutAccess { kind, id, body: "{".into() }]).await);
+    let state = server.consul.store().state();
+    assert!(!keyring::may_learn_keys(&state, None) && crate::check_records(&state).is_err());
+}

@@ -243,7 +243,11 @@ fn node_table(status: &Status) -> String {
             true => "It is back, and waits for `hasup rejoin` there unless it can rejoin by itself",
             false => "It may rejoin when it is back",
         };
-        text += &format!("{name} was excluded by a recovery. {next}; `hasup nodes remove {name}` shuts it out.\n");
+        let remove = match status.cluster.consul_servers {
+            true => "`consul force-leave NAME` removes it".to_owned(),
+            false => format!("`hasup nodes remove {name}` shuts it out"),
+        };
+        text += &format!("{name} was excluded by a recovery. {next}; {remove}.\n");
     }
     if let Some(age_ms) = status.stale_ms {
         text +=
@@ -325,6 +329,10 @@ pub(crate) fn format_status(status: &Status, notice: Option<&str>) -> String {
         .map(|(node, name, check)| format!("{} {name}: {}", node.name, check.detail))
         .collect();
     text += &list("failing checks:", &failing);
+    if cluster.consul_servers {
+        // The waits concern the active role, which Consul's clients never see.
+        return text;
+    }
     let here = format!("{} ({}) waits for:", status.me, status.state);
     let so_far = status.progress.iter().map(|progress| format!("so far: {}", progress.text));
     text += &list(&here, &status.waiting_on.iter().cloned().chain(so_far).collect::<Vec<_>>());

@@ -46,8 +46,6 @@ use crate::node::links::servers::ServerGroup;
 
 /// Delay before a failed join or write is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Maximum length of a member name, which is part of the path of the admin socket.
-const MEMBER_NAME_BYTES_MAX: usize = 40;
 
 /// The parts of a server that last as long as its process.
 struct Server<'a> {
@@ -84,6 +82,8 @@ pub(super) async fn run(
     let (lan, listener) = open_lan_port(options, cluster).await.context("the server did not start")?;
     PeersFile::accept_new(&directory, options.id.as_deref(), lan.server_address)?;
     let (config, config_text) = node_config(options, cluster, &directory)?;
+    directory.create_cluster_dir()?;
+    directory.forget_entries_if_downgraded().context("the server did not start")?;
 
     let tasks = Tasks::new();
     // This store is never initialized.
@@ -94,7 +94,7 @@ pub(super) async fn run(
     let placeholder = Consul::new(settings.clone(), store, Arc::new(Default::default));
     servers::set_membership(&placeholder, lan.clone());
     tasks.spawn("LAN port", Arc::clone(&lan).serve(listener));
-    let (state_dir, address) = (directory.own_dir().join("client"), options.bind.clone());
+    let (state_dir, address) = (directory.own_agent_dir(), options.bind.clone());
     let own =
         ClientAgentSettings { state_dir, address, lan_port: cluster.lan_port, retry_join: Vec::new(), dialer: None };
     let agent = ClientAgent::open(settings, own, &tasks)
@@ -211,6 +211,10 @@ impl Server<'_> {
             servers::report_leave(group.consul(), left.map(drop));
         }
         let (reason, end) = match served {
+            // As in Consul, a server outlasts a full disk without a supervisor.
+            Ok(MemberEvent::Node(ShutdownReason::Failed)) if group.has_raft_stopped() => {
+                (ShutdownReason::RestartInProcess, Ok(None))
+            }
             Ok(MemberEvent::Node(reason)) => (reason, Ok(None)),
             Ok(MemberEvent::Removed) => (ShutdownReason::RestartInProcess, Ok(None)),
             Ok(MemberEvent::Stop(reason)) => (ShutdownReason::Restart, Ok(Some(reason))),
@@ -377,19 +381,6 @@ fn warn_about_open_admission(cluster: &ClusterSettings, state: &ReplicatedState)
     );
 }
 
-/// Derives a member name from a name in the catalog. A name that is not a short DNS label gets a hash, so that two names
-/// stay distinct.
-fn member_name(catalog_name: &str) -> String {
-    let name = catalog_name.to_ascii_lowercase();
-    let label: String = name.chars().map(|letter| if letter.is_ascii_alphanumeric() { letter } else { '-' }).collect();
-    let label = label.trim_matches('-');
-    if label == name && (1..=MEMBER_NAME_BYTES_MAX).contains(&label.len()) {
-        return name;
-    }
-    let hash = blake3::hash(name.as_bytes()).to_hex();
-    format!("{}-{}", &label[..label.len().min(MEMBER_NAME_BYTES_MAX - 7)], &hash[..6]).trim_matches('-').to_owned()
-}
-
 /// Returns the settings of the server's node, and their text as a node file.
 fn node_config(
     options: &AgentOptions,
@@ -397,7 +388,8 @@ fn node_config(
     directory: &ServerDirectory,
 ) -> anyhow::Result<(NodeConfig, String)> {
     let quoted = |text: &dyn ToString| serde_json::Value::from(text.to_string()).to_string();
-    let (name, dir) = (quoted(&member_name(&options.catalog_name)), quoted(&directory.cluster_dir().display()));
+    let (name, dir) =
+        (quoted(&servers::member_name(&options.catalog_name)), quoted(&directory.cluster_dir().display()));
     let (host, listen) = (quoted(&options.bind), quoted(&cluster.listen));
     let text = format!(
         "# Written by `hasup agent` at each start, from Consul's configuration.\n\
@@ -409,22 +401,4 @@ fn node_config(
     let sources = ConfigSources { files: vec![file], ..ConfigSources::default() };
     let loaded = load_config(&sources, &MachineDefaults::default()).context("the server did not start")?;
     Ok((loaded.config, text))
-}
-
-#[cfg(test)]
-mod tests {
-    use hasup_base::types::NodeName;
-
-    use super::*;
-
-    #[test]
-    fn every_catalog_name_has_its_own_member_name() {
-        assert_eq!(member_name("Consul-1"), "consul-1");
-        let (long, longer) = ("a".repeat(100), "a".repeat(101));
-        let names = ["a.b", "a_b", "a-b", "é", "_", "-a", &long, &longer].map(member_name);
-        assert_eq!(names.iter().collect::<std::collections::BTreeSet<_>>().len(), names.len());
-        for name in names {
-            assert!(name.len() <= MEMBER_NAME_BYTES_MAX && name.parse::<NodeName>().unwrap().is_label(), "{name}");
-        }
-    }
 }

@@ -9,10 +9,10 @@ use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::response::{ActionResponse, ApiResponse};
 use hasup_base::config::Secret;
 use hasup_base::types::{NodeId, NodeName};
-use hasup_consul::{Consul, servers};
+use hasup_consul::{Consul, keyring, servers};
 use hasup_ha::view::MembershipStatus;
-use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::agent_cluster::is_retired;
+use hasup_store::tables::{ReplicatedState, exclusion};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::declared_health::SwitchoverRequirement;
@@ -67,6 +67,10 @@ impl ServerGroup {
         self.cluster.store.leader_contact().leader.is_some()
     }
 
+    pub(crate) fn has_raft_stopped(&self) -> bool {
+        self.cluster.store.leadership().borrow().failed.is_some()
+    }
+
     pub(crate) fn is_leader(&self) -> bool {
         self.cluster.store.leader_contact().leader == Some(self.me())
     }
@@ -83,6 +87,11 @@ impl ServerGroup {
         self.cluster.consensus.log_end()
     }
 
+    /// Publishes in the status why the recovery from `peers.json` has not happened yet, or that none is pending.
+    pub(crate) fn set_peers_file_wait(&self, reason: Option<String>) {
+        *self.cluster.role.peers_file_wait.lock() = reason;
+    }
+
     /// Dials the member `name` at `address` from now on, if it passes the checks of `hasup nodes moved`.
     pub(crate) async fn follow_moved_server(&self, name: &NodeName, address: SocketAddr) -> Result<(), ApiError> {
         let (state, hints, address) = (self.state(), &self.cluster.network.hints, address.to_string());
@@ -94,17 +103,28 @@ impl ServerGroup {
     }
 
     /// Prepares the join of a trusted server, and returns its join token. A member with the server's name, address or
-    /// node ID but another key has lost its disk, and is removed first.
+    /// node ID but another key has lost its disk, and is removed first. `gossip_key_hash` is that of the key which
+    /// the server has proved.
     pub(crate) async fn admit(
         &self,
         name: &NodeName,
         address: &str,
         key: [u8; 32],
         node: Option<(String, String)>,
+        gossip_key_hash: Option<[u8; 32]>,
     ) -> Result<Secret, ApiError> {
-        let state = self.cluster.store.read().await?;
+        let state = self.cluster.store.read().await.map_err(|_| {
+            ApiError::new(
+                ErrorCode::NoMajority,
+                "A cluster without a leader admits nobody: see `hasup manual consul-cluster`",
+            )
+        })?;
         if !servers::has_begun(&state) || is_retired(&state) {
             return Err(refusal_error("The cluster is still being founded, or has handed its data back to Consul"));
+        }
+        // The state is current, while this server's own keys may not be yet.
+        if !keyring::may_learn_keys(&state, gossip_key_hash) {
+            return Err(refusal_error("A new server needs a key from the cluster's keyring"));
         }
         if let Some((name, uuid)) = &node {
             servers::check_no_live_rival(&state, name, uuid).map_err(|error| refusal_error(error.to_string()))?;
@@ -141,8 +161,12 @@ impl ServerGroup {
 
     /// Removes a server, which first hands over the active role if it has that.
     pub(crate) async fn remove(&self, node: NodeId) -> ApiResult {
-        let state = self.cluster.store.read().await?;
-        let Some(member) = state.members.get(&node) else { return Ok(ActionResponse::response("It is no member")) };
+        let state =
+            self.cluster.store.read().await.map_err(|_| ApiError::new(ErrorCode::NoMajority, "No cluster leader"))?;
+        let mut known = state.members.values().map(AsRef::as_ref).chain(exclusion::rejoin_candidates(&state));
+        let Some(member) = known.find(|member| member.id == node) else {
+            return Ok(ActionResponse::response("It is no member"));
+        };
         if state.members.len() > 1 && state.assignment.as_ref().is_some_and(|assignment| assignment.node == node) {
             self.switchovers.perform_switchover(None, SwitchoverRequirement::Nothing).await?;
         }

@@ -115,8 +115,7 @@ async fn run_rounds(
                         Err(error) => notes.push(format!("{member}: {error}")),
                     }
                 }
-                "no member has admitted it. A cluster without a leader admits nobody: see `hasup manual consul-cluster`"
-                    .to_owned()
+                "no member has admitted it".to_owned()
             }
             FormationStep::Wait(reason @ FormationWaitReason::FormerCluster) => {
                 format!("{reason}. To let it form a new cluster, delete {}", directory.removed_dir().display())

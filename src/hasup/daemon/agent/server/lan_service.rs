@@ -14,7 +14,7 @@ use futures_util::FutureExt;
 use futures_util::future::{BoxFuture, join_all};
 use hasup_base::types::{NodeId, NodeName};
 use hasup_consul::servers::{self, ServerMembership};
-use hasup_consul::{AgentOrigin, Consul, keyring};
+use hasup_consul::{AgentOrigin, Consul};
 use hasup_ha::formation::{EmptyServer, ServerStatus};
 use hasup_net::lan::{DEFAULT_LAN_PORT, LanError, LanPeer, LanPurpose, LanStream};
 use hasup_store::tables::agent_cluster::is_retired;
@@ -372,11 +372,7 @@ impl LanService {
                 ServerResponse::Identity(self.own_identity(&group))
             }
             (ServerRequest::Admit { name, address, key, node }, ServerPhase::Member { group, .. }) => {
-                match group.admit(&name, &address.to_string(), key, node).await {
-                    // The state is current now, while this server's own keys may not be yet.
-                    Ok(_) if !keyring::may_learn_keys(&group.state(), peer.key_hash) => {
-                        ServerResponse::Refused("a new server needs a key from the cluster's keyring".to_owned())
-                    }
+                match group.admit(&name, &address.to_string(), key, node, peer.key_hash).await {
                     Ok(token) => ServerResponse::Admitted { token, address: self.server_address },
                     Err(error) => ServerResponse::Refused(error.message),
                 }

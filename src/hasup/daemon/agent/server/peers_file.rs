@@ -117,14 +117,16 @@ impl PeersFile {
                 && began.elapsed() > STARTUP_DURATION
             {
                 tracing::warn!("the recovery from peers.json waits: {why}");
+                group.set_peers_file_wait(Some(why.clone()));
                 logged = why;
             }
             sleep(ROUND_INTERVAL).await;
         }
         lan.set_awaits_recovery(false);
+        group.set_peers_file_wait(None);
         match remove_durably(&self.path) {
             Ok(_) => tracing::info!(
-                "the cluster has a leader, so peers.json is deleted. `hasup nodes remove` removes lost servers"
+                "the cluster has a leader, so peers.json is deleted. `consul force-leave` removes lost servers"
             ),
             Err(error) => {
                 tracing::error!(%error, "could not delete {}. Delete it before the next start", self.path.display())
