@@ -187,7 +187,9 @@ fn rotation_that_the_survivor_has_missed_is_repeated_after_a_rejoin() {
     one.run();
     one.wait_for_status("the exclusion", |it| it["not_a_member"].to_string().contains("hasup rejoin"));
     one.json(&["rejoin"]);
-    one.wait_for_status("the warning", |it| it["problems"].to_string().contains("secret_rotation_lost"));
+    for member in [&one, &survivor] {
+        member.wait_for_status("the warning", |it| it["problems"].to_string().contains("secret_rotation_lost"));
+    }
     one.wait_for_status("the end", |it| {
         it["operations"] == json!([]) && !it["problems"].to_string().contains("secret_rotation_lost")
     });

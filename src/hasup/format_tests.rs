@@ -43,7 +43,7 @@ use crate::node::links::pool::peer::{PoolPeerRequest, Readiness};
 use crate::node::links::pool::records::{PoolReports, PoolSettings};
 use crate::node::notify::queue::SharedQueue;
 use crate::node::recovery::auto_rejoin::FailedRejoin;
-use crate::node::recovery::lost_rotation::KnownRotations;
+use crate::node::recovery::lost_rotation::{KnownRotations, RevivedSecret};
 use crate::node::recovery::preservation::PreservationJournal;
 use crate::node::recovery::rejoin::PendingRejoin;
 use crate::node::recovery::single_node::{EpochStart, PendingRecovery};
@@ -137,6 +137,7 @@ fn formats_are_unchanged() {
         .json::<RetiredCasRecord>("retired CAs")
         .json::<Orders>("orders of operations")
         .json::<KnownRotations>("known rotations")
+        .json::<RevivedSecret>("revived secret")
         .assert_unchanged();
 }
 

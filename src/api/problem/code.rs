@@ -73,7 +73,7 @@ problem_codes! {
     /// The overlap of a CA rotation is in its last week, or over.
     CaRotation = "ca_rotation", "give clients the new CA, then run `hasup ca rotate --finish`";
     /// A recovery has undone a rotation of the cluster secret.
-    SecretRotationLost = "secret_rotation_lost", "remove the obstacle in the message; the node then repeats the rotation";
+    SecretRotationLost = "secret_rotation_lost", "run `hasup secret rotate`, unless a node repeats it";
     /// A receiver gets no notifications.
     ReceiverFailing = "receiver_failing", "correct it, then run `hasup notify test`";
     /// A node's heartbeats do not arrive.

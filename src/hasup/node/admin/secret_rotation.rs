@@ -31,7 +31,7 @@ use crate::node::cluster::operations::{require_admission, start_operation, suppo
 use crate::node::cluster::secret::{encrypt_former_secrets, next_secret_step};
 use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT};
 use crate::node::database::password::{AppPasswordSync, seal_application_password};
-use crate::node::recovery::lost_rotation::KnownRotations;
+use crate::node::recovery::lost_rotation::{KnownRotations, ROTATION_IS_UNDONE, RevivedSecret};
 use crate::node::status::operations::running_operations;
 
 /// The time for which the command waits for the rotation. It normally takes about ten seconds.
@@ -63,7 +63,6 @@ pub(super) async fn order(cluster: &Cluster, overlap: Duration) -> ApiResult {
 pub(crate) async fn repeat_lost_rotation(cluster: Arc<Cluster>) {
     let (name, mut known_tokens) = (&cluster.local_node.name, None);
     let set_warning = |warning| *cluster.secret.lost_rotation_warning.lock() = warning;
-    let undone = "a recovery has undone `hasup secret rotate`, so the old cluster secret and API token work again";
     loop {
         let data_dir = cluster.local_node.data_dir.clone();
         let known = match spawn_blocking(move || KnownRotations::load(&data_dir))
@@ -88,7 +87,7 @@ pub(crate) async fn repeat_lost_rotation(cluster: Arc<Cluster>) {
         };
         let latest = state.record::<RotatedSecret>();
         let id = latest.map(|latest| latest.map_or_else(|| cluster.secret.current().id(), |record| record.id));
-        if id.is_ok_and(|id| !known.replaced.contains(&id)) {
+        if id.as_ref().is_ok_and(|id| !known.replaced.contains(id)) {
             let data_dir = cluster.local_node.data_dir.clone();
             // A file that stays has the same result after the next start.
             let _is_removed = spawn_blocking(move || KnownRotations::remove(&data_dir)).await;
@@ -97,14 +96,21 @@ pub(crate) async fn repeat_lost_rotation(cluster: Arc<Cluster>) {
         // A rotation revokes the join tokens, so it waits until no other node is about to use one for its rejoin.
         let tokens = Some(state.tokens.values().map(|token| token.id.clone()).collect::<BTreeSet<_>>());
         drop(state);
+        if let Ok(id) = &id
+            && let Err(error) = RevivedSecret::publish(&cluster, id).await
+        {
+            tracing::info!(%error, "could not tell the other nodes of the undone rotation, retrying");
+        }
         if tokens == known_tokens {
             let fact = format!("a recovery has undone the rotation that {name} knew of");
             match rotate(&cluster, Duration::from_secs(known.overlap_seconds), fact).await {
                 Ok(_) => continue,
-                Err(error) => set_warning(Some(format!("{undone}. {name} cannot repeat it yet: {}", error.message))),
+                Err(error) => {
+                    set_warning(Some(format!("{ROTATION_IS_UNDONE}. {name} cannot repeat it yet: {}", error.message)))
+                }
             }
         } else {
-            set_warning(Some(format!("{undone}. {name} is about to repeat it")));
+            set_warning(Some(format!("{ROTATION_IS_UNDONE}. {name} is about to repeat it")));
         }
         known_tokens = tokens;
         sleep(REPEAT_INTERVAL).await;

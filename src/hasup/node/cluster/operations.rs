@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use hasup_api::error::ApiError;
+use hasup_api::status::duration_millis;
 use hasup_backup::catalog::{RestorePlan, format_utc};
 use hasup_base::sys::clock::wall_now;
 use hasup_base::types::{ClusterEpoch, NodeId};
@@ -257,6 +258,7 @@ pub(crate) async fn start_member_change(
     while !is_possible(&cluster.store.state()) && Instant::now() < deadline {
         sleep(MEMBER_CHANGE_TIMEOUT / 20).await;
     }
+    let event = event.map(|event| HistoryEvent { at_ms: duration_millis(wall_now()), ..event });
     start_operation(cluster, request(), event, |state| Ok(Command::set_goals(Some(state.goals.index), change(state)?)))
         .await
 }

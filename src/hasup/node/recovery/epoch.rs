@@ -163,7 +163,7 @@ pub(crate) fn superseded_epoch_message(cluster: &Cluster, auto_rejoin_blocker: &
         MemberKind::Witness => format!("{name} is a witness, so it has no data to continue with instead"),
         MemberKind::Data => format!(
             "To continue with the data of {name} instead, which stops the other side, run `hasup recover --force{off}` \
-             here"
+             here. That fails if the other side has replaced the cluster secret"
         ),
     };
     Some(if cluster.heartbeats.epochs(|epochs| epochs.is_overruled()) {

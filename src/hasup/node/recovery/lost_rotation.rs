@@ -7,11 +7,18 @@ use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use hasup_api::error::ApiError;
 use hasup_base::sys::fs::{remove_durably, write_durably};
 use hasup_base::sys::optional;
 use hasup_ha::operations::secret_rotation::RotatedSecret;
 use hasup_net::tls::{ClusterSecret, SecretKeyring};
+use hasup_store::tables::{ReplicatedState, StoredRecord, releases};
 use serde::{Deserialize, Serialize};
+
+use crate::node::cluster::Cluster;
+
+pub(crate) const ROTATION_IS_UNDONE: &str =
+    "a recovery has undone `hasup secret rotate`, so the old cluster secret and API token work again";
 
 /// What a rejoining node knew of the rotations of the cluster secret.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -42,4 +49,38 @@ impl KnownRotations {
     pub(crate) fn remove(data_dir: &Path) -> io::Result<()> {
         remove_durably(&Self::path(data_dir)).map(drop)
     }
+}
+
+/// The replicated record of a secret that an operator had replaced, and that a recovery has brought back. It keeps the
+/// warning on all nodes until the cluster has another secret.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct RevivedSecret {
+    id: String,
+}
+
+impl StoredRecord for RevivedSecret {
+    const NAME: &'static str = "secret.revived";
+}
+
+impl RevivedSecret {
+    /// The first release that knows the record.
+    const RELEASE: [u32; 3] = [0, 19, 0];
+
+    /// Records that the secret `id` is in use again, unless a member runs an earlier release.
+    pub(crate) async fn publish(cluster: &Cluster, id: &str) -> Result<(), ApiError> {
+        let (state, record) = (cluster.store.state(), Some(Self { id: id.to_owned() }));
+        if !releases::all_members_run_at_least(&state, Self::RELEASE) || state.record()? == record {
+            return Ok(());
+        }
+        cluster.update_record(|_| Ok(record.clone()), None).await
+    }
+}
+
+/// Returns the warning that the cluster uses a secret again that an operator had replaced.
+pub(crate) fn lost_rotation_warning(cluster: &Cluster, state: &ReplicatedState) -> Option<String> {
+    cluster.secret.lost_rotation_warning.lock().clone().or_else(|| {
+        let revived = state.record::<RevivedSecret>().ok()??;
+        (revived.id == cluster.secret.current().id())
+            .then(|| format!("{ROTATION_IS_UNDONE}. If this lasts, run it again"))
+    })
 }

@@ -65,6 +65,7 @@ use crate::node::links::{LinkParts, services};
 use crate::node::recovery::RecoveryParts;
 use crate::node::recovery::auto_rejoin::AutoRejoinBlocker;
 use crate::node::recovery::epoch::{StartupEpochProbe, excluded_nodes, superseded_epoch_message};
+use crate::node::recovery::lost_rotation::lost_rotation_warning;
 use crate::node::recovery::overrule::overruled_epoch_warnings;
 use crate::node::recovery::store_repair::StoreRepair;
 
@@ -370,7 +371,7 @@ impl StatusPublisher {
         problems.extend(self.cluster.network.tcp_heartbeats.warnings(view.now, state));
         let weak = self.database.warnings.weak_commit_settings();
         problems.extend(with_codes([
-            (ProblemCode::SecretRotationLost, self.cluster.secret.lost_rotation_warning.lock().clone()),
+            (ProblemCode::SecretRotationLost, lost_rotation_warning(&self.cluster, state)),
             (ProblemCode::DeclarationsDiffer, self.declarations.declarations_mismatch_warning(state)),
             (ProblemCode::WeakCommitSettings, weak.as_deref().and_then(commit_settings::weak_commit_warning)),
         ]));

@@ -27,6 +27,7 @@ use crate::node::cluster::operations::InPlaceRestore;
 use crate::node::cluster::operations::Orders;
 use crate::node::cluster::receivers::{DeliveryFailures, Receivers};
 use crate::node::links::pool::records::{PoolReports, PoolSettings};
+use crate::node::recovery::lost_rotation::RevivedSecret;
 
 /// The shortest interval between two scans.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
@@ -56,6 +57,7 @@ const CHECKS: &[RecordCheck] = &[
     check::<RestoreTests>,
     check::<RestoredCluster>,
     check::<RetiredCasRecord>,
+    check::<RevivedSecret>,
     check::<RollingRestart>,
     check::<RotatedSecret>,
     check::<UpdateRecord>,
