@@ -93,6 +93,7 @@ fn is_modelled(fault: &Asked) -> bool {
         | Asked::Rejoin => true,
         // Simulated clients are local to their nodes, and their number is fixed.
         Asked::Clients | Asked::Connections(_) => false,
+        Asked::Agent(_) => false,
     }
 }
 
@@ -115,6 +116,7 @@ pub fn unmodelled_statements(file: &File) -> Vec<String> {
         unmoved: _,
         lenient: _,
         no_postgres,
+        consul,
     } = file;
     let lacking = steps.iter().filter(|step| !is_modelled(&step.fault)).map(|step| step.fault.kind().spec().keyword);
     let lacking: BTreeSet<&str> = lacking.collect();
@@ -122,6 +124,9 @@ pub fn unmodelled_statements(file: &File) -> Vec<String> {
         lacking.iter().map(|word| format!("`{word}`: the simulator does not model it")).collect();
     if *no_postgres {
         left_out.push("`no-postgres`: a schedule file is simulated with a database".to_owned());
+    }
+    if *consul {
+        left_out.push("`consul`: the simulator does not model Consul's agents".to_owned());
     }
     if *disks {
         left_out.push("`disks`: a model's disk loses what was not synced anyway".to_owned());
@@ -437,7 +442,7 @@ impl<'a> ScheduleFileRun<'a> {
                 });
             }
             Asked::Rejoin => return self.rejoin(host, node?),
-            Asked::Clients | Asked::Connections(_) => {
+            Asked::Clients | Asked::Connections(_) | Asked::Agent(_) => {
                 return Err("the simulator does not model it".to_owned());
             }
         };

@@ -95,6 +95,14 @@ pub enum ScheduleStepKind {
     Expire,
     /// The machine gets a new address.
     Readdress,
+    /// One of Consul's agents leaves its cluster.
+    AgentLeave,
+    /// The machine of one of Consul's agents is destroyed.
+    AgentReplace,
+    /// One of Consul's agents reloads its configuration.
+    AgentReload,
+    /// The gossip key of Consul's agents is rotated.
+    AgentRekey,
     /// A node is marked `nofailover`.
     Mark,
     /// The `nofailover` mark is removed.
@@ -406,6 +414,29 @@ pub static FAULT_SPECS: &[FaultSpec] = &[
         ..fault_spec(ScheduleStepKind::Readdress, "readdress", FaultArgument::None, "readdress n2")
     },
     FaultSpec {
+        description: "makes the agent leave, like `consul leave`, and switches its host off; needs `consul`",
+        proof: "the agent exited by itself",
+        undone_by: Some(ScheduleStepKind::Boot),
+        ..fault_spec(ScheduleStepKind::AgentLeave, "agent leave", FaultArgument::None, "agent leave leader")
+    },
+    FaultSpec {
+        description: "cuts the power and deletes the agent's data, so that `boot` starts a new one; needs `consul`",
+        proof: "the host's processes and the agent's data directory are gone",
+        undone_by: Some(ScheduleStepKind::Boot),
+        ..fault_spec(ScheduleStepKind::AgentReplace, "agent replace", FaultArgument::None, "agent replace n2")
+    },
+    FaultSpec {
+        description: "changes a service in the agent's files and reloads them; needs `consul`",
+        proof: "the agent reports the service's new port",
+        ..fault_spec(ScheduleStepKind::AgentReload, "agent reload", FaultArgument::None, "agent reload n4")
+    },
+    FaultSpec {
+        description: "installs and uses a new gossip key, and removes the others; needs `consul`",
+        proof: "the keyring lists only the new key",
+        default_victim: Some("leader"),
+        ..fault_spec(ScheduleStepKind::AgentRekey, "agent rekey", FaultArgument::None, "agent rekey leader")
+    },
+    FaultSpec {
         description: "marks the node `nofailover`",
         proof: "another member reports the mark",
         undone_by: Some(ScheduleStepKind::Unmark),
@@ -605,12 +636,13 @@ mod tests {
         for (index, row) in FAULT_SPECS.iter().enumerate() {
             assert_eq!((row.kind as usize, row.kind.spec().keyword), (index, row.keyword));
             // `readdress` requires host names.
-            let text = format!("addresses names\nat 1s {}\nend 2s", row.example);
+            let consul = if row.keyword.starts_with("agent ") { "consul" } else { "" };
+            let text = format!("{consul}\naddresses names\nat 1s {}\nend 2s", row.example);
             let schedule = Schedule::parse(&text, &HOSTS).unwrap();
             assert_eq!(schedule.steps[0].fault.kind(), row.kind, "{}", row.example);
             assert!(!row.description.is_empty() && !row.proof.is_empty(), "{}", row.keyword);
             assert_eq!(row.keyword.parse(), Ok(row.kind));
-            let alone = Schedule::parse(&format!("at 1s {}\nend 2s", row.keyword), &HOSTS);
+            let alone = Schedule::parse(&format!("{consul}\nat 1s {}\nend 2s", row.keyword), &HOSTS);
             assert_eq!(alone.is_ok(), row.default_victim.is_some(), "{} alone", row.keyword);
         }
         assert!("what".parse::<ScheduleStepKind>().unwrap_err().contains("crash, boot, cut"));

@@ -64,13 +64,23 @@
 //! at 5s   kill daemon active
 //! end 10s
 //! ```
+//!
+//! A cluster of [Consul's agents](consul) has four more steps:
+//!
+//! ```text
+//! consul                        # three servers, and a client agent on each further host
+//! at 5s   agent leave n4        # or replace, reload, rekey
+//! end 10s
+//! ```
 
 use std::fmt;
 use std::time::Duration;
 
+use self::consul::AgentOperation;
 use self::kinds::ScheduleStepKind;
 use self::link_fault::LinkFault;
 
+pub mod consul;
 pub mod kinds;
 pub mod link_fault;
 mod parse;
@@ -118,6 +128,7 @@ pub const STATEMENTS: &[(&str, &str)] = &[
     ("form HOST…", "form the cluster from these hosts; others can `join`"),
     ("addresses ipv4|ipv6|names|translated", "how hosts address each other; default `ipv4`"),
     ("no-postgres", "start a cluster without a database; the responses of its service count as writes"),
+    ("consul", "start three of Consul's servers, and a client agent on each further host"),
     ("disks", "each host has its own disk; `crash` loses unsynced data"),
     ("pace TIME", "the interval between each writer's rows, `1ms` to `1s`; default `5ms`"),
     ("lossy", "acknowledged rows may be lost; the nodes must still agree"),
@@ -236,6 +247,8 @@ pub enum ChaosFault {
     Recover,
     /// Rejoins, by command, a node that another node's recovery has excluded.
     Rejoin,
+    /// Applies an operation to one of Consul's agents.
+    Agent(AgentOperation),
     /// Gives the machine another address.
     Readdress,
     /// Injects a disk failure.
@@ -314,6 +327,7 @@ impl fmt::Display for ScheduleStep {
             | ChaosFault::Upgrade
             | ChaosFault::Expire
             | ChaosFault::Readdress
+            | ChaosFault::Agent(_)
             | ChaosFault::Mark(_)
             | ChaosFault::Remove
             | ChaosFault::Join
@@ -372,6 +386,7 @@ impl ChaosFault {
             Self::Upgrade => ScheduleStepKind::Upgrade,
             Self::Expire => ScheduleStepKind::Expire,
             Self::Readdress => ScheduleStepKind::Readdress,
+            Self::Agent(operation) => operation.kind(),
             Self::Part(_) => ScheduleStepKind::Part,
             Self::Split(_) => ScheduleStepKind::Split,
             Self::Ring => ScheduleStepKind::Ring,
@@ -477,6 +492,8 @@ pub struct Schedule {
     pub addresses: AddressingMode,
     /// Whether the cluster is started with `--no-postgres`.
     pub no_postgres: bool,
+    /// Whether the hosts run Consul's servers and client agents.
+    pub consul: bool,
     /// Whether each host has its own disk, even if no step injects a disk fault.
     pub disks: bool,
     /// The interval between each writer's rows, or `None` for the default.
@@ -571,6 +588,7 @@ impl fmt::Display for Schedule {
         }
         let words = [
             ("no-postgres", self.no_postgres),
+            ("consul", self.consul),
             ("disks", self.disks),
             ("lossy", self.lossy),
             ("rewound", self.rewound),
@@ -618,7 +636,10 @@ impl Schedule {
                 | ChaosFault::Stop
                 | ChaosFault::Upgrade
                 | ChaosFault::Expire
+                | ChaosFault::Agent(_)
                 | ChaosFault::Connections(_) => true,
+                // The step restarts an agent, which may not be running.
+                ChaosFault::Readdress => self.consul,
                 ChaosFault::Crash
                 | ChaosFault::Boot
                 | ChaosFault::Cut
@@ -635,7 +656,6 @@ impl Schedule {
                 | ChaosFault::Mark(_)
                 | ChaosFault::Insert(_)
                 | ChaosFault::Cancel
-                | ChaosFault::Readdress
                 | ChaosFault::Remove
                 | ChaosFault::Join
                 | ChaosFault::Recover

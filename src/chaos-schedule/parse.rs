@@ -10,6 +10,7 @@ use super::{
     AddressingMode, ChaosFault, DiskFault, ExpectationInterval, ExpectedWrites, FaultTarget, NodeProcess,
     PacketDirection, STATEMENTS, Schedule, ScheduleError, ScheduleStep, TARGET_KEYWORDS, suggest,
 };
+use crate::consul::{self, AgentOperation};
 use crate::kinds::{FAULT_SPECS, FaultSpec, ScheduleStepKind};
 use crate::link_fault::LinkFault;
 
@@ -50,6 +51,7 @@ pub(crate) fn parse_with_leniency(
     if schedule.no_postgres {
         problems.extend(find_uses_of_database(&schedule));
     }
+    problems.extend(consul::find_misfits(&schedule));
     if !allows_ineffective_steps {
         problems.extend(find_contradictions(&schedule));
     }
@@ -118,6 +120,7 @@ impl PartialSchedule {
             ["addresses", "names"] => schedule.addresses = AddressingMode::Names,
             ["addresses", "translated"] => schedule.addresses = AddressingMode::Translated,
             ["no-postgres"] => schedule.no_postgres = true,
+            ["consul"] => schedule.consul = true,
             ["disks"] => schedule.disks = true,
             ["pace", every] => schedule.pace = Some(parse_write_interval(every)?),
             ["lossy"] => schedule.lossy = true,
@@ -213,6 +216,10 @@ fn parse_step(at: Duration, words: &[&str], hosts: &[&str]) -> Result<ScheduleSt
         ScheduleStepKind::Upgrade => ChaosFault::Upgrade,
         ScheduleStepKind::Expire => ChaosFault::Expire,
         ScheduleStepKind::Readdress => ChaosFault::Readdress,
+        ScheduleStepKind::AgentLeave => ChaosFault::Agent(AgentOperation::Leave),
+        ScheduleStepKind::AgentReplace => ChaosFault::Agent(AgentOperation::Replace),
+        ScheduleStepKind::AgentReload => ChaosFault::Agent(AgentOperation::Reload),
+        ScheduleStepKind::AgentRekey => ChaosFault::Agent(AgentOperation::Rekey),
         ScheduleStepKind::Mark => ChaosFault::Mark(true),
         ScheduleStepKind::Unmark => ChaosFault::Mark(false),
         ScheduleStepKind::Remove => ChaosFault::Remove,
@@ -409,7 +416,7 @@ mod tests {
         let examples = page.split("```text").skip(1).filter_map(|rest| rest.split("```").next());
         let examples: Vec<String> = examples.map(|text| text.replace("//!", "")).collect();
         let schedules: Vec<Schedule> = examples.iter().map(|text| Schedule::parse(text, HOSTS).unwrap()).collect();
-        assert_eq!(schedules.iter().map(|schedule| schedule.steps.len()).collect::<Vec<_>>(), [33, 1]);
+        assert_eq!(schedules.iter().map(|schedule| schedule.steps.len()).collect::<Vec<_>>(), [33, 1, 1]);
         for schedule in schedules {
             assert_eq!(Schedule::parse(&schedule.to_string(), HOSTS), Ok(schedule), "printing and parsing round-trip");
         }

@@ -15,6 +15,7 @@ use crate::report::run_verdict::Interval;
 
 mod address_follows;
 mod append_order;
+pub mod consul;
 mod cycles;
 mod declared_first;
 pub mod evidence;

@@ -28,6 +28,7 @@ pub(crate) mod address_probe;
 pub(crate) mod beacon;
 pub mod client;
 pub mod connection_holder;
+pub mod consul;
 pub mod dsn;
 pub mod http;
 pub mod journal_writer;

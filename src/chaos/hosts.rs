@@ -395,6 +395,14 @@ impl Host {
         ["nsenter", "--target", &target, "--net", "--"].map(str::to_owned).to_vec()
     }
 
+    /// Returns the command prefix that runs a program with this host's files. The program does not count as one of the
+    /// host's processes.
+    #[must_use]
+    pub fn mount_namespace_prefix(&self) -> Vec<String> {
+        let target = self.anchor.id().to_string();
+        ["nsenter", "--target", &target, "--mount", "--"].map(str::to_owned).to_vec()
+    }
+
     /// Moves the calling thread, and everything it starts afterwards, into this host's network namespace.
     ///
     /// # Errors

@@ -10,7 +10,7 @@
 //! poll <sent> <answered> <node> <HTTP status|-> [state and timeline of the node's PostgreSQL]
 //! ```
 //!
-//! Other line types are described in [`lists`], [`served`], [`store`] and [`uploads`].
+//! Other line types are described in [`consul`], [`lists`], [`served`], [`store`] and [`uploads`].
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -19,6 +19,7 @@ use std::time::Duration;
 use hasup_base::types::{BootTime, Timeline};
 use serde::Serialize;
 
+pub mod consul;
 pub mod lists;
 pub mod served;
 pub mod store;
@@ -120,6 +121,8 @@ pub enum JournalLine {
     Call(store::KvCall),
     /// An interval in which a lock was held.
     Hold(store::LockHold),
+    /// An observation at one of Consul's agents.
+    Agent(consul::AgentEntry),
     /// An interval in which the active-only service ran.
     Served(ServiceUptimeEntry),
     /// A probe of the virtual IP address that a node answered.
@@ -155,6 +158,8 @@ pub struct Journal {
     pub calls: Vec<store::KvCall>,
     /// Intervals in which locks were held, sorted by end time.
     pub holds: Vec<store::LockHold>,
+    /// Observations at Consul's agents, sorted by response time.
+    pub agents: Vec<consul::AgentEntry>,
     /// Intervals in which the active-only service ran, sorted by end time.
     pub served: Vec<ServiceUptimeEntry>,
     /// Answered probes of the virtual IP address, sorted by response time.
@@ -216,6 +221,7 @@ impl Journal {
                 Some(JournalLine::Read(read)) => self.reads.push(read),
                 Some(JournalLine::Call(call)) => self.calls.push(call),
                 Some(JournalLine::Hold(hold)) => self.holds.push(hold),
+                Some(JournalLine::Agent(entry)) => self.agents.push(entry),
                 Some(JournalLine::Served(served)) => self.served.push(served),
                 Some(JournalLine::AddressResponse(met)) => self.address_responses.push(met),
                 Some(JournalLine::Upload(upload)) => self.uploads.push(upload),
@@ -231,6 +237,7 @@ impl Journal {
         self.reads.sort_by_key(|read| read.span.answered);
         self.calls.sort_by_key(|call| call.span.answered);
         self.holds.sort_by_key(|hold| hold.span.answered);
+        self.agents.sort_by_key(|entry| entry.span.answered);
         self.served.sort_by_key(|served| served.span.answered);
         self.address_responses.sort_by_key(|met| met.span.answered);
         self.uploads.sort_by_key(|upload| upload.span.answered);
@@ -381,6 +388,7 @@ fn parse_line(line: &str) -> Option<JournalLine> {
         "read" => lists::parse_lists_read_entry(span, &join_remaining_words(words)).map(JournalLine::Read),
         "call" => store::parse_kv_request_entry(span, &join_remaining_words(words)).map(JournalLine::Call),
         "hold" => store::parse_lock_hold_entry(span, &join_remaining_words(words)).map(JournalLine::Hold),
+        "agent" => consul::parse_agent_entry(span, &join_remaining_words(words)).map(JournalLine::Agent),
         "served" => served::parse_service_uptime_entry(span, &join_remaining_words(words)).map(JournalLine::Served),
         "met" => {
             served::parse_virtual_ip_probe_entry(span, &join_remaining_words(words)).map(JournalLine::AddressResponse)
@@ -449,6 +457,7 @@ impl fmt::Display for JournalLine {
             Self::Read(read) => read.fmt(f),
             Self::Call(call) => call.fmt(f),
             Self::Hold(hold) => hold.fmt(f),
+            Self::Agent(entry) => entry.fmt(f),
             Self::Served(served) => served.fmt(f),
             Self::AddressResponse(met) => met.fmt(f),
             Self::Upload(upload) => upload.fmt(f),

@@ -62,6 +62,8 @@ enum ChaosCommand {
     #[command(hide = true)]
     KeyWriter(clients::key_writer::KeyWriterArgs),
     #[command(hide = true)]
+    ConsulClient(clients::consul::ConsulClientArgs),
+    #[command(hide = true)]
     Hand(remote::agent::RemoteAgentArgs),
     /// Print this process's clock readings
     #[cfg(feature = "mutations")]
@@ -91,6 +93,7 @@ pub fn main(args: ChaosArgs, reach: remote::operator::ClusterAccessOptions) -> a
         ChaosCommand::Front(args) => block_on_dedicated_thread(clients::address_probe::run(args)),
         ChaosCommand::ServiceClient(args) => block_on_dedicated_thread(clients::service_client::run(args)),
         ChaosCommand::KeyWriter(args) => block_on_dedicated_thread(clients::key_writer::run(args)),
+        ChaosCommand::ConsulClient(args) => block_on_dedicated_thread(clients::consul::run(args)),
         ChaosCommand::Hand(args) => block_on_dedicated_thread(remote::agent::run(args, reach)),
         #[cfg(feature = "mutations")]
         ChaosCommand::Clocks => Ok(hosts::tell_clocks()),

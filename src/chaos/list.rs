@@ -9,6 +9,8 @@ use serde_json::json;
 
 use super::capabilities::MachineCapabilities;
 use super::checkers::CHECKERS;
+use super::checkers::consul::CONSUL_CHECKERS;
+use super::clients::consul::CONSUL_CLIENTS;
 
 /// The name and description of every client of a run. Each has its own journal, and those on a host's network are
 /// neither frozen nor killed with the host.
@@ -83,6 +85,8 @@ fn as_json(machine: &MachineCapabilities) -> serde_json::Value {
         "statements": pairs("statement", STATEMENTS),
         "clients": pairs("client", CLIENTS),
         "checkers": pairs("checker", CHECKERS),
+        "consul_clients": pairs("client", CONSUL_CLIENTS),
+        "consul_checkers": pairs("checker", CONSUL_CHECKERS),
     })
 }
 
@@ -105,6 +109,8 @@ fn as_text(machine: &MachineCapabilities) -> String {
         ("Other statements of a schedule:", STATEMENTS),
         ("Clients:", CLIENTS),
         ("Checkers:", CHECKERS),
+        ("Clients with `consul`, on each host:", CONSUL_CLIENTS),
+        ("Checkers with `consul`:", CONSUL_CHECKERS),
     ] {
         lines.push(head(title));
         lines.extend(table.iter().map(|(word, does)| (format!("  {word}"), (*does).to_owned())));

@@ -70,6 +70,8 @@ pub enum FirstStart {
     Start(Vec<String>),
     /// `hasup join`: join through this member, with the token in this file.
     Join(String, PathBuf),
+    /// `hasup agent` or `consul agent`, with the node's configuration file. Every restart uses the same command.
+    Agent,
 }
 
 impl NodeUnderTest {
@@ -111,6 +113,7 @@ impl NodeUnderTest {
 
     fn first_start_args(&self, first: &FirstStart) -> Vec<String> {
         let mut words = match first {
+            FirstStart::Agent => return vec!["agent".into(), "-config-file".into(), self.config.display().to_string()],
             FirstStart::Start(_) => vec!["start".to_owned()],
             FirstStart::Join(member, token) => {
                 vec!["join".into(), member.clone(), "--token-file".into(), token.display().to_string()]
@@ -307,9 +310,10 @@ async fn supervise(
 ) {
     // A node that joined during a schedule also counts as a member, as under any supervisor.
     let is_member = |wanted: DesiredState| wanted.is_member || node.has_identity();
+    let is_agent = matches!(first, FirstStart::Agent);
     loop {
         let Ok(wanted) = orders.wait_for(|wanted| wanted.up).await.map(|wanted| *wanted) else { return };
-        let words = if is_member(wanted) { node.restart_args() } else { node.first_start_args(&first) };
+        let words = if is_member(wanted) && !is_agent { node.restart_args() } else { node.first_start_args(&first) };
         let end = match spawn(&node, &words) {
             Ok(mut child) => {
                 report.send_modify(|seen| {
@@ -326,7 +330,7 @@ async fn supervise(
             seen.unexpected_exits += u32::from(wanted.up);
             seen.last_exit = Some(end.clone());
         });
-        if wanted.up && !is_member(wanted) {
+        if wanted.up && !is_member(wanted) && !is_agent {
             report.send_modify(|seen| seen.gave_up = Some(end));
             return;
         }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use hasup_chaos_schedule::kinds::ScheduleStepKind;
-use hasup_chaos_schedule::{Schedule, random};
+use hasup_chaos_schedule::{Schedule, consul, random};
 use serde::{Deserialize, Serialize};
 
 use super::checkers::CheckerOutcome;
@@ -154,6 +154,7 @@ impl StoredReport {
         let schedule = Schedule::parse_from_report(&self.schedule, &names)?;
         let (Some(seed), Some(duration)) = (self.seed, self.duration_ms) else { return Ok((schedule, None)) };
         let generate = if schedule.no_postgres { random::schedule_without_postgres } else { random::schedule };
+        let generate = if schedule.consul { consul::random_schedule } else { generate };
         let made = generate(seed, Duration::from_millis(duration), &names);
         let remark = (made.steps != schedule.steps).then(|| {
             format!("seed {seed} gives another schedule in this version of hasup; the one of the report is played")

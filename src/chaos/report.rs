@@ -1,5 +1,6 @@
 //! The report of a chaos run, as printed and stored in JSON.
 
+pub mod consul;
 pub(crate) mod html;
 pub mod run_verdict;
 pub mod timeline;
@@ -27,6 +28,9 @@ pub struct RunReport {
     /// and the write gaps are pauses in the responses of the test service.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub no_database: bool,
+    /// The figures of a cluster of Consul's agents. The counts of rows are then those of keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub consul: Option<consul::ConsulFigures>,
     /// The duration of the active node's lease in the tested cluster.
     pub lease_ms: u64,
     /// Number of acknowledged rows.

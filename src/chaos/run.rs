@@ -12,7 +12,8 @@ use hasup_base::sys::fs::write_volatile;
 use hasup_base::sys::input::read_text;
 use hasup_chaos_schedule::kinds::{MachineCapability, ScheduleStepKind};
 use hasup_chaos_schedule::{
-    AddressingMode, HOSTS_MAX, Schedule, hosts_needed, parse_schedule_duration, parse_write_interval, random,
+    AddressingMode, HOSTS_MAX, Schedule, ScheduleError, consul, hosts_needed, parse_schedule_duration,
+    parse_write_interval, random,
 };
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
@@ -44,7 +45,7 @@ pub struct RunArgs {
     pub duration: Duration,
     /// Number of hosts, named n1, n2, …
     ///
-    /// The default is three, or as many as the schedule names.
+    /// The default is three, five with `--consul`, or as many as the schedule names.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=i64::from(HOSTS_MAX)))]
     pub hosts: Option<u8>,
     /// Directory for journals, logs and the report, created if missing
@@ -74,6 +75,9 @@ pub struct RunArgs {
     /// Test a cluster without a database, like the schedule statement `no-postgres`
     #[arg(long, conflicts_with = "inventory")]
     pub no_postgres: bool,
+    /// Test Consul's servers and client agents, like the schedule statement `consul`
+    #[arg(long, conflicts_with_all = ["inventory", "no_postgres"])]
+    pub consul: bool,
     /// The application to test together with the cluster
     #[command(flatten)]
     pub application: Application,
@@ -120,7 +124,11 @@ pub async fn run(args: RunArgs) -> anyhow::Result<u8> {
         read_text(path).map_err(unread)
     });
     let text = text.transpose()?;
-    let hosts = args.hosts.unwrap_or_else(|| hosts_needed(text.as_deref().unwrap_or_default()));
+    let asks_for_consul = args.consul || args.application.consul_binary.is_some();
+    let text = text.map(|text| if asks_for_consul { format!("{text}\nconsul") } else { text });
+    let is_consul = asks_for_consul || text.as_deref().is_some_and(consul::is_requested_by);
+    let fewest_hosts = if is_consul { consul::DEFAULT_HOSTS } else { 0 };
+    let hosts = args.hosts.unwrap_or_else(|| hosts_needed(text.as_deref().unwrap_or_default()).max(fewest_hosts));
     let names = inventory.as_ref().map_or_else(|| host_names(hosts), |it| it.nodes.keys().cloned().collect());
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let mut schedule = match (&text, args.seed) {
@@ -128,6 +136,7 @@ pub async fn run(args: RunArgs) -> anyhow::Result<u8> {
         (None, Some(_)) if names.len() < 2 => {
             bail!(usage_error("a random schedule needs two hosts or more. Nothing was started"))
         }
+        (None, seed) if is_consul => consul::random_schedule(seed.unwrap_or_default(), args.duration, &names),
         (None, seed) if args.no_postgres => {
             random::schedule_without_postgres(seed.unwrap_or_default(), args.duration, &names)
         }
@@ -136,8 +145,11 @@ pub async fn run(args: RunArgs) -> anyhow::Result<u8> {
     if args.no_postgres {
         schedule = schedule.without_postgres().map_err(usage_error)?;
     }
+    if is_consul && inventory.is_none() {
+        check_consul_run(&schedule, hosts, &args.application)?;
+    }
     schedule.options.extend(args.options);
-    if text.is_none() && inventory.is_none() {
+    if text.is_none() && inventory.is_none() && !is_consul {
         schedule.use_default_lease();
     }
     schedule.pace = args.pace.or(schedule.pace);
@@ -166,6 +178,24 @@ pub async fn run(args: RunArgs) -> anyhow::Result<u8> {
     Ok(u8::from(!record.report.ok))
 }
 
+/// Checks that the command line fits a cluster of Consul's agents.
+fn check_consul_run(schedule: &Schedule, hosts: u8, application: &Application) -> anyhow::Result<()> {
+    let misfits = consul::find_misfits(schedule);
+    if !misfits.is_empty() {
+        bail!(usage_error(ScheduleError(misfits)));
+    }
+    if usize::from(hosts) < consul::SERVERS {
+        bail!(usage_error("a cluster of Consul's agents needs three hosts or more. Nothing was started"));
+    }
+    if application.declared.is_some() || application.settings.is_some() || application.outside.is_some() {
+        bail!(usage_error(
+            "--declared, --settings and --outside do not apply to Consul's agents. Nothing was started. Configure the \
+             agents with --options"
+        ));
+    }
+    application.consul_binary.as_deref().map(resolve_executable).transpose().map(drop)
+}
+
 /// Creates the usage error for an invalid argument or schedule.
 fn usage_error(why: impl std::fmt::Display) -> CommandDeclinedError {
     CommandDeclinedError::Usage(why.to_string())
@@ -192,7 +222,8 @@ pub(super) async fn execute(plan: RunPlan) -> anyhow::Result<RunRecord> {
     let RunPlan { schedule, json, .. } = plan;
     // Without a database, only the test service shows which node works.
     let workload = if schedule.no_postgres { MachineCapability::Services } else { MachineCapability::Postgres };
-    if let Some(why) = machine.lacks(MachineCapability::ALWAYS_REQUIRED).or(machine.lacks(&[workload])) {
+    let lacks_workload = machine.lacks(&[workload]).filter(|_| !schedule.consul);
+    if let Some(why) = machine.lacks(MachineCapability::ALWAYS_REQUIRED).or(lacks_workload) {
         bail!("this machine cannot play a schedule, so nothing was started: {why}");
     }
     if let Some(why) = machine.lacks(&[MachineCapability::Disks]).filter(|_| schedule.disks) {

@@ -38,6 +38,7 @@ use crate::report::run_verdict::SkippedStep;
 
 pub mod application;
 pub mod cluster_setup;
+mod consul;
 mod files;
 mod inject;
 pub(super) mod judge;
@@ -77,6 +78,8 @@ pub(super) struct Testbed {
     application: Application,
     /// Whether the cluster has PostgreSQL.
     has_database: bool,
+    /// The state of a cluster of Consul's agents, once it has been started. `None` for every other kind of cluster.
+    consul: Option<consul::AgentCluster>,
     /// Whether the run's test service runs on the active node and its test directory is mirrored.
     has_beacon: bool,
     /// Whether a virtual IP address leads to the test service.
@@ -169,7 +172,7 @@ impl Testbed {
         hidden: &[PathBuf],
         tell: &dyn Fn(&str),
     ) -> anyhow::Result<Self> {
-        let has_database = !schedule.no_postgres;
+        let has_database = !schedule.no_postgres && !schedule.consul;
         let user = scratch::chown_to_node_user(&dir, has_database)?;
         for name in names {
             let own = dir.join(name);
@@ -205,12 +208,13 @@ impl Testbed {
         // every host.
         lab.enter_harness_namespace()?;
         tell(&format!("{} hosts, working in {}", names.len(), dir.display()));
-        let program = std::env::current_exe().context("find this program")?;
+        let program = application.consul_binary.clone().map_or_else(std::env::current_exe, Ok);
+        let program = program.context("find this program")?;
         let lacks_services = machine.lacks(&[MachineCapability::Services]);
-        if let Some(why) = lacks_services {
+        if let Some(why) = lacks_services.filter(|_| !schedule.consul) {
             tell(&format!("service placement and mirrored files are not checked: {why}"));
         }
-        let beacon = Some(program.as_path()).filter(|_| lacks_services.is_none());
+        let beacon = Some(program.as_path()).filter(|_| lacks_services.is_none() && !schedule.consul);
         let has_beacon = beacon.is_some();
         let has_front = has_beacon && matches!(schedule.addresses, AddressingMode::Ipv4 | AddressingMode::Names);
         let settings = application.settings()?;
@@ -265,6 +269,7 @@ impl Testbed {
             way_in: None,
             application,
             has_database,
+            consul: None,
             has_beacon,
             has_virtual_address: has_front,
             application_verdict: None,
@@ -306,6 +311,9 @@ impl Testbed {
         allowed: &[ScheduleStepKind],
         tell: &(dyn Fn(&str) + Sync),
     ) -> anyhow::Result<()> {
+        if schedule.consul {
+            return consul::run_schedule(self, schedule, allowed, tell).await;
+        }
         let at_first = |node: &&Arc<NodeUnderTest>| schedule.form.is_empty() || schedule.form.contains(&node.name);
         let first: Vec<Arc<NodeUnderTest>> = self.nodes.iter().filter(at_first).map(Arc::clone).collect();
         form_cluster(&first, &schedule.start_options(), &self.dir, &mut self.supervisors, tell).await?;
@@ -321,6 +329,23 @@ impl Testbed {
             anyhow::bail!("before the first fault: {missing}");
         }
         self.lease_ms = self.status_with_failover_limit(first.len()).await.cluster.lease_ms.unwrap_or_default();
+        self.apply_steps_and_heal(schedule, allowed, &mut outside, tell).await?;
+        self.recovered = Some(self.wait_for_recovery(tell).await?);
+        if let Some(outside) = outside {
+            self.application_verdict = Some(outside.stop().await?);
+        }
+        // Boots and joins may have needed until now, so their measurements end only here.
+        inject::take_final_measurements_of_all_faults(self)
+    }
+
+    /// Applies each step of the schedule when it is due, and heals all faults at the schedule's end.
+    async fn apply_steps_and_heal(
+        &mut self,
+        schedule: &Schedule,
+        allowed: &[ScheduleStepKind],
+        outside: &mut Option<ApplicationCheckerProcess>,
+        tell: &(dyn Fn(&str) + Sync),
+    ) -> anyhow::Result<()> {
         let mut start = Instant::now();
         self.schedule_clock = ScheduleClock::now();
         tell(SCHEDULE_START_MESSAGE);
@@ -398,13 +423,7 @@ impl Testbed {
         sleep_until(start + schedule.end).await;
         tell("the faults are over: healing everything");
         self.healed = Some(boot_now());
-        self.heal_all()?;
-        self.recovered = Some(self.wait_for_recovery(tell).await?);
-        if let Some(outside) = outside {
-            self.application_verdict = Some(outside.stop().await?);
-        }
-        // Boots and joins may have needed until now, so their measurements end only here.
-        inject::take_final_measurements_of_all_faults(self)
+        self.heal_all()
     }
 
     /// Undoes every fault that is still in effect.
@@ -494,6 +513,10 @@ impl Testbed {
 
     /// Returns the cluster status from a node that has quorum, or else from any node.
     async fn cluster_status(&self) -> Option<ObservedStatus> {
+        if self.consul.is_some() {
+            let leader = consul::find_leader(self).await;
+            return Some(ObservedStatus { active: leader.clone(), raft_leader: leader, ..ObservedStatus::default() });
+        }
         let mut best = None;
         for node in &self.nodes {
             // A command on a frozen host would block until the host is resumed.
@@ -570,13 +593,15 @@ impl Testbed {
             FaultTarget::Standby => {
                 let active = self.cluster_status().await.and_then(|view| view.active);
                 let names = self.nodes.iter().map(|node| node.name.clone());
-                let names = names.filter(|name| self.supervisor(name).is_ok());
+                let names = names.filter(|name| self.supervisor(name).is_ok() && !consul::is_client_agent(self, name));
                 let mut up = names.filter(|name| !self.down.contains(name) && Some(name) != active.as_ref());
                 one(up.next(), "a standby")
             }
             FaultTarget::Standbys => {
                 let active = self.cluster_status().await.and_then(|view| view.active);
-                let up = |name: &String| !self.down.contains(name) && Some(name) != active.as_ref();
+                let up = |name: &String| {
+                    !self.down.contains(name) && Some(name) != active.as_ref() && !consul::is_client_agent(self, name)
+                };
                 Ok(self.supervisors.iter().map(|supervisor| supervisor.node.name.clone()).filter(up).collect())
             }
             FaultTarget::Down => Ok(self.down.iter().cloned().collect()),

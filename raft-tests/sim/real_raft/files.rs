@@ -215,6 +215,7 @@ impl<'a> RaftScheduleRun<'a> {
             | ChaosFault::Cancel
             | ChaosFault::Clients
             | ChaosFault::Wire(LinkFault::Duplicate(_) | LinkFault::Rate(_))
+            | ChaosFault::Agent(_)
             | ChaosFault::Mark(_)
             | ChaosFault::Recover
             | ChaosFault::Rejoin

@@ -158,6 +158,27 @@ pub enum FaultEvidence {
         /// Number of ping replies from the new address.
         answers_by_new: u32,
     },
+    /// One of Consul's agents was asked to stop or to leave.
+    AgentExited {
+        /// The agent's exit status, or `None` if it had to be killed. Consul exits with 1 unless it has left.
+        end: Option<String>,
+        /// The time from the request until the exit.
+        took_ms: u64,
+    },
+    /// One of Consul's agents reloaded its files.
+    AgentReloaded {
+        /// The port of the service in the files.
+        configured_port: u16,
+        /// The port of that service as the agent reports it.
+        reported_port: Option<u16>,
+    },
+    /// The gossip key of Consul's agents was rotated.
+    AgentsRekeyed {
+        /// Whether the keyring lists the new key.
+        has_new_key: bool,
+        /// Number of other keys in the keyring.
+        old_keys: usize,
+    },
     /// A node's `nofailover` mark was set or cleared.
     Said {
         /// The member from which the `nofailover` mark was read back, normally not the marked node.
@@ -270,6 +291,13 @@ impl FaultEvidence {
             }
             Self::Readdressed { old, answers_by_old: 1.., .. } => Err(format!("somebody still answers as {old}")),
             Self::Readdressed { new, answers_by_new: 0, .. } => Err(format!("nobody answers as {new}")),
+            Self::AgentExited { end, .. } => end.as_ref().map(drop).ok_or_else(|| self.to_string()),
+            Self::AgentReloaded { configured_port, reported_port } => {
+                (*reported_port == Some(*configured_port)).then_some(()).ok_or_else(|| self.to_string())
+            }
+            Self::AgentsRekeyed { has_new_key, old_keys } => {
+                (*has_new_key && *old_keys == 0).then_some(()).ok_or_else(|| self.to_string())
+            }
             Self::Stopped { end: None, .. } => Err("the daemon did not end by itself".to_owned()),
             Self::Stopped { end: Some(end), .. } if end != "exit status 0" => {
                 Err(format!("the daemon ended with {end}"))
@@ -408,6 +436,16 @@ impl fmt::Display for FaultEvidence {
                 Some(false) => write!(f, "{by} says that it is not marked"),
                 None => write!(f, "{by} says nothing of it"),
             },
+            Self::AgentExited { end: Some(end), took_ms } => write!(f, "the agent ended with {end} after {took_ms} ms"),
+            Self::AgentExited { end: None, took_ms } => write!(f, "the agent was still running after {took_ms} ms"),
+            Self::AgentReloaded { configured_port, reported_port } => {
+                let reported = reported_port.map_or_else(|| "none".to_owned(), |port| port.to_string());
+                write!(f, "the files have the port {configured_port}, and the agent reports {reported}")
+            }
+            Self::AgentsRekeyed { has_new_key, old_keys } => {
+                let verb = if *has_new_key { "has" } else { "lacks" };
+                write!(f, "the keyring {verb} the new key, and has {old_keys} others")
+            }
             Self::Sent { rows } => write!(f, "{rows} rows are in the client's journal"),
             Self::Gone { processes_before, processes_after, folder } => {
                 let folder = if *folder { "is there" } else { "is gone" };

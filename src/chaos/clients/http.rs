@@ -32,6 +32,24 @@ pub struct Request<'a> {
     pub body: &'a str,
 }
 
+/// An HTTP response.
+#[derive(Debug)]
+pub struct Response {
+    pub status: u16,
+    /// The status line and the headers.
+    head: String,
+    pub body: Vec<u8>,
+}
+
+impl Response {
+    /// Returns the value of the header `name`.
+    #[must_use]
+    pub fn header(&self, name: &str) -> Option<&str> {
+        let mut headers = self.head.lines().filter_map(|line| line.split_once(':'));
+        headers.find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|(_, value)| value.trim())
+    }
+}
+
 /// An HTTP request got no response.
 #[derive(Debug, thiserror::Error)]
 #[error("no answer")]
@@ -124,6 +142,20 @@ pub async fn send_request(
     tls: Option<&Arc<ClientConfig>>,
     limit: Duration,
 ) -> Result<(u16, Vec<u8>), NoResponseError> {
+    exchange(host, port, request, tls, limit).await.map(|response| (response.status, response.body))
+}
+
+/// Like [`send_request`], but also returns the response's headers.
+///
+/// # Errors
+/// The same as [`send_request`].
+pub async fn exchange(
+    host: &str,
+    port: u16,
+    request: Request<'_>,
+    tls: Option<&Arc<ClientConfig>>,
+    limit: Duration,
+) -> Result<Response, NoResponseError> {
     let was_sent = AtomicBool::new(false);
     let exchange = async { exchange_on_stream(connect(host, port, tls).await?, host, request, &was_sent).await };
     let answer = timeout(limit, exchange).await.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut)));
@@ -135,7 +167,7 @@ async fn exchange_on_stream(
     host: &str,
     request: Request<'_>,
     was_sent: &AtomicBool,
-) -> io::Result<(u16, Vec<u8>)> {
+) -> io::Result<Response> {
     let Request { method, path, token, body } = request;
     // With HTTP/1.0, the body ends when the connection closes and is never chunked.
     let mut text = format!("{method} {path} HTTP/1.0\r\nHost: {host}\r\nConnection: close\r\n");
@@ -152,12 +184,12 @@ async fn exchange_on_stream(
     parse(&answer).ok_or_else(|| read.err().unwrap_or_else(|| io::Error::from(io::ErrorKind::InvalidData)))
 }
 
-fn parse(answer: &[u8]) -> Option<(u16, Vec<u8>)> {
+fn parse(answer: &[u8]) -> Option<Response> {
     let end = answer.windows(4).position(|window| window == b"\r\n\r\n")?;
     let head = std::str::from_utf8(&answer[..end]).ok()?;
     let mut words = head.lines().next()?.split(' ');
     let status = words.next().filter(|version| version.starts_with("HTTP/1.")).and(words.next())?.parse().ok()?;
-    Some((status, answer[end + 4..].to_vec()))
+    Some(Response { status, head: head.to_owned(), body: answer[end + 4..].to_vec() })
 }
 
 #[cfg(test)]
@@ -166,6 +198,8 @@ mod tests {
 
     #[test]
     fn response_parses_to_status_and_body() {
+        assert_eq!(parse(b"HTTP/1.1 200 OK\r\nX-Index: 7\r\n\r\n").unwrap().header("x-index"), Some("7"));
+        let parse = |bytes: &[u8]| parse(bytes).map(|response| (response.status, response.body));
         assert_eq!(parse(b"HTTP/1.1 503 Nope\r\nA: b\r\n\r\n{}"), Some((503, b"{}".to_vec())));
         assert_eq!(parse(b"HTTP/1.0 200\r\n\r\n"), Some((200, Vec::new())));
         for bad in [&b""[..], b"HTTP/1.1 200", b"SSH-2.0\r\n\r\n", b"HTTP/1.1 x\r\n\r\n", b"\xff\xfe\r\n\r\n"] {

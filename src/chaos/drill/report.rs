@@ -177,6 +177,7 @@ pub fn build_drill_record(course: DrillSummary, seen: DrillObservations<'_>) -> 
     let gap = written.longest_write_gap(BootTime(0), BootTime(u64::MAX));
     let report = RunReport {
         no_database: false,
+        consul: None,
         ok: verdict == RunVerdict::Ok,
         judgement: RunAssessment { verdict, why, counts },
         lease_ms: seen.lease_ms,

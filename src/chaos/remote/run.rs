@@ -116,6 +116,7 @@ pub(crate) fn check_schedule_fits_existing_cluster(schedule: &Schedule) -> Resul
             "addresses"
         }
         Schedule { no_postgres: true, .. } => "no-postgres",
+        Schedule { consul: true, .. } => "consul",
         Schedule { disks: true, .. } => "disks",
         Schedule { pace: Some(_), .. } => "pace",
         Schedule { aside: Some(_), .. } => "aside",
@@ -280,6 +281,7 @@ impl InventoryChaosRun {
             | ChaosFault::Upgrade
             | ChaosFault::Expire
             | ChaosFault::Readdress
+            | ChaosFault::Agent(_)
             | ChaosFault::Disk(_)
             | ChaosFault::Starve(_)
             | ChaosFault::Squeeze(_)
@@ -600,6 +602,7 @@ impl InventoryChaosRun {
         let gap = written.longest_write_gap(BootTime(0), BootTime(u64::MAX));
         let report = RunReport {
             no_database: false,
+            consul: None,
             ok: judgement.verdict == RunVerdict::Ok,
             judgement,
             lease_ms: self.lease_ms,

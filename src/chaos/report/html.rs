@@ -6,7 +6,7 @@
 use std::fmt::{Display, Write};
 
 use super::timeline::EventRecord;
-use super::{FaultRecord, RunRecord};
+use super::{FaultRecord, RunRecord, RunReport};
 use crate::checkers::{CheckerOutcome, UncheckedRoleMove};
 use crate::report::run_verdict::{ClientThroughput, RunVerdict, Throughput};
 
@@ -53,7 +53,7 @@ pub(crate) fn render_report_with_extra_html(record: &RunRecord, what: &str, more
     write_header(&mut page, record, what);
     page.push_str(more);
     page.push_str("<h2>Timeline</h2>\n");
-    write_legend(&mut page, record.report.no_database);
+    write_legend(&mut page, &record.report);
     let _ = writeln!(page, "<div class=\"scroll\">{}</div>", svg::draw(record, &steps));
     page.push_str("<h2>Faults, their evidence, and the cluster's reaction</h2>\n");
     write_steps(&mut page, record, &steps);
@@ -124,6 +124,7 @@ fn write_header(page: &mut String, record: &RunRecord, what: &str) {
     let ms = |value: Option<f64>| value.map_or_else(|| "none".to_owned(), |ms| format!("{ms} ms"));
     let (acknowledged, unknown) = match report.no_database {
         true => ("files confirmed", "files with unknown outcome"),
+        false if report.consul.is_some() => ("keys acknowledged", "keys with unknown outcome"),
         false => ("rows acknowledged", "rows with unknown outcome"),
     };
     let mut figures = vec![
@@ -131,7 +132,10 @@ fn write_header(page: &mut String, record: &RunRecord, what: &str) {
         (format!("{}", report.lost), "of them lost"),
         (format!("{}", report.unknown), unknown),
         (ms(report.longest_gap_ms), "longest write gap"),
-        (format!("{} ms", report.lease_ms), "lease"),
+        match &report.consul {
+            Some(figures) => (escape_html(&figures.program), "ran the agents"),
+            None => (format!("{} ms", report.lease_ms), "lease"),
+        },
         (format!("{} of {}", counts.bit, counts.bit + counts.did_not_bite), "steps took effect"),
         (format!("{} of {}", counts.kept, counts.kept + counts.broken + counts.without_input), "guarantees kept"),
     ];
@@ -145,9 +149,14 @@ fn write_header(page: &mut String, record: &RunRecord, what: &str) {
     page.push_str("</ul>\n");
 }
 
-fn write_legend(page: &mut String, no_database: bool) {
+fn write_legend(page: &mut String, report: &RunReport) {
+    let legend = match report.no_database {
+        true => svg::LEGEND_WITHOUT_DATABASE,
+        false if report.consul.is_some() => svg::LEGEND_FOR_CONSUL,
+        false => svg::LEGEND,
+    };
     page.push_str("<ul class=\"legend\">\n");
-    for (colour, name) in if no_database { svg::LEGEND_WITHOUT_DATABASE } else { svg::LEGEND } {
+    for (colour, name) in legend {
         let _ = writeln!(page, "<li><i style=\"background:{colour}\"></i>{name}</li>");
     }
     page.push_str(
@@ -256,6 +265,13 @@ fn write_checkers(page: &mut String, record: &RunRecord) {
 
 /// Renders the table of each client's throughput in fault-free periods.
 fn write_clients(page: &mut String, record: &RunRecord) {
+    if let Some(figures) = &record.report.consul {
+        page.push_str("<h2>Clients</h2>\n<table>\n");
+        for (label, value) in figures.rows() {
+            let _ = writeln!(page, "<tr><th>{label}</th><td>{}</td></tr>", escape_html(value));
+        }
+        return page.push_str("</table>\n");
+    }
     page.push_str(
         "<h2>Clients</h2>\n<p class=\"quiet\">Responses per second, before the first fault and in later fault-free \
          periods.</p>\n<table><tr><th>client</th><th>before</th><th>later</th></tr>\n",

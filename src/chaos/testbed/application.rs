@@ -34,6 +34,10 @@ pub struct Application {
     /// Program that uses and checks the application from outside the hosts
     #[arg(long, value_name = "PROGRAM", conflicts_with = "inventory")]
     pub outside: Option<PathBuf>,
+    /// Program that runs the agents of `--consul`: Consul or another hasup [default: this one]
+    #[arg(long, value_name = "FILE", conflicts_with = "inventory")]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub consul_binary: Option<PathBuf>,
 }
 
 impl Application {
@@ -48,8 +52,12 @@ impl Application {
             };
             path.as_ref().map(find).transpose()
         };
-        let found =
-            Self { declared: whole(&self.declared)?, settings: whole(&self.settings)?, outside: whole(&self.outside)? };
+        let found = Self {
+            declared: whole(&self.declared)?,
+            settings: whole(&self.settings)?,
+            outside: whole(&self.outside)?,
+            consul_binary: whole(&self.consul_binary)?,
+        };
         found.settings()?;
         Ok(found)
     }

@@ -13,6 +13,7 @@ use hasup_chaos_schedule::link_fault::PingBurst;
 use hasup_chaos_schedule::{ChaosFault, FaultTarget, NodeProcess, ScheduleStep};
 use tokio::time::sleep;
 
+use super::consul;
 use super::operator_actions;
 use super::workloads;
 use super::{AppliedStep, Testbed, ping};
@@ -47,6 +48,7 @@ pub(super) async fn apply_step(
     struck_at: Option<BootTime>,
 ) -> anyhow::Result<()> {
     match &step.fault {
+        ChaosFault::Kill(_) if testbed.consul.is_some() => {}
         ChaosFault::Kill(part) => wait_for_host_process_to_start(testbed, name, Some(*part)).await?,
         ChaosFault::Pause => wait_for_host_process_to_start(testbed, name, None).await?,
         _ => {}
@@ -57,6 +59,10 @@ pub(super) async fn apply_step(
     let clients = workloads::client_pids(testbed);
     let host = find_host(testbed, name)?;
     let proof = match &step.fault {
+        ChaosFault::Agent(operation) => consul::steps::operate(testbed, *operation, name).await?,
+        ChaosFault::Kill(_) if testbed.consul.is_some() => consul::steps::kill(testbed, name).await?,
+        ChaosFault::Stop if testbed.consul.is_some() => consul::steps::stop(testbed, name).await?,
+        ChaosFault::Readdress if testbed.consul.is_some() => consul::steps::readdress(testbed, name).await?,
         ChaosFault::Crash => {
             let processes_before = host.processes(&clients).len();
             testbed.supervisor(name)?.disable_restarts();
@@ -157,12 +163,7 @@ pub(super) async fn apply_step(
         }
         ChaosFault::Upgrade => operator_actions::upgrade(testbed, name).await?,
         ChaosFault::Expire => operator_actions::expire_certificate(testbed, name).await?,
-        ChaosFault::Readdress => {
-            let (old, new) = testbed.network.assign_new_ip_address(name)?;
-            let answers_by_old = ping::ping_burst(&old, ADDRESS_CHECK_PINGS).await?.answered;
-            let answers_by_new = ping::ping_burst(&new, ADDRESS_CHECK_PINGS).await?.answered;
-            FaultEvidence::Readdressed { old, new, answers_by_old, answers_by_new }
-        }
+        ChaosFault::Readdress => readdress(testbed, name).await?,
         ChaosFault::Mark(is_set) => set_nofailover(testbed, name, *is_set).await?,
         ChaosFault::Insert(rows) => {
             client = Some(workloads::start_row_insert_client(testbed, *rows, name)?);
@@ -243,6 +244,14 @@ pub(super) async fn apply_step(
     Ok(())
 }
 
+/// Gives a host a new IP address, and pings the old and the new one.
+pub(super) async fn readdress(testbed: &mut Testbed, name: &str) -> anyhow::Result<FaultEvidence> {
+    let (old, new) = testbed.network.assign_new_ip_address(name)?;
+    let answers_by_old = ping::ping_burst(&old, ADDRESS_CHECK_PINGS).await?.answered;
+    let answers_by_new = ping::ping_burst(&new, ADDRESS_CHECK_PINGS).await?.answered;
+    Ok(FaultEvidence::Readdressed { old, new, answers_by_old, answers_by_new })
+}
+
 /// Returns the evidence of a `join` or `rejoin` step before it is measured.
 fn join_evidence(testbed: &Testbed) -> FaultEvidence {
     if testbed.has_database { FaultEvidence::Came { servers: 0 } } else { FaultEvidence::Joined { is_member: false } }
@@ -280,7 +289,7 @@ async fn holder_got_response(testbed: &Testbed, journal: &str) -> bool {
     true
 }
 
-fn find_host<'a>(testbed: &'a Testbed, name: &str) -> anyhow::Result<&'a Host> {
+pub(super) fn find_host<'a>(testbed: &'a Testbed, name: &str) -> anyhow::Result<&'a Host> {
     testbed.network.host(name).with_context(|| format!("no host {name}"))
 }
 
@@ -296,7 +305,11 @@ pub(super) fn measure_faults_before_step_ends_them(
             open.spec().undone_by.is_some_and(|undo| matches!(undo, ScheduleStepKind::Boot | ScheduleStepKind::Heal))
         }
         // Killed processes no longer wait for the disk or the CPU.
-        ScheduleStepKind::Crash | ScheduleStepKind::Stop | ScheduleStepKind::Remove => {
+        ScheduleStepKind::Crash
+        | ScheduleStepKind::Stop
+        | ScheduleStepKind::AgentLeave
+        | ScheduleStepKind::AgentReplace
+        | ScheduleStepKind::Remove => {
             matches!(
                 open,
                 ScheduleStepKind::Pause | ScheduleStepKind::Boot | ScheduleStepKind::Join | ScheduleStepKind::Rejoin
@@ -335,6 +348,8 @@ pub(super) fn measure_faults_before_step_ends_them(
         | ScheduleStepKind::Upgrade
         | ScheduleStepKind::Expire
         | ScheduleStepKind::Readdress
+        | ScheduleStepKind::AgentReload
+        | ScheduleStepKind::AgentRekey
         | ScheduleStepKind::Mark
         | ScheduleStepKind::Insert
         | ScheduleStepKind::Join
@@ -437,6 +452,9 @@ pub(super) fn take_final_fault_measurements(
             | FaultEvidence::Cancelled { .. }
             | FaultEvidence::Renewed { .. }
             | FaultEvidence::Readdressed { .. }
+            | FaultEvidence::AgentExited { .. }
+            | FaultEvidence::AgentReloaded { .. }
+            | FaultEvidence::AgentsRekeyed { .. }
             | FaultEvidence::Said { .. }
             | FaultEvidence::Sent { .. }
             | FaultEvidence::Gone { .. } => {}

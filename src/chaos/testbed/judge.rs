@@ -53,24 +53,11 @@ pub(crate) async fn evaluate(
     result: anyhow::Result<()>,
     schedule: &Schedule,
 ) -> (RunReport, RunTimeline) {
+    if schedule.consul {
+        return super::consul::judge::evaluate(testbed, result, schedule).await;
+    }
     let end = boot_now();
-    process::send_signal(workloads::client_pids(testbed), Signal::SIGTERM);
-    let mut error = result.err().map(|error| format!("{error:#}"));
-    for client in &mut testbed.clients {
-        // A client that does not exit is killed on drop. Its journal is then incomplete, so the run cannot be
-        // trusted.
-        let why = match timeout(CLIENT_EXIT_TIMEOUT, client.wait()).await {
-            Ok(Ok(status)) if status.success() => continue,
-            Ok(Ok(status)) => format!("a client exited with {status}: see clients.log for the reason"),
-            Ok(Err(why)) => format!("could not get the exit status of a client: {why}"),
-            Err(_) => format!("a client did not end within {} s", CLIENT_EXIT_TIMEOUT.as_secs()),
-        };
-        error.get_or_insert(why);
-    }
-    for inserter in &mut testbed.inserters {
-        // These may have died with their hosts.
-        let _ = timeout(CLIENT_EXIT_TIMEOUT, inserter.wait()).await;
-    }
+    let mut error = stop_clients(testbed, result).await;
     let journal = workloads::read_journals(testbed).unwrap_or_else(|problem| {
         error.get_or_insert(format!("{problem:#}"));
         Journal::default()
@@ -95,13 +82,7 @@ pub(crate) async fn evaluate(
     if let Some(outcome) = &testbed.recovered {
         verdicts.push(recovered(testbed.supervisors.len(), outcome.as_ref().err()));
     }
-    if !schedule.expectations.is_empty() && error.is_none() {
-        let place = |at| testbed.schedule_clock.to_boot_time(at);
-        let spans = schedule.expectations.iter().map(|stretch| {
-            (RequestInterval { sent: place(stretch.from), answered: place(stretch.until) }, stretch.expects)
-        });
-        verdicts.push(expected_writes(&journal, &spans.collect::<Vec<_>>()));
-    }
+    verdicts.extend(check_expected_writes(testbed, schedule, &journal).filter(|_| error.is_none()));
     if schedule.unmoved {
         verdicts.push(unmoved(&journal));
     }
@@ -165,6 +146,7 @@ pub(crate) async fn evaluate(
     };
     let report = RunReport {
         no_database: !testbed.has_database,
+        consul: None,
         ok: judgement.verdict == RunVerdict::Ok,
         judgement,
         lease_ms: testbed.lease_ms,
@@ -188,6 +170,28 @@ pub(crate) async fn evaluate(
         error,
     };
     (report, timelines)
+}
+
+/// Stops the clients. Returns the error that aborted the run, or else the first failure of a client.
+pub(super) async fn stop_clients(testbed: &mut Testbed, result: anyhow::Result<()>) -> Option<String> {
+    process::send_signal(workloads::client_pids(testbed), Signal::SIGTERM);
+    let mut error = result.err().map(|error| format!("{error:#}"));
+    for client in &mut testbed.clients {
+        // A client that does not exit is killed on drop. Its journal is then incomplete, so the run cannot be
+        // trusted.
+        let why = match timeout(CLIENT_EXIT_TIMEOUT, client.wait()).await {
+            Ok(Ok(status)) if status.success() => continue,
+            Ok(Ok(status)) => format!("a client exited with {status}: see clients.log for the reason"),
+            Ok(Err(why)) => format!("could not get the exit status of a client: {why}"),
+            Err(_) => format!("a client did not end within {} s", CLIENT_EXIT_TIMEOUT.as_secs()),
+        };
+        error.get_or_insert(why);
+    }
+    for inserter in &mut testbed.inserters {
+        // These may have died with their hosts.
+        let _ = timeout(CLIENT_EXIT_TIMEOUT, inserter.wait()).await;
+    }
+    error
 }
 
 /// Runs the checkers that need the nodes' tables, which are read only if the cluster is healthy (`is_whole`).
@@ -231,7 +235,7 @@ fn injected_faults<'a>(testbed: &'a Testbed, steps: &'a [String]) -> Vec<Injecte
 }
 
 /// Completes each fault's measurement with the clients' observations, and determines whether the fault took effect.
-fn fault_records(testbed: &Testbed, journal: &Journal, outside: &Journal) -> Vec<FaultRecord> {
+pub(super) fn fault_records(testbed: &Testbed, journal: &Journal, outside: &Journal) -> Vec<FaultRecord> {
     let ends = testbed.applied_steps.iter().skip(1).map(|next| next.at).chain([BootTime(u64::MAX)]);
     let record = |(inflicted, next): (&AppliedStep, BootTime)| {
         let proof = complete_evidence(inflicted, journal, next);
@@ -255,6 +259,15 @@ fn fault_records(testbed: &Testbed, journal: &Journal, outside: &Journal) -> Vec
     testbed.applied_steps.iter().zip(ends).map(record).collect()
 }
 
+/// Checks the schedule's `silent`, `writes` and `steady` statements. Returns `None` if it has none.
+pub(super) fn check_expected_writes(testbed: &Testbed, schedule: &Schedule, journal: &Journal) -> Option<Verdict> {
+    let place = |at| testbed.schedule_clock.to_boot_time(at);
+    let spans = schedule.expectations.iter().map(|stretch| {
+        (RequestInterval { sent: place(stretch.from), answered: place(stretch.until) }, stretch.expects)
+    });
+    (!schedule.expectations.is_empty()).then(|| expected_writes(journal, &spans.collect::<Vec<_>>()))
+}
+
 /// Checks that the active role did not move in fault-free periods. Returns `None` if there were none.
 fn check_calm_role(testbed: &Testbed, journal: &Journal, outside: &Journal) -> Option<Verdict> {
     let calm = fault_free_intervals(
@@ -267,7 +280,7 @@ fn check_calm_role(testbed: &Testbed, journal: &Journal, outside: &Journal) -> O
 }
 
 /// Returns the interval in which each fault was being applied or in effect. Applying a command can take time.
-fn fault_intervals(testbed: &Testbed) -> Vec<(BootTime, Option<BootTime>)> {
+pub(super) fn fault_intervals(testbed: &Testbed) -> Vec<(BootTime, Option<BootTime>)> {
     testbed.applied_steps.iter().map(|it| (it.at, Some(it.until.unwrap_or(it.since).max(it.since)))).collect()
 }
 
@@ -378,7 +391,7 @@ fn check_expected_lines(testbed: &Testbed) -> Verdict {
 }
 
 /// Checks that no daemon, guard or `hasup root` logged a panic.
-fn check_no_panic(testbed: &Testbed) -> Verdict {
+pub(super) fn check_no_panic(testbed: &Testbed) -> Verdict {
     let mut findings = Vec::new();
     for node in &testbed.nodes {
         for log in [node.log.clone(), root::log_path(node), node.local_path(&node.data_dir.join("guard.log"))] {
@@ -410,6 +423,9 @@ pub(crate) fn print_verdicts(report: &RunReport, tell: &dyn Fn(&str)) {
     let counts = judgement.counts;
     if let Some(gaps) = report.write_gaps {
         tell(&gaps.to_string());
+    }
+    if let Some(figures) = &report.consul {
+        figures.rows().iter().for_each(|(label, value)| tell(&format!("{label}: {value}")));
     }
     for UncheckedRoleMove { step, on, why } in &report.not_judged {
         tell(&format!("within_bound did not judge `{step}`, which took the active role from {on}: {why}"));
@@ -485,6 +501,9 @@ fn complete_evidence(inflicted: &AppliedStep, journal: &Journal, next: BootTime)
         | FaultEvidence::Stopped { .. }
         | FaultEvidence::Renewed { .. }
         | FaultEvidence::Readdressed { .. }
+        | FaultEvidence::AgentExited { .. }
+        | FaultEvidence::AgentReloaded { .. }
+        | FaultEvidence::AgentsRekeyed { .. }
         | FaultEvidence::Said { .. }
         | FaultEvidence::Gone { .. }
         | FaultEvidence::Came { .. }

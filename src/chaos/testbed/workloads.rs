@@ -178,7 +178,7 @@ pub(super) fn read_journals(testbed: &Testbed) -> anyhow::Result<Journal> {
 
 /// Reads the journals of all clients from the byte offsets in `places`, or from the start for a journal without
 /// one.
-fn read_journals_from(testbed: &Testbed, places: &BTreeMap<PathBuf, usize>) -> anyhow::Result<Journal> {
+pub(super) fn read_journals_from(testbed: &Testbed, places: &BTreeMap<PathBuf, usize>) -> anyhow::Result<Journal> {
     let mut journal = Journal::default();
     for path in journal_files(testbed)? {
         let text = fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))?;
@@ -196,7 +196,7 @@ pub(super) fn success_times(testbed: &Testbed, journal: &Journal) -> Vec<(&'stat
 }
 
 /// Returns the offset at which the last complete line of each journal ends.
-fn journal_ends(testbed: &Testbed) -> anyhow::Result<BTreeMap<PathBuf, usize>> {
+pub(super) fn journal_ends(testbed: &Testbed) -> anyhow::Result<BTreeMap<PathBuf, usize>> {
     let end = |path: PathBuf| {
         let text = fs::read(&path).with_context(|| format!("read {}", path.display()))?;
         Ok((path, text.iter().rposition(|byte| *byte == b'\n').map_or(0, |last| last + 1)))

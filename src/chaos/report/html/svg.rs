@@ -34,6 +34,17 @@ pub(super) const LEGEND: &[(&str, &str)] = &[
     (GAP, "write gap"),
 ];
 
+/// The legend for a cluster of Consul's agents.
+pub(super) const LEGEND_FOR_CONSUL: &[(&str, &str)] = &[
+    (FAULT, "fault in force"),
+    (ACTIVE, "reports that it is the leader"),
+    (STANDBY, "reports another leader"),
+    (STOPPED, "reports no leader"),
+    (UNREACHABLE, "no answer"),
+    (WRITES, "acknowledged writes"),
+    (GAP, "write gap on all agents"),
+];
+
 /// The legend for a cluster without PostgreSQL.
 pub(super) const LEGEND_WITHOUT_DATABASE: &[(&str, &str)] = &[
     (FAULT, "fault in force"),
@@ -100,11 +111,15 @@ pub(super) fn draw(record: &RunRecord, steps: &[ReportStep<'_>]) -> String {
     let axis_y = y;
     y += 22.0;
     let top = y;
+    let is_consul = record.report.consul.is_some();
     for (node, spans) in &timeline.roles {
         let _ = writeln!(body, "<text x=\"8\" y=\"{:.1}\" font-weight=\"600\">{}</text>", y + 13.0, escape_html(node));
         y += fault_lanes(&mut body, &scale, steps, node, y);
         for span in spans {
             let (colour, word) = match span.role {
+                ObservedRole::Active if is_consul => (ACTIVE, "leader"),
+                ObservedRole::Standby if is_consul => (STANDBY, "has a leader"),
+                ObservedRole::Stopped if is_consul => (STOPPED, "no leader"),
                 ObservedRole::Active => (ACTIVE, "active"),
                 ObservedRole::Standby => (STANDBY, "standby"),
                 ObservedRole::Stopped => (STOPPED, "stopped"),

@@ -74,6 +74,7 @@ pub(crate) fn record() -> RunRecord {
     };
     let report = RunReport {
         no_database: false,
+        consul: None,
         ok: false,
         judgement,
         lease_ms: 2000,
