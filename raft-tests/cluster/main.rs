@@ -44,6 +44,7 @@
 //! caught. `replayed.rs` replays a run with upgrades from its report. `upgraded.rs` upgrades from an earlier release.
 //! `example.rs` injects faults into the application in `examples/cloudify-like` while clients use it, and
 //! `active_standby.rs` into `examples/active-standby`. That and `no_postgres.rs` run with PostgreSQL hidden.
+//! `consul.rs` tests clusters of Consul's agents.
 //!
 //! The module `timed` runs every schedule and requires an idle machine. The module `untimed` runs a few in the first two
 //! tiers, and does not judge write gaps or throughput. Their `writes` intervals still show that a failover happens
@@ -55,6 +56,7 @@
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 mod active_standby;
+mod consul;
 mod example;
 mod mutations;
 mod no_postgres;

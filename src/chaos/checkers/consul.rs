@@ -15,7 +15,7 @@ use crate::report::run_verdict::Interval;
 pub const CONSUL_CHECKERS: &[(&str, &str)] = &[
     ("kept_rows", "every acknowledged key is on every server, and the servers agree on all other keys"),
     ("kv_linearizable", "each register is linearizable, except for stale reads"),
-    ("lock_exclusive", "no lock had two holders, unless the agent of one was frozen, and `LockIndex` increases"),
+    ("lock_exclusive", "no lock had two holders where the lock delay can prevent that, and `LockIndex` increases"),
     ("status_true", "no status stayed green for 15 s without a write on its host, and all are green in the end"),
     ("watches_follow", "blocking queries delivered each change within 5 s, or within 65 s after the last fault"),
     ("services_converge", "in the end, the catalog and DNS on every agent have the services as they were registered"),

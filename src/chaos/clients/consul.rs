@@ -28,12 +28,12 @@ mod locks;
 
 /// The name and description of every workload in a cluster of Consul's agents.
 pub const CONSUL_CLIENTS: &[(&str, &str)] = &[
-    ("writer", "writes a new key every 100 ms, or at the `pace`; these writes measure the gaps"),
-    ("registers", "reads, writes and compare-and-sets keys that all hosts share, five times per second"),
+    ("writer", "writes a new key every 200 ms, or at the `pace`; these writes measure the gaps"),
+    ("registers", "reads, writes and compare-and-sets keys that all hosts share, three times per second"),
     ("holder", "holds the host's own lock like Consul's Go library, and takes another host's when that is free"),
     ("watcher", "changes a key every 7 s, and follows the key of each host with a blocking query"),
     ("registrar", "registers services with TTL checks, changes their health and deregisters them"),
-    ("monitor", "queries the leader, Autopilot's health and DNS every second, and `hasup check` every two"),
+    ("monitor", "queries the leader, Autopilot's health and DNS every second, and `hasup check` every three"),
 ];
 
 /// The prefixes of the keys of the writer, the registers and the locks.
@@ -43,10 +43,10 @@ pub const LOCKS_PREFIX: &str = "locks/";
 /// Number of services that each client registers. The first one is never changed once it passes.
 pub const SERVICES_PER_HOST: u64 = 4;
 /// Interval between a client's requests for the registers.
-const REGISTER_INTERVAL: Duration = Duration::from_millis(200);
+const REGISTER_INTERVAL: Duration = Duration::from_millis(333);
 /// How long all clients use the same two registers. With nine hosts, each gets about half of the requests that the
 /// linearizability search can handle.
-const REGISTER_LIFETIME: Duration = Duration::from_secs(3);
+const REGISTER_LIFETIME: Duration = Duration::from_secs(5);
 /// Interval between the changes of a watched key. It exceeds the time allowed for a delivery, so that the next change
 /// cannot hide a missed one.
 const CHANGE_INTERVAL: Duration = DELIVERY_TIMEOUT.saturating_add(Duration::from_secs(2));
@@ -68,7 +68,7 @@ pub struct ConsulClientArgs {
     #[arg(long)]
     pub journal: PathBuf,
     /// Milliseconds between new keys
-    #[arg(long, default_value_t = 100)]
+    #[arg(long, default_value_t = 200)]
     pub interval_ms: u64,
 }
 

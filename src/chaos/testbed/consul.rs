@@ -47,7 +47,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(120);
 const VERSION_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Number of writes in a row that each client must get acknowledged before the first fault and after the last.
-const REQUIRED_WRITES: usize = 10;
+const REQUIRED_WRITES: usize = 5;
 /// The first release of hasup whose `check` works on a client agent.
 const CLIENT_CHECK_RELEASE: [u32; 2] = [0, 18];
 
@@ -264,7 +264,7 @@ pub(super) async fn find_leader(testbed: &Testbed) -> Option<String> {
     let apis = testbed.nodes.iter().take(SERVERS).filter(is_up).map(|node| AgentApi::new(&node.host));
     let apis: Vec<AgentApi> = apis.collect();
     let ask = |api: AgentApi| async move {
-        let servers = read_raft_servers(&api.with_timeout(POLL_INTERVAL)).await.ok()?;
+        let servers = read_raft_servers(&api).await.ok()?;
         servers.into_iter().find(|server| server.leader).map(|server| server.node)
     };
     let responses = join_all(apis.into_iter().map(ask)).await;

@@ -34,6 +34,9 @@ use crate::testbed::{Testbed, workloads};
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time that a holder gets to notice the loss of its lock after its agent was frozen: one lock delay.
 const THAW_TIME: Duration = Duration::from_secs(15);
+/// The time that a holder on Consul itself gets to notice a network partition. Its blocking query waits on a dead
+/// connection for up to 40 s, and each retry for a leader for 7 s, so `consul lock` also outlasts the lock delay.
+const CONSUL_BLIND_TIME: Duration = Duration::from_secs(90);
 
 /// Stops the clients, runs the checkers and builds the report. An aborted run is checked with the data available, and
 /// is never `ok`.
@@ -66,11 +69,13 @@ pub(in crate::testbed) async fn evaluate(
             Err(problem) => error = Some(format!("{problem:#}")),
         }
     }
-    verdicts.extend([kv_linearizable(&journal), check_locks(testbed, &journal), status_true(&journal, not_green)]);
+    verdicts.extend([kv_linearizable(&journal), check_locks(testbed, &journal)]);
+    // The checkers with time limits need a cluster that worked before the first fault, and a run that has ended.
     if let Some(outcome) = &testbed.recovered {
         let names: Vec<&str> = testbed.nodes.iter().map(|node| node.name.as_str()).collect();
         let calm =
             fault_free_intervals(testbed.schedule_clock.start.boot, end, &fault_intervals(testbed), RECONNECT_TIME);
+        verdicts.push(status_true(&journal, not_green));
         verdicts.extend([watches_follow(&journal, &names, &calm), recovered(names.len(), outcome.as_ref().err())]);
         verdicts.extend(check_expected_writes(testbed, schedule, &journal));
     }
@@ -120,12 +125,21 @@ pub(in crate::testbed) async fn evaluate(
     (report, timeline)
 }
 
-/// Checks that no lock had two holders. The lock delay does not protect a holder whose agent is frozen.
+/// Checks that no lock had two holders. The lock delay does not protect a holder whose agent is frozen, nor on Consul
+/// itself one whose agent has lost its connections.
 fn check_locks(testbed: &Testbed, journal: &Journal) -> Verdict {
-    let freezes = testbed.applied_steps.iter().filter(|it| it.step.fault.kind() == ScheduleStepKind::Pause);
-    let blind = freezes.map(|it| (it.on.as_str(), (it.at, it.until.unwrap_or_else(boot_now) + THAW_TIME)));
-    let holds = protected_holds(&journal.holds, &blind.collect::<Vec<_>>());
-    lock_exclusive(&Journal { holds, ..Journal::default() })
+    let is_consul_itself = testbed.consul.as_ref().is_some_and(|cluster| cluster.program.starts_with("Consul "));
+    let mut blind = Vec::new();
+    for applied in &testbed.applied_steps {
+        let kind = applied.step.fault.kind();
+        if kind == ScheduleStepKind::Pause {
+            blind.push((applied.on.as_str(), (applied.at, applied.until.unwrap_or_else(boot_now) + THAW_TIME)));
+        } else if is_consul_itself && (kind == ScheduleStepKind::Cut || kind.is_packet_filter()) {
+            let hosts = std::iter::once(&applied.on).chain(&applied.others);
+            blind.extend(hosts.map(|host| (host.as_str(), (applied.at, applied.at + CONSUL_BLIND_TIME))));
+        }
+    }
+    lock_exclusive(&Journal { holds: protected_holds(&journal.holds, &blind), ..Journal::default() })
 }
 
 /// Runs the checkers that need a working cluster, and adds a final read of every register to `journal`. Returns the

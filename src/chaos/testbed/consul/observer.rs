@@ -19,8 +19,8 @@ use crate::journal::{JournalLine, RequestInterval, RoleEndpointPollEntry};
 use crate::node::NodeUnderTest;
 use crate::testbed::Testbed;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// Timeout for `hasup check`. Monitoring counts a check that takes longer as failed.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 

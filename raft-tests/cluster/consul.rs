@@ -1,0 +1,84 @@
+//! Tests `hasup chaos run --consul`: hasup's agents pass, Consul itself passes, and the checkers detect the known
+//! defects of release 0.15.0. The schedules are in `consul_schedules`, because the simulator does not model agents.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use raft_tests::program::{
+    earlier_release, hasup_binary, lock_timing_tests, namespace_skip_reason, skip, tool_bin_dir,
+};
+use serde_json::Value;
+
+use crate::RUN_TIMEOUT_SECONDS;
+
+/// Runs `hasup chaos run --consul` with `args` and the agents of `program`. Asserts that exactly the checkers in
+/// `violated` find violations, and that the verdict is `ok` if there are none.
+fn run_on(name: &str, program: Result<PathBuf, String>, args: &[&str], violated: &[&str]) {
+    let program = match namespace_skip_reason().map_or(program, Err) {
+        Ok(program) => program,
+        Err(why) => return skip(name, &why),
+    };
+    let _alone = lock_timing_tests();
+    let dir = tempfile::Builder::new().prefix("hasup-").tempdir_in("/tmp").unwrap();
+    let output = Command::new("timeout")
+        .args(["--foreground", RUN_TIMEOUT_SECONDS])
+        .arg(hasup_binary())
+        .args(["chaos", "run", "--consul", "--json", "--consul-binary"])
+        .arg(program)
+        .args(args)
+        .arg("--report")
+        .arg(dir.path())
+        .current_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("cluster/consul_schedules"))
+        .stdin(Stdio::null())
+        .output()
+        .unwrap();
+    println!("{}", String::from_utf8_lossy(&output.stderr));
+    let report: Value = serde_json::from_slice(&output.stdout).unwrap_or_default();
+    let verdicts = report["verdicts"].as_array().into_iter().flatten();
+    let found: Vec<&str> =
+        verdicts.filter(|one| one["violations"] != 0).filter_map(|one| one["checker"].as_str()).collect();
+    if found != violated || output.status.success() != violated.is_empty() || !report["error"].is_null() {
+        let kept = dir.keep();
+        panic!("{name}: {}\n{report}\njournals and logs are in {}", output.status, kept.display());
+    }
+}
+
+/// Runs each schedule on the agents of `program`, and asserts that its verdict is `ok`.
+fn run_all_schedules(name: &str, program: &Result<PathBuf, String>) {
+    for schedule in ["quorum_is_lost.chaos", "holder_is_cut.chaos", "operations.chaos"] {
+        run_on(name, program.clone(), &["--schedule", schedule], &[]);
+    }
+}
+
+/// The seed reloads the leader's configuration, and then cuts the power of both followers.
+#[test]
+fn agents_survive_a_fixed_seed() {
+    let args = ["--seed", "13", "--duration", "20s"];
+    run_on("agents_survive_a_fixed_seed", Ok(hasup_binary().to_owned()), &args, &[]);
+}
+
+#[test]
+#[ignore = "full"]
+fn agents_pass_every_schedule() {
+    run_all_schedules("agents_pass_every_schedule", &Ok(hasup_binary().to_owned()));
+}
+
+#[test]
+#[ignore = "full"]
+fn consul_itself_passes_every_schedule() {
+    run_all_schedules("consul_itself_passes_every_schedule", &tool_bin_dir("consul").map(|bin| bin.join("consul")));
+}
+
+#[test]
+#[ignore = "full"]
+fn green_health_without_a_quorum_is_detected_in_0_15_0() {
+    let name = "green_health_without_a_quorum_is_detected_in_0_15_0";
+    run_on(name, earlier_release("0.15.0"), &["--schedule", "quorum_is_lost.chaos"], &["status_true"]);
+}
+
+#[test]
+#[ignore = "full"]
+fn second_lock_holder_is_detected_in_0_15_0() {
+    let name = "second_lock_holder_is_detected_in_0_15_0";
+    run_on(name, earlier_release("0.15.0"), &["--schedule", "holder_is_cut.chaos"], &["lock_exclusive", "status_true"]);
+}
