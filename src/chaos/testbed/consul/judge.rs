@@ -132,9 +132,11 @@ fn check_locks(testbed: &Testbed, journal: &Journal) -> Verdict {
     let mut blind = Vec::new();
     for applied in &testbed.applied_steps {
         let kind = applied.step.fault.kind();
+        let breaks_connections =
+            matches!(kind, ScheduleStepKind::Cut | ScheduleStepKind::Readdress) || kind.is_packet_filter();
         if kind == ScheduleStepKind::Pause {
             blind.push((applied.on.as_str(), (applied.at, applied.until.unwrap_or_else(boot_now) + THAW_TIME)));
-        } else if is_consul_itself && (kind == ScheduleStepKind::Cut || kind.is_packet_filter()) {
+        } else if is_consul_itself && breaks_connections {
             let hosts = std::iter::once(&applied.on).chain(&applied.others);
             blind.extend(hosts.map(|host| (host.as_str(), (applied.at, applied.at + CONSUL_BLIND_TIME))));
         }
