@@ -5,7 +5,7 @@
 //!
 //! - Commands: [`run`] executes a schedule on simulated hosts, [`replay`] repeats the schedule of a report, and [`list`]
 //!   describes the schedule language of [`hasup_chaos_schedule`], which the simulator also uses. [`demo`] starts three
-//!   nodes on loopback, either to explore or to check after four faults.
+//!   nodes on loopback, either to explore or to check after four faults. [`shrink`] reduces a failing schedule.
 //! - Existing clusters: [`drill`] tests one while it serves clients, and [`remote`] executes a schedule on one. Both use
 //!   hasup's commands and inject faults through an agent on the machines of an inventory.
 //! - The cluster under test: `testbed` sets up the [`hosts`] (namespaces and their faults) and a [`node`] on each, and
@@ -31,6 +31,7 @@ pub mod remote;
 pub mod replay;
 pub mod report;
 pub mod run;
+pub mod shrink;
 pub mod status;
 mod testbed;
 
@@ -69,6 +70,7 @@ enum ChaosCommand {
     Clocks,
     Run(run::RunArgs),
     Replay(replay::ReplayArgs),
+    Shrink(shrink::ShrinkArgs),
     List(list::ListArgs),
     Drill(drill::DrillArgs),
     Bench(crate::demo::BenchArgs),
@@ -99,6 +101,7 @@ pub fn main(args: ChaosArgs, reach: remote::operator::ClusterAccessOptions) -> a
             block_on_dedicated_thread(run::run(args))
         }
         ChaosCommand::Replay(args) => block_on_dedicated_thread(replay::run(args)),
+        ChaosCommand::Shrink(args) => block_on_dedicated_thread(shrink::run(args)),
         ChaosCommand::List(args) => Ok(list::run(&args)),
         ChaosCommand::Drill(args) => block_on_dedicated_thread(drill::run(args, reach)),
         ChaosCommand::Bench(args) => crate::demo::bench(args),
