@@ -44,6 +44,7 @@
 //! caught. `replayed.rs` replays a run with upgrades from its report. `upgraded.rs` upgrades from an earlier release.
 //! `example.rs` injects faults into the application in `examples/cloudify-like` while clients use it, and
 //! `active_standby.rs` into `examples/active-standby`. That and `no_postgres.rs` run with PostgreSQL hidden.
+//! `features.rs` runs schedules with backups, the pool and operations, also on the nodes of an earlier release.
 //!
 //! The module `timed` runs every schedule and requires an idle machine. The module `untimed` runs a few in the first two
 //! tiers, and does not judge write gaps or throughput. Their `writes` intervals still show that a failover happens
@@ -56,6 +57,7 @@
 
 mod active_standby;
 mod example;
+mod features;
 mod mutations;
 mod no_postgres;
 mod replayed;

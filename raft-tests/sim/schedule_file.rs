@@ -93,6 +93,8 @@ fn is_modelled(fault: &Asked) -> bool {
         | Asked::Rejoin => true,
         // Simulated clients are local to their nodes, and their number is fixed.
         Asked::Clients | Asked::Connections(_) => false,
+        // Operators' commands, snapshots and backup targets exist only on real hosts.
+        Asked::Feature(_) => false,
     }
 }
 
@@ -115,11 +117,15 @@ pub fn unmodelled_statements(file: &File) -> Vec<String> {
         unmoved: _,
         lenient: _,
         no_postgres,
+        features,
     } = file;
     let lacking = steps.iter().filter(|step| !is_modelled(&step.fault)).map(|step| step.fault.kind().spec().keyword);
     let lacking: BTreeSet<&str> = lacking.collect();
     let mut left_out: Vec<String> =
         lacking.iter().map(|word| format!("`{word}`: the simulator does not model it")).collect();
+    if !features.is_empty() {
+        left_out.push("`features`: the simulator does not model them".to_owned());
+    }
     if *no_postgres {
         left_out.push("`no-postgres`: a schedule file is simulated with a database".to_owned());
     }
@@ -437,7 +443,7 @@ impl<'a> ScheduleFileRun<'a> {
                 });
             }
             Asked::Rejoin => return self.rejoin(host, node?),
-            Asked::Clients | Asked::Connections(_) => {
+            Asked::Clients | Asked::Connections(_) | Asked::Feature(_) => {
                 return Err("the simulator does not model it".to_owned());
             }
         };

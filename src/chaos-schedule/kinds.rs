@@ -127,6 +127,24 @@ pub enum ScheduleStepKind {
     Clock,
     /// The boot-time clock runs fast or slow.
     Drift,
+    /// An operator's command starts in the background.
+    Order,
+    /// The running commands get SIGINT.
+    Interrupt,
+    /// A machine is lost and replaced.
+    Replace,
+    /// A snapshot of every machine is taken.
+    Snapshot,
+    /// Every machine is put back to its snapshot.
+    Revert,
+    /// Writes to the backup target hang.
+    TargetHang,
+    /// The backup target is full.
+    TargetFull,
+    /// The backup target loses an object.
+    TargetLose,
+    /// The backup target works again.
+    TargetRepair,
 }
 
 /// The type of argument that a schedule step takes between its keyword and its host.
@@ -162,6 +180,12 @@ pub enum FaultArgument {
     Offset,
     /// A signed clock drift rate, such as `+2000ppm`.
     Drift,
+    /// The name of an operation, such as `rebuild`.
+    Operation,
+    /// `wal` or `backup`, and no host.
+    Object,
+    /// No argument and no host.
+    Cluster,
 }
 
 impl FaultArgument {
@@ -184,6 +208,9 @@ impl FaultArgument {
             Self::Number => "a number of connections",
             Self::Offset => "a duration with `+` or `-`",
             Self::Drift => "a drift in ppm with `+` or `-`",
+            Self::Operation => "`switchover`, `restart`, `rebuild`, `rotate-ca`, `rotate-secret`, `backup` or `verify`",
+            Self::Object => "`wal` or `backup`",
+            Self::Cluster => "nothing",
         }
     }
 
@@ -206,6 +233,9 @@ impl FaultArgument {
             Self::Number => "NUMBER HOST",
             Self::Offset => "+TIME|-TIME HOST",
             Self::Drift => "+NUMBERppm|-NUMBERppm HOST",
+            Self::Operation => "OPERATION HOST",
+            Self::Object => "wal|backup",
+            Self::Cluster => "",
         }
     }
 }
@@ -504,6 +534,61 @@ pub static FAULT_SPECS: &[FaultSpec] = &[
         needs: &[MachineCapability::Clocks],
         ..fault_spec(ScheduleStepKind::Drift, "drift", FaultArgument::Drift, "drift +2000ppm standby")
     },
+    FaultSpec {
+        description: "starts `switchover`, `restart`, `rebuild`, `rotate-ca`, `rotate-secret`, `backup` or `verify` \
+                      in the background",
+        proof: "the command was accepted or interrupted; in a `lenient` schedule, it may also be refused or fail",
+        ..fault_spec(ScheduleStepKind::Order, "order", FaultArgument::Operation, "order rebuild standby")
+    },
+    FaultSpec {
+        description: "sends SIGINT to the commands of `order` steps",
+        proof: "a command was still running",
+        ..fault_spec(ScheduleStepKind::Interrupt, "interrupt", FaultArgument::Cluster, "interrupt")
+    },
+    FaultSpec {
+        description: "destroys the node and its data, runs `hasup nodes replace`, and joins an empty machine",
+        proof: "the data was gone, and the new node has become a member",
+        ..fault_spec(ScheduleStepKind::Replace, "replace", FaultArgument::None, "replace standby")
+    },
+    FaultSpec {
+        description: "cuts the power of all hosts, copies their disks and boots them; suspends the clients",
+        proof: "every disk was copied",
+        undone_by: Some(ScheduleStepKind::Revert),
+        needs: &[MachineCapability::Disks],
+        ..fault_spec(ScheduleStepKind::Snapshot, "snapshot", FaultArgument::Cluster, "snapshot")
+    },
+    FaultSpec {
+        description: "puts all hosts back to the snapshot, and resumes the clients",
+        proof: "every disk was put back, and rows that had been acknowledged since the snapshot were abandoned",
+        needs: &[MachineCapability::Disks],
+        ..fault_spec(ScheduleStepKind::Revert, "revert", FaultArgument::Cluster, "revert")
+    },
+    FaultSpec {
+        description: "blocks every write to the backup target",
+        proof: "a small write did not return",
+        undone_by: Some(ScheduleStepKind::TargetRepair),
+        needs: &[MachineCapability::Disks],
+        ..fault_spec(ScheduleStepKind::TargetHang, "target hang", FaultArgument::Cluster, "target hang")
+    },
+    FaultSpec {
+        description: "fills the backup target",
+        proof: "a small write failed for lack of space",
+        undone_by: Some(ScheduleStepKind::TargetRepair),
+        needs: &[MachineCapability::Disks],
+        ..fault_spec(ScheduleStepKind::TargetFull, "target full", FaultArgument::Cluster, "target full")
+    },
+    FaultSpec {
+        description: "deletes a WAL segment or a file of a base backup from the target",
+        proof: "the object existed and is gone",
+        needs: &[MachineCapability::Disks],
+        ..fault_spec(ScheduleStepKind::TargetLose, "target lose", FaultArgument::Object, "target lose wal")
+    },
+    FaultSpec {
+        description: "ends `target hang` and `target full`",
+        proof: "a small write succeeded",
+        needs: &[MachineCapability::Disks],
+        ..fault_spec(ScheduleStepKind::TargetRepair, "target repair", FaultArgument::Cluster, "target repair")
+    },
 ];
 
 impl ScheduleStepKind {
@@ -559,6 +644,8 @@ impl ScheduleStepKind {
                 | Self::Connections
                 | Self::Starve
                 | Self::Squeeze
+                | Self::Order
+                | Self::Replace
         )
     }
 
@@ -611,7 +698,8 @@ mod tests {
             assert!(!row.description.is_empty() && !row.proof.is_empty(), "{}", row.keyword);
             assert_eq!(row.keyword.parse(), Ok(row.kind));
             let alone = Schedule::parse(&format!("at 1s {}\nend 2s", row.keyword), &HOSTS);
-            assert_eq!(alone.is_ok(), row.default_victim.is_some(), "{} alone", row.keyword);
+            let needs_no_host = row.default_victim.is_some() || row.argument == FaultArgument::Cluster;
+            assert_eq!(alone.is_ok(), needs_no_host, "{} alone", row.keyword);
         }
         assert!("what".parse::<ScheduleStepKind>().unwrap_err().contains("crash, boot, cut"));
         assert!(ScheduleStepKind::Heal.undoes_fault() && !ScheduleStepKind::Kill.undoes_fault());

@@ -57,6 +57,16 @@
 //! lenient                       # skip a step that has no target host, instead of aborting the run
 //! ```
 //!
+//! A schedule with [`features`] also has an operator's commands, snapshots and a backup target:
+//!
+//! ```text
+//! features backups pool         # enable and check these features
+//! at 5s   order restart active  # start `hasup postgres restart --all`, and do not wait for it
+//! at 6s   interrupt             # press Ctrl-C
+//! at 9s   target full           # fill the backup target
+//! end 20s
+//! ```
+//!
 //! A cluster without a database has no `cancel`, `insert` or `connections`, and only its daemon can be killed:
 //!
 //! ```text
@@ -65,12 +75,15 @@
 //! end 10s
 //! ```
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
+use self::features::{Feature, FeatureStep};
 use self::kinds::ScheduleStepKind;
 use self::link_fault::LinkFault;
 
+pub mod features;
 pub mod kinds;
 pub mod link_fault;
 mod parse;
@@ -118,6 +131,7 @@ pub const STATEMENTS: &[(&str, &str)] = &[
     ("form HOST…", "form the cluster from these hosts; others can `join`"),
     ("addresses ipv4|ipv6|names|translated", "how hosts address each other; default `ipv4`"),
     ("no-postgres", "start a cluster without a database; the responses of its service count as writes"),
+    ("features NAME…", "enable and check `backups`, `pool`, `notifications`, `access-rules` or `file-edits`"),
     ("disks", "each host has its own disk; `crash` loses unsynced data"),
     ("pace TIME", "the interval between each writer's rows, `1ms` to `1s`; default `5ms`"),
     ("lossy", "acknowledged rows may be lost; the nodes must still agree"),
@@ -251,6 +265,8 @@ pub enum ChaosFault {
     Clock(i64),
     /// Makes hasup's boot-time clock on the host run fast by this many parts per million, or slow if negative.
     Drift(i64),
+    /// An operator's command in the background, a snapshot, or a fault of the backup target.
+    Feature(FeatureStep),
 }
 
 impl fmt::Display for FaultTarget {
@@ -299,6 +315,8 @@ impl fmt::Display for ScheduleStep {
             ChaosFault::Squeeze(bytes) => write!(f, "at {at}ms {kind} {}MB {victim}", bytes >> 20),
             ChaosFault::Clock(ahead_ms) => write!(f, "at {at}ms {kind} {ahead_ms:+}ms {victim}"),
             ChaosFault::Drift(ppm) => write!(f, "at {at}ms {kind} {ppm:+}ppm {victim}"),
+            ChaosFault::Feature(step) if step.is_cluster_wide() => write!(f, "at {at}ms {step}"),
+            ChaosFault::Feature(step) => write!(f, "at {at}ms {step} {victim}"),
             ChaosFault::Crash
             | ChaosFault::Boot
             | ChaosFault::Cut
@@ -349,7 +367,14 @@ impl ChaosFault {
                 | Self::Cancel
                 | Self::Insert(_)
                 | Self::Connections(_)
+                | Self::Feature(_)
         )
+    }
+
+    /// Returns whether the step applies once to the whole cluster, and so takes no host.
+    #[must_use]
+    pub fn is_cluster_wide(&self) -> bool {
+        matches!(self, Self::Feature(step) if step.is_cluster_wide())
     }
 
     /// Returns the fault's kind, without its parameters.
@@ -393,6 +418,7 @@ impl ChaosFault {
             Self::Connections(_) => ScheduleStepKind::Connections,
             Self::Clock(_) => ScheduleStepKind::Clock,
             Self::Drift(_) => ScheduleStepKind::Drift,
+            Self::Feature(step) => step.kind(),
         }
     }
 }
@@ -477,6 +503,8 @@ pub struct Schedule {
     pub addresses: AddressingMode,
     /// Whether the cluster is started with `--no-postgres`.
     pub no_postgres: bool,
+    /// The optional features that the run enables and checks.
+    pub features: BTreeSet<Feature>,
     /// Whether each host has its own disk, even if no step injects a disk fault.
     pub disks: bool,
     /// The interval between each writer's rows, or `None` for the default.
@@ -569,6 +597,9 @@ impl fmt::Display for Schedule {
             AddressingMode::Names => writeln!(f, "addresses names")?,
             AddressingMode::Translated => writeln!(f, "addresses translated")?,
         }
+        if !self.features.is_empty() {
+            writeln!(f, "features {}", self.features.iter().map(|it| it.keyword()).collect::<Vec<_>>().join(" "))?;
+        }
         let words = [
             ("no-postgres", self.no_postgres),
             ("disks", self.disks),
@@ -619,6 +650,9 @@ impl Schedule {
                 | ChaosFault::Upgrade
                 | ChaosFault::Expire
                 | ChaosFault::Connections(_) => true,
+                // An operation that is still running may conflict with these.
+                ChaosFault::Remove | ChaosFault::Join => self.uses_features(),
+                ChaosFault::Feature(step) => *step == FeatureStep::Replace,
                 ChaosFault::Crash
                 | ChaosFault::Boot
                 | ChaosFault::Cut
@@ -636,8 +670,6 @@ impl Schedule {
                 | ChaosFault::Insert(_)
                 | ChaosFault::Cancel
                 | ChaosFault::Readdress
-                | ChaosFault::Remove
-                | ChaosFault::Join
                 | ChaosFault::Recover
                 | ChaosFault::Rejoin
                 | ChaosFault::Disk(_)
@@ -646,6 +678,12 @@ impl Schedule {
                 | ChaosFault::Clock(_)
                 | ChaosFault::Drift(_) => false,
             }
+    }
+
+    /// Returns whether the schedule enables a feature or has a [`FeatureStep`].
+    #[must_use]
+    pub fn uses_features(&self) -> bool {
+        !self.features.is_empty() || self.steps.iter().any(|step| matches!(step.fault, ChaosFault::Feature(_)))
     }
 
     /// Returns whether any step of the schedule has a fault kind that satisfies `is_wanted`.

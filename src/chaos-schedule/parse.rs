@@ -10,6 +10,7 @@ use super::{
     AddressingMode, ChaosFault, DiskFault, ExpectationInterval, ExpectedWrites, FaultTarget, NodeProcess,
     PacketDirection, STATEMENTS, Schedule, ScheduleError, ScheduleStep, TARGET_KEYWORDS, suggest,
 };
+use crate::features::{Feature, FeatureStep, LostObject, Operation};
 use crate::kinds::{FAULT_SPECS, FaultSpec, ScheduleStepKind};
 use crate::link_fault::LinkFault;
 
@@ -47,6 +48,9 @@ pub(crate) fn parse_with_leniency(
         problems.push("`readdress` requires hosts that address each other by name: add `addresses names`".to_owned());
     }
     schedule.steps.sort_by_key(|step| step.at);
+    if schedule.steps.iter().any(|step| matches!(step.fault, ChaosFault::Feature(step) if step.needs_backups())) {
+        schedule.features.insert(Feature::Backups);
+    }
     if schedule.no_postgres {
         problems.extend(find_uses_of_database(&schedule));
     }
@@ -118,6 +122,13 @@ impl PartialSchedule {
             ["addresses", "names"] => schedule.addresses = AddressingMode::Names,
             ["addresses", "translated"] => schedule.addresses = AddressingMode::Translated,
             ["no-postgres"] => schedule.no_postgres = true,
+            ["features", names @ ..] if !names.is_empty() => {
+                let known = Feature::ALL.map(Feature::keyword).join(", ");
+                for name in names {
+                    let feature = Feature::from_keyword(name);
+                    schedule.features.insert(feature.ok_or(format!("`{name}` is not a feature; use {known}"))?);
+                }
+            }
             ["disks"] => schedule.disks = true,
             ["pace", every] => schedule.pace = Some(parse_write_interval(every)?),
             ["lossy"] => schedule.lossy = true,
@@ -135,7 +146,8 @@ impl PartialSchedule {
 pub(crate) fn find_uses_of_database(schedule: &Schedule) -> Vec<String> {
     let steps = schedule.steps.iter().filter(|step| step.fault.needs_database()).map(ToString::to_string);
     let statements = [("lossy", schedule.lossy), ("aside", schedule.aside.is_some()), ("rewound", schedule.rewound)];
-    let statements = statements.into_iter().filter(|(_, is_used)| *is_used).map(|(word, _)| word.to_owned());
+    let statements = statements.into_iter().chain([("features", !schedule.features.is_empty())]);
+    let statements = statements.filter(|(_, is_used)| *is_used).map(|(word, _)| word.to_owned());
     let message = |text| format!("`{text}` needs a database, and this cluster has none: remove it");
     steps.chain(statements).take(PROBLEMS_MAX).map(message).collect()
 }
@@ -252,13 +264,31 @@ fn parse_step(at: Duration, words: &[&str], hosts: &[&str]) -> Result<ScheduleSt
         },
         ScheduleStepKind::Clock => ChaosFault::Clock(parse_clock_offset(argument()?)?),
         ScheduleStepKind::Drift => ChaosFault::Drift(parse_clock_drift(argument()?)?),
+        ScheduleStepKind::Order => {
+            ChaosFault::Feature(FeatureStep::Order(Operation::from_keyword(argument()?).ok_or_else(wrong)?))
+        }
+        ScheduleStepKind::Interrupt => ChaosFault::Feature(FeatureStep::Interrupt),
+        ScheduleStepKind::Replace => ChaosFault::Feature(FeatureStep::Replace),
+        ScheduleStepKind::Snapshot => ChaosFault::Feature(FeatureStep::Snapshot),
+        ScheduleStepKind::Revert => ChaosFault::Feature(FeatureStep::Revert),
+        ScheduleStepKind::TargetHang => ChaosFault::Feature(FeatureStep::TargetHang),
+        ScheduleStepKind::TargetFull => ChaosFault::Feature(FeatureStep::TargetFull),
+        ScheduleStepKind::TargetLose => ChaosFault::Feature(FeatureStep::TargetLose(match argument()? {
+            "wal" => LostObject::Wal,
+            "backup" => LostObject::Backup,
+            _ => return Err(wrong()),
+        })),
+        ScheduleStepKind::TargetRepair => ChaosFault::Feature(FeatureStep::TargetRepair),
         ScheduleStepKind::Part => {
             let [_, other] = *rest else { return Err(wrong()) };
             rest = &rest[..1];
             ChaosFault::Part(parse_target(other, hosts)?)
         }
     };
+    let is_cluster_wide = fault.is_cluster_wide();
     let victim = match rest {
+        [] if is_cluster_wide => FaultTarget::All,
+        _ if is_cluster_wide => return Err(format!("`{word}` applies to the whole cluster, and takes no host")),
         [] => {
             let none = || format!("no host is named; use {} or a host's name", target_keywords());
             parse_target(row.default_victim.ok_or_else(none)?, hosts)?
@@ -409,7 +439,7 @@ mod tests {
         let examples = page.split("```text").skip(1).filter_map(|rest| rest.split("```").next());
         let examples: Vec<String> = examples.map(|text| text.replace("//!", "")).collect();
         let schedules: Vec<Schedule> = examples.iter().map(|text| Schedule::parse(text, HOSTS).unwrap()).collect();
-        assert_eq!(schedules.iter().map(|schedule| schedule.steps.len()).collect::<Vec<_>>(), [33, 1]);
+        assert_eq!(schedules.iter().map(|schedule| schedule.steps.len()).collect::<Vec<_>>(), [33, 3, 1]);
         for schedule in schedules {
             assert_eq!(Schedule::parse(&schedule.to_string(), HOSTS), Ok(schedule), "printing and parsing round-trip");
         }

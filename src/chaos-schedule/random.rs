@@ -12,6 +12,10 @@ use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use super::link_fault::LinkFault;
 use super::{ChaosFault, DiskFault, FaultTarget, NodeProcess, PacketDirection, Schedule, ScheduleStep};
 
+mod features;
+
+pub use features::schedule_with_features;
+
 /// The fault-free period before the first fault, and between the last repair and the end of the schedule.
 const QUIET_PERIOD: Duration = Duration::from_secs(3);
 /// Minimum duration of a disk or CPU fault. Proving that such a fault took effect takes time.

@@ -15,24 +15,30 @@ use crate::report::run_verdict::Interval;
 
 mod address_follows;
 mod append_order;
+mod backups_restore;
 mod cycles;
 mod declared_first;
 pub mod evidence;
 mod expected_lines;
+mod features;
 mod files_kept;
 mod kv_linearizable;
 mod lock_exclusive;
 mod service_alone;
+mod status_true;
 mod within_bound;
 
 pub use address_follows::address_follows;
 pub use append_order::{append_order, reads_in_order};
+pub use backups_restore::{AbandonedHistory, Histories, RestoreOutcome, RestoredTime, backups_restore};
 pub use declared_first::declared_first;
 pub use expected_lines::expected_lines;
+pub use features::{LoginAttempt, OperationRemains, access_rules_hold, edited_file_kept, operations_end, pool_rows};
 pub use files_kept::{FinalMirroredDirContents, ReplicaContents, files_kept, lost_files};
 pub use kv_linearizable::kv_linearizable;
 pub use lock_exclusive::lock_exclusive;
 pub use service_alone::{Thaw, service_alone};
+pub use status_true::{HealthSample, Notification, Outage, notified, status_true, write_outages};
 use within_bound::was_test_machine_overloaded;
 pub use within_bound::{InjectedFault, UncheckedRoleMove, WriteGaps, unchecked_role_moves, within_bound};
 
@@ -56,6 +62,17 @@ pub const CHECKERS: &[(&str, &str)] = &[
          more if a switchover waits for files",
     ),
     ("files_kept", "every file confirmed by a majority is complete on the active node and on each equal replica"),
+    (
+        "status_true",
+        "`hasup check` failed once writes, a node or a pool were missing for 18 s, and passed after all repairs; with \
+         features",
+    ),
+    ("notified", "each new active node was notified, and so was a node's absence of 25 s; with `notifications`"),
+    ("backups_restore", "listed times restore exactly the rows of that time, up to the present; with `backups`"),
+    ("access_rules_hold", "no node ever admitted a role that a rule rejects; with `access-rules`"),
+    ("pool_rows", "rows that a pool acknowledged exist, and every pool works after the repairs; with `pool`"),
+    ("edited_file_kept", "a confirmed file that is appended to stays on every node; with `file-edits`"),
+    ("operations_end", "commands and operations ended, left no temporary server, and a switchover works afterwards"),
     ("expected_writes", "clients observed what the schedule's `silent`, `writes` and `steady` require"),
     ("rewound", "a diverged database was rewound, and none was rebuilt; only with `rewound`"),
     ("unmoved", "one node acknowledged every write and was active throughout; only with `unmoved`"),

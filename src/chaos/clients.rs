@@ -85,7 +85,8 @@ struct WorkloadContext {
     targets: Vec<NodeEndpoint>,
     /// The address of every node's HTTP API.
     apis: Vec<NodeEndpoint>,
-    token: String,
+    /// The file with the API token. It is replaced when the cluster's secret is rotated.
+    token_file: PathBuf,
     tls: Arc<ClientConfig>,
     /// The signal that stops the workloads. It is checked only between requests, so that the outcome of every sent
     /// request reaches the journal.
@@ -93,6 +94,11 @@ struct WorkloadContext {
 }
 
 impl WorkloadContext {
+    /// Returns the current API token. If it is unreadable, requests are refused and the run shows no progress.
+    fn token(&self) -> String {
+        read_text(&self.token_file).unwrap_or_default().trim().to_owned()
+    }
+
     /// Opens a session on a node's PostgreSQL. Returns `None` if that fails or the cluster has no database.
     async fn connect(&self, target: &NodeEndpoint) -> Option<Session> {
         self.access.as_ref()?.connect(target).await.ok()
@@ -110,12 +116,12 @@ pub async fn run(args: ClientsArgs) -> anyhow::Result<u8> {
     let has_database = !args.no_postgres;
     let (access, targets) =
         has_database.then(|| resolve_session_config_and_endpoints(&args.reach)).transpose()?.unzip();
-    let token = read_text(&args.token_file).with_context(|| format!("read {}", args.token_file.display()))?;
+    read_text(&args.token_file).with_context(|| format!("read {}", args.token_file.display()))?;
     let plan = Arc::new(WorkloadContext {
         access,
         targets: targets.unwrap_or_default(),
         apis: args.apis.iter().map(|text| parse_target(text)).collect::<Result<_, _>>()?,
-        token: token.trim().to_owned(),
+        token_file: args.token_file,
         tls: Arc::new(tls_config(SslMode::Require, None)?),
         stop: CancellationToken::new(),
     });

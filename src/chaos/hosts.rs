@@ -40,6 +40,7 @@ mod leftovers;
 mod limits;
 pub mod measure;
 pub mod root_dir;
+pub mod shared_disk;
 mod slow_link;
 
 pub use clocks::ClockOffsets;
@@ -61,6 +62,10 @@ const CGROUP_V1_FREEZER: &str = "/sys/fs/cgroup/freezer";
 const CGROUP_V2_ROOT: &str = "/sys/fs/cgroup";
 /// The name of the virtual switch's port for the harness's link, which all clients outside the hosts share.
 const HARNESS_PORT: &str = "p-judge";
+/// The address at which the hosts reach the harness.
+pub const HARNESS_IPV4: &str = "10.77.0.254";
+/// The address at which the hosts reach the harness with `addresses ipv6`.
+pub const HARNESS_IPV6: &str = "fd77::ff";
 /// Timeout for an `ip` or `nft` command, a kill or a freeze to take effect.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -213,7 +218,8 @@ impl VirtualNetwork {
             nft(&switch, measure::CREATE_NFT_TABLE)?;
         }
         let is_v6 = addresses == AddressingMode::Ipv6;
-        connect_to_switch(&switch, &judge, HARNESS_PORT, if is_v6 { "fd77::ff/64" } else { "10.77.0.254/24" })?;
+        let harness = if is_v6 { format!("{HARNESS_IPV6}/64") } else { format!("{HARNESS_IPV4}/24") };
+        connect_to_switch(&switch, &judge, HARNESS_PORT, &harness)?;
         for (index, name) in names.iter().enumerate() {
             let number = index + 1;
             let own = if is_v6 { format!("fd77::{number}") } else { ipv4(index) };

@@ -30,6 +30,8 @@ pub const CLIENTS: &[(&str, &str)] = &[
     ("beacon-NODE", "a service that `hasup root` runs on the active node; records when it is running"),
     ("front", "queries that service at a virtual IP address every 20 ms; not with `addresses ipv6`"),
     ("uploads", "writes ten files per second to a mirrored directory, and a row for each once a majority has it"),
+    ("p-NODE", "with `pool`: inserts ten rows per second through that node's pool"),
+    ("aN", "inserts the rows that a `revert` step abandons, while the other clients are suspended"),
 ];
 
 /// List the faults, clients and checkers, and what this machine lacks for them
@@ -166,7 +168,10 @@ mod tests {
             include_str!("checkers.rs"),
             include_str!("checkers/address_follows.rs"),
             include_str!("checkers/append_order.rs"),
+            include_str!("checkers/backups_restore.rs"),
             include_str!("checkers/declared_first.rs"),
+            include_str!("checkers/features.rs"),
+            include_str!("checkers/status_true.rs"),
             include_str!("checkers/expected_lines.rs"),
             include_str!("checkers/files_kept.rs"),
             include_str!("checkers/kv_linearizable.rs"),

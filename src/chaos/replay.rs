@@ -154,6 +154,7 @@ impl StoredReport {
         let schedule = Schedule::parse_from_report(&self.schedule, &names)?;
         let (Some(seed), Some(duration)) = (self.seed, self.duration_ms) else { return Ok((schedule, None)) };
         let generate = if schedule.no_postgres { random::schedule_without_postgres } else { random::schedule };
+        let generate = if schedule.uses_features() { random::schedule_with_features } else { generate };
         let made = generate(seed, Duration::from_millis(duration), &names);
         let remark = (made.steps != schedule.steps).then(|| {
             format!("seed {seed} gives another schedule in this version of hasup; the one of the report is played")

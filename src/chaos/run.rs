@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use hasup_base::sys::fs::write_volatile;
 use hasup_base::sys::input::read_text;
+use hasup_chaos_schedule::features::Feature;
 use hasup_chaos_schedule::kinds::{MachineCapability, ScheduleStepKind};
 use hasup_chaos_schedule::{
     AddressingMode, HOSTS_MAX, Schedule, hosts_needed, parse_schedule_duration, parse_write_interval, random,
@@ -74,6 +75,11 @@ pub struct RunArgs {
     /// Test a cluster without a database, like the schedule statement `no-postgres`
     #[arg(long, conflicts_with = "inventory")]
     pub no_postgres: bool,
+    /// Add backups, the pool, notifications, access rules and operations to the random schedule
+    ///
+    /// Each seed enables a random subset of them, and of the faults.
+    #[arg(long, requires = "seed", conflicts_with_all = ["schedule", "no_postgres"])]
+    pub features: bool,
     /// The application to test together with the cluster
     #[command(flatten)]
     pub application: Application,
@@ -127,6 +133,9 @@ pub async fn run(args: RunArgs) -> anyhow::Result<u8> {
         (Some(text), _) => Schedule::parse(text, &names).map_err(usage_error)?,
         (None, Some(_)) if names.len() < 2 => {
             bail!(usage_error("a random schedule needs two hosts or more. Nothing was started"))
+        }
+        (None, seed) if args.features => {
+            random::schedule_with_features(seed.unwrap_or_default(), args.duration, &names)
         }
         (None, seed) if args.no_postgres => {
             random::schedule_without_postgres(seed.unwrap_or_default(), args.duration, &names)
@@ -197,6 +206,11 @@ pub(super) async fn execute(plan: RunPlan) -> anyhow::Result<RunRecord> {
     }
     if let Some(why) = machine.lacks(&[MachineCapability::Disks]).filter(|_| schedule.disks) {
         bail!("the schedule says `disks`, and this machine has none for its hosts, so nothing was started: {why}");
+    }
+    if let Some(why) =
+        machine.lacks(&[MachineCapability::Disks]).filter(|_| schedule.features.contains(&Feature::Backups))
+    {
+        bail!("the backup target needs a disk of its own, and this machine has none, so nothing was started: {why}");
     }
     if let Some(why) =
         machine.lacks(&[MachineCapability::PacketFilter]).filter(|_| schedule.addresses == AddressingMode::Translated)

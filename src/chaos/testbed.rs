@@ -38,6 +38,7 @@ use crate::report::run_verdict::SkippedStep;
 
 pub mod application;
 pub mod cluster_setup;
+mod features;
 mod files;
 mod inject;
 pub(super) mod judge;
@@ -104,6 +105,7 @@ pub(super) struct Testbed {
     paused: BTreeSet<String>,
     /// Maps schedule times to real times.
     schedule_clock: ScheduleClock,
+    features: features::FeatureRun,
     /// The simulated hosts and their switch. This field is last, so that it is dropped after everything that runs on
     /// it.
     network: VirtualNetwork,
@@ -179,7 +181,7 @@ impl Testbed {
         }
         let mut lab = VirtualNetwork::set_up(names, &dir, schedule.addresses, &machine, hidden)?;
         if schedule.disks
-            || (schedule.has_fault_kind(ScheduleStepKind::is_disk_fault)
+            || (schedule.has_fault_kind(|kind| kind.is_disk_fault() || kind == ScheduleStepKind::Snapshot)
                 && machine.lacks(&[MachineCapability::Disks]).is_none())
         {
             lab.attach_disks(&dir)?;
@@ -193,6 +195,7 @@ impl Testbed {
             lab.enable_fake_wall_clocks()?;
         }
         root_dir::create_root_owned_dirs(&mut lab, &dir)?;
+        let features = features::FeatureRun::set_up(schedule, &lab, &dir, &user)?;
         let mirrored = application.mirrored_directories()?;
         lab.hosts.iter().try_for_each(|host| files::create_directories(host, &mirrored, &user))?;
         if application.declared.is_some() {
@@ -222,7 +225,8 @@ impl Testbed {
                 let own = dir.join(&host.name);
                 // Each host has its own link to the binary, which an upgrade replaces.
                 let place = dir.join(format!("{}.hasup", host.name));
-                symlink(&program, &place).with_context(|| format!("make {}", place.display()))?;
+                symlink(application.node_binary.as_ref().unwrap_or(&program), &place)
+                    .with_context(|| format!("make {}", place.display()))?;
                 Ok(Arc::new(NodeUnderTest {
                     name: host.name.clone(),
                     host: host.address.clone(),
@@ -281,6 +285,7 @@ impl Testbed {
             down: BTreeSet::new(),
             paused: BTreeSet::new(),
             schedule_clock: ScheduleClock::default(),
+            features,
             network: lab,
         })
     }
@@ -315,6 +320,7 @@ impl Testbed {
         if let Some(idle) = services::wait_until_services_match_roles(self).await? {
             anyhow::bail!("before the first fault: {idle}");
         }
+        features::enable(self, tell).await?;
         let mut outside = services::start_application_checker(self).await?;
         workloads::start_clients(self, schedule.pace)?;
         if let Some(missing) = workloads::wait_for_client_progress(self, Duration::ZERO).await? {
@@ -360,6 +366,7 @@ impl Testbed {
             start += due.elapsed();
             self.schedule_clock.delays.push((step.at, due.elapsed()));
             let (began, mut struck_at) = (boot_now(), None);
+            let is_hang_lifted = self.features.lift_hang_for(kind)?;
             if step.fault == ChaosFault::Crash {
                 for (host, _) in &victims {
                     inject::wait_for_host_process_to_start(self, host, None).await?;
@@ -373,7 +380,11 @@ impl Testbed {
             }
             for (host, others) in victims {
                 let is_switchover = step.fault == ChaosFault::Switchover;
-                tell(&if is_switchover { step.to_string() } else { format!("{step}: {host}") });
+                tell(&if is_switchover || step.fault.is_cluster_wide() {
+                    step.to_string()
+                } else {
+                    format!("{step}: {host}")
+                });
                 match inject::apply_step(self, step, &host, &others, struck_at)
                     .await
                     .with_context(|| format!("{step}: {host}"))
@@ -388,7 +399,12 @@ impl Testbed {
                     let now = self.supervisor(&host)?.node.status().await.unwrap_or_default().active;
                     tell(&describe_switchover(self.active.as_deref(), now.as_deref()));
                 }
-                self.last = Some(host);
+                if !step.fault.is_cluster_wide() {
+                    self.last = Some(host);
+                }
+            }
+            if is_hang_lifted {
+                self.features.resume_hang()?;
             }
             // Also shift later steps by the time that this step took. A power cut counts as instantaneous.
             let took = struck_at.unwrap_or_else(boot_now).since(began);
@@ -413,6 +429,7 @@ impl Testbed {
         for name in &names {
             inject::take_final_fault_measurements(self, name, |open| open.spec().undone_by.is_some())?;
         }
+        features::heal(self)?;
         for name in &names {
             self.heal(name)?;
             self.network.host(name).map_or(Ok(()), faults::resume)?;
@@ -454,6 +471,7 @@ impl Testbed {
         if let Err(missing) = wait_until_settled(&self.supervisors, HEALTHY_TIMEOUT).await {
             return Ok(Err(format!("after the last fault, {missing:#}")));
         }
+        features::finish_repairs(self, tell).await;
         tell("the cluster is whole again");
         let whole = boot_now();
         let idle = services::wait_until_services_match_roles(self).await?;
@@ -514,6 +532,10 @@ impl Testbed {
         let mut hosts = self.victims(&step.target).await?;
         if step.target == FaultTarget::All && step.fault.kind().targets_node() {
             hosts.retain(|name| self.supervisor(name).is_ok());
+        }
+        if step.fault.is_cluster_wide() {
+            // The step is applied once, and recorded for the first host.
+            hosts.truncate(1);
         }
         ensure!(!hosts.is_empty(), "nobody is {} now", step.target);
         match &step.fault {

@@ -223,6 +223,7 @@ impl<'a> RaftScheduleRun<'a> {
             | ChaosFault::Squeeze(_)
             | ChaosFault::Connections(_)
             | ChaosFault::Clock(_)
+            | ChaosFault::Feature(_)
             | ChaosFault::Drift(_) => return Ok(false),
         }
         Ok(true)

@@ -215,6 +215,13 @@ pub enum FaultEvidence {
         /// The offsets of the host's clocks from the real ones, at the last measurement before the fault ended.
         last: ClockOffsets,
     },
+    /// An operator's command, a snapshot or a fault of the backup target.
+    Observed {
+        /// The measurement, in words.
+        observed: String,
+        /// Whether the measurement shows the step's effect.
+        took_effect: bool,
+    },
 }
 
 impl FaultEvidence {
@@ -298,7 +305,9 @@ impl FaultEvidence {
                 _ => Ok(()),
             },
             Self::Clocks { first, last } => check_clock_fault(*first, *last, fault),
-            Self::Power { .. }
+            Self::Observed { observed, took_effect: false } => Err(observed.clone()),
+            Self::Observed { .. }
+            | Self::Power { .. }
             | Self::Boot { .. }
             | Self::Cable { .. }
             | Self::Healed { .. }
@@ -425,6 +434,7 @@ impl fmt::Display for FaultEvidence {
                     all.join(", one ")
                 )
             }
+            Self::Observed { observed, .. } => f.write_str(observed),
             Self::Limited { times } => write!(f, "the kernel throttled its processes {times} times"),
             Self::Held { held, refused } => {
                 write!(f, "{held} connections were held at one time, and {refused} attempts refused")
@@ -441,7 +451,7 @@ impl fmt::Display for FaultEvidence {
 }
 
 /// Describes the outcome of a probe write to a disk.
-fn describe_disk_probe(attempt: &DiskProbe) -> String {
+pub(crate) fn describe_disk_probe(attempt: &DiskProbe) -> String {
     let ms = attempt.ms;
     match attempt.answer {
         DiskProbeOutcome::Done => format!("took {ms} ms"),

@@ -21,6 +21,8 @@ const EXPECTED_ERRORS: &[(ScheduleStepKind, &str)] = &[
     // A host with its own disk logs these last, because the disk rejects writes from just before the crash.
     (ScheduleStepKind::Crash, "Read-only file system"),
     (ScheduleStepKind::Crash, "Input/output error"),
+    (ScheduleStepKind::Snapshot, "Read-only file system"),
+    (ScheduleStepKind::Snapshot, "Input/output error"),
     (ScheduleStepKind::DiskFull, "No space left on device"),
     (ScheduleStepKind::DiskFull, "disk is full"),
     (ScheduleStepKind::DiskFull, "disk is nearly full"),

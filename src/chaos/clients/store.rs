@@ -136,7 +136,7 @@ async fn send_request(
     path: &str,
     body: &str,
 ) -> Reply<Vec<u8>> {
-    let request = Request { method, path, token: Some(&context.token), body };
+    let request = Request { method, path, token: Some(&context.token()), body };
     match http::send_request(&api.host, api.port, request, Some(&context.tls), REQUEST_TIMEOUT).await {
         Ok((status, body)) => reply_from_status(status, body),
         Err(unanswered) if unanswered.was_sent => Reply::Unknown(unanswered.source.to_string()),

@@ -154,7 +154,7 @@ impl<'a> UploadClient<'a> {
 
     /// Returns whether a node reports that it is active, and that its services have started and are not being stopped.
     async fn runs_services(&self, api: &NodeEndpoint) -> bool {
-        let request = Request { method: "GET", path: "/v1/status", token: Some(&self.plan.token), body: "" };
+        let request = Request { method: "GET", path: "/v1/status", token: Some(&self.plan.token()), body: "" };
         let answer = http::send_request(&api.host, api.port, request, Some(&self.plan.tls), STATUS_TIMEOUT).await;
         let view = answer.ok().and_then(|(_, body)| ObservedStatus::parse(&body).ok()).unwrap_or_default();
         view.active.as_ref() == Some(&view.me) && view.services_ready != Some(false)
@@ -209,7 +209,7 @@ impl<'a> UploadClient<'a> {
     async fn confirm(&self, api: &NodeEndpoint, file: &UploadedFile) -> bool {
         let path = self.directory.path.join(&file.name);
         let body = serde_json::json!({"path": path, "within_seconds": CONFIRM_WAIT_SECONDS}).to_string();
-        let request = Request { method: "POST", path: "/v1/files/wait", token: Some(&self.plan.token), body: &body };
+        let request = Request { method: "POST", path: "/v1/files/wait", token: Some(&self.plan.token()), body: &body };
         let sent = boot_now();
         let (outcome, detail) =
             match http::send_request(&api.host, api.port, request, Some(&self.plan.tls), CONFIRM_TIMEOUT).await {

@@ -32,7 +32,7 @@ const SLOW_WRITES_PER_SEC: u32 = 20;
 /// Number of blocks in a probe write for the slow-disk fault. The kernel lets the first few through unthrottled.
 const SLOW_PROBE_BLOCKS: u32 = 8;
 /// How long a probe write must block for the disk to count as hung.
-const HANG_THRESHOLD: Duration = Duration::from_millis(500);
+pub(super) const HANG_THRESHOLD: Duration = Duration::from_millis(500);
 /// Interval at which a full disk is refilled, in case space was freed.
 const REFILL_INTERVAL: Duration = Duration::from_millis(10);
 /// The file system's allocation unit, in bytes.
@@ -186,11 +186,7 @@ pub(super) fn repair(host: &Host) -> Result<(), HostError> {
     stop_fault(host, disk, &mut state)?;
     if state.has_failed {
         unmount(host, disk)?;
-        // Check the file system as a boot would, because it is marked as failed. Exit status 1 means that
-        // something, such as that mark, was repaired.
-        let image = disk.image.display().to_string();
-        run("sh", &["-c", "e2fsck -p \"$0\" || test $? = 1", &image], "")?;
-        mount(host, disk)?;
+        check_and_mount(host, disk)?;
         state.has_failed = false;
     }
     let path = outer_mount_point(host, disk).join(FILLER_FILE);
@@ -205,6 +201,54 @@ pub(super) fn repair(host: &Host) -> Result<(), HostError> {
     }
     let why = format!("a write to it afterwards: {attempt:?}");
     Err(HostError::Command { command: format!("repair the disk of {}", host.name), why })
+}
+
+/// Checks the file system as a boot would, because it is marked as failed, and mounts it.
+fn check_and_mount(host: &Host, disk: &Disk) -> Result<(), HostError> {
+    // Exit status 1 means that something, such as that mark, was repaired.
+    run("sh", &["-c", "e2fsck -p \"$0\" || test $? = 1", &disk.image.display().to_string()], "")?;
+    mount(host, disk)
+}
+
+/// Copies the image of the host's disk. The host must have no power.
+///
+/// # Errors
+/// [`HostError`] if the host has no disk of its own, or the copy fails.
+pub fn save_snapshot(host: &Host) -> Result<(), HostError> {
+    let disk = own_disk(host)?;
+    copy_while_unmounted(host, disk, &disk.image, &snapshot_path(disk))
+}
+
+/// Puts the host's disk back to the copy from [`save_snapshot`], and deletes that. The host must have no power.
+///
+/// # Errors
+/// [`HostError`] if there is no snapshot, or the copy fails.
+pub fn restore_snapshot(host: &Host) -> Result<(), HostError> {
+    let disk = own_disk(host)?;
+    copy_while_unmounted(host, disk, &snapshot_path(disk), &disk.image)?;
+    delete_snapshot(host)
+}
+
+/// Deletes the copy from [`save_snapshot`].
+///
+/// # Errors
+/// [`HostError`] if there is no snapshot.
+pub fn delete_snapshot(host: &Host) -> Result<(), HostError> {
+    let path = snapshot_path(own_disk(host)?);
+    fs::remove_file(&path).map_err(|source| HostError::File { path, source })
+}
+
+fn snapshot_path(disk: &Disk) -> PathBuf {
+    disk.image.with_extension("snapshot")
+}
+
+fn copy_while_unmounted(host: &Host, disk: &Disk, from: &Path, to: &Path) -> Result<(), HostError> {
+    unmount(host, disk)?;
+    let [from, to] = [from, to].map(|path| path.display().to_string());
+    run("cp", &["--sparse=always", "--preserve=mode", &from, &to], "")?;
+    check_and_mount(host, disk)?;
+    disk.state().has_failed = false;
+    Ok(())
 }
 
 /// Simulates a power cut of the disk, which loses all unsynced data.
@@ -289,12 +333,17 @@ fn device(host: &Host, disk: &Disk) -> Result<String, HostError> {
 
 /// Starts a synchronous write of `blocks` blocks. It runs in a separate process because it may hang.
 fn start_probe_write(host: &Host, disk: &Disk, blocks: u32) -> Result<PendingWrite, HostError> {
-    let (input, output) =
-        ("if=/dev/zero".to_owned(), format!("of={}", outer_mount_point(host, disk).join(PROBE_FILE).display()));
+    let file = outer_mount_point(host, disk).join(PROBE_FILE);
+    start_probe_write_to(&file, host.limits.disk_limit_command_prefix(), blocks)
+}
+
+/// Starts a synchronous write of `blocks` blocks to `file`, by a command with this `prefix`.
+pub(super) fn start_probe_write_to(file: &Path, prefix: Vec<String>, blocks: u32) -> Result<PendingWrite, HostError> {
+    let (input, output) = ("if=/dev/zero".to_owned(), format!("of={}", file.display()));
     let count = format!("count={blocks}");
     // Append, because overwriting an allocated block needs no free space.
     let words = ["dd", &input, &output, "bs=4096", &count, "oflag=append,sync", "conv=notrunc"];
-    let line = [host.limits.disk_limit_command_prefix(), words.map(str::to_owned).to_vec()].concat();
+    let line = [prefix, words.map(str::to_owned).to_vec()].concat();
     let failed = |error: std::io::Error| HostError::Command { command: line.join(" "), why: error.to_string() };
     let began = boot_now();
     let child = Command::new(&line[0])
@@ -331,14 +380,14 @@ impl DiskProbeOutcome {
 
 /// A probe write that is in progress.
 #[derive(Debug)]
-struct PendingWrite {
+pub(super) struct PendingWrite {
     began: BootTime,
     ended: Receiver<DiskProbe>,
 }
 
 impl PendingWrite {
     /// Waits until the write returns, or until `limit` has passed since it started.
-    fn wait(&self, limit: Duration) -> DiskProbe {
+    pub(super) fn wait(&self, limit: Duration) -> DiskProbe {
         let left = limit.saturating_sub(boot_now().since(self.began));
         let none = |_| DiskProbe { answer: DiskProbeOutcome::None, ms: whole_millis(boot_now().since(self.began)) };
         self.ended.recv_timeout(left).unwrap_or_else(none)
@@ -347,13 +396,13 @@ impl PendingWrite {
 
 /// Keeps a disk full until dropped. It only allocates space and writes no data.
 #[derive(Debug)]
-struct DiskFiller {
+pub(super) struct DiskFiller {
     is_over: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl DiskFiller {
-    fn start(path: &Path) -> Result<Self, HostError> {
+    pub(super) fn start(path: &Path) -> Result<Self, HostError> {
         let failed = |source| HostError::File { path: path.to_owned(), source };
         let file = File::create(path).map_err(failed)?;
         let is_over = Arc::new(AtomicBool::new(false));

@@ -25,10 +25,14 @@ pub(super) async fn supervise_hasup_root(node: Arc<NodeUnderTest>, mut orders: w
     }
 }
 
+/// Returns the runtime directory of `hasup root` on the node's host. The daemon looks for it next to its own.
+pub(crate) fn services_dir(node: &NodeUnderTest) -> PathBuf {
+    format!("{}-root", node.run_dir.display()).into()
+}
+
 fn start(node: &NodeUnderTest) -> anyhow::Result<Child> {
     let declared = node.declared.clone().unwrap_or_default().display().to_string();
-    // The daemon looks for this directory next to its own.
-    let folder = format!("{}-root", node.run_dir.display());
+    let folder = services_dir(node).display().to_string();
     // The state is on the host's own disk, as on a real machine.
     let state = format!("{HOST_ROOT_DIR}/root");
     let user = node_user(node.postgres_port.is_some());

@@ -116,6 +116,7 @@ pub(crate) fn check_schedule_fits_existing_cluster(schedule: &Schedule) -> Resul
             "addresses"
         }
         Schedule { no_postgres: true, .. } => "no-postgres",
+        Schedule { features, .. } if !features.is_empty() => "features",
         Schedule { disks: true, .. } => "disks",
         Schedule { pace: Some(_), .. } => "pace",
         Schedule { aside: Some(_), .. } => "aside",
@@ -285,6 +286,7 @@ impl InventoryChaosRun {
             | ChaosFault::Squeeze(_)
             | ChaosFault::Connections(_)
             | ChaosFault::Clock(_)
+            | ChaosFault::Feature(_)
             | ChaosFault::Drift(_) => Some("it is only supported on hosts that the run creates".to_owned()),
             ChaosFault::Crash | ChaosFault::Boot => without(|machine| machine.power_off.is_some())
                 .map(|name| format!("the inventory has no power_off and power_on for {name}")),

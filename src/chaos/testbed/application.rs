@@ -22,7 +22,7 @@ use crate::process;
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Command-line options that add a user's application to a chaos run.
+/// Command-line options that add a user's application or another build of hasup to a chaos run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args, Serialize, Deserialize)]
 pub struct Application {
     /// Declarations for each host, in the format of `/etc/hasup/declared.toml`
@@ -34,6 +34,10 @@ pub struct Application {
     /// Program that uses and checks the application from outside the hosts
     #[arg(long, value_name = "PROGRAM", conflicts_with = "inventory")]
     pub outside: Option<PathBuf>,
+    /// hasup binary that the nodes start with, such as an earlier release [default: this one]
+    #[arg(long, value_name = "FILE", conflicts_with = "inventory")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node_binary: Option<PathBuf>,
 }
 
 impl Application {
@@ -48,8 +52,12 @@ impl Application {
             };
             path.as_ref().map(find).transpose()
         };
-        let found =
-            Self { declared: whole(&self.declared)?, settings: whole(&self.settings)?, outside: whole(&self.outside)? };
+        let found = Self {
+            declared: whole(&self.declared)?,
+            settings: whole(&self.settings)?,
+            outside: whole(&self.outside)?,
+            node_binary: whole(&self.node_binary)?,
+        };
         found.settings()?;
         Ok(found)
     }

@@ -52,7 +52,7 @@ struct ReplicaStatusEntry {
 }
 
 /// Returns the path of the mirrored test directory inside each host.
-fn path_on_host() -> PathBuf {
+pub(super) fn path_on_host() -> PathBuf {
     Path::new(HOST_ROOT_DIR).join("files")
 }
 

@@ -15,7 +15,7 @@ use tokio::time::sleep;
 
 use super::operator_actions;
 use super::workloads;
-use super::{AppliedStep, Testbed, ping};
+use super::{AppliedStep, Testbed, features, ping};
 use crate::checkers::evidence::FaultEvidence;
 use crate::clients::connection_holder;
 use crate::hosts::Host;
@@ -224,6 +224,7 @@ pub(super) async fn apply_step(
             clocks::set_boot_clock_drift(host, *ppm)?;
             measure_clocks(testbed, name)?
         }
+        ChaosFault::Feature(feature_step) => features::apply_step(testbed, step, *feature_step, name).await?,
     };
     testbed.applied_steps.push(AppliedStep {
         step: step.clone(),
@@ -280,7 +281,7 @@ async fn holder_got_response(testbed: &Testbed, journal: &str) -> bool {
     true
 }
 
-fn find_host<'a>(testbed: &'a Testbed, name: &str) -> anyhow::Result<&'a Host> {
+pub(super) fn find_host<'a>(testbed: &'a Testbed, name: &str) -> anyhow::Result<&'a Host> {
     testbed.network.host(name).with_context(|| format!("no host {name}"))
 }
 
@@ -309,8 +310,11 @@ pub(super) fn measure_faults_before_step_ends_them(
         | ScheduleStepKind::Split
         | ScheduleStepKind::Ring
         | ScheduleStepKind::Clients => open.is_packet_filter(),
-        ScheduleStepKind::Heal | ScheduleStepKind::Resume | ScheduleStepKind::Unmark => {
+        ScheduleStepKind::Heal | ScheduleStepKind::Resume | ScheduleStepKind::Unmark | ScheduleStepKind::Revert => {
             open.spec().undone_by == Some(kind)
+        }
+        ScheduleStepKind::TargetHang | ScheduleStepKind::TargetFull | ScheduleStepKind::TargetRepair => {
+            open.spec().undone_by == Some(ScheduleStepKind::TargetRepair)
         }
         ScheduleStepKind::Delay | ScheduleStepKind::Reorder => {
             matches!(open, ScheduleStepKind::Delay | ScheduleStepKind::Reorder)
@@ -339,6 +343,11 @@ pub(super) fn measure_faults_before_step_ends_them(
         | ScheduleStepKind::Insert
         | ScheduleStepKind::Join
         | ScheduleStepKind::Recover
+        | ScheduleStepKind::Order
+        | ScheduleStepKind::Interrupt
+        | ScheduleStepKind::Replace
+        | ScheduleStepKind::Snapshot
+        | ScheduleStepKind::TargetLose
         | ScheduleStepKind::Rejoin => false,
     })
 }
@@ -439,6 +448,7 @@ pub(super) fn take_final_fault_measurements(
             | FaultEvidence::Readdressed { .. }
             | FaultEvidence::Said { .. }
             | FaultEvidence::Sent { .. }
+            | FaultEvidence::Observed { .. }
             | FaultEvidence::Gone { .. } => {}
         }
     }
@@ -533,7 +543,7 @@ pub(super) fn no_effect_reason(
         {
             Some(format!("the network link is down for {}", others.join(", ")))
         }
-        _ => None,
+        _ => features::no_effect_reason(testbed, kind, name),
     }
 }
 
@@ -568,7 +578,7 @@ async fn set_nofailover(testbed: &Testbed, name: &str, is_set: bool) -> anyhow::
 }
 
 /// Returns a reachable member other than `except`.
-fn reachable_member<'a>(testbed: &'a Testbed, except: &str) -> anyhow::Result<&'a DaemonSupervisor> {
+pub(super) fn reachable_member<'a>(testbed: &'a Testbed, except: &str) -> anyhow::Result<&'a DaemonSupervisor> {
     let up = |supervisor: &&DaemonSupervisor| {
         let name = &supervisor.node.name;
         let is_cut = |it: &AppliedStep| it.is_open && it.on == *name && it.step.fault == ChaosFault::Cut;

@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::files;
 use super::workloads;
-use super::{AppliedStep, Testbed};
+use super::{AppliedStep, Testbed, features};
 use crate::checkers::evidence::FaultEvidence;
 use crate::checkers::{
     InjectedFault, RowKeys, Thaw, UncheckedRoleMove, Verdict, address_follows, append_order, calm_role, declared_first,
@@ -53,6 +53,7 @@ pub(crate) async fn evaluate(
     result: anyhow::Result<()>,
     schedule: &Schedule,
 ) -> (RunReport, RunTimeline) {
+    let result = result.and(features::stop_observing(testbed).await);
     let end = boot_now();
     process::send_signal(workloads::client_pids(testbed), Signal::SIGTERM);
     let mut error = result.err().map(|error| format!("{error:#}"));
@@ -121,6 +122,9 @@ pub(crate) async fn evaluate(
             }
             Err(problem) => drop(error.get_or_insert(format!("{problem:#}"))),
         }
+    }
+    if let Err(problem) = features::check_features(testbed, &journal, end, &mut verdicts).await {
+        error.get_or_insert(format!("{problem:#}"));
     }
     // Gaps and throughput are measured on the external client. A client pinned to one host stops when that host
     // loses the active role.
@@ -492,6 +496,7 @@ fn complete_evidence(inflicted: &AppliedStep, journal: &Journal, next: BootTime)
         | FaultEvidence::Disk { .. }
         | FaultEvidence::Limited { .. }
         | FaultEvidence::Held { .. }
+        | FaultEvidence::Observed { .. }
         | FaultEvidence::Clocks { .. } => {}
     }
     proof

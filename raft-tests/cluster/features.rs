@@ -1,0 +1,89 @@
+//! Tests chaos runs with features. Each schedule in `feature-schedules` must pass, and must expose a known defect of
+//! release 0.15.0.
+
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+
+use hasup_chaos::capabilities::MachineCapabilities;
+use hasup_chaos_schedule::kinds::MachineCapability;
+use raft_tests::program::{
+    earlier_release, hasup_binary, lock_timing_tests, namespace_skip_reason, postgres_skip_reason, skip,
+};
+use serde_json::Value;
+
+fn skip_reason() -> Option<String> {
+    let missing = ["/usr/bin/pgbackrest", "/usr/sbin/pgbouncer"].into_iter().find(|it| !Path::new(it).is_file());
+    let needs = [MachineCapability::Disks, MachineCapability::Services];
+    postgres_skip_reason()
+        .or_else(namespace_skip_reason)
+        .or_else(|| missing.map(|program| format!("{program} is not installed")))
+        .or_else(|| MachineCapabilities::detect().lacks(&needs).map(str::to_owned))
+}
+
+fn schedule_path(name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("cluster/feature-schedules/{name}.chaos"))
+}
+
+/// Runs `hasup chaos run` with these arguments. Panics and keeps the report unless `is_expected` accepts it.
+fn assert_run(words: &[&str], is_expected: impl Fn(&Value) -> bool) {
+    let _alone = lock_timing_tests();
+    let dir = tempfile::Builder::new().prefix("hasup-").tempdir_in("/tmp").unwrap();
+    let mut command = Command::new("timeout");
+    command.args(["--foreground", crate::RUN_TIMEOUT_SECONDS]).arg(hasup_binary());
+    command.args(["chaos", "run", "--json"]).args(words).arg("--report").arg(dir.path());
+    let output = command.stdin(Stdio::null()).output().unwrap();
+    println!("{}", String::from_utf8_lossy(&output.stderr));
+    let last = String::from_utf8_lossy(&output.stdout).lines().last().unwrap_or_default().to_owned();
+    if !is_expected(&serde_json::from_str(&last).unwrap_or_default()) {
+        panic!("{last}\njournals and logs are in {}", dir.keep().display());
+    }
+}
+
+/// Returns the number of violations that `checker` found, or `None` if it did not run.
+fn violations(report: &Value, checker: &str) -> Option<u64> {
+    report["verdicts"].as_array()?.iter().find(|verdict| verdict["checker"] == checker)?["violations"].as_u64()
+}
+
+/// Asserts that `checker` passes the schedule `name` on this release, and finds a violation on 0.15.0.
+fn assert_only_0_15_0_violates(name: &str, checker: &str) {
+    if let Some(why) = skip_reason() {
+        return skip(name, &why);
+    }
+    let old = match earlier_release("0.15.0") {
+        Ok(old) => old,
+        Err(why) => return skip(name, &why),
+    };
+    let path = schedule_path(name);
+    let (schedule, old) = (path.to_str().unwrap(), old.to_str().unwrap());
+    assert_run(&["--schedule", schedule], crate::is_ok_apart_from_timing);
+    assert_run(&["--schedule", schedule, "--node-binary", old], |report| violations(report, checker) > Some(0));
+}
+
+#[test]
+fn short_seed_with_all_features_passes() {
+    if let Some(why) = skip_reason() {
+        return skip("short_seed_with_all_features_passes", &why);
+    }
+    let checkers = ["status_true", "notified", "backups_restore", "access_rules_hold", "pool_rows", "operations_end"];
+    assert_run(&["--features", "--seed", "43", "--duration", "12s"], |report| {
+        crate::is_ok_apart_from_timing(report) && checkers.iter().all(|checker| violations(report, checker) == Some(0))
+    });
+}
+
+#[test]
+#[ignore = "full"]
+fn destroyed_file_of_0_15_0_is_found() {
+    assert_only_0_15_0_violates("edit_during_takeover", "edited_file_kept");
+}
+
+#[test]
+#[ignore = "full"]
+fn ruined_archive_of_0_15_0_is_found() {
+    assert_only_0_15_0_violates("machines_are_reverted", "backups_restore");
+}
+
+#[test]
+#[ignore = "full"]
+fn ignored_reject_rule_of_0_15_0_is_found() {
+    assert_only_0_15_0_violates("new_node_rejects", "access_rules_hold");
+}

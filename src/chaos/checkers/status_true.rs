@@ -1,0 +1,168 @@
+//! Checks that `hasup check` and the notifications agree with what the clients experienced. Pure logic.
+
+use std::time::Duration;
+
+use hasup_base::types::BootTime;
+
+use super::Verdict;
+use crate::journal::{Journal, RequestInterval};
+use crate::report::run_verdict::Interval;
+
+/// The time within which `hasup check` must report an outage. The manual's longest delay for a node, for writes or for
+/// a pool is 15 s, and a check's own result may be a few seconds old.
+pub const REPORT_DELAY: Duration = Duration::from_secs(18);
+/// The time within which the absence of a node must be notified: 1 s until `hasup check` reports it, 10 s for which it
+/// must last, 1 s of grouping, and a margin for an election and a repeated delivery.
+const NOTIFICATION_DELAY: Duration = Duration::from_secs(25);
+
+/// One run of `hasup check` on a node.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct HealthSample {
+    pub span: RequestInterval,
+    pub node: String,
+    /// Whether the command exited with 0.
+    pub is_ok: bool,
+    /// The command's output, in one line.
+    pub output: String,
+}
+
+/// A period in which clients could not work, or a node was absent.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Outage {
+    pub from: BootTime,
+    pub until: BootTime,
+    /// A clause that describes the outage, such as "n2 was down".
+    pub description: String,
+    /// The only node that must report the outage, or `None` if all must.
+    pub reporter: Option<String>,
+}
+
+/// A message that the webhook received.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Notification {
+    pub at: BootTime,
+    /// Whether the message announces a new active node.
+    pub has_new_active_node: bool,
+    /// Whether the message lists a problem as open.
+    pub has_open_problem: bool,
+}
+
+/// Returns the periods up to `end` in which a journal has no acknowledged row for longer than [`REPORT_DELAY`]. The
+/// times in which the clients were `suspended` do not count.
+#[must_use]
+pub fn write_outages(journal: &Journal, end: BootTime, suspended: &[Interval]) -> Vec<Interval> {
+    let mut working: Vec<Interval> = journal.acknowledged().map(|row| (row.span.answered, row.span.answered)).collect();
+    working.extend(suspended.iter().copied().chain([(end, end)]));
+    working.sort();
+    let (mut outages, mut last) = (Vec::new(), None::<BootTime>);
+    for (from, until) in working {
+        outages.extend(last.filter(|last| from.since(*last) > REPORT_DELAY).map(|last| (last, from)));
+        last = last.max(Some(until));
+    }
+    outages
+}
+
+/// Checks that no node that an outage concerns reported OK once it had lasted for [`REPORT_DELAY`], and that each of
+/// the `last` samples, taken after all repairs, is OK.
+#[must_use]
+pub fn status_true(samples: &[HealthSample], outages: &[Outage], last: &[HealthSample]) -> Verdict {
+    let mut findings = Vec::new();
+    for outage in outages {
+        let is_untrue = |sample: &&HealthSample| {
+            let is_concerned = outage.reporter.as_ref().is_none_or(|node| *node == sample.node);
+            let is_within = sample.span.sent > outage.from + REPORT_DELAY && sample.span.answered < outage.until;
+            sample.is_ok && is_concerned && is_within
+        };
+        findings.extend(samples.iter().find(is_untrue).map(|sample| {
+            let (node, at, seconds) = (&sample.node, sample.span.sent, sample.span.sent.since(outage.from).as_secs());
+            format!("`hasup check` on {node} was OK at {at}, although {} for {seconds} s", outage.description)
+        }));
+    }
+    let failing = last.iter().filter(|sample| !sample.is_ok);
+    findings.extend(failing.map(|it| format!("after all repairs, `hasup check` on {} says: {}", it.node, it.output)));
+    Verdict::new("status_true", samples.len() + last.len(), !samples.is_empty(), findings)
+}
+
+/// Checks that each change of the node that acknowledged the rows of `writer` was announced, and that the receiver knew
+/// of an open problem during each of `absences`. In these, one node was absent and nothing else was broken.
+#[must_use]
+pub fn notified(received: &[Notification], writer: &Journal, absences: &[Outage]) -> Verdict {
+    let mut findings = Vec::new();
+    for (old, new) in writer.acknowledged().zip(writer.acknowledged().skip(1)) {
+        if old.node != new.node && !received.iter().any(|it| it.has_new_active_node && it.at > old.span.sent) {
+            let (from, to, at) = (&old.node, &new.node, new.span.answered);
+            findings.push(format!("{to} took over from {from} at {at}, and no notification announced it"));
+        }
+    }
+    for absence in absences.iter().filter(|it| it.until.since(it.from) > NOTIFICATION_DELAY) {
+        // A problem that returns before it is resolved stays open, without a new message.
+        let before = received.iter().rfind(|it| it.at < absence.from);
+        let during = received.iter().filter(|it| (absence.from..=absence.until).contains(&it.at));
+        if !before.into_iter().chain(during).any(|it| it.has_open_problem) {
+            let Outage { from, until, description, .. } = absence;
+            findings.push(format!("{description} from {from} to {until}, and no problem was notified"));
+        }
+    }
+    Verdict::new("notified", received.len(), !received.is_empty(), findings)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn second(number: u64) -> BootTime {
+        BootTime(number * 1_000_000_000)
+    }
+
+    fn sample(at: u64, node: &str, is_ok: bool) -> HealthSample {
+        let span = RequestInterval { sent: second(at), answered: second(at + 1) };
+        HealthSample { span, node: node.to_owned(), is_ok, output: "WARNING".to_owned() }
+    }
+
+    fn outage(from: u64, until: u64, reporter: Option<&str>) -> Outage {
+        let (description, reporter) = ("n2 was down".to_owned(), reporter.map(str::to_owned));
+        Outage { from: second(from), until: second(until), description, reporter }
+    }
+
+    fn writes(rows: &[(u64, &str)]) -> Journal {
+        let line = |(at, node): &(u64, &str)| format!("row {0} {0} k{at} {node} 1 ok\n", second(*at).0);
+        Journal::parse(&rows.iter().map(line).collect::<String>()).unwrap()
+    }
+
+    #[test]
+    fn ok_is_untrue_only_late_in_an_outage_that_concerns_the_node() {
+        let findings = |at, reporter| status_true(&[sample(at, "n1", true)], &[outage(10, 60, reporter)], &[]).findings;
+        assert_eq!(findings(40, None), ["`hasup check` on n1 was OK at 40.000000s, although n2 was down for 30 s"]);
+        assert_eq!(findings(40, Some("n1")).len(), 1);
+        assert!(findings(20, None).is_empty() && findings(59, None).is_empty() && findings(40, Some("n3")).is_empty());
+        assert!(status_true(&[sample(40, "n1", false)], &[outage(10, 60, None)], &[]).ok);
+    }
+
+    #[test]
+    fn warning_after_all_repairs_is_a_violation() {
+        let verdict = status_true(&[sample(1, "n1", true)], &[], &[sample(9, "n1", true), sample(9, "n2", false)]);
+        assert_eq!(verdict.findings, ["after all repairs, `hasup check` on n2 says: WARNING"]);
+    }
+
+    #[test]
+    fn write_outages_include_the_last_and_exclude_suspensions() {
+        let journal = writes(&[(1, "n1"), (5, "n1"), (40, "n1"), (100, "n1")]);
+        let outages = write_outages(&journal, second(130), &[(second(41), second(95))]);
+        assert_eq!(outages, [(second(5), second(40)), (second(100), second(130))]);
+    }
+
+    #[test]
+    fn failover_and_long_absence_must_be_notified() {
+        let message = |at, has_new_active_node, has_open_problem| Notification {
+            at: second(at),
+            has_new_active_node,
+            has_open_problem,
+        };
+        let (failover, absence) = (writes(&[(9, "n2"), (12, "n1")]), [outage(10, 60, None)]);
+        let violations = |received: &[Notification]| notified(received, &failover, &absence).violations;
+        assert_eq!(violations(&[message(13, true, false), message(22, false, true)]), 0);
+        assert_eq!(violations(&[message(2, false, true), message(70, true, false)]), 0);
+        assert_eq!(violations(&[message(2, true, false), message(22, false, true)]), 1);
+        assert_eq!(violations(&[message(13, true, false), message(61, false, true)]), 1);
+    }
+}

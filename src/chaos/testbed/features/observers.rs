@@ -1,0 +1,218 @@
+//! Background tasks that watch or use the cluster during a run with features, and what they have recorded.
+
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::fs::{MetadataExt, chown};
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::Context;
+use hasup_base::sys::clock::boot_now;
+use hasup_base::sys::fs::write_durably;
+use serde_json::Value;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{sleep, timeout};
+
+use super::commands;
+use crate::checkers::{HealthSample, LoginAttempt, Notification};
+use crate::clients::client::{ClientError, NodeEndpoint, PostgresSessionConfig, tls_config};
+use crate::clients::dsn::SslMode;
+use crate::clients::http::KeepAliveConnection;
+use crate::node::NodeUnderTest;
+use crate::testbed::files;
+
+/// Interval between two runs of `hasup check` on a node. Each starts a process.
+const HEALTH_INTERVAL: Duration = Duration::from_secs(2);
+/// Delay after a login that PostgreSQL has answered, which costs it a process and a TLS handshake.
+const LOGIN_INTERVAL: Duration = Duration::from_millis(250);
+/// Delay after a login that found no server. It is short, because a rule is most likely to be missing at startup.
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(20);
+/// Interval for polling whether a node has become active.
+const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The delays before each edit on a new active node. They fall into its takeover of the files, which waits a second for
+/// an absent node, and leave it time to detect each edit.
+const EDIT_DELAYS: [Duration; 2] = [Duration::from_millis(150), Duration::from_millis(550)];
+/// Interval at which the clients' API token is compared with the nodes'.
+const TOKEN_INTERVAL: Duration = Duration::from_millis(250);
+/// Timeout for one HTTP exchange with a node.
+const HTTP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum size of a notification's request.
+const MAX_REQUEST_SIZE: u64 = 1 << 20;
+/// The contents of the edited file when a majority confirms it.
+pub(super) const CONFIRMED_CONTENTS: &[u8] = b"confirmed\n";
+
+/// The records of all observers.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Observations {
+    pub(super) health: Vec<HealthSample>,
+    pub(super) logins: Vec<LoginAttempt>,
+    pub(super) notifications: Vec<Notification>,
+    /// Number of lines that were appended to the edited file.
+    pub(super) edits: usize,
+    /// Health samples and notifications as text, for the report directory.
+    pub(super) log: String,
+}
+
+/// A shared handle to the observations.
+#[derive(Clone, Default)]
+struct Recorder(Arc<Mutex<Observations>>);
+
+impl Recorder {
+    fn lock(&self) -> MutexGuard<'_, Observations> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// The running observers. They stop when this is dropped.
+#[derive(Default)]
+pub(super) struct Observers {
+    recorder: Recorder,
+    /// The tasks that use the cluster, and stop with the clients.
+    clients: JoinSet<()>,
+    /// The webhook. It outlasts the clients, because the last notifications arrive later.
+    receiver: JoinSet<()>,
+}
+
+impl Observers {
+    pub(super) fn observations(&self) -> Observations {
+        self.recorder.lock().clone()
+    }
+
+    pub(super) async fn stop_clients(&mut self) {
+        self.clients.shutdown().await;
+    }
+
+    /// Keeps running `hasup check` on every node.
+    pub(super) fn sample_health(&mut self, nodes: &[Arc<NodeUnderTest>]) {
+        for node in nodes.iter().cloned() {
+            let recorder = self.recorder.clone();
+            self.clients.spawn(async move {
+                loop {
+                    let sample = commands::check_health(&node).await;
+                    recorder.lock().log += &format!("{} check {}: {}\n", sample.span.sent, node.name, sample.output);
+                    recorder.lock().health.push(sample);
+                    sleep(HEALTH_INTERVAL).await;
+                }
+            });
+        }
+    }
+
+    /// Keeps trying a forbidden login on every node.
+    pub(super) fn attempt_logins(&mut self, access: &PostgresSessionConfig, targets: &[NodeEndpoint]) {
+        for target in targets.iter().cloned() {
+            let (recorder, access) = (self.recorder.clone(), access.clone());
+            self.clients.spawn(async move {
+                loop {
+                    let result = access.connect(&target).await.map(drop);
+                    let is_rejected = matches!(&result, Err(ClientError::Postgres(error)) if is_rejection(error));
+                    if result.is_ok() || is_rejected {
+                        let attempt =
+                            LoginAttempt { at: boot_now(), node: target.name.clone(), is_admitted: !is_rejected };
+                        recorder.lock().logins.push(attempt);
+                    }
+                    sleep(if result.is_ok() || is_rejected { LOGIN_INTERVAL } else { CONNECT_RETRY_DELAY }).await;
+                }
+            });
+        }
+    }
+
+    /// Appends to the edited file on each node just after it reports that it is the primary.
+    pub(super) fn edit_file(&mut self, nodes: &[Arc<NodeUnderTest>]) -> anyhow::Result<()> {
+        let tls = Arc::new(tls_config(SslMode::Require, None)?);
+        for node in nodes {
+            let mut api = KeepAliveConnection::new(node.host.clone(), node.api_port, Some(Arc::clone(&tls)));
+            let (recorder, file) = (self.recorder.clone(), node.local_path(&edited_file()));
+            self.clients.spawn(async move {
+                let mut was_active = false;
+                loop {
+                    let is_active = matches!(api.get("/primary", HTTP_TIMEOUT).await, Ok((200, _)));
+                    for delay in EDIT_DELAYS.into_iter().filter(|_| is_active && !was_active) {
+                        sleep(delay).await;
+                        let file = file.clone();
+                        let append = move || File::options().append(true).open(file)?.write_all(b"edit\n");
+                        let is_done = matches!(spawn_blocking(append).await, Ok(Ok(())));
+                        recorder.lock().edits += usize::from(is_done);
+                    }
+                    was_active = is_active;
+                    sleep(ROLE_POLL_INTERVAL).await;
+                }
+            });
+        }
+        Ok(())
+    }
+
+    /// Keeps the clients' `copy` of the API token up to date, as an operator does after a rotation of the secret.
+    pub(super) fn follow_api_token(&mut self, nodes: &[Arc<NodeUnderTest>], copy: PathBuf) {
+        let files: Vec<PathBuf> = nodes.iter().map(|node| node.local_path(&node.data_dir.join("api.token"))).collect();
+        self.clients.spawn(async move {
+            loop {
+                let read = |file: &PathBuf| Some((fs::metadata(file).ok()?.modified().ok()?, fs::read(file).ok()?));
+                let newest = files.iter().filter_map(read).max().map(|(_, token)| token);
+                if let Some(token) = newest.filter(|token| fs::read(&copy).is_ok_and(|old| old != *token)) {
+                    // After a failure, the copy still differs and is written again.
+                    let _ = write_durably(&copy, &token, 0o600);
+                }
+                sleep(TOKEN_INTERVAL).await;
+            }
+        });
+    }
+
+    /// Starts a webhook on `address`, and returns its URL.
+    pub(super) async fn receive_notifications(&mut self, address: &str) -> anyhow::Result<String> {
+        let listener = TcpListener::bind((address, 0)).await.context("listen for notifications")?;
+        let (url, recorder) = (format!("http://{}", listener.local_addr()?), self.recorder.clone());
+        self.receiver.spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                // A sender that loses its power or its network leaves a request unfinished.
+                let _ = timeout(HTTP_TIMEOUT, receive_notification(stream, &recorder)).await;
+            }
+        });
+        Ok(url)
+    }
+}
+
+/// Returns whether `pg_hba.conf` has rejected a login.
+fn is_rejection(error: &tokio_postgres::Error) -> bool {
+    error.code() == Some(&tokio_postgres::error::SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
+}
+
+async fn receive_notification(mut stream: TcpStream, recorder: &Recorder) -> io::Result<()> {
+    let mut request = BufReader::new((&mut stream).take(MAX_REQUEST_SIZE));
+    let (mut line, mut length) = (String::new(), 0);
+    while request.read_line(&mut line).await? > "\r\n".len() {
+        if let Some(value) = line.to_lowercase().strip_prefix("content-length:") {
+            length = value.trim().parse().map_err(io::Error::other)?;
+        }
+        line.clear();
+    }
+    let mut body = Vec::new();
+    request.take(length).read_to_end(&mut body).await?;
+    let (at, message): (_, Value) = (boot_now(), serde_json::from_slice(&body)?);
+    recorder.lock().log += &format!("{at} notification: {message}\n");
+    recorder.lock().notifications.push(Notification {
+        at,
+        has_new_active_node: commands::texts(&message["events"], "kind").iter().any(|kind| kind == "active_node"),
+        has_open_problem: message["open_problems"].as_array().is_some_and(|open| !open.is_empty()),
+    });
+    stream.write_all(b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n").await
+}
+
+/// Returns the path of the edited file inside each host.
+pub(super) fn edited_file() -> PathBuf {
+    files::path_on_host().join("edited")
+}
+
+/// Creates the edited file on the active node, and returns its path there.
+pub(super) fn create_edited_file(node: &NodeUnderTest) -> anyhow::Result<PathBuf> {
+    let create = |file: &Path| {
+        // Root's files are not mirrored.
+        let owner = fs::metadata(node.local_path(&files::path_on_host()))?;
+        File::create(file)?.write_all(CONFIRMED_CONTENTS)?;
+        chown(file, Some(owner.uid()), Some(owner.gid()))
+    };
+    create(&node.local_path(&edited_file())).context("create the edited file")?;
+    Ok(edited_file())
+}

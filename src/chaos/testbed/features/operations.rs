@@ -1,0 +1,198 @@
+//! An operator's commands: those that run in the background of a schedule, and the replacement of a machine.
+
+use std::fs;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use anyhow::{Context, bail};
+use hasup_base::sys::clock::boot_now;
+use hasup_base::sys::optional;
+use hasup_base::types::BootTime;
+use hasup_chaos_schedule::features::Operation;
+use hasup_chaos_schedule::kinds::ScheduleStepKind;
+use hasup_chaos_schedule::{FaultTarget, ScheduleStep};
+use nix::sys::signal::Signal;
+use tokio::sync::watch;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+use super::commands::{self, CommandResult, EXIT_USAGE};
+use crate::checkers::evidence::FaultEvidence;
+use crate::hosts::{HOST_ROOT_DIR, faults};
+use crate::node::{DaemonSupervisor, FirstStart, NodeUnderTest, wait_until_healthy};
+use crate::testbed::cluster_setup::write_private;
+use crate::testbed::{Testbed, files, inject, workloads};
+use crate::{process, whole_millis};
+
+/// Interval for polling whether an operation has ended.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// Timeout for each phase of a replacement: until the cluster can spare the node, accepts its loss, and has admitted
+/// the new one.
+const REPLACE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The command of an `order` step, and the operation that it started.
+pub(super) struct OrderedOperation {
+    /// The step's index among the testbed's applied steps.
+    pub(super) step_index: usize,
+    pid: Option<i32>,
+    is_interrupted: bool,
+    progress: watch::Receiver<Progress>,
+    _task: JoinSet<()>,
+}
+
+#[derive(Debug, Clone, Default)]
+struct Progress {
+    /// The command's result, and its duration.
+    exit: Option<(CommandResult, Duration)>,
+    /// The first time after the command's exit at which the cluster listed no operation.
+    ended: Option<BootTime>,
+}
+
+impl OrderedOperation {
+    /// Returns whether the command has not exited yet.
+    pub(super) fn is_running(&self) -> bool {
+        self.progress.borrow().exit.is_none()
+    }
+
+    /// Returns the time by which the operation had ended, or `None` if it may still run.
+    pub(super) fn ended(&self) -> Option<BootTime> {
+        self.progress.borrow().ended
+    }
+
+    /// Returns the evidence of the step. In a lenient schedule, a command may be refused or fail due to a conflict.
+    pub(super) fn evidence(&self, is_lenient: bool) -> FaultEvidence {
+        let Some((result, took)) = self.progress.borrow().exit.clone() else { return still_running() };
+        let end = result.code.map_or_else(|| "a signal".to_owned(), |code| format!("exit status {code}"));
+        FaultEvidence::Observed {
+            observed: format!("the command ended with {end} after {} ms: {}", whole_millis(took), result.summary),
+            took_effect: result.is_ok() || self.is_interrupted || is_lenient && result.code != Some(EXIT_USAGE),
+        }
+    }
+}
+
+impl Drop for OrderedOperation {
+    fn drop(&mut self) {
+        // The task would kill the command too, but only after the run has looked for leftovers.
+        process::send_signal(self.pid.filter(|_| self.is_running()), Signal::SIGKILL);
+    }
+}
+
+fn still_running() -> FaultEvidence {
+    FaultEvidence::Observed { observed: "the command is still running".to_owned(), took_effect: true }
+}
+
+/// Starts the command for `operation` on the host `name`. A rebuild of that host is ordered on another member.
+pub(super) fn order(
+    testbed: &mut Testbed,
+    step: &ScheduleStep,
+    operation: Operation,
+    name: &str,
+) -> anyhow::Result<FaultEvidence> {
+    let words: &[&str] = match operation {
+        Operation::Switchover if step.target == FaultTarget::Active => &["switchover"],
+        Operation::Switchover => &["switchover", "--to", name],
+        Operation::Restart => &["postgres", "restart", "--all"],
+        Operation::Rebuild => &["nodes", "rebuild", name],
+        Operation::RotateCa => &["ca", "rotate", "--overlap", "2s"],
+        Operation::RotateSecret => &["secret", "rotate", "--yes"],
+        Operation::Backup => &["backup", "now"],
+        Operation::Verify => &["backup", "verify"],
+    };
+    let other = inject::reachable_member(testbed, name).ok().filter(|_| operation == Operation::Rebuild);
+    let node = &other.map_or_else(|| testbed.supervisor(name), Ok)?.node;
+    let child = commands::command(node, words).spawn().context("start the command")?;
+    let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
+    let (nodes, started) = (testbed.nodes.clone(), boot_now());
+    let (report, progress) = watch::channel(Progress::default());
+    let mut task = JoinSet::new();
+    task.spawn(async move {
+        let result = CommandResult::from_output(child.wait_with_output().await);
+        report.send_modify(|it| it.exit = Some((result, boot_now().since(started))));
+        // An operation continues after its command was interrupted or has lost its node.
+        while !is_cluster_idle(&nodes).await {
+            sleep(POLL_INTERVAL).await;
+        }
+        report.send_modify(|it| it.ended = Some(boot_now()));
+    });
+    let step_index = testbed.applied_steps.len();
+    testbed.features.operations.push(OrderedOperation {
+        step_index,
+        pid,
+        is_interrupted: false,
+        progress,
+        _task: task,
+    });
+    Ok(still_running())
+}
+
+/// Returns whether the first node that has a quorum lists no operation.
+async fn is_cluster_idle(nodes: &[Arc<NodeUnderTest>]) -> bool {
+    for node in nodes {
+        let status = commands::status(node).await;
+        if status["cluster"]["majority"] == true {
+            return commands::texts(&status["operations"], "kind").is_empty();
+        }
+    }
+    false
+}
+
+/// Sends SIGINT to the commands that are still running.
+pub(super) fn interrupt(operations: &mut [OrderedOperation]) -> FaultEvidence {
+    let mut count = 0;
+    for operation in operations.iter_mut().filter(|it| it.is_running()) {
+        process::send_signal(operation.pid, Signal::SIGINT);
+        operation.is_interrupted = true;
+        count += 1;
+    }
+    FaultEvidence::Observed { observed: format!("{count} commands were running"), took_effect: count > 0 }
+}
+
+/// Destroys the node `name` with all its data, and joins an empty machine in its place.
+pub(super) async fn replace(testbed: &mut Testbed, name: &str) -> anyhow::Result<FaultEvidence> {
+    // In a degraded cluster, the node may hold the only copy of a commit. A rotation would void the join token.
+    wait_until_healthy(&testbed.supervisors, REPLACE_TIMEOUT).await?;
+    let deadline = Instant::now() + REPLACE_TIMEOUT;
+    while !is_cluster_idle(&testbed.nodes).await && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+    }
+    let member = Arc::clone(&inject::reachable_member(testbed, name)?.node);
+    inject::measure_faults_before_step_ends_them(testbed, ScheduleStepKind::Remove, name)?;
+    let supervisor = testbed.supervisor(name)?;
+    let node = Arc::clone(&supervisor.node);
+    supervisor.disable_restarts();
+    faults::kill(inject::find_host(testbed, name)?, &workloads::client_pids(testbed))?;
+    let token = request_replacement(&member, name).await.inspect_err(|_| supervisor.enable_restarts())?;
+    for dir in [&node.data_dir, &Path::new(HOST_ROOT_DIR).join("root")] {
+        optional::found(fs::remove_dir_all(node.local_path(dir)))
+            .with_context(|| format!("remove {}", dir.display()))?;
+    }
+    for entry in optional::read_dir(node.local_path(&files::path_on_host()))? {
+        let path = entry.path();
+        if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) }.context("empty the replica")?;
+    }
+    let token_file = testbed.dir.join(format!("token-{name}"));
+    write_private(&token_file, &format!("{token}\n"))?;
+    testbed.supervisors.retain(|supervisor| supervisor.node.name != name);
+    let first_start = FirstStart::Join(member.peer_address(), token_file);
+    testbed.supervisors.push(DaemonSupervisor::start(Arc::clone(&node), first_start));
+    let deadline = Instant::now() + REPLACE_TIMEOUT;
+    while !node.has_identity() && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+    }
+    let took_effect = node.has_identity();
+    let observed = format!("the data was deleted, and the new node is {} member", if took_effect { "a" } else { "no" });
+    Ok(FaultEvidence::Observed { observed, took_effect })
+}
+
+/// Runs `hasup nodes replace` until `member` has noticed the loss of `name`, and returns the join token.
+async fn request_replacement(member: &NodeUnderTest, name: &str) -> anyhow::Result<String> {
+    let deadline = Instant::now() + REPLACE_TIMEOUT;
+    loop {
+        match member.run_command(&["nodes", "replace", name], REPLACE_TIMEOUT).await {
+            Ok(output) => return Ok(output["join_token"].as_str().context("no join token was printed")?.to_owned()),
+            Err(error) if Instant::now() > deadline => bail!(error),
+            Err(_) => sleep(POLL_INTERVAL).await,
+        }
+    }
+}
