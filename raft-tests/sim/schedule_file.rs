@@ -94,6 +94,8 @@ fn is_modelled(fault: &Asked) -> bool {
         // Simulated clients are local to their nodes, and their number is fixed.
         Asked::Clients | Asked::Connections(_) => false,
         Asked::Agent(_) => false,
+        // Operators' commands, snapshots and backup targets exist only on real hosts.
+        Asked::Feature(_) => false,
     }
 }
 
@@ -117,11 +119,15 @@ pub fn unmodelled_statements(file: &File) -> Vec<String> {
         lenient: _,
         no_postgres,
         consul,
+        features,
     } = file;
     let lacking = steps.iter().filter(|step| !is_modelled(&step.fault)).map(|step| step.fault.kind().spec().keyword);
     let lacking: BTreeSet<&str> = lacking.collect();
     let mut left_out: Vec<String> =
         lacking.iter().map(|word| format!("`{word}`: the simulator does not model it")).collect();
+    if !features.is_empty() {
+        left_out.push("`features`: the simulator does not model them".to_owned());
+    }
     if *no_postgres {
         left_out.push("`no-postgres`: a schedule file is simulated with a database".to_owned());
     }
@@ -442,7 +448,7 @@ impl<'a> ScheduleFileRun<'a> {
                 });
             }
             Asked::Rejoin => return self.rejoin(host, node?),
-            Asked::Clients | Asked::Connections(_) | Asked::Agent(_) => {
+            Asked::Clients | Asked::Connections(_) | Asked::Agent(_) | Asked::Feature(_) => {
                 return Err("the simulator does not model it".to_owned());
             }
         };

@@ -98,6 +98,7 @@ pub fn find_misfits(schedule: &Schedule) -> Vec<String> {
         ("addresses translated", schedule.addresses == AddressingMode::Translated),
         ("no-postgres", schedule.no_postgres),
         ("steady", schedule.expectations.iter().any(|interval| interval.expects == ExpectedWrites::Steady)),
+        ("features", !schedule.features.is_empty()),
         ("lossy", schedule.lossy),
         ("aside", schedule.aside.is_some()),
         ("rewound", schedule.rewound),

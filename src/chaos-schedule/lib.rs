@@ -57,6 +57,16 @@
 //! lenient                       # skip a step that has no target host, instead of aborting the run
 //! ```
 //!
+//! A schedule with [`features`] also has an operator's commands, snapshots and a backup target:
+//!
+//! ```text
+//! features backups pool         # enable and check these features
+//! at 5s   order restart active  # start `hasup postgres restart --all`, and do not wait for it
+//! at 6s   interrupt             # press Ctrl-C
+//! at 9s   target full           # fill the backup target
+//! end 20s
+//! ```
+//!
 //! A cluster without a database has no `cancel`, `insert` or `connections`, and only its daemon can be killed:
 //!
 //! ```text
@@ -73,14 +83,17 @@
 //! end 10s
 //! ```
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
 use self::consul::AgentOperation;
+use self::features::{Feature, FeatureStep};
 use self::kinds::ScheduleStepKind;
 use self::link_fault::LinkFault;
 
 pub mod consul;
+pub mod features;
 pub mod kinds;
 pub mod link_fault;
 mod parse;
@@ -129,6 +142,7 @@ pub const STATEMENTS: &[(&str, &str)] = &[
     ("addresses ipv4|ipv6|names|translated", "how hosts address each other; default `ipv4`"),
     ("no-postgres", "start a cluster without a database; the responses of its service count as writes"),
     ("consul", "start three of Consul's servers, and a client agent on each further host"),
+    ("features NAME…", "enable and check `backups`, `pool`, `notifications`, `access-rules` or `file-edits`"),
     ("disks", "each host has its own disk; `crash` loses unsynced data"),
     ("pace TIME", "the interval between each writer's rows, `1ms` to `1s`; default `5ms`"),
     ("lossy", "acknowledged rows may be lost; the nodes must still agree"),
@@ -264,6 +278,8 @@ pub enum ChaosFault {
     Clock(i64),
     /// Makes hasup's boot-time clock on the host run fast by this many parts per million, or slow if negative.
     Drift(i64),
+    /// An operator's command in the background, a snapshot, or a fault of the backup target.
+    Feature(FeatureStep),
 }
 
 impl fmt::Display for FaultTarget {
@@ -312,6 +328,8 @@ impl fmt::Display for ScheduleStep {
             ChaosFault::Squeeze(bytes) => write!(f, "at {at}ms {kind} {}MB {victim}", bytes >> 20),
             ChaosFault::Clock(ahead_ms) => write!(f, "at {at}ms {kind} {ahead_ms:+}ms {victim}"),
             ChaosFault::Drift(ppm) => write!(f, "at {at}ms {kind} {ppm:+}ppm {victim}"),
+            ChaosFault::Feature(step) if step.is_cluster_wide() => write!(f, "at {at}ms {step}"),
+            ChaosFault::Feature(step) => write!(f, "at {at}ms {step} {victim}"),
             ChaosFault::Crash
             | ChaosFault::Boot
             | ChaosFault::Cut
@@ -363,7 +381,14 @@ impl ChaosFault {
                 | Self::Cancel
                 | Self::Insert(_)
                 | Self::Connections(_)
+                | Self::Feature(_)
         )
+    }
+
+    /// Returns whether the step applies once to the whole cluster, and so takes no host.
+    #[must_use]
+    pub fn is_cluster_wide(&self) -> bool {
+        matches!(self, Self::Feature(step) if step.is_cluster_wide())
     }
 
     /// Returns the fault's kind, without its parameters.
@@ -408,6 +433,7 @@ impl ChaosFault {
             Self::Connections(_) => ScheduleStepKind::Connections,
             Self::Clock(_) => ScheduleStepKind::Clock,
             Self::Drift(_) => ScheduleStepKind::Drift,
+            Self::Feature(step) => step.kind(),
         }
     }
 }
@@ -494,6 +520,8 @@ pub struct Schedule {
     pub no_postgres: bool,
     /// Whether the hosts run Consul's servers and client agents.
     pub consul: bool,
+    /// The optional features that the run enables and checks.
+    pub features: BTreeSet<Feature>,
     /// Whether each host has its own disk, even if no step injects a disk fault.
     pub disks: bool,
     /// The interval between each writer's rows, or `None` for the default.
@@ -586,6 +614,9 @@ impl fmt::Display for Schedule {
             AddressingMode::Names => writeln!(f, "addresses names")?,
             AddressingMode::Translated => writeln!(f, "addresses translated")?,
         }
+        if !self.features.is_empty() {
+            writeln!(f, "features {}", self.features.iter().map(|it| it.keyword()).collect::<Vec<_>>().join(" "))?;
+        }
         let words = [
             ("no-postgres", self.no_postgres),
             ("consul", self.consul),
@@ -640,6 +671,9 @@ impl Schedule {
                 | ChaosFault::Connections(_) => true,
                 // The step restarts an agent, which may not be running.
                 ChaosFault::Readdress => self.consul,
+                // An operation that is still running may conflict with these.
+                ChaosFault::Remove | ChaosFault::Join => self.uses_features(),
+                ChaosFault::Feature(step) => *step == FeatureStep::Replace,
                 ChaosFault::Crash
                 | ChaosFault::Boot
                 | ChaosFault::Cut
@@ -656,8 +690,6 @@ impl Schedule {
                 | ChaosFault::Mark(_)
                 | ChaosFault::Insert(_)
                 | ChaosFault::Cancel
-                | ChaosFault::Remove
-                | ChaosFault::Join
                 | ChaosFault::Recover
                 | ChaosFault::Rejoin
                 | ChaosFault::Disk(_)
@@ -666,6 +698,12 @@ impl Schedule {
                 | ChaosFault::Clock(_)
                 | ChaosFault::Drift(_) => false,
             }
+    }
+
+    /// Returns whether the schedule enables a feature or has a [`FeatureStep`].
+    #[must_use]
+    pub fn uses_features(&self) -> bool {
+        !self.features.is_empty() || self.steps.iter().any(|step| matches!(step.fault, ChaosFault::Feature(_)))
     }
 
     /// Returns whether any step of the schedule has a fault kind that satisfies `is_wanted`.

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use hasup_base::sys::fs::write_volatile;
 use hasup_base::sys::input::read_text;
+use hasup_chaos_schedule::features::Feature;
 use hasup_chaos_schedule::kinds::{MachineCapability, ScheduleStepKind};
 use hasup_chaos_schedule::{
     AddressingMode, HOSTS_MAX, Schedule, ScheduleError, consul, hosts_needed, parse_schedule_duration,
@@ -78,6 +79,11 @@ pub struct RunArgs {
     /// Test Consul's servers and client agents, like the schedule statement `consul`
     #[arg(long, conflicts_with_all = ["inventory", "no_postgres"])]
     pub consul: bool,
+    /// Add backups, the pool, notifications, access rules and operations to the random schedule
+    ///
+    /// Each seed enables a random subset of them, and of the faults.
+    #[arg(long, requires = "seed", conflicts_with_all = ["schedule", "no_postgres", "consul", "consul_binary"])]
+    pub features: bool,
     /// The application to test together with the cluster
     #[command(flatten)]
     pub application: Application,
@@ -137,6 +143,9 @@ pub async fn run(args: RunArgs) -> anyhow::Result<u8> {
             bail!(usage_error("a random schedule needs two hosts or more. Nothing was started"))
         }
         (None, seed) if is_consul => consul::random_schedule(seed.unwrap_or_default(), args.duration, &names),
+        (None, seed) if args.features => {
+            random::schedule_with_features(seed.unwrap_or_default(), args.duration, &names)
+        }
         (None, seed) if args.no_postgres => {
             random::schedule_without_postgres(seed.unwrap_or_default(), args.duration, &names)
         }
@@ -228,6 +237,11 @@ pub(super) async fn execute(plan: RunPlan) -> anyhow::Result<RunRecord> {
     }
     if let Some(why) = machine.lacks(&[MachineCapability::Disks]).filter(|_| schedule.disks) {
         bail!("the schedule says `disks`, and this machine has none for its hosts, so nothing was started: {why}");
+    }
+    if let Some(why) =
+        machine.lacks(&[MachineCapability::Disks]).filter(|_| schedule.features.contains(&Feature::Backups))
+    {
+        bail!("the backup target needs a disk of its own, and this machine has none, so nothing was started: {why}");
     }
     if let Some(why) =
         machine.lacks(&[MachineCapability::PacketFilter]).filter(|_| schedule.addresses == AddressingMode::Translated)

@@ -22,7 +22,7 @@ use crate::process;
 const PROGRAM_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// Command-line options that add a user's application to a chaos run.
+/// Command-line options that add a user's application or another build of hasup to a chaos run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, clap::Args, Serialize, Deserialize)]
 pub struct Application {
     /// Declarations for each host, in the format of `/etc/hasup/declared.toml`
@@ -35,9 +35,13 @@ pub struct Application {
     #[arg(long, value_name = "PROGRAM", conflicts_with = "inventory")]
     pub outside: Option<PathBuf>,
     /// Program that runs the agents of `--consul`: Consul or another hasup [default: this one]
-    #[arg(long, value_name = "FILE", conflicts_with = "inventory")]
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["inventory", "node_binary"])]
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub consul_binary: Option<PathBuf>,
+    /// hasup binary that the nodes start with, such as an earlier release [default: this one]
+    #[arg(long, value_name = "FILE", conflicts_with = "inventory")]
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node_binary: Option<PathBuf>,
 }
 
 impl Application {
@@ -57,6 +61,7 @@ impl Application {
             settings: whole(&self.settings)?,
             outside: whole(&self.outside)?,
             consul_binary: whole(&self.consul_binary)?,
+            node_binary: whole(&self.node_binary)?,
         };
         found.settings()?;
         Ok(found)

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 use super::consul;
 use super::operator_actions;
 use super::workloads;
-use super::{AppliedStep, Testbed, ping};
+use super::{AppliedStep, Testbed, features, ping};
 use crate::checkers::evidence::FaultEvidence;
 use crate::clients::connection_holder;
 use crate::hosts::Host;
@@ -225,6 +225,7 @@ pub(super) async fn apply_step(
             clocks::set_boot_clock_drift(host, *ppm)?;
             measure_clocks(testbed, name)?
         }
+        ChaosFault::Feature(feature_step) => features::apply_step(testbed, step, *feature_step, name).await?,
     };
     testbed.applied_steps.push(AppliedStep {
         step: step.clone(),
@@ -322,8 +323,11 @@ pub(super) fn measure_faults_before_step_ends_them(
         | ScheduleStepKind::Split
         | ScheduleStepKind::Ring
         | ScheduleStepKind::Clients => open.is_packet_filter(),
-        ScheduleStepKind::Heal | ScheduleStepKind::Resume | ScheduleStepKind::Unmark => {
+        ScheduleStepKind::Heal | ScheduleStepKind::Resume | ScheduleStepKind::Unmark | ScheduleStepKind::Revert => {
             open.spec().undone_by == Some(kind)
+        }
+        ScheduleStepKind::TargetHang | ScheduleStepKind::TargetFull | ScheduleStepKind::TargetRepair => {
+            open.spec().undone_by == Some(ScheduleStepKind::TargetRepair)
         }
         ScheduleStepKind::Delay | ScheduleStepKind::Reorder => {
             matches!(open, ScheduleStepKind::Delay | ScheduleStepKind::Reorder)
@@ -354,6 +358,11 @@ pub(super) fn measure_faults_before_step_ends_them(
         | ScheduleStepKind::Insert
         | ScheduleStepKind::Join
         | ScheduleStepKind::Recover
+        | ScheduleStepKind::Order
+        | ScheduleStepKind::Interrupt
+        | ScheduleStepKind::Replace
+        | ScheduleStepKind::Snapshot
+        | ScheduleStepKind::TargetLose
         | ScheduleStepKind::Rejoin => false,
     })
 }
@@ -457,6 +466,7 @@ pub(super) fn take_final_fault_measurements(
             | FaultEvidence::AgentsRekeyed { .. }
             | FaultEvidence::Said { .. }
             | FaultEvidence::Sent { .. }
+            | FaultEvidence::Observed { .. }
             | FaultEvidence::Gone { .. } => {}
         }
     }
@@ -551,7 +561,7 @@ pub(super) fn no_effect_reason(
         {
             Some(format!("the network link is down for {}", others.join(", ")))
         }
-        _ => None,
+        _ => features::no_effect_reason(testbed, kind, name),
     }
 }
 
@@ -586,7 +596,7 @@ async fn set_nofailover(testbed: &Testbed, name: &str, is_set: bool) -> anyhow::
 }
 
 /// Returns a reachable member other than `except`.
-fn reachable_member<'a>(testbed: &'a Testbed, except: &str) -> anyhow::Result<&'a DaemonSupervisor> {
+pub(super) fn reachable_member<'a>(testbed: &'a Testbed, except: &str) -> anyhow::Result<&'a DaemonSupervisor> {
     let up = |supervisor: &&DaemonSupervisor| {
         let name = &supervisor.node.name;
         let is_cut = |it: &AppliedStep| it.is_open && it.on == *name && it.step.fault == ChaosFault::Cut;

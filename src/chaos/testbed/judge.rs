@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::files;
 use super::workloads;
-use super::{AppliedStep, Testbed};
+use super::{AppliedStep, Testbed, features};
 use crate::checkers::evidence::FaultEvidence;
 use crate::checkers::{
     InjectedFault, RowKeys, Thaw, UncheckedRoleMove, Verdict, address_follows, append_order, calm_role, declared_first,
@@ -56,6 +56,7 @@ pub(crate) async fn evaluate(
     if schedule.consul {
         return super::consul::judge::evaluate(testbed, result, schedule).await;
     }
+    let result = result.and(features::stop_observing(testbed).await);
     let end = boot_now();
     let mut error = stop_clients(testbed, result).await;
     let journal = workloads::read_journals(testbed).unwrap_or_else(|problem| {
@@ -102,6 +103,9 @@ pub(crate) async fn evaluate(
             }
             Err(problem) => drop(error.get_or_insert(format!("{problem:#}"))),
         }
+    }
+    if let Err(problem) = features::check_features(testbed, &journal, end, &mut verdicts).await {
+        error.get_or_insert(format!("{problem:#}"));
     }
     // Gaps and throughput are measured on the external client. A client pinned to one host stops when that host
     // loses the active role.
@@ -511,6 +515,7 @@ fn complete_evidence(inflicted: &AppliedStep, journal: &Journal, next: BootTime)
         | FaultEvidence::Disk { .. }
         | FaultEvidence::Limited { .. }
         | FaultEvidence::Held { .. }
+        | FaultEvidence::Observed { .. }
         | FaultEvidence::Clocks { .. } => {}
     }
     proof
