@@ -223,12 +223,16 @@ fn journal_priority(level: Level) -> JournalPriority {
 /// Appends directives to a log filter that silence openraft and sled, unless the filter already mentions openraft.
 ///
 /// openraft logs every step, and warns of every Raft heartbeat that a dead peer misses. hasup itself logs what matters
-/// to an operator, and reports a stopped Raft once instead of for each peer call or pending heartbeat.
+/// to an operator, and reports a stopped Raft once instead of for each peer call or pending heartbeat. A failed change
+/// of the membership is logged where it is retried.
 fn with_quiet_libraries(level: &str) -> String {
     if level.contains("openraft") {
         level.to_owned()
     } else {
-        format!("{level},openraft=error,openraft::raft::raft_inner=off,openraft::core::heartbeat=off,sled=warn")
+        format!(
+            "{level},openraft=error,openraft::raft::raft_inner=off,openraft::raft::api::management=off,\
+             openraft::core::heartbeat=off,sled=warn"
+        )
     }
 }
 
