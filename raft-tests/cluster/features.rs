@@ -1,6 +1,8 @@
 //! Tests chaos runs with features. Each schedule in `feature-schedules` must pass, and must expose a known defect of
-//! release 0.15.0.
+//! release 0.15.0. Only `defects_are_found` is for a program with added defects.
 
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
@@ -10,6 +12,26 @@ use raft_tests::program::{
     earlier_release, hasup_binary, lock_timing_tests, namespace_skip_reason, postgres_skip_reason, skip,
 };
 use serde_json::Value;
+
+/// The checkers that the tests here prove on nodes with a defect, instead of a mutation.
+pub(crate) const PROVEN_CHECKERS: [&str; 7] = [
+    "edited_file_kept",
+    "backups_restore",
+    "access_rules_hold",
+    "status_true",
+    "notified",
+    "pool_rows",
+    "operations_end",
+];
+
+/// A program whose check always passes, which adds no receiver, and whose rotation of the CA does not end.
+const DEFECTIVE_HASUP: &str = r#"#!/bin/sh
+case " $* " in
+*" check "* | *" notify add "*) echo {} && exit ;;
+*" ca rotate "*) set -- $(echo "$@" | sed 's/--overlap 2s/--overlap 30d/') ;;
+esac
+exec "$(dirname "$(readlink -f "$0")")/hasup" "$@"
+"#;
 
 fn skip_reason() -> Option<String> {
     let missing = ["/usr/bin/pgbackrest", "/usr/sbin/pgbouncer"].into_iter().find(|it| !Path::new(it).is_file());
@@ -86,4 +108,22 @@ fn ruined_archive_of_0_15_0_is_found() {
 #[ignore = "full"]
 fn ignored_reject_rule_of_0_15_0_is_found() {
     assert_only_0_15_0_violates("new_node_rejects", "access_rules_hold");
+}
+
+#[test]
+#[ignore = "full"]
+fn false_status_missing_notification_lost_row_and_endless_operation_are_found() {
+    if let Some(why) = skip_reason() {
+        return skip("false_status_missing_notification_lost_row_and_endless_operation_are_found", &why);
+    }
+    let dir = tempfile::Builder::new().prefix("hasup-").tempdir_in("/tmp").unwrap();
+    let (program, schedule) = (dir.path().join("defective"), schedule_path("defects_are_found"));
+    fs::copy(hasup_binary(), dir.path().join("hasup")).unwrap();
+    fs::write(&program, DEFECTIVE_HASUP).unwrap();
+    for path in [dir.path(), &program] {
+        fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
+    }
+    assert_run(&["--schedule", schedule.to_str().unwrap(), "--node-binary", program.to_str().unwrap()], |report| {
+        PROVEN_CHECKERS[3..].iter().all(|checker| violations(report, checker) > Some(0))
+    });
 }

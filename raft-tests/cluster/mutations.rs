@@ -95,7 +95,8 @@ fn every_checker_has_a_mutation() {
     let listed: serde_json::Value = serde_json::from_slice(&listed.stdout).unwrap();
     let checkers = listed["checkers"].as_array().unwrap().iter().filter_map(|row| row["checker"].as_str());
     let checkers: BTreeSet<&str> = checkers.collect();
-    assert_eq!(MUTATION_CASES.iter().flat_map(|broken| broken.detected_by).copied().collect::<BTreeSet<_>>(), checkers);
+    let proven = MUTATION_CASES.iter().flat_map(|broken| broken.detected_by).chain(&crate::features::PROVEN_CHECKERS);
+    assert_eq!(proven.copied().collect::<BTreeSet<_>>(), checkers);
 }
 
 #[test]
