@@ -353,6 +353,8 @@ fn agents_of_0_15_0_are_upgraded_with_their_registrations_and_locks() {
         node["Services"].as_object().unwrap().keys().eq(["after", "between", "consul", "web"])
     });
 
+    assert!(fs::read_to_string(server.data_dir().join("hasup/client/state.json.former")).unwrap().contains("drained"));
+
     let mut unlisted = TestAgent::new(74, 5, &server_settings(74, 3));
     unlisted.start();
     unlisted.wait_for_log("is not in `retry_join` of the server");

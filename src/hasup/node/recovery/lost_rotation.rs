@@ -20,7 +20,7 @@ use crate::node::cluster::Cluster;
 pub(crate) const ROTATION_IS_UNDONE: &str =
     "a recovery has undone `hasup secret rotate`, so the old cluster secret and API token work again";
 
-/// What a rejoining node knew of the rotations of the cluster secret.
+/// The rotations of the cluster secret that a node had applied before it rejoined.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct KnownRotations {
     /// The ids of the secrets that an operator has ordered to be replaced.

@@ -197,7 +197,16 @@ impl ServerDirectory {
                 if let Some(saved) = read_json::<SavedFormation>(self.formation_path())?.filter(|it| it.has_own_agent) {
                     self.save_formation(&SavedFormation { has_own_agent: false, ..saved })?;
                 }
-                optional::found(remove_durably(&entries)).with_context(|| format!("remove {}", entries.display()))?;
+                // The file is kept, as modification times are no proof that it is outdated.
+                let aside = entries.with_extension("json.former");
+                let moved = fs::rename(&entries, &aside).and_then(|()| fsync_dir(&self.own_agent_dir()));
+                if optional::found(moved).with_context(|| format!("move {}", entries.display()))?.is_some() {
+                    tracing::warn!(
+                        "a release before 0.18.0 has run here, so this server takes its services and checks from the \
+                         catalog. Those that it had saved are in {}",
+                        aside.display()
+                    );
+                }
             }
             remove_dir_if_exists(&trace)?;
             fsync_dir(&self.own_dir())?;
