@@ -211,9 +211,20 @@ impl ClientAgent {
         Ok(Self { consul, client, consensus })
     }
 
-    /// Returns the file in `state_dir` that has an agent's services and checks.
-    pub fn state_file(state_dir: &Path) -> PathBuf {
-        state_dir.join(saved::STATE_FILE)
+    /// Returns the file in `state_dir` with an agent's services and checks, if the agent has ever written a catalog.
+    ///
+    /// # Errors
+    /// The file is unreadable or damaged.
+    pub fn synchronized_state_file(state_dir: &Path) -> Result<Option<PathBuf>, ClientAgentError> {
+        saved::synchronized_state_file(state_dir)
+    }
+
+    /// Makes the stopped agent in `state_dir` add the catalog's entries to its own, as if it had never written them.
+    ///
+    /// # Errors
+    /// The file is damaged, or cannot be read or written.
+    pub fn unbind_saved_state(state_dir: &Path) -> Result<(), ClientAgentError> {
+        saved::unbind(state_dir)
     }
 
     /// Returns the agent's Consul API.

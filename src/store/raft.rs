@@ -60,6 +60,6 @@ pub use log_reversion::LogReverted;
 pub use memory_log::MemoryLog;
 pub use network::{RaftRpc, RaftRpcClass, RaftTransport, RaftTransportError};
 pub use record_watcher::RecordWatcher;
-pub use recovery::create_single_member_group;
+pub use recovery::{create_single_member_group, read_stored_state};
 pub use reset::{create_empty_log_keeping_vote, vote_after_log_reset};
 pub use state_machine::AppliedState;

@@ -39,7 +39,7 @@ use crate::agents::protocol::{CheckEntry, KnownServer, NodeEntries, SentSecret, 
 use crate::records::{CheckMethod, CheckRecord, encode_record};
 
 const IDENTITY_FILE: &str = "identity.json";
-pub(super) const STATE_FILE: &str = "state.json";
+const STATE_FILE: &str = "state.json";
 const TTL_FILE: &str = "ttl.json";
 const SPARE_FILE: &str = "state.spare";
 /// The size by which the spare file exceeds the state.
@@ -135,6 +135,17 @@ impl StateFiles {
         };
         Ok((files, identity, load(&dir.join(STATE_FILE))?.unwrap_or_default()))
     }
+}
+
+pub(super) fn synchronized_state_file(dir: &Path) -> Result<Option<PathBuf>, ClientAgentError> {
+    let path = dir.join(STATE_FILE);
+    Ok(load::<SavedState>(&path)?.filter(|saved| !saved.binding.is_empty()).map(|_| path))
+}
+
+pub(super) fn unbind(dir: &Path) -> Result<(), ClientAgentError> {
+    let path = dir.join(STATE_FILE);
+    let Some(saved) = load(&path)? else { return Ok(()) };
+    write_state(dir, &encode_record(&SavedState { binding: String::new(), ..saved })).map_err(file_error(&path))
 }
 
 /// Replaces the state file durably. On a full disk, it overwrites the spare file and exchanges the two.

@@ -35,11 +35,7 @@ pub async fn create_single_member_group(
     me: NodeId,
     change: impl FnOnce(&mut ReplicatedState, u64) -> Result<(), String>,
 ) -> Result<(), RaftOpenError> {
-    let machine = StateMachine::open(&from.join("snapshots"))?;
-    let mut log = LogStore::open(&from.join("log"), me)?;
-    let read = replay_whole_log(&machine, &mut log).await;
-    log.close().await;
-    let (mut state, (last_term, last), term) = read?;
+    let (mut state, (last_term, last), term) = replay_stored_log(from, me).await?;
     state.record_epoch_end((last_term, last));
 
     let last = LogId::new(CommittedLeaderId { term }, last + 1);
@@ -63,6 +59,22 @@ pub async fn create_single_member_group(
     let written = written.await;
     log.close().await;
     Ok(written?)
+}
+
+/// Returns the state of the stopped node `me`, from its log and snapshot in `folder`. It includes uncommitted entries.
+///
+/// # Errors
+/// The data cannot be read.
+pub async fn read_stored_state(folder: &Path, me: NodeId) -> Result<ReplicatedState, RaftOpenError> {
+    replay_stored_log(folder, me).await.map(|(state, ..)| state)
+}
+
+async fn replay_stored_log(folder: &Path, me: NodeId) -> Result<(ReplicatedState, (u64, u64), u64), RaftOpenError> {
+    let machine = StateMachine::open(&folder.join("snapshots"))?;
+    let mut log = LogStore::open(&folder.join("log"), me)?;
+    let read = replay_whole_log(&machine, &mut log).await;
+    log.close().await;
+    read
 }
 
 /// Returns the state after applying the whole Raft log, the last entry's term and index, and a term in which no node

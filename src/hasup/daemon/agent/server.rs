@@ -6,6 +6,7 @@
 //! ```
 
 pub(super) mod directory;
+mod downgrade;
 mod formation;
 mod handback;
 mod lan_service;
@@ -83,7 +84,7 @@ pub(super) async fn run(
     PeersFile::accept_new(&directory, options.id.as_deref(), lan.server_address)?;
     let (config, config_text) = node_config(options, cluster, &directory)?;
     directory.create_cluster_dir()?;
-    directory.forget_entries_if_downgraded().context("the server did not start")?;
+    downgrade::forget_outdated_entries(&directory).await.context("the server did not start")?;
 
     let tasks = Tasks::new();
     // This store is never initialized.

@@ -6,7 +6,7 @@
 //! hasup/cluster.removed/    the same, from before this server last left its cluster
 //! hasup/cluster.retired/    the same, from before the data was handed back to Consul
 //! hasup/client/             the services and checks of the server itself
-//! hasup/placeholder*        traces of the releases that have run here
+//! hasup/placeholder/        left by releases before 0.18.0
 //! hasup/import.snap, .json  a snapshot of Consul that a new cluster is to start with
 //! hasup/imported.snap       that snapshot, once the server is a member
 //! hasup/final.snap          the data that was handed back
@@ -22,11 +22,9 @@ use anyhow::Context;
 use hasup_base::sys::fs::{ensure_dir, fsync_dir, remove_durably, write_durably};
 use hasup_base::sys::optional::{self, read_json};
 use hasup_base::sys::unprivileged::run_unprivileged;
-use hasup_consul::ClientAgent;
 use hasup_ha::formation::{FormationState, ServerId};
 use serde::{Deserialize, Serialize};
 
-use crate::daemon::init_request::SAVED_FLAGS_FILE;
 use crate::daemon::recovery::remove_dir_if_exists;
 use crate::daemon::{is_member, random_bytes};
 
@@ -179,41 +177,6 @@ impl ServerDirectory {
     pub(super) fn set_removed_state_aside(&self) -> anyhow::Result<()> {
         self.move_cluster_dir(&self.removed_dir())?;
         self.record_wait("this server had left its cluster. It joins again when it runs");
-        Ok(())
-    }
-
-    /// Forgets the server's saved services and checks if a release before 0.18.0 has run since they were saved. Such a
-    /// release changes only the catalog, so the server adopts them from there, as at its first upgrade.
-    pub(super) fn forget_entries_if_downgraded(&self) -> anyhow::Result<()> {
-        // Only those releases create this directory. 0.18.0 has left it in place, and later releases remove it.
-        let (trace, was_removed) = (self.own_dir().join("placeholder"), self.own_dir().join("placeholder.removed"));
-        let entries = ClientAgent::state_file(&self.own_agent_dir());
-        let modified = |path: &Path| optional::metadata(path)?.map(|found| found.modified()).transpose();
-        if optional::exists(&trace)? {
-            // If 0.18.0 has saved the entries since the last start, the catalog may lack some of them.
-            let is_current = !optional::exists(&was_removed)?
-                && modified(&entries)? > modified(&self.cluster_dir().join(SAVED_FLAGS_FILE))?;
-            if !is_current {
-                if let Some(saved) = read_json::<SavedFormation>(self.formation_path())?.filter(|it| it.has_own_agent) {
-                    self.save_formation(&SavedFormation { has_own_agent: false, ..saved })?;
-                }
-                // The file is kept, as modification times are no proof that it is outdated.
-                let aside = entries.with_extension("json.former");
-                let moved = fs::rename(&entries, &aside).and_then(|()| fsync_dir(&self.own_agent_dir()));
-                if optional::found(moved).with_context(|| format!("move {}", entries.display()))?.is_some() {
-                    tracing::warn!(
-                        "a release before 0.18.0 has run here, so this server takes its services and checks from the \
-                         catalog. Those that it had saved are in {}",
-                        aside.display()
-                    );
-                }
-            }
-            remove_dir_if_exists(&trace)?;
-            fsync_dir(&self.own_dir())?;
-        }
-        if !optional::exists(&was_removed)? {
-            write_durably(&was_removed, b"", 0o600).with_context(|| format!("create {}", was_removed.display()))?;
-        }
         Ok(())
     }
 
