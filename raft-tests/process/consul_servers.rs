@@ -1,7 +1,9 @@
 //! Tests of the cluster that the servers of `hasup agent` form, and of its operation with Consul's commands.
 
 use std::fs;
+use std::time::{Duration, UNIX_EPOCH};
 
+use hasup_base::sys::clock::wall_now;
 use nix::sys::signal::Signal;
 use raft_tests::program::{acquire_test_slot, earlier_release, skip};
 use raft_tests::wait::wait_for_true;
@@ -239,6 +241,26 @@ fn peers_file_recovers_the_last_server_once() {
 }
 
 #[test]
+fn check_warns_while_a_server_or_an_agent_rarely_runs() {
+    let _slot = acquire_test_slot();
+    let settings = format!("server = true\nbootstrap_expect = 1\n{}", join_settings(79, 0));
+    let mut agents = [TestAgent::new(79, 1, &settings), TestAgent::new(79, 2, &join_settings(79, 1))];
+    agents.iter_mut().for_each(TestAgent::start);
+    let check = |agent: &TestAgent| agent.command(&["check"]).output().unwrap();
+    wait_for_true("passing checks", TIMEOUT, || agents.iter().all(|agent| check(agent).status.success()));
+    wait_for_true("a warning on both", TIMEOUT, || {
+        agents.iter().for_each(|agent| agent.signal(Signal::SIGSTOP));
+        // This is the fault, and waits for nothing.
+        std::thread::sleep(Duration::from_millis(1100));
+        agents.iter().for_each(|agent| agent.signal(Signal::SIGCONT));
+        let warns = |output: &std::process::Output| {
+            !output.status.success() && String::from_utf8_lossy(&output.stdout).contains("repeatedly not run")
+        };
+        agents.each_ref().map(check).iter().all(warns)
+    });
+}
+
+#[test]
 fn single_server_and_its_agent_rotate_keys_log_and_report_metrics() {
     let _slot = acquire_test_slot();
     let statsd = std::net::UdpSocket::bind("127.48.73.1:0").unwrap();
@@ -345,7 +367,13 @@ fn agents_of_0_15_0_are_upgraded_with_their_registrations_and_locks() {
     server.start_program(&old);
     server.call("PUT agent/service/register", r#"{"Name": "between"}"#);
     server.call("PUT agent/service/deregister/drained", "");
+    wait_for_true("the recorded release", TIMEOUT, || {
+        server.log().matches("recorded this node's version").count() >= 2
+    });
     server.kill();
+    // As after a copy of the directory, modification times suggest that the saved entries are the newest.
+    let saved = fs::File::open(server.data_dir().join("hasup/client/state.json")).unwrap();
+    saved.set_modified(UNIX_EPOCH + wall_now()).unwrap();
     server.start();
     server.call("PUT agent/service/register", r#"{"Name": "after"}"#);
     wait_for_true("the adopted services", TIMEOUT, || {

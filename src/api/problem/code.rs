@@ -92,6 +92,8 @@ problem_codes! {
     LocalNodeDown = "local_node_down", "start hasup, or read its log";
     /// The control loop of this node hangs.
     StatusStale = "status_stale", "read its log";
+    /// hasup repeatedly gets no CPU time on this node.
+    NodeStarved = "node_starved", "check the machine's load, swapping and CPU limits";
     /// One of this node's health checks fails.
     CheckFailing = "check_failing", "run `hasup status --checks`";
     /// A node's Raft has stopped, so it does not vote.

@@ -6,6 +6,7 @@ pub(crate) mod host_events;
 pub(crate) mod operations;
 pub(crate) mod publish;
 pub(crate) mod records;
+pub(crate) mod starvation;
 pub mod takeover;
 pub(crate) mod why;
 pub mod writes_blocked;

@@ -7,11 +7,14 @@ use std::os::fd::AsRawFd;
 use std::path::Path;
 use std::time::Duration;
 
+use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::optional;
 use hasup_consul::{AgentHealth, ClientAgent};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::time::{sleep, timeout};
+
+use crate::node::status::starvation::StarvationMonitor;
 
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(5);
 const RESPONSE_BYTES_MAX: u64 = 1 << 20;
@@ -31,15 +34,22 @@ pub(super) async fn serve(agent: ClientAgent, state_dir: impl AsRef<Path>) {
         Ok(listener) => listener,
         Err(error) => return tracing::warn!(%error, "`hasup check` cannot reach this agent, as its socket is not open"),
     };
-    loop {
-        let respond =
-            async |mut stream: UnixStream| stream.write_all(&serde_json::to_vec(&agent.health().await)?).await;
-        match listener.accept().await {
-            // The caller reports a missing response.
-            Ok((stream, _)) => drop(timeout(EXCHANGE_TIMEOUT, respond(stream)).await),
-            Err(_) => sleep(EXCHANGE_TIMEOUT / 10).await,
+    let starvation = StarvationMonitor::default();
+    let respond = async |mut stream: UnixStream| {
+        let mut health = agent.health().await;
+        health.problems.extend(starvation.warning("this machine", boot_now()));
+        stream.write_all(&serde_json::to_vec(&health)?).await
+    };
+    let accept = async {
+        loop {
+            match listener.accept().await {
+                // The caller reports a missing response.
+                Ok((stream, _)) => drop(timeout(EXCHANGE_TIMEOUT, respond(stream)).await),
+                Err(_) => sleep(EXCHANGE_TIMEOUT / 10).await,
+            }
         }
-    }
+    };
+    tokio::join!(starvation.run(), accept);
 }
 
 /// Reads the state of the client agent whose directory is `state_dir`.

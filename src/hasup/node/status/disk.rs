@@ -18,6 +18,7 @@ use hasup_ha::persistent_state::DataState;
 use tokio::sync::watch;
 
 use super::host_events::log_if_disk_stalled;
+use super::starvation::StarvationMonitor;
 use crate::node::cluster::Cluster;
 use crate::node::database::LocalDatabase;
 use crate::node::database::access_rules::AccessRuleSync;
@@ -153,6 +154,7 @@ pub(crate) struct MachineMonitor {
     pub(crate) disk_check_warning: watch::Sender<Option<String>>,
     /// The space on the disks at the last check.
     pub(crate) disk_usage: watch::Sender<Vec<DiskUsage>>,
+    pub(crate) starvation: StarvationMonitor,
 }
 
 impl MachineMonitor {
@@ -170,6 +172,7 @@ impl MachineMonitor {
             disk_condition: watch::Sender::new(None),
             disk_check_warning: watch::Sender::default(),
             disk_usage: watch::Sender::default(),
+            starvation: StarvationMonitor::default(),
         }
     }
 

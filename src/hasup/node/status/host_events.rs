@@ -55,6 +55,8 @@ pub(crate) fn spawn_host_event_tasks(
     // Start this first, so that it captures the first event.
     tasks.spawn("recent log", record_recent_log(cluster));
     tasks.spawn("signs", monitor_host_events(Arc::clone(cluster), Arc::clone(machine)));
+    let machine = Arc::clone(machine);
+    tasks.spawn("starvation", async move { machine.starvation.run().await });
     tasks.spawn("alive", maintain_alive_marker(Arc::clone(cluster), failure));
 }
 

@@ -379,6 +379,7 @@ impl StatusPublisher {
         let local = with_codes([
             (ProblemCode::AddressHeldElsewhere, self.startup_probe.virtual_address_held_elsewhere_warning()),
             (ProblemCode::DiskUnchecked, self.health_checks.machine.disk_check_warning.borrow().clone()),
+            (ProblemCode::NodeStarved, self.health_checks.machine.starvation.warning(&me, view.now)),
             (ProblemCode::MinorityWrites, self.minority_writes.minority_writes_warning(&me, budget, has_database)),
         ]);
         problems.extend(local.map(|problem| problem.on_node(&me)));
