@@ -178,7 +178,7 @@ pub enum ResignReason {
     Stopping,
     /// The node was chosen but could not promote PostgreSQL in time.
     PromotionFailed,
-    /// The daemon started and found no primary running under the guard.
+    /// The daemon started, or ran again after the guard had fenced PostgreSQL, and found no running primary.
     Restarted,
     /// The node learned of a newer generation.
     Superseded,
@@ -281,7 +281,7 @@ impl fmt::Display for ResignReason {
             Self::Switchover => "a switchover was ordered",
             Self::Stopping => "hasup was stopped there",
             Self::PromotionFailed => "it could not promote PostgreSQL in time",
-            Self::Restarted => "hasup restarted there and found no running primary",
+            Self::Restarted => "hasup restarted or stalled there, and found no running primary",
             Self::Superseded => "a newer generation is active",
             Self::PostgresCrashed => "its PostgreSQL crashed",
             Self::PostgresShutDown => "its PostgreSQL was shut down outside hasup, by pg_ctl stop or a signal",
