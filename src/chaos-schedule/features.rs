@@ -51,10 +51,14 @@ pub enum Operation {
     Backup,
     /// A test restore.
     Verify,
+    /// A system update under the update lock.
+    Update,
+    /// An in-place restore of the moment at which the database's clients were suspended for it.
+    Restore,
 }
 
 impl Operation {
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 9] = [
         Self::Switchover,
         Self::Restart,
         Self::Rebuild,
@@ -62,6 +66,8 @@ impl Operation {
         Self::RotateSecret,
         Self::Backup,
         Self::Verify,
+        Self::Update,
+        Self::Restore,
     ];
 
     /// Returns the operation's word in an `order` step.
@@ -75,6 +81,8 @@ impl Operation {
             Self::RotateSecret => "rotate-secret",
             Self::Backup => "backup",
             Self::Verify => "verify",
+            Self::Update => "update",
+            Self::Restore => "restore",
         }
     }
 
@@ -148,7 +156,7 @@ impl FeatureStep {
     #[must_use]
     pub fn needs_backups(self) -> bool {
         match self {
-            Self::Order(operation) => matches!(operation, Operation::Backup | Operation::Verify),
+            Self::Order(operation) => matches!(operation, Operation::Backup | Operation::Verify | Operation::Restore),
             Self::TargetHang | Self::TargetFull | Self::TargetLose(_) | Self::TargetRepair => true,
             Self::Interrupt | Self::Replace | Self::Snapshot | Self::Revert => false,
         }

@@ -566,9 +566,10 @@ pub static FAULT_SPECS: &[FaultSpec] = &[
         ..fault_spec(ScheduleStepKind::Drift, "drift", FaultArgument::Drift, "drift +2000ppm standby")
     },
     FaultSpec {
-        description: "starts `switchover`, `restart`, `rebuild`, `rotate-ca`, `rotate-secret`, `backup` or `verify` \
-                      in the background",
-        proof: "the command was accepted or interrupted; in a `lenient` schedule, it may also be refused or fail",
+        description: "starts `switchover`, `restart`, `rebuild`, `rotate-ca`, `rotate-secret`, `backup`, `verify`, \
+                      `update` or `restore` in the background",
+        proof: "the command was accepted or interrupted; in a `lenient` schedule, it may also be refused, or \
+                fail beside another step",
         ..fault_spec(ScheduleStepKind::Order, "order", FaultArgument::Operation, "order rebuild standby")
     },
     FaultSpec {

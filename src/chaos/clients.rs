@@ -30,6 +30,7 @@ pub mod client;
 pub mod connection_holder;
 pub mod consul;
 pub mod dsn;
+pub(crate) mod gate;
 pub mod http;
 pub mod journal_writer;
 pub(crate) mod key_writer;

@@ -445,6 +445,11 @@ impl Host {
         PathBuf::from(format!("/proc/{}/root", self.anchor.id()))
     }
 
+    /// Returns the host's IP address on the cluster network.
+    pub(crate) fn ip(&self) -> &str {
+        &self.ip
+    }
+
     /// Runs a command in the host's mount namespace.
     fn run_in_mount_namespace(&self, words: &[&str]) -> Result<(), HostError> {
         let target = self.anchor.id().to_string();

@@ -1,13 +1,16 @@
 //! `hasup chaos replay`: runs the schedule of a report again and compares the verdicts.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use hasup_chaos_schedule::kinds::ScheduleStepKind;
 use hasup_chaos_schedule::{Schedule, consul, random};
+use nix::unistd::Uid;
 use serde::{Deserialize, Serialize};
 
 use super::checkers::CheckerOutcome;
@@ -131,10 +134,29 @@ fn files_with_schedule(report: &Path) -> Vec<PathBuf> {
     std::iter::once(report.to_owned()).chain(beside).collect()
 }
 
+/// Returns the text of a `report.json`. One that names programs or files must be this user's own, as they run as root.
+pub(super) fn read_trusted_report(path: &Path) -> anyhow::Result<String> {
+    let read = || -> io::Result<_> {
+        let file = File::open(path)?;
+        Ok((file.metadata()?, io::read_to_string(file)?))
+    };
+    let (about, text) = read().with_context(|| format!("read {}", path.display()))?;
+    let is_own = about.uid() == Uid::effective().as_raw() && about.mode() & 0o022 == 0;
+    let names_files =
+        |report: StoredReport| report.upgrade_to.is_some() || report.application != Application::default();
+    if !is_own && serde_json::from_str(&text).is_ok_and(names_files) {
+        bail!(
+            "{0} names programs that would run as root, and another user can change it. Nothing was started. Check its \
+             fields `application` and `upgrade_to`, then run `chown root {0}` and `chmod go-w {0}`",
+            path.display()
+        );
+    }
+    Ok(text)
+}
+
 fn read_stored_report(path: &Path) -> anyhow::Result<StoredReport> {
     let file = report_file(path);
-    let text = fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
-    StoredReport::parse(&text)
+    StoredReport::parse(&read_trusted_report(&file)?)
         .with_context(|| format!("{} is not a report, so nothing was started; name a report directory", file.display()))
 }
 
@@ -206,7 +228,24 @@ impl StoredReport {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
     use super::*;
+
+    #[test]
+    fn report_that_others_can_change_must_name_no_program() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let is_read = |more: &str, mode| {
+            let text = format!(r#"{{"verdict": "ok", "verdicts": [], "schedule": "", "hosts": 3 {more}}}"#);
+            fs::write(file.path(), text).unwrap();
+            fs::set_permissions(file.path(), fs::Permissions::from_mode(mode)).unwrap();
+            read_trusted_report(file.path()).is_ok()
+        };
+        for more in [r#", "upgrade_to": "/x""#, r#", "application": {"outside": "/x"}"#] {
+            assert_eq!([is_read(more, 0o644), is_read(more, 0o666)], [true, false], "{more}");
+        }
+        assert!(is_read("", 0o666));
+    }
     use crate::report::html::example;
 
     fn stored_example(change: impl FnOnce(&mut serde_json::Value)) -> StoredReport {

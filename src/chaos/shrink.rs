@@ -8,7 +8,7 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use hasup_base::sys::fs::write_volatile;
+use hasup_base::sys::fs::{write_durably, write_volatile};
 use hasup_chaos_schedule::parse_schedule_duration;
 use nix::sys::signal::Signal;
 use serde::Serialize;
@@ -21,6 +21,7 @@ use self::outline::Outline;
 use self::search::Search;
 use crate::process;
 use crate::remote::operator::CommandDeclinedError;
+use crate::replay::read_trusted_report;
 use crate::run::{create_work_dir, print_progress};
 
 mod outline;
@@ -80,6 +81,8 @@ struct Replayer {
     interrupted: unix::Signal,
     terminated: unix::Signal,
     runs: u32,
+    /// Whether a run was aborted before its first step, and so says nothing about its schedule.
+    has_false_start: bool,
 }
 
 /// The outcome of running a candidate schedule.
@@ -106,18 +109,20 @@ pub async fn run(args: ShrinkArgs) -> anyhow::Result<u8> {
         terminated: signal(SignalKind::terminate()).context("listen for SIGTERM")?,
         work_dir: create_work_dir(None)?.0,
         runs: 0,
+        has_false_start: false,
     };
     let tell = |line: &str| print_progress(args.json, line);
     tell(&format!("shrinking {} steps that violate {checker}", outline.step_count()));
     let (file, mut search) = (args.dir.join("shrunk.chaos"), Search::new(outline.step_count()));
     let mut report: Option<PathBuf> = None;
     let is_minimal = loop {
-        let Some(candidate) = search.next_candidate() else { break true };
+        let Some(candidate) = search.next_candidate() else { break !replayer.has_false_start };
         let schedule = outline.print(&candidate);
         match replayer.try_schedule(&schedule, &checker, args.tries).await? {
             Trial::Violated(dir) => {
                 tell(&format!("{} steps: violated", candidate.len()));
-                write_volatile(&file, schedule.as_bytes()).with_context(|| format!("write {}", file.display()))?;
+                let written = write_durably(&file, schedule.as_bytes(), 0o644);
+                written.with_context(|| format!("write {}", file.display()))?;
                 report.replace(dir).map_or(Ok(()), |former| remove_dir(&former))?;
                 search.record(candidate, true);
             }
@@ -136,7 +141,7 @@ pub async fn run(args: ShrinkArgs) -> anyhow::Result<u8> {
         tell("no smaller schedule violated the checker; if that depends on timing, raise --tries");
     }
     if !is_minimal {
-        tell("the search was stopped early, so more steps may be removable");
+        tell("the search was stopped early or a run did not start, so more steps may be removable");
     }
     let result = ShrinkResult {
         ok: report.is_some(),
@@ -158,9 +163,11 @@ impl Replayer {
         for _ in 0..tries {
             let dir = self.work_dir.join(self.runs.to_string());
             let is_complete = self.replay(schedule, &dir).await?;
-            if is_complete && violated_checkers(&read_report(&dir)?).contains(&checker) {
+            let report = if is_complete { read_report(&dir)? } else { Value::Null };
+            if violated_checkers(&report).contains(&checker) {
                 return Ok(Trial::Violated(dir));
             }
+            self.has_false_start |= !report["error"].is_null() && report["faults"][0].is_null();
             remove_dir(&dir)?;
             if !is_complete {
                 return Ok(Trial::Stopped);
@@ -200,7 +207,7 @@ impl Replayer {
 
 fn read_report(dir: &Path) -> anyhow::Result<Value> {
     let file = dir.join("report.json");
-    let text = fs::read_to_string(&file).with_context(|| format!("read {}", file.display()))?;
+    let text = read_trusted_report(&file)?;
     serde_json::from_str(&text).with_context(|| format!("{} is not a report; name a report directory", file.display()))
 }
 

@@ -20,6 +20,7 @@ use tokio::process::Child;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
+use self::consul::steps::OperationFailedError;
 use super::capabilities::MachineCapabilities;
 use super::hosts::{Host, LeftoverScanner, VirtualNetwork, maintain_real_time_priorities};
 use super::node::{DaemonSupervisor, NodeUnderTest, wait_until_settled};
@@ -175,7 +176,8 @@ impl Testbed {
         tell: &dyn Fn(&str),
     ) -> anyhow::Result<Self> {
         let has_database = !schedule.no_postgres && !schedule.consul;
-        let user = scratch::chown_to_node_user(&dir, has_database)?;
+        let user = scratch::find_node_user(&dir, has_database)?;
+        scratch::chown_to_root(&dir)?;
         for name in names {
             let own = dir.join(name);
             fs::create_dir(&own).with_context(|| format!("make {}", own.display()))?;
@@ -414,7 +416,7 @@ impl Testbed {
                     .await
                     .with_context(|| format!("{step}: {host}"))
                 {
-                    Err(why) if schedule.skips_failed_fault(&step.fault) => {
+                    Err(why) if schedule.skips_failed_fault(&step.fault) && !why.is::<OperationFailedError>() => {
                         self.record_passed_over(step, Some(&host), &format!("{why:#}"), tell);
                         continue;
                     }

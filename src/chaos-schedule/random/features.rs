@@ -11,6 +11,8 @@ use crate::{ChaosFault, DiskFault, FaultTarget, NodeProcess, PacketDirection, Sc
 
 /// The interval between each writer's rows. It leaves CPU time for backups and pools on a small machine.
 const PACE: Duration = Duration::from_millis(25);
+/// The operations that are drawn last, so that a seed has the same faults and times as in 0.19.0, which lacks them.
+const SUBSTITUTES: [Operation; 2] = [Operation::Update, Operation::Restore];
 
 /// A group of steps that belong together.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -46,8 +48,9 @@ pub fn schedule_with_features(seed: u64, duration: Duration, hosts: &[&str]) -> 
     let mut chance = ScheduleRng::from_seed(seed);
     let features = subset(&mut chance, &Feature::ALL, 70);
     let has_backups = features.contains(&Feature::Backups);
-    let mut operations = Operation::ALL.to_vec();
-    operations.retain(|operation| has_backups || !FeatureStep::Order(*operation).needs_backups());
+    let is_possible = |operation: &Operation| has_backups || !FeatureStep::Order(*operation).needs_backups();
+    let (substitutes, operations): (Vec<_>, Vec<_>) =
+        Operation::ALL.into_iter().filter(is_possible).partition(|it| SUBSTITUTES.contains(it));
     let mut episodes = vec![Episode::Outage, Episode::Membership, Episode::Snapshot];
     episodes.extend(has_backups.then_some(Episode::Target));
     let episodes = [subset(&mut chance, &episodes, 60), vec![Episode::Fault, Episode::Operation]].concat();
@@ -70,8 +73,21 @@ pub fn schedule_with_features(seed: u64, duration: Duration, hosts: &[&str]) -> 
     }
     let mut steps = generator.steps;
     steps.sort_by_key(|step| step.at);
+    substitute_orders(&mut generator.chance, &mut steps, &substitutes);
     let features = features.into_iter().collect();
     Schedule { steps, end: duration, features, pace: Some(PACE), lenient: true, ..Schedule::default() }
+}
+
+/// Replaces a third of the ordered operations by a subset of `substitutes`, which may be empty.
+fn substitute_orders(chance: &mut ScheduleRng, steps: &mut [ScheduleStep], substitutes: &[Operation]) {
+    let chosen: Vec<Operation> = substitutes.iter().copied().filter(|_| chance.percent(50)).collect();
+    for step in steps {
+        if let ChaosFault::Feature(FeatureStep::Order(operation)) = &mut step.fault
+            && chance.percent(33)
+        {
+            *operation = chance.one_of(&chosen).unwrap_or(*operation);
+        }
+    }
 }
 
 /// Returns each of `choices` with a probability of `share` percent, and at least one.

@@ -1,6 +1,6 @@
 //! The checkers that only a cluster of Consul's agents has. Pure logic.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use hasup_base::types::BootTime;
@@ -17,7 +17,10 @@ pub const CONSUL_CHECKERS: &[(&str, &str)] = &[
     ("kv_linearizable", "each register is linearizable, except for stale reads"),
     ("lock_exclusive", "no lock had two holders where the lock delay can prevent that, and `LockIndex` increases"),
     ("status_true", "no status stayed green for 15 s without a write on its host, and all are green in the end"),
-    ("watches_follow", "blocking queries delivered each change within 5 s, or within 65 s after the last fault"),
+    (
+        "watches_follow",
+        "blocking queries delivered each change within 5 s, from a minute after a fault or from the recovery",
+    ),
     ("services_converge", "in the end, the catalog and DNS on every agent have the services as they were registered"),
     ("expected_writes", "clients observed what the schedule's `silent` and `writes` require"),
     ("recovered", "after all repairs, three servers vote, every node is alive, and every client works"),
@@ -125,7 +128,7 @@ pub fn watches_follow(journal: &Journal, nodes: &[&str], calm: &[Interval]) -> V
         for node in nodes {
             let mut seen = deliveries.get(&(node, writer)).into_iter().flatten();
             let delivered = seen.find(|(_, seen)| seen >= value).map(|(at, _)| *at);
-            examined += usize::from(delivered.or(due).is_some());
+            examined += usize::from(due.is_some());
             if let Some(due) = due.filter(|due| delivered.is_none_or(|at| at > *due)) {
                 findings.push(format!(
                     "the blocking query on {node} missed change {value} of {writer}: acknowledged at {}, due at {due}",
@@ -147,6 +150,8 @@ pub struct ServiceViews {
     pub local: ServiceState,
     /// Each host, with the state in its catalog and the ports in its DNS.
     pub remote: Vec<(String, ServiceState, Vec<u16>)>,
+    /// The addresses in a catalog or DNS that are not the owner's.
+    pub wrong_addresses: BTreeSet<String>,
 }
 
 /// Checks that each service is in the last state that its agent acknowledged, and that the catalog and DNS agree with
@@ -161,7 +166,10 @@ pub fn services_converge(journal: &Journal, views: &[ServiceViews], data_lost: &
         }
     }
     let mut findings = Vec::new();
-    for ServiceViews { service, owner, local, remote } in views {
+    for ServiceViews { service, owner, local, remote, wrong_addresses } in views {
+        findings.extend(
+            wrong_addresses.iter().map(|it| format!("{service} is published at {it}, which {owner} does not have")),
+        );
         if let Some(state) = requested.get(service).copied().flatten().filter(|state| state != local) {
             findings.push(format!("{owner} acknowledged {service} as {state}, and has it as {local}"));
         }
@@ -258,7 +266,13 @@ mod tests {
         let journal = journal([event(10, "n1", &registration)]);
         let violations = |local, catalog, ports: &[u16], lost| {
             let remote = vec![("n2".to_owned(), catalog, ports.to_vec())];
-            let views = [ServiceViews { service: "s".into(), owner: "n1".into(), local, remote }];
+            let views = [ServiceViews {
+                service: "s".into(),
+                owner: "n1".into(),
+                local,
+                remote,
+                wrong_addresses: BTreeSet::new(),
+            }];
             services_converge(&journal, &views, &BTreeMap::from([("n1", at(lost))])).violations
         };
         assert_eq!([violations(Passing(1), Passing(1), &[1], 5), violations(Absent, Absent, &[], 20)], [0, 0]);

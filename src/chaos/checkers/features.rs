@@ -30,12 +30,13 @@ pub struct OperationRemains {
     pub switchover_failure: Option<String>,
 }
 
-/// Checks that no node admitted the rejected role.
+/// Checks that no node admitted the rejected role. Each of the `members` must have responded to an attempt.
 #[must_use]
-pub fn access_rules_hold(attempts: &[LoginAttempt]) -> Verdict {
+pub fn access_rules_hold(attempts: &[LoginAttempt], members: &[&str]) -> Verdict {
+    let is_complete = members.iter().all(|member| attempts.iter().any(|attempt| attempt.node == *member));
     let admitted = attempts.iter().filter(|attempt| attempt.is_admitted);
     let findings = admitted.map(|it| format!("{} admitted the rejected role at {}", it.node, it.at)).collect();
-    Verdict::new("access_rules_hold", attempts.len(), !attempts.is_empty(), findings)
+    Verdict::new("access_rules_hold", attempts.len(), is_complete, findings)
 }
 
 /// Checks that the `stored` rows include all that a pool acknowledged, and that each pool worked again after `healed`.
@@ -85,8 +86,9 @@ mod tests {
     #[test]
     fn one_admitted_login_is_a_violation() {
         let attempt = |is_admitted| LoginAttempt { at: BootTime(0), node: "n2".to_owned(), is_admitted };
-        assert!(access_rules_hold(&[attempt(false)]).ok && !access_rules_hold(&[]).ok);
-        assert_eq!(access_rules_hold(&[attempt(false), attempt(true)]).violations, 1);
+        assert!(access_rules_hold(&[attempt(false)], &["n2"]).ok);
+        assert!(!access_rules_hold(&[attempt(false)], &["n1", "n2"]).ok);
+        assert_eq!(access_rules_hold(&[attempt(false), attempt(true)], &["n2"]).violations, 1);
     }
 
     #[test]

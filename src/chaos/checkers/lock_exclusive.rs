@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Verdict;
 use crate::journal::Journal;
+use crate::journal::consul::{AgentEntry, AgentEvent};
 use crate::journal::store::LockHold;
 
 /// Checks that no two clients were certain to hold a lock at the same time, and that its fencing numbers increase from
@@ -35,6 +36,22 @@ pub fn lock_exclusive(journal: &Journal) -> Verdict {
             last = last.filter(|last| last.span.answered > hold.span.answered).or(Some(hold));
         }
     }
+    for AgentEntry { span, node, event } in &journal.agents {
+        let AgentEvent::LockGranted { lock } = event else { continue };
+        let surrounds = |hold: &&LockHold| {
+            hold.lock == *lock
+                && hold.holder != *node
+                && hold.span.sent < span.sent
+                && span.answered < hold.span.answered
+        };
+        findings.extend(
+            journal
+                .holds
+                .iter()
+                .find(surrounds)
+                .map(|hold| format!("{node} was granted {lock} at {}, while {} held it", span.answered, hold.holder)),
+        );
+    }
     Verdict::new("lock_exclusive", journal.holds.len(), !journal.holds.is_empty(), findings)
 }
 
@@ -58,6 +75,15 @@ mod tests {
         let both = findings_for(&["10 40 l h1 5", "15 16 l h2 7", "30 50 l h3 8"]);
         assert_eq!(both.len(), 2, "{both:?}");
         assert!(both[1].starts_with("h3 held l from") && both[1].contains("and h1 until"), "{both:?}");
+    }
+
+    #[test]
+    fn grant_during_another_hold_is_a_violation_unless_its_response_was_late() {
+        let violations = |sent| {
+            let text = format!("hold 10 40 l h1 5\nagent {sent} 20 h2 {{\"lock_granted\":{{\"lock\":\"l\"}}}}\n");
+            lock_exclusive(&Journal::parse(&text).unwrap()).violations
+        };
+        assert_eq!([violations(15), violations(5)], [1, 0]);
     }
 
     #[test]

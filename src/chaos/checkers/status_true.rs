@@ -22,6 +22,8 @@ pub struct HealthSample {
     pub node: String,
     /// Whether the command exited with 0.
     pub is_ok: bool,
+    /// Whether the command exited with 1.
+    pub is_warning: bool,
     /// The command's output, in one line.
     pub output: String,
 }
@@ -35,16 +37,24 @@ pub struct Outage {
     pub description: String,
     /// The only node that must report the outage, or `None` if all must.
     pub reporter: Option<String>,
+    /// The word by which a warning reports the outage, or `None` if no warning suffices.
+    pub subject: Option<String>,
+}
+
+impl Outage {
+    fn is_named_in(&self, text: &str) -> bool {
+        self.subject.as_ref().is_some_and(|subject| text.contains(subject))
+    }
 }
 
 /// A message that the webhook received.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Notification {
     pub at: BootTime,
-    /// Whether the message announces a new active node.
-    pub has_new_active_node: bool,
-    /// Whether the message lists a problem as open.
-    pub has_open_problem: bool,
+    /// The nodes that the message announces as active.
+    pub active_nodes: Vec<String>,
+    /// The texts of the problems that the message lists as open.
+    pub open_problems: Vec<String>,
 }
 
 /// Returns the periods up to `end` in which a journal has no acknowledged row for longer than [`REPORT_DELAY`]. The
@@ -62,7 +72,7 @@ pub fn write_outages(journal: &Journal, end: BootTime, suspended: &[Interval]) -
     outages
 }
 
-/// Checks that no node that an outage concerns reported OK once it had lasted for [`REPORT_DELAY`], and that each of
+/// Checks that each node that an outage concerns reported it once it had lasted for [`REPORT_DELAY`], and that each of
 /// the `last` samples, taken after all repairs, is OK.
 #[must_use]
 pub fn status_true(samples: &[HealthSample], outages: &[Outage], last: &[HealthSample]) -> Verdict {
@@ -71,11 +81,13 @@ pub fn status_true(samples: &[HealthSample], outages: &[Outage], last: &[HealthS
         let is_untrue = |sample: &&HealthSample| {
             let is_concerned = outage.reporter.as_ref().is_none_or(|node| *node == sample.node);
             let is_within = sample.span.sent > outage.from + REPORT_DELAY && sample.span.answered < outage.until;
-            sample.is_ok && is_concerned && is_within
+            let is_silent = sample.is_ok || sample.is_warning && !outage.is_named_in(&sample.output);
+            is_silent && is_concerned && is_within
         };
         findings.extend(samples.iter().find(is_untrue).map(|sample| {
             let (node, at, seconds) = (&sample.node, sample.span.sent, sample.span.sent.since(outage.from).as_secs());
-            format!("`hasup check` on {node} was OK at {at}, although {} for {seconds} s", outage.description)
+            let result = if sample.is_ok { "was OK" } else { "warned only of other things" };
+            format!("`hasup check` on {node} {result} at {at}, although {} for {seconds} s", outage.description)
         }));
     }
     let failing = last.iter().filter(|sample| !sample.is_ok);
@@ -88,8 +100,12 @@ pub fn status_true(samples: &[HealthSample], outages: &[Outage], last: &[HealthS
 #[must_use]
 pub fn notified(received: &[Notification], writer: &Journal, absences: &[Outage]) -> Verdict {
     let mut findings = Vec::new();
-    for (old, new) in writer.acknowledged().zip(writer.acknowledged().skip(1)) {
-        if old.node != new.node && !received.iter().any(|it| it.has_new_active_node && it.at > old.span.sent) {
+    let mut unused: Vec<_> = received.iter().flat_map(|it| it.active_nodes.iter().map(|node| (it.at, node))).collect();
+    for (old, new) in writer.acknowledged().zip(writer.acknowledged().skip(1)).filter(|(old, new)| old.node != new.node)
+    {
+        if let Some(found) = unused.iter().position(|(at, node)| **node == new.node && *at > old.span.sent) {
+            unused.remove(found);
+        } else {
             let (from, to, at) = (&old.node, &new.node, new.span.answered);
             findings.push(format!("{to} took over from {from} at {at}, and no notification announced it"));
         }
@@ -98,7 +114,7 @@ pub fn notified(received: &[Notification], writer: &Journal, absences: &[Outage]
         // A problem that returns before it is resolved stays open, without a new message.
         let before = received.iter().rfind(|it| it.at < absence.from);
         let during = received.iter().filter(|it| (absence.from..=absence.until).contains(&it.at));
-        if !before.into_iter().chain(during).any(|it| it.has_open_problem) {
+        if !before.into_iter().chain(during).flat_map(|it| &it.open_problems).any(|text| absence.is_named_in(text)) {
             let Outage { from, until, description, .. } = absence;
             findings.push(format!("{description} from {from} to {until}, and no problem was notified"));
         }
@@ -116,12 +132,12 @@ mod tests {
 
     fn sample(at: u64, node: &str, is_ok: bool) -> HealthSample {
         let span = RequestInterval { sent: second(at), answered: second(at + 1) };
-        HealthSample { span, node: node.to_owned(), is_ok, output: "WARNING".to_owned() }
+        HealthSample { span, node: node.to_owned(), is_ok, is_warning: false, output: "WARNING".to_owned() }
     }
 
     fn outage(from: u64, until: u64, reporter: Option<&str>) -> Outage {
         let (description, reporter) = ("n2 was down".to_owned(), reporter.map(str::to_owned));
-        Outage { from: second(from), until: second(until), description, reporter }
+        Outage { from: second(from), until: second(until), description, reporter, subject: Some("n2".to_owned()) }
     }
 
     fn writes(rows: &[(u64, &str)]) -> Journal {
@@ -139,6 +155,15 @@ mod tests {
     }
 
     #[test]
+    fn warning_about_something_else_does_not_report_an_outage() {
+        let violations = |output: &str| {
+            let warning = HealthSample { is_warning: true, output: output.to_owned(), ..sample(40, "n1", false) };
+            status_true(&[warning], &[outage(10, 60, None)], &[]).violations
+        };
+        assert_eq!(["n2 is unreachable", "a backup has failed"].map(violations), [0, 1]);
+    }
+
+    #[test]
     fn warning_after_all_repairs_is_a_violation() {
         let verdict = status_true(&[sample(1, "n1", true)], &[], &[sample(9, "n1", true), sample(9, "n2", false)]);
         assert_eq!(verdict.findings, ["after all repairs, `hasup check` on n2 says: WARNING"]);
@@ -153,10 +178,10 @@ mod tests {
 
     #[test]
     fn failover_and_long_absence_must_be_notified() {
-        let message = |at, has_new_active_node, has_open_problem| Notification {
+        let message = |at, has_new_active_node: bool, has_open_problem: bool| Notification {
             at: second(at),
-            has_new_active_node,
-            has_open_problem,
+            active_nodes: Vec::from_iter(has_new_active_node.then(|| "n1".to_owned())),
+            open_problems: vec![if has_open_problem { "n2 is unreachable" } else { "a backup has failed" }.to_owned()],
         };
         let (failover, absence) = (writes(&[(9, "n2"), (12, "n1")]), [outage(10, 60, None)]);
         let violations = |received: &[Notification]| notified(received, &failover, &absence).violations;
@@ -164,5 +189,7 @@ mod tests {
         assert_eq!(violations(&[message(2, false, true), message(70, true, false)]), 0);
         assert_eq!(violations(&[message(2, true, false), message(22, false, true)]), 1);
         assert_eq!(violations(&[message(13, true, false), message(61, false, true)]), 1);
+        let back_and_forth = writes(&[(1, "n2"), (2, "n1"), (3, "n2"), (4, "n1")]);
+        assert_eq!(notified(&[message(5, true, false)], &back_and_forth, &[]).violations, 2);
     }
 }

@@ -138,9 +138,14 @@ impl PostgresSessionConfig {
             .await
             .map_err(|_| ClientError::Timeout { what, limit: CONNECT_TIMEOUT })?
             .map_err(|source| ClientError::Connection { what, source })?;
+        self.log_in(stream, &target.host).await
+    }
+
+    /// Opens a session on a connection to `host`.
+    pub(crate) async fn log_in(&self, stream: TcpStream, host: &str) -> Result<Session, ClientError> {
         configure_socket(&stream)
             .map_err(|source| ClientError::Connection { what: "set up the connection", source })?;
-        let connector = Connector { tls: self.tls.clone(), host: target.host.clone() };
+        let connector = Connector { tls: self.tls.clone(), host: host.to_owned() };
         let (client, mut connection) =
             timeout(HANDSHAKE_TIMEOUT, self.config.connect_raw(stream, connector))
                 .await

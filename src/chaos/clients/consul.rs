@@ -49,7 +49,7 @@ const REGISTER_INTERVAL: Duration = Duration::from_millis(333);
 const REGISTER_LIFETIME: Duration = Duration::from_secs(5);
 /// Interval between the changes of a watched key. It exceeds the time allowed for a delivery, so that the next change
 /// cannot hide a missed one.
-const CHANGE_INTERVAL: Duration = DELIVERY_TIMEOUT.saturating_add(Duration::from_secs(2));
+pub(crate) const CHANGE_INTERVAL: Duration = DELIVERY_TIMEOUT.saturating_add(Duration::from_secs(2));
 /// Interval between status queries, registrations, and retries after an error.
 const SLOW_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum time between two blocking queries for one key, which prevents a busy loop.

@@ -1,6 +1,7 @@
 //! A minimal HTTP client that queries nodes as load balancers and scripts do, with a timeout and a limited body size.
 
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -12,7 +13,7 @@ use hyper::body::Bytes;
 use hyper::header::HOST;
 use rustls::ClientConfig;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
+use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
 /// Maximum number of response bytes that are read. It is more than any cluster status needs.
@@ -160,6 +161,18 @@ pub async fn exchange(
     let exchange = async { exchange_on_stream(connect(host, port, tls).await?, host, request, &was_sent).await };
     let answer = timeout(limit, exchange).await.unwrap_or_else(|_| Err(io::Error::from(io::ErrorKind::TimedOut)));
     answer.map_err(|source| NoResponseError { was_sent: was_sent.load(Ordering::Relaxed), source })
+}
+
+/// Sends `request` over the Unix socket at `path`.
+///
+/// # Errors
+/// The same as [`get`].
+pub async fn send_to_socket(path: &Path, request: Request<'_>, limit: Duration) -> io::Result<Response> {
+    let was_sent = AtomicBool::new(false);
+    timeout(limit, async {
+        exchange_on_stream(UnixStream::connect(path).await?, "localhost", request, &was_sent).await
+    })
+    .await?
 }
 
 async fn exchange_on_stream(

@@ -58,6 +58,7 @@ pub(super) fn spawn_list_append_clients(clients: &mut JoinSet<()>, plan: &Arc<Wo
                     return;
                 }
                 let acts = random_transaction(&mut chance, &numbers);
+                let _pass = super::gate::pass().await;
                 let is_sound = transact(target, &session, acts, &lines).await;
                 current = is_sound.then_some((target, session));
             }
@@ -209,6 +210,7 @@ pub(super) fn spawn_list_read_clients(clients: &mut JoinSet<()>, plan: &Arc<Work
                     session = plan.connect(target).await;
                 }
                 let Some(open) = &session else { continue };
+                let _pass = super::gate::pass().await;
                 match read_newest_lists(target, open).await {
                     Ok(Some(read)) => lines.append(JournalLine::Read(read)),
                     Ok(None) => {}

@@ -257,6 +257,7 @@ impl<'a> UploadClient<'a> {
             Some(session) => session,
             None => find_writable(self.plan, TABLE, columns).await?,
         };
+        let _pass = super::gate::pass().await;
         let (outcome, detail) = match session.column(sql, STATEMENT_TIMEOUT).await {
             Ok(_) if session.take_sync_rep_wait_cancelled() => (WriteOutcome::Unknown, WAIT_CANCELLED.to_owned()),
             Ok(_) => (WriteOutcome::Ok, String::new()),

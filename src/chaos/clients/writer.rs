@@ -25,6 +25,7 @@ use tokio_postgres::error::SqlState;
 use tokio_util::sync::CancellationToken;
 
 use super::client::{ClientError, NodeEndpoint, PostgresSessionConfig, Session};
+use super::gate;
 use super::journal_writer::{JournalSender, JournalWriter};
 use crate::clients::dsn::{Dsn, SslMode};
 use crate::journal::{Journal, JournalLine, RequestInterval, RowInsert, Writability, WritabilityProbe, WriteOutcome};
@@ -324,6 +325,7 @@ async fn run_connection(plan: Arc<WriterContext>, number: u32) {
         let batch = sent..plan.rows.min(sent.saturating_add(plan.batch));
         sent = batch.end;
         let keys: Vec<String> = batch.map(|before| format!("{}.{number}.{}", plan.id, before + 1)).collect();
+        let _pass = gate::pass().await;
         current = insert(&plan, &keys, node, session).await;
     }
 }

@@ -73,6 +73,8 @@ pub enum AgentEvent {
     Change { value: u64 },
     /// A blocking query for the watched key of the host `writer` returned another value than the previous one.
     Delivery { writer: String, value: u64, has_new_index: bool },
+    /// A request to acquire a lock returned true.
+    LockGranted { lock: String },
     /// The holder of a lock found that it had lost it, or could no longer tell.
     LockLost { lock: String },
 }

@@ -43,7 +43,7 @@ pub async fn form_cluster(
     let token = wait_for_join_token(&supervisors[0]).await?;
     supervisors[0].restart_as_member_from_now_on();
     let token_file = dir.join("token");
-    write_private(&token_file, &format!("{token}\n"))?;
+    write_for_node(first, &token_file, &format!("{token}\n"))?;
     let member = first.peer_address();
     for node in others {
         tell(&format!("{}: hasup join {member}", node.name));
@@ -225,11 +225,21 @@ pub(crate) fn copy_api_token(node: &NodeUnderTest, dir: &Path) -> anyhow::Result
     Ok(copy)
 }
 
-/// Writes a file that only root and the owner of its directory can read. The nodes run as that owner.
+/// Writes a file that only root and the user of `node` can read.
+pub(super) fn write_for_node(node: &NodeUnderTest, path: &Path, text: &str) -> anyhow::Result<()> {
+    write_with_owner(path, text, node.data_dir.parent().unwrap_or(path))
+}
+
+/// Writes a file that only root and the owner of its directory can read.
 ///
 /// # Errors
 /// Fails if the file cannot be written or its owner cannot be changed.
 pub fn write_private(path: &Path, text: &str) -> anyhow::Result<()> {
+    write_with_owner(path, text, path.parent().unwrap_or(path))
+}
+
+/// Writes a private file with the same owner as the directory `model`.
+fn write_with_owner(path: &Path, text: &str, model: &Path) -> anyhow::Result<()> {
     use std::io::Write;
     let mut file = fs::OpenOptions::new()
         .create(true)
@@ -239,7 +249,7 @@ pub fn write_private(path: &Path, text: &str) -> anyhow::Result<()> {
         .open(path)
         .with_context(|| format!("make {}", path.display()))?;
     file.write_all(text.as_bytes()).with_context(|| format!("write {}", path.display()))?;
-    let owner = fs::metadata(path.parent().unwrap_or(path)).context("read the directory's owner")?;
+    let owner = fs::metadata(model).context("read the directory's owner")?;
     chown(path, Some(owner.uid().into()), Some(owner.gid().into()))
         .with_context(|| format!("change the owner of {}", path.display()))
 }

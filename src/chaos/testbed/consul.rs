@@ -27,11 +27,12 @@ use tokio::process::Command;
 use tokio::time::{Instant, sleep, timeout};
 
 use self::observer::Observer;
-use super::cluster_setup::write_private;
+use super::cluster_setup::write_for_node;
 use super::{Testbed, inject, workloads};
 use crate::capabilities::node_user;
-use crate::clients::consul::LOCKS_PREFIX;
+use crate::checkers::consul::DELIVERY_TIMEOUT;
 use crate::clients::consul::api::{AgentApi, AgentError, KeyEntry};
+use crate::clients::consul::{CHANGE_INTERVAL, LOCKS_PREFIX};
 use crate::journal::consul::{AgentEvent, Health};
 use crate::journal::{Journal, WriteOutcome};
 use crate::node::{DaemonSupervisor, FirstStart, NodeUnderTest};
@@ -115,6 +116,8 @@ pub(super) async fn run_schedule(
             Ok(boot_now())
         }
     });
+    // Each client changes its watched key once more, and the deliveries fall due.
+    sleep(CHANGE_INTERVAL + DELIVERY_TIMEOUT + POLL_INTERVAL).await;
     inject::take_final_measurements_of_all_faults(testbed)
 }
 
@@ -210,7 +213,7 @@ fn write_configs(testbed: &Testbed) -> anyhow::Result<()> {
         }
         cluster.options.iter().try_for_each(|option| apply_option(&mut config, option))?;
         let new = node.config.with_extension("new");
-        write_private(&new, &format!("{config:#}\n"))?;
+        write_for_node(node, &new, &format!("{config:#}\n"))?;
         fs::rename(&new, &node.config).with_context(|| format!("replace {}", node.config.display()))?;
     }
     Ok(())

@@ -6,7 +6,7 @@
 //! checkers.
 
 use std::collections::BTreeSet;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
@@ -25,6 +25,8 @@ use super::cluster_setup::{ClientConnectionInfo, write_private};
 use super::{Testbed, judge, workloads};
 use crate::checkers::evidence::FaultEvidence;
 use crate::clients::client::PostgresSessionConfig;
+use crate::clients::dsn::SslMode;
+use crate::clients::gate;
 use crate::clients::writer::{PostgresConnectArgs, resolve_session_config_and_endpoints};
 use crate::hosts::{HARNESS_IPV4, HARNESS_IPV6, VirtualNetwork};
 
@@ -34,6 +36,7 @@ mod observers;
 mod operations;
 mod repairs;
 mod snapshots;
+mod updates;
 mod verdicts;
 
 pub(super) use repairs::finish_repairs;
@@ -43,6 +46,7 @@ pub(super) use verdicts::{check_features, stop_observing};
 const ENABLE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The database from which the `reject` rule excludes the application's role.
 const FORBIDDEN_DATABASE: &str = "postgres";
+const POOL_PORT: u16 = 6434;
 /// The table of the writers that use the pools. They cannot tell which node has written a row.
 const POOL_TABLE: &str = "hasup_pooled";
 
@@ -57,6 +61,8 @@ pub(super) struct FeatureRun {
     /// The address at which the hosts reach the harness.
     harness_address: &'static str,
     target: Option<BackupTarget>,
+    /// The gate of the database's clients, if the schedule has a restore.
+    gate: Option<PathBuf>,
     observers: Observers,
     operations: Vec<OrderedOperation>,
     snapshots: Snapshots,
@@ -76,15 +82,27 @@ impl FeatureRun {
             _ => None,
         };
         let has_backups = schedule.features.contains(&Feature::Backups);
+        let planned: Vec<Operation> = schedule.steps.iter().filter_map(ordered).collect();
+        let gate = planned.contains(&Operation::Restore).then(|| dir.join("clients.gate"));
+        gate.as_deref().map_or(Ok(()), gate::open).context("create the clients' gate")?;
         Ok(Self {
             is_used: schedule.uses_features(),
             enabled: schedule.features.clone(),
-            planned: schedule.steps.iter().filter_map(ordered).collect(),
+            planned,
+            gate,
             is_lenient: schedule.lenient,
             harness_address: if schedule.addresses == AddressingMode::Ipv6 { HARNESS_IPV6 } else { HARNESS_IPV4 },
             target: has_backups.then(|| BackupTarget::create(network, dir, user)).transpose()?,
             ..Self::default()
         })
+    }
+
+    pub(super) fn gate(&self) -> Option<&Path> {
+        self.gate.as_deref()
+    }
+
+    fn is_in_progress(&self, operation: Operation) -> bool {
+        self.operations.iter().any(|it| it.operation == operation && it.ended().is_none())
     }
 
     fn has(&self, feature: Feature) -> bool {
@@ -136,7 +154,7 @@ pub(super) async fn enable(testbed: &mut Testbed, tell: &(dyn Fn(&str) + Sync)) 
     }
     if testbed.features.has(Feature::AccessRules) {
         let way_in = connection_info(testbed)?;
-        let (access, targets) = (session_config(way_in, FORBIDDEN_DATABASE)?, way_in.targets.clone());
+        let (access, targets) = (session_config(way_in, FORBIDDEN_DATABASE, None)?, way_in.targets.clone());
         let target = targets.iter().find(|target| target.name == active).context("the active node has no address")?;
         // A login that fails for another reason would prove nothing about the rule.
         access.connect(target).await.context("log in before the `reject` rule exists")?;
@@ -152,6 +170,11 @@ pub(super) async fn enable(testbed: &mut Testbed, tell: &(dyn Fn(&str) + Sync)) 
     if testbed.features.has(Feature::Pool) {
         run(&["pool", "enable"]).await?;
         start_pool_writers(testbed)?;
+        if testbed.features.has(Feature::AccessRules) {
+            let way_in = connection_info(testbed)?;
+            let access = session_config(way_in, FORBIDDEN_DATABASE, Some(SslMode::Prefer))?;
+            testbed.features.observers.attempt_pool_logins(&access, &testbed.nodes);
+        }
     }
     if testbed.features.has(Feature::Backups) {
         let target = backups::target_path();
@@ -170,14 +193,18 @@ fn connection_info(testbed: &Testbed) -> anyhow::Result<&ClientConnectionInfo> {
 }
 
 /// Returns the settings with which the application's role connects to `database`.
-fn session_config(way_in: &ClientConnectionInfo, database: &str) -> anyhow::Result<PostgresSessionConfig> {
+fn session_config(
+    way_in: &ClientConnectionInfo,
+    database: &str,
+    sslmode: Option<SslMode>,
+) -> anyhow::Result<PostgresSessionConfig> {
     let args = PostgresConnectArgs {
         targets: Vec::new(),
         dsn_file: Some(way_in.dsn_file.clone()),
         user: None,
         database: Some(database.to_owned()),
         password_file: Some(way_in.passfile.clone()),
-        sslmode: None,
+        sslmode,
         ca: way_in.ca.clone(),
     };
     Ok(resolve_session_config_and_endpoints(&args)?.0)
@@ -188,7 +215,7 @@ fn stop_verifying_the_ca(testbed: &mut Testbed) -> anyhow::Result<()> {
     let way_in = testbed.way_in.as_mut().context("the cluster has not formed")?;
     let uri = way_in.uri.replace("=verify-full", "=require").replace("=verify-ca", "=require");
     write_private(&way_in.dsn_file, &uri)?;
-    way_in.access = session_config(way_in, &way_in.database)?;
+    way_in.access = session_config(way_in, &way_in.database, None)?;
     Ok(())
 }
 
@@ -204,7 +231,12 @@ fn start_pool_writers(testbed: &mut Testbed) -> anyhow::Result<()> {
         let prefix = host.client_command_prefix();
         let mut command = Command::new(&prefix[0]);
         command.args(&prefix[1..]).arg(&program).args(["chaos", "writer", "--with-parent", "--sslmode", "prefer"]);
-        command.args(["--id", &format!("p-{}", host.name), "--targets", &format!("{}=127.0.0.1:6434", host.name)]);
+        command.args([
+            "--id",
+            &format!("p-{}", host.name),
+            "--targets",
+            &format!("{}=127.0.0.1:{POOL_PORT}", host.name),
+        ]);
         command.args(["--table", POOL_TABLE, "--interval-ms", "100"]);
         command.arg("--dsn-file").arg(&way_in.dsn_file).arg("--password-file").arg(&way_in.passfile);
         command.arg("--journal").arg(testbed.dir.join(pool_journal_name(&host.name)));
@@ -223,7 +255,7 @@ pub(super) async fn apply_step(
 ) -> anyhow::Result<FaultEvidence> {
     match feature_step {
         FeatureStep::Order(operation) => operations::order(testbed, step, operation, name),
-        FeatureStep::Interrupt => Ok(operations::interrupt(&mut testbed.features.operations)),
+        FeatureStep::Interrupt => Ok(operations::interrupt(&testbed.features.operations)),
         FeatureStep::Replace => operations::replace(testbed, name).await,
         FeatureStep::Snapshot => snapshots::take(testbed).await,
         FeatureStep::Revert => snapshots::revert(testbed).await,
@@ -235,7 +267,8 @@ pub(super) async fn apply_step(
 }
 
 /// Returns why a step of a run with features would have no effect, beyond the reasons that apply to every run.
-pub(super) fn no_effect_reason(testbed: &Testbed, kind: ScheduleStepKind, name: &str) -> Option<String> {
+pub(super) fn no_effect_reason(testbed: &Testbed, fault: &ChaosFault, name: &str) -> Option<String> {
+    let (kind, is_restore) = (fault.kind(), *fault == ChaosFault::Feature(FeatureStep::Order(Operation::Restore)));
     let (features, is_member) = (&testbed.features, testbed.supervisor(name).is_ok());
     let is_ordered_here = matches!(kind, ScheduleStepKind::Order | ScheduleStepKind::Replace);
     let reasons = [
@@ -250,6 +283,16 @@ pub(super) fn no_effect_reason(testbed: &Testbed, kind: ScheduleStepKind, name: 
             "no command is running".to_owned(),
         ),
         (kind == ScheduleStepKind::Snapshot && features.snapshots.is_open(), "there is a snapshot already".to_owned()),
+        // A return to the snapshot would continue them without the harness.
+        (
+            kind == ScheduleStepKind::Snapshot
+                && (features.is_in_progress(Operation::Update) || features.is_in_progress(Operation::Restore)),
+            "an update or a restore is in progress".to_owned(),
+        ),
+        (
+            is_restore && (features.snapshots.is_open() || features.is_in_progress(Operation::Restore)),
+            "the clients are suspended already".to_owned(),
+        ),
         (kind == ScheduleStepKind::Revert && !features.snapshots.is_open(), "there is no snapshot".to_owned()),
     ];
     reasons.into_iter().find(|(applies, _)| features.is_used && *applies).map(|(_, reason)| reason)

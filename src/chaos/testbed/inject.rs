@@ -25,7 +25,7 @@ use crate::hosts::disk;
 use crate::hosts::faults;
 use crate::hosts::measure;
 use crate::node::{DaemonSupervisor, FirstStart};
-use crate::testbed::cluster_setup::{write_node_file, write_private};
+use crate::testbed::cluster_setup::{write_for_node, write_node_file};
 use crate::{process, whole_millis};
 
 /// Timeout for a step's effect to show: killed processes gone, started ones running, a client answered, or a mark
@@ -561,7 +561,7 @@ pub(super) fn no_effect_reason(
         {
             Some(format!("the network link is down for {}", others.join(", ")))
         }
-        _ => features::no_effect_reason(testbed, kind, name),
+        _ => features::no_effect_reason(testbed, &step.fault, name),
     }
 }
 
@@ -634,9 +634,9 @@ async fn join_node(testbed: &mut Testbed, name: &str) -> anyhow::Result<()> {
     let told = run_on_other_member(testbed, name, &["token", "create"]).await?;
     let token = told.get("join_token").and_then(|token| token.as_str()).context("no token was told")?;
     let file = testbed.dir.join(format!("token-{name}"));
-    write_private(&file, &format!("{token}\n"))?;
     let member = reachable_member(testbed, name)?.node.peer_address();
     let node = testbed.nodes.iter().find(|node| node.name == name).with_context(|| format!("no host {name}"))?;
+    write_for_node(node, &file, &format!("{token}\n"))?;
     write_node_file(node)?;
     testbed.supervisors.push(DaemonSupervisor::start(Arc::clone(node), FirstStart::Join(member, file)));
     Ok(())

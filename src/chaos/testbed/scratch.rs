@@ -1,18 +1,22 @@
 //! Chooses the working directory of a test cluster, and makes it accessible to the nodes.
 
+use std::fs::{self, File, Permissions};
+use std::io;
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::Path;
 use std::process::Command;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use hasup_base::sys::fs::first_inaccessible_dir;
 use nix::sys::statvfs::{FsFlags, statvfs};
-use nix::unistd::{User, chown};
+use nix::unistd::{Gid, Uid, User, chown};
 
 use crate::capabilities::node_user;
 
 /// Minimum free space for the working directory, in MiB. Three nodes with an empty database use half of it, and a join
 /// is refused if space might run out.
 const MIN_FREE_MIB: u64 = 512;
+const USER_LOCK_FILE: &str = "/run/hasup-chaos-user.lock";
 
 /// Returns the parent for a default working directory: `/tmp`, or `/var/tmp` if `/tmp` is too small or mounted
 /// `noexec`.
@@ -35,19 +39,44 @@ pub(crate) fn choose_default_temp_dir(flag: &str) -> anyhow::Result<&'static Pat
     })
 }
 
-/// Makes the nodes' user the owner of `dir`, and returns that user. Without a database, a missing user is created, as
-/// `hasup start` would do later.
+/// Makes the nodes' user the owner of `dir`.
 ///
 /// # Errors
-/// Fails if the user does not exist or cannot reach the directory.
-pub(crate) fn chown_to_node_user(dir: &Path, has_database: bool) -> anyhow::Result<User> {
+/// The same as [`find_node_user`].
+pub(crate) fn chown_to_node_user(dir: &Path, has_database: bool) -> anyhow::Result<()> {
+    let user = find_node_user(dir, has_database)?;
+    chown(dir, Some(user.uid), Some(user.gid)).with_context(|| format!("give {} to {}", dir.display(), user.name))
+}
+
+/// Makes root the owner of the empty directory `dir`, as root will run programs and write files in it.
+///
+/// # Errors
+/// Fails if the former owner has put something into it.
+pub(super) fn chown_to_root(dir: &Path) -> anyhow::Result<()> {
+    let take = || -> io::Result<bool> {
+        chown(dir, Some(Uid::effective()), Some(Gid::effective()))?;
+        fs::set_permissions(dir, Permissions::from_mode(0o755))?;
+        Ok(fs::read_dir(dir)?.next().is_none())
+    };
+    let is_empty = take().with_context(|| format!("take over {}", dir.display()))?;
+    ensure!(is_empty, "{} is not empty; nothing was started. Name an empty or nonexistent directory", dir.display());
+    Ok(())
+}
+
+/// Returns the nodes' user. Without a database, a missing user is created, as `hasup start` would do later.
+///
+/// # Errors
+/// Fails if the user does not exist or cannot reach `dir`.
+pub(super) fn find_node_user(dir: &Path, has_database: bool) -> anyhow::Result<User> {
     let name = node_user(has_database);
     let look_up = || User::from_name(name).with_context(|| format!("look for the user {name}"));
+    // Two concurrent calls of useradd both succeed, and the second one changes the user's id.
+    let lock = File::options().create(true).append(true).mode(0o600).open(USER_LOCK_FILE);
+    let _lock = lock.and_then(|file| file.lock().map(|()| file)).with_context(|| format!("lock {USER_LOCK_FILE}"))?;
     if !has_database && look_up()?.is_none() {
         let mut useradd = Command::new("/usr/sbin/useradd");
         useradd.args(["--system", "--user-group", "--home-dir", "/nonexistent", "--shell", "/usr/sbin/nologin", name]);
         let output = useradd.output().with_context(|| format!("run useradd to create the user {name}"))?;
-        // Another run may have created the user just now.
         if look_up()?.is_none() {
             let why = String::from_utf8_lossy(&output.stderr);
             bail!("the system user {name} could not be created ({}). Nothing was started. Create it", why.trim());
@@ -65,6 +94,5 @@ pub(crate) fn chown_to_node_user(dir: &Path, has_database: bool) -> anyhow::Resu
             dir.display()
         );
     }
-    chown(dir, Some(user.uid), Some(user.gid)).with_context(|| format!("give {} to {name}", dir.display()))?;
     Ok(user)
 }

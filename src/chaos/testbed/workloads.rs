@@ -17,6 +17,7 @@ use super::Testbed;
 use super::files;
 use super::services;
 use crate::clients::address_probe::BEACON_PORT;
+use crate::clients::gate::GATE_VARIABLE;
 use crate::hosts::Host;
 use crate::journal::{Journal, WriteOutcome};
 use crate::report::run_verdict::MIN_BASELINE_RESPONSES;
@@ -151,6 +152,7 @@ pub(super) fn start_connection_holder(testbed: &mut Testbed, number: u64, name: 
 
 pub(super) fn spawn(testbed: &Testbed, mut command: Command, words: Vec<std::ffi::OsString>) -> anyhow::Result<Child> {
     let log = fs::OpenOptions::new().create(true).append(true).open(testbed.dir.join("clients.log"))?;
+    command.envs(testbed.features.gate().map(|path| (GATE_VARIABLE, path)));
     command.args(words).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).process_group(0);
     command.kill_on_drop(true).spawn().context("start a client")
 }

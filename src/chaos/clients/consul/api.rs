@@ -1,6 +1,7 @@
 //! A client for the HTTP API and the DNS of one of Consul's agents.
 
 use std::io;
+use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use base64::Engine;
@@ -17,6 +18,8 @@ const HTTP_PORT: u16 = 8500;
 const DNS_PORT: u16 = 8600;
 /// Timeout for a request that is not meant to block.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const A_TYPE: u8 = 1;
+const SRV_TYPE: u8 = 33;
 /// The timeout that stands for none, as in Consul's Go library. It exceeds the longest wait of a blocking query.
 const NO_TIMEOUT: Duration = Duration::from_secs(3600);
 
@@ -141,20 +144,34 @@ impl AgentApi {
     /// # Errors
     /// Fails if there is no response, or one that is neither an answer nor NXDOMAIN.
     pub async fn resolve(&self, service: &str) -> io::Result<Vec<u16>> {
+        // The data start with priority and weight.
+        self.look_up(service, SRV_TYPE, |data| Some(u16::from_be_bytes(*data.get(4..)?.first_chunk()?))).await
+    }
+
+    /// Looks up the A records of `service`.
+    ///
+    /// # Errors
+    /// The same as [`resolve`](Self::resolve).
+    pub async fn resolve_addresses(&self, service: &str) -> io::Result<Vec<String>> {
+        self.look_up(service, A_TYPE, |data| Some(Ipv4Addr::from(*data.first_chunk::<4>()?).to_string())).await
+    }
+
+    async fn look_up<T>(&self, service: &str, kind: u8, parse: fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
         // The header: id 1, no flags, one question.
         let mut query = vec![0, 1, 0, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         for label in [service, "service", "consul", ""] {
             query.push(u8::try_from(label.len()).map_err(io::Error::other)?);
             query.extend(label.bytes());
         }
-        // Type SRV, class IN.
-        query.extend([0, 33, 0, 1]);
+        // The class is IN.
+        query.extend([0, kind, 0, 1]);
         let socket = UdpSocket::bind(("0.0.0.0", 0)).await?;
         socket.connect((self.host.as_str(), DNS_PORT)).await?;
         socket.send(&query).await?;
         let mut response = [0; 4096];
         let length = timeout(self.timeout, socket.recv(&mut response)).await??;
-        parse_srv_ports(&response[..length]).ok_or_else(|| io::Error::other("the DNS response is an error"))
+        let answers = parse_answers(&response[..length]).and_then(|answers| answers.into_iter().map(parse).collect());
+        answers.ok_or_else(|| io::Error::other("the DNS response is an error"))
     }
 }
 
@@ -168,9 +185,9 @@ fn parse_body<T: DeserializeOwned>(response: &Response) -> Result<T, AgentError>
     serde_json::from_slice(&response.body).map_err(AgentError::Invalid)
 }
 
-/// Returns the ports in the response to one SRV question (RFC 1035, 4.1), or `None` if it is malformed or an error
+/// Returns the data of the answers to one question (RFC 1035, 4.1), or `None` if the response is malformed or an error
 /// other than NXDOMAIN.
-fn parse_srv_ports(message: &[u8]) -> Option<Vec<u16>> {
+fn parse_answers(message: &[u8]) -> Option<Vec<&[u8]>> {
     let number_at = |at: usize| Some(u16::from_be_bytes([*message.get(at)?, *message.get(at + 1)?]));
     let end_of_name = |mut at: usize| loop {
         match *message.get(at)? {
@@ -184,14 +201,14 @@ fn parse_srv_ports(message: &[u8]) -> Option<Vec<u16>> {
         return None;
     }
     let mut at = end_of_name(12)? + 4;
-    let mut ports = Vec::new();
+    let mut answers = Vec::new();
     for _ in 0..number_at(6)? {
-        // The name is followed by type, class, TTL and length. The data start with priority and weight.
+        // The name is followed by type, class, TTL and length.
         let data = end_of_name(at)? + 10;
-        ports.push(number_at(data + 4)?);
         at = data + usize::from(number_at(data - 2)?);
+        answers.push(message.get(data..at)?);
     }
-    Some(ports)
+    Some(answers)
 }
 
 #[cfg(test)]
@@ -199,15 +216,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dns_response_gives_ports_unless_it_is_an_error() {
+    fn dns_response_gives_answers_unless_it_is_an_error() {
         let response = |code: u8, answers: u8| {
             let head = [0, 1, 0x84, code, 0, 1, 0, answers, 0, 0, 0, 0, 1, b'a', 0, 0, 33, 0, 1];
             let record = [0xc0, 12, 0, 33, 0, 1, 0, 0, 0, 0, 0, 7, 0, 1, 0, 1, 1, 2, 0];
             [&head[..], &record.repeat(answers.into())].concat()
         };
-        assert_eq!(parse_srv_ports(&response(0, 2)), Some(vec![258, 258]));
-        assert_eq!(parse_srv_ports(&response(3, 0)), Some(Vec::new()));
-        assert_eq!(parse_srv_ports(&response(2, 0)), None);
-        assert_eq!(parse_srv_ports(&response(0, 1)[..30]), None);
+        assert_eq!(parse_answers(&response(0, 2)), Some(vec![&[0, 1, 0, 1, 1, 2, 0][..]; 2]));
+        assert_eq!(parse_answers(&response(3, 0)), Some(Vec::new()));
+        assert_eq!(parse_answers(&response(2, 0)), None);
+        assert_eq!(parse_answers(&response(0, 1)[..30]), None);
     }
 }

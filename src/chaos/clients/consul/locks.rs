@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use hasup_base::sys::clock::boot_now;
+use hasup_base::types::BootTime;
 use serde::Deserialize;
 use tokio::time::sleep;
 
@@ -22,7 +23,7 @@ use crate::journal::store::LockHold;
 const SESSION_TTL: Duration = Duration::from_secs(15);
 /// The library's `DefaultLockWaitTime`, for the blocking query of a client that waits for the lock.
 const LOCK_WAIT: &str = "15s";
-/// How often `consul lock` retries its blocking query after a status of 500.
+/// How often `consul lock` retries its blocking query after a status of 500 or a network error.
 const MONITOR_RETRIES: u32 = 3;
 /// The delay before a failed request is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -73,7 +74,8 @@ async fn renew(api: &AgentApi, session: &str) {
 /// Acquires the lock of the host `owner`, holds it, journals the hold and releases the lock.
 async fn acquire_and_hold(client: &Client, api: &AgentApi, owner: &str, session: &str) {
     let (key, is_owner) = (format!("{LOCKS_PREFIX}{owner}"), owner == client.node);
-    let Some(Ok(())) = client.stop.run_until_cancelled(acquire(api, &key, session, is_owner)).await else { return };
+    let Some(Ok(sent)) = client.stop.run_until_cancelled(acquire(api, &key, session, is_owner)).await else { return };
+    client.record(sent, AgentEvent::LockGranted { lock: key.clone() });
     let acquired = boot_now();
     let mut fence = None;
     let is_lost = tokio::select! {
@@ -81,7 +83,7 @@ async fn acquire_and_hold(client: &Client, api: &AgentApi, owner: &str, session:
         () = sleep(GUEST_TIME), if !is_owner => false,
         () = client.stop.cancelled() => false,
     };
-    // A hold without a single successful read has no fencing number, and is not checked.
+    // A hold without a single successful read has no fencing number, so only its grant is checked.
     if let Some(fence) = fence {
         let (span, holder) = (span_since(acquired), client.node.clone());
         client.lines.append(JournalLine::Hold(LockHold { span, lock: key.clone(), holder, fence }));
@@ -92,8 +94,8 @@ async fn acquire_and_hold(client: &Client, api: &AgentApi, owner: &str, session:
     client.stop.run_until_cancelled(api.send("PUT", &format!("kv/{key}?release={session}"), "")).await;
 }
 
-/// Waits until the lock is free, and acquires it.
-async fn acquire(api: &AgentApi, key: &str, session: &str, is_owner: bool) -> Result<(), AgentError> {
+/// Waits until the lock is free, and acquires it. Returns when the successful request was sent.
+async fn acquire(api: &AgentApi, key: &str, session: &str, is_owner: bool) -> Result<BootTime, AgentError> {
     let mut index = 0;
     loop {
         let (entry, next_index) = api.read_key(&format!("{key}?index={index}&wait={LOCK_WAIT}")).await?;
@@ -105,9 +107,10 @@ async fn acquire(api: &AgentApi, key: &str, session: &str, is_owner: bool) -> Re
         if !is_owner {
             sleep(GUEST_TIME).await;
         }
+        let sent = boot_now();
         // The owner is the first holder.
         if (is_owner || entry.is_some()) && api.call("PUT", &format!("kv/{key}?acquire={session}"), "").await? {
-            return Ok(());
+            return Ok(sent);
         }
         sleep(ACQUIRE_RETRY_DELAY).await;
     }
@@ -122,7 +125,7 @@ async fn monitor(api: &AgentApi, key: &str, session: &str, fence: &mut Option<u6
                 *fence = Some(entry.lock_index);
                 (index, retries) = (next_index, MONITOR_RETRIES);
             }
-            Err(error) if error.has_status(500) && retries > 0 => {
+            Err(error) if (error.has_status(500) || matches!(error, AgentError::NoResponse(_))) && retries > 0 => {
                 sleep(RETRY_DELAY).await;
                 (index, retries) = (0, retries - 1);
             }

@@ -28,7 +28,7 @@ use crate::report::consul::ConsulFigures;
 use crate::report::run_verdict::{RunVerdict, RunVerdictInput, assess_run, fault_free_intervals};
 use crate::report::timeline::RunTimeline;
 use crate::testbed::judge::{check_expected_writes, check_no_panic, fault_intervals, fault_records, stop_clients};
-use crate::testbed::{Testbed, workloads};
+use crate::testbed::{Testbed, inject, workloads};
 
 /// Timeout for every server to have applied the last writes.
 const REPLICATION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -73,8 +73,10 @@ pub(in crate::testbed) async fn evaluate(
     // The checkers with time limits need a cluster that worked before the first fault, and a run that has ended.
     if let Some(outcome) = &testbed.recovered {
         let names: Vec<&str> = testbed.nodes.iter().map(|node| node.name.as_str()).collect();
-        let calm =
+        let mut calm =
             fault_free_intervals(testbed.schedule_clock.start.boot, end, &fault_intervals(testbed), RECONNECT_TIME);
+        // By the recovery, every blocking query has shown that its connection works.
+        calm.extend(recovered_at.map(|at| (*at, end)));
         verdicts.push(status_true(&journal, not_green));
         verdicts.extend([watches_follow(&journal, &names, &calm), recovered(names.len(), outcome.as_ref().err())]);
         verdicts.extend(check_expected_writes(testbed, schedule, &journal));
@@ -137,11 +139,16 @@ fn check_locks(testbed: &Testbed, journal: &Journal) -> Verdict {
         if kind == ScheduleStepKind::Pause {
             blind.push((applied.on.as_str(), (applied.at, applied.until.unwrap_or_else(boot_now) + THAW_TIME)));
         } else if is_consul_itself && breaks_connections {
-            let hosts = std::iter::once(&applied.on).chain(&applied.others);
+            // Any agent may have been using the host's server.
+            let hosts = testbed.nodes.iter().map(|node| &node.name);
             blind.extend(hosts.map(|host| (host.as_str(), (applied.at, applied.at + CONSUL_BLIND_TIME))));
         }
     }
-    lock_exclusive(&Journal { holds: protected_holds(&journal.holds, &blind), ..Journal::default() })
+    lock_exclusive(&Journal {
+        holds: protected_holds(&journal.holds, &blind),
+        agents: journal.agents.clone(),
+        ..Journal::default()
+    })
 }
 
 /// Runs the checkers that need a working cluster, and adds a final read of every register to `journal`. Returns the
@@ -242,7 +249,7 @@ async fn read_services(testbed: &Testbed) -> anyhow::Result<Vec<ServiceViews>> {
         let registered = (0..SERVICES_PER_HOST).map(|number| service_name(&owner.name, number));
         for service in registered.chain([configured_service(&owner.name)]) {
             let local = service_state(&services[&service], checks.get(format!("service:{service}")));
-            let mut remote = Vec::new();
+            let (mut remote, mut addresses) = (Vec::new(), BTreeSet::new());
             for node in &testbed.nodes {
                 let (api, context) = (AgentApi::new(&node.host), || format!("look up {service} on {}", node.name));
                 let instances: Value =
@@ -250,8 +257,11 @@ async fn read_services(testbed: &Testbed) -> anyhow::Result<Vec<ServiceViews>> {
                 let state =
                     service_state(&instances[0]["Service"], instances[0]["Checks"].as_array().into_iter().flatten());
                 remote.push((node.name.clone(), state, api.resolve(&service).await.with_context(context)?));
+                addresses.extend(instances[0]["Node"]["Address"].as_str().map(str::to_owned));
+                addresses.extend(api.resolve_addresses(&service).await.with_context(context)?);
             }
-            views.push(ServiceViews { service, owner: owner.name.clone(), local, remote });
+            addresses.remove(inject::find_host(testbed, &owner.name)?.ip());
+            views.push(ServiceViews { service, owner: owner.name.clone(), local, remote, wrong_addresses: addresses });
         }
     }
     Ok(views)

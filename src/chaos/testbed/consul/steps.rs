@@ -28,6 +28,11 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(60);
 /// about 20 s.
 const MEMBERSHIP_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// An operation failed on a complete cluster, which aborts even a `lenient` schedule.
+#[derive(Debug, thiserror::Error)]
+#[error("the operation failed")]
+pub(in crate::testbed) struct OperationFailedError;
+
 /// One of the keyrings in the response of `/v1/operator/keyring`.
 #[derive(Deserialize)]
 struct Keyring {
@@ -49,8 +54,8 @@ pub(in crate::testbed) async fn operate(
             shut_down(testbed, name, |_| async { drop(api.send("PUT", "agent/leave", "").await) }).await
         }
         AgentOperation::Replace => replace(testbed, name),
-        AgentOperation::Reload => reload(testbed, name, &api).await,
-        AgentOperation::Rekey => rekey(testbed, &api).await,
+        AgentOperation::Reload => reload(testbed, name, &api).await.context(OperationFailedError),
+        AgentOperation::Rekey => rekey(testbed, &api).await.context(OperationFailedError),
     }
 }
 

@@ -82,7 +82,8 @@ pub(super) async fn check_health(node: &NodeUnderTest) -> HealthSample {
     let sent = boot_now();
     let result = run(command(node, &["check"]), QUERY_TIMEOUT).await;
     let span = RequestInterval { sent, answered: boot_now() };
-    HealthSample { span, node: node.name.clone(), is_ok: result.is_ok(), output: result.summary }
+    let is_warning = result.code == Some(1);
+    HealthSample { span, node: node.name.clone(), is_ok: result.is_ok(), is_warning, output: result.summary }
 }
 
 /// Returns the text of `field` in each element of a JSON array.

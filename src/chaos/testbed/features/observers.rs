@@ -1,5 +1,6 @@
 //! Background tasks that watch or use the cluster during a run with features, and what they have recorded.
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, chown};
@@ -10,13 +11,15 @@ use std::time::Duration;
 use anyhow::Context;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::fs::write_durably;
+use hasup_base::types::BootTime;
+use nix::sched::{CloneFlags, setns};
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-use super::commands;
+use super::{POOL_PORT, commands};
 use crate::checkers::{HealthSample, LoginAttempt, Notification};
 use crate::clients::client::{ClientError, NodeEndpoint, PostgresSessionConfig, tls_config};
 use crate::clients::dsn::SslMode;
@@ -28,6 +31,7 @@ use crate::testbed::files;
 const HEALTH_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay after a login that PostgreSQL has answered, which costs it a process and a TLS handshake.
 const LOGIN_INTERVAL: Duration = Duration::from_millis(250);
+const POOL_LOGIN_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay after a login that found no server. It is short, because a rule is most likely to be missing at startup.
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Interval for polling whether a node has become active.
@@ -54,6 +58,25 @@ pub(super) struct Observations {
     pub(super) edits: usize,
     /// Health samples and notifications as text, for the report directory.
     pub(super) log: String,
+    /// The text of each notified problem, by its id.
+    problems: BTreeMap<String, String>,
+}
+
+impl Observations {
+    fn record_notification(&mut self, at: BootTime, message: &Value) {
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let mut active_nodes = Vec::new();
+        for event in message["events"].as_array().into_iter().flatten() {
+            if event["kind"] == "active_node" {
+                active_nodes.extend(text(&event["text"]).split(' ').next().map(str::to_owned));
+            } else {
+                self.problems.entry(text(&event["problem"])).or_default().push_str(&text(&event["text"]));
+            }
+        }
+        let open = message["open_problems"].as_array().into_iter().flatten();
+        let open_problems = open.filter_map(|id| self.problems.get(id.as_str()?).cloned()).collect();
+        self.notifications.push(Notification { at, active_nodes, open_problems });
+    }
 }
 
 /// A shared handle to the observations.
@@ -119,6 +142,26 @@ impl Observers {
         }
     }
 
+    /// Keeps trying a query in the forbidden database through every node's pool.
+    pub(super) fn attempt_pool_logins(&mut self, access: &PostgresSessionConfig, nodes: &[Arc<NodeUnderTest>]) {
+        for node in nodes.iter().cloned() {
+            let (recorder, access) = (self.recorder.clone(), access.clone());
+            self.clients.spawn(async move {
+                loop {
+                    if let Ok(Ok(stream)) = timeout(HTTP_TIMEOUT, connect_to_pool(&node)).await {
+                        let query =
+                            async { access.log_in(stream, "localhost").await?.value("SELECT 1", HTTP_TIMEOUT).await };
+                        if let result @ (Ok(_) | Err(ClientError::Postgres(_))) = query.await {
+                            let (at, node) = (boot_now(), format!("the pool of {}", node.name));
+                            recorder.lock().logins.push(LoginAttempt { at, node, is_admitted: result.is_ok() });
+                        }
+                    }
+                    sleep(POOL_LOGIN_INTERVAL).await;
+                }
+            });
+        }
+    }
+
     /// Appends to the edited file on each node just after it reports that it is the primary.
     pub(super) fn edit_file(&mut self, nodes: &[Arc<NodeUnderTest>]) -> anyhow::Result<()> {
         let tls = Arc::new(tls_config(SslMode::Require, None)?);
@@ -174,6 +217,18 @@ impl Observers {
     }
 }
 
+/// Connects to a node's pool, which listens on the loopback address of its host.
+async fn connect_to_pool(node: &NodeUnderTest) -> io::Result<TcpStream> {
+    let namespace = File::open(node.root.with_file_name("ns/net"))?;
+    // A socket stays in the namespace of the thread that has created it.
+    let create = move || {
+        setns(namespace, CloneFlags::CLONE_NEWNET)?;
+        TcpSocket::new_v4()
+    };
+    let socket = std::thread::spawn(create).join().map_err(|_| io::Error::other("the thread has panicked"))??;
+    socket.connect(([127, 0, 0, 1], POOL_PORT).into()).await
+}
+
 /// Returns whether `pg_hba.conf` has rejected a login.
 fn is_rejection(error: &tokio_postgres::Error) -> bool {
     error.code() == Some(&tokio_postgres::error::SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
@@ -192,11 +247,7 @@ async fn receive_notification(mut stream: TcpStream, recorder: &Recorder) -> io:
     request.take(length).read_to_end(&mut body).await?;
     let (at, message): (_, Value) = (boot_now(), serde_json::from_slice(&body)?);
     recorder.lock().log += &format!("{at} notification: {message}\n");
-    recorder.lock().notifications.push(Notification {
-        at,
-        has_new_active_node: commands::texts(&message["events"], "kind").iter().any(|kind| kind == "active_node"),
-        has_open_problem: message["open_problems"].as_array().is_some_and(|open| !open.is_empty()),
-    });
+    recorder.lock().record_notification(at, &message);
     stream.write_all(b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n").await
 }
 

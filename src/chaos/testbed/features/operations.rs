@@ -1,27 +1,33 @@
 //! An operator's commands: those that run in the background of a schedule, and the replacement of a machine.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use hasup_base::sys::clock::boot_now;
+use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::sys::optional;
 use hasup_base::types::BootTime;
 use hasup_chaos_schedule::features::Operation;
 use hasup_chaos_schedule::kinds::ScheduleStepKind;
 use hasup_chaos_schedule::{FaultTarget, ScheduleStep};
 use nix::sys::signal::Signal;
+use time::OffsetDateTime;
+use time::format_description::well_known::Rfc3339;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
+use tokio_util::sync::CancellationToken;
 
-use super::commands::{self, CommandResult, EXIT_USAGE};
+use super::commands::{self, CommandResult, EXIT_REFUSED, EXIT_USAGE};
+use super::updates;
 use crate::checkers::evidence::FaultEvidence;
+use crate::clients::gate;
 use crate::hosts::{HOST_ROOT_DIR, faults};
 use crate::node::{DaemonSupervisor, FirstStart, NodeUnderTest, wait_until_healthy};
-use crate::testbed::cluster_setup::write_private;
+use crate::testbed::cluster_setup::write_for_node;
 use crate::testbed::{Testbed, files, inject, workloads};
 use crate::{process, whole_millis};
 
@@ -30,19 +36,23 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for each phase of a replacement: until the cluster can spare the node, accepts its loss, and has admitted
 /// the new one.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for the clients' requests to end before a restore.
+const SUSPEND_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The command of an `order` step, and the operation that it started.
 pub(super) struct OrderedOperation {
     /// The step's index among the testbed's applied steps.
     pub(super) step_index: usize,
-    pid: Option<i32>,
-    is_interrupted: bool,
+    pub(super) operation: Operation,
+    interrupted: CancellationToken,
     progress: watch::Receiver<Progress>,
     _task: JoinSet<()>,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Progress {
+    /// The process id of the command, once it has started.
+    pid: Option<i32>,
     /// The command's result, and its duration.
     exit: Option<(CommandResult, Duration)>,
     /// The first time after the command's exit at which the cluster listed no operation.
@@ -60,13 +70,15 @@ impl OrderedOperation {
         self.progress.borrow().ended
     }
 
-    /// Returns the evidence of the step. In a lenient schedule, a command may be refused or fail due to a conflict.
-    pub(super) fn evidence(&self, is_lenient: bool) -> FaultEvidence {
+    /// Returns the evidence of the step. In a lenient schedule, a command may be refused, and may fail if another
+    /// step has disturbed it.
+    pub(super) fn evidence(&self, is_lenient: bool, is_disturbed: bool) -> FaultEvidence {
         let Some((result, took)) = self.progress.borrow().exit.clone() else { return still_running() };
         let end = result.code.map_or_else(|| "a signal".to_owned(), |code| format!("exit status {code}"));
+        let is_excused = result.code == Some(EXIT_REFUSED) || is_disturbed && result.code != Some(EXIT_USAGE);
         FaultEvidence::Observed {
             observed: format!("the command ended with {end} after {} ms: {}", whole_millis(took), result.summary),
-            took_effect: result.is_ok() || self.is_interrupted || is_lenient && result.code != Some(EXIT_USAGE),
+            took_effect: result.is_ok() || self.interrupted.is_cancelled() || is_lenient && is_excused,
         }
     }
 }
@@ -74,7 +86,8 @@ impl OrderedOperation {
 impl Drop for OrderedOperation {
     fn drop(&mut self) {
         // The task would kill the command too, but only after the run has looked for leftovers.
-        process::send_signal(self.pid.filter(|_| self.is_running()), Signal::SIGKILL);
+        let pid = self.progress.borrow().pid;
+        process::send_signal(pid.filter(|_| self.is_running()), Signal::SIGKILL);
     }
 }
 
@@ -89,41 +102,79 @@ pub(super) fn order(
     operation: Operation,
     name: &str,
 ) -> anyhow::Result<FaultEvidence> {
-    let words: &[&str] = match operation {
-        Operation::Switchover if step.target == FaultTarget::Active => &["switchover"],
-        Operation::Switchover => &["switchover", "--to", name],
-        Operation::Restart => &["postgres", "restart", "--all"],
-        Operation::Rebuild => &["nodes", "rebuild", name],
-        Operation::RotateCa => &["ca", "rotate", "--overlap", "2s"],
-        Operation::RotateSecret => &["secret", "rotate", "--yes"],
-        Operation::Backup => &["backup", "now"],
-        Operation::Verify => &["backup", "verify"],
-    };
     let other = inject::reachable_member(testbed, name).ok().filter(|_| operation == Operation::Rebuild);
-    let node = &other.map_or_else(|| testbed.supervisor(name), Ok)?.node;
-    let child = commands::command(node, words).spawn().context("start the command")?;
-    let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
-    let (nodes, started) = (testbed.nodes.clone(), boot_now());
+    let node = Arc::clone(&other.map_or_else(|| testbed.supervisor(name), Ok)?.node);
+    let gate = testbed.features.gate().filter(|_| operation == Operation::Restore).map(Path::to_owned);
     let (report, progress) = watch::channel(Progress::default());
+    let interrupted = CancellationToken::new();
+    let operator = Operator { node, gate, report, interrupted: interrupted.clone() };
+    let (nodes, name, is_on_active) = (testbed.nodes.clone(), name.to_owned(), step.target == FaultTarget::Active);
     let mut task = JoinSet::new();
     task.spawn(async move {
-        let result = CommandResult::from_output(child.wait_with_output().await);
-        report.send_modify(|it| it.exit = Some((result, boot_now().since(started))));
+        let started = boot_now();
+        let result = operator.perform(operation, &name, is_on_active).await;
+        operator.report.send_modify(|it| it.exit = Some((result, boot_now().since(started))));
         // An operation continues after its command was interrupted or has lost its node.
-        while !is_cluster_idle(&nodes).await {
+        while !is_cluster_idle(&nodes).await || operator.gate.as_deref().is_some_and(|it| gate::open(it).is_err()) {
             sleep(POLL_INTERVAL).await;
         }
-        report.send_modify(|it| it.ended = Some(boot_now()));
+        operator.report.send_modify(|it| it.ended = Some(boot_now()));
     });
     let step_index = testbed.applied_steps.len();
-    testbed.features.operations.push(OrderedOperation {
-        step_index,
-        pid,
-        is_interrupted: false,
-        progress,
-        _task: task,
-    });
+    testbed.features.operations.push(OrderedOperation { step_index, operation, interrupted, progress, _task: task });
     Ok(still_running())
+}
+
+/// The background task of one `order` step.
+struct Operator {
+    node: Arc<NodeUnderTest>,
+    /// The clients' gate, if the operation closes it.
+    gate: Option<PathBuf>,
+    report: watch::Sender<Progress>,
+    interrupted: CancellationToken,
+}
+
+impl Operator {
+    async fn perform(&self, operation: Operation, name: &str, is_on_active: bool) -> CommandResult {
+        match operation {
+            Operation::Switchover if is_on_active => self.run(&["switchover"]).await,
+            Operation::Switchover => self.run(&["switchover", "--to", name]).await,
+            Operation::Restart => self.run(&["postgres", "restart", "--all"]).await,
+            Operation::Rebuild => self.run(&["nodes", "rebuild", name]).await,
+            Operation::RotateCa => self.run(&["ca", "rotate", "--overlap", "2s"]).await,
+            Operation::RotateSecret => self.run(&["secret", "rotate", "--yes"]).await,
+            Operation::Backup => self.run(&["backup", "now"]).await,
+            Operation::Verify => self.run(&["backup", "verify"]).await,
+            Operation::Update => updates::update(&self.node, &self.interrupted).await,
+            Operation::Restore => match self.suspend_clients().await {
+                Ok(at) => self.run(&["restore", "--at", &at, "--in-place", "--yes"]).await,
+                Err(error) => CommandResult { summary: format!("{error:#}"), ..CommandResult::default() },
+            },
+        }
+    }
+
+    /// Returns a time after the last request of the database's clients, which wait until the gate opens again.
+    async fn suspend_clients(&self) -> anyhow::Result<String> {
+        let gate = self.gate.as_deref().context("the clients have no gate")?;
+        timeout(SUSPEND_TIMEOUT, gate::close(gate)).await.context("a client's request did not end")??;
+        let at = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(whole_millis(wall_now()) + 1);
+        Ok(at.format(&Rfc3339)?)
+    }
+
+    async fn run(&self, words: &[&str]) -> CommandResult {
+        let child = match commands::command(&self.node, words).spawn() {
+            Ok(child) => child,
+            Err(error) => return CommandResult::from_output(Err(error)),
+        };
+        let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
+        self.report.send_modify(|it| it.pid = pid);
+        let mut output = pin!(child.wait_with_output());
+        if let Some(output) = self.interrupted.run_until_cancelled(&mut output).await {
+            return CommandResult::from_output(output);
+        }
+        process::send_signal(pid, Signal::SIGINT);
+        CommandResult::from_output(output.await)
+    }
 }
 
 /// Returns whether the first node that has a quorum lists no operation.
@@ -138,13 +189,8 @@ async fn is_cluster_idle(nodes: &[Arc<NodeUnderTest>]) -> bool {
 }
 
 /// Sends SIGINT to the commands that are still running.
-pub(super) fn interrupt(operations: &mut [OrderedOperation]) -> FaultEvidence {
-    let mut count = 0;
-    for operation in operations.iter_mut().filter(|it| it.is_running()) {
-        process::send_signal(operation.pid, Signal::SIGINT);
-        operation.is_interrupted = true;
-        count += 1;
-    }
+pub(super) fn interrupt(operations: &[OrderedOperation]) -> FaultEvidence {
+    let count = operations.iter().filter(|it| it.is_running()).inspect(|it| it.interrupted.cancel()).count();
     FaultEvidence::Observed { observed: format!("{count} commands were running"), took_effect: count > 0 }
 }
 
@@ -172,7 +218,7 @@ pub(super) async fn replace(testbed: &mut Testbed, name: &str) -> anyhow::Result
         if path.is_dir() { fs::remove_dir_all(&path) } else { fs::remove_file(&path) }.context("empty the replica")?;
     }
     let token_file = testbed.dir.join(format!("token-{name}"));
-    write_private(&token_file, &format!("{token}\n"))?;
+    write_for_node(&node, &token_file, &format!("{token}\n"))?;
     testbed.supervisors.retain(|supervisor| supervisor.node.name != name);
     let first_start = FirstStart::Join(member.peer_address(), token_file);
     testbed.supervisors.push(DaemonSupervisor::start(Arc::clone(&node), first_start));

@@ -11,7 +11,7 @@ use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::fs::write_volatile;
 use hasup_base::sys::optional;
 use hasup_base::types::BootTime;
-use hasup_chaos_schedule::features::Feature;
+use hasup_chaos_schedule::features::{Feature, FeatureStep, Operation};
 use hasup_chaos_schedule::kinds::ScheduleStepKind;
 use hasup_chaos_schedule::random::ScheduleRng;
 use hasup_chaos_schedule::{ChaosFault, NodeProcess};
@@ -23,7 +23,7 @@ use crate::checkers::{
     Histories, OperationRemains, Outage, RestoredTime, Verdict, access_rules_hold, backups_restore, edited_file_kept,
     notified, operations_end, pool_rows, status_true, write_outages,
 };
-use crate::clients::rows;
+use crate::clients::{gate, rows};
 use crate::journal::Journal;
 use crate::report::run_verdict::Interval;
 use crate::testbed::cluster_setup::HEALTHY_TIMEOUT;
@@ -36,6 +36,8 @@ const AFTERMATH_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The error of converting between the wall clock and the boot-time clock, which are read one after the other.
 const CLOCK_ERROR: Duration = Duration::from_millis(20);
+/// The time after a step in which the cluster may still react to it, as with a failover or a base backup.
+const DISTURBANCE_TIME: Duration = Duration::from_secs(10);
 /// Number of times that a short run restores.
 const RESTORES: usize = 3;
 /// A run restores [`RESTORES`] more times for each such period of its duration, up to ten times as many.
@@ -47,12 +49,24 @@ pub(in crate::testbed) async fn stop_observing(testbed: &mut Testbed) -> anyhow:
         return Ok(());
     }
     testbed.features.observers.stop_clients().await;
+    testbed.features.gate().map_or(Ok(()), gate::open).context("resume the clients")?;
+    let (steps, end) = (&mut testbed.applied_steps, boot_now());
     for operation in &testbed.features.operations {
-        let step = &mut testbed.applied_steps[operation.step_index];
-        step.proof = operation.evidence(testbed.features.is_lenient);
-        step.until = Some(operation.ended().unwrap_or_else(boot_now));
+        steps[operation.step_index].until = Some(operation.ended().unwrap_or(end));
+    }
+    for operation in &testbed.features.operations {
+        let is_disturbed = is_disturbed(&steps[operation.step_index], steps, end);
+        steps[operation.step_index].proof = operation.evidence(testbed.features.is_lenient, is_disturbed);
     }
     super::heal(testbed)
+}
+
+/// Returns whether another of the `steps` may have made the command of `order` fail.
+fn is_disturbed(order: &AppliedStep, steps: &[AppliedStep], end: BootTime) -> bool {
+    steps.iter().filter(|other| !std::ptr::eq(order, *other) && other.at < extent(order, end).1).any(|other| {
+        // A lost object stays lost.
+        other.step.fault.kind() == ScheduleStepKind::TargetLose || extent(other, end).1 + DISTURBANCE_TIME > order.at
+    })
 }
 
 /// Adds the verdicts on features. `journal` is that of all clients, which stopped at `end`. The checkers that query the
@@ -70,7 +84,8 @@ pub(in crate::testbed) async fn check_features(
     let observations = features.observers.observations();
     let pools = if features.has(Feature::Pool) { read_pool_journals(testbed)? } else { BTreeMap::new() };
     verdicts.push(status_true(&observations.health, &outages(testbed, journal, &pools, end), &features.repairs.health));
-    verdicts.extend(features.has(Feature::AccessRules).then(|| access_rules_hold(&observations.logins)));
+    let members: Vec<&str> = testbed.supervisors.iter().map(|supervisor| supervisor.node.name.as_str()).collect();
+    verdicts.extend(features.has(Feature::AccessRules).then(|| access_rules_hold(&observations.logins, &members)));
     if !features.repairs.health.is_empty() {
         if features.has(Feature::FileEdits) {
             verdicts.push(check_edited_file(testbed, observations.edits)?);
@@ -115,14 +130,22 @@ fn absence(step: &AppliedStep, end: BootTime) -> Option<Outage> {
         _ => return None,
     };
     let description = format!("{} was {state}", step.on);
-    Some(Outage { from: step.since, until: extent(step, end).1, description, reporter: None })
+    Some(Outage {
+        from: step.since,
+        until: extent(step, end).1,
+        description,
+        reporter: None,
+        subject: Some(step.on.clone()),
+    })
 }
 
 /// Returns the periods that `hasup check` must report: those without any write, without a node, or without a pool.
 fn outages(testbed: &Testbed, journal: &Journal, pools: &BTreeMap<String, Journal>, end: BootTime) -> Vec<Outage> {
-    let is_snapshot =
-        |step: &&AppliedStep| matches!(step.step.fault.kind(), ScheduleStepKind::Snapshot | ScheduleStepKind::Revert);
-    let suspended: Vec<Interval> = testbed.applied_steps.iter().filter(is_snapshot).map(|it| extent(it, end)).collect();
+    let suspends = |step: &&AppliedStep| {
+        use FeatureStep::{Order, Revert, Snapshot};
+        matches!(step.step.fault, ChaosFault::Feature(Snapshot | Revert | Order(Operation::Restore)))
+    };
+    let suspended: Vec<Interval> = testbed.applied_steps.iter().filter(suspends).map(|it| extent(it, end)).collect();
     let is_member = |step: &&AppliedStep| testbed.supervisor(&step.on).is_ok();
     let absences = testbed.applied_steps.iter().filter(is_member).filter_map(|step| absence(step, end));
     let writers = pools.iter().map(|(node, journal)| (journal, "its pool acknowledged no write", Some(node)));
@@ -133,6 +156,7 @@ fn outages(testbed: &Testbed, journal: &Journal, pools: &BTreeMap<String, Journa
             until,
             description: description.to_owned(),
             reporter: reporter.cloned(),
+            subject: reporter.map(|_| "pool".to_owned()),
         };
         write_outages(journal, end, &suspended).into_iter().map(outage)
     });
@@ -231,7 +255,9 @@ async fn find_remains(testbed: &Testbed) -> anyhow::Result<OperationRemains> {
     let running_commands = running.map(|it| testbed.applied_steps[it.step_index].step.to_string()).collect();
     let mut remains = OperationRemains { running_commands, ..OperationRemains::default() };
     for node in testbed.supervisors.iter().map(|supervisor| &supervisor.node) {
-        let listed = commands::texts(&commands::status(node).await["operations"], "step");
+        let status = commands::status(node).await;
+        remains.leftovers.extend(status["me"].is_null().then(|| (node.name.clone(), "no status".to_owned())));
+        let listed = commands::texts(&status["operations"], "step");
         remains.listed.extend(listed.into_iter().map(|step| (node.name.clone(), step)));
         let own = inject::find_host(testbed, &node.name)?.processes(&workloads::client_pids(testbed));
         let servers = process::component_pids(&process::scan(), &own, NodeProcess::Postgres).len();
