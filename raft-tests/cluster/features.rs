@@ -14,8 +14,15 @@ use raft_tests::program::{
 use serde_json::Value;
 
 /// The checkers that the tests here prove on nodes with a defect, instead of a mutation.
-pub(crate) const PROVEN_CHECKERS: [&str; 6] =
-    ["backups_restore", "access_rules_hold", "status_true", "notified", "pool_rows", "operations_end"];
+pub(crate) const PROVEN_CHECKERS: [&str; 7] = [
+    "backups_restore",
+    "access_rules_hold",
+    "edited_file_kept",
+    "status_true",
+    "notified",
+    "pool_rows",
+    "operations_end",
+];
 
 /// A program whose check always passes, which adds no receiver, and whose rotation of the CA does not end.
 const DEFECTIVE_HASUP: &str = r#"#!/bin/sh
@@ -87,13 +94,17 @@ fn short_seed_with_all_features_passes() {
 
 #[test]
 #[ignore = "full"]
-fn file_that_is_edited_during_takeovers_stays() {
+fn destroyed_file_of_0_15_0_is_found() {
+    assert_only_0_15_0_violates("edit_during_takeover", "edited_file_kept");
+}
+
+#[test]
+#[ignore = "full"]
+fn update_and_restore_lose_nothing() {
     if let Some(why) = skip_reason() {
-        return skip("file_that_is_edited_during_takeovers_stays", &why);
+        return skip("update_and_restore_lose_nothing", &why);
     }
-    assert_run(&["--schedule", schedule_path("edit_during_takeover").to_str().unwrap()], |report| {
-        crate::is_ok_apart_from_timing(report) && violations(report, "edited_file_kept") == Some(0)
-    });
+    assert_run(&["--schedule", schedule_path("update_and_restore").to_str().unwrap()], crate::is_ok_apart_from_timing);
 }
 
 #[test]
@@ -122,6 +133,6 @@ fn false_status_missing_notification_lost_row_and_endless_operation_are_found() 
         fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
     }
     assert_run(&["--schedule", schedule.to_str().unwrap(), "--node-binary", program.to_str().unwrap()], |report| {
-        PROVEN_CHECKERS[2..].iter().all(|checker| violations(report, checker) > Some(0))
+        PROVEN_CHECKERS[3..].iter().all(|checker| violations(report, checker) > Some(0))
     });
 }

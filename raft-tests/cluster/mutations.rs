@@ -96,8 +96,7 @@ fn every_checker_has_a_mutation() {
     let checkers = listed["checkers"].as_array().unwrap().iter().filter_map(|row| row["checker"].as_str());
     let checkers: BTreeSet<&str> = checkers.collect();
     let proven = MUTATION_CASES.iter().flat_map(|broken| broken.detected_by).chain(&crate::features::PROVEN_CHECKERS);
-    // No schedule makes a node lose an edited file reliably, so only its unit test shows that this checker can fail.
-    assert_eq!(proven.chain(&["edited_file_kept"]).copied().collect::<BTreeSet<_>>(), checkers);
+    assert_eq!(proven.copied().collect::<BTreeSet<_>>(), checkers);
 }
 
 #[test]

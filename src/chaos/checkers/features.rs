@@ -56,14 +56,14 @@ pub fn pool_rows(journals: &BTreeMap<String, Journal>, stored: &RowKeys, healed:
     Verdict::new("pool_rows", examined, examined > 0, findings)
 }
 
-/// Checks that a file to which `edits` lines were appended still starts with its `confirmed` contents. `copies` has the
-/// file on each member, or `None` if it is missing there.
+/// Checks that files to which `edits` lines were appended still start with their `confirmed` contents. `copies` describes
+/// each file on each member, with its contents or `None` if it is missing.
 #[must_use]
 pub fn edited_file_kept(confirmed: &[u8], edits: usize, copies: &BTreeMap<String, Option<Vec<u8>>>) -> Verdict {
-    let describe = |(node, copy): (&String, &Option<Vec<u8>>)| match copy {
-        None => Some(format!("the confirmed file is missing on {node}, although it was only appended to")),
+    let describe = |(file, copy): (&String, &Option<Vec<u8>>)| match copy {
+        None => Some(format!("{file} is missing, although it was confirmed and only appended to")),
         Some(bytes) if bytes.starts_with(confirmed) => None,
-        Some(_) => Some(format!("the file on {node} has lost its confirmed contents")),
+        Some(_) => Some(format!("{file} has lost its confirmed contents")),
     };
     Verdict::new("edited_file_kept", edits, edits > 0, copies.iter().filter_map(describe).collect())
 }

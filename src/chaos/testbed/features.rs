@@ -22,7 +22,7 @@ use self::operations::OrderedOperation;
 use self::repairs::RepairOutcome;
 use self::snapshots::Snapshots;
 use super::cluster_setup::{ClientConnectionInfo, write_private};
-use super::{Testbed, judge, workloads};
+use super::{Testbed, files, judge, workloads};
 use crate::checkers::evidence::FaultEvidence;
 use crate::clients::client::PostgresSessionConfig;
 use crate::clients::dsn::SslMode;
@@ -163,9 +163,9 @@ pub(super) async fn enable(testbed: &mut Testbed, tell: &(dyn Fn(&str) + Sync)) 
     }
     if testbed.features.has(Feature::FileEdits) {
         ensure!(testbed.has_beacon, "`file-edits` needs mirrored files, and this machine cannot check them");
-        let file = observers::create_edited_file(&node)?;
-        run(&["files", "wait", &file.display().to_string()]).await?;
-        testbed.features.observers.edit_file(&testbed.nodes)?;
+        observers::create_edited_files(&node)?;
+        run(&["files", "wait", &files::path_on_host().display().to_string()]).await?;
+        testbed.features.observers.edit_files(&testbed.nodes)?;
     }
     if testbed.features.has(Feature::Pool) {
         run(&["pool", "enable"]).await?;

@@ -36,16 +36,17 @@ const POOL_LOGIN_INTERVAL: Duration = Duration::from_secs(1);
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Interval for polling whether a node has become active.
 const ROLE_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// The delays before each edit on a new active node. They fall into its takeover of the files, which waits a second for
-/// an absent node, and leave it time to detect each edit.
-const EDIT_DELAYS: [Duration; 2] = [Duration::from_millis(150), Duration::from_millis(550)];
+/// The number of edited files. A new active node edits each once, at intervals of [`EDIT_INTERVAL`]. So some edit falls
+/// into each phase of its takeover of the files, which waits a second for an absent node.
+const EDITED_FILES: usize = 12;
+const EDIT_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval at which the clients' API token is compared with the nodes'.
 const TOKEN_INTERVAL: Duration = Duration::from_millis(250);
 /// Timeout for one HTTP exchange with a node.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum size of a notification's request.
 const MAX_REQUEST_SIZE: u64 = 1 << 20;
-/// The contents of the edited file when a majority confirms it.
+/// The contents of each edited file when a majority confirms it.
 pub(super) const CONFIRMED_CONTENTS: &[u8] = b"confirmed\n";
 
 /// The records of all observers.
@@ -54,7 +55,7 @@ pub(super) struct Observations {
     pub(super) health: Vec<HealthSample>,
     pub(super) logins: Vec<LoginAttempt>,
     pub(super) notifications: Vec<Notification>,
-    /// Number of lines that were appended to the edited file.
+    /// Number of lines that were appended to the edited files.
     pub(super) edits: usize,
     /// Health samples and notifications as text, for the report directory.
     pub(super) log: String,
@@ -162,19 +163,19 @@ impl Observers {
         }
     }
 
-    /// Appends to the edited file on each node just after it reports that it is the primary.
-    pub(super) fn edit_file(&mut self, nodes: &[Arc<NodeUnderTest>]) -> anyhow::Result<()> {
+    /// Appends to the edited files on each node just after it reports that it is the primary.
+    pub(super) fn edit_files(&mut self, nodes: &[Arc<NodeUnderTest>]) -> anyhow::Result<()> {
         let tls = Arc::new(tls_config(SslMode::Require, None)?);
         for node in nodes {
             let mut api = KeepAliveConnection::new(node.host.clone(), node.api_port, Some(Arc::clone(&tls)));
-            let (recorder, file) = (self.recorder.clone(), node.local_path(&edited_file()));
+            let (recorder, node) = (self.recorder.clone(), Arc::clone(node));
             self.clients.spawn(async move {
                 let mut was_active = false;
                 loop {
                     let is_active = matches!(api.get("/primary", HTTP_TIMEOUT).await, Ok((200, _)));
-                    for delay in EDIT_DELAYS.into_iter().filter(|_| is_active && !was_active) {
-                        sleep(delay).await;
-                        let file = file.clone();
+                    for file in edited_files().filter(|_| is_active && !was_active) {
+                        sleep(EDIT_INTERVAL).await;
+                        let file = node.local_path(&file);
                         let append = move || File::options().append(true).open(file)?.write_all(b"edit\n");
                         let is_done = matches!(spawn_blocking(append).await, Ok(Ok(())));
                         recorder.lock().edits += usize::from(is_done);
@@ -251,19 +252,18 @@ async fn receive_notification(mut stream: TcpStream, recorder: &Recorder) -> io:
     stream.write_all(b"HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n").await
 }
 
-/// Returns the path of the edited file inside each host.
-pub(super) fn edited_file() -> PathBuf {
-    files::path_on_host().join("edited")
+/// Returns the paths of the edited files inside each host.
+pub(super) fn edited_files() -> impl Iterator<Item = PathBuf> {
+    (0..EDITED_FILES).map(|number| files::path_on_host().join(format!("edited-{number}")))
 }
 
-/// Creates the edited file on the active node, and returns its path there.
-pub(super) fn create_edited_file(node: &NodeUnderTest) -> anyhow::Result<PathBuf> {
+/// Creates the edited files on the active node.
+pub(super) fn create_edited_files(node: &NodeUnderTest) -> anyhow::Result<()> {
     let create = |file: &Path| {
         // Root's files are not mirrored.
         let owner = fs::metadata(node.local_path(&files::path_on_host()))?;
         File::create(file)?.write_all(CONFIRMED_CONTENTS)?;
         chown(file, Some(owner.uid()), Some(owner.gid()))
     };
-    create(&node.local_path(&edited_file())).context("create the edited file")?;
-    Ok(edited_file())
+    edited_files().try_for_each(|file| create(&node.local_path(&file))).context("create the edited files")
 }

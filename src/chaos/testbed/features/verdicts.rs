@@ -88,7 +88,7 @@ pub(in crate::testbed) async fn check_features(
     verdicts.extend(features.has(Feature::AccessRules).then(|| access_rules_hold(&observations.logins, &members)));
     if !features.repairs.health.is_empty() {
         if features.has(Feature::FileEdits) {
-            verdicts.push(check_edited_file(testbed, observations.edits)?);
+            verdicts.push(check_edited_files(testbed, observations.edits)?);
         }
         if features.has(Feature::Pool) {
             verdicts.push(check_pools(testbed, &pools).await?);
@@ -186,11 +186,13 @@ async fn check_notifications(testbed: &Testbed, end: BootTime) -> anyhow::Result
     }
 }
 
-fn check_edited_file(testbed: &Testbed, edits: usize) -> anyhow::Result<Verdict> {
+fn check_edited_files(testbed: &Testbed, edits: usize) -> anyhow::Result<Verdict> {
     let mut copies = BTreeMap::new();
     for node in testbed.supervisors.iter().map(|supervisor| &supervisor.node) {
-        let copy = optional::read(node.local_path(&observers::edited_file())).context("read the edited file")?;
-        copies.insert(node.name.clone(), copy);
+        for file in observers::edited_files() {
+            let copy = optional::read(node.local_path(&file)).context("read an edited file")?;
+            copies.insert(format!("{} on {}", file.display(), node.name), copy);
+        }
     }
     Ok(edited_file_kept(observers::CONFIRMED_CONTENTS, edits, &copies))
 }
