@@ -216,7 +216,10 @@ impl FaultArgument {
             Self::Number => "a number of connections",
             Self::Offset => "a duration with `+` or `-`",
             Self::Drift => "a drift in ppm with `+` or `-`",
-            Self::Operation => "`switchover`, `restart`, `rebuild`, `rotate-ca`, `rotate-secret`, `backup` or `verify`",
+            Self::Operation => {
+                "`switchover`, `restart`, `rebuild`, `rotate-ca`, `rotate-secret`, `backup`, `verify`, `update` or \
+                 `restore`"
+            }
             Self::Object => "`wal` or `backup`",
             Self::Cluster => "nothing",
         }

@@ -134,14 +134,14 @@ fn files_with_schedule(report: &Path) -> Vec<PathBuf> {
     std::iter::once(report.to_owned()).chain(beside).collect()
 }
 
-/// Returns the text of a `report.json`. One that names programs or files must be this user's own, as they run as root.
+/// Returns the text of a `report.json`. One that names programs or files must be root's or this user's, as they run as root.
 pub(super) fn read_trusted_report(path: &Path) -> anyhow::Result<String> {
     let read = || -> io::Result<_> {
         let file = File::open(path)?;
         Ok((file.metadata()?, io::read_to_string(file)?))
     };
     let (about, text) = read().with_context(|| format!("read {}", path.display()))?;
-    let is_own = about.uid() == Uid::effective().as_raw() && about.mode() & 0o022 == 0;
+    let is_own = [0, Uid::effective().as_raw()].contains(&about.uid()) && about.mode() & 0o022 == 0;
     let names_files =
         |report: StoredReport| report.upgrade_to.is_some() || report.application != Application::default();
     if !is_own && serde_json::from_str(&text).is_ok_and(names_files) {

@@ -10,6 +10,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use hasup_base::sys::fs::write_volatile;
 use hasup_base::sys::input::read_text;
+use hasup_base::types::BootTime;
 use hasup_chaos_schedule::features::Feature;
 use hasup_chaos_schedule::kinds::{MachineCapability, ScheduleStepKind};
 use hasup_chaos_schedule::{
@@ -151,6 +152,10 @@ pub async fn run(args: RunArgs) -> anyhow::Result<u8> {
         }
         (None, seed) => random::schedule(seed.unwrap_or_default(), args.duration, &names),
     };
+    let programs = [&args.application.consul_binary, &args.application.node_binary];
+    for program in programs.into_iter().flatten() {
+        resolve_executable(program).map_err(|error| usage_error(format!("{error:#}")))?;
+    }
     if args.no_postgres {
         schedule = schedule.without_postgres().map_err(usage_error)?;
     }
@@ -202,7 +207,7 @@ fn check_consul_run(schedule: &Schedule, hosts: u8, application: &Application) -
              agents with --options"
         ));
     }
-    application.consul_binary.as_deref().map(resolve_executable).transpose().map(drop)
+    Ok(())
 }
 
 /// Creates the usage error for an invalid argument or schedule.
@@ -261,6 +266,9 @@ pub(super) async fn execute(plan: RunPlan) -> anyhow::Result<RunRecord> {
     let names = host_names(plan.hosts);
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     let mut range = Testbed::set_up(&names, dir.clone(), &schedule, plan.application.clone(), machine, &hidden, &tell)?;
+    if let Some(program) = &plan.application.node_binary {
+        tell(&format!("the nodes run {}", program.display()));
+    }
     if let Some(program) = &plan.upgrade_to {
         range.upgrade_to(program.clone());
     }
@@ -269,7 +277,11 @@ pub(super) async fn execute(plan: RunPlan) -> anyhow::Result<RunRecord> {
         _ = interrupted.recv() => Err(anyhow::anyhow!("interrupted")),
         _ = terminated.recv() => Err(anyhow::anyhow!("interrupted")),
     };
+    tell("stopping the clients, and running the checkers");
     let (mut report, timeline) = judge::evaluate(&mut range, result, &schedule).await;
+    for finding in report.verdicts.iter_mut().flat_map(|verdict| &mut verdict.findings) {
+        *finding = add_schedule_times(finding, range.schedule_start());
+    }
     let traces = range.leftover_scanner();
     drop(range);
     tell("the hosts are gone");
@@ -290,6 +302,22 @@ pub(super) async fn execute(plan: RunPlan) -> anyhow::Result<RunRecord> {
     };
     save_report_or_remove_dir(&record, &dir, keep, &tell)?;
     Ok(record)
+}
+
+/// Adds the time since `start` to each timestamp in `finding`. Those are of the boot-time clock, as in the journals.
+fn add_schedule_times(finding: &str, start: BootTime) -> String {
+    let annotate = |word: &str| {
+        let stamp = word.trim_end_matches([',', ':', ';']);
+        let number = stamp.strip_suffix('s').filter(|it| it.split_once('.').is_some_and(|(_, rest)| rest.len() == 6));
+        match number.and_then(|number| number.parse::<f64>().ok()).filter(|_| start != BootTime(0)) {
+            Some(seconds) => {
+                let since = seconds - start.since(BootTime(0)).as_secs_f64();
+                format!("{stamp} ({since:.1} s into the run){}", &word[stamp.len()..])
+            }
+            None => word.to_owned(),
+        }
+    };
+    finding.split(' ').map(annotate).collect::<Vec<_>>().join(" ")
 }
 
 /// Empties a directory from [`create_work_dir`] after it turned out that nothing will run, and removes it unless the
@@ -325,7 +353,8 @@ pub(super) fn save_report_or_remove_dir(
 
 /// Returns the canonical path of `file` after checking that it is executable.
 fn resolve_executable(file: &Path) -> anyhow::Result<PathBuf> {
-    let whole = fs::canonicalize(file).with_context(|| format!("find {}; nothing was started", file.display()))?;
+    let whole =
+        fs::canonicalize(file).with_context(|| format!("cannot find {}; nothing was started", file.display()))?;
     let about = fs::metadata(&whole).with_context(|| format!("stat {}", whole.display()))?;
     if !about.is_file() || about.permissions().mode() & 0o111 == 0 {
         bail!("{} is not an executable file; nothing was started", whole.display());
@@ -365,6 +394,12 @@ pub(super) fn create_work_dir(report: Option<&Path>) -> anyhow::Result<(PathBuf,
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn timestamps_of_a_finding_get_their_time_in_the_run() {
+        let finding = add_schedule_times("n1 held k1.5s from 104.250001s, for 3 s", BootTime::from_millis(100_000));
+        assert_eq!(finding, "n1 held k1.5s from 104.250001s (4.3 s into the run), for 3 s");
+    }
 
     #[test]
     fn work_dir_must_be_empty_and_default_one_must_be_new() {

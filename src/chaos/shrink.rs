@@ -98,7 +98,10 @@ enum Trial {
 ///
 /// # Errors
 /// Fails if the report cannot be read, has no violation, or cannot be replayed on this machine.
-pub async fn run(args: ShrinkArgs) -> anyhow::Result<u8> {
+pub async fn run(mut args: ShrinkArgs) -> anyhow::Result<u8> {
+    if args.dir.ends_with("report.json") {
+        args.dir.pop();
+    }
     let original = read_report(&args.dir)?;
     let checker = choose_checker(&original, args.checker.as_deref())?;
     let outline = Outline::parse(original["schedule"].as_str().context("the report has no schedule")?)?;
@@ -141,7 +144,8 @@ pub async fn run(args: ShrinkArgs) -> anyhow::Result<u8> {
         tell("no smaller schedule violated the checker; if that depends on timing, raise --tries");
     }
     if !is_minimal {
-        tell("the search was stopped early or a run did not start, so more steps may be removable");
+        let why = if replayer.has_false_start { "a run did not start" } else { "the search was stopped early" };
+        tell(&format!("{why}, so more steps may be removable"));
     }
     let result = ShrinkResult {
         ok: report.is_some(),
@@ -229,7 +233,7 @@ fn choose_checker(report: &Value, wanted: Option<&str>) -> Result<String, Comman
     chosen.map(|name| (*name).to_owned()).ok_or_else(|| {
         CommandDeclinedError::Usage(if violated.is_empty() {
             let excluded = SCHEDULE_BOUND_CHECKERS.join(" and ");
-            format!("the report has no violation to shrink; {excluded} need all steps. Nothing was started")
+            format!("the report violates no checker apart from {excluded}, which need all steps. Nothing was started")
         } else {
             format!("--checker must be one that the report violates: {}. Nothing was started", violated.join(", "))
         })

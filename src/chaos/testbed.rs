@@ -302,6 +302,11 @@ impl Testbed {
         self.upgrade_to = program;
     }
 
+    /// Returns the time from which the steps count, or zero before the schedule has begun.
+    pub(super) fn schedule_start(&self) -> BootTime {
+        self.schedule_clock.start.boot
+    }
+
     /// Returns a scanner for everything that must be gone once the testbed is dropped.
     pub(super) fn leftover_scanner(&self) -> LeftoverScanner {
         LeftoverScanner::new(&self.network, &self.dir)

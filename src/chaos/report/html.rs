@@ -107,11 +107,13 @@ fn write_header(page: &mut String, record: &RunRecord, what: &str) {
     let report = &record.report;
     let word = report.judgement.verdict.as_str();
     let what = escape_html(what);
+    let other_nodes = record.application.node_binary.as_ref().map(|it| format!(", with nodes of {}", it.display()));
     let _ = writeln!(
         page,
-        "<h1>hasup chaos <span class=\"word {word}\">{word}</span></h1>\n<p class=\"quiet\">{what} on {} hosts, hasup {}</p>",
+        "<h1>hasup chaos <span class=\"word {word}\">{word}</span></h1>\n<p class=\"quiet\">{what} on {} hosts, hasup {}{}</p>",
         record.hosts,
         escape_html(&record.version),
+        escape_html(&other_nodes.unwrap_or_default()),
     );
     if report.judgement.verdict != RunVerdict::Ok {
         page.push_str("<ul>\n");
@@ -258,7 +260,7 @@ fn write_checkers(page: &mut String, record: &RunRecord) {
         let (step, on, why) = (escape_html(step), escape_html(on), escape_html(why));
         let _ = writeln!(
             page,
-            "<p class=\"quiet\">within_bound did not judge <code>{step}</code>, which took the active role from {on}: {why}</p>"
+            "<p class=\"quiet\">within_bound did not judge <code>{step}</code>, after which the active role left {on}: {why}</p>"
         );
     }
 }

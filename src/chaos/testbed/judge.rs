@@ -432,7 +432,7 @@ pub(crate) fn print_verdicts(report: &RunReport, tell: &dyn Fn(&str)) {
         figures.rows().iter().for_each(|(label, value)| tell(&format!("{label}: {value}")));
     }
     for UncheckedRoleMove { step, on, why } in &report.not_judged {
-        tell(&format!("within_bound did not judge `{step}`, which took the active role from {on}: {why}"));
+        tell(&format!("within_bound did not judge `{step}`, after which the active role left {on}: {why}"));
     }
     tell(&format!("{} of {} steps took effect", counts.bit, counts.bit + counts.did_not_bite));
     tell(&format!("verdict: {}", judgement.verdict.as_str()));

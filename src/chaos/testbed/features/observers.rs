@@ -226,7 +226,8 @@ async fn connect_to_pool(node: &NodeUnderTest) -> io::Result<TcpStream> {
         setns(namespace, CloneFlags::CLONE_NEWNET)?;
         TcpSocket::new_v4()
     };
-    let socket = std::thread::spawn(create).join().map_err(|_| io::Error::other("the thread has panicked"))??;
+    let thread = std::thread::Builder::new().name("pool socket".to_owned()).spawn(create)?;
+    let socket = thread.join().map_err(|_| io::Error::other("the thread has panicked"))??;
     socket.connect(([127, 0, 0, 1], POOL_PORT).into()).await
 }
 
