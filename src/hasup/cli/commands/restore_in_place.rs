@@ -1,5 +1,6 @@
 //! `hasup restore --in-place` and `--cancel`: confirms, starts and follows the rollback of the whole database.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow};
@@ -9,7 +10,7 @@ use hasup_api::request::NodeRequest;
 use hasup_api::response::ApiResponse;
 use hasup_backup::catalog::WalPoint;
 use hasup_base::types::escape::escape_line;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::time::{Instant, sleep};
 
 use super::cluster::format_response;
@@ -29,6 +30,9 @@ const CONSEQUENCES: &str = "\
 Every later commit is undone, in all databases, and clients are disconnected for a moment.
 The current database is kept as salvage on each node. Keys and mirrored files stay as they are.
 Subscriptions are disabled, and logical replication slots are lost.";
+const NOT_CANCELLED: &str = "\
+The restore may not be cancelled. If it continues, it rolls the database back. Run `hasup restore --cancel` on a node \
+that has a quorum.";
 
 async fn request(client: &ApiClient, request: BackupRequest) -> Result<ApiResponse, ApiError> {
     client.request(&NodeRequest::Backup(request)).await
@@ -43,8 +47,39 @@ async fn latest_restore(client: &ApiClient) -> Result<Option<InPlaceRestoreStatu
 
 /// Runs `hasup restore --cancel`.
 pub(crate) async fn cancel(cli: &Cli, out: OutputWriter) -> Result<(), CliError> {
-    let response = request(&local::client(cli)?, BackupRequest::CancelRestore).await?;
+    let response = request_cancellation(&local::client(cli)?).await?;
     out.print(&response, &format_response(&response))
+}
+
+/// Cancels the running restore. An error other than a refusal says that the restore may continue.
+async fn request_cancellation(client: &ApiClient) -> Result<ApiResponse, ApiError> {
+    request(client, BackupRequest::CancelRestore).await.map_err(|error| match error.code {
+        ErrorCode::Refused => error,
+        code => ApiError::new(code, format!("{NOT_CANCELLED}\nThe cancellation failed: {}", error.message)),
+    })
+}
+
+/// Handles Ctrl-C: repeats the cancellation until the cluster has decided on it, and returns the command's error.
+async fn cancel_after_interrupt(client: &ApiClient, interrupts: &mut Signal) -> Result<(), CliError> {
+    print_escaped_to_stderr("Cancelling the restore. Another Ctrl-C ends this command without waiting for that.")?;
+    let deadline = Instant::now() + SILENCE_TIMEOUT;
+    let cancel = async {
+        loop {
+            match request_cancellation(client).await {
+                Ok(response) => return CliError::Refused(format_response(&response)),
+                Err(error) if error.code == ErrorCode::Refused || Instant::now() > deadline => return error.into(),
+                Err(_) => sleep(POLL_INTERVAL).await,
+            }
+        }
+    };
+    tokio::select! {
+        error = cancel => Err(error),
+        _ = interrupts.recv() => Err(ApiError::new(ErrorCode::Unknown, NOT_CANCELLED).into()),
+    }
+}
+
+fn handle_interrupts() -> anyhow::Result<Signal> {
+    signal(SignalKind::interrupt()).context("handle Ctrl-C")
 }
 
 /// Runs `hasup restore --in-place`. If the same restore is already running, only follows it.
@@ -54,11 +89,12 @@ pub(crate) async fn run(cli: &Cli, flags: &RestoreFlags, out: OutputWriter) -> R
     let client = local::client(cli)?;
     let earlier = latest_restore(&client).await?;
     if let Some(same) = earlier.as_ref().filter(|restore| restore.is_running() && stop_of(restore) == stop) {
+        let interrupts = handle_interrupts()?;
         print_escaped_to_stderr(&format!(
             "The database is already being restored to {}.",
             choice.describe_stop(at_ms)
         ))?;
-        return follow(&client, stop, same.id, out).await;
+        return follow(&client, stop, same.id, interrupts, out).await;
     }
     let start = |dry_run| {
         request(&client, BackupRequest::RestoreInPlace(InPlaceRestoreBody { at_ms, choice: choice.clone(), dry_run }))
@@ -75,14 +111,26 @@ pub(crate) async fn run(cli: &Cli, flags: &RestoreFlags, out: OutputWriter) -> R
             return Err(CliError::Refused("That is not the cluster's name. Nothing was restored".to_owned()));
         }
     }
-    match start(false).await {
+    // From here on, the restore may exist. A cancellation must follow the request, so that it cannot overtake it.
+    let (mut interrupts, mut starting) = (handle_interrupts()?, pin!(start(false)));
+    let (started, is_interrupted) = tokio::select! {
+        started = &mut starting => (started, false),
+        _ = interrupts.recv() => tokio::select! {
+            started = &mut starting => (started, true),
+            _ = interrupts.recv() => return Err(ApiError::new(ErrorCode::Unknown, NOT_CANCELLED).into()),
+        },
+    };
+    match started {
         Ok(response) if is_confirmed => print_escaped_to_stderr(&format_response(&response))?,
         Ok(_) => {}
         // The status shows whether the request has arrived.
         Err(error) if error.code == ErrorCode::Unknown => print_escaped_to_stderr(&error.message)?,
         Err(error) => return Err(error.into()),
     }
-    follow(&client, stop, earlier.map_or(0, |restore| restore.id + 1), out).await
+    if is_interrupted {
+        return cancel_after_interrupt(&client, &mut interrupts).await;
+    }
+    follow(&client, stop, earlier.map_or(0, |restore| restore.id + 1), interrupts, out).await
 }
 
 /// The time of a restore, or 0 and its point.
@@ -94,8 +142,13 @@ fn stop_of(restore: &InPlaceRestoreStatus) -> Stop<'_> {
 
 /// Shows the progress of the restore to `stop` whose id is `first_id` or higher, and then its outcome. An interrupt
 /// cancels the restore.
-async fn follow(client: &ApiClient, stop: Stop<'_>, first_id: u64, out: OutputWriter) -> Result<(), CliError> {
-    let mut interrupts = signal(SignalKind::interrupt()).context("handle Ctrl-C")?;
+async fn follow(
+    client: &ApiClient,
+    stop: Stop<'_>,
+    first_id: u64,
+    mut interrupts: Signal,
+    out: OutputWriter,
+) -> Result<(), CliError> {
     let (mut progress, mut seen_at, mut warned) = (ProgressLine::default(), Instant::now(), 0);
     let restore = loop {
         let latest = latest_restore(client).await.ok().flatten();
@@ -123,8 +176,7 @@ async fn follow(client: &ApiClient, stop: Stop<'_>, first_id: u64, out: OutputWr
             () = sleep(POLL_INTERVAL) => {}
             _ = interrupts.recv() => {
                 progress.finish()?;
-                let response = request(client, BackupRequest::CancelRestore).await?;
-                return Err(CliError::Refused(format_response(&response)));
+                return cancel_after_interrupt(client, &mut interrupts).await;
             }
         }
     };
