@@ -100,11 +100,13 @@ fn destroyed_file_of_0_15_0_is_found() {
 
 #[test]
 #[ignore = "full"]
-fn update_and_restore_lose_nothing() {
+fn updates_and_restores_lose_nothing_and_report_their_outcome() {
     if let Some(why) = skip_reason() {
-        return skip("update_and_restore_lose_nothing", &why);
+        return skip("updates_and_restores_lose_nothing_and_report_their_outcome", &why);
     }
-    assert_run(&["--schedule", schedule_path("update_and_restore").to_str().unwrap()], crate::is_ok_apart_from_timing);
+    for name in ["update_and_restore", "restore_is_interrupted"] {
+        assert_run(&["--schedule", schedule_path(name).to_str().unwrap()], crate::is_ok_apart_from_timing);
+    }
 }
 
 #[test]

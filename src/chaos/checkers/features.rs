@@ -22,6 +22,8 @@ pub struct OperationRemains {
     pub ordered: usize,
     /// The steps whose commands have not exited.
     pub running_commands: Vec<String>,
+    /// The output of each restore that rolled the database back, although its command ended as if it had not.
+    pub unannounced_restores: Vec<String>,
     /// Each operation that a node's status still lists, with that node.
     pub listed: Vec<(String, String)>,
     /// Each temporary server or directory that still exists, with its node.
@@ -75,7 +77,8 @@ pub fn operations_end(remains: &OperationRemains) -> Verdict {
     let listed = remains.listed.iter().map(|(node, step)| format!("{node} still lists an operation: {step}"));
     let leftovers = remains.leftovers.iter().map(|(node, leftover)| format!("{node} still has {leftover}"));
     let switchover = remains.switchover_failure.iter().map(|why| format!("a final switchover failed: {why}"));
-    let findings = commands.chain(listed).chain(leftovers).chain(switchover).collect();
+    let restores = remains.unannounced_restores.iter().map(|it| format!("the database was rolled back after: {it}"));
+    let findings = commands.chain(restores).chain(listed).chain(leftovers).chain(switchover).collect();
     Verdict::new("operations_end", remains.ordered, remains.ordered > 0, findings)
 }
 
@@ -118,10 +121,11 @@ mod tests {
         let remains = OperationRemains {
             ordered: 1,
             running_commands: vec!["at 1000ms order backup n1".to_owned()],
+            unannounced_restores: vec!["Nothing was done".to_owned()],
             listed: vec![("n1".to_owned(), "n2 is being rebuilt".to_owned())],
             leftovers: vec![("n2".to_owned(), "2 PostgreSQL servers".to_owned())],
             switchover_failure: Some("n1 is active".to_owned()),
         };
-        assert_eq!(operations_end(&remains).violations, 4);
+        assert_eq!(operations_end(&remains).violations, 5);
     }
 }

@@ -113,7 +113,7 @@ fn write_header(page: &mut String, record: &RunRecord, what: &str) {
         "<h1>hasup chaos <span class=\"word {word}\">{word}</span></h1>\n<p class=\"quiet\">{what} on {} hosts, hasup {}{}</p>",
         record.hosts,
         escape_html(&record.version),
-        escape_html(&other_nodes.unwrap_or_default()),
+        escape_html(other_nodes.unwrap_or_default()),
     );
     if report.judgement.verdict != RunVerdict::Ok {
         page.push_str("<ul>\n");

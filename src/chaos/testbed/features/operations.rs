@@ -14,6 +14,7 @@ use hasup_chaos_schedule::features::Operation;
 use hasup_chaos_schedule::kinds::ScheduleStepKind;
 use hasup_chaos_schedule::{FaultTarget, ScheduleStep};
 use nix::sys::signal::Signal;
+use serde_json::Value;
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc3339;
 use tokio::sync::watch;
@@ -57,6 +58,10 @@ struct Progress {
     exit: Option<(CommandResult, Duration)>,
     /// The first time after the command's exit at which the cluster listed no operation.
     ended: Option<BootTime>,
+    /// The time that a restore has requested, in Unix milliseconds.
+    restored_time_ms: Option<u64>,
+    /// Whether the database was rolled back to that time.
+    is_restored: bool,
 }
 
 impl OrderedOperation {
@@ -68,6 +73,14 @@ impl OrderedOperation {
     /// Returns the time by which the operation had ended, or `None` if it may still run.
     pub(super) fn ended(&self) -> Option<BootTime> {
         self.progress.borrow().ended
+    }
+
+    /// Returns the command's output if the database was rolled back, although the command neither succeeded nor said
+    /// that the restore may continue.
+    pub(super) fn unannounced_restore(&self) -> Option<String> {
+        let Progress { exit, is_restored, .. } = self.progress.borrow().clone();
+        let (result, _) = exit.filter(|_| is_restored)?;
+        (!result.is_ok() && !result.summary.contains("continu")).then_some(result.summary)
     }
 
     /// Returns the evidence of the step. In a lenient schedule, a command may be refused, and may fail if another
@@ -115,7 +128,8 @@ pub(super) fn order(
         let result = operator.perform(operation, &name, is_on_active).await;
         operator.report.send_modify(|it| it.exit = Some((result, boot_now().since(started))));
         // An operation continues after its command was interrupted or has lost its node.
-        while !is_cluster_idle(&nodes).await || operator.gate.as_deref().is_some_and(|it| gate::open(it).is_err()) {
+        operator.finish_restore(&nodes).await;
+        while !is_cluster_idle(&nodes).await {
             sleep(POLL_INTERVAL).await;
         }
         operator.report.send_modify(|it| it.ended = Some(boot_now()));
@@ -157,8 +171,25 @@ impl Operator {
     async fn suspend_clients(&self) -> anyhow::Result<String> {
         let gate = self.gate.as_deref().context("the clients have no gate")?;
         timeout(SUSPEND_TIMEOUT, gate::close(gate)).await.context("a client's request did not end")??;
-        let at = OffsetDateTime::UNIX_EPOCH + Duration::from_millis(whole_millis(wall_now()) + 1);
-        Ok(at.format(&Rfc3339)?)
+        let at_ms = whole_millis(wall_now()) + 1;
+        self.report.send_modify(|it| it.restored_time_ms = Some(at_ms));
+        Ok((OffsetDateTime::UNIX_EPOCH + Duration::from_millis(at_ms)).format(&Rfc3339)?)
+    }
+
+    /// Waits for the end of this step's restore, if it is one, and resumes the clients.
+    async fn finish_restore(&self, nodes: &[Arc<NodeUnderTest>]) {
+        let Some(gate) = &self.gate else { return };
+        let at_ms = self.report.borrow().restored_time_ms;
+        loop {
+            if let Some(status) = find_backup_status(nodes).await {
+                let restore = &status["in_place_restore"];
+                let state = restore["state"].as_str().filter(|_| restore["at_ms"].as_u64() == at_ms);
+                if !matches!(state, Some("preparing" | "switching")) && gate::open(gate).is_ok() {
+                    return self.report.send_modify(|it| it.is_restored = state == Some("done"));
+                }
+            }
+            sleep(POLL_INTERVAL).await;
+        }
     }
 
     async fn run(&self, words: &[&str]) -> CommandResult {
@@ -177,15 +208,27 @@ impl Operator {
     }
 }
 
-/// Returns whether the first node that has a quorum lists no operation.
-async fn is_cluster_idle(nodes: &[Arc<NodeUnderTest>]) -> bool {
+/// Returns the first node that has a quorum, with its status.
+async fn find_node_with_quorum(nodes: &[Arc<NodeUnderTest>]) -> Option<(&NodeUnderTest, Value)> {
     for node in nodes {
         let status = commands::status(node).await;
         if status["cluster"]["majority"] == true {
-            return commands::texts(&status["operations"], "kind").is_empty();
+            return Some((node, status));
         }
     }
-    false
+    None
+}
+
+/// Returns whether the first node that has a quorum lists no operation.
+async fn is_cluster_idle(nodes: &[Arc<NodeUnderTest>]) -> bool {
+    let found = find_node_with_quorum(nodes).await;
+    found.is_some_and(|(_, status)| commands::texts(&status["operations"], "kind").is_empty())
+}
+
+async fn find_backup_status(nodes: &[Arc<NodeUnderTest>]) -> Option<Value> {
+    let (node, _) = find_node_with_quorum(nodes).await?;
+    let status = commands::run(commands::command(node, &["backup", "status", "--json"]), SUSPEND_TIMEOUT).await.json();
+    status["restorable"].is_array().then_some(status)
 }
 
 /// Sends SIGINT to the commands that are still running.

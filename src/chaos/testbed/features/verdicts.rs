@@ -255,7 +255,8 @@ async fn check_operations(testbed: &Testbed) -> anyhow::Result<Option<Verdict>> 
 async fn find_remains(testbed: &Testbed) -> anyhow::Result<OperationRemains> {
     let running = testbed.features.operations.iter().filter(|operation| operation.is_running());
     let running_commands = running.map(|it| testbed.applied_steps[it.step_index].step.to_string()).collect();
-    let mut remains = OperationRemains { running_commands, ..OperationRemains::default() };
+    let unannounced_restores = testbed.features.operations.iter().filter_map(|it| it.unannounced_restore()).collect();
+    let mut remains = OperationRemains { running_commands, unannounced_restores, ..OperationRemains::default() };
     for node in testbed.supervisors.iter().map(|supervisor| &supervisor.node) {
         let status = commands::status(node).await;
         remains.leftovers.extend(status["me"].is_null().then(|| (node.name.clone(), "no status".to_owned())));
