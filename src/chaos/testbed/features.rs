@@ -283,7 +283,7 @@ pub(super) fn no_effect_reason(testbed: &Testbed, fault: &ChaosFault, name: &str
             "no command is running".to_owned(),
         ),
         (kind == ScheduleStepKind::Snapshot && features.snapshots.is_open(), "there is a snapshot already".to_owned()),
-        // A return to the snapshot would continue them without the harness.
+        // A revert would resume the update or restore after the harness has stopped following it.
         (
             kind == ScheduleStepKind::Snapshot
                 && (features.is_in_progress(Operation::Update) || features.is_in_progress(Operation::Restore)),

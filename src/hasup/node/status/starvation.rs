@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(256);
 /// The minimum time between two samples that counts as a stall. It is a new cluster's lease.
 const STALL_THRESHOLD: Duration = Duration::from_secs(1);
-/// The number of stalls within [`WINDOW`] that is reported. A snapshot or a live migration causes up to two.
+/// The number of stalls within [`WINDOW`] that is reported. A single freeze, as for a snapshot, is no problem.
 const REPORTED_STALLS: usize = 3;
 const WINDOW: Duration = Duration::from_secs(30);
 

@@ -40,7 +40,7 @@ pub(super) async fn forget_outdated_entries(directory: &ServerDirectory) -> anyh
 /// Returns whether a release before 0.18.0 was the last to change this server's entries in the catalog.
 ///
 /// Each release records its version in the member's record once it has a quorum, without which the catalog does not
-/// change.
+/// change. That write can take a few seconds, and a release that is stopped before it goes unnoticed.
 async fn is_catalog_newer(directory: &ServerDirectory) -> anyhow::Result<bool> {
     let raft = directory.cluster_dir().join("raft");
     let Some(identity) = SavedNodeIdentity::load(&directory.cluster_dir())? else { return Ok(false) };
