@@ -367,9 +367,7 @@ fn agents_of_0_15_0_are_upgraded_with_their_registrations_and_locks() {
     server.start_program(&old);
     server.call("PUT agent/service/register", r#"{"Name": "between"}"#);
     server.call("PUT agent/service/deregister/drained", "");
-    wait_for_true("the recorded release", TIMEOUT, || {
-        server.log().matches("recorded this node's version").count() >= 2
-    });
+    // The old release has usually not recorded its version yet.
     server.kill();
     // As after a copy of the directory, modification times suggest that the saved entries are the newest.
     let saved = fs::File::open(server.data_dir().join("hasup/client/state.json")).unwrap();

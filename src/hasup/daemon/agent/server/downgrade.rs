@@ -24,39 +24,49 @@ pub(super) async fn forget_outdated_entries(directory: &ServerDirectory) -> anyh
         return Ok(());
     }
     match is_catalog_newer(directory).await {
-        Ok(false) => {}
         Ok(true) => set_entries_aside(directory)?,
+        Ok(false) => merge_entries(directory)?,
         // The start of the node reports the damage.
         Err(error) => {
             tracing::warn!("could not tell which release has run here last, so all registrations are kept: {error:#}");
-            allow_adoption(directory)?;
-            ClientAgent::unbind_saved_state(&directory.own_agent_dir())?;
+            merge_entries(directory)?;
         }
     }
     remove_dir_if_exists(&trace)?;
     Ok(fsync_dir(&directory.own_dir())?)
 }
 
-/// Returns whether a release before 0.18.0 was the last to change this server's entries in the catalog.
+/// Given the trace of a release before 0.18.0, returns whether it has certainly run since the entries were saved.
 ///
-/// Each release records its version in the member's record once it has a quorum, without which the catalog does not
-/// change. That write can take a few seconds, and a release that is stopped before it goes unnoticed.
+/// Each release records its version in the member's record a few seconds after it has a quorum. Later releases remove the
+/// trace before that, so only a record of 0.18 leaves open which release was the last.
 async fn is_catalog_newer(directory: &ServerDirectory) -> anyhow::Result<bool> {
     let raft = directory.cluster_dir().join("raft");
     let Some(identity) = SavedNodeIdentity::load(&directory.cluster_dir())? else { return Ok(false) };
     anyhow::ensure!(optional::exists(raft.join("log"))?, "the Raft log is missing");
     let state = read_stored_state(&raft, identity.node_id).await?;
     let member = state.members.get(&identity.node_id);
-    Ok(member.is_some_and(|member| !member.runs_at_least([0, 18, 0])))
+    Ok(member.is_some_and(|member| !member.runs_at_least([0, 18, 0]) || member.runs_at_least([0, 19, 0])))
 }
 
-fn allow_adoption(directory: &ServerDirectory) -> anyhow::Result<()> {
+fn save_has_own_agent(directory: &ServerDirectory, has_own_agent: bool) -> anyhow::Result<()> {
     let saved = directory.load_formation()?;
-    directory.save_formation(&SavedFormation { has_own_agent: false, ..saved })
+    directory.save_formation(&SavedFormation { has_own_agent, ..saved })
+}
+
+/// Keeps the saved entries, and lets the agent add those that only the catalog has. Script checks are not among them, as
+/// any server could have written those.
+fn merge_entries(directory: &ServerDirectory) -> anyhow::Result<()> {
+    let state_dir = directory.own_agent_dir();
+    if ClientAgent::synchronized_state_file(&state_dir)?.is_some() {
+        save_has_own_agent(directory, true)?;
+        ClientAgent::unbind_saved_state(&state_dir)?;
+    }
+    Ok(())
 }
 
 fn set_entries_aside(directory: &ServerDirectory) -> anyhow::Result<()> {
-    allow_adoption(directory)?;
+    save_has_own_agent(directory, false)?;
     let state_dir = directory.own_agent_dir();
     // Entries that have never reached the catalog stay, and the catalog's are added to them.
     if let Some(entries) = ClientAgent::synchronized_state_file(&state_dir)? {
@@ -70,4 +80,27 @@ fn set_entries_aside(directory: &ServerDirectory) -> anyhow::Result<()> {
         );
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use hasup_base::sys::fs::write_volatile;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn entries_are_merged_without_scripts_if_the_last_release_is_unknown() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = ServerDirectory::new(dir.path().to_owned());
+        let (trace, state) = (directory.own_dir().join("placeholder"), directory.own_agent_dir().join("state.json"));
+        [&trace, &directory.own_agent_dir()].map(fs::create_dir_all).into_iter().for_each(Result::unwrap);
+        let services = json!([[{"id": "web", "name": "web", "record": "{}"}, null]]);
+        write_volatile(&state, json!({"binding": "c/0", "services": services}).to_string().as_bytes()).unwrap();
+
+        forget_outdated_entries(&directory).await.unwrap();
+        let saved: Value = serde_json::from_slice(&fs::read(&state).unwrap()).unwrap();
+        assert_eq!((&saved["binding"], &saved["services"]), (&json!(""), &services));
+        assert!(directory.load_formation().unwrap().has_own_agent && !optional::exists(&trace).unwrap());
+    }
 }
