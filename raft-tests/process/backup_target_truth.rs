@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -463,11 +464,11 @@ fn lost_marker_is_put_back_as_advised_and_a_new_target_replaces_the_configuratio
     assert!(fs::read_to_string(current).unwrap().contains(next.path().to_str().unwrap()));
 }
 
-fn flip_bit(file: &Path, position: usize) {
-    let mut bytes = fs::read(file).unwrap();
+/// Damages `file` in place. If it were rewritten, a listing of the target could see it truncated, and report that.
+pub(crate) fn flip_bit(file: &Path, position: usize) {
+    let bytes = fs::read(file).unwrap();
     let position = position % bytes.len();
-    bytes[position] ^= 1;
-    fs::write(file, bytes).unwrap();
+    fs::File::options().write(true).open(file).unwrap().write_all_at(&[bytes[position] ^ 1], position as u64).unwrap();
 }
 
 /// A change of the table, which took effect at some moment between two times.

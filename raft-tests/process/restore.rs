@@ -12,6 +12,7 @@ use raft_tests::require;
 use raft_tests::wait::{wait_for, wait_for_true, wait_until};
 
 use crate::backup::{BACKUP_TIMEOUT, backup_skip_reason, enable_backups, format_time, metric, now_ms, postgres_dir};
+use crate::backup_target_truth::flip_bit;
 use crate::node::{CommandOutput, TestNode, poll_delay, start_cluster, wait_for_check};
 
 /// Lets the functions in `restore_shop.sql` run for the superuser.
@@ -285,10 +286,7 @@ fn test_restore_fails_for_a_damaged_backup_until_a_new_one_is_made() {
     let files = files_below(&target.path().join("database/backup"));
     let data = files.iter().filter(|path| !path.to_str().unwrap().contains("manifest"));
     let largest = data.max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap();
-    let mut damaged = fs::read(largest).unwrap();
-    let middle = damaged.len() / 2;
-    damaged[middle..][..16].iter_mut().for_each(|byte| *byte ^= 0xff);
-    fs::write(largest, damaged).unwrap();
+    flip_bit(largest, fs::read(largest).unwrap().len() / 2);
     verify().assert_fails(1, &["could not restore the backup"]);
     wait_for_check(&node, "a warning", |check| check.out.contains("may not be restorable"));
     assert_eq!(metric(&node, "hasup_backup_test_ok"), Some(0));
