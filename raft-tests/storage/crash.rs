@@ -45,11 +45,17 @@ enum Workload {
     LargeBatches,
     /// Like [`Workload::LargeBatches`], but without the measures that order sled's writes between two syncs.
     Unordered,
+    /// No writes. The log is closed when standard input ends.
+    Idle,
 }
 
 impl Workload {
-    const ALL: [(Self, &str); 3] =
-        [(Self::SmallBatches, "few"), (Self::LargeBatches, "many"), (Self::Unordered, "unordered")];
+    const ALL: [(Self, &str); 4] = [
+        (Self::SmallBatches, "few"),
+        (Self::LargeBatches, "many"),
+        (Self::Unordered, "unordered"),
+        (Self::Idle, "idle"),
+    ];
 
     fn name(self) -> &'static str {
         Self::ALL.iter().find(|(writes, _)| *writes == self).unwrap().1
@@ -100,6 +106,11 @@ fn child() {
         match Workload::from_env() {
             Workload::SmallBatches => write_small_batches(&mut log, next).await,
             Workload::LargeBatches => write_large_batches(&mut log, next).await,
+            Workload::Idle => {
+                report_acknowledged("log", 0);
+                std::io::read_to_string(std::io::stdin()).unwrap();
+                log.close().await;
+            }
             Workload::Unordered => {
                 DISABLE_SYNC_PACING.store(true, Ordering::Relaxed);
                 let file = fs::File::open(folder.join("db")).unwrap();
@@ -185,15 +196,15 @@ impl AcknowledgedState {
     }
 }
 
+fn child_command(folder: &Path, writes: Workload) -> Command {
+    let mut command = Command::new(std::env::current_exe().unwrap());
+    command.args(["crash::child", "--exact", "--ignored", "--nocapture"]).stdout(Stdio::piped());
+    command.env(LOG_DIR_ENV, folder).env(WORKLOAD_ENV, writes.name());
+    command
+}
+
 fn spawn_child(folder: &Path, writes: Workload) -> (Child, impl BufRead + use<>) {
-    let mut child = Command::new(std::env::current_exe().unwrap())
-        .args(["crash::child", "--exact", "--ignored", "--nocapture"])
-        .env(LOG_DIR_ENV, folder)
-        .env(WORKLOAD_ENV, writes.name())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
+    let mut child = child_command(folder, writes).stderr(Stdio::null()).spawn().unwrap();
     let lines = BufReader::new(child.stdout.take().unwrap());
     (child, lines)
 }
@@ -332,6 +343,7 @@ fn run_power_cuts(cuts: u32, writes: impl Fn(u32) -> Workload) -> PowerCutResult
         let awaited = match writes {
             // Cut the power while the log is being opened.
             _ if round % CUTS_PER_LOG == CUTS_PER_LOG - 1 => 0,
+            Workload::Idle => 1,
             Workload::SmallBatches => 12 + 92 * round % 280,
             Workload::LargeBatches | Workload::Unordered => 2 + 7 * round % 12,
         };
@@ -372,6 +384,22 @@ fn nothing_acknowledged_is_lost_when_power_fails() {
             print_uncaptured(&format!("SKIPPED nothing_acknowledged_is_lost_when_power_fails: {why}"))
         }
     }
+}
+
+#[test]
+fn log_on_a_failed_disk_closes_without_a_panic() {
+    let folder = tempfile::tempdir().unwrap();
+    let disk = match PowerCutDisk::new(folder.path()) {
+        Ok(disk) => disk,
+        Err(why) => return print_uncaptured(&format!("SKIPPED log_on_a_failed_disk_closes_without_a_panic: {why}")),
+    };
+    let mut command = child_command(&disk.mount.join("log"), Workload::Idle);
+    let mut child = command.stdin(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+    AcknowledgedState::default().read(&mut BufReader::new(child.stdout.as_mut().unwrap()), Some(1));
+    disk.cut_power().unwrap();
+    let output = child.wait_with_output().unwrap();
+    let errors = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success() && !errors.contains("panicked"), "{errors}");
 }
 
 /// The control for the power cut test. Without write ordering, sled overwrites segments whose pages' new copies a power

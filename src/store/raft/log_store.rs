@@ -26,8 +26,8 @@ use super::log_view::InMemoryLogState;
 #[cfg(feature = "mutations")]
 pub use super::log_writer::DISABLE_SYNC_PACING;
 use super::log_writer::{
-    COMMITTED_KEY, LogChange, PURGED_KEY, SEGMENT_BYTES, SledTrees, StoredEntry, SyncPacer, VOTE_KEY, catch_sled_panic,
-    for_each_entry, open_sled, remove_backwards, run_writer, sync,
+    COMMITTED_KEY, LogChange, OpenTrees, PURGED_KEY, SEGMENT_BYTES, SledTrees, StoredEntry, SyncPacer, VOTE_KEY,
+    catch_sled_panic, for_each_entry, open_sled, remove_backwards, run_writer, sync,
 };
 use super::types::{Entry, LogId, TypeConfig, Vote};
 
@@ -213,7 +213,7 @@ fn open_trees(path: &Path) -> io::Result<SledTrees> {
     if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         fsync_dir(parent)?;
     }
-    Ok(SledTrees { db, log, meta, file: Arc::new(file) })
+    Ok(SledTrees::new(OpenTrees { db, log, meta, file: Arc::new(file) }))
 }
 
 /// Opens or creates sled's data file and sets its synchronous-write attribute, so that each write is durable when it

@@ -15,11 +15,13 @@
 //! - No change is acknowledged before [`sync`] has returned: a flush of all buffers, then an explicit fdatasync. With
 //!   the attribute, that has little left to do, and no acknowledgement depends on the attribute.
 
+use std::cell::Cell;
 use std::fs::File;
 use std::io;
-use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::Arc;
+use std::ops::Deref;
+use std::panic::{self, AssertUnwindSafe};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, TryRecvError};
+use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use hasup_base::codec::encode;
@@ -79,9 +81,40 @@ enum SyncWaiter {
     Other(oneshot::Sender<io::Result<()>>),
 }
 
+/// A handle of the open Raft log. Dropping the last one closes the log, and does not panic if the disk has failed.
+#[derive(Clone)]
+pub(super) struct SledTrees(Option<OpenTrees>);
+
+impl SledTrees {
+    pub(super) fn new(trees: OpenTrees) -> Self {
+        Self(Some(trees))
+    }
+}
+
+impl Deref for SledTrees {
+    type Target = OpenTrees;
+
+    fn deref(&self) -> &OpenTrees {
+        self.0.as_ref().expect("only `drop` takes the trees")
+    }
+}
+
+impl Drop for SledTrees {
+    fn drop(&mut self) {
+        let close = || {
+            drop(self.0.take());
+            Ok(())
+        };
+        // Every acknowledged change was synced before.
+        if let Err(error) = catch_sled_panic(close) {
+            tracing::debug!(%error, "could not sync the Raft log while closing it");
+        }
+    }
+}
+
 /// The Raft log's sled database, its two trees, and the underlying data file.
 #[derive(Clone)]
-pub(super) struct SledTrees {
+pub(super) struct OpenTrees {
     pub(super) db: sled::Db,
     pub(super) log: sled::Tree,
     pub(super) meta: sled::Tree,
@@ -308,7 +341,21 @@ pub(super) fn sync(trees: &SledTrees) -> io::Result<()> {
 
 /// Runs `work` and converts a panic into an I/O error, because sled panics on disk errors.
 pub(super) fn catch_sled_panic<T>(work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-    catch_unwind(AssertUnwindSafe(work)).unwrap_or_else(|panic| {
+    thread_local!(static IS_CATCHING: Cell<bool> = const { Cell::new(false) });
+    static QUIET_HOOK: Once = Once::new();
+    // The caller reports the error, and the log must not suggest a crash.
+    QUIET_HOOK.call_once(|| {
+        let print = panic::take_hook();
+        panic::set_hook(Box::new(move |info| {
+            if !(IS_CATCHING.get() && info.location().is_some_and(|at| at.file().contains("/sled-"))) {
+                print(info);
+            }
+        }));
+    });
+    let was_catching = IS_CATCHING.replace(true);
+    let result = panic::catch_unwind(AssertUnwindSafe(work));
+    IS_CATCHING.set(was_catching);
+    result.unwrap_or_else(|panic| {
         let text = panic.downcast_ref::<String>().map(String::as_str);
         let text = text.or_else(|| panic.downcast_ref::<&str>().copied());
         Err(io::Error::other(format!("sled stopped: {}", text.unwrap_or("no reason given"))))
