@@ -104,7 +104,7 @@ fn updates_and_restores_lose_nothing_and_report_their_outcome() {
     if let Some(why) = skip_reason() {
         return skip("updates_and_restores_lose_nothing_and_report_their_outcome", &why);
     }
-    for name in ["update_and_restore", "restore_is_interrupted"] {
+    for name in ["update_and_restore", "restore_is_interrupted", "restore_is_interrupted_too_late"] {
         assert_run(&["--schedule", schedule_path(name).to_str().unwrap()], crate::is_ok_apart_from_timing);
     }
 }

@@ -59,21 +59,23 @@ async fn request_cancellation(client: &ApiClient) -> Result<ApiResponse, ApiErro
     })
 }
 
-/// Handles Ctrl-C: repeats the cancellation until the cluster has decided on it, and returns the command's error.
-async fn cancel_after_interrupt(client: &ApiClient, interrupts: &mut Signal) -> Result<(), CliError> {
+/// Handles Ctrl-C: repeats the cancellation until the cluster has decided on it. Returns the reason if it was refused, and
+/// otherwise the command's error.
+async fn cancel_after_interrupt(client: &ApiClient, interrupts: &mut Signal) -> Result<ApiError, CliError> {
     print_escaped_to_stderr("Cancelling the restore. Another Ctrl-C ends this command without waiting for that.")?;
     let deadline = Instant::now() + SILENCE_TIMEOUT;
     let cancel = async {
         loop {
             match request_cancellation(client).await {
-                Ok(response) => return CliError::Refused(format_response(&response)),
-                Err(error) if error.code == ErrorCode::Refused || Instant::now() > deadline => return error.into(),
+                Ok(response) => return Err(CliError::Refused(format_response(&response))),
+                Err(error) if error.code == ErrorCode::Refused => return Ok(error),
+                Err(error) if Instant::now() > deadline => return Err(error.into()),
                 Err(_) => sleep(POLL_INTERVAL).await,
             }
         }
     };
     tokio::select! {
-        error = cancel => Err(error),
+        result = cancel => result,
         _ = interrupts.recv() => Err(ApiError::new(ErrorCode::Unknown, NOT_CANCELLED).into()),
     }
 }
@@ -94,7 +96,7 @@ pub(crate) async fn run(cli: &Cli, flags: &RestoreFlags, out: OutputWriter) -> R
             "The database is already being restored to {}.",
             choice.describe_stop(at_ms)
         ))?;
-        return follow(&client, stop, same.id, interrupts, out).await;
+        return follow(&client, stop, same.id, interrupts, false, out).await;
     }
     let start = |dry_run| {
         request(&client, BackupRequest::RestoreInPlace(InPlaceRestoreBody { at_ms, choice: choice.clone(), dry_run }))
@@ -127,10 +129,7 @@ pub(crate) async fn run(cli: &Cli, flags: &RestoreFlags, out: OutputWriter) -> R
         Err(error) if error.code == ErrorCode::Unknown => print_escaped_to_stderr(&error.message)?,
         Err(error) => return Err(error.into()),
     }
-    if is_interrupted {
-        return cancel_after_interrupt(&client, &mut interrupts).await;
-    }
-    follow(&client, stop, earlier.map_or(0, |restore| restore.id + 1), interrupts, out).await
+    follow(&client, stop, earlier.map_or(0, |restore| restore.id + 1), interrupts, is_interrupted, out).await
 }
 
 /// The time of a restore, or 0 and its point.
@@ -147,12 +146,23 @@ async fn follow(
     stop: Stop<'_>,
     first_id: u64,
     mut interrupts: Signal,
+    mut is_interrupted: bool,
     out: OutputWriter,
 ) -> Result<(), CliError> {
     let (mut progress, mut seen_at, mut warned) = (ProgressLine::default(), Instant::now(), 0);
-    let restore = loop {
+    let own_restore = async || {
         let latest = latest_restore(client).await.ok().flatten();
-        let latest = latest.filter(|restore| restore.id >= first_id && stop_of(restore) == stop);
+        latest.filter(|restore| restore.id >= first_id && stop_of(restore) == stop)
+    };
+    let restore = loop {
+        if is_interrupted {
+            progress.finish()?;
+            let refusal = cancel_after_interrupt(client, &mut interrupts).await?;
+            let ended = own_restore().await.filter(|restore| !restore.is_running()).ok_or(refusal)?;
+            print_escaped_to_stderr("The restore had ended before it could be cancelled.")?;
+            break ended;
+        }
+        let latest = own_restore().await;
         for warning in latest.iter().flat_map(|restore| &restore.warnings).skip(warned) {
             progress.finish()?;
             print_escaped_to_stderr(&format!("warning: {warning}"))?;
@@ -174,10 +184,7 @@ async fn follow(
         }
         tokio::select! {
             () = sleep(POLL_INTERVAL) => {}
-            _ = interrupts.recv() => {
-                progress.finish()?;
-                return cancel_after_interrupt(client, &mut interrupts).await;
-            }
+            _ = interrupts.recv() => is_interrupted = true,
         }
     };
     progress.finish()?;
