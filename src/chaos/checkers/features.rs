@@ -32,10 +32,10 @@ pub struct OperationRemains {
     pub switchover_failure: Option<String>,
 }
 
-/// Checks that no node admitted the rejected role. Each of the `members` must have responded to an attempt.
+/// Checks that no node admitted the rejected role. Each of the `servers`, nodes and pools, must have responded to an attempt.
 #[must_use]
-pub fn access_rules_hold(attempts: &[LoginAttempt], members: &[&str]) -> Verdict {
-    let is_complete = members.iter().all(|member| attempts.iter().any(|attempt| attempt.node == *member));
+pub fn access_rules_hold(attempts: &[LoginAttempt], servers: &[impl AsRef<str>]) -> Verdict {
+    let is_complete = servers.iter().all(|server| attempts.iter().any(|attempt| attempt.node == server.as_ref()));
     let admitted = attempts.iter().filter(|attempt| attempt.is_admitted);
     let findings = admitted.map(|it| format!("{} admitted the rejected role at {}", it.node, it.at)).collect();
     Verdict::new("access_rules_hold", attempts.len(), is_complete, findings)

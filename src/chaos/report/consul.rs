@@ -45,7 +45,11 @@ impl ConsulFigures {
     pub fn measure(program: String, journal: &Journal, recovery: Option<Duration>) -> Self {
         let mut figures = Self { program, recovery_ms: recovery.map(whole_millis), ..Self::default() };
         let longest_gap = journal.longest_write_gap(BootTime(0), BootTime(u64::MAX));
-        figures.longest_gap_ms = longest_gap.map_or(0, |gap| whole_millis(gap.length()));
+        // A cluster that never recovers has a gap without an end.
+        let last_write = journal.acknowledged().map(|row| row.span.answered).max();
+        let last_attempt = journal.rows.iter().map(|row| row.span.answered).max();
+        let open_gap = last_write.zip(last_attempt).map(|(write, attempt)| attempt.since(write));
+        figures.longest_gap_ms = longest_gap.map(|gap| gap.length()).max(open_gap).map_or(0, whole_millis);
         for (host, gaps) in write_gaps_by_host(journal) {
             let longest = gaps.iter().map(|(from, until)| whole_millis(until.since(*from))).max();
             figures.longest_gap_by_host_ms.extend(longest.map(|longest| (host.to_owned(), longest)));
@@ -122,6 +126,8 @@ mod tests {
             lock_overlap_ms: 3,
             recovery_ms: None,
         };
-        assert_eq!(ConsulFigures::measure(String::new(), &Journal::parse(text).unwrap(), None), expected);
+        let measure = |text: &str| ConsulFigures::measure(String::new(), &Journal::parse(text).unwrap(), None);
+        assert_eq!(measure(text), expected);
+        assert_eq!(measure(&format!("{text}row 0 20000000 e n1 - unknown\n")).longest_gap_ms, 12);
     }
 }

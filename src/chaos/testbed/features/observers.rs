@@ -153,7 +153,7 @@ impl Observers {
                         let query =
                             async { access.log_in(stream, "localhost").await?.value("SELECT 1", HTTP_TIMEOUT).await };
                         if let result @ (Ok(_) | Err(ClientError::Postgres(_))) = query.await {
-                            let (at, node) = (boot_now(), format!("the pool of {}", node.name));
+                            let (at, node) = (boot_now(), pool_name(&node.name));
                             recorder.lock().logins.push(LoginAttempt { at, node, is_admitted: result.is_ok() });
                         }
                     }
@@ -216,6 +216,11 @@ impl Observers {
         });
         Ok(url)
     }
+}
+
+/// Returns the name under which logins through the pool of `node` are recorded.
+pub(super) fn pool_name(node: &str) -> String {
+    format!("the pool of {node}")
 }
 
 /// Connects to a node's pool, which listens on the loopback address of its host.

@@ -85,7 +85,11 @@ pub(in crate::testbed) async fn check_features(
     let pools = if features.has(Feature::Pool) { read_pool_journals(testbed)? } else { BTreeMap::new() };
     verdicts.push(status_true(&observations.health, &outages(testbed, journal, &pools, end), &features.repairs.health));
     let members: Vec<&str> = testbed.supervisors.iter().map(|supervisor| supervisor.node.name.as_str()).collect();
-    verdicts.extend(features.has(Feature::AccessRules).then(|| access_rules_hold(&observations.logins, &members)));
+    if features.has(Feature::AccessRules) {
+        let pools = members.iter().filter(|_| features.has(Feature::Pool)).map(|member| observers::pool_name(member));
+        let servers: Vec<String> = members.iter().map(|member| (*member).to_owned()).chain(pools).collect();
+        verdicts.push(access_rules_hold(&observations.logins, &servers));
+    }
     if !features.repairs.health.is_empty() {
         if features.has(Feature::FileEdits) {
             verdicts.push(check_edited_files(testbed, observations.edits)?);
