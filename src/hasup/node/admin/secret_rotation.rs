@@ -128,7 +128,8 @@ async fn rotate(cluster: &Cluster, overlap: Duration, fact: String) -> ApiResult
     require_admission(cluster, &state, Operation::SecretRotation)?;
     if let Some(away) = state.members.values().find(|member| cluster.current_heartbeat_report(member.id).is_none()) {
         return Err(refusal_error(format!(
-            "{} is unreachable, and every member must take part. Nothing was changed. Start it, or remove it if it is lost",
+            "{} is unreachable, and every member must take part. Nothing was changed. Start it. If it is lost, \
+             complete its replacement or remove it",
             away.name
         )));
     }
