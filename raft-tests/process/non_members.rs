@@ -52,6 +52,7 @@ fn follow_advice_to_continue(node: &TestNode) {
 }
 
 #[test]
+#[ignore = "full"]
 fn recovered_clone_is_overruled_and_either_side_can_continue() {
     let name = "recovered_clone_is_overruled_and_either_side_can_continue";
     if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {

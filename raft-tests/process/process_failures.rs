@@ -168,6 +168,7 @@ fn guard_lets_the_daemon_hand_over_before_exiting_on_sigterm() {
 /// Standbys on which an operator has paused WAL replay do not block a failover. A standby requests no WAL from the new
 /// active node until it has replayed what it has, so hasup must resume replay.
 #[test]
+#[ignore = "full"]
 fn paused_replay_on_standbys_does_not_block_failover() {
     let name = "paused_replay_on_standbys_does_not_block_failover";
     if let Some(why) = postgres_skip_reason() {
@@ -198,6 +199,7 @@ fn paused_replay_on_standbys_does_not_block_failover() {
 /// A standby creates a missing tablespace directory. Both nodes share this machine, so the test moves the directory
 /// away before the standby replays its creation.
 #[test]
+#[ignore = "full"]
 fn standby_creates_a_missing_tablespace_directory() {
     let name = "standby_creates_a_missing_tablespace_directory";
     if let Some(why) = postgres_skip_reason() {

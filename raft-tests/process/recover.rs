@@ -70,6 +70,7 @@ fn assert_lost_quorum_is_one_problem(node: &TestNode) {
 
 /// If nothing can be lost, excluded nodes rejoin without an operator and without a base backup.
 #[test]
+#[ignore = "full"]
 fn excluded_nodes_without_extra_data_rejoin_automatically() {
     let name = "excluded_nodes_without_extra_data_rejoin_automatically";
     if let Some(why) = postgres_skip_reason() {

@@ -150,7 +150,8 @@ def background(name: str, part: str, command: list[str]) -> Job:
 
 def other_jobs() -> Iterator[Job]:
     for check in output_of(["scripts/check", "--list"]).split():
-        yield background(f"check::{check}", "standard", ["scripts/check", check])
+        # rustdoc takes minutes, and finds only broken links.
+        yield background(f"check::{check}", "package" if check == "documentation" else "standard", ["scripts/check", check])
     yield Job(["runner::self_test"], "standard", [sys.executable, "-m", "unittest"], directory=Path(__file__).parent)
     yield Job(["demo::smoke"], "standard", ["raft-tests/distribution", "smoke", HASUP], Lane.ALONE)
     for check in ("package", "install"):
