@@ -131,6 +131,13 @@ pub fn server_record(state: &ReplicatedState, node: NodeId) -> Option<ServerReco
     state.catalog.access.get(SERVER_KIND, &node.0.to_string()).and_then(|record| try_decode_record(&record.body))
 }
 
+/// Returns whether a release before 0.18.0 has written the member's record. Each does so as soon as it has a quorum.
+pub fn is_announced_by_old_release(state: &ReplicatedState, node: NodeId) -> bool {
+    let record = state.catalog.access.get(SERVER_KIND, &node.0.to_string());
+    let fields = record.and_then(|record| try_decode_record::<Map<String, Value>>(&record.body));
+    fields.is_some_and(|fields| !fields.contains_key("tagged_addresses"))
+}
+
 /// Returns whether a server's record is unreadable, so that any node in the catalog may be that server's.
 pub(crate) fn has_unreadable_record(state: &ReplicatedState) -> bool {
     state.catalog.access.all(SERVER_KIND).any(|(_, record)| try_decode_record::<ServerRecord>(&record.body).is_none())

@@ -8,12 +8,22 @@ use std::fs;
 use anyhow::Context;
 use hasup_base::sys::fs::fsync_dir;
 use hasup_base::sys::optional;
-use hasup_consul::ClientAgent;
+use hasup_consul::{ClientAgent, servers};
 use hasup_store::raft::read_stored_state;
 
 use super::directory::{SavedFormation, ServerDirectory};
 use crate::daemon::identity::SavedNodeIdentity;
 use crate::daemon::recovery::remove_dir_if_exists;
+
+/// What a release before 0.18.0 has done here since the server's entries were saved.
+enum OldRun {
+    /// It had a quorum, so the catalog is newer than the saved entries.
+    Served,
+    /// It has started, and may have accepted registrations in the moment before it announced itself.
+    Started,
+    /// Its trace may be from before 0.18.0 ran here.
+    Unknown,
+}
 
 /// Sets the server's saved entries aside if the catalog is newer. Call it before the node starts, which records its
 /// own release.
@@ -23,30 +33,31 @@ pub(super) async fn forget_outdated_entries(directory: &ServerDirectory) -> anyh
     if !optional::exists(&trace)? {
         return Ok(());
     }
-    match is_catalog_newer(directory).await {
-        Ok(true) => set_entries_aside(directory)?,
-        Ok(false) => merge_entries(directory)?,
-        // The start of the node reports the damage.
-        Err(error) => {
-            tracing::warn!("could not tell which release has run here last, so all registrations are kept: {error:#}");
-            merge_entries(directory)?;
-        }
+    // The start of the node reports any damage.
+    let old_run = find_old_run(directory).await.unwrap_or_else(|error| {
+        tracing::warn!("could not tell which release has run here last, so all registrations are kept: {error:#}");
+        OldRun::Unknown
+    });
+    match old_run {
+        OldRun::Served => set_entries_aside(directory)?,
+        OldRun::Started => merge_entries(directory, true)?,
+        OldRun::Unknown => merge_entries(directory, false)?,
     }
     remove_dir_if_exists(&trace)?;
     Ok(fsync_dir(&directory.own_dir())?)
 }
 
-/// Given the trace of a release before 0.18.0, returns whether it has certainly run since the entries were saved.
-///
-/// Each release records its version in the member's record a few seconds after it has a quorum. Later releases remove the
-/// trace before that, so only a record of 0.18 leaves open which release was the last.
-async fn is_catalog_newer(directory: &ServerDirectory) -> anyhow::Result<bool> {
+async fn find_old_run(directory: &ServerDirectory) -> anyhow::Result<OldRun> {
     let raft = directory.cluster_dir().join("raft");
-    let Some(identity) = SavedNodeIdentity::load(&directory.cluster_dir())? else { return Ok(false) };
+    let Some(identity) = SavedNodeIdentity::load(&directory.cluster_dir())? else { return Ok(OldRun::Unknown) };
     anyhow::ensure!(optional::exists(raft.join("log"))?, "the Raft log is missing");
     let state = read_stored_state(&raft, identity.node_id).await?;
-    let member = state.members.get(&identity.node_id);
-    Ok(member.is_some_and(|member| !member.runs_at_least([0, 18, 0]) || member.runs_at_least([0, 19, 0])))
+    if servers::is_announced_by_old_release(&state, identity.node_id) {
+        return Ok(OldRun::Served);
+    }
+    // Releases from 0.19.0 on remove the trace before they record their version.
+    let is_new_trace = state.members.get(&identity.node_id).is_some_and(|member| member.runs_at_least([0, 19, 0]));
+    Ok(if is_new_trace { OldRun::Started } else { OldRun::Unknown })
 }
 
 fn save_has_own_agent(directory: &ServerDirectory, has_own_agent: bool) -> anyhow::Result<()> {
@@ -54,12 +65,12 @@ fn save_has_own_agent(directory: &ServerDirectory, has_own_agent: bool) -> anyho
     directory.save_formation(&SavedFormation { has_own_agent, ..saved })
 }
 
-/// Keeps the saved entries, and lets the agent add those that only the catalog has. Script checks are not among them, as
-/// any server could have written those.
-fn merge_entries(directory: &ServerDirectory) -> anyhow::Result<()> {
+/// Keeps the saved entries, and lets the agent add those that only the catalog has. Any server could have written a script
+/// check there, so `adopts_scripts` needs an old release to have run, which runs those checks anyway.
+fn merge_entries(directory: &ServerDirectory, adopts_scripts: bool) -> anyhow::Result<()> {
     let state_dir = directory.own_agent_dir();
     if ClientAgent::synchronized_state_file(&state_dir)?.is_some() {
-        save_has_own_agent(directory, true)?;
+        save_has_own_agent(directory, !adopts_scripts)?;
         ClientAgent::unbind_saved_state(&state_dir)?;
     }
     Ok(())
@@ -68,7 +79,7 @@ fn merge_entries(directory: &ServerDirectory) -> anyhow::Result<()> {
 fn set_entries_aside(directory: &ServerDirectory) -> anyhow::Result<()> {
     save_has_own_agent(directory, false)?;
     let state_dir = directory.own_agent_dir();
-    // Entries that have never reached the catalog stay, and the catalog's are added to them.
+    // If the agent has never written the catalog, its entries stay, and the catalog's are added to them.
     if let Some(entries) = ClientAgent::synchronized_state_file(&state_dir)? {
         let aside = entries.with_extension("json.former");
         let moved = fs::rename(&entries, &aside).and_then(|()| fsync_dir(&state_dir));
