@@ -30,6 +30,7 @@ const CONSEQUENCES: &str = "\
 Every later commit is undone, in all databases, and clients are disconnected for a moment.
 The current database is kept as salvage on each node. Keys and mirrored files stay as they are.
 Subscriptions are disabled, and logical replication slots are lost.";
+const CANCELLING: &str = "Cancelling the restore. Another Ctrl-C ends this command without waiting for that.";
 const NOT_CANCELLED: &str = "\
 The restore may not be cancelled. If it continues, it rolls the database back. Run `hasup restore --cancel` on a node \
 that has a quorum.";
@@ -62,7 +63,6 @@ async fn request_cancellation(client: &ApiClient) -> Result<ApiResponse, ApiErro
 /// Handles Ctrl-C: repeats the cancellation until the cluster has decided on it. Returns the reason if it was refused, and
 /// otherwise the command's error.
 async fn cancel_after_interrupt(client: &ApiClient, interrupts: &mut Signal) -> Result<ApiError, CliError> {
-    print_escaped_to_stderr("Cancelling the restore. Another Ctrl-C ends this command without waiting for that.")?;
     let deadline = Instant::now() + SILENCE_TIMEOUT;
     let cancel = async {
         loop {
@@ -117,10 +117,13 @@ pub(crate) async fn run(cli: &Cli, flags: &RestoreFlags, out: OutputWriter) -> R
     let (mut interrupts, mut starting) = (handle_interrupts()?, pin!(start(false)));
     let (started, is_interrupted) = tokio::select! {
         started = &mut starting => (started, false),
-        _ = interrupts.recv() => tokio::select! {
-            started = &mut starting => (started, true),
-            _ = interrupts.recv() => return Err(ApiError::new(ErrorCode::Unknown, NOT_CANCELLED).into()),
-        },
+        _ = interrupts.recv() => {
+            print_escaped_to_stderr(CANCELLING)?;
+            tokio::select! {
+                started = &mut starting => (started, true),
+                _ = interrupts.recv() => return Err(ApiError::new(ErrorCode::Unknown, NOT_CANCELLED).into()),
+            }
+        }
     };
     match started {
         Ok(response) if is_confirmed => print_escaped_to_stderr(&format_response(&response))?,
@@ -150,19 +153,19 @@ async fn follow(
     out: OutputWriter,
 ) -> Result<(), CliError> {
     let (mut progress, mut seen_at, mut warned) = (ProgressLine::default(), Instant::now(), 0);
-    let own_restore = async || {
-        let latest = latest_restore(client).await.ok().flatten();
-        latest.filter(|restore| restore.id >= first_id && stop_of(restore) == stop)
-    };
+    let mut is_too_late = false;
     let restore = loop {
-        if is_interrupted {
-            progress.finish()?;
+        if is_interrupted && !is_too_late {
             let refusal = cancel_after_interrupt(client, &mut interrupts).await?;
-            let ended = own_restore().await.filter(|restore| !restore.is_running()).ok_or(refusal)?;
-            print_escaped_to_stderr("The restore had ended before it could be cancelled.")?;
-            break ended;
+            // A refusal means that nothing was done only if the request has never started a restore.
+            if latest_restore(client).await.is_ok_and(|latest| latest.is_none_or(|restore| restore.id < first_id)) {
+                return Err(refusal.into());
+            }
+            print_escaped_to_stderr("It is too late to cancel the restore. Waiting for its outcome.")?;
+            (is_too_late, seen_at) = (true, Instant::now());
         }
-        let latest = own_restore().await;
+        let latest = latest_restore(client).await.ok().flatten();
+        let latest = latest.filter(|restore| restore.id >= first_id && stop_of(restore) == stop);
         for warning in latest.iter().flat_map(|restore| &restore.warnings).skip(warned) {
             progress.finish()?;
             print_escaped_to_stderr(&format!("warning: {warning}"))?;
@@ -184,7 +187,15 @@ async fn follow(
         }
         tokio::select! {
             () = sleep(POLL_INTERVAL) => {}
-            _ = interrupts.recv() => is_interrupted = true,
+            _ = interrupts.recv() => {
+                progress.finish()?;
+                if is_too_late {
+                    let text = "The restore is not cancelled, and may be continuing. `hasup history` shows its outcome";
+                    return Err(ApiError::new(ErrorCode::Unknown, text).into());
+                }
+                print_escaped_to_stderr(CANCELLING)?;
+                is_interrupted = true;
+            }
         }
     };
     progress.finish()?;
