@@ -26,6 +26,7 @@ pub mod hosts;
 pub mod journal;
 pub mod list;
 pub mod node;
+mod node_files;
 pub mod process;
 pub mod remote;
 pub mod replay;

@@ -20,6 +20,7 @@ use super::process;
 use super::remote::operator::error_message;
 use super::status::{EventView, ObservedStatus};
 use crate::clients::http;
+use crate::node_files;
 
 pub(crate) mod root;
 
@@ -103,7 +104,8 @@ impl NodeUnderTest {
     /// Reads the API token from the node's data directory.
     pub(crate) fn api_token(&self) -> anyhow::Result<String> {
         let path = self.local_path(&self.data_dir.join("api.token"));
-        std::fs::read_to_string(&path).with_context(|| format!("read {}", path.display()))
+        let bytes = node_files::read(&path).with_context(|| format!("read {}", path.display()))?;
+        Ok(String::from_utf8(bytes)?)
     }
 
     /// Returns whether the node has stored its identity as a member of a cluster.

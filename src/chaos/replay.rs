@@ -134,7 +134,7 @@ fn files_with_schedule(report: &Path) -> Vec<PathBuf> {
     std::iter::once(report.to_owned()).chain(beside).collect()
 }
 
-/// Returns the text of a `report.json`. One that names programs or files must be root's or this user's, as they run as root.
+/// Returns the text of a `report.json`. One that can name programs or files must be root's or this user's.
 pub(super) fn read_trusted_report(path: &Path) -> anyhow::Result<String> {
     let read = || -> io::Result<_> {
         let file = File::open(path)?;
@@ -142,12 +142,18 @@ pub(super) fn read_trusted_report(path: &Path) -> anyhow::Result<String> {
     };
     let (about, text) = read().with_context(|| format!("read {}", path.display()))?;
     let is_own = [0, Uid::effective().as_raw()].contains(&about.uid()) && about.mode() & 0o022 == 0;
-    let names_files =
-        |report: StoredReport| report.upgrade_to.is_some() || report.application != Application::default();
-    if !is_own && serde_json::from_str(&text).is_ok_and(names_files) {
+    let names_files = |report: StoredReport| {
+        // An agent's options can define script checks.
+        let mut words = report.schedule.lines().map(|line| line.split_whitespace().next().unwrap_or_default());
+        let has_agent_options = consul::is_requested_by(&report.schedule) && words.any(|word| word == "option");
+        report.upgrade_to.is_some() || report.application != Application::default() || has_agent_options
+    };
+    let is_no_report =
+        || format!("{} is not a report, so nothing was started; name a report directory", path.display());
+    if !is_own && names_files(serde_json::from_str(&text).with_context(is_no_report)?) {
         bail!(
-            "{0} names programs that would run as root, and another user can change it. Nothing was started. Check its \
-             fields `application` and `upgrade_to`, then run `chown root {0}` and `chmod go-w {0}`",
+            "{0} can name programs to run, and another user can change it. Nothing was started. Check its fields \
+             `application`, `upgrade_to` and `schedule`, then run `chown root {0}` and `chmod go-w {0}`",
             path.display()
         );
     }
@@ -241,10 +247,13 @@ mod tests {
             fs::set_permissions(file.path(), fs::Permissions::from_mode(mode)).unwrap();
             read_trusted_report(file.path()).is_ok()
         };
-        for more in [r#", "upgrade_to": "/x""#, r#", "application": {"outside": "/x"}"#] {
+        for more in [r#", "upgrade_to": "/x""#, r#", "application": {"outside": "/x"}"#, r#", "seed": "x""#] {
             assert_eq!([is_read(more, 0o644), is_read(more, 0o666)], [true, false], "{more}");
         }
         assert!(is_read("", 0o666));
+        let text = r#"{"verdict": "ok", "verdicts": [], "schedule": "consul\n option x=1", "hosts": 3}"#;
+        fs::write(file.path(), text).unwrap();
+        assert!(read_trusted_report(file.path()).is_err());
     }
     use crate::report::html::example;
 

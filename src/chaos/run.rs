@@ -387,8 +387,12 @@ pub(super) fn create_work_dir(report: Option<&Path>) -> anyhow::Result<(PathBuf,
     if fs::read_dir(&dir).is_ok_and(|mut entries| entries.next().is_some()) {
         bail!("{} is not empty; nothing was started. Name an empty or nonexistent directory", dir.display());
     }
-    fs::set_permissions(&dir, fs::Permissions::from_mode(0o755)).context("set the permissions of the directory")?;
-    Ok((fs::canonicalize(&dir).with_context(|| format!("find {}", dir.display()))?, report.is_some()))
+    let resolved = fs::canonicalize(&dir).with_context(|| format!("find {}", dir.display()))?;
+    scratch::require_safe_path(&std::path::absolute(&dir)?)?;
+    scratch::require_safe_path(&resolved)?;
+    fs::set_permissions(&resolved, fs::Permissions::from_mode(0o755))
+        .context("set the permissions of the directory")?;
+    Ok((resolved, report.is_some()))
 }
 
 #[cfg(test)]
@@ -408,6 +412,10 @@ mod tests {
         assert_eq!(create_work_dir(Some(&named)).unwrap(), (fs::canonicalize(&named).unwrap(), true));
         fs::write(named.join("thesis.txt"), "").unwrap();
         assert!(create_work_dir(Some(&named)).unwrap_err().to_string().contains("is not empty; nothing was started"));
+
+        let open = outer.path().join("a");
+        fs::set_permissions(&open, fs::Permissions::from_mode(0o777)).unwrap();
+        assert!(create_work_dir(Some(&open.join("c"))).unwrap_err().to_string().contains("could replace"));
 
         let own = scratch::choose_default_temp_dir("").unwrap().join(format!("hasup-chaos.{}", std::process::id()));
         let target = tempfile::tempdir().unwrap();

@@ -43,7 +43,9 @@ pub struct Outage {
 
 impl Outage {
     fn is_named_in(&self, text: &str) -> bool {
-        self.subject.as_ref().is_some_and(|subject| text.contains(subject))
+        // A problem of something "on n2" does not say that n2 is absent.
+        let is_named = |subject: &str| text.match_indices(subject).any(|(at, _)| !text[..at].ends_with(" on "));
+        self.subject.as_deref().is_some_and(is_named)
     }
 }
 
@@ -160,7 +162,7 @@ mod tests {
             let warning = HealthSample { is_warning: true, output: output.to_owned(), ..sample(40, "n1", false) };
             status_true(&[warning], &[outage(10, 60, None)], &[]).violations
         };
-        assert_eq!(["n2 is unreachable", "a backup has failed"].map(violations), [0, 1]);
+        assert_eq!(["n2 is unreachable", "a backup has failed", "web on n2 fails"].map(violations), [0, 1, 1]);
     }
 
     #[test]

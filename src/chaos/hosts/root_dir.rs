@@ -2,7 +2,9 @@
 //!
 //! The hosts' own directories have different paths and belong to the nodes' user.
 
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use super::{Host, HostError, VirtualNetwork};
 
@@ -32,5 +34,13 @@ fn create(host: &mut Host, folder: PathBuf) -> Result<(), HostError> {
 /// Bind-mounts the host's root-owned directory at its common path. The disk must be mounted.
 pub(super) fn mount(host: &Host) -> Result<(), HostError> {
     let Some(folder) = &host.root_dir else { return Ok(()) };
-    host.run_in_mount_namespace(&["mount", "--bind", &folder.display().to_string(), HOST_ROOT_DIR])
+    host.run_in_mount_namespace(&["mount", "--bind", &folder.display().to_string(), HOST_ROOT_DIR])?;
+    // The nodes' user owns the parent, and could have put a link or a directory of its own in this place.
+    let about = |path: &Path| fs::symlink_metadata(host.root().join(path.strip_prefix("/").unwrap_or(path)));
+    let verify = || {
+        let (source, mounted) = (about(folder)?, about(Path::new(HOST_ROOT_DIR))?);
+        let is_roots = mounted.uid() == 0 && (source.dev(), source.ino()) == (mounted.dev(), mounted.ino());
+        if is_roots { Ok(()) } else { Err(io::Error::other("the directory was replaced")) }
+    };
+    verify().map_err(|source| HostError::File { path: folder.clone(), source })
 }

@@ -53,11 +53,12 @@ impl LiveClusterTestClient {
     /// Prepares, but does not start, a test client for the cluster whose status is `view`. `told` is the output of
     /// `hasup dsn`, and `dir` receives the client's files.
     pub(crate) fn new(view: &ObservedStatus, told: &serde_json::Value, dir: &Path) -> anyhow::Result<Self> {
-        let DsnOutput { uri, dsn, password } = DsnOutput::read(told, |path| path).context(
-            "a client cannot connect with the output of `hasup dsn`, because it names files on a node. Provide a \
+        let DsnOutput { uri, dsn, password } =
+            DsnOutput::read(told, |path| std::fs::canonicalize(&path).unwrap_or(path)).context(
+                "a client cannot connect with the output of `hasup dsn`, because it names files on a node. Provide a \
              file with a connection string that works on this machine: as `dsn_file` in an inventory, or with \
              --dsn-file for a drill",
-        )?;
+            )?;
         let access =
             PostgresSessionConfig::new(&dsn.user, &dsn.database, password.as_deref(), dsn.ssl_mode, dsn.ca.as_deref())?;
         let data = || view.nodes.iter().filter(|node| node.kind != "witness");

@@ -10,11 +10,13 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use hasup_base::sys::fs::write_volatile;
 use nix::unistd::chown;
+use rustix::fs::OFlags;
 use tokio::time::{Instant, sleep};
 
 use crate::clients::client::{NodeEndpoint, PostgresSessionConfig};
 use crate::clients::dsn::Dsn;
 use crate::node::{DaemonSupervisor, FirstStart, NodeUnderTest, wait_until_settled};
+use crate::node_files;
 
 /// Timeout for the first node to accept writes. `initdb` on a slow disk takes most of it.
 pub const FIRST_START_TIMEOUT: Duration = Duration::from_secs(90);
@@ -129,7 +131,9 @@ impl DsnOutput {
         dsn.ca = text("ca_file").map(PathBuf::from).or(dsn.ca).map(&seen);
         let password = match &dsn.password_file {
             Some(path) => {
-                let file = fs::read_to_string(path).with_context(|| format!("read {}", path.display()))?;
+                let file = node_files::open(path, OFlags::RDONLY)
+                    .and_then(std::io::read_to_string)
+                    .with_context(|| format!("read {}", path.display()))?;
                 Some(
                     dsn.find_password_in_passfile(&file)
                         .with_context(|| format!("{} has no password for {}", path.display(), dsn.user))?,
@@ -177,7 +181,8 @@ impl ClientConnectionInfo {
         // that node's processes.
         if let Some(path) = dsn.ca.take() {
             let copy = dir.join("ca.crt");
-            fs::copy(&path, &copy).with_context(|| format!("copy {}", path.display()))?;
+            let copied = node_files::read(&path).and_then(|bytes| write_volatile(&copy, &bytes));
+            copied.with_context(|| format!("copy {}", path.display()))?;
             dsn.ca = Some(copy);
         }
         let access =

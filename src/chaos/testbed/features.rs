@@ -152,12 +152,20 @@ pub(super) async fn enable(testbed: &mut Testbed, tell: &(dyn Fn(&str) + Sync)) 
         let url = testbed.features.observers.receive_notifications(testbed.features.harness_address).await?;
         run(&["notify", "add", "webhook", &url, "--format", "json", "--group", "1s"]).await?;
     }
+    if testbed.features.has(Feature::Pool) {
+        run(&["pool", "enable"]).await?;
+    }
     if testbed.features.has(Feature::AccessRules) {
         let way_in = connection_info(testbed)?;
         let (access, targets) = (session_config(way_in, FORBIDDEN_DATABASE, None)?, way_in.targets.clone());
         let target = targets.iter().find(|target| target.name == active).context("the active node has no address")?;
         // A login that fails for another reason would prove nothing about the rule.
         access.connect(target).await.context("log in before the `reject` rule exists")?;
+        if testbed.features.has(Feature::Pool) {
+            let access = session_config(way_in, FORBIDDEN_DATABASE, Some(SslMode::Prefer))?;
+            let login = observers::wait_for_pool_login(&access, &node).await;
+            login.context("log in through the pool before the `reject` rule exists")?;
+        }
         run(&["postgres", "access", "add", "host", FORBIDDEN_DATABASE, &way_in.user, "all", "reject"]).await?;
         testbed.features.observers.attempt_logins(&access, &targets);
     }
@@ -168,7 +176,6 @@ pub(super) async fn enable(testbed: &mut Testbed, tell: &(dyn Fn(&str) + Sync)) 
         testbed.features.observers.edit_files(&testbed.nodes)?;
     }
     if testbed.features.has(Feature::Pool) {
-        run(&["pool", "enable"]).await?;
         start_pool_writers(testbed)?;
         if testbed.features.has(Feature::AccessRules) {
             let way_in = connection_info(testbed)?;

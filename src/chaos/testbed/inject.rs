@@ -407,7 +407,15 @@ pub(super) fn take_final_fault_measurements(
         testbed.supervisor(name).map(|supervisor| u64::from(supervisor.daemon_state().starts)).unwrap_or_default();
     for inflicted in &mut testbed.applied_steps {
         let kind = inflicted.step.fault.kind();
-        if inflicted.on != name || !inflicted.is_open || !ends(kind) {
+        if inflicted.on != name || !inflicted.is_open {
+            continue;
+        }
+        // Each later step on the host looks, because PostgreSQL may be stopped for a rewind at any one of them.
+        if let FaultEvidence::Came { servers: servers @ 0 } = &mut inflicted.proof {
+            *servers =
+                process::component_pids(&process::scan(), &host.processes(&clients), NodeProcess::Postgres).len();
+        }
+        if !ends(kind) {
             continue;
         }
         let now = boot_now();
@@ -425,10 +433,6 @@ pub(super) fn take_final_fault_measurements(
                 *frozen_ms = whole_millis(now.since(inflicted.since));
             }
             FaultEvidence::Boot { starts: counted, .. } => *counted = starts.saturating_sub(inflicted.initial_count),
-            FaultEvidence::Came { servers } => {
-                *servers =
-                    process::component_pids(&process::scan(), &host.processes(&clients), NodeProcess::Postgres).len();
-            }
             FaultEvidence::Joined { is_member } => {
                 let daemons = process::component_pids(&process::scan(), &host.processes(&clients), NodeProcess::Daemon);
                 *is_member =
@@ -451,6 +455,7 @@ pub(super) fn take_final_fault_measurements(
                 *last = clocks::measure_clock_offsets(host, &node.with_context(|| format!("no host {name}"))?.program)?;
             }
             FaultEvidence::Power { .. }
+            | FaultEvidence::Came { .. }
             | FaultEvidence::Healed { .. }
             | FaultEvidence::Thawed { .. }
             | FaultEvidence::Killed { .. }

@@ -2,6 +2,7 @@
 //! certificate.
 
 use std::fs;
+use std::io::Write;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Stdio;
@@ -12,6 +13,7 @@ use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::sys::fs::write_volatile;
 use hasup_chaos_schedule::NodeProcess;
 use nix::sys::signal::Signal;
+use rustix::fs::OFlags;
 use tokio::process::Command;
 use tokio::time::sleep;
 
@@ -21,6 +23,7 @@ use crate::checkers::evidence::FaultEvidence;
 use crate::hosts::Host;
 use crate::hosts::fake_systemd;
 use crate::hosts::faults;
+use crate::node_files;
 use crate::testbed::cluster_setup::write_private;
 use crate::{process, whole_millis};
 
@@ -141,7 +144,10 @@ pub(super) async fn expire_certificate(testbed: &Testbed, name: &str) -> anyhow:
     // The directory contains the CA's key.
     fs::remove_dir_all(&work).with_context(|| format!("remove {}", work.display()))?;
     // Overwrite the file in place to keep its owner.
-    write_volatile(&certificate, &ended?).with_context(|| format!("write {}", certificate.display()))?;
+    let expired = ended?;
+    let written =
+        node_files::open(&certificate, OFlags::WRONLY | OFlags::TRUNC).and_then(|mut it| it.write_all(&expired));
+    written.with_context(|| format!("write {}", certificate.display()))?;
     let days_before = days()?;
     restart(testbed, name).await?;
     let at = boot_now();
@@ -163,8 +169,10 @@ async fn reissue_as_expired(work: &Path, certificate: &Path, key: &Path) -> anyh
         let date = time::OffsetDateTime::from_unix_timestamp(now - days * SECONDS_PER_DAY)?.date();
         Ok(format!("{:04}{:02}{:02}000000Z", date.year(), u8::from(date.month()), date.day()))
     };
-    let (certificate, key) = (certificate.display().to_string(), key.display().to_string());
-    let request = ["x509", "-x509toreq", "-copy_extensions", "copyall", "-in", &certificate, "-signkey", &key];
+    for (file, copy) in [(certificate, "old.crt"), (key, "node.key")] {
+        write_private(&work.join(copy), &String::from_utf8(node_files::read(file)?)?)?;
+    }
+    let request = ["x509", "-x509toreq", "-copy_extensions", "copyall", "-in", "old.crt", "-signkey", "node.key"];
     openssl(work, &request, &["-out", "node.csr"]).await?;
     let issue =
         ["ca", "-batch", "-notext", "-rand_serial", "-config", "ca.cnf", "-cert", "ca.pem", "-keyfile", "ca.pem"];
@@ -183,7 +191,7 @@ async fn openssl(work: &Path, words: &[&str], more: &[&str]) -> anyhow::Result<(
 
 /// Returns the whole days until a certificate expires, or a negative number if it has expired.
 fn days_left(certificate: &Path) -> anyhow::Result<i64> {
-    let text = fs::read(certificate).with_context(|| format!("read {}", certificate.display()))?;
+    let text = node_files::read(certificate).with_context(|| format!("read {}", certificate.display()))?;
     let (_, pem) = x509_parser::pem::parse_x509_pem(&text).context("read the certificate")?;
     let end = pem.parse_x509().context("read the certificate")?.validity().not_after.timestamp();
     Ok((end - i64::try_from(wall_now().as_secs())?).div_euclid(SECONDS_PER_DAY))

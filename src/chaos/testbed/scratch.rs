@@ -2,8 +2,8 @@
 
 use std::fs::{self, File, Permissions};
 use std::io;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
-use std::path::Path;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, bail, ensure};
@@ -16,6 +16,8 @@ use crate::capabilities::node_user;
 /// Minimum free space for the working directory, in MiB. Three nodes with an empty database use half of it, and a join
 /// is refused if space might run out.
 const MIN_FREE_MIB: u64 = 512;
+/// The mode bit with which users cannot replace each other's files in a directory.
+const STICKY: u32 = 0o1000;
 const USER_LOCK_FILE: &str = "/run/hasup-chaos-user.lock";
 
 /// Returns the parent for a default working directory: `/tmp`, or `/var/tmp` if `/tmp` is too small or mounted
@@ -37,6 +39,30 @@ pub(crate) fn choose_default_temp_dir(flag: &str) -> anyhow::Result<&'static Pat
              another directory with {flag}"
         )
     })
+}
+
+/// Checks that the nodes' users cannot replace the directory `dir`, in which root will run programs and write files.
+///
+/// # Errors
+/// Names the parent directory or link that they can change.
+pub(crate) fn require_safe_path(dir: &Path) -> anyhow::Result<()> {
+    let users = [true, false].map(|has_database| User::from_name(node_user(has_database)));
+    let users: Vec<User> = users.into_iter().flatten().flatten().filter(|user| user.uid != Uid::effective()).collect();
+    // Without a trailing slash, a link is examined instead of its target.
+    let dir: PathBuf = dir.components().collect();
+    for place in dir.ancestors() {
+        let found = fs::symlink_metadata(place).with_context(|| format!("stat {}", place.display()))?;
+        let has_bit = |bit: u32| found.is_dir() && found.mode() & (STICKY | bit) == bit;
+        let controls =
+            |user: &User| user.uid.as_raw() == found.uid() || user.gid.as_raw() == found.gid() && has_bit(0o020);
+        ensure!(
+            (place == dir && found.is_dir()) || !(has_bit(0o002) || users.iter().any(controls)),
+            "the nodes' user can change {}, and so could replace programs that root runs. Nothing was started. Name a \
+             directory elsewhere, such as in /var/tmp",
+            place.display()
+        );
+    }
+    Ok(())
 }
 
 /// Makes the nodes' user the owner of `dir`.

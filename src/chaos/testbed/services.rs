@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 use super::workloads;
 use super::{Testbed, files};
 use crate::hosts::Host;
+use crate::node_files;
 use crate::testbed::application::{Application, ApplicationCheckerProcess};
 use crate::testbed::cluster_setup::write_private;
 
@@ -84,7 +85,8 @@ pub(super) async fn start_application_checker(testbed: &Testbed) -> anyhow::Resu
     let hosts: Vec<String> = testbed.nodes.iter().map(|node| format!("{}={}", node.name, node.host)).collect();
     let first = &testbed.supervisors.first().context("there are no nodes")?.node;
     let ca = first.local_path(&first.data_dir.join("tls/ca.crt"));
-    std::fs::copy(&ca, testbed.dir.join("ca.crt")).with_context(|| format!("copy {}", ca.display()))?;
+    let copied = node_files::read(&ca).and_then(|bytes| write_volatile(&testbed.dir.join("ca.crt"), &bytes));
+    copied.with_context(|| format!("copy {}", ca.display()))?;
     ApplicationCheckerProcess::start(program, &testbed.dir, &hosts.join(" "), testbed.way_in.as_ref()).await.map(Some)
 }
 

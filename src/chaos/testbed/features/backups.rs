@@ -1,6 +1,5 @@
 //! The backup target of a run with its faults, and the restores of listed times.
 
-use std::fs;
 use std::os::unix::fs::chown;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -22,6 +21,7 @@ use crate::checkers::evidence::{FaultEvidence, describe_disk_probe};
 use crate::hosts::shared_disk::{SHARED_DIR, SharedDisk};
 use crate::hosts::{DiskProbeOutcome, VirtualNetwork};
 use crate::node::NodeUnderTest;
+use crate::node_files;
 use crate::whole_millis;
 
 /// The name of the target's directory on the shared disk.
@@ -82,7 +82,7 @@ impl BackupTarget {
         let Some(file) = files.get(usize::try_from(index)?) else {
             return Ok(FaultEvidence::Observed { observed: "there is no such object".to_owned(), took_effect: false });
         };
-        let took_effect = optional::found(fs::remove_file(file)).context("delete the object")?.is_some();
+        let took_effect = optional::found(node_files::remove(file)).context("delete the object")?.is_some();
         let observed = format!("{} was deleted", file.strip_prefix(&repository)?.display());
         Ok(FaultEvidence::Observed { observed, took_effect })
     }

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -13,6 +13,7 @@ use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::fs::write_durably;
 use hasup_base::types::BootTime;
 use nix::sched::{CloneFlags, setns};
+use rustix::fs::OFlags;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
@@ -25,6 +26,7 @@ use crate::clients::client::{ClientError, NodeEndpoint, PostgresSessionConfig, t
 use crate::clients::dsn::SslMode;
 use crate::clients::http::KeepAliveConnection;
 use crate::node::NodeUnderTest;
+use crate::node_files;
 use crate::testbed::files;
 
 /// Interval between two runs of `hasup check` on a node. Each starts a process.
@@ -32,6 +34,7 @@ const HEALTH_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay after a login that PostgreSQL has answered, which costs it a process and a TLS handshake.
 const LOGIN_INTERVAL: Duration = Duration::from_millis(250);
 const POOL_LOGIN_INTERVAL: Duration = Duration::from_secs(1);
+const POOL_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay after a login that found no server. It is short, because a rule is most likely to be missing at startup.
 const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// Interval for polling whether a node has become active.
@@ -149,13 +152,9 @@ impl Observers {
             let (recorder, access) = (self.recorder.clone(), access.clone());
             self.clients.spawn(async move {
                 loop {
-                    if let Ok(Ok(stream)) = timeout(HTTP_TIMEOUT, connect_to_pool(&node)).await {
-                        let query =
-                            async { access.log_in(stream, "localhost").await?.value("SELECT 1", HTTP_TIMEOUT).await };
-                        if let result @ (Ok(_) | Err(ClientError::Postgres(_))) = query.await {
-                            let (at, node) = (boot_now(), pool_name(&node.name));
-                            recorder.lock().logins.push(LoginAttempt { at, node, is_admitted: result.is_ok() });
-                        }
+                    if let Ok(result @ (Ok(()) | Err(ClientError::Postgres(_)))) = query_pool(&access, &node).await {
+                        let (at, node) = (boot_now(), pool_name(&node.name));
+                        recorder.lock().logins.push(LoginAttempt { at, node, is_admitted: result.is_ok() });
                     }
                     sleep(POOL_LOGIN_INTERVAL).await;
                 }
@@ -176,7 +175,8 @@ impl Observers {
                     for file in edited_files().filter(|_| is_active && !was_active) {
                         sleep(EDIT_INTERVAL).await;
                         let file = node.local_path(&file);
-                        let append = move || File::options().append(true).open(file)?.write_all(b"edit\n");
+                        let append =
+                            move || node_files::open(&file, OFlags::WRONLY | OFlags::APPEND)?.write_all(b"edit\n");
                         let is_done = matches!(spawn_blocking(append).await, Ok(Ok(())));
                         recorder.lock().edits += usize::from(is_done);
                     }
@@ -193,7 +193,8 @@ impl Observers {
         let files: Vec<PathBuf> = nodes.iter().map(|node| node.local_path(&node.data_dir.join("api.token"))).collect();
         self.clients.spawn(async move {
             loop {
-                let read = |file: &PathBuf| Some((fs::metadata(file).ok()?.modified().ok()?, fs::read(file).ok()?));
+                let read =
+                    |file: &PathBuf| Some((fs::metadata(file).ok()?.modified().ok()?, node_files::read(file).ok()?));
                 let newest = files.iter().filter_map(read).max().map(|(_, token)| token);
                 if let Some(token) = newest.filter(|token| fs::read(&copy).is_ok_and(|old| old != *token)) {
                     // After a failure, the copy still differs and is written again.
@@ -221,6 +222,25 @@ impl Observers {
 /// Returns the name under which logins through the pool of `node` are recorded.
 pub(super) fn pool_name(node: &str) -> String {
     format!("the pool of {node}")
+}
+
+/// Waits until a query through the pool of `node` succeeds.
+pub(super) async fn wait_for_pool_login(access: &PostgresSessionConfig, node: &NodeUnderTest) -> anyhow::Result<()> {
+    let deadline = boot_now() + POOL_START_TIMEOUT;
+    loop {
+        match query_pool(access, node).await {
+            Ok(Ok(())) => return Ok(()),
+            failed if boot_now() > deadline => return Ok(failed??),
+            _ => sleep(POOL_LOGIN_INTERVAL).await,
+        }
+    }
+}
+
+/// Runs a query through the pool of `node`. The outer error means that the pool accepted no connection.
+async fn query_pool(access: &PostgresSessionConfig, node: &NodeUnderTest) -> io::Result<Result<(), ClientError>> {
+    let stream = timeout(HTTP_TIMEOUT, connect_to_pool(node)).await??;
+    let query = async { access.log_in(stream, "localhost").await?.value("SELECT 1", HTTP_TIMEOUT).await };
+    Ok(query.await.map(drop))
 }
 
 /// Connects to a node's pool, which listens on the loopback address of its host.
@@ -268,8 +288,9 @@ pub(super) fn create_edited_files(node: &NodeUnderTest) -> anyhow::Result<()> {
     let create = |file: &Path| {
         // Root's files are not mirrored.
         let owner = fs::metadata(node.local_path(&files::path_on_host()))?;
-        File::create(file)?.write_all(CONFIRMED_CONTENTS)?;
-        chown(file, Some(owner.uid()), Some(owner.gid()))
+        let mut file = node_files::open(file, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
+        file.write_all(CONFIRMED_CONTENTS)?;
+        fchown(file, Some(owner.uid()), Some(owner.gid()))
     };
     edited_files().try_for_each(|file| create(&node.local_path(&file))).context("create the edited files")
 }

@@ -75,12 +75,13 @@ impl OrderedOperation {
         self.progress.borrow().ended
     }
 
-    /// Returns the command's output if the database was rolled back, although the command neither succeeded nor said
-    /// that the restore may continue.
+    /// Returns the command's output if the database was rolled back, although the command exited as refused, or
+    /// failed without saying that the restore may continue.
     pub(super) fn unannounced_restore(&self) -> Option<String> {
         let Progress { exit, is_restored, .. } = self.progress.borrow().clone();
         let (result, _) = exit.filter(|_| is_restored)?;
-        (!result.is_ok() && !result.summary.contains("continu")).then_some(result.summary)
+        let is_announced = result.is_ok() || result.code != Some(EXIT_REFUSED) && result.summary.contains("continu");
+        (!is_announced).then_some(result.summary)
     }
 
     /// Returns the evidence of the step. In a lenient schedule, a command may be refused, and may fail if another
