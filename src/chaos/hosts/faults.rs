@@ -90,6 +90,21 @@ pub fn partition_from(host: &Host, others: &[&Host]) -> Result<(), HostError> {
     partition_from_ports(host, &others.iter().flat_map(|other| other.slow_link.ports()).collect::<Vec<_>>())
 }
 
+/// Sends a datagram from `host` to the discard port of `other`, so that a partition between two silent hosts has a packet
+/// to drop.
+///
+/// # Errors
+/// The host has no network, as after a power cut.
+pub fn send_probe(host: &Host, other: &Host) -> std::io::Result<()> {
+    let (namespace, address) = (std::fs::File::open(host.root().with_file_name("ns/net"))?, other.ip().to_owned());
+    let send = move || {
+        nix::sched::setns(namespace, nix::sched::CloneFlags::CLONE_NEWNET)?;
+        std::net::UdpSocket::bind(("0.0.0.0", 0))?.send_to(&[], (address, 9)).map(drop)
+    };
+    let thread = std::thread::Builder::new().name("probe".to_owned()).spawn(send)?;
+    thread.join().map_err(|_| std::io::Error::other("the thread has panicked"))?
+}
+
 /// Drops all packets between this host and the clients outside the hosts, replacing its previous drop rules.
 ///
 /// # Errors

@@ -111,6 +111,10 @@ pub(super) async fn apply_step(
         ChaosFault::Part(_) | ChaosFault::Split(_) | ChaosFault::Ring => {
             let others: Vec<_> = others.iter().filter_map(|other| testbed.network.host(other)).collect();
             faults::partition_from(host, &others)?;
+            // A client agent talks to only one server. If the probe fails, the evidence says that nothing was dropped.
+            if let Some(other) = others.first().filter(|_| testbed.consul.is_some()) {
+                let _sent = faults::send_probe(host, other);
+            }
             FaultEvidence::Dropped(measure::packet_counters(host)?)
         }
         ChaosFault::Clients => {
