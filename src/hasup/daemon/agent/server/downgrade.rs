@@ -61,6 +61,8 @@ async fn find_old_run(directory: &ServerDirectory) -> anyhow::Result<OldRun> {
 }
 
 fn save_has_own_agent(directory: &ServerDirectory, has_own_agent: bool) -> anyhow::Result<()> {
+    // A server that has left its cluster has no such directory.
+    directory.create_cluster_dir()?;
     let saved = directory.load_formation()?;
     directory.save_formation(&SavedFormation { has_own_agent, ..saved })
 }
