@@ -414,7 +414,7 @@ pub(super) fn take_final_fault_measurements(
         if inflicted.on != name || !inflicted.is_open {
             continue;
         }
-        // Each later step on the host looks, because PostgreSQL may be stopped for a rewind at any one of them.
+        // A join is measured at each later step on the host, as PostgreSQL may be stopped for a rewind at any one.
         if let FaultEvidence::Came { servers: servers @ 0 } = &mut inflicted.proof {
             *servers =
                 process::component_pids(&process::scan(), &host.processes(&clients), NodeProcess::Postgres).len();

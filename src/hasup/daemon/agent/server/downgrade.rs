@@ -15,7 +15,7 @@ use super::directory::{SavedFormation, ServerDirectory};
 use crate::daemon::identity::SavedNodeIdentity;
 use crate::daemon::recovery::remove_dir_if_exists;
 
-/// What a release before 0.18.0 has done here since the server's entries were saved.
+/// The progress of a release before 0.18.0 on this server since its services and checks were saved.
 enum OldRun {
     /// It had a quorum, so the catalog is newer than the saved entries.
     Served,
