@@ -364,10 +364,7 @@ fn agents_of_0_15_0_are_upgraded_with_their_registrations_and_locks() {
     // A server returns to the old release, and is upgraded again.
     let server = &mut agents[2];
     server.kill();
-    let starts = |server: &TestAgent| server.log().matches("is a member of its cluster, and serves clients").count();
-    let earlier_starts = starts(server);
     server.start_program(&old);
-    wait_for_true("the start of the old release", TIMEOUT, || starts(server) > earlier_starts);
     server.call("PUT agent/service/register", r#"{"Name": "between"}"#);
     server.call("PUT agent/service/deregister/drained", "");
     // The old release has usually not recorded its version yet.
@@ -382,8 +379,6 @@ fn agents_of_0_15_0_are_upgraded_with_their_registrations_and_locks() {
         node["Services"].as_object().unwrap().keys().eq(["after", "between", "consul", "web"])
     });
 
-    assert!(fs::read_to_string(server.data_dir().join("hasup/client/state.json.former")).unwrap().contains("drained"));
-
     // A registration that has not reached the catalog outlasts a downgrade without a quorum.
     agents[..2].iter_mut().for_each(TestAgent::kill);
     let server = &mut agents[2];
@@ -394,8 +389,22 @@ fn agents_of_0_15_0_are_upgraded_with_their_registrations_and_locks() {
     server.kill();
     agents[..3].iter_mut().for_each(TestAgent::start);
     wait_for_true("the kept service", TIMEOUT, || {
-        agents[0].get("catalog/node/Node_3")["Services"]["unsent"].is_object()
+        let node = agents[0].get("catalog/node/Node_3");
+        node["Services"].as_object().unwrap().keys().eq(["after", "between", "consul", "unsent", "web"])
     });
+
+    // An old release that has announced itself replaces the saved entries.
+    let server = &mut agents[2];
+    server.kill();
+    let starts = |server: &TestAgent| server.log().matches("is a member of its cluster, and serves clients").count();
+    let earlier_starts = starts(server);
+    server.start_program(&old);
+    wait_for_true("the old release to serve", TIMEOUT, || starts(server) > earlier_starts);
+    server.call("PUT agent/service/deregister/unsent", "");
+    server.kill();
+    server.start();
+    assert!(server.get("agent/services").as_object().unwrap().keys().eq(["after", "between", "web"]));
+    assert!(fs::read_to_string(server.data_dir().join("hasup/client/state.json.former")).unwrap().contains("unsent"));
 
     let mut unlisted = TestAgent::new(74, 5, &server_settings(74, 3));
     unlisted.start();

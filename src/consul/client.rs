@@ -17,6 +17,7 @@ pub(crate) mod endpoints;
 pub(crate) mod forward;
 pub(crate) mod link;
 pub(crate) mod owners;
+mod published;
 pub(crate) mod saved;
 mod sync;
 #[cfg(test)]
@@ -219,7 +220,7 @@ impl ClientAgent {
         saved::synchronized_state_file(state_dir)
     }
 
-    /// Makes the stopped agent in `state_dir` add the catalog's entries to its own, as if it had never written them.
+    /// Makes the stopped agent in `state_dir` merge the catalog's entries with its own at its next start.
     ///
     /// # Errors
     /// The file is damaged, or cannot be read or written.

@@ -15,9 +15,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use super::published::Published;
 use super::{ClientState, endpoints, sync, try_apply_locally};
 use crate::agents::entries::{Sender, apply_update};
-use crate::agents::protocol::{CatalogUpdate, CheckEntry, EntryChange, NodeEntries, entries_digest};
+use crate::agents::protocol::{CatalogUpdate, CheckEntry, EntryChange, NodeEntries, ServiceEntry, entries_digest};
 use crate::records::{CheckMethod, CheckRecord, ServiceRecord};
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
@@ -162,9 +163,43 @@ pub(super) async fn write_entries(own: &OwnServer, update: &CatalogUpdate) -> Re
     apply_update(&server, &state, update, Sender::OwnAgent).await
 }
 
-/// Adds the entries of `remote` that the agent lacks, if it has not written that catalog itself: after an upgrade, an
-/// import or a restore. The caller must hold the registration lock. After an error, anti-entropy must not run, as it would
-/// remove the entries that the agent still lacks.
+/// Returns the [`Published::origin`] of the node's entries `remote`.
+fn origin(consul: &Consul, server: &Consul, remote: &NodeEntries) -> String {
+    let state = server.store().state();
+    let node = state.catalog.nodes.get(&CatalogName::from(consul.settings().node.as_str()));
+    format!("{}/{}", remote.binding, node.map_or(0, |node| node.create_index))
+}
+
+/// On the agent inside a server, records that the catalog has `remote`, unless that is a stopped replica's guess.
+pub(super) fn record_read(consul: &Consul, client: &ClientState, remote: &NodeEntries) {
+    let Some(Ok(server)) = client.own_server.as_ref().map(OwnServer::api) else { return };
+    if !has_raft_stopped(&server) {
+        client.owners.lock().published = Some(Published::new(origin(consul, &server, remote), remote));
+    }
+}
+
+/// Returns the changes that the agent takes over from `remote`: the entries that it lacks, and after a downgrade all that
+/// the older release has changed. An unsent deregistration is dropped, because that release leaves no trace when it
+/// acknowledges the same registration again.
+fn changes_to_adopt(consul: &Consul, client: &ClientState, origin: &str, remote: &NodeEntries) -> Vec<EntryChange> {
+    let local = NodeEntries::of(&consul.store().state(), &consul.settings().node);
+    let services: BTreeSet<_> = local.services.iter().map(|service| &service.id).collect();
+    let checks: BTreeSet<_> = local.checks.iter().map(|check| &check.id).collect();
+    let owners = client.owners.lock();
+    let published = owners.published.as_ref().filter(|published| published.origin == origin);
+    let mut changes = sync::differences(remote, &local);
+    let is_missing = |change: &EntryChange| match change {
+        EntryChange::PutService(service) => !services.contains(&service.id),
+        EntryChange::PutCheck(check) => !checks.contains(&check.id),
+        EntryChange::RemoveService(_) | EntryChange::RemoveCheck(_) => false,
+    };
+    changes.retain(|change| is_missing(change) || published.is_some_and(|published| published.is_foreign(change)));
+    changes
+}
+
+/// Merges `remote` into the agent's entries, if it has not written that catalog itself: after an upgrade, an import or a
+/// restore. The caller must hold the registration lock. After an error, anti-entropy must not run, as it would remove
+/// the entries that the agent still lacks.
 pub(super) async fn adopt(
     consul: &Consul,
     client: &ClientState,
@@ -175,10 +210,6 @@ pub(super) async fn adopt(
     if client.owners.lock().binding == remote.binding || *own.adopted.lock() == remote.binding {
         return Ok(());
     }
-    let node = &consul.settings().node;
-    let local = NodeEntries::of(&consul.store().state(), node);
-    let services: BTreeSet<_> = local.services.iter().map(|service| &service.id).collect();
-    let checks: BTreeSet<_> = local.checks.iter().map(|check| &check.id).collect();
     // Any server can write the tables, and must not thereby run a program here. A check whose probe has stayed with
     // another agent would keep its status forever.
     let can_run = |check: &CheckEntry| match check_record(check) {
@@ -188,25 +219,39 @@ pub(super) async fn adopt(
             method => !matches!(method, None | Some(CheckMethod::None)),
         },
     };
-    let missing = remote.checks.iter().filter(|check| !checks.contains(&check.id));
-    let (adopted, refused): (Vec<_>, Vec<_>) = missing.partition(|check| can_run(check));
-    for check in &refused {
-        tracing::info!(check = %check.id, "a check in the catalog is not adopted. Unless the files define it, it is removed with its service");
-    }
-    let is_unchecked = |id| refused.iter().any(|check| check.service.as_ref() == Some(id));
-    let mut steps = Vec::new();
-    for service in remote.services.iter().filter(|it| !services.contains(&it.id) && !is_unchecked(&it.id)).cloned() {
-        let (id, name, body) = (service.id, service.name, service.record.into());
-        steps.push(TransactionStep::PutService { node: node.as_str().into(), id, name, body });
-    }
-    for check in adopted.into_iter().cloned() {
-        let CheckEntry { id, service, health, record } = check;
-        steps.push(TransactionStep::PutCheck { node: node.as_str().into(), id, service, health, body: record.into() });
-    }
-    for step in steps {
+    let mut changes = changes_to_adopt(consul, client, &origin(consul, &own.api()?, remote), remote);
+    let mut unchecked = BTreeSet::new();
+    changes.retain(|change| match change {
+        EntryChange::PutCheck(check) if !can_run(check) => {
+            tracing::info!(check = %check.id, "a check in the catalog is not adopted. Unless the files define it, it is removed with its service");
+            unchecked.extend(check.service.clone());
+            false
+        }
+        _ => true,
+    });
+    changes.retain(|change| !matches!(change, EntryChange::PutService(service) if unchecked.contains(&service.id)));
+    for change in changes {
+        let node = CatalogName::from(consul.settings().node.as_str());
+        let step = match change {
+            EntryChange::PutService(ServiceEntry { id, name, record }) => {
+                client.owners.lock().services.remove(&id);
+                TransactionStep::PutService { node, id, name, body: record.into() }
+            }
+            EntryChange::PutCheck(CheckEntry { id, service, health, record }) => {
+                // A script from the catalog must not inherit the trust in one from a file.
+                client.owners.lock().checks.remove(&id);
+                TransactionStep::PutCheck { node, id, service, health, body: record.into() }
+            }
+            EntryChange::RemoveCheck(id) => TransactionStep::RemoveCheck { node, id },
+            EntryChange::RemoveService(id) => {
+                tracing::info!(service = %id, "a service was deregistered while an older release ran here");
+                TransactionStep::RemoveService { node, id }
+            }
+        };
         // The tables refuse only the other checks of a service that is not adopted.
         try_apply_locally(consul, vec![step]).await?;
     }
+    record_read(consul, client, remote);
     own.adopted.lock().clone_from(&remote.binding);
     Ok(())
 }

@@ -10,6 +10,7 @@ use hasup_store::tables::{ReplicatedState, TransactionStep};
 use serde::{Deserialize, Serialize};
 
 use super::node_token;
+use super::published::Published;
 use crate::Consul;
 use crate::acl::{self, AgentTokenKind};
 use crate::agents::membership::now_ms;
@@ -44,6 +45,8 @@ pub(super) struct Owners {
     pub(super) ttl_deadlines: BTreeMap<CatalogName, u64>,
     /// The [`crate::agents::protocol::NodeEntries::binding`] of the last round of anti-entropy.
     pub(super) binding: String,
+    /// `None` on a client agent, and until a server's agent has read the catalog.
+    pub(super) published: Option<Published>,
 }
 
 impl Owners {

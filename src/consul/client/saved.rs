@@ -29,6 +29,7 @@ use tokio::task::spawn_blocking;
 use uuid::Uuid;
 
 use super::owners::Owner;
+use super::published::Published;
 use super::tokens::acl_mode_step;
 use super::{ClientAgentError, ClientState, apply_locally};
 use crate::Consul;
@@ -70,6 +71,9 @@ pub(crate) struct SavedState {
     consul_run: Option<String>,
     services: Vec<(ServiceEntry, Option<Owner>)>,
     checks: Vec<(CheckEntry, Option<Owner>)>,
+    /// Since 0.20.0, on servers.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    published: Option<Published>,
 }
 
 impl SavedState {
@@ -205,7 +209,7 @@ pub(super) async fn restore(consul: &Consul, client: &ClientState, saved: SavedS
             let body = encode_record(&record);
             steps.push(TransactionStep::PutCheck { node: node.clone(), id, service, health, body });
         }
-        (owners.ttl_deadlines, owners.binding) = (deadlines, saved.binding);
+        (owners.ttl_deadlines, owners.binding, owners.published) = (deadlines, saved.binding, saved.published);
     }
     // Each step is a write of its own, as all together may exceed the size of a Raft log entry.
     for step in steps {
@@ -219,11 +223,12 @@ pub(super) async fn restore(consul: &Consul, client: &ClientState, saved: SavedS
 /// Writes the files whose contents have changed.
 pub(super) async fn save(consul: &Consul, client: &ClientState) -> Result<(), ClientAgentError> {
     let mut written = Arc::clone(&client.files.written).lock_owned().await;
-    let state = consul.store().state();
-    let NodeEntries { services, checks, .. } = NodeEntries::of(&state, &consul.settings().node);
     let servers = client.link.status.borrow().servers.clone();
     let (saved, deadlines) = {
         let owners = client.owners.lock();
+        // Entries that are older than `owners` could lack adopted ones, which anti-entropy would remove after a restart.
+        let state = consul.store().state();
+        let NodeEntries { services, checks, .. } = NodeEntries::of(&state, &consul.settings().node);
         let services = services.into_iter().map(|entry| (owners.services.get(&entry.id).cloned(), entry));
         let checks = checks.into_iter().map(|entry| (owners.checks.get(&entry.id).cloned(), entry));
         let saved = SavedState {
@@ -233,6 +238,7 @@ pub(super) async fn save(consul: &Consul, client: &ClientState) -> Result<(), Cl
             consul_run: client.consul_run.clone(),
             services: services.map(|(owner, entry)| (entry, owner)).collect(),
             checks: checks.map(|(owner, entry)| (entry, owner)).collect(),
+            published: owners.published.clone(),
         };
         (encode_record(&saved), encode_record(&owners.ttl_deadlines))
     };

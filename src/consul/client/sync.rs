@@ -40,7 +40,7 @@ fn decode<T: serde::de::DeserializeOwned + Default>(record: &str) -> T {
 
 /// Returns the changes that turn `remote` into `local`. Additions come first, so that a check that moves to another
 /// service is never missing.
-fn differences(local: &NodeEntries, remote: &NodeEntries) -> Vec<EntryChange> {
+pub(super) fn differences(local: &NodeEntries, remote: &NodeEntries) -> Vec<EntryChange> {
     let mut services: BTreeMap<_, _> = remote.services.iter().map(|service| (&service.id, service)).collect();
     let mut checks: BTreeMap<_, _> = remote.checks.iter().map(|check| (&check.id, check)).collect();
     let mut changes = Vec::new();
@@ -156,14 +156,18 @@ async fn plan(
     for step in steps {
         try_apply_locally(consul, vec![step]).await?;
     }
+    colocated::record_read(consul, client, remote);
     let mut owners = client.owners.lock();
     if is_takeover {
         owners.binding.clone_from(&remote.binding);
         remote.checks.iter().for_each(|check| owners.restart_ttl(consul, &check.id));
     }
     owners.forget_removed(&consul.store().state(), &consul.settings().node.as_str().into());
-    let changes = differences(&wanted_entries(consul), remote).into_iter();
-    let authorized = changes.map(|change| (owners.tokens_for(consul, &change), change));
+    let changes = differences(&wanted_entries(consul), remote);
+    if let Some(published) = &mut owners.published {
+        changes.iter().for_each(|change| published.record_attempt(change));
+    }
+    let authorized = changes.into_iter().map(|change| (owners.tokens_for(consul, &change), change));
     Ok(authorized.map(|(tokens, change)| (change, tokens)).collect())
 }
 
@@ -184,7 +188,10 @@ pub(super) async fn sync_once(consul: &Consul, client: &ClientState) -> Result<b
         };
         has_changed |= reasons.contains(&None);
         for ((change, _), why) in update.changes.iter().zip(reasons) {
-            let Some(why) = why else { continue };
+            let Some(why) = why else {
+                client.owners.lock().published.iter_mut().for_each(|published| published.record_success(change));
+                continue;
+            };
             refusals.insert(format!("{}: {why}", describe(change)));
             if let EntryChange::PutService(service) = change {
                 still_new.extend(new.take(&service.id));

@@ -27,7 +27,7 @@ use crate::agents::liveness::AgentDeadlines;
 use crate::agents::membership::now_ms;
 use crate::agents::protocol::{CatalogUpdate, EntriesRequest, EntryChange};
 use crate::leadership::NODE_FAILURE_TIMEOUT_MIN;
-use crate::records::decode_record;
+use crate::records::{CheckMethod, ServiceRecord, decode_record};
 use crate::tests::{send_request, start_consul_with};
 use crate::{AclDownPolicy, AclMode, AclSettings, ConsulListener, DnsSettings, serve, serve_client_agent};
 
@@ -757,11 +757,7 @@ async fn dns_uses_the_agents_token_domain_and_recursors() {
     assert_eq!(resolve("www.example.org.").await, "NoError 9 10.2.2.2");
 }
 
-#[tokio::test]
-async fn agent_of_a_server_removes_nothing_that_it_has_failed_to_adopt() {
-    let server = Server::start(AclSettings::default()).await;
-    server.send("PUT agent/service/register", json!({ "Name": "web" })).await;
-    let (folder, tasks) = (TempDir::new().unwrap(), Tasks::new());
+async fn open_agent_of(server: &Server, folder: &TempDir, tasks: &Tasks) -> ClientAgent {
     let own = ClientAgentSettings {
         state_dir: folder.path().join("client"),
         address: "10.0.0.9".to_owned(),
@@ -769,8 +765,103 @@ async fn agent_of_a_server_removes_nothing_that_it_has_failed_to_adopt() {
         retry_join: Vec::new(),
         dialer: None,
     };
-    let agent = ClientAgent::open(settings_of(&server.consul.settings().node, NODE_ID), own, &tasks).await.unwrap();
+    let agent = ClientAgent::open(settings_of(&server.consul.settings().node, NODE_ID), own, tasks).await.unwrap();
     agent.attach_to(&server.consul);
+    agent
+}
+
+/// Registers the service `id` with a check, both marked with `version`, or deregisters it.
+async fn set_service(consul: &Consul, id: &str, version: Option<i64>) {
+    let (node, id) = (CatalogName::from(consul.settings().node.as_str()), CatalogName::from(id));
+    let Some(port) = version else {
+        return assert!(apply_locally(consul, vec![TransactionStep::RemoveService { node, id }]).await);
+    };
+    let body = encode_record(&ServiceRecord { port, is_agents: true, ..ServiceRecord::default() });
+    let service = TransactionStep::PutService { node: node.clone(), id: id.clone(), name: "app".into(), body };
+    let check = CheckRecord { notes: port.to_string(), ..CheckRecord::default() };
+    let body = encode_record(&check.with_check_method(CheckMethod::Told { ttl_ms: 600_000 }));
+    let check = TransactionStep::PutCheck { node, id: id.clone(), service: Some(id), health: Health::Passing, body };
+    assert!(apply_locally(consul, vec![service, check]).await);
+}
+
+/// Stops `agent`, lets `downgrade` change the catalog, and returns the versions in it after the next upgrade.
+async fn versions_after_downgrade(
+    server: &Server,
+    (agent, folder): (ClientAgent, &TempDir),
+    downgrade: impl Future<Output = ()>,
+) -> BTreeMap<String, i64> {
+    agent.close().await;
+    downgrade.await;
+    ClientAgent::unbind_saved_state(&folder.path().join("client")).unwrap();
+    let tasks = Tasks::new();
+    let agent = open_agent_of(server, folder, &tasks).await;
+    agent.adopt_entries(true).await.unwrap();
+    assert!(!sync::sync_once(&agent.consul, &agent.client).await.unwrap());
+    let instances = server.send("GET health/service/app", Value::Null).await;
+    let version = |instance: &Value| {
+        let (service, checks) = (&instance["Service"], instance["Checks"].as_array().unwrap());
+        let check = checks.iter().find(|check| check["CheckID"] == service["ID"]).unwrap();
+        assert_eq!(check["Notes"], service["Port"].to_string());
+        (service["ID"].as_str().unwrap().to_owned(), service["Port"].as_i64().unwrap())
+    };
+    instances.as_array().unwrap().iter().map(version).collect()
+}
+
+#[tokio::test]
+async fn changes_of_both_releases_are_merged_after_a_brief_downgrade() {
+    let server = Server::start(AclSettings::default()).await;
+    server.send("PUT agent/service/register", json!({ "Name": "web" })).await;
+    let (folder, tasks) = (TempDir::new().unwrap(), Tasks::new());
+    let agent = open_agent_of(&server, &folder, &tasks).await;
+    // Each history has the version in the catalog, in the agent when it stops, and in the catalog after the downgrade.
+    let mut histories = BTreeMap::new();
+    for sent in [None, Some(1)] {
+        for unsent in [None, sent, Some(2)] {
+            histories
+                .extend([None, sent, Some(3)].map(|old| (format!("{sent:?}-{unsent:?}-{old:?}"), [sent, unsent, old])));
+        }
+    }
+    for (id, [sent, ..]) in histories.iter().filter(|(_, [sent, ..])| sent.is_some()) {
+        set_service(&agent.consul, id, *sent).await;
+    }
+    sync::sync_once(&agent.consul, &agent.client).await.unwrap();
+    for (id, [_, unsent, _]) in histories.iter().filter(|(_, [sent, unsent, _])| unsent != sent) {
+        set_service(&agent.consul, id, *unsent).await;
+    }
+    let downgrade = async {
+        for (id, [.., old]) in histories.iter().filter(|(_, [sent, _, old])| old != sent) {
+            set_service(&server.consul, id, *old).await;
+        }
+    };
+    let versions = versions_after_downgrade(&server, (agent, &folder), downgrade).await;
+    let latest = |[sent, unsent, old]: [Option<i64>; 3]| if old == sent { unsent.or(sent) } else { old };
+    let expected = histories.iter().filter_map(|(id, history)| Some((id.clone(), latest(*history)?)));
+    assert_eq!(versions, expected.collect());
+}
+
+#[tokio::test]
+async fn removal_of_the_node_during_a_downgrade_deregisters_nothing() {
+    let server = Server::start(AclSettings::default()).await;
+    server.send("PUT agent/service/register", json!({ "Name": "web" })).await;
+    let (folder, tasks) = (TempDir::new().unwrap(), Tasks::new());
+    let agent = open_agent_of(&server, &folder, &tasks).await;
+    set_service(&agent.consul, "kept", Some(1)).await;
+    sync::sync_once(&agent.consul, &agent.client).await.unwrap();
+    let downgrade = async {
+        let name = CatalogName::from(server.consul.settings().node.as_str());
+        assert!(apply_locally(&server.consul, vec![TransactionStep::RemoveNode { name: name.clone() }]).await);
+        let body = encode_record(&NodeRecord::default());
+        assert!(apply_locally(&server.consul, vec![TransactionStep::PutNode { name, body }]).await);
+    };
+    assert_eq!(versions_after_downgrade(&server, (agent, &folder), downgrade).await, [("kept".to_owned(), 1)].into());
+}
+
+#[tokio::test]
+async fn agent_of_a_server_removes_nothing_that_it_has_failed_to_adopt() {
+    let server = Server::start(AclSettings::default()).await;
+    server.send("PUT agent/service/register", json!({ "Name": "web" })).await;
+    let (folder, tasks) = (TempDir::new().unwrap(), Tasks::new());
+    let agent = open_agent_of(&server, &folder, &tasks).await;
     agent.consensus.shutdown().await;
     assert!(sync::sync_once(&agent.consul, &agent.client).await.is_err());
     assert_eq!(server.list("catalog/service/web", "ServiceID").await, json!(["web"]));

@@ -19,7 +19,7 @@ use crate::daemon::recovery::remove_dir_if_exists;
 enum OldRun {
     /// It had a quorum, so the catalog is newer than the saved entries.
     Served,
-    /// It has started, and may have accepted registrations in the moment before it announced itself.
+    /// It has started, and may have changed the catalog in the moment before it announced itself.
     Started,
     /// Its trace may be from before 0.18.0 ran here.
     Unknown,
@@ -67,7 +67,7 @@ fn save_has_own_agent(directory: &ServerDirectory, has_own_agent: bool) -> anyho
     directory.save_formation(&SavedFormation { has_own_agent, ..saved })
 }
 
-/// Keeps the saved entries, and lets the agent add those that only the catalog has. Any server could have written a script
+/// Keeps the saved entries, and lets the agent merge the catalog's changes into them. Any server could have written a script
 /// check there, so `adopts_scripts` needs an old release to have run, which runs those checks anyway.
 fn merge_entries(directory: &ServerDirectory, adopts_scripts: bool) -> anyhow::Result<()> {
     let state_dir = directory.own_agent_dir();
