@@ -11,7 +11,7 @@ use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, postgres_skip_reason, s
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 
-use crate::node::{TestNode, wait_for_check};
+use crate::node::{TestNode, start_cluster, wait_for_check};
 
 #[test]
 fn pooled_session_survives_a_switchover() {
@@ -107,6 +107,26 @@ fn check_warns_while_clients_wait_for_an_exhausted_pool() {
     }
     assert_eq!(waiting.wait_with_output().unwrap().stdout, b"2\n");
     wait_for_check(&node, "no warning", |check| check.code == Some(0));
+}
+
+#[test]
+#[ignore = "full"]
+fn check_warns_after_an_outage_until_the_pool_works_again() {
+    if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned())) {
+        return skip("check_warns_after_an_outage_until_the_pool_works_again", &why);
+    }
+    let _slot = acquire_test_slot();
+    let [one, mut two, mut three] = start_cluster(213, &["--options", "check_ttl_multiplier=3"]);
+    one.json(&["pool", "enable"]);
+    let dsn = one.json(&["dsn", "--pool"]);
+    [&mut two, &mut three].into_iter().for_each(TestNode::kill);
+    wait_for_check(&one, "a warning about the pool", |check| check.out.contains("the pool on n213"));
+
+    [&mut two, &mut three].into_iter().for_each(TestNode::run);
+    wait_for_check(&one, "no such warning", |check| !check.out.contains("the pool on n213"));
+    let mut query = Command::new("psql");
+    query.args(["-XAtwc", "select pg_is_in_recovery()", "-d", dsn["uri"].as_str().unwrap()]);
+    assert_eq!(query.env_remove("PGPASSFILE").env_remove("PGPASSWORD").output().unwrap().stdout, b"f\n");
 }
 
 #[test]

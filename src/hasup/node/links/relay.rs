@@ -109,6 +109,12 @@ impl LocalRelayPorts {
         self.orders.borrow().active.is_some()
     }
 
+    /// Waits until the relay has a route to a primary.
+    pub(crate) async fn wait_for_primary(&self) {
+        let mut orders = self.orders.subscribe();
+        let _sender_is_alive = orders.wait_for(|orders| orders.active.is_some()).await;
+    }
+
     /// Waits until the relay has a route to a primary that was promoted after `promoted`.
     pub(crate) async fn wait_for_primary_after(&self, promoted: Generation) {
         let is_newer = |server: &UpstreamServer| server.promoted > promoted.into();

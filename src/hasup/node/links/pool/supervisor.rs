@@ -78,6 +78,8 @@ pub(super) enum PoolProblem {
     Port(SocketAddr, std::io::Error),
     #[error("PgBouncer does not start. See {}", .0.display())]
     Start(PathBuf),
+    #[error("it has had no route to a primary, and no test query has succeeded since. `hasup status` shows why")]
+    NoPrimary,
     #[error("a test query through the pool fails. See {}", .0.display())]
     Probe(PathBuf, #[source] PoolError),
     #[error(
@@ -108,10 +110,18 @@ struct Supervision {
     /// The time of the latest successful test query, unless one has failed since.
     probed_at: Option<Instant>,
     failing_since: Option<Instant>,
+    /// The time of the latest round without a route to a primary.
+    lacked_primary_at: Option<Instant>,
     unresponsive_since: Option<Instant>,
     usage: Usage,
     /// The time since which the clients of each database and role have been waiting for a server connection.
     stalled_since: BTreeMap<(String, Option<String>), Instant>,
+}
+
+impl Supervision {
+    fn has_lasting_problem(&self) -> bool {
+        self.failing_since.is_some_and(|since| since.elapsed() >= PROBLEM_REPORT_DELAY)
+    }
 }
 
 /// Runs this node's PgBouncer while the pool is enabled.
@@ -228,6 +238,7 @@ impl PoolSupervisor {
                 }
             };
             let is_idle = settings.is_none() && result.is_ok();
+            let lacks_primary = !is_idle && !self.ports.has_primary();
             self.publish(result, settings.is_some(), &mut supervision, began_at);
             let changed = async {
                 drop(records.wait_for(|applied| indexes(&applied.state) != index).await);
@@ -235,6 +246,7 @@ impl PoolSupervisor {
             tokio::select! {
                 () = changed => {}
                 () = self.wake.notified() => {}
+                () = self.ports.wait_for_primary(), if lacks_primary => {}
                 () = sleep(ROUND_INTERVAL), if !is_idle => {}
             }
         }
@@ -260,14 +272,17 @@ impl PoolSupervisor {
 
     fn publish(&self, result: Result<(), PoolProblem>, is_enabled: bool, known: &mut Supervision, began_at: Instant) {
         known.failing_since = result.is_err().then(|| known.failing_since.unwrap_or(began_at));
-        let is_lasting = known.failing_since.is_some_and(|since| since.elapsed() >= PROBLEM_REPORT_DELAY);
+        let is_lasting = known.has_lasting_problem();
         let before = self.status.borrow().0.clone();
         let state = match &result {
             Ok(()) if !is_enabled => PoolState::Stopped,
+            // The other nodes report the outage itself, and this state is not shared with them.
+            Err(PoolProblem::NoPrimary) if is_lasting => PoolState::Starting,
             Ok(())
             | Err(
                 PoolProblem::SystemUnit(_)
                 | PoolProblem::Uninstalled
+                | PoolProblem::NoPrimary
                 | PoolProblem::LoginsWait(_)
                 | PoolProblem::Exhausted(_)
                 | PoolProblem::RoleWaits(..),
@@ -338,10 +353,19 @@ impl PoolSupervisor {
             match console::probe(&self.directory, &derive_password(&self.cluster, &reports)).await {
                 Ok(()) => known.probed_at = Some(Instant::now()),
                 Err(_) if self.pause.is_paused() || !self.ports.has_primary() => known.probed_at = probed_at,
+                Err(_) if known.lacked_primary_at.is_some_and(|at| at.elapsed() < PROBLEM_REPORT_DELAY) => {
+                    return Err(PoolProblem::NoPrimary);
+                }
                 Err(error) => return Err(PoolProblem::Probe(self.log.clone(), error)),
             }
         }
-        let is_usable = known.probed_at.is_some() && self.ports.has_primary() && known.usage.waiting > 0;
+        if !self.ports.has_primary() {
+            // PgBouncer can take seconds to reconnect after an outage, so only a new test query ends the warning.
+            known.probed_at = known.probed_at.filter(|_| !known.has_lasting_problem());
+            known.lacked_primary_at = Some(Instant::now());
+            return self.check_surroundings(upstream).and(Err(PoolProblem::NoPrimary));
+        }
+        let is_usable = known.probed_at.is_some() && known.usage.waiting > 0;
         if let (true, Some((console, _)), Ok(_no_pause)) =
             (is_usable, &mut known.console, self.pause.console.try_lock())
         {
