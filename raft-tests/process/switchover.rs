@@ -10,7 +10,7 @@ use hasup_api::status::format_unix_time;
 use hasup_base::sys::clock::wall_now;
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 
-use crate::node::{TestNode, poll_delay};
+use crate::node::{TestNode, poll_delay, start_cluster};
 
 /// Returns the PostgreSQL server log of `node`.
 fn server_log(node: &TestNode) -> String {
@@ -126,4 +126,30 @@ fn both_nodes_checkpoint_before_a_switchover_stops_the_primary() {
     let kinds: Vec<&str> = history.as_array().unwrap().iter().filter_map(|event| event["kind"].as_str()).collect();
     assert_eq!(kinds.iter().filter(|kind| **kind == "switched_over").count(), 2, "{kinds:?}");
     assert!(!kinds.contains(&"reassigned"), "{kinds:?}");
+}
+
+#[test]
+#[ignore = "full"]
+fn no_failover_limit_is_promised_while_no_node_is_active() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("no_failover_limit_is_promised_while_no_node_is_active", &why);
+    }
+    let _slot = acquire_test_slot();
+    let [one, _two, three] = start_cluster(216, &["--options", "check_ttl_multiplier=3"]);
+    let mut moments_without_active_node = 0;
+    for _attempt in 0..10 {
+        three.wait_for_status("redundancy", |status| status["cluster"]["failover_limit_ms"].is_u64());
+        let mut switchover = one.command(&["switchover"]).spawn().unwrap();
+        while switchover.try_wait().unwrap().is_none() {
+            let status = three.json(&["status"]);
+            if status["nodes"].as_array().unwrap().iter().all(|node| node["state"] != "active") {
+                assert!(status["cluster"]["failover_limit_ms"].is_null(), "{status}");
+                moments_without_active_node += 1;
+            }
+        }
+        if moments_without_active_node >= 3 {
+            return;
+        }
+    }
+    panic!("only {moments_without_active_node} statuses were taken during a switchover");
 }

@@ -303,7 +303,8 @@ impl StatusPublisher {
         let of_whom = record.map(|record| record.node);
         let idle =
             streaming.as_ref().map_or_else(Vec::new, |streaming| non_streaming_standbys(of_whom, streaming, &nodes));
-        let mut cluster = cluster_status(state, view, &nodes, &idle, self.cluster.consensus.timing().election_max);
+        let election = self.cluster.consensus.timing().election_max;
+        let mut cluster = cluster_status(state, view, &nodes, streaming.as_ref().map(|_| &idle[..]), election);
         let excluded = excluded_nodes(state, &self.cluster.heartbeats, view.now);
         let mut problems =
             member_warnings(state, &me, cluster.majority, &nodes, |node| peers_reaching(node, state, view));
@@ -701,12 +702,13 @@ fn postgres_status(database: &LocalDatabase, view: &NodeView, rejects_clients: b
     }
 }
 
-/// Builds the cluster part of the status. `election` is Raft's maximum election timeout.
+/// Builds the cluster part of the status. `idle` are the standbys that do not stream, or `None` if no active node reports
+/// that, as during a promotion. `election` is Raft's maximum election timeout.
 fn cluster_status(
     state: &ReplicatedState,
     view: &NodeView,
     nodes: &[NodeStatus],
-    idle: &[&NodeStatus],
+    idle: Option<&[&NodeStatus]>,
     election: Duration,
 ) -> ClusterStatus {
     let record = view.record.as_ref().map(|record| &record.assignment);
@@ -717,7 +719,7 @@ fn cluster_status(
     let paused = state.goals.pause.as_ref().map(|pause| pause_status(pause, state));
     let acts = majority && !is_behind && paused.is_none();
     let survived = record.filter(|_| acts).map_or(0, |record| match view.has_database() {
-        true => tolerated_failures(record, nodes, idle),
+        true => idle.map_or(0, |idle| tolerated_failures(record, nodes, idle)),
         false => failure_cost::tolerated_failures_without_database(record, nodes),
     });
     let hindrance = record.filter(|_| survived > 0);
@@ -754,7 +756,7 @@ fn cluster_status(
             None if !view.has_database() => {
                 failure_cost::describe_failure_cost_without_database(record, majority, nodes)
             }
-            None => describe_failure_cost(record, majority, nodes, idle),
+            None => describe_failure_cost(record, majority, nodes, idle.unwrap_or_default()),
         },
         losses_survived: survived,
         writes_wait: false,
