@@ -508,6 +508,7 @@ impl Testbed {
     }
 
     fn record_passed_over(&mut self, step: &ScheduleStep, on: Option<&str>, why: &str, tell: &dyn Fn(&str)) {
+        let why = why.strip_prefix(&format!("{step}: ")).unwrap_or(why);
         tell(&format!("passed over: {step}: {why}"));
         self.passed_over.push(PassedOverStep {
             step: step.to_string(),

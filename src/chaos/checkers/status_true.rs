@@ -5,7 +5,7 @@ use std::time::Duration;
 use hasup_base::types::BootTime;
 
 use super::Verdict;
-use crate::journal::{Journal, RequestInterval};
+use crate::journal::{Journal, RequestInterval, Writability, WriteOutcome};
 use crate::report::run_verdict::Interval;
 
 /// The time within which `hasup check` must report an outage. The manual's longest delay for a node, for writes or for
@@ -14,6 +14,8 @@ pub const REPORT_DELAY: Duration = Duration::from_secs(18);
 /// The time within which the absence of a node must be notified: 1 s until `hasup check` reports it, 10 s for which it
 /// must last, 1 s of grouping, and a margin for an election and a repeated delivery.
 const NOTIFICATION_DELAY: Duration = Duration::from_secs(25);
+/// The time that a client may need from its last failed request to an acknowledgement, while the cluster already works.
+const RECONNECT_TIME: Duration = Duration::from_secs(5);
 
 /// One run of `hasup check` on a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,15 +62,23 @@ pub struct Notification {
 }
 
 /// Returns the periods up to `end` in which a journal has no acknowledged row for longer than [`REPORT_DELAY`]. The
-/// times in which the clients were `suspended` do not count.
+/// times in which the clients were `suspended` do not count. If writes resume, a period ends when its last failed request
+/// was sent, because no later request shows that the cluster still did not work.
 #[must_use]
 pub fn write_outages(journal: &Journal, end: BootTime, suspended: &[Interval]) -> Vec<Interval> {
     let mut working: Vec<Interval> = journal.acknowledged().map(|row| (row.span.answered, row.span.answered)).collect();
     working.extend(suspended.iter().copied().chain([(end, end)]));
     working.sort();
+    let last_failure = |resumed: BootTime| {
+        journal.acknowledged().find(|row| row.span.answered == resumed)?;
+        let rows = journal.rows.iter().filter(|row| row.outcome != WriteOutcome::Ok).map(|row| row.span.sent);
+        let probes = journal.probes.iter().filter(|it| it.result != Writability::Writable).map(|it| it.span.sent);
+        rows.chain(probes).filter(|sent| *sent < resumed && resumed.since(*sent) <= RECONNECT_TIME).max()
+    };
     let (mut outages, mut last) = (Vec::new(), None::<BootTime>);
     for (from, until) in working {
-        outages.extend(last.filter(|last| from.since(*last) > REPORT_DELAY).map(|last| (last, from)));
+        let began = last.filter(|last| from.since(*last) > REPORT_DELAY);
+        outages.extend(began.map(|began| (began, last_failure(from).unwrap_or(from))));
         last = last.max(Some(until));
     }
     outages
@@ -176,6 +186,18 @@ mod tests {
         let journal = writes(&[(1, "n1"), (5, "n1"), (40, "n1"), (100, "n1")]);
         let outages = write_outages(&journal, second(130), &[(second(41), second(95))]);
         assert_eq!(outages, [(second(5), second(40)), (second(100), second(130))]);
+    }
+
+    #[test]
+    fn write_outage_ends_with_its_last_failed_request_unless_the_next_one_hangs() {
+        let outages = |failed: u64| {
+            let [first, failed, last] = [1, failed, 40].map(|at| second(at).0);
+            let rows = format!("row {first} {first} a n1 1 ok\nrow {last} {last} b n1 1 ok\n");
+            let journal = Journal::parse(&format!("{rows}look {failed} {failed} n1 refused\n")).unwrap();
+            write_outages(&journal, second(41), &[])
+        };
+        assert_eq!(outages(37), [(second(1), second(37))]);
+        assert_eq!(outages(20), [(second(1), second(40))]);
     }
 
     #[test]

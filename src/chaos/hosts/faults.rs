@@ -1,6 +1,8 @@
 //! Fault injection for a simulated host: link cuts, packet loss, power cuts, and frozen or killed processes.
 
 use std::collections::BTreeSet;
+use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use hasup_base::sys::clock::boot_now;
@@ -95,14 +97,20 @@ pub fn partition_from(host: &Host, others: &[&Host]) -> Result<(), HostError> {
 ///
 /// # Errors
 /// The host has no network, as after a power cut.
-pub fn send_probe(host: &Host, other: &Host) -> std::io::Result<()> {
-    let (namespace, address) = (std::fs::File::open(host.root().with_file_name("ns/net"))?, other.ip().to_owned());
-    let send = move || {
+pub fn send_probe(host: &Host, other: &Host) -> io::Result<()> {
+    let socket = create_socket_in(&host.root(), || std::net::UdpSocket::bind(("0.0.0.0", 0)))?;
+    socket.send_to(&[], (other.ip().to_owned(), 9)).map(drop)
+}
+
+/// Runs `create` in the network namespace of the host whose file system is at `root`. The socket stays there.
+pub(crate) fn create_socket_in<S: Send + 'static>(root: &Path, create: fn() -> io::Result<S>) -> io::Result<S> {
+    let namespace = std::fs::File::open(root.with_file_name("ns/net"))?;
+    let enter_and_create = move || {
         nix::sched::setns(namespace, nix::sched::CloneFlags::CLONE_NEWNET)?;
-        std::net::UdpSocket::bind(("0.0.0.0", 0))?.send_to(&[], (address, 9)).map(drop)
+        create()
     };
-    let thread = std::thread::Builder::new().name("probe".to_owned()).spawn(send)?;
-    thread.join().map_err(|_| std::io::Error::other("the thread has panicked"))?
+    let thread = std::thread::Builder::new().name("host socket".to_owned()).spawn(enter_and_create)?;
+    thread.join().map_err(|_| io::Error::other("the thread has panicked"))?
 }
 
 /// Drops all packets between this host and the clients outside the hosts, replacing its previous drop rules.

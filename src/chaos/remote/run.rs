@@ -247,13 +247,13 @@ impl InventoryChaosRun {
             // Also shift them by the time that the step itself took.
             begin += began.elapsed();
             self.began.delays.push((step.at + Duration::from_nanos(1), began.elapsed()));
-            match done.with_context(|| step.to_string()) {
+            match done {
                 Err(why) if schedule.lenient => {
                     let why = format!("{why:#}");
                     tell(&format!("passed over: {step}: {why}"));
                     self.passed_over.push(PassedOverStep { step: step.to_string(), on: None, why });
                 }
-                done => done?,
+                done => done.with_context(|| step.to_string())?,
             }
         }
         sleep_until(begin + schedule.end).await;

@@ -623,6 +623,13 @@ async fn run_on_other_member(testbed: &Testbed, except: &str, words: &[&str]) ->
 
 /// Removes a node from the cluster, deletes its data directory, and returns that directory's path.
 async fn remove_node(testbed: &mut Testbed, name: &str) -> anyhow::Result<std::path::PathBuf> {
+    let is_replacement = |it: &AppliedStep| it.on == name && it.step.fault.kind() == ScheduleStepKind::Replace;
+    if testbed.applied_steps.iter().any(is_replacement) {
+        // The lost node would stay a member, and no later step removes it.
+        let members = reachable_member(testbed, name)?.node.status().await?.nodes;
+        let lost = format!("{name}-lost-");
+        anyhow::ensure!(!members.iter().any(|it| it.name.starts_with(&lost)), "{name} is still replacing a lost node");
+    }
     run_on_other_member(testbed, name, &["nodes", "remove", name]).await?;
     let clients = workloads::client_pids(testbed);
     let host = testbed.network.host(name).with_context(|| format!("no host {name}"))?;

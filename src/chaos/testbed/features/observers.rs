@@ -1,7 +1,7 @@
 //! Background tasks that watch or use the cluster during a run with features, and what they have recorded.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
+use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, fchown};
 use std::path::{Path, PathBuf};
@@ -12,7 +12,6 @@ use anyhow::Context;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::fs::write_durably;
 use hasup_base::types::BootTime;
-use nix::sched::{CloneFlags, setns};
 use rustix::fs::OFlags;
 use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -25,6 +24,7 @@ use crate::checkers::{HealthSample, LoginAttempt, Notification};
 use crate::clients::client::{ClientError, NodeEndpoint, PostgresSessionConfig, tls_config};
 use crate::clients::dsn::SslMode;
 use crate::clients::http::KeepAliveConnection;
+use crate::hosts::faults::create_socket_in;
 use crate::node::NodeUnderTest;
 use crate::node_files;
 use crate::testbed::files;
@@ -245,14 +245,7 @@ async fn query_pool(access: &PostgresSessionConfig, node: &NodeUnderTest) -> io:
 
 /// Connects to a node's pool, which listens on the loopback address of its host.
 async fn connect_to_pool(node: &NodeUnderTest) -> io::Result<TcpStream> {
-    let namespace = File::open(node.root.with_file_name("ns/net"))?;
-    // A socket stays in the namespace of the thread that has created it.
-    let create = move || {
-        setns(namespace, CloneFlags::CLONE_NEWNET)?;
-        TcpSocket::new_v4()
-    };
-    let thread = std::thread::Builder::new().name("pool socket".to_owned()).spawn(create)?;
-    let socket = thread.join().map_err(|_| io::Error::other("the thread has panicked"))??;
+    let socket = create_socket_in(&node.root, TcpSocket::new_v4)?;
     socket.connect(([127, 0, 0, 1], POOL_PORT).into()).await
 }
 

@@ -143,6 +143,20 @@ fn absence(step: &AppliedStep, end: BootTime) -> Option<Outage> {
     })
 }
 
+/// Returns the periods in which `node` was down or no member, and so had no pool.
+fn times_without_daemon(testbed: &Testbed, node: &str, end: BootTime) -> Vec<Interval> {
+    let steps = || testbed.applied_steps.iter().filter(|step| step.on == node);
+    let period = |step: &AppliedStep| match step.step.fault.kind() {
+        ScheduleStepKind::Crash | ScheduleStepKind::Stop | ScheduleStepKind::Replace => Some(extent(step, end)),
+        ScheduleStepKind::Remove => {
+            let join = steps().find(|it| it.at > step.at && it.step.fault.kind() == ScheduleStepKind::Join);
+            Some((step.at, join.map_or(end, |join| join.since)))
+        }
+        _ => None,
+    };
+    steps().filter_map(period).collect()
+}
+
 /// Returns the periods that `hasup check` must report: those without any write, without a node, or without a pool.
 fn outages(testbed: &Testbed, journal: &Journal, pools: &BTreeMap<String, Journal>, end: BootTime) -> Vec<Outage> {
     let suspends = |step: &&AppliedStep| {
@@ -160,9 +174,11 @@ fn outages(testbed: &Testbed, journal: &Journal, pools: &BTreeMap<String, Journa
             until,
             description: description.to_owned(),
             reporter: reporter.cloned(),
-            subject: reporter.map(|_| "pool".to_owned()),
+            subject: reporter.map(|node| format!("pool on {node}")),
         };
-        write_outages(journal, end, &suspended).into_iter().map(outage)
+        let without_daemon = reporter.into_iter().flat_map(|node| times_without_daemon(testbed, node, end));
+        let excused: Vec<Interval> = without_daemon.chain(suspended.iter().copied()).collect();
+        write_outages(journal, end, &excused).into_iter().map(outage)
     });
     absences.chain(gaps).collect()
 }

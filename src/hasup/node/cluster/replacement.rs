@@ -182,7 +182,10 @@ pub(crate) async fn finish_member_replacements(cluster: &Cluster, state: &Replic
         let is_out =
             view.members.get(lost).is_some_and(|member| member.is_leaving) && is_ready_for_removal(cluster, *lost);
         if is_over {
-            tracing::info!("{} is not replaced any more: it is back, or was removed", member_name(*lost, state));
+            tracing::info!(
+                "the replacement of {} has ended: it is back, or it or its successor was removed",
+                member_name(*lost, state)
+            );
         } else if let Some(next) = next.filter(|_| is_out) {
             let (former, name) = (member_name(*lost, state), member_name(next, state));
             let why = DecisionExplanation {
