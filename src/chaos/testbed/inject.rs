@@ -425,6 +425,10 @@ pub(super) fn take_final_fault_measurements(
         let now = boot_now();
         inflicted.is_open = false;
         inflicted.until = kind.spec().undone_by.map(|_| now);
+        // A new member may still be copying the database.
+        if kind == ScheduleStepKind::Join && matches!(inflicted.proof, FaultEvidence::Came { servers: 0 }) {
+            inflicted.proof = FaultEvidence::Joined { is_member: false };
+        }
         match &mut inflicted.proof {
             FaultEvidence::Cable { carrier, .. } => *carrier |= measure::has_carrier(host)?,
             FaultEvidence::Dropped(packets) => *packets = measure::packet_counters(host)?,
