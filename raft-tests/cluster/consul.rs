@@ -50,6 +50,13 @@ fn run_all_schedules(name: &str, program: &Result<PathBuf, String>) {
     }
 }
 
+#[test]
+#[ignore = "full"]
+fn agents_report_a_quorum_that_cannot_commit() {
+    let args = ["--schedule", "disk_of_the_quorum_hangs.chaos"];
+    run_on("agents_report_a_quorum_that_cannot_commit", Ok(hasup_binary().to_owned()), &args, &[]);
+}
+
 /// The seed reloads the leader's configuration, and then cuts the power of both followers.
 #[test]
 fn agents_survive_a_fixed_seed() {

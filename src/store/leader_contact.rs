@@ -3,7 +3,7 @@
 //! Raft's own view is a memory: a follower keeps naming a dead leader, and a partitioned leader keeps naming itself. A
 //! leader's messages are no proof either. It may be in a minority together with this node, or be unreachable from here,
 //! and this node may be unable to apply what it receives. So contact needs a *confirmation*: a quorum's acknowledgement
-//! on the leader, and a linearizable read on any other node.
+//! on the leader, and a linearizable read on any other node. Neither counts while the quorum commits nothing.
 //!
 //! ```text
 //! confirmation ──► the leader is known ──► unknown: requests are held ──► lost: requests fail
@@ -76,6 +76,9 @@ impl ContactTracker {
 
     /// Records that this node had everything that a quorum had committed at `at`.
     pub(crate) fn confirm(&self, at: Instant) {
+        if self.consensus.commit_stall().is_some() {
+            return;
+        }
         let is_recent = at.elapsed() < hold_timeout(self.consensus.timing());
         self.state.send_if_modified(|state| {
             state.confirmed_at = state.confirmed_at.max(Some(at));

@@ -31,6 +31,7 @@
 mod audit;
 mod capture;
 mod clock;
+mod commit_stall;
 pub mod consensus;
 mod election_block;
 mod log_error;

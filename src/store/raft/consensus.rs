@@ -25,6 +25,7 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 
 use super::audit::{AuditFindings, RaftParticipation, StateAuditor};
 use super::clock;
+use super::commit_stall::CommitStall;
 use super::election_block::{ElectionBlock, ElectionBlocks};
 use super::log_reversion::{LogReversionDetector, LogReverted};
 use super::log_store::{LogStore, RaftLogError};
@@ -274,6 +275,7 @@ struct ConsensusState {
     leadership: watch::Sender<RaftStatus>,
     reversion_detector: LogReversionDetector,
     election_blocks: ElectionBlocks,
+    commit_stall: CommitStall,
     runtime: Handle,
 }
 
@@ -373,6 +375,7 @@ impl Consensus {
                 leadership,
                 reversion_detector: confirmed,
                 election_blocks: ElectionBlocks::default(),
+                commit_stall: CommitStall::default(),
                 runtime: Handle::current(),
             }),
             thread: None,
@@ -408,6 +411,8 @@ impl Consensus {
         let mut compacted = 0;
         loop {
             let seen = metrics.borrow_watched().clone();
+            let committed = seen.local_committed.map(|entry| entry.index);
+            self.inner.commit_stall.observe(seen.last_log_index, committed, tokio::time::Instant::now());
             let now = leadership_from_metrics(&seen, self.inner.log.as_ref());
             self.inner.leadership.send_if_modified(|before| {
                 let differs = *before != now;
@@ -453,6 +458,11 @@ impl Consensus {
         let seen = self.inner.raft.metrics();
         let confirmed = seen.borrow_watched().last_quorum_acked;
         confirmed.map(|at| clock::to_real(at.elapsed()))
+    }
+
+    /// Returns for how long no entry has been committed although some are waiting, if that is several seconds.
+    pub fn commit_stall(&self) -> Option<Duration> {
+        self.inner.commit_stall.duration(tokio::time::Instant::now())
     }
 
     /// Returns the time since this node last accepted a message from a Raft leader, or `None` if it never has.

@@ -120,9 +120,18 @@ impl HealthChecks {
         let store = &self.cluster.store;
         let name = |node| member_name(node, &store.state());
         let last_leader = store.leadership().borrow().leader;
+        let consensus = &self.cluster.consensus;
+        let silence = consensus.time_since_quorum_ack().or_else(|| consensus.time_since_leader_message());
+        let stall =
+            consensus.commit_stall().filter(|_| silence.is_some_and(|age| age < consensus.timing().election_max));
         match (leadership.leader, last_leader.zip(store.leader_contact().age)) {
             _ if self.cluster.is_shutting_down() => "hasup is stopping".to_owned(),
             (Some(leader), _) => format!("{} is the Raft leader in term {}", name(leader), leadership.term),
+            (None, _) if stall.is_some() => format!(
+                "the store has committed no write for {} s, although its leader responds. Check that a majority of the \
+                 nodes can reach the leader and write to their disks",
+                stall.unwrap_or_default().as_secs()
+            ),
             (None, Some((_, age))) if leadership.is_leader => format!(
                 "this node is the Raft leader, but no majority has confirmed that for {} s, so the store accepts no \
                  writes",
