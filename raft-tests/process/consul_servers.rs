@@ -392,6 +392,7 @@ fn agents_of_0_15_0_are_upgraded_with_their_registrations_and_locks() {
         let node = agents[0].get("catalog/node/Node_3");
         node["Services"].as_object().unwrap().keys().eq(["after", "between", "consul", "unsent", "web"])
     });
+    agents[2].wait_for_log("service unsent");
 
     // An old release that has announced itself replaces the saved entries.
     let server = &mut agents[2];

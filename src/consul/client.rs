@@ -13,6 +13,7 @@
 
 mod aliases;
 pub(crate) mod colocated;
+mod conflicts;
 pub(crate) mod endpoints;
 pub(crate) mod forward;
 pub(crate) mod link;
@@ -265,7 +266,7 @@ impl ClientAgent {
     /// `is_upgraded` says whether the server became a member under a release before 0.18.0.
     ///
     /// # Errors
-    /// The cluster has no leader. The call can be repeated.
+    /// The cluster has no leader, or the conflicts of a merge cannot be saved. The call can be repeated.
     pub async fn adopt_entries(&self, is_upgraded: bool) -> Result<(), String> {
         colocated::adopt_at_start(&self.consul, &self.client, is_upgraded).await.map_err(|error| error.text)
     }

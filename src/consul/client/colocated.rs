@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
@@ -16,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::published::Published;
-use super::{ClientState, endpoints, sync, try_apply_locally};
+use super::{ClientState, conflicts, endpoints, sync, try_apply_locally};
 use crate::agents::entries::{Sender, apply_update};
 use crate::agents::protocol::{CatalogUpdate, CheckEntry, EntryChange, NodeEntries, ServiceEntry, entries_digest};
 use crate::records::{CheckMethod, CheckRecord, ServiceRecord};
@@ -40,6 +41,8 @@ pub(crate) struct OwnServer {
     is_synchronizing: watch::Sender<bool>,
     /// The entries that were sent since the last consistent read, which a stopped replica may lack.
     unseen: Mutex<NodeEntries>,
+    /// Whether a failure to save the conflicts of a merge was logged.
+    has_reported_unsaved_conflicts: AtomicBool,
 }
 
 impl OwnServer {
@@ -197,6 +200,35 @@ fn changes_to_adopt(consul: &Consul, client: &ClientState, origin: &str, remote:
     changes
 }
 
+/// After a downgrade, saves both versions of each entry that differs, before the merge drops one of them.
+async fn keep_conflicts(
+    consul: &Consul,
+    client: &ClientState,
+    own: &OwnServer,
+    remote: &NodeEntries,
+    adopted: &[EntryChange],
+) -> Result<(), HttpError> {
+    let was_unbound = {
+        let owners = client.owners.lock();
+        owners.binding.is_empty() && owners.published.is_some()
+    };
+    if !was_unbound {
+        return Ok(());
+    }
+    let local = NodeEntries::of(&consul.store().state(), &consul.settings().node);
+    let dir = client.files.dir();
+    conflicts::save_and_report(dir, &conflicts::find(&local, remote, adopted)).await.map_err(|error| {
+        if !own.has_reported_unsaved_conflicts.swap(true, Ordering::Relaxed) {
+            tracing::error!(
+                "cannot write a file in {}: {error}. Requests for this server's own services and checks fail until it \
+                 is written. Repair the disk or free some space",
+                dir.display()
+            );
+        }
+        HttpError::no_leader()
+    })
+}
+
 /// Merges `remote` into the agent's entries, if it has not written that catalog itself: after an upgrade, an import or a
 /// restore. The caller must hold the registration lock. After an error, anti-entropy must not run, as it would remove
 /// the entries that the agent still lacks.
@@ -230,6 +262,7 @@ pub(super) async fn adopt(
         _ => true,
     });
     changes.retain(|change| !matches!(change, EntryChange::PutService(service) if unchecked.contains(&service.id)));
+    keep_conflicts(consul, client, own, remote, &changes).await?;
     for change in changes {
         let node = CatalogName::from(consul.settings().node.as_str());
         let step = match change {
@@ -243,10 +276,7 @@ pub(super) async fn adopt(
                 TransactionStep::PutCheck { node, id, service, health, body: record.into() }
             }
             EntryChange::RemoveCheck(id) => TransactionStep::RemoveCheck { node, id },
-            EntryChange::RemoveService(id) => {
-                tracing::info!(service = %id, "a service was deregistered while an older release ran here");
-                TransactionStep::RemoveService { node, id }
-            }
+            EntryChange::RemoveService(id) => TransactionStep::RemoveService { node, id },
         };
         // The tables refuse only the other checks of a service that is not adopted.
         try_apply_locally(consul, vec![step]).await?;

@@ -6,6 +6,7 @@
 //! | `state.json` | services, checks with their status, tokens, and the servers | durably, before a change is confirmed |
 //! | `ttl.json` | when each TTL check expires | without `fsync`, after each report |
 //! | `state.spare` | room for the next `state.json`, in case the disk is full | when the state has grown |
+//! | `conflicts-*.json` | both versions of the entries that differed after a downgrade | before they are merged |
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -139,6 +140,10 @@ impl StateFiles {
         };
         Ok((files, identity, load(&dir.join(STATE_FILE))?.unwrap_or_default()))
     }
+
+    pub(super) fn dir(&self) -> &Path {
+        &self.dir
+    }
 }
 
 pub(super) fn synchronized_state_file(dir: &Path) -> Result<Option<PathBuf>, ClientAgentError> {
@@ -148,8 +153,11 @@ pub(super) fn synchronized_state_file(dir: &Path) -> Result<Option<PathBuf>, Cli
 
 pub(super) fn unbind(dir: &Path) -> Result<(), ClientAgentError> {
     let path = dir.join(STATE_FILE);
-    let Some(saved) = load(&path)? else { return Ok(()) };
-    write_state(dir, &encode_record(&SavedState { binding: String::new(), ..saved })).map_err(file_error(&path))
+    let Some(saved) = load::<SavedState>(&path)? else { return Ok(()) };
+    // Even an empty record tells this state from that of a first upgrade.
+    let published = Some(saved.published.unwrap_or_default());
+    write_state(dir, &encode_record(&SavedState { binding: String::new(), published, ..saved }))
+        .map_err(file_error(&path))
 }
 
 /// Replaces the state file durably. On a full disk, it overwrites the spare file and exchanges the two.

@@ -837,6 +837,51 @@ async fn changes_of_both_releases_are_merged_after_a_brief_downgrade() {
     let latest = |[sent, unsent, old]: [Option<i64>; 3]| if old == sent { unsent.or(sent) } else { old };
     let expected = histories.iter().filter_map(|(id, history)| Some((id.clone(), latest(*history)?)));
     assert_eq!(versions, expected.collect());
+    let differing = histories.iter().filter(|(_, [_, unsent, old])| unsent != old);
+    let expected = differing.map(|(id, history @ [_, unsent, old])| (id.clone(), [*unsent, *old, latest(*history)]));
+    assert_eq!(versions_in_conflict(&folder), expected.collect());
+}
+
+/// Returns the saved version, the catalog's and the kept one of each service in the agent's files of conflicts.
+fn versions_in_conflict(folder: &TempDir) -> BTreeMap<String, [Option<i64>; 3]> {
+    let files = std::fs::read_dir(folder.path().join("client")).unwrap().map(Result::unwrap);
+    let files = files.filter(|file| file.file_name().to_string_lossy().starts_with("conflicts-"));
+    let conflicts =
+        files.flat_map(|file| serde_json::from_slice::<Vec<Value>>(&std::fs::read(file.path()).unwrap()).unwrap());
+    let versions = |conflict: Value| {
+        let sides = ["saved", "catalog", conflict["kept"].as_str().unwrap()];
+        (conflict["id"].as_str().unwrap().to_owned(), sides.map(|side| conflict[side]["definition"]["port"].as_i64()))
+    };
+    let (services, checks): (Vec<_>, Vec<_>) = conflicts.partition(|conflict| conflict["kind"] == "service");
+    let winners = |conflicts: &[Value]| conflicts.iter().map(|it| json!([it["id"], it["kept"]])).collect::<Vec<_>>();
+    assert!(
+        winners(&services).iter().all(|winner| winners(&checks).contains(winner)) && checks.len() == services.len()
+    );
+    services.into_iter().map(versions).collect()
+}
+
+#[tokio::test]
+async fn both_versions_are_kept_if_the_saved_state_does_not_say_what_was_published() {
+    let server = Server::start(AclSettings::default()).await;
+    server.send("PUT agent/service/register", json!({ "Name": "web" })).await;
+    let (folder, tasks) = (TempDir::new().unwrap(), Tasks::new());
+    let agent = open_agent_of(&server, &folder, &tasks).await;
+    agent.adopt_entries(true).await.unwrap();
+    for id in ["changed", "removed", "same"] {
+        set_service(&agent.consul, id, Some(1)).await;
+    }
+    sync::sync_once(&agent.consul, &agent.client).await.unwrap();
+    assert_eq!(versions_in_conflict(&folder), [].into(), "a first upgrade has no conflicts");
+    // As in a state that 0.19.0 has saved.
+    agent.client.owners.lock().published = None;
+    let downgrade = async {
+        set_service(&server.consul, "changed", Some(3)).await;
+        set_service(&server.consul, "removed", None).await;
+    };
+    let versions = versions_after_downgrade(&server, (agent, &folder), downgrade).await;
+    assert_eq!(versions, ["changed", "removed", "same"].map(|id| (id.to_owned(), 1)).into());
+    let expected = [("changed", [Some(1), Some(3), Some(1)]), ("removed", [Some(1), None, Some(1)])];
+    assert_eq!(versions_in_conflict(&folder), expected.map(|(id, versions)| (id.to_owned(), versions)).into());
 }
 
 #[tokio::test]
