@@ -161,7 +161,7 @@ async fn recovery_follows_the_source_and_stops_after_the_last_commit_on_the_inst
 }
 
 #[tokio::test]
-#[ignore = "extended"]
+#[ignore = "full"]
 async fn recovery_follows_the_source_and_stops_after_the_last_commit_on_a_newer_version() {
     match newest_postgres_bin_dir() {
         Ok(bin) if should_run() => recovery_follows_the_source_and_stops_after_the_last_commit(Some(&bin)).await,

@@ -74,6 +74,7 @@ fn assert_never_admitted(node: &mut TestNode, role: &str, action: impl FnOnce(&m
 }
 
 #[test]
+#[ignore = "full"]
 fn rules_apply_from_the_first_connection_after_a_join_a_return_and_a_rebuild() {
     let name = "rules_apply_from_the_first_connection_after_a_join_a_return_and_a_rebuild";
     if let Some(why) = postgres_skip_reason() {

@@ -454,6 +454,7 @@ fn missing_postgres_superuser_is_reported_for_running_and_stopped_servers() {
 /// A base backup of a cluster is an ordinary database for PostgreSQL without hasup, and a new cluster can adopt it,
 /// including the application's role and database.
 #[test]
+#[ignore = "full"]
 fn base_backup_works_without_hasup_and_can_be_adopted() {
     let name = "base_backup_works_without_hasup_and_can_be_adopted";
     if let Some(why) = postgres_skip_reason() {
@@ -495,6 +496,7 @@ fn base_backup_works_without_hasup_and_can_be_adopted() {
 /// not write to the archive. The test runs the manual's own commands, on a cluster whose `max_connections` is higher
 /// than in `postgresql.conf`.
 #[test]
+#[ignore = "full"]
 fn point_in_time_restore_from_the_manual_serves_the_application() {
     let name = "point_in_time_restore_from_the_manual_serves_the_application";
     if let Some(why) = postgres_skip_reason() {

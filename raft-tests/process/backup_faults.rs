@@ -53,7 +53,7 @@ fn engine_processes(node: &TestNode) -> Vec<Pid> {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn unusable_target_is_refused_and_left_untouched() {
     if let Some(why) = backup_skip_reason().or_else(namespace_skip_reason) {
         return skip("unusable_target_is_refused_and_left_untouched", &why);

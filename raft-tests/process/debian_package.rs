@@ -230,6 +230,7 @@ ls -d /var/lib/hasup /etc/hasup 2>&1 | grep -c 'No such file'
 }
 
 #[test]
+#[ignore = "full"]
 fn upgrade_makes_the_settings_readable_before_restarting_the_daemon() {
     let name = "upgrade_makes_the_settings_readable_before_restarting_the_daemon";
     if let Some(why) = raft_tests::program::postgres_skip_reason() {

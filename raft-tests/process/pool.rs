@@ -67,7 +67,7 @@ fn pooled_session_survives_a_switchover() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn check_warns_while_clients_wait_for_an_exhausted_pool() {
     let name = "check_warns_while_clients_wait_for_an_exhausted_pool";
     if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned())) {

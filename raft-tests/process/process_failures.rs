@@ -136,6 +136,7 @@ fn assert_clean_resignation(node: &TestNode, name: &str) {
 /// A guard that receives SIGTERM lets the daemon hand over the active role first. The test signals both at once, as a
 /// container or an unordered shutdown does, and later only a guard, as for its upgrade.
 #[test]
+#[ignore = "full"]
 fn guard_lets_the_daemon_hand_over_before_exiting_on_sigterm() {
     let name = "guard_lets_the_daemon_hand_over_before_exiting_on_sigterm";
     if let Some(why) = postgres_skip_reason() {

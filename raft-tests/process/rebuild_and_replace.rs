@@ -193,7 +193,7 @@ pub(crate) fn take_update_lock(holder: &TestNode, observer: &TestNode) {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn only_a_dead_standby_can_leave_while_the_other_holds_the_update_lock() {
     if let Some(why) = postgres_skip_reason() {
         return skip("only_a_dead_standby_can_leave_while_the_other_holds_the_update_lock", &why);

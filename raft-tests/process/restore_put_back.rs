@@ -171,7 +171,7 @@ fn copy_stays_out_of_live_parents_sequences_and_published_schemas() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn object_that_cannot_be_restored_is_named_and_can_be_skipped() {
     let Some(_slot) = begin("object_that_cannot_be_restored_is_named_and_can_be_skipped") else { return };
     let node = start_single_node(66);

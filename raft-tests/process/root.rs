@@ -107,6 +107,7 @@ fn is_worker_running(status: &Value) -> bool {
 }
 
 #[test]
+#[ignore = "full"]
 fn services_start_on_a_machine_that_belonged_to_another_cluster() {
     let name = "services_start_on_a_machine_that_belonged_to_another_cluster";
     if let Some(why) = postgres_skip_reason() {

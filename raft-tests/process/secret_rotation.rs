@@ -165,7 +165,7 @@ fn excluded_nodes_rejoin_a_survivor_that_has_another_address_secret_and_ca() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn rotation_that_the_survivor_has_missed_is_repeated_after_a_rejoin() {
     if let Some(why) = subnet_skip_reason() {
         return skip("rotation_that_the_survivor_has_missed_is_repeated_after_a_rejoin", &why);

@@ -203,7 +203,7 @@ fn rolling_restart_excludes_other_operations_and_survives_its_nodes() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn of_two_simultaneous_rebuilds_only_one_starts_at_a_time() {
     if let Some(why) = postgres_skip_reason() {
         return skip("of_two_simultaneous_rebuilds_only_one_starts_at_a_time", &why);
