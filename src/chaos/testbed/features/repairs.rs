@@ -55,7 +55,8 @@ pub(in crate::testbed) async fn finish_repairs(testbed: &mut Testbed, tell: &(dy
     }
     let deadline = Instant::now() + REPAIR_TIMEOUT;
     let health = loop {
-        let mut health = Vec::new();
+        // Advice can take as long as the timeout, so the last round begins after the deadline and after all advice.
+        let (mut health, is_late, advised_before) = (Vec::new(), Instant::now() > deadline, advised.len());
         for supervisor in &testbed.supervisors {
             let mut sample = commands::check_health(&supervisor.node).await;
             if !sample.is_ok {
@@ -65,7 +66,7 @@ pub(in crate::testbed) async fn finish_repairs(testbed: &mut Testbed, tell: &(dy
             }
             health.push(sample);
         }
-        if health.iter().all(|sample| sample.is_ok) || Instant::now() > deadline {
+        if health.iter().all(|sample| sample.is_ok) || (is_late && advised.len() == advised_before) {
             break health;
         }
         sleep(POLL_INTERVAL).await;
