@@ -156,6 +156,18 @@ impl RestoreTests {
             Err(message) => self.failure = Some((now_ms, message.chars().take(MESSAGE_CHARACTERS_MAX).collect())),
         }
     }
+
+    /// Requests another test if the one that began at `started_at_ms` has failed, and has not seen the newest backup.
+    fn repeat_if_outdated(&mut self, started_at_ms: u64, backup_at_ms: u64) {
+        // A backup from a node whose clock is ahead must not cause one test after the other.
+        if self
+            .failure
+            .as_ref()
+            .is_some_and(|(failed_at_ms, _)| (started_at_ms..=*failed_at_ms).contains(&backup_at_ms))
+        {
+            self.requested = self.requested.max(self.answered + 1);
+        }
+    }
 }
 
 /// Returns the status of the tests, and a warning if there is a reason for one.
@@ -317,6 +329,11 @@ async fn claim_and_test(
     let finish = |tests: &mut RestoreTests| {
         let request = tests.claim.as_mut().filter(is_own).ok_or_else(lost)?.request;
         tests.record_result(request, result.clone(), now_ms());
+        // The status reports an unreadable record.
+        let last_backup = BackupResults::of(&cluster.store.state(), settings).ok().and_then(|it| it.runs.last_success);
+        if let Some(backup) = last_backup {
+            tests.repeat_if_outdated(started_at_ms, backup.finished_at_ms);
+        }
         tests.passed_backup = findings.passed_backup.clone().or(tests.passed_backup.take());
         tests.older_backup_at_ms = findings.older_backup_at_ms.unwrap_or(tests.older_backup_at_ms);
         if let Some(checksums) = &findings.checksums {
@@ -446,5 +463,18 @@ mod tests {
         tests.record_result(0, Err("damaged".to_owned()), now);
         assert!(!tests.is_due(backup, now + HOUR_MS));
         assert!(tests.is_due(backup, now + DAY_MS) && tests.is_due(now + 1, now + 2));
+    }
+
+    #[test]
+    fn failed_test_is_repeated_if_a_backup_has_ended_while_it_ran() {
+        let is_repeated = |result: Result<u64, String>, backup_at_ms| {
+            let mut tests = RestoreTests { requested: 1, ..RestoreTests::default() };
+            tests.record_result(1, result, 2000);
+            tests.repeat_if_outdated(1000, backup_at_ms);
+            tests.requested > tests.answered || tests.is_due(backup_at_ms, 3000)
+        };
+        let after_failure = [999, 1000, 2000, 2001].map(|at_ms| is_repeated(Err("no backup".to_owned()), at_ms));
+        assert_eq!(after_failure, [false, true, true, true]);
+        assert!(!is_repeated(Ok(1), 1500));
     }
 }
