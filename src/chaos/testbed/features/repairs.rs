@@ -17,6 +17,8 @@ use crate::whole_millis;
 /// Timeout for operations to end, for the archive to catch up, and for `hasup check` to pass, each. It covers the
 /// longest of these: the detection of a fork of the archive, and a full backup.
 const REPAIR_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for `hasup check` to pass while a test restore runs. That has a low priority, so it is slow on a busy machine.
+const TEST_RESTORE_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The problems that rightly outlast their fault, each with the commands that the manual advises.
@@ -53,10 +55,12 @@ pub(in crate::testbed) async fn finish_repairs(testbed: &mut Testbed, tell: &(dy
     if testbed.features.has(Feature::Backups) {
         stalled_archive = wait_until_restorable(node, since_ms, &mut advised, tell).await;
     }
-    let deadline = Instant::now() + REPAIR_TIMEOUT;
+    let began = Instant::now();
     let health = loop {
         // Advice can take as long as the timeout, so the last round begins after the deadline and after all advice.
-        let (mut health, is_late, advised_before) = (Vec::new(), Instant::now() > deadline, advised.len());
+        let is_late = began.elapsed() > REPAIR_TIMEOUT
+            && (began.elapsed() > TEST_RESTORE_TIMEOUT || !is_repeating_failed_test(node).await);
+        let (mut health, advised_before) = (Vec::new(), advised.len());
         for supervisor in &testbed.supervisors {
             let mut sample = commands::check_health(&supervisor.node).await;
             if !sample.is_ok {
@@ -72,6 +76,12 @@ pub(in crate::testbed) async fn finish_repairs(testbed: &mut Testbed, tell: &(dy
         sleep(POLL_INTERVAL).await;
     };
     testbed.features.repairs = RepairOutcome { health, stalled_archive };
+}
+
+/// Returns whether the last test restore has failed, and another one is running.
+async fn is_repeating_failed_test(node: &NodeUnderTest) -> bool {
+    let status = commands::run(commands::command(node, &["backup", "status", "--json"]), REPAIR_TIMEOUT).await.json();
+    status["test"]["failure"].is_string() && status["test"]["running"].is_object()
 }
 
 /// Waits until a time after `since_ms` is restorable. Returns the warnings about backups if that times out.
