@@ -72,6 +72,15 @@ impl AgentNetwork {
         self.network.run_on_machine(index + 1, &format!("nft '{rules}'"));
     }
 
+    /// Starts the server `index` with an empty disk, behind a filter that stalls each connection after 200 KB.
+    pub(crate) fn replace_behind_stalling_link(&mut self, index: usize) {
+        let server = &mut self.agents[index];
+        server.lose_disk();
+        let rules = "table inet dropped { chain in { type filter hook input priority 0; ct bytes > 200000 drop; }; }";
+        self.network.run_on_machine(index + 1, &format!("nft '{rules}'"));
+        server.start_program(&self.network.write_wrapper(server.config_dir().parent().unwrap(), index + 1));
+    }
+
     /// Ends the faults of the agents in `side`, and waits until the cluster is healthy.
     pub(crate) fn heal(&self, side: &[usize]) {
         side.iter().for_each(|index| self.network.pass_packets(index + 1));

@@ -1,14 +1,15 @@
 //! Tests of the cluster that the servers of `hasup agent` form, and of its operation with Consul's commands.
 
-use std::fs;
 use std::time::{Duration, UNIX_EPOCH};
+use std::{fs, thread};
 
 use hasup_base::sys::clock::wall_now;
 use nix::sys::signal::Signal;
-use raft_tests::program::{acquire_test_slot, earlier_release, skip};
+use raft_tests::program::{acquire_test_slot, earlier_release, namespace_skip_reason, skip};
 use raft_tests::wait::wait_for_true;
 use serde_json::Value;
 
+use crate::agent_network::AgentNetwork;
 use crate::test_agent::{GOSSIP_KEY, TIMEOUT, TestAgent, agent_host, join_settings, leader_of, server_settings};
 
 fn start_servers(subnet: u8, listed: u8) -> [TestAgent; 3] {
@@ -123,6 +124,51 @@ fn autopilot_removes_a_dead_server_once_three_others_vote() {
     four.start();
     one.wait_for_servers(&[&one, &two, &four]);
     assert!(one.run(&["history"]).contains("is dead"));
+}
+
+/// Returns a cluster whose third server has joined again, and cannot get past a large value in the Raft log.
+fn cluster_with_stalled_new_server(number: u8) -> AgentNetwork {
+    let mut cluster = AgentNetwork::start(number, 3, [""; 4]);
+    cluster.agents[0].call("PUT kv/large", &"x".repeat(400_000));
+    cluster.replace_behind_stalling_link(2);
+    wait_for_true("a new server without a vote", TIMEOUT, || votes(&cluster.agents[0]) == [true, true, false]);
+    cluster
+}
+
+/// Returns whether each server votes, with the voters first.
+fn votes(agent: &TestAgent) -> Vec<bool> {
+    let listed = agent.get("operator/raft/configuration");
+    let mut votes: Vec<bool> = listed["Servers"].as_array().unwrap().iter().map(|it| it["Voter"] == true).collect();
+    votes.sort_by_key(|votes| !votes);
+    votes
+}
+
+#[test]
+#[ignore = "extended"]
+fn autopilot_keeps_a_new_server_that_takes_long_to_catch_up() {
+    if let Some(reason) = namespace_skip_reason() {
+        return skip("autopilot_keeps_a_new_server_that_takes_long_to_catch_up", &reason);
+    }
+    let _slot = acquire_test_slot();
+    let cluster = cluster_with_stalled_new_server(122);
+    // Autopilot removes a server after 20 s, and a new leader waits as long again.
+    thread::sleep(Duration::from_secs(45));
+    assert_eq!(votes(&cluster.agents[0]), [true, true, false]);
+    cluster.heal(&[2]);
+    cluster.agents[0].wait_for_servers(&cluster.agents.each_ref()[..3]);
+    assert!(!cluster.agents[2].log().contains("no longer a member"));
+}
+
+#[test]
+#[ignore = "full"]
+fn autopilot_removes_a_new_server_that_dies_while_it_catches_up() {
+    if let Some(reason) = namespace_skip_reason() {
+        return skip("autopilot_removes_a_new_server_that_dies_while_it_catches_up", &reason);
+    }
+    let _slot = acquire_test_slot();
+    let mut cluster = cluster_with_stalled_new_server(123);
+    cluster.agents[2].kill();
+    wait_for_true("its removal", TIMEOUT, || votes(&cluster.agents[0]) == [true, true]);
 }
 
 #[test]

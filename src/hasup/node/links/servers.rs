@@ -238,9 +238,12 @@ impl ServerGroup {
         let live = voters.iter().filter(|voter| self.cluster.current_heartbeat_report(**voter).is_some()).count();
         let is_dead =
             |node: NodeId| silences.get(&node).is_some_and(|silence| *silence > DEAD_AFTER) && !self.is_reachable(node);
+        // A new server sends no heartbeats until it has the current members, which can take long with a large store.
+        let progress = self.cluster.store.member_progress()?;
+        let is_catching_up = |node: NodeId| progress.get(&node).is_some_and(|it| it.silence <= DEAD_AFTER);
         let may_remove = |node: NodeId| match voters.contains(&node) {
             true => servers::removes_dead_voter(&state, live),
-            false => servers::removes_dead_learner(&state),
+            false => servers::removes_dead_learner(&state) && !is_catching_up(node),
         };
         let dead = state.members.values().find(|member| is_dead(member.id) && may_remove(member.id));
         dead.filter(|_| !is_retired(&state)).map(|member| member.name.clone())
