@@ -68,6 +68,8 @@ const STARTUP_MINORITY_LOG_DELAY: Duration = Duration::from_secs(1);
 /// PostgreSQL that still runs. If the role has not ended within `limit`, stops PostgreSQL immediately.
 pub(crate) async fn wait_until_stopped(cluster: &Cluster, guard: &GuardLink, limit: Duration) {
     let mut deadline = Instant::now() + limit;
+    // A guard that is not connected yet would count as gone, and its PostgreSQL would keep running.
+    guard.wait_for_first_connection().await;
     let mut is_late = false;
     let mut guard_status = guard.watch();
     let mut plans = cluster.role.plan.subscribe();

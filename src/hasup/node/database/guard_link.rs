@@ -24,6 +24,8 @@ const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(10);
 const GUARD_START_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for an exiting daemon to wait for the guard that it started. PostgreSQL has usually stopped by then.
 const GUARD_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for a daemon that is stopped right after its start to reach a guard that is already running.
+const FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The location of the guard, and the program to start it with.
 #[derive(Debug, Clone)]
@@ -56,6 +58,12 @@ impl GuardLink {
     /// Returns a watch of the guard's status. The value is `None` while the guard is not connected.
     pub(crate) fn watch(&self) -> watch::Receiver<Option<GuardStatus>> {
         self.status.clone()
+    }
+
+    /// Waits until this daemon has connected to a guard for the first time, at most [`FIRST_CONNECTION_TIMEOUT`].
+    pub(crate) async fn wait_for_first_connection(&self) {
+        // The link's own receiver marks no value as seen, so any connection since the start counts as a change.
+        let _has_connected = timeout(FIRST_CONNECTION_TIMEOUT, self.watch().changed()).await;
     }
 
     /// Returns the client for the currently connected guard.
