@@ -262,6 +262,15 @@ impl ClientAgent {
         self.client.own_server.iter().for_each(OwnServer::detach);
     }
 
+    /// After a downgrade, records whether the older release has had a quorum. Call it before the server announces itself,
+    /// which erases the evidence.
+    ///
+    /// # Errors
+    /// The cluster has no leader. The call can be repeated.
+    pub async fn check_for_old_release(&self) -> Result<(), String> {
+        colocated::yield_to_old_release(&self.consul, &self.client).await.map_err(|error| error.text)
+    }
+
     /// Adopts the services and checks that the catalog has for the server's node, unless this agent has written them.
     /// `is_upgraded` says whether the server became a member under a release before 0.18.0.
     ///

@@ -17,13 +17,13 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::published::Published;
-use super::{ClientState, conflicts, endpoints, sync, try_apply_locally};
+use super::{ClientState, conflicts, endpoints, saved, sync, try_apply_locally};
 use crate::agents::entries::{Sender, apply_update};
 use crate::agents::protocol::{CatalogUpdate, CheckEntry, EntryChange, NodeEntries, ServiceEntry, entries_digest};
 use crate::records::{CheckMethod, CheckRecord, ServiceRecord};
 use crate::reply::{HttpError, HttpReply};
 use crate::request::Request;
-use crate::{Consul, WRITE_TIMEOUT, check_runner};
+use crate::{Consul, WRITE_TIMEOUT, check_runner, servers};
 
 /// Timeout of one wait for a change.
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
@@ -200,6 +200,26 @@ fn changes_to_adopt(consul: &Consul, client: &ClientState, origin: &str, remote:
     changes
 }
 
+fn is_merge_pending(client: &ClientState) -> bool {
+    let owners = client.owners.lock();
+    owners.binding.is_empty() && owners.published.is_some()
+}
+
+/// Lets the catalog win the pending merge if an older release has announced this server since. The server's own Raft
+/// log may have lacked that announcement at its start, because two other servers can commit it.
+pub(super) async fn yield_to_old_release(consul: &Consul, client: &ClientState) -> Result<(), HttpError> {
+    let Some(own) = client.own_server.as_ref().filter(|_| is_merge_pending(client)) else { return Ok(()) };
+    let (server, remote) = (own.api()?, read_entries(consul, own).await?);
+    if servers::is_announced_by_old_release(&server.store().state(), server.store().me()) {
+        // Every difference from the saved entries then counts as the other release's work.
+        let local = NodeEntries::of(&consul.store().state(), &consul.settings().node);
+        let published = Published::new(origin(consul, &server, &remote), &local);
+        client.owners.lock().published = Some(published);
+        saved::save_or_log(consul, client).await;
+    }
+    Ok(())
+}
+
 /// After a downgrade, saves both versions of each entry that differs, before the merge drops one of them.
 async fn keep_conflicts(
     consul: &Consul,
@@ -208,11 +228,7 @@ async fn keep_conflicts(
     remote: &NodeEntries,
     adopted: &[EntryChange],
 ) -> Result<(), HttpError> {
-    let was_unbound = {
-        let owners = client.owners.lock();
-        owners.binding.is_empty() && owners.published.is_some()
-    };
-    if !was_unbound {
+    if !is_merge_pending(client) {
         return Ok(());
     }
     let local = NodeEntries::of(&consul.store().state(), &consul.settings().node);

@@ -795,6 +795,7 @@ async fn versions_after_downgrade(
     ClientAgent::unbind_saved_state(&folder.path().join("client")).unwrap();
     let tasks = Tasks::new();
     let agent = open_agent_of(server, folder, &tasks).await;
+    agent.check_for_old_release().await.unwrap();
     agent.adopt_entries(true).await.unwrap();
     assert!(!sync::sync_once(&agent.consul, &agent.client).await.unwrap());
     let instances = server.send("GET health/service/app", Value::Null).await;
@@ -882,6 +883,29 @@ async fn both_versions_are_kept_if_the_saved_state_does_not_say_what_was_publish
     assert_eq!(versions, ["changed", "removed", "same"].map(|id| (id.to_owned(), 1)).into());
     let expected = [("changed", [Some(1), Some(3), Some(1)]), ("removed", [Some(1), None, Some(1)])];
     assert_eq!(versions_in_conflict(&folder), expected.map(|(id, versions)| (id.to_owned(), versions)).into());
+}
+
+#[tokio::test]
+async fn catalog_wins_the_merge_if_the_old_release_has_announced_itself() {
+    let server = Server::start(AclSettings::default()).await;
+    server.send("PUT agent/service/register", json!({ "Name": "web" })).await;
+    let (folder, tasks) = (TempDir::new().unwrap(), Tasks::new());
+    let agent = open_agent_of(&server, &folder, &tasks).await;
+    set_service(&agent.consul, "changed", Some(1)).await;
+    sync::sync_once(&agent.consul, &agent.client).await.unwrap();
+    set_service(&agent.consul, "changed", Some(2)).await;
+    set_service(&agent.consul, "removed", Some(2)).await;
+    // The old release registers version 1 again and deregisters the other service, which leaves no trace.
+    let downgrade = async {
+        let (kind, id) = (crate::servers::SERVER_KIND.into(), server.consul.store().me().0.to_string().into());
+        let body = encode_record(&json!({ "name": server.consul.settings().node }));
+        assert!(apply_locally(&server.consul, vec![TransactionStep::PutAccess { kind, id, body }]).await);
+    };
+    assert_eq!(
+        versions_after_downgrade(&server, (agent, &folder), downgrade).await,
+        [("changed".to_owned(), 1)].into()
+    );
+    assert_eq!(versions_in_conflict(&folder)["removed"], [Some(2), None, None]);
 }
 
 #[tokio::test]

@@ -306,6 +306,10 @@ impl Server<'_> {
             let begun = servers::begin(consul, founding.servers, data).await;
             begun.map_err(|why| anyhow::anyhow!("the new cluster did not get its first data: {why}"))?;
         }
+        while let Err(why) = self.agent.check_for_old_release().await {
+            tracing::debug!(why, "could not read which release has announced this server yet");
+            sleep(RETRY_DELAY).await;
+        }
         let former_multiplier = servers::server_record(&group.state(), group.me()).and_then(|it| it.raft_multiplier);
         while let Err(error) = servers::announce(consul, &self.cluster.retry_join).await {
             match error {
