@@ -266,7 +266,8 @@ impl ClientAgent {
     /// which erases the evidence.
     ///
     /// # Errors
-    /// The cluster has no leader. The call can be repeated.
+    /// The cluster has no leader, or the result cannot be saved. The server must not announce itself, and the call can be
+    /// repeated.
     pub async fn check_for_old_release(&self) -> Result<(), String> {
         colocated::yield_to_old_release(&self.consul, &self.client).await.map_err(|error| error.text)
     }

@@ -41,6 +41,8 @@ pub(crate) struct OwnServer {
     is_synchronizing: watch::Sender<bool>,
     /// The entries that were sent since the last consistent read, which a stopped replica may lack.
     unseen: Mutex<NodeEntries>,
+    /// Whether a failure to save which side wins a merge was logged.
+    has_reported_unsaved_winner: AtomicBool,
     /// Whether a failure to save the conflicts of a merge was logged.
     has_reported_unsaved_conflicts: AtomicBool,
 }
@@ -215,7 +217,15 @@ pub(super) async fn yield_to_old_release(consul: &Consul, client: &ClientState) 
         let local = NodeEntries::of(&consul.store().state(), &consul.settings().node);
         let published = Published::new(origin(consul, &server, &remote), &local);
         client.owners.lock().published = Some(published);
-        saved::save_or_log(consul, client).await;
+        saved::save(consul, client).await.map_err(|error| {
+            if !own.has_reported_unsaved_winner.swap(true, Ordering::Relaxed) {
+                tracing::error!(
+                    "cannot record that an older release has run here: {error}. Requests for this server's own services \
+                     and checks fail until that is saved. Repair the disk or free some space"
+                );
+            }
+            HttpError::no_leader()
+        })?;
     }
     Ok(())
 }

@@ -78,6 +78,10 @@ pub(crate) struct SavedState {
 }
 
 impl SavedState {
+    fn has_entries(&self) -> bool {
+        !(self.services.is_empty() && self.checks.is_empty())
+    }
+
     /// Forgets the services and checks if Consul has run in `data_dir` since they were saved, as after a move back.
     /// Consul's own files then have the current ones. Returns the value to save with the next state.
     pub(super) fn forget_if_consul_has_run(&mut self, data_dir: &Path) -> Result<Option<String>, ClientAgentError> {
@@ -87,7 +91,7 @@ impl SavedState {
             return Ok(self.consul_run.clone());
         };
         let run = Some(blake3::hash(&bytes).to_hex().to_string());
-        if run != self.consul_run && !(self.services.is_empty() && self.checks.is_empty()) {
+        if run != self.consul_run && self.has_entries() {
             tracing::info!(
                 "Consul has run here in the meantime, so its registrations replace those that hasup had saved"
             );
@@ -194,6 +198,10 @@ pub(super) async fn restore(consul: &Consul, client: &ClientState, saved: SavedS
         TransactionStep::PutNode { name: node.clone(), body: encode_record(&client.node(consul)) },
         acl_mode_step(saved.acl_mode),
     ];
+    // An interrupted adoption, or 0.19.0, can leave a server's entries without a record of what was published. They
+    // still need a merge that keeps both versions.
+    let needs_merge = client.own_server.is_some() && saved.binding.is_empty() && saved.has_entries();
+    let published = saved.published.or_else(|| needs_merge.then(Published::default));
     {
         let mut owners = client.owners.lock();
         for (ServiceEntry { id, name, record }, owner) in saved.services {
@@ -217,7 +225,7 @@ pub(super) async fn restore(consul: &Consul, client: &ClientState, saved: SavedS
             let body = encode_record(&record);
             steps.push(TransactionStep::PutCheck { node: node.clone(), id, service, health, body });
         }
-        (owners.ttl_deadlines, owners.binding, owners.published) = (deadlines, saved.binding, saved.published);
+        (owners.ttl_deadlines, owners.binding, owners.published) = (deadlines, saved.binding, published);
     }
     // Each step is a write of its own, as all together may exceed the size of a Raft log entry.
     for step in steps {

@@ -896,16 +896,81 @@ async fn catalog_wins_the_merge_if_the_old_release_has_announced_itself() {
     set_service(&agent.consul, "changed", Some(2)).await;
     set_service(&agent.consul, "removed", Some(2)).await;
     // The old release registers version 1 again and deregisters the other service, which leaves no trace.
-    let downgrade = async {
-        let (kind, id) = (crate::servers::SERVER_KIND.into(), server.consul.store().me().0.to_string().into());
-        let body = encode_record(&json!({ "name": server.consul.settings().node }));
-        assert!(apply_locally(&server.consul, vec![TransactionStep::PutAccess { kind, id, body }]).await);
-    };
     assert_eq!(
-        versions_after_downgrade(&server, (agent, &folder), downgrade).await,
+        versions_after_downgrade(&server, (agent, &folder), announce_as_old_release(&server)).await,
         [("changed".to_owned(), 1)].into()
     );
     assert_eq!(versions_in_conflict(&folder)["removed"], [Some(2), None, None]);
+}
+
+async fn announce_as_old_release(server: &Server) {
+    let (kind, id) = (crate::servers::SERVER_KIND.into(), server.consul.store().me().0.to_string().into());
+    let body = encode_record(&json!({ "name": server.consul.settings().node }));
+    assert!(apply_locally(&server.consul, vec![TransactionStep::PutAccess { kind, id, body }]).await);
+}
+
+/// Returns a new agent of `server` whose service is saved in version 2, after a downgrade has left version 1 in the catalog.
+async fn agent_before_a_merge(server: &Server, folder: &TempDir, tasks: &Tasks) -> ClientAgent {
+    server.send("PUT agent/service/register", json!({ "Name": "web" })).await;
+    let first_tasks = Tasks::new();
+    let agent = open_agent_of(server, folder, &first_tasks).await;
+    set_service(&agent.consul, "changed", Some(1)).await;
+    sync::sync_once(&agent.consul, &agent.client).await.unwrap();
+    set_service(&agent.consul, "changed", Some(2)).await;
+    agent.close().await;
+    announce_as_old_release(server).await;
+    ClientAgent::unbind_saved_state(&folder.path().join("client")).unwrap();
+    open_agent_of(server, folder, tasks).await
+}
+
+#[tokio::test]
+async fn entries_of_an_interrupted_adoption_do_not_replace_those_of_the_old_release() {
+    let (server, folder, tasks) = (Server::start(AclSettings::default()).await, TempDir::new().unwrap(), Tasks::new());
+    let agent = agent_before_a_merge(&server, &folder, &tasks).await;
+    agent.client.owners.lock().published = None;
+    agent.close().await;
+    let tasks = Tasks::new();
+    let agent = open_agent_of(&server, &folder, &tasks).await;
+    agent.check_for_old_release().await.unwrap();
+    agent.adopt_entries(true).await.unwrap();
+    assert_eq!(versions_in_conflict(&folder)["changed"], [Some(2), Some(1), Some(1)]);
+}
+
+/// Runs `work` while the agent in `folder` can write no file.
+async fn without_directory(folder: &TempDir, work: impl Future<Output = ()>) {
+    let (dir, away) = (folder.path().join("client"), folder.path().join("away"));
+    std::fs::rename(&dir, &away).unwrap();
+    work.await;
+    std::fs::rename(&away, &dir).unwrap();
+}
+
+#[tokio::test]
+async fn server_may_announce_itself_only_once_the_winner_of_the_merge_is_saved() {
+    let (server, folder, tasks) = (Server::start(AclSettings::default()).await, TempDir::new().unwrap(), Tasks::new());
+    let agent = agent_before_a_merge(&server, &folder, &tasks).await;
+    without_directory(&folder, async { assert!(agent.check_for_old_release().await.is_err()) }).await;
+    agent.check_for_old_release().await.unwrap();
+
+    // The process dies without a further save. Its announcement has replaced that of the old release.
+    without_directory(&folder, agent.close()).await;
+    let tasks = Tasks::new();
+    let agent = open_agent_of(&server, &folder, &tasks).await;
+    agent.adopt_entries(true).await.unwrap();
+    assert_eq!(versions_in_conflict(&folder)["changed"], [Some(2), Some(1), Some(1)]);
+}
+
+#[tokio::test]
+async fn nothing_is_merged_until_both_versions_are_saved() {
+    let (server, folder, tasks) = (Server::start(AclSettings::default()).await, TempDir::new().unwrap(), Tasks::new());
+    let agent = agent_before_a_merge(&server, &folder, &tasks).await;
+    agent.check_for_old_release().await.unwrap();
+    let attempts = async {
+        assert!(agent.adopt_entries(true).await.is_err());
+        assert!(sync::sync_once(&agent.consul, &agent.client).await.is_err());
+    };
+    without_directory(&folder, attempts).await;
+    agent.adopt_entries(true).await.unwrap();
+    assert_eq!(versions_in_conflict(&folder)["changed"], [Some(2), Some(1), Some(1)]);
 }
 
 #[tokio::test]

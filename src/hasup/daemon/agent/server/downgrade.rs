@@ -83,14 +83,19 @@ fn set_entries_aside(directory: &ServerDirectory) -> anyhow::Result<()> {
     let state_dir = directory.own_agent_dir();
     // If the agent has never written the catalog, its entries stay, and the catalog's are added to them.
     if let Some(entries) = ClientAgent::synchronized_state_file(&state_dir)? {
-        let aside = entries.with_extension("json.former");
-        let moved = fs::rename(&entries, &aside).and_then(|()| fsync_dir(&state_dir));
-        moved.with_context(|| format!("move {}", entries.display()))?;
+        let (mut aside, mut number) = (entries.with_extension("json.former"), 1);
+        while optional::exists(&aside)? {
+            number += 1;
+            aside = entries.with_extension(format!("json.former.{number}"));
+        }
+        // After the move, a restart would find nothing to warn of.
         tracing::warn!(
             "a release before 0.18.0 has run here, so this server takes its services and checks from the catalog. \
-             Those that it had saved are in {}",
+             It moves those that it had saved to {}",
             aside.display()
         );
+        let moved = fs::rename(&entries, &aside).and_then(|()| fsync_dir(&state_dir));
+        moved.with_context(|| format!("move {}", entries.display()))?;
     }
     Ok(())
 }
@@ -115,5 +120,20 @@ mod tests {
         let saved: Value = serde_json::from_slice(&fs::read(&state).unwrap()).unwrap();
         assert_eq!((&saved["binding"], &saved["services"]), (&json!(""), &services));
         assert!(directory.load_formation().unwrap().has_own_agent && !optional::exists(&trace).unwrap());
+    }
+
+    #[test]
+    fn each_downgrade_keeps_its_own_file_of_saved_entries() {
+        let dir = tempfile::tempdir().unwrap();
+        let directory = ServerDirectory::new(dir.path().to_owned());
+        let file = |name: &str| directory.own_agent_dir().join(name);
+        fs::create_dir_all(directory.own_agent_dir()).unwrap();
+        let states = ["a/0", "b/0"].map(|binding| json!({ "binding": binding }).to_string());
+        for state in &states {
+            write_volatile(&file("state.json"), state.as_bytes()).unwrap();
+            set_entries_aside(&directory).unwrap();
+        }
+        let kept = ["state.json.former", "state.json.former.2"].map(|name| fs::read_to_string(file(name)).unwrap());
+        assert_eq!(kept, states);
     }
 }
