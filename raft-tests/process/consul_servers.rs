@@ -452,10 +452,10 @@ fn agents_of_0_15_0_are_upgraded_with_their_registrations_and_locks() {
     server.start();
     assert!(server.get("agent/services").as_object().unwrap().keys().eq(["after", "between", "web"]));
     // The entries are merged instead of set aside if the server's Raft log on disk lacked the announcement.
-    let former = fs::read_to_string(server.data_dir().join("hasup/client/state.json.former"));
-    assert!(
-        former.is_ok_and(|it| it.contains("unsent")) || server.log().contains(r#"kept_catalog=["service unsent"]"#)
-    );
+    let is_set_aside = ["state.json.former", "state.json.former.2"].iter().any(|name| {
+        fs::read_to_string(server.data_dir().join("hasup/client").join(name)).is_ok_and(|it| it.contains("unsent"))
+    });
+    assert!(is_set_aside || server.log().contains(r#"kept_catalog=["service unsent"]"#));
 
     let mut unlisted = TestAgent::new(74, 5, &server_settings(74, 3));
     unlisted.start();

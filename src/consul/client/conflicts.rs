@@ -102,8 +102,8 @@ pub(super) async fn save_and_report(dir: &Path, conflicts: &[Conflict]) -> io::R
     tracing::warn!(
         kept_saved = ?ids(Side::Saved),
         kept_catalog = ?ids(Side::Catalog),
-        "another release has run here, and the saved services and checks differ from the catalog. Both versions of \
-         each are in {}. If the wrong one was kept, register or deregister the entry again",
+        "the saved services and checks differ from the catalog, as after a downgrade or an interrupted first start. Both \
+         versions of each are in {}. If the wrong one was kept, register or deregister the entry again",
         path.display()
     );
     Ok(())

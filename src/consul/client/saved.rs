@@ -157,7 +157,8 @@ pub(super) fn synchronized_state_file(dir: &Path) -> Result<Option<PathBuf>, Cli
 
 pub(super) fn unbind(dir: &Path) -> Result<(), ClientAgentError> {
     let path = dir.join(STATE_FILE);
-    let Some(saved) = load::<SavedState>(&path)? else { return Ok(()) };
+    ensure_dir(dir, 0o700).map_err(file_error(dir))?;
+    let saved = load::<SavedState>(&path)?.unwrap_or_default();
     // Even an empty record tells this state from that of a first upgrade.
     let published = Some(saved.published.unwrap_or_default());
     write_state(dir, &encode_record(&SavedState { binding: String::new(), published, ..saved }))

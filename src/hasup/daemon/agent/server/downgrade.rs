@@ -71,7 +71,8 @@ fn save_has_own_agent(directory: &ServerDirectory, has_own_agent: bool) -> anyho
 /// check there, so `adopts_scripts` needs an old release to have run, which runs those checks anyway.
 fn merge_entries(directory: &ServerDirectory, adopts_scripts: bool) -> anyhow::Result<()> {
     let state_dir = directory.own_agent_dir();
-    if ClientAgent::synchronized_state_file(&state_dir)?.is_some() {
+    // Otherwise the agent adopts all entries, as at a first upgrade.
+    if ClientAgent::synchronized_state_file(&state_dir)?.is_some() || directory.load_formation()?.has_own_agent {
         save_has_own_agent(directory, !adopts_scripts)?;
         ClientAgent::unbind_saved_state(&state_dir)?;
     }
@@ -81,7 +82,7 @@ fn merge_entries(directory: &ServerDirectory, adopts_scripts: bool) -> anyhow::R
 fn set_entries_aside(directory: &ServerDirectory) -> anyhow::Result<()> {
     save_has_own_agent(directory, false)?;
     let state_dir = directory.own_agent_dir();
-    // If the agent has never written the catalog, its entries stay, and the catalog's are added to them.
+    // If the agent has never written the catalog, it merges its entries with the catalog's instead.
     if let Some(entries) = ClientAgent::synchronized_state_file(&state_dir)? {
         let (mut aside, mut number) = (entries.with_extension("json.former"), 1);
         while optional::exists(&aside)? {
@@ -120,6 +121,20 @@ mod tests {
         let saved: Value = serde_json::from_slice(&fs::read(&state).unwrap()).unwrap();
         assert_eq!((&saved["binding"], &saved["services"]), (&json!(""), &services));
         assert!(directory.load_formation().unwrap().has_own_agent && !optional::exists(&trace).unwrap());
+    }
+
+    #[test]
+    fn server_that_has_saved_no_entries_merges_unless_it_is_upgraded_for_the_first_time() {
+        for (had_own_agent, adopts_scripts) in [(true, true), (true, false), (false, false)] {
+            let dir = tempfile::tempdir().unwrap();
+            let directory = ServerDirectory::new(dir.path().to_owned());
+            save_has_own_agent(&directory, had_own_agent).unwrap();
+
+            merge_entries(&directory, adopts_scripts).unwrap();
+            let state = optional::read_json::<Value>(&directory.own_agent_dir().join("state.json")).unwrap();
+            assert_eq!(state.is_some_and(|state| state["published"].is_object()), had_own_agent);
+            assert_eq!(directory.load_formation().unwrap().has_own_agent, had_own_agent && !adopts_scripts);
+        }
     }
 
     #[test]
