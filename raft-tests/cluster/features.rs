@@ -111,6 +111,15 @@ fn updates_and_restores_lose_nothing_and_report_their_outcome() {
 
 #[test]
 #[ignore = "full"]
+fn pool_warns_until_its_clients_can_log_in_again() {
+    if let Some(why) = skip_reason() {
+        return skip("pool_warns_until_its_clients_can_log_in_again", &why);
+    }
+    assert_run(&["--schedule", schedule_path("pool_reconnects").to_str().unwrap()], crate::is_ok_apart_from_timing);
+}
+
+#[test]
+#[ignore = "full"]
 fn ruined_archive_of_0_15_0_is_found() {
     assert_only_0_15_0_violates("machines_are_reverted", "backups_restore");
 }

@@ -43,6 +43,8 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(15);
 const STALLED_LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same for clients that have logged in. A test query must have succeeded meanwhile, to rule out a failover.
 const STALLED_ROLE_TIMEOUT: Duration = Duration::from_secs(2 * PROBE_INTERVAL.as_secs());
+/// The time after an outage in which stalled logins are attributed to it. By then they are refused or reported by role.
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(STALLED_ROLE_TIMEOUT.as_secs() + PROBE_INTERVAL.as_secs());
 /// The wait for a server connection from which the pool counts as exhausted. PgBouncer ends that wait after two minutes.
 const EXHAUSTED_WAIT: Duration = Duration::from_secs(10);
 /// Timeout for a new PgBouncer to open its admin console. That takes seconds on an overloaded machine.
@@ -78,7 +80,7 @@ pub(super) enum PoolProblem {
     Port(SocketAddr, std::io::Error),
     #[error("PgBouncer does not start. See {}", .0.display())]
     Start(PathBuf),
-    #[error("it has had no route to a primary, and no test query has succeeded since. `hasup status` shows why")]
+    #[error("it has had no route to a primary, and has not reconnected yet. `hasup status` shows why")]
     NoPrimary,
     #[error("a test query through the pool fails. See {}", .0.display())]
     Probe(PathBuf, #[source] PoolError),
@@ -121,6 +123,11 @@ struct Supervision {
 impl Supervision {
     fn has_lasting_problem(&self) -> bool {
         self.failing_since.is_some_and(|since| since.elapsed() >= PROBLEM_REPORT_DELAY)
+    }
+
+    /// Returns whether the pool has reported an outage that has only just ended.
+    fn is_reconnecting(&self) -> bool {
+        self.has_lasting_problem() && self.lacked_primary_at.is_some_and(|at| at.elapsed() < RECONNECT_TIMEOUT)
     }
 }
 
@@ -373,6 +380,10 @@ impl PoolSupervisor {
             if let Some((database, _)) = console.longest_wait().await?.filter(|(_, wait)| *wait >= EXHAUSTED_WAIT) {
                 return Err(PoolProblem::Exhausted(database));
             }
+        }
+        // The test query has its own server connection. One that was opened during the outage can still hang.
+        if known.is_reconnecting() && !(stalled_since.is_empty() && known.stalled_since.is_empty()) {
+            return self.check_surroundings(upstream).and(Err(PoolProblem::NoPrimary));
         }
         self.check_surroundings(upstream)
     }
