@@ -72,11 +72,12 @@ impl AgentNetwork {
         self.network.run_on_machine(index + 1, &format!("nft '{rules}'"));
     }
 
-    /// Starts the server `index` with an empty disk, behind a filter that stalls each connection after 200 KB.
-    pub(crate) fn replace_behind_stalling_link(&mut self, index: usize) {
+    /// Starts the server `index` with an empty disk. It drops the incoming packets that match the nftables `filter`.
+    pub(crate) fn replace_behind_filter(&mut self, index: usize, filter: &str) {
         let server = &mut self.agents[index];
         server.lose_disk();
-        let rules = "table inet dropped { chain in { type filter hook input priority 0; ct bytes > 200000 drop; }; }";
+        let rules =
+            format!("table inet dropped {{ chain in {{ type filter hook input priority 0; {filter} drop; }}; }}");
         self.network.run_on_machine(index + 1, &format!("nft '{rules}'"));
         server.start_program(&self.network.write_wrapper(server.config_dir().parent().unwrap(), index + 1));
     }

@@ -130,7 +130,7 @@ fn autopilot_removes_a_dead_server_once_three_others_vote() {
 fn cluster_with_stalled_new_server(number: u8) -> AgentNetwork {
     let mut cluster = AgentNetwork::start(number, 3, [""; 4]);
     cluster.agents[0].call("PUT kv/large", &"x".repeat(400_000));
-    cluster.replace_behind_stalling_link(2);
+    cluster.replace_behind_filter(2, "ct bytes > 200000");
     wait_for_true("a new server without a vote", TIMEOUT, || votes(&cluster.agents[0]) == [true, true, false]);
     cluster
 }
@@ -169,6 +169,21 @@ fn autopilot_removes_a_new_server_that_dies_while_it_catches_up() {
     let mut cluster = cluster_with_stalled_new_server(123);
     cluster.agents[2].kill();
     wait_for_true("its removal", TIMEOUT, || votes(&cluster.agents[0]) == [true, true]);
+}
+
+#[test]
+#[ignore = "full"]
+fn new_server_that_is_removed_before_it_has_any_data_joins_again() {
+    if let Some(reason) = namespace_skip_reason() {
+        return skip("new_server_that_is_removed_before_it_has_any_data_joins_again", &reason);
+    }
+    let _slot = acquire_test_slot();
+    let mut cluster = AgentNetwork::start(124, 3, [""; 4]);
+    // The connection test of the join passes this filter, and a TLS handshake does not.
+    cluster.replace_behind_filter(2, "tcp dport 8300 ct bytes > 1500");
+    cluster.agents[2].wait_for_log("no longer a member");
+    cluster.heal(&[2]);
+    cluster.agents[0].wait_for_servers(&cluster.agents.each_ref()[..3]);
 }
 
 #[test]

@@ -161,7 +161,12 @@ async fn ask_unreachable_members(cluster: &Cluster) {
             (cluster.heartbeats.view().peers, boot_now(), own.peers.membership_denied_by());
         let is_reachable =
             |node: &NodeId| heartbeats.get(node).is_some_and(|peer| now.since(peer.proved_at) < interval);
-        let others = state.members.keys().copied().filter(|node| *node != own.me);
+        // A node can be removed before its store has reached its admission. It knows only the peers from its join then.
+        let members: Vec<NodeId> = match state.members.contains_key(&own.me) {
+            true => state.members.keys().copied().collect(),
+            false => cluster.local_node.initial_peers.values().copied().collect(),
+        };
+        let others = members.into_iter().filter(|node| *node != own.me);
         let asked = others.filter(|node| !is_reachable(node) || disowned_by.contains(node)).map(|node| async move {
             own.probe_member(node).await;
             // Wake the control loop now, without waiting for members that are down.
