@@ -120,6 +120,16 @@ fn pool_warns_until_its_clients_can_log_in_again() {
 
 #[test]
 #[ignore = "full"]
+fn fence_of_a_thawed_node_does_not_stall_the_machine() {
+    if let Some(why) = skip_reason() {
+        return skip("fence_of_a_thawed_node_does_not_stall_the_machine", &why);
+    }
+    let schedule = schedule_path("active_is_frozen_repeatedly");
+    assert_run(&["--schedule", schedule.to_str().unwrap()], |report| report["ok"] == true);
+}
+
+#[test]
+#[ignore = "full"]
 fn ruined_archive_of_0_15_0_is_found() {
     assert_only_0_15_0_violates("machines_are_reverted", "backups_restore");
 }

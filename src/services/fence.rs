@@ -44,6 +44,8 @@ use super::watchdog::WatchdogSender;
 const FAST_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const FAST_POLL_PERIOD: Duration = Duration::from_secs(1);
+/// The longest pause between kill attempts. An attempt can take any time if the machine is frozen meanwhile.
+const KILL_PAUSE_MAX: Duration = Duration::from_millis(100);
 /// Stack size of the fence thread. It is small because all of it is locked into memory.
 const STACK_BYTES: usize = 256 << 10;
 
@@ -53,6 +55,14 @@ pub(crate) struct FenceTarget {
     pub(crate) members: ServiceProcesses,
     /// The permit files without which systemd does not start the unit, or the unit that it triggers.
     pub(crate) permits: Vec<PathBuf>,
+}
+
+/// Kills `targets`, and returns the minimum pause before the next attempt, which is as long as this one took. A search
+/// of all processes can outlast a fixed interval, and at real-time priority it would keep the killed ones from exiting.
+pub(crate) fn kill_all<'a>(targets: impl IntoIterator<Item = &'a FenceTarget>) -> Duration {
+    let began = boot_now();
+    targets.into_iter().for_each(FenceTarget::kill);
+    boot_now().since(began).min(KILL_PAUSE_MAX)
 }
 
 impl FenceTarget {
@@ -88,6 +98,8 @@ struct FenceState {
     services: BTreeMap<String, FenceTarget>,
     addresses: BTreeMap<String, InterfaceAddress>,
     watchdog: Option<WatchdogSender>,
+    /// The minimum pause before a kill attempt is repeated. It never delays the first one.
+    kill_pause: Duration,
     /// The time since which services or addresses have remained registered with the fence although the lease has ended.
     left_since: Option<BootTime>,
     /// Whether the fence killed anything at a deadline that has not been reported yet.
@@ -145,6 +157,7 @@ impl ServiceFence {
             addresses: BTreeMap::new(),
             watchdog: None,
             left_since: None,
+            kill_pause: Duration::ZERO,
             has_unreported_kill: false,
             should_exit: false,
         };
@@ -192,9 +205,9 @@ impl ServiceFence {
             if let Some(kernel) = kernel {
                 state.addresses.values().for_each(|place| drop(place.remove(kernel)));
             }
-            state.services.values().for_each(FenceTarget::kill);
+            state.kill_pause = kill_all(state.services.values());
         }
-        self.propagate_state(&mut state, now);
+        self.propagate_state(&mut state, boot_now());
         drop(state);
         if has_ended {
             self.0.has_ended.notify_one();
@@ -208,10 +221,13 @@ impl ServiceFence {
         let lease = state.orders.deadline().unwrap_or_default();
         self.0.lease.store(lease.0, Ordering::Relaxed);
         let is_left = !state.has_lease() && !state.is_empty();
+        let is_repeated = state.left_since.is_some();
         state.left_since = is_left.then(|| state.left_since.unwrap_or(now));
         self.0.timer.set(match (state.left_since, state.outlives_role()) {
             (Some(since), _) => {
-                Some(now + if now.since(since) < FAST_POLL_PERIOD { FAST_POLL_INTERVAL } else { SLOW_POLL_INTERVAL })
+                let interval =
+                    if now.since(since) < FAST_POLL_PERIOD { FAST_POLL_INTERVAL } else { SLOW_POLL_INTERVAL };
+                Some(now + if is_repeated { interval.max(state.kill_pause) } else { interval })
             }
             (None, false) => state.orders.deadline(),
             (None, true) => None,

@@ -20,7 +20,7 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socketpair};
 
-use super::fence::{BootTimer, FenceTarget};
+use super::fence::{BootTimer, FenceTarget, kill_all};
 
 /// Time after the lease deadline at which the watchdog assumes that the fence thread hangs.
 const FENCE_GRACE_PERIOD: Duration = Duration::from_millis(20);
@@ -92,11 +92,13 @@ pub fn run_watchdog(input: OwnedFd, lease: OwnedFd) -> io::Result<()> {
         let mut end = [0; 8];
         lease.read_exact_at(&mut end, 0)?;
         let (end, now) = (BootTime(u64::from_ne_bytes(end)) + FENCE_GRACE_PERIOD, boot_now());
-        let is_over = now >= end;
-        if is_over {
-            left.iter().for_each(FenceTarget::kill);
-        }
-        timer.set((!left.is_empty()).then_some(if is_over { now + KILL_RETRY_INTERVAL } else { end }));
+        let wake = if now >= end {
+            let pause = kill_all(&left).max(KILL_RETRY_INTERVAL);
+            boot_now() + pause
+        } else {
+            end
+        };
+        timer.set((!left.is_empty()).then_some(wake));
         let mut waiting = [PollFd::new(&input, PollFlags::IN), PollFd::new(&timer, PollFlags::IN)];
         let _ = poll(&mut waiting, None);
         if waiting[0].revents().is_empty() {
@@ -111,9 +113,9 @@ pub fn run_watchdog(input: OwnedFd, lease: OwnedFd) -> io::Result<()> {
     }
     let until = boot_now() + ORPHANED_CLEANUP_TIMEOUT;
     while !left.is_empty() && boot_now() < until {
-        left.iter().for_each(FenceTarget::kill);
+        let pause = kill_all(&left).max(KILL_RETRY_INTERVAL);
         left.retain(|target| !target.members.is_gone());
-        std::thread::sleep(KILL_RETRY_INTERVAL);
+        std::thread::sleep(pause);
     }
     Ok(())
 }
