@@ -98,14 +98,27 @@ struct FenceState {
     services: BTreeMap<String, FenceTarget>,
     addresses: BTreeMap<String, InterfaceAddress>,
     watchdog: Option<WatchdogSender>,
-    /// The minimum pause before a kill attempt is repeated. It never delays the first one.
-    kill_pause: Duration,
-    /// The time since which services or addresses have remained registered with the fence although the lease has ended.
-    left_since: Option<BootTime>,
+    /// Set while services or addresses remain registered with the fence although the lease has ended.
+    kills: Option<KillSchedule>,
     /// Whether the fence killed anything at a deadline that has not been reported yet.
     has_unreported_kill: bool,
     /// Whether the fence thread should exit.
     should_exit: bool,
+}
+
+/// The timing of repeated kill attempts. Only an attempt moves the next one, so requests cannot postpone it.
+#[derive(Debug, Clone, Copy)]
+struct KillSchedule {
+    since: BootTime,
+    next: BootTime,
+}
+
+impl KillSchedule {
+    /// Returns the schedule that began at `since`, with the next attempt at least `pause` after `now`.
+    fn new(since: BootTime, now: BootTime, pause: Duration) -> Self {
+        let interval = if now.since(since) < FAST_POLL_PERIOD { FAST_POLL_INTERVAL } else { SLOW_POLL_INTERVAL };
+        Self { since, next: now + interval.max(pause) }
+    }
 }
 
 impl FenceState {
@@ -156,8 +169,7 @@ impl ServiceFence {
             services: BTreeMap::new(),
             addresses: BTreeMap::new(),
             watchdog: None,
-            left_since: None,
-            kill_pause: Duration::ZERO,
+            kills: None,
             has_unreported_kill: false,
             should_exit: false,
         };
@@ -205,7 +217,8 @@ impl ServiceFence {
             if let Some(kernel) = kernel {
                 state.addresses.values().for_each(|place| drop(place.remove(kernel)));
             }
-            state.kill_pause = kill_all(state.services.values());
+            let pause = kill_all(state.services.values());
+            state.kills = Some(KillSchedule::new(state.kills.map_or(now, |kills| kills.since), boot_now(), pause));
         }
         self.propagate_state(&mut state, boot_now());
         drop(state);
@@ -221,14 +234,9 @@ impl ServiceFence {
         let lease = state.orders.deadline().unwrap_or_default();
         self.0.lease.store(lease.0, Ordering::Relaxed);
         let is_left = !state.has_lease() && !state.is_empty();
-        let is_repeated = state.left_since.is_some();
-        state.left_since = is_left.then(|| state.left_since.unwrap_or(now));
-        self.0.timer.set(match (state.left_since, state.outlives_role()) {
-            (Some(since), _) => {
-                let interval =
-                    if now.since(since) < FAST_POLL_PERIOD { FAST_POLL_INTERVAL } else { SLOW_POLL_INTERVAL };
-                Some(now + if is_repeated { interval.max(state.kill_pause) } else { interval })
-            }
+        state.kills = is_left.then(|| state.kills.unwrap_or_else(|| KillSchedule::new(now, now, Duration::ZERO)));
+        self.0.timer.set(match (state.kills, state.outlives_role()) {
+            (Some(kills), _) => Some(kills.next),
             (None, false) => state.orders.deadline(),
             (None, true) => None,
         });

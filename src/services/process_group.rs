@@ -17,6 +17,9 @@ use tokio::time::{Instant, sleep};
 pub(crate) const MARKER_VARIABLE: &str = "HASUP_SERVICE_START";
 /// Interval between checks for a stopping service's remaining processes.
 const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Interval between searches for a stopping service's processes while some of those found last are alive. A search can
+/// take longer than [`EXIT_POLL_INTERVAL`], and it runs at real-time priority.
+const SEARCH_INTERVAL: Duration = Duration::from_millis(200);
 
 /// The set of processes that belong to a service, identified by cgroup or by process group and marker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,20 +112,22 @@ impl ServiceProcesses {
 
     /// Returns whether all processes are known to have exited.
     pub(crate) fn is_gone(&self) -> bool {
-        matches!(self.check_gone(), Ok(true))
+        matches!(self.find_remaining(), Ok(None))
     }
 
-    fn check_gone(&self) -> io::Result<bool> {
+    /// Returns `None` if all processes have exited. Otherwise returns those that it found, if it had to search.
+    fn find_remaining(&self) -> io::Result<Option<Vec<Pid>>> {
         // `cgroup.events` also covers nested cgroups. A version 1 cgroup does not have it.
         if let Self::Group { folder, leader } = self
             && let Some(events) = unless_gone(fs::read_to_string(folder.join("cgroup.events")))?
         {
             // Check the leader last: once it is dead, no process can join the cgroup.
-            return Ok(events.lines().any(|line| line == "populated 0")
-                && !leader.map_or(Ok(false), |leader| is_alive_in_group(leader, leader))?);
+            let is_gone = events.lines().any(|line| line == "populated 0")
+                && !leader.map_or(Ok(false), |leader| is_alive_in_group(leader, leader))?;
+            return Ok((!is_gone).then(Vec::new));
         }
         let search = self.search();
-        search.error.map_or(Ok(search.pids.is_empty()), Err)
+        search.error.map_or(Ok(Some(search.pids).filter(|pids| !pids.is_empty())), Err)
     }
 
     /// Sends SIGTERM to all processes of the service.
@@ -165,21 +170,36 @@ impl ServiceProcesses {
         }
         let mut has_warned = false;
         loop {
-            match self.check_gone() {
-                Ok(true) => break,
-                Err(error) if !std::mem::replace(&mut has_warned, true) => {
-                    tracing::warn!(%error, "cannot list the processes of a service, so it counts as running; retrying");
+            let remaining = match self.find_remaining() {
+                Ok(None) => break,
+                Ok(Some(remaining)) => remaining,
+                Err(error) => {
+                    if !std::mem::replace(&mut has_warned, true) {
+                        tracing::warn!(%error, "cannot list the processes of a service, so it counts as running; retrying");
+                    }
+                    Vec::new()
                 }
-                Ok(false) | Err(_) => {}
-            }
+            };
             if Instant::now() >= deadline {
                 self.kill();
+                wait_for_exit(&remaining, Instant::now() + SEARCH_INTERVAL).await;
+            } else {
+                wait_for_exit(&remaining, deadline.min(Instant::now() + SEARCH_INTERVAL)).await;
             }
-            sleep(EXIT_POLL_INTERVAL).await;
         }
         if let Self::Group { folder, .. } = self {
             // A leftover empty cgroup is harmless, and the next start reuses it.
             let _ = fs::remove_dir(folder);
+        }
+    }
+}
+
+/// Waits until `pids` have exited or `deadline` has passed, and for at least one [`EXIT_POLL_INTERVAL`].
+async fn wait_for_exit(pids: &[Pid], deadline: Instant) {
+    loop {
+        sleep(EXIT_POLL_INTERVAL).await;
+        if Instant::now() >= deadline || !pids.iter().any(|pid| is_alive(pid.as_raw_nonzero().get().unsigned_abs())) {
+            return;
         }
     }
 }

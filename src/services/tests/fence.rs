@@ -1,6 +1,8 @@
 //! Tests that active-only services are killed when the lease expires, even if everything else hangs.
 
 use std::os::unix::fs::PermissionsExt;
+use std::os::unix::net::UnixDatagram;
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
@@ -14,8 +16,9 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{SHORT_LEASE, TEST_TIMEOUT, is_process_alive, test_root_options};
-use crate::fence::FenceTarget;
+use crate::fence::{FenceTarget, ServiceFence};
 use crate::process_group::{MARKER_VARIABLE, ServiceProcesses, systemd_cgroup_mount};
+use crate::role_state::NewestGeneration;
 use crate::watchdog::{WatchdogSender, WatchdogStdio};
 use crate::*;
 
@@ -150,6 +153,25 @@ async fn stalled_disk_keeps_no_service_running_past_its_lease() {
     assert_killed_at_deadline(&pid, until).await;
     machine.resume();
     machine.wait_for_status(|status| !status.is_active_left).await;
+}
+
+#[test]
+fn requests_after_the_end_of_the_role_do_not_postpone_the_kill() {
+    let (_daemon, renewals) = UnixDatagram::pair().unwrap();
+    let (fence, _thread) = ServiceFence::start(renewals, NewestGeneration::default()).unwrap();
+    let generation = Generation(1);
+    let (until, news) = (boot_now() + SHORT_LEASE, ClusterInfo::default());
+    fence.apply_role_request(&RootRequest::Alone { generation, until, news }).unwrap();
+    let mut service = Command::new("sleep").arg("20").process_group(0).spawn().unwrap();
+    let members = ServiceProcesses::Started { leader: Some(service.id()), mark: "unused".to_owned() };
+    fence.register_service("worker", FenceTarget { members, permits: Vec::new() }).unwrap();
+    // This ends minority writes without a grace period.
+    fence.apply_role_request(&RootRequest::Standby { generation, news: None }).unwrap();
+    let ended = boot_now();
+    while service.try_wait().unwrap().is_none() {
+        assert!(boot_now().since(ended) < KILL_TIMEOUT, "it outlives its role");
+        fence.apply_role_request(&RootRequest::Reload {}).unwrap();
+    }
 }
 
 /// A fake `systemctl` whose unit hangs while starting, with a process in the unit's cgroup. Stopping the unit takes a
