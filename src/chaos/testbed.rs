@@ -397,18 +397,11 @@ impl Testbed {
             // Finding the active node can be slow in a disrupted cluster. Shift later steps to keep their spacing.
             start += due.elapsed();
             self.schedule_clock.delays.push((step.at, due.elapsed()));
-            let (began, mut struck_at) = (boot_now(), None);
+            let (began, mut power_cut) = (boot_now(), None);
             let is_hang_lifted = self.features.lift_hang_for(kind)?;
             if step.fault == ChaosFault::Crash {
-                for (host, _) in &victims {
-                    inject::wait_for_host_process_to_start(self, host, None).await?;
-                }
-                // Cut the power of all victims first, so that none sees another one fail.
-                struck_at = Some(boot_now());
-                for (host, _) in &victims {
-                    inject::measure_faults_before_step_ends_them(self, ScheduleStepKind::Crash, host)?;
-                    self.network.host(host).map_or(Ok(()), faults::cut_power)?;
-                }
+                let names: Vec<&str> = victims.iter().map(|(host, _)| host.as_str()).collect();
+                power_cut = Some(inject::cut_power(self, &names).await?);
             }
             for (host, others) in victims {
                 let is_switchover = step.fault == ChaosFault::Switchover;
@@ -417,7 +410,7 @@ impl Testbed {
                 } else {
                     format!("{step}: {host}")
                 });
-                match inject::apply_step(self, step, &host, &others, struck_at)
+                match inject::apply_step(self, step, &host, &others, power_cut.as_ref())
                     .await
                     .with_context(|| format!("{step}: {host}"))
                 {
@@ -439,7 +432,7 @@ impl Testbed {
                 self.features.resume_hang()?;
             }
             // Also shift later steps by the time that this step took. A power cut counts as instantaneous.
-            let took = struck_at.unwrap_or_else(boot_now).since(began);
+            let took = power_cut.map_or_else(boot_now, |cut| cut.at).since(began);
             start += took;
             self.schedule_clock.delays.push((step.at + Duration::from_nanos(1), took));
         }

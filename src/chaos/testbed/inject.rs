@@ -1,6 +1,6 @@
 //! Applies schedule steps to simulated hosts and takes the measurements that show their effect.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,14 +38,36 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The ping parameters for testing whether a host replies at its old and new IP address after a `readdress` step.
 const ADDRESS_CHECK_PINGS: PingBurst = PingBurst { requests: 3, payload: 56, timeout_s: 1 };
 
-/// Applies `step` to the host `name`. `others` are the hosts to partition it from, and `struck_at` is the start
-/// time if part of the step was already done.
+/// The first part of a `crash` step, which hits all its hosts at once.
+pub(super) struct PowerCut {
+    pub(super) at: BootTime,
+    /// The number of processes on each host before the cut. Afterwards they may exit, as their disk has failed.
+    processes: BTreeMap<String, usize>,
+}
+
+/// Cuts off the links and disks of the hosts `names` before any process is killed, so that none sees another one fail.
+pub(super) async fn cut_power(testbed: &mut Testbed, names: &[&str]) -> anyhow::Result<PowerCut> {
+    let mut processes = BTreeMap::new();
+    for name in names {
+        wait_for_host_process_to_start(testbed, name, None).await?;
+        let count = find_host(testbed, name)?.processes(&workloads::client_pids(testbed)).len();
+        processes.insert((*name).to_owned(), count);
+    }
+    let at = boot_now();
+    for name in names {
+        measure_faults_before_step_ends_them(testbed, ScheduleStepKind::Crash, name)?;
+        faults::cut_power(find_host(testbed, name)?)?;
+    }
+    Ok(PowerCut { at, processes })
+}
+
+/// Applies `step` to the host `name`. `others` are the hosts to partition it from. A `crash` step completes `power_cut`.
 pub(super) async fn apply_step(
     testbed: &mut Testbed,
     step: &ScheduleStep,
     name: &str,
     others: &[String],
-    struck_at: Option<BootTime>,
+    power_cut: Option<&PowerCut>,
 ) -> anyhow::Result<()> {
     match &step.fault {
         ChaosFault::Kill(_) if testbed.consul.is_some() => {}
@@ -53,7 +75,7 @@ pub(super) async fn apply_step(
         ChaosFault::Pause => wait_for_host_process_to_start(testbed, name, None).await?,
         _ => {}
     }
-    let at = struck_at.unwrap_or_else(boot_now);
+    let at = power_cut.map_or_else(boot_now, |cut| cut.at);
     measure_faults_before_step_ends_them(testbed, step.fault.kind(), name)?;
     let (mut counted, mut client) = (0, None);
     let clients = workloads::client_pids(testbed);
@@ -64,7 +86,7 @@ pub(super) async fn apply_step(
         ChaosFault::Stop if testbed.consul.is_some() => consul::steps::stop(testbed, name).await?,
         ChaosFault::Readdress if testbed.consul.is_some() => consul::steps::readdress(testbed, name).await?,
         ChaosFault::Crash => {
-            let processes_before = host.processes(&clients).len();
+            let processes_before = power_cut.and_then(|cut| cut.processes.get(name)).copied().unwrap_or_default();
             testbed.supervisor(name)?.disable_restarts();
             faults::crash(host, &clients)?;
             let processes_after = host.processes(&clients).len();
@@ -264,7 +286,7 @@ fn join_evidence(testbed: &Testbed) -> FaultEvidence {
 
 /// Waits a few seconds at most until the node component `part`, or any process if it is `None`, runs on the host, which
 /// may just have been started. Returns at once if the host is down. A timeout is not an error.
-pub(super) async fn wait_for_host_process_to_start(
+async fn wait_for_host_process_to_start(
     testbed: &Testbed,
     name: &str,
     part: Option<NodeProcess>,
