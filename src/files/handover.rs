@@ -125,7 +125,9 @@ pub(crate) async fn yield_to_new_source(taker: &Fetcher, watch: &WatcherHandle, 
     {
         let mut state = mirror.state();
         if std::mem::take(&mut state.line.is_own) {
-            state.line.position = position::position_as_former_source(&state);
+            // Until the first scan has ended, the index may lack the last changes before a crash.
+            state.line.position =
+                if state.is_scanned { position::position_as_former_source(&state) } else { ChangeVersion::UNVERIFIED };
         }
     }
     watch.stop_holding_deletions().await;

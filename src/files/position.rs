@@ -7,6 +7,7 @@
 //!   discarded. Its position is unverified until it has compared all files.
 //! - Files that vanish from a former source while no service runs are lost, for example with an unmounted disk. With a
 //!   database, that applies only to those that the first scan misses.
+//! - A crash may cost a source its last index records. After a restart, it claims nothing until its first scan has ended.
 //! - A local change on a replica lowers the position below the version that it has replaced.
 //!
 //! Without a database, a node that has lost most of its files also stops counting towards the majority of a takeover.

@@ -40,6 +40,8 @@ const REPLICA_TIMEOUT: Duration = Duration::from_secs(15);
 /// The number of attempts to index an entry that replaced a directory. The deletion of the directory's files must be
 /// evaluated first.
 const REPLACED_DIR_ATTEMPTS: u32 = 150;
+/// The response to a request that the index cannot answer before the first scan has ended.
+const NOT_SCANNED: &str = "it has not scanned all of its files yet";
 /// The maximum number of individual versions that are remembered per replica beyond its position.
 const EXTRA_VERSIONS_MAX: usize = 200_000;
 
@@ -112,7 +114,7 @@ pub(crate) async fn serve_mirror_peer_request(
                     return MirrorResponse::NotNow("it is not the source".to_owned());
                 }
                 if !is_index_complete(&state) {
-                    return MirrorResponse::NotNow("it has not scanned all of its files yet".to_owned());
+                    return MirrorResponse::NotNow(NOT_SCANNED.to_owned());
                 }
                 build_diff_response(&state, &question)
             };
@@ -120,7 +122,14 @@ pub(crate) async fn serve_mirror_peer_request(
             let reading = tokio::task::spawn_blocking(move || add_contents(&here, answer)).await;
             reading.unwrap_or_else(|_| MirrorResponse::NotNow("it is stopping".to_owned()))
         }
-        MirrorRequestKind::Newer { question } => build_diff_response(&mirror.state(), &question),
+        MirrorRequestKind::Newer { question } => {
+            let state = mirror.state();
+            // A crash may have cost a former source its last index records. Those files would look deleted.
+            if state.line.is_own && !state.is_scanned {
+                return MirrorResponse::NotNow(NOT_SCANNED.to_owned());
+            }
+            build_diff_response(&state, &question)
+        }
         MirrorRequestKind::Read(pieces) => {
             let mirror = Arc::clone(mirror);
             let reading = tokio::task::spawn_blocking(move || read_ranges(&mirror, &pieces)).await;
@@ -452,7 +461,7 @@ fn drop_fully_replicated(wanted: &mut BTreeMap<Vec<u8>, ChangeVersion>, copies: 
     }
 }
 
-/// Indexes `path` and everything below it, makes it durable on this node, and returns the versions.
+/// Indexes `path` and everything below it, makes it and the index durable on this node, and returns the versions.
 pub(crate) fn index_and_sync_subtree(
     mirror: &Mirror,
     path: &[u8],
@@ -525,7 +534,8 @@ pub(crate) fn index_and_sync_subtree(
             folder = split_path(folder).0;
         }
     };
-    sync().map_err(|error: io::Error| {
+    // After a power loss, other nodes can fetch only what the index lists.
+    sync().and_then(|()| index_compaction::sync_index(mirror)).map_err(|error: io::Error| {
         ReplicationWaitError::NotYet(format!("this node could not write it to disk ({error})"))
     })?;
     Ok(wanted)

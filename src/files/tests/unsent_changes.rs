@@ -33,6 +33,7 @@ in_both_modes!(
     locally_changed_file_stays_if_no_node_can_replace_it,
     file_lost_while_the_source_was_down_is_fetched,
     fetching_a_lost_file_keeps_a_confirmed_deletion,
+    source_that_lost_the_end_of_its_index_does_not_prove_a_deletion,
     ordinary_changes_after_a_failover_preserve_nothing,
 );
 
@@ -246,6 +247,24 @@ async fn fetching_a_lost_file_keeps_a_confirmed_deletion(membership: Option<u64>
     cluster.heal("n2");
     cluster.wait_until_source("n1").await;
     assert_eq!(read(&cluster, "n1", "deleted"), None);
+}
+
+/// The source loses power before its last index records reach the disk. It is still scanning when its successor asks.
+async fn source_that_lost_the_end_of_its_index_does_not_prove_a_deletion(membership: Option<u64>) {
+    let mut cluster = replicated(3, membership, ["a", "b"]).await;
+    cluster.kill("n3").await;
+    let index = cluster.folder.path().join("n1/state/known/tree");
+    let durable = fs::metadata(&index).unwrap().len();
+    let names: Vec<String> = (0..3000).map(|number| format!("new{number}")).collect();
+    names.iter().for_each(|name| fs::write(cluster.dir("n1").join(name), name).unwrap());
+    cluster.wait_until_in_sync("n1", "n2").await;
+    cluster.kill("n1").await;
+    fs::File::options().write(true).open(&index).unwrap().set_len(durable).unwrap();
+    cluster.configure_node("n2", "n2", 2);
+    cluster.start("n1").await;
+    cluster.configure_node("n1", "n2", 2);
+    cluster.wait_until_source("n2").await;
+    assert_eq!(names.iter().filter(|name| read(&cluster, "n2", name).is_none()).count(), 0);
 }
 
 async fn ordinary_changes_after_a_failover_preserve_nothing(membership: Option<u64>) {
