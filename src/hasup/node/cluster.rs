@@ -120,8 +120,8 @@ pub(crate) struct ClusterResources {
 impl Cluster {
     /// Loads this node's membership and address hints from its data directory. Starts no task.
     pub(crate) fn new(local_node: LocalNode, resources: ClusterResources) -> Self {
-        let LocalNode { me, cluster_generation, start, ref data_dir, ref addresses, .. } = local_node;
-        let membership = OwnMembership::load(data_dir, me, cluster_generation, resources.peers.clone());
+        let LocalNode { me, start, ref data_dir, ref addresses, .. } = local_node;
+        let membership = OwnMembership::load(&local_node, resources.peers.clone());
         let hints = Arc::new(AddressHints::load(
             data_dir,
             LocalEndpoint { id: me, addresses: addresses.peer.clone(), start },

@@ -4,7 +4,7 @@
 //! A removed node receives no heartbeats, and would otherwise conclude that the other nodes are down.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,13 +16,12 @@ use hasup_ha::view::{MembershipStatus, RecordedAddressStatus};
 use hasup_net::peer::{PeerClient, PeerError, PeerRequest};
 use hasup_net::tls::config::MemberProtocol;
 use hasup_store::raft::ElectionBlock;
-use hasup_store::tables::agent_cluster::is_agent_cluster;
 use hasup_store::tables::{ReplicatedState, exclusion};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
-use super::{Cluster, member_name};
+use super::{Cluster, LocalNode, member_name};
 
 /// The interval for checking whether this node was removed. It is shorter than the time after which a newly started
 /// node may accept minority writes.
@@ -48,6 +47,7 @@ pub(crate) struct MembershipReports {
 pub(crate) struct OwnMembership {
     me: NodeId,
     epoch: ClusterEpoch,
+    is_agent: bool,
     path: PathBuf,
     peers: PeerClient,
     reports: Mutex<MembershipReports>,
@@ -56,15 +56,16 @@ pub(crate) struct OwnMembership {
 impl OwnMembership {
     /// Loads from `membership.json` whether peers have reported this node as removed or as a clone. If the file is
     /// unreadable, the peers are asked again.
-    pub(crate) fn load(data_dir: &Path, me: NodeId, epoch: ClusterEpoch, peers: PeerClient) -> Self {
-        let path = data_dir.join("membership.json");
+    pub(crate) fn load(node: &LocalNode, peers: PeerClient) -> Self {
+        let LocalNode { me, cluster_generation: epoch, is_agent, .. } = *node;
+        let path = node.data_dir.join("membership.json");
         let stored = std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<MembershipReports>(&bytes)?));
         if let Some(error) = stored.as_ref().err().filter(|error| error.kind() != io::ErrorKind::NotFound) {
             tracing::warn!(%error, path = %path.display(), "could not read whether this node was removed; asking the members");
         }
         let stored = stored.ok().filter(|reports| (reports.node, reports.epoch) == (me, epoch));
         let reports = stored.unwrap_or(MembershipReports { node: me, epoch, removed_by: None, is_clone: false });
-        Self { me, epoch, path, peers, reports: Mutex::new(reports) }
+        Self { me, epoch, is_agent, path, peers, reports: Mutex::new(reports) }
     }
 
     /// Returns the member that vouches for this node's removal, if it was removed.
@@ -99,7 +100,7 @@ impl OwnMembership {
     pub(crate) fn own_removal_message(&self, name: &str, state: &ReplicatedState) -> Option<String> {
         let stale = "What is shown here about other nodes is out of date. To join again, run `hasup destroy --yes` here, \
             then `hasup join`";
-        if is_agent_cluster(state) && self.removed_by(state).is_some() {
+        if self.is_agent && self.removed_by(state).is_some() {
             return Some(format!("{name} has left its cluster, or was removed from it"));
         }
         if let Some(by) = self.removed_by(state) {
