@@ -31,6 +31,7 @@ fn texts_that_other_releases_depend_on_are_unchanged() {
     let literals = [
         "no such directory is declared there",
         "it is still scanning for its last changes",
+        "it has not scanned all of its files yet",
         "hasup files 1",
         r"hasup-files 1\n",
     ];

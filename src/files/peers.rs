@@ -16,6 +16,7 @@ use super::control_protocol::NOT_DECLARED;
 use super::handover::STILL_SCANNING;
 use super::mux::MuxConnection;
 use super::peer_protocol::{MirrorRequest, MirrorRequestKind, MirrorResponse, decode_message, encode_message};
+use super::source::NOT_SCANNED;
 
 /// The hint appended to errors about a missing or mismatched root key.
 pub(crate) const ROOT_KEY_HINT: &str =
@@ -43,18 +44,22 @@ pub(crate) enum MirrorPeerRefusal {
     /// The node was the source, and is still scanning for its last changes.
     #[error("{}", STILL_SCANNING)]
     Scanning,
+    /// The node is or was the source, and has not scanned its files since it started.
+    #[error("{}", NOT_SCANNED)]
+    NotScanned,
     /// Any other reason, which is only displayed.
     #[error("{0}")]
     Unavailable(String),
 }
 
-/// All releases send a refusal as a string, in which two pinned values serve as codes. They are decoded only here.
+/// All releases send a refusal as a string, in which three pinned values serve as codes. They are decoded only here.
 impl MirrorPeerRefusal {
     /// Decodes the authenticated refusal of another node's root process.
     pub(crate) fn from_peer(reason: String) -> Self {
         match reason.as_str() {
             NOT_DECLARED => Self::NotDeclared { is_authenticated: true },
             STILL_SCANNING => Self::Scanning,
+            NOT_SCANNED => Self::NotScanned,
             _ => Self::Unavailable(reason),
         }
     }

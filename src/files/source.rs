@@ -40,8 +40,9 @@ const REPLICA_TIMEOUT: Duration = Duration::from_secs(15);
 /// The number of attempts to index an entry that replaced a directory. The deletion of the directory's files must be
 /// evaluated first.
 const REPLACED_DIR_ATTEMPTS: u32 = 150;
-/// The response to a request that the index cannot answer before the first scan has ended.
-const NOT_SCANNED: &str = "it has not scanned all of its files yet";
+/// The response to a comparison before the first scan has ended. Until then, the index may be new, or may have lost its
+/// last records in a crash, and the files that it lacks would look deleted. Nodes compare this text, so it must not change.
+pub(crate) const NOT_SCANNED: &str = "it has not scanned all of its files yet";
 /// The maximum number of individual versions that are remembered per replica beyond its position.
 const EXTRA_VERSIONS_MAX: usize = 200_000;
 
@@ -91,7 +92,7 @@ pub(crate) async fn serve_mirror_peer_request(
                         let has_news = known == ChangeVersion::default()
                             || state.tree.newest() > known
                             || is_unsure.is_some_and(|told| told != state.is_unsure);
-                        !state.is_source() || has_news && is_index_complete(&state)
+                        !state.is_source() || has_news && state.is_scanned
                     };
                     if is_news {
                         return;
@@ -113,7 +114,7 @@ pub(crate) async fn serve_mirror_peer_request(
                 if !state.is_source() || state.line.generation < generation {
                     return MirrorResponse::NotNow("it is not the source".to_owned());
                 }
-                if !is_index_complete(&state) {
+                if !state.is_scanned {
                     return MirrorResponse::NotNow(NOT_SCANNED.to_owned());
                 }
                 build_diff_response(&state, &question)
@@ -124,7 +125,6 @@ pub(crate) async fn serve_mirror_peer_request(
         }
         MirrorRequestKind::Newer { question } => {
             let state = mirror.state();
-            // A crash may have cost a former source its last index records. Those files would look deleted.
             if state.line.is_own && !state.is_scanned {
                 return MirrorResponse::NotNow(NOT_SCANNED.to_owned());
             }
@@ -168,12 +168,6 @@ pub(crate) async fn serve_mirror_peer_request(
             looking.map_or_else(|_| MirrorResponse::NotNow("it is stopping".to_owned()), MirrorResponse::Untold)
         }
     }
-}
-
-/// Returns whether the index covers all files on disk. Before that, a replica that already has the same files would put
-/// them aside.
-fn is_index_complete(state: &MirrorState) -> bool {
-    state.is_scanned || !state.is_new
 }
 
 fn build_diff_response(state: &MirrorState, question: &DiffQuery) -> MirrorResponse {

@@ -74,6 +74,8 @@ enum MergeError {
     Incomplete,
     /// The node was the source and is still scanning for its last changes. It limits that time itself.
     Scanning,
+    /// The node was the source, and has not scanned its files since it restarted. It counts as unreachable.
+    NotScanned,
     /// The request to the node failed for this reason, and is retried.
     Unavailable(String),
 }
@@ -100,6 +102,8 @@ struct MergeProgress {
     merged: Option<MergedNode>,
     /// Whether the last request to the node failed.
     has_failed: Arc<AtomicBool>,
+    /// Whether it failed only because the node's first scan has not ended.
+    is_unscanned: Arc<AtomicBool>,
 }
 
 impl MergeProgress {
@@ -159,17 +163,19 @@ pub(crate) async fn take_over_as_source(
     let turn = Arc::new(Mutex::new(()));
     let start_merge = |merges: &mut JoinSet<(usize, MergedNode)>, place: usize| {
         let (pace, has_failed) = (Arc::new(DownloadThrottle::default()), Arc::<AtomicBool>::default());
+        let is_unscanned = Arc::<AtomicBool>::default();
         let merge = NodeMerge {
             taker: Fetcher::new(mirror, peers, &pace, &others[place]),
             node: others[place].clone(),
             watch: Arc::clone(watch),
             turn: Arc::clone(&turn),
             has_failed: Arc::clone(&has_failed),
+            is_unscanned: Arc::clone(&is_unscanned),
             generation,
             membership,
         };
         merges.spawn(async move { (place, merge_with_retries(&merge).await) });
-        MergeProgress { pace, steps: 0, last_progress_at: Instant::now(), merged: None, has_failed }
+        MergeProgress { pace, steps: 0, last_progress_at: Instant::now(), merged: None, has_failed, is_unscanned }
     };
     let mut merging: Vec<_> = (0..others.len()).map(|place| start_merge(&mut merges, place)).collect();
     let grace = if in_order { SWITCHOVER_GRACE } else { FAILOVER_GRACE };
@@ -202,9 +208,18 @@ pub(crate) async fn take_over_as_source(
                 one.has_failed.load(Ordering::Relaxed) || one.time_since_progress() > NO_QUORUM_TIMEOUT
             };
             let is_blocked = must_wait && merging.iter_mut().filter(|one| one.merged.is_none()).all(is_stalled);
-            let awaited =
-                others.iter().zip(&merging).filter(|(_, one)| one.merged.is_none()).map(|(node, _)| node.as_str());
-            report_blocked_takeover(mirror, is_blocked.then(|| awaited.collect()));
+            let awaited = others.iter().zip(&merging).filter(|(_, one)| one.merged.is_none());
+            let unscanned = awaited.clone().find(|(_, one)| one.is_unscanned.load(Ordering::Relaxed));
+            let trouble = is_blocked.then(|| match unscanned {
+                Some((node, _)) => format!(
+                    "confirmed files may exist only on {node}, which has restarted and is still scanning its files. \
+                     They are fetched when that scan ends; `hasup files` there shows the number found so far"
+                ),
+                None => describe_blocked_takeover(mirror, &Vec::from_iter(awaited.map(|(node, _)| node.as_str()))),
+            });
+            if std::mem::replace(&mut mirror.state().status.trouble, trouble.clone()) != trouble {
+                mirror.notify_change();
+            }
         }
         let limit = if is_enough { grace } else { quorum_timeout };
         let is_over = |one: &mut MergeProgress| {
@@ -278,24 +293,18 @@ async fn find_lost_files(mirror: &Mirror, watch: &WatcherHandle) {
     }
 }
 
-/// Shows in the directory's status that the takeover cannot end without the `awaited` nodes, or clears that.
-fn report_blocked_takeover(mirror: &Mirror, awaited: Option<Vec<&str>>) {
-    let trouble = awaited.map(|nodes| {
-        let advice = match mirror.describe_path_errors(&mirror.state()) {
-            Some(error) => format!("{error}. Correct that, or move the role with `hasup switchover`. Also check that"),
-            None => "Check that".to_owned(),
-        };
-        format!(
-            "confirmed files may exist only on {}, from which they cannot be fetched. {advice} hasup and hasup-root \
-             run there and can be reached. To go on without those files, run `sudo hasup files proceed {}` on the \
-             active node",
-            nodes.join(" and "),
-            mirror.declared.name
-        )
-    });
-    if std::mem::replace(&mut mirror.state().status.trouble, trouble.clone()) != trouble {
-        mirror.notify_change();
-    }
+/// Returns the message for operators that the takeover cannot end without the `awaited` nodes.
+fn describe_blocked_takeover(mirror: &Mirror, awaited: &[&str]) -> String {
+    let advice = match mirror.describe_path_errors(&mirror.state()) {
+        Some(error) => format!("{error}. Correct that, or move the role with `hasup switchover`. Also check that"),
+        None => "Check that".to_owned(),
+    };
+    format!(
+        "confirmed files may exist only on {}, from which they cannot be fetched. {advice} hasup and hasup-root run \
+         there and can be reached. To go on without those files, run `sudo hasup files proceed {}` on the active node",
+        awaited.join(" and "),
+        mirror.declared.name
+    )
 }
 
 /// The task that merges the files of one other node.
@@ -306,6 +315,7 @@ struct NodeMerge {
     /// Held by the one task that is merging.
     turn: Arc<Mutex<()>>,
     has_failed: Arc<AtomicBool>,
+    is_unscanned: Arc<AtomicBool>,
     generation: u64,
     membership: Option<u64>,
 }
@@ -319,7 +329,8 @@ async fn merge_with_retries(merge: &NodeMerge) -> MergedNode {
             Ok(merged) => return merged,
             Err(why) => why,
         };
-        has_failed.store(matches!(why, MergeError::Unavailable(_)), Ordering::Relaxed);
+        merge.is_unscanned.store(matches!(why, MergeError::NotScanned), Ordering::Relaxed);
+        has_failed.store(matches!(why, MergeError::Unavailable(_) | MergeError::NotScanned), Ordering::Relaxed);
         match why {
             MergeError::Scanning => {
                 taker.pace.steps.fetch_add(1, Ordering::Relaxed);
@@ -329,6 +340,7 @@ async fn merge_with_retries(merge: &NodeMerge) -> MergedNode {
                 return MergedNode { is_complete: !is_holder(&mirror.state().line, node), ..MergedNode::default() };
             }
             MergeError::Incomplete => failures += 1,
+            MergeError::NotScanned => {}
             MergeError::Unavailable(why) => tracing::debug!(%node, why, "could not fetch newer files yet"),
         }
         if failures >= MERGE_ATTEMPTS && merge.membership.is_some() {
@@ -425,6 +437,7 @@ fn to_merge_error(refusal: MirrorPeerRefusal, line: &VersionLineage, node: &Node
         }
         MirrorPeerRefusal::NotDeclared { .. } => MergeError::Unavailable(refusal.to_string()),
         MirrorPeerRefusal::Scanning => MergeError::Scanning,
+        MirrorPeerRefusal::NotScanned => MergeError::NotScanned,
         MirrorPeerRefusal::Unavailable(why) => MergeError::Unavailable(why),
     }
 }
@@ -540,6 +553,7 @@ mod tests {
             last_progress_at: Instant::now(),
             merged: None,
             has_failed: Arc::default(),
+            is_unscanned: Arc::default(),
         };
         let mut waiting = pin!(wait_for_turn(&turn, &pace));
         assert!(timeout(RETRY_DELAY * 4, &mut waiting).await.is_err());

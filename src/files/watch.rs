@@ -644,6 +644,15 @@ impl DirectoryWatcher {
         if self.new_dirs.is_empty() {
             self.new_dirs_since = None;
         }
+        self.end_first_scan();
+    }
+
+    /// Records the end of the first scan, once it has also covered the directories that the index did not list.
+    fn end_first_scan(&self) {
+        let is_over = self.last_walk.is_some() && self.new_dirs.is_empty();
+        if is_over && !std::mem::replace(&mut self.mirror.state().is_scanned, true) {
+            self.mirror.notify_change();
+        }
     }
 
     fn check_path(&mut self, path: Vec<u8>, look: ChangeHint) {
@@ -787,11 +796,8 @@ impl DirectoryWatcher {
         self.walk_at = if is_over { now + interval } else { now };
         self.lost_since = if self.is_all_watched { self.lost_since.filter(|_| !is_over) } else { Some(began) };
         self.last_walk = Some((began, now));
-        {
-            let mut state = self.mirror.state();
-            state.is_scanned = true;
-            state.status.compared_at_ms = u64::try_from(hasup_base::sys::clock::wall_now().as_millis()).ok();
-        }
+        self.mirror.state().status.compared_at_ms = u64::try_from(hasup_base::sys::clock::wall_now().as_millis()).ok();
+        self.end_first_scan();
         self.publish_held_deletions();
     }
 

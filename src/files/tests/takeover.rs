@@ -158,6 +158,21 @@ async fn takeover_without_database_waits_for_a_holder_of_confirmed_files() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn takeover_that_waits_for_a_scan_says_so() {
+    let mut cluster = cluster_that_lost_both_holders().await;
+    // The scan lasts until this sparse file is truncated.
+    let huge = fs::File::create(cluster.dir("n1").join("huge")).unwrap();
+    huge.set_len(1 << 38).unwrap();
+    cluster.start("n1").await;
+    cluster.configure_node("n1", "n2", 2);
+    let says_so = || cluster.status("n2").trouble.is_some_and(|trouble| trouble.contains("n1, which has restarted"));
+    cluster.wait_until("the takeover waits for the scan", says_so).await;
+    huge.set_len(0).unwrap();
+    cluster.wait_until_source("n2").await;
+    assert!(cluster.dir("n2").join("confirmed").exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn operator_ends_a_blocked_takeover_and_the_missing_file_is_preserved() {
     let cluster = cluster_that_lost_both_holders().await;
     let proceed = LocalMirrorRequest::Proceed { name: "tree".to_owned() };

@@ -2,6 +2,7 @@
 //! caught up, has lost files or is being written to. Each test runs with and without a database.
 
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 
 use hasup_base::role::RoleKind;
 
@@ -34,6 +35,7 @@ in_both_modes!(
     file_lost_while_the_source_was_down_is_fetched,
     fetching_a_lost_file_keeps_a_confirmed_deletion,
     source_that_lost_the_end_of_its_index_does_not_prove_a_deletion,
+    resumed_source_that_lost_the_end_of_its_index_deletes_nothing,
     ordinary_changes_after_a_failover_preserve_nothing,
 );
 
@@ -249,22 +251,52 @@ async fn fetching_a_lost_file_keeps_a_confirmed_deletion(membership: Option<u64>
     assert_eq!(read(&cluster, "n1", "deleted"), None);
 }
 
-/// The source loses power before its last index records reach the disk. It is still scanning when its successor asks.
-async fn source_that_lost_the_end_of_its_index_does_not_prove_a_deletion(membership: Option<u64>) {
-    let mut cluster = replicated(3, membership, ["a", "b"]).await;
+/// Lets n2 replicate new files in `folder`, and then n1 lose power before their index records reach its disk. Returns
+/// the files' paths.
+async fn lose_end_of_index(cluster: &mut MirrorTestCluster, folder: &str) -> Vec<String> {
     cluster.kill("n3").await;
     let index = cluster.folder.path().join("n1/state/known/tree");
     let durable = fs::metadata(&index).unwrap().len();
-    let names: Vec<String> = (0..3000).map(|number| format!("new{number}")).collect();
+    fs::create_dir_all(cluster.dir("n1").join(folder)).unwrap();
+    let names: Vec<String> = (0..3000).map(|number| format!("{folder}new{number}")).collect();
     names.iter().for_each(|name| fs::write(cluster.dir("n1").join(name), name).unwrap());
     cluster.wait_until_in_sync("n1", "n2").await;
     cluster.kill("n1").await;
     fs::File::options().write(true).open(&index).unwrap().set_len(durable).unwrap();
-    cluster.configure_node("n2", "n2", 2);
-    cluster.start("n1").await;
-    cluster.configure_node("n1", "n2", 2);
-    cluster.wait_until_source("n2").await;
-    assert_eq!(names.iter().filter(|name| read(&cluster, "n2", name).is_none()).count(), 0);
+    names
+}
+
+/// The source is still scanning when its successor asks. Directories that its index lacks are scanned last.
+async fn source_that_lost_the_end_of_its_index_does_not_prove_a_deletion(membership: Option<u64>) {
+    for folder in ["", "a/b/c/"] {
+        let mut cluster = replicated(3, membership, ["a", "b"]).await;
+        let names = lose_end_of_index(&mut cluster, folder).await;
+        cluster.configure_node("n2", "n2", 2);
+        cluster.start("n1").await;
+        cluster.configure_node("n1", "n2", 2);
+        cluster.wait_until_source("n2").await;
+        assert_eq!(names.iter().filter(|name| read(&cluster, "n2", name).is_none()).count(), 0, "in {folder:?}");
+    }
+}
+
+/// The source keeps its role, and is still scanning when its replica asks.
+async fn resumed_source_that_lost_the_end_of_its_index_deletes_nothing(membership: Option<u64>) {
+    for folder in ["", "a/b/c/"] {
+        let mut cluster = replicated(3, membership, ["a", "b"]).await;
+        let names = lose_end_of_index(&mut cluster, folder).await;
+        let identify = |cluster: &MirrorTestCluster, name: &str| {
+            fs::metadata(cluster.dir("n2").join(name)).ok().map(|file| (file.ino(), file.created().ok()))
+        };
+        let before: Vec<_> = names.iter().map(|name| identify(&cluster, name)).collect();
+        cluster.kill("n2").await;
+        cluster.start("n2").await;
+        cluster.start("n1").await;
+        cluster.set_active_node("n1", 1);
+        cluster.wait_until("n1 has indexed all files", || cluster.status("n1").files == 3003).await;
+        cluster.wait_until_in_sync("n1", "n2").await;
+        let replaced = names.iter().zip(before).filter(|(name, before)| identify(&cluster, name) != *before);
+        assert_eq!(replaced.count(), 0, "files in {folder:?} were deleted and fetched again");
+    }
 }
 
 async fn ordinary_changes_after_a_failover_preserve_nothing(membership: Option<u64>) {
