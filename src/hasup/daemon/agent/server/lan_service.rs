@@ -371,10 +371,13 @@ impl LanService {
                 self.record_sighting(&group, &identity);
                 ServerResponse::Identity(self.own_identity(&group))
             }
-            (ServerRequest::Admit { name, address, key, node }, ServerPhase::Member { group, .. }) => {
-                match group.admit(&name, &address.to_string(), key, node, peer.key_hash).await {
-                    Ok(token) => ServerResponse::Admitted { token, address: self.server_address },
-                    Err(error) => ServerResponse::Refused(error.message),
+            (ServerRequest::Admit { name, address, key, node }, ServerPhase::Member { group, stop }) => {
+                let address = address.to_string();
+                // An admission that waits for a quorum would keep the stopped node's ports open during its restart.
+                match stop.run_until_cancelled(group.admit(&name, &address, key, node, peer.key_hash)).await {
+                    Some(Ok(token)) => ServerResponse::Admitted { token, address: self.server_address },
+                    Some(Err(error)) => ServerResponse::Refused(error.message),
+                    None => ServerResponse::Refused("the server is stopping".to_owned()),
                 }
             }
             (_, ServerPhase::Empty(_) | ServerPhase::Busy) => {
