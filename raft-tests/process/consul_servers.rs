@@ -12,6 +12,9 @@ use serde_json::Value;
 use crate::agent_network::AgentNetwork;
 use crate::test_agent::{GOSSIP_KEY, TIMEOUT, TestAgent, agent_host, join_settings, leader_of, server_settings};
 
+/// A filter for a new server's port that lets the connection test of its join pass.
+const BLOCKS_TLS_HANDSHAKES: &str = "tcp dport 8300 ct bytes > 1500";
+
 fn start_servers(subnet: u8, listed: u8) -> [TestAgent; 3] {
     let mut servers = [1, 2, 3].map(|number| TestAgent::new(subnet, number, &server_settings(subnet, listed)));
     servers.iter_mut().for_each(TestAgent::start);
@@ -179,11 +182,63 @@ fn new_server_that_is_removed_before_it_has_any_data_joins_again() {
     }
     let _slot = acquire_test_slot();
     let mut cluster = AgentNetwork::start(124, 3, [""; 4]);
-    // The connection test of the join passes this filter, and a TLS handshake does not.
-    cluster.replace_behind_filter(2, "tcp dport 8300 ct bytes > 1500");
+    cluster.replace_behind_filter(2, BLOCKS_TLS_HANDSHAKES);
     cluster.agents[2].wait_for_log("no longer a member");
     cluster.heal(&[2]);
     cluster.agents[0].wait_for_servers(&cluster.agents.each_ref()[..3]);
+}
+
+#[test]
+#[ignore = "full"]
+fn new_server_that_a_recovery_excludes_before_it_has_any_data_joins_again() {
+    if let Some(reason) = namespace_skip_reason() {
+        return skip("new_server_that_a_recovery_excludes_before_it_has_any_data_joins_again", &reason);
+    }
+    let _slot = acquire_test_slot();
+    let mut cluster = AgentNetwork::start(125, 3, [""; 4]);
+    cluster.agents[0].call("PUT kv/kept", "1");
+    let earlier = cluster.agents[2].log().len();
+    cluster.replace_behind_filter(2, BLOCKS_TLS_HANDSHAKES);
+    wait_for_true("its join", TIMEOUT, || {
+        cluster.agents[2].log()[earlier..].contains("the cluster's first assignment")
+    });
+    recover_without_second_server(&mut cluster);
+    cluster.agents[2].wait_for_log("no longer a member");
+    cluster.heal(&[1, 2]);
+    cluster.agents[0].wait_for_servers(&cluster.agents.each_ref()[..3]);
+    assert_eq!(cluster.agents[2].call("GET kv/kept?raw", "").text(), "1");
+}
+
+#[test]
+#[ignore = "full"]
+fn server_that_loses_its_quorum_while_it_admits_another_can_be_recovered() {
+    if let Some(reason) = namespace_skip_reason() {
+        return skip("server_that_loses_its_quorum_while_it_admits_another_can_be_recovered", &reason);
+    }
+    let _slot = acquire_test_slot();
+    let mut cluster = AgentNetwork::start(126, 3, [""; 4]);
+    cluster.agents[0].wait_for_servers(&cluster.agents.each_ref()[..3]);
+    cluster.agents[0].call("PUT kv/kept", "1");
+    // Only the first server gets the request, and removes the former member before it responds.
+    let second = cluster.agents[1].host.clone();
+    cluster.replace_behind_filter(2, &format!("ip saddr {second} tcp sport 8301 drop; {BLOCKS_TLS_HANDSHAKES}"));
+    wait_for_true("the removal", TIMEOUT, || votes(&cluster.agents[0]) != [true; 3]);
+    recover_without_second_server(&mut cluster);
+    assert_eq!(cluster.agents[0].call("GET kv/kept?raw", "").text(), "1");
+}
+
+/// Destroys the second server's disk while the third has no vote, and recovers the cluster on the first.
+fn recover_without_second_server(cluster: &mut AgentNetwork) {
+    cluster.replace_behind_filter(1, "tcp dport 8300");
+    cluster.agents[1].wait_for_log("A cluster without a leader admits nobody");
+    cluster.agents[0].run(&["recover", "--off", &names_of_other_servers(&cluster.agents[0])]);
+}
+
+/// Returns the value of `--off` for a recovery on `server`.
+fn names_of_other_servers(server: &TestAgent) -> String {
+    let status: Value = serde_json::from_str(&server.run(&["status", "--json"])).unwrap();
+    let others = status["nodes"].as_array().unwrap().iter().filter(|node| node["name"] != status["me"]);
+    others.map(|node| node["name"].as_str().unwrap()).collect::<Vec<_>>().join(",")
 }
 
 #[test]
@@ -216,16 +271,14 @@ fn last_server_is_recovered_and_the_lost_ones_join_it() {
     let _slot = acquire_test_slot();
     let [one, mut two, mut three] = start_servers(4, 3);
     one.call("GET kv/kept", "");
-    let status: Value = serde_json::from_str(&one.run(&["status", "--json"])).unwrap();
-    let others = status["nodes"].as_array().unwrap().iter().filter(|node| node["name"] != status["me"]);
-    let off: Vec<&str> = others.map(|node| node["name"].as_str().unwrap()).collect();
+    let off = names_of_other_servers(&one);
     for lost in [&mut two, &mut three] {
         lost.lose_disk();
         lost.start();
     }
     two.wait_for_log("A cluster without a leader admits nobody");
     assert_eq!(two.get("status/leader"), "");
-    one.run(&["recover", "--off", &off.join(",")]);
+    one.run(&["recover", "--off", &off]);
     one.wait_for_servers(&[&one, &two, &three]);
     assert_eq!(three.call("GET kv/kept?raw", "").text(), "1");
 }

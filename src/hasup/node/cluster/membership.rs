@@ -13,7 +13,7 @@ use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::fs::write_durably;
 use hasup_base::types::{ClusterEpoch, NodeId};
 use hasup_ha::view::{MembershipStatus, RecordedAddressStatus};
-use hasup_net::peer::{PeerClient, PeerError, PeerRequest};
+use hasup_net::peer::{PeerClient, PeerError, PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
 use hasup_store::raft::ElectionBlock;
 use hasup_store::tables::{ReplicatedState, exclusion};
@@ -98,8 +98,10 @@ impl OwnMembership {
 
     /// Returns the message for operators if this node, called `name`, was removed or a member does not know it.
     pub(crate) fn own_removal_message(&self, name: &str, state: &ReplicatedState) -> Option<String> {
-        let stale = "What is shown here about other nodes is out of date. To join again, run `hasup destroy --yes` here, \
-            then `hasup join`";
+        let stale = format!(
+            "What is shown here about other nodes is out of date. To join again, {}",
+            join_as_new_advice(self.is_agent)
+        );
         if self.is_agent && self.removed_by(state).is_some() {
             return Some(format!("{name} has left its cluster, or was removed from it"));
         }
@@ -110,16 +112,18 @@ impl OwnMembership {
                 true => "PostgreSQL is stopped here, and its data directory is kept",
                 false => "Its services are stopped, and its files are kept",
             };
-            return Some(format!(
-                "{name} is no longer a member of this cluster: it was removed or replaced{source}. {stopped}. {stale}"
-            ));
+            let cause = match self.me < state.next_node_id {
+                true => "it was removed or replaced",
+                false => "it was removed, replaced or excluded by a recovery before it had the cluster's state",
+            };
+            return Some(format!("{name} is no longer a member of this cluster: {cause}{source}. {stopped}. {stale}"));
         }
         let peers: Vec<String> =
             self.peers.membership_denied_by().into_iter().map(|peer| member_name(peer, state)).collect();
         (!peers.is_empty()).then(|| {
             format!(
                 "{name} is no longer a member of this cluster according to {}, but its removal is not confirmed. It accepts \
-                 no writes. Run `hasup nodes list` on another node to see whether it was removed or replaced. {stale}",
+                 no writes. Run `hasup status` on another node to see whether it was removed or replaced. {stale}",
                 peers.join(" and ")
             )
         })
@@ -139,6 +143,35 @@ impl OwnMembership {
                 break;
             }
         }
+    }
+}
+
+/// Returns the advice for joining the cluster as a new member, as a clause.
+pub(crate) fn join_as_new_advice(is_agent: bool) -> &'static str {
+    match is_agent {
+        true => "stop this server, move `hasup/cluster` out of its data directory, and start it",
+        false => "run `hasup destroy --yes` here, then `hasup join`",
+    }
+}
+
+/// Returns whether this node has neither applied its own admission nor ever had a vote.
+fn awaits_admission(cluster: &Cluster) -> bool {
+    let me = cluster.local_node.me;
+    me >= cluster.store.state().next_node_id
+        && !cluster.consensus.leadership().borrow().voters.iter().any(|voters| voters.contains(&me))
+}
+
+/// Asks `member` whether the cluster was recovered after this node joined. A node that awaits its admission lacks the
+/// keys to verify an epoch notice or to rejoin, and has nothing to salvage, so it counts as removed then.
+async fn probe_for_recovery(cluster: &Cluster, member: NodeId) {
+    let own = &cluster.membership;
+    let verdict = match own.peers.call(member, MemberProtocol::Raft, PeerRequest::Verdict, REQUEST_TIMEOUT).await {
+        Ok(PeerResponse::Verdict(verdict)) => Some(verdict),
+        _ => own.peers.verdicts().remove(&member),
+    };
+    let is_recovered = verdict.is_some_and(|it| it.epoch.number() > own.epoch.number() && !it.has_stopped);
+    if is_recovered && awaits_admission(cluster) {
+        own.reports.lock().removed_by.get_or_insert(member);
     }
 }
 
@@ -170,6 +203,9 @@ async fn ask_unreachable_members(cluster: &Cluster) {
         let others = members.into_iter().filter(|node| *node != own.me);
         let asked = others.filter(|node| !is_reachable(node) || disowned_by.contains(node)).map(|node| async move {
             own.probe_member(node).await;
+            if awaits_admission(cluster) {
+                probe_for_recovery(cluster, node).await;
+            }
             // Wake the control loop now, without waiting for members that are down.
             if own.current(&cluster.store.state()) != before {
                 cluster.signals.wake_control_loop.notify_one();

@@ -46,6 +46,7 @@ use tokio::time::sleep;
 use super::auto_rejoin::{AutoRejoinBlocker, auto_rejoin_blocker_reason};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::ca::retired_cas;
+use crate::node::cluster::membership::join_as_new_advice;
 use crate::node::links::dsn::bracket_ipv6_host;
 
 /// The interval for sending the epoch notice to the nodes that a recovery excluded.
@@ -158,7 +159,8 @@ pub(crate) fn superseded_epoch_message(cluster: &Cluster, auto_rejoin_blocker: &
             ("It never becomes active, and its files and keys are kept", "the files and keys of this node")
         }
     };
-    let (join_as_new, separate_cluster) = (join_as_new_advice(cluster), separate_cluster_advice(cluster));
+    let (join_as_new, separate_cluster) =
+        (join_as_new_advice(cluster.local_node.is_agent), separate_cluster_advice(cluster));
     let instead = match cluster.local_node.kind {
         MemberKind::Witness => format!("{name} is a witness, so it has no data to continue with instead"),
         MemberKind::Data => format!(
@@ -230,14 +232,6 @@ pub(crate) fn check_may_rejoin(state: &ReplicatedState, node: NodeId) -> Result<
              directory, and start it"
         }
     })
-}
-
-/// Returns the advice for joining the cluster as a new member, as a clause.
-pub(super) fn join_as_new_advice(cluster: &Cluster) -> &'static str {
-    match cluster.local_node.is_agent {
-        true => "stop this server, move `hasup/cluster` out of its data directory, and start it",
-        false => "run `hasup destroy --yes` here, then `hasup join`",
-    }
 }
 
 /// Returns the machines that a recovery excluded and that may still rejoin.

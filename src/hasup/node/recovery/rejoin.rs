@@ -28,10 +28,11 @@ use subtle::ConstantTimeEq;
 use tokio::runtime::Handle;
 
 use super::auto_rejoin::AutoRejoinBlocker;
-use super::epoch::{check_may_rejoin, join_as_new_advice, superseded_epoch_message};
+use super::epoch::{check_may_rejoin, superseded_epoch_message};
 use super::lost_rotation::KnownRotations;
 use crate::node::cluster::ca::create_join_token;
 use crate::node::cluster::errors::refusal_error;
+use crate::node::cluster::membership::join_as_new_advice;
 use crate::node::cluster::{Cluster, with_member_names};
 use crate::node::database::LocalDatabase;
 
@@ -311,6 +312,6 @@ pub(crate) async fn rejoin_recovered_cluster(
          Or copy the {data} of {name} elsewhere, as {items} that the \
          cluster lacks, and then {}",
         why.join("; "),
-        join_as_new_advice(cluster)
+        join_as_new_advice(cluster.local_node.is_agent)
     )))
 }
