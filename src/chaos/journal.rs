@@ -191,6 +191,22 @@ impl WriteGap {
     }
 }
 
+/// The times of the next step of a schedule, and of the next one that does not undo a fault.
+#[derive(Debug, Clone, Copy)]
+pub struct NextSteps {
+    pub step: BootTime,
+    pub fault: BootTime,
+}
+
+impl NextSteps {
+    /// Finds them among the `later` steps, each given by its time and whether it is a fault.
+    pub fn of(later: impl IntoIterator<Item = (BootTime, bool)>) -> Self {
+        let (mut later, never) = (later.into_iter().peekable(), BootTime(u64::MAX));
+        let step = later.peek().map_or(never, |(at, _)| *at);
+        Self { step, fault: later.find(|(_, is_fault)| *is_fault).map_or(never, |(at, _)| at) }
+    }
+}
+
 impl Journal {
     /// Parses the text of a journal. A last line without a line feed is ignored, because its client died while writing
     /// it.
@@ -247,6 +263,16 @@ impl Journal {
     /// Returns the acknowledged rows in the order of their acknowledgement.
     pub fn acknowledged(&self) -> impl Iterator<Item = &RowInsert> {
         self.rows.iter().filter(|row| row.outcome == WriteOutcome::Ok)
+    }
+
+    /// Returns the nodes that acknowledged the last write before a step at `at`, and before the next step. That step may
+    /// be a repair without which writes could not resume, so the search for a new writer goes on until the next fault.
+    #[must_use]
+    pub fn writers_around(&self, at: BootTime, next: NextSteps) -> (Option<String>, Option<String>) {
+        let last = |until: BootTime| self.acknowledged().take_while(|row| row.span.answered < until).last();
+        let [before, after, later] = [at, next.step, next.fault].map(|until| last(until).map(|row| row.node.clone()));
+        let after = if after == before { later } else { after };
+        (before, after)
     }
 
     /// Returns the name and the times of the successful responses of each of the clients `poller`, `lists`, `readers`,
@@ -523,6 +549,17 @@ mod tests {
         };
         let text = format!("{}\n", JournalLine::Row(row));
         assert_eq!(Journal::parse(&text).map(|journal| journal.rows.len()), Ok(1));
+    }
+
+    #[test]
+    fn new_writer_counts_after_a_repair_but_not_after_a_fault() {
+        let journal = Journal::parse(SAMPLE).unwrap();
+        let writers = |is_fault| {
+            let (before, after) = journal.writers_around(BootTime(135), NextSteps::of([(BootTime(160), is_fault)]));
+            [before.unwrap(), after.unwrap()]
+        };
+        assert_eq!(writers(false), ["n1", "n2"]);
+        assert_eq!(writers(true), ["n1", "n1"]);
     }
 
     #[test]

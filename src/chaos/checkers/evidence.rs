@@ -101,7 +101,7 @@ pub enum FaultEvidence {
     Moved {
         /// The node that acknowledged the last write before the step.
         writer_before: Option<String>,
-        /// The node that acknowledged the last write before the next step.
+        /// The node that acknowledged the last write before the next step, or else before the next fault.
         writer_after: Option<String>,
     },
     /// A node was recovered as a single-node cluster.

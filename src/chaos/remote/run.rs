@@ -26,7 +26,7 @@ use crate::checkers::evidence::FaultEvidence;
 use crate::checkers::{
     RowKeys, expected_writes, kept_rows, lost_rows, one_active_endpoint, one_writer, recovered, same_rows, unmoved,
 };
-use crate::journal::{Journal, RequestInterval, WriteOutcome};
+use crate::journal::{Journal, NextSteps, RequestInterval, WriteOutcome};
 use crate::report::run_verdict::{
     ClientThroughput, RunVerdict, RunVerdictInput, SkippedStep, Throughput, assess_run, fault_free_intervals,
 };
@@ -649,14 +649,13 @@ impl InventoryChaosRun {
 
     /// Completes each fault's measurement with the client's observations, and determines whether the fault took effect.
     fn fault_records(&self, all: &Journal, written: &Journal) -> Vec<FaultRecord> {
-        let ends = self.inflicted.iter().skip(1).map(|next| next.at).chain([BootTime(u64::MAX)]);
-        let record = |(inflicted, next): (&AppliedStep, BootTime)| {
-            let mut proof = inflicted.proof.clone();
-            let last = |before: BootTime| written.acknowledged().take_while(|row| row.span.answered < before).last();
+        let record = |(index, inflicted): (usize, &AppliedStep)| {
+            let later = self.inflicted[index + 1..].iter();
+            let steps = NextSteps::of(later.map(|it| (it.at, !it.step.fault.kind().undoes_fault())));
+            let (mut proof, next) = (inflicted.proof.clone(), steps.step);
             match &mut proof {
                 FaultEvidence::Moved { writer_before, writer_after } => {
-                    *writer_before = last(inflicted.at).map(|row| row.node.clone());
-                    *writer_after = last(next).map(|row| row.node.clone());
+                    (*writer_before, *writer_after) = written.writers_around(inflicted.at, steps);
                 }
                 FaultEvidence::Power { answers, .. } | FaultEvidence::Frozen { answers, .. } => {
                     // A request sent just before a fault ends may get its response afterwards.
@@ -683,7 +682,7 @@ impl InventoryChaosRun {
                 write_gap_ms: written.longest_write_gap(inflicted.at, next).map(|gap| fractional_millis(gap.length())),
             }
         };
-        self.inflicted.iter().zip(ends).map(record).collect()
+        self.inflicted.iter().enumerate().map(record).collect()
     }
 
     /// Measures the client's throughput before the first fault and in fault-free intervals.

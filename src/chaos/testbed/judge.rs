@@ -29,7 +29,7 @@ use crate::clients::writer::WAIT_CANCELLED;
 use crate::hosts::LeftoverScanner;
 use crate::journal::lists::Lists;
 use crate::journal::uploads::UploadOperation;
-use crate::journal::{Journal, RequestInterval, RowInsert, WriteOutcome};
+use crate::journal::{Journal, NextSteps, RequestInterval, RowInsert, WriteOutcome};
 use crate::node::NodeUnderTest;
 use crate::node::root;
 use crate::report::run_verdict::{
@@ -240,12 +240,13 @@ fn injected_faults<'a>(testbed: &'a Testbed, steps: &'a [String]) -> Vec<Injecte
 
 /// Completes each fault's measurement with the clients' observations, and determines whether the fault took effect.
 pub(super) fn fault_records(testbed: &Testbed, journal: &Journal, outside: &Journal) -> Vec<FaultRecord> {
-    let ends = testbed.applied_steps.iter().skip(1).map(|next| next.at).chain([BootTime(u64::MAX)]);
-    let record = |(inflicted, next): (&AppliedStep, BootTime)| {
+    let record = |(index, inflicted): (usize, &AppliedStep)| {
+        let later = testbed.applied_steps[index + 1..].iter();
+        let next = NextSteps::of(later.map(|it| (it.at, !it.step.fault.kind().undoes_fault())));
         let proof = complete_evidence(inflicted, journal, next);
         let why_not = proof.check(&inflicted.step.fault).err();
         let ms = |at: BootTime| whole_millis(at.since(testbed.schedule_clock.start.boot));
-        let gap = outside.longest_write_gap(inflicted.at, next);
+        let gap = outside.longest_write_gap(inflicted.at, next.step);
         FaultRecord {
             at_ms: ms(inflicted.at),
             until_ms: inflicted.until.map(ms),
@@ -260,7 +261,7 @@ pub(super) fn fault_records(testbed: &Testbed, journal: &Journal, outside: &Jour
             write_gap_ms: gap.map(|gap| fractional_millis(gap.length())),
         }
     };
-    testbed.applied_steps.iter().zip(ends).map(record).collect()
+    testbed.applied_steps.iter().enumerate().map(record).collect()
 }
 
 /// Checks the schedule's `silent`, `writes` and `steady` statements. Returns `None` if it has none.
@@ -459,7 +460,7 @@ fn rebuilds(history: &[EventView]) -> Vec<String> {
 }
 
 /// Completes a step's measurement with what the clients observed up to the `next` step.
-fn complete_evidence(inflicted: &AppliedStep, journal: &Journal, next: BootTime) -> FaultEvidence {
+fn complete_evidence(inflicted: &AppliedStep, journal: &Journal, next: NextSteps) -> FaultEvidence {
     let mut proof = inflicted.proof.clone();
     let is_ours = |row: &&RowInsert| {
         let client = inflicted.client.as_deref();
@@ -475,12 +476,7 @@ fn complete_evidence(inflicted: &AppliedStep, journal: &Journal, next: BootTime)
             *answers = answered.filter(|poll| within(&poll.span)).count();
         }
         FaultEvidence::Moved { writer_before, writer_after } => {
-            let last = |before: BootTime| {
-                let rows: Vec<_> = journal.acknowledged().filter(|row| row.span.answered < before).collect();
-                rows.last().map(|row| row.node.clone())
-            };
-            *writer_before = last(inflicted.at);
-            *writer_after = last(next);
+            (*writer_before, *writer_after) = journal.writers_around(inflicted.at, next);
         }
         FaultEvidence::Alone { writes_after_ms } => {
             let rows = journal.acknowledged().filter(|row| row.node == inflicted.on && row.span.sent >= inflicted.at);
