@@ -489,6 +489,10 @@ impl ReplicaLoop {
                 self.update_status(|status| {
                     status.trouble = Some(format!("cannot follow the source, retrying: {why}"))
                 });
+                if matches!(why, MirrorPeerRefusal::NotScanned) {
+                    // Otherwise the source would report that this replica is unreachable.
+                    self.unsaid.enqueue(Vec::new());
+                }
                 self.known = ChangeVersion::default();
                 self.back_off().await;
             }

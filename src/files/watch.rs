@@ -625,8 +625,9 @@ impl DirectoryWatcher {
         let is_due = |(_, due): &(&Vec<u8>, &PendingCheck)| due.at <= now;
         let due: Vec<Vec<u8>> = self.due.iter().filter(is_due).map(|(path, _)| path.clone()).collect();
         for path in due {
+            // Constant writes must not keep new directories, and so the first scan, from being finished.
             if Instant::now() > until {
-                return;
+                break;
             }
             if let Some(PendingCheck { look, .. }) = self.due.remove(&path) {
                 self.check_path(path, look);

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep};
 use super::super::control_protocol::{
     DirectoryRole, LocalMirrorRequest, LocalMirrorResponse, MirrorConfig, MirroredDirectory,
 };
+use super::super::source::{NOT_SCANNED, node_statuses};
 use super::cluster::MirrorTestCluster;
 
 /// A duration far below the time that a new source waits for a node that it needs.
@@ -170,6 +171,23 @@ async fn takeover_that_waits_for_a_scan_says_so() {
     huge.set_len(0).unwrap();
     cluster.wait_until_source("n2").await;
     assert!(cluster.dir("n2").join("confirmed").exists());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn source_hears_from_a_replica_that_waits_for_its_scan() {
+    let cluster = MirrorTestCluster::new(2).await;
+    fs::create_dir_all(cluster.dir("n1")).unwrap();
+    let huge = fs::File::create(cluster.dir("n1").join("huge")).unwrap();
+    huge.set_len(1 << 38).unwrap();
+    cluster.set_active_node("n1", 1);
+    let has_heard = || {
+        let Ok((mirror, _)) = cluster.processes["n1"].0.mirror("tree") else { return false };
+        let mut troubles = node_statuses(&mirror, &[]).into_iter().filter_map(|status| status.trouble);
+        troubles.any(|trouble| trouble.contains(NOT_SCANNED))
+    };
+    cluster.wait_until("the replica reports why it waits", has_heard).await;
+    huge.set_len(0).unwrap();
+    cluster.wait_until_in_sync("n1", "n2").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
