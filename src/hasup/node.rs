@@ -99,7 +99,7 @@ use self::links::{LinkParts, LinkSettings};
 use self::recovery::RecoveryParts;
 pub use self::recovery::epoch::EpochProbeHandle;
 use self::recovery::epoch::StartupEpochProbe;
-pub(crate) use self::recovery::store_repair::SALVAGED_STORE_PREFIX;
+pub(crate) use self::recovery::store_repair::{LOST_RAFT_LOG_DIR, SALVAGED_STORE_PREFIX};
 use self::status::checks::HealthChecks;
 use self::status::disk::MachineMonitor;
 use self::status::publish::StatusPublisher;

@@ -48,7 +48,7 @@ impl RaftLogResetLock {
     /// Fails if a disk write fails. The node then still refuses to start.
     pub fn reset_log(&self) -> anyhow::Result<Option<PathBuf>> {
         unprivileged::run_unprivileged(|| {
-            let (folder, aside) = (self.data_dir.join("raft"), self.data_dir.join("raft.lost"));
+            let (folder, aside) = (self.data_dir.join("raft"), self.data_dir.join(crate::node::LOST_RAFT_LOG_DIR));
             let is_there = optional::found(folder.symlink_metadata()).context("inspect the Raft log")?.is_some();
             if is_there {
                 match fs::remove_dir_all(&aside) {

@@ -4,13 +4,14 @@
 //! A removed node receives no heartbeats, and would otherwise conclude that the other nodes are down.
 
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::fs::write_durably;
+use hasup_base::sys::optional;
 use hasup_base::types::{ClusterEpoch, NodeId};
 use hasup_ha::view::{MembershipStatus, RecordedAddressStatus};
 use hasup_net::peer::{PeerClient, PeerError, PeerRequest, PeerResponse};
@@ -22,6 +23,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
 
 use super::{Cluster, LocalNode, member_name};
+use crate::node::{LOST_RAFT_LOG_DIR, SALVAGED_STORE_PREFIX};
 
 /// The interval for checking whether this node was removed. It is shorter than the time after which a newly started
 /// node may accept minority writes.
@@ -112,11 +114,9 @@ impl OwnMembership {
                 true => "PostgreSQL is stopped here, and its data directory is kept",
                 false => "Its services are stopped, and its files are kept",
             };
-            let cause = match self.me < state.next_node_id {
-                true => "it was removed or replaced",
-                false => "it was removed, replaced or excluded by a recovery before it had the cluster's state",
-            };
-            return Some(format!("{name} is no longer a member of this cluster: {cause}{source}. {stopped}. {stale}"));
+            return Some(format!(
+                "{name} is no longer a member of this cluster: it was removed or replaced{source}. {stopped}. {stale}"
+            ));
         }
         let peers: Vec<String> =
             self.peers.membership_denied_by().into_iter().map(|peer| member_name(peer, state)).collect();
@@ -154,15 +154,21 @@ pub(crate) fn join_as_new_advice(is_agent: bool) -> &'static str {
     }
 }
 
-/// Returns whether this node has neither applied its own admission nor ever had a vote.
+/// Returns whether this node's store has neither its admission nor its vote.
 fn awaits_admission(cluster: &Cluster) -> bool {
     let me = cluster.local_node.me;
     me >= cluster.store.state().next_node_id
         && !cluster.consensus.leadership().borrow().voters.iter().any(|voters| voters.contains(&me))
 }
 
-/// Asks `member` whether the cluster was recovered after this node joined. A node that awaits its admission lacks the
-/// keys to verify an epoch notice or to rejoin, and has nothing to salvage, so it counts as removed then.
+/// Returns whether `data_dir` provably has no store that a repair or a rejoin has moved aside.
+fn has_no_former_store(data_dir: &Path) -> bool {
+    let is_former = |name: &str| name.starts_with(SALVAGED_STORE_PREFIX) || name == LOST_RAFT_LOG_DIR;
+    optional::read_dir(data_dir).is_ok_and(|found| !found.iter().any(|it| is_former(&it.file_name().to_string_lossy())))
+}
+
+/// Asks `member` whether the cluster was recovered after this server of `hasup agent` joined. While it awaits its
+/// admission, it lacks the keys to verify an epoch notice or to rejoin. It counts as removed if it has nothing to lose.
 async fn probe_for_recovery(cluster: &Cluster, member: NodeId) {
     let own = &cluster.membership;
     let verdict = match own.peers.call(member, MemberProtocol::Raft, PeerRequest::Verdict, REQUEST_TIMEOUT).await {
@@ -170,7 +176,7 @@ async fn probe_for_recovery(cluster: &Cluster, member: NodeId) {
         _ => own.peers.verdicts().remove(&member),
     };
     let is_recovered = verdict.is_some_and(|it| it.epoch.number() > own.epoch.number() && !it.has_stopped);
-    if is_recovered && awaits_admission(cluster) {
+    if is_recovered && awaits_admission(cluster) && has_no_former_store(&cluster.local_node.data_dir) {
         own.reports.lock().removed_by.get_or_insert(member);
     }
 }
@@ -203,7 +209,7 @@ async fn ask_unreachable_members(cluster: &Cluster) {
         let others = members.into_iter().filter(|node| *node != own.me);
         let asked = others.filter(|node| !is_reachable(node) || disowned_by.contains(node)).map(|node| async move {
             own.probe_member(node).await;
-            if awaits_admission(cluster) {
+            if own.is_agent && awaits_admission(cluster) {
                 probe_for_recovery(cluster, node).await;
             }
             // Wake the control loop now, without waiting for members that are down.
@@ -245,6 +251,20 @@ async fn persist_membership_changes(cluster: &Cluster) {
         }
         if rounds.changed().await.is_err() {
             return;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn store_that_was_moved_aside_counts_as_data() {
+        for (name, has_none) in [("raft", true), ("raft.lost", false), ("store-diverged-17", false)] {
+            let dir = tempfile::tempdir().unwrap();
+            std::fs::create_dir(dir.path().join(name)).unwrap();
+            assert_eq!(has_no_former_store(dir.path()), has_none, "{name}");
         }
     }
 }

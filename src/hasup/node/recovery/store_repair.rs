@@ -47,6 +47,8 @@ use crate::node::database::LocalDatabase;
 
 /// The name prefix of a salvaged store in the data directory. The time of the repair follows it, in Unix seconds.
 pub(crate) const SALVAGED_STORE_PREFIX: &str = "store-diverged-";
+/// The directory to which `hasup repair` moves an incomplete Raft log.
+pub(crate) const LOST_RAFT_LOG_DIR: &str = "raft.lost";
 /// The file in a salvaged store with its keys, in the format of `consul kv export`.
 const KEYS_FILE: &str = "keys.json";
 /// The maximum number of automatic store repairs per hour. A node whose state keeps diverging has a defect that another
