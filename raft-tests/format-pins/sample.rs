@@ -108,7 +108,9 @@ impl<'a> Sampler<'a> {
     /// Returns a number in `low..=high` that depends only on the current path (FNV-1a).
     fn number(&self, low: u64, high: u64) -> u64 {
         let step = |hash: u64, byte: u8| (hash ^ u64::from(byte)).wrapping_mul(0x100_0000_01b3);
-        low + self.path.bytes().fold(0xcbf2_9ce4_8422_2325, step) % (high - low + 1)
+        // openraft refuses a membership whose voter is not among its nodes.
+        let path = self.path.replace(".configs.0.0", ".nodes.key");
+        low + path.bytes().fold(0xcbf2_9ce4_8422_2325, step) % (high - low + 1)
     }
 
     fn string(&mut self) -> String {

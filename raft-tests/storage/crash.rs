@@ -43,6 +43,8 @@ enum Workload {
     SmallBatches,
     /// Appends so large that sled fills several segments, and reuses old ones, between two syncs.
     LargeBatches,
+    /// Like [`Workload::SmallBatches`], with the larger appends in payload files.
+    PayloadFiles,
     /// Like [`Workload::LargeBatches`], but without the measures that order sled's writes between two syncs.
     Unordered,
     /// No writes. The log is closed when standard input ends.
@@ -50,7 +52,8 @@ enum Workload {
 }
 
 impl Workload {
-    const ALL: [(Self, &str); 4] = [
+    const ALL: [(Self, &str); 5] = [
+        (Self::PayloadFiles, "payloads"),
         (Self::SmallBatches, "few"),
         (Self::LargeBatches, "many"),
         (Self::Unordered, "unordered"),
@@ -106,6 +109,10 @@ fn child() {
         match Workload::from_env() {
             Workload::SmallBatches => write_small_batches(&mut log, next).await,
             Workload::LargeBatches => write_large_batches(&mut log, next).await,
+            Workload::PayloadFiles => {
+                log.allow_payload_files(true);
+                write_small_batches(&mut log, next).await;
+            }
             Workload::Idle => {
                 report_acknowledged("log", 0);
                 std::io::read_to_string(std::io::stdin()).unwrap();
@@ -239,7 +246,8 @@ fn nothing_acknowledged_is_lost_when_the_process_is_killed() {
     let path = folder.path().join("log");
     let mut acknowledged = AcknowledgedState::default();
     for round in 0..12 {
-        let (mut child, mut lines) = spawn_child(&path, Workload::SmallBatches);
+        let workload = if round % 3 == 0 { Workload::SmallBatches } else { Workload::PayloadFiles };
+        let (mut child, mut lines) = spawn_child(&path, workload);
         acknowledged.read(&mut lines, Some(5 + 17 * round % 60));
         child.kill().unwrap();
         child.wait().unwrap();
@@ -344,7 +352,7 @@ fn run_power_cuts(cuts: u32, writes: impl Fn(u32) -> Workload) -> PowerCutResult
             // Cut the power while the log is being opened.
             _ if round % CUTS_PER_LOG == CUTS_PER_LOG - 1 => 0,
             Workload::Idle => 1,
-            Workload::SmallBatches => 12 + 92 * round % 280,
+            Workload::SmallBatches | Workload::PayloadFiles => 12 + 92 * round % 280,
             Workload::LargeBatches | Workload::Unordered => 2 + 7 * round % 12,
         };
         acknowledged.read(&mut lines, Some(awaited));
@@ -371,9 +379,8 @@ fn power_cut_count(usual: u32) -> u32 {
 #[test]
 fn nothing_acknowledged_is_lost_when_power_fails() {
     let cuts = power_cut_count(DEFAULT_POWER_CUTS);
-    let writes = |round: u32| {
-        if (round + round / CUTS_PER_LOG).is_multiple_of(2) { Workload::SmallBatches } else { Workload::LargeBatches }
-    };
+    let writes =
+        |round: u32| [Workload::SmallBatches, Workload::LargeBatches, Workload::PayloadFiles][round as usize % 3];
     match run_power_cuts(cuts, writes) {
         PowerCutResult::Survived(entries) => {
             assert!(entries > 50, "{entries}");

@@ -51,7 +51,7 @@ use hasup_postgres::{
     data_dir_major_version,
 };
 use hasup_services::RootOptions;
-use hasup_store::raft::{Consensus, RaftTiming, set_timeout_multiplier};
+use hasup_store::raft::{Consensus, ElectionBlock, RaftTiming, set_timeout_multiplier};
 pub use init_request::InitRequest;
 use nix::unistd::{User, geteuid};
 use ring::rand::{SecureRandom, SystemRandom};
@@ -293,9 +293,15 @@ async fn start_node(
     let transport = Node::raft_transport(peers.clone());
     let raft_folder = config.data_dir.join("raft");
     set_timeout_multiplier(raft_timing::load_cached_raft_multiplier(&raft_folder));
-    let consensus = Consensus::open(&raft_folder, identity.node_id, RaftTiming::default(), transport)
-        .await
-        .context("open the replicated store")?;
+    let consensus = Consensus::open_with_block(
+        &raft_folder,
+        identity.node_id,
+        RaftTiming::default(),
+        transport,
+        Some(ElectionBlock::JustStarted),
+    )
+    .await
+    .context("open the replicated store")?;
     tasks.spawn("peer client", links.run(consensus.runtime()));
     tasks.spawn("raft_multiplier", raft_timing::follow_raft_multiplier(consensus.clone(), raft_folder.clone()));
     tasks.spawn(
@@ -318,6 +324,7 @@ async fn start_node(
     };
     if let InitRequest::Start { options, restore: true, .. } = &begin {
         // No client may see the store before it is restored.
+        consensus.set_election_block(ElectionBlock::JustStarted, false);
         create_cluster(options).await?;
     }
     let node = Node::start(NodeStartInputs {

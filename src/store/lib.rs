@@ -34,6 +34,7 @@ use hasup_base::sys::clock::wall_now;
 use hasup_base::types::NodeId;
 use hasup_ha::record::HistoryEvent;
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use self::leader_contact::{ContactTracker, LeaderContact, hold_timeout};
@@ -166,13 +167,23 @@ impl Store {
         (store, async move {
             let confirm = asked.serve(|| woken.read_index(Instant::now() + READ_TIMEOUT));
             let track = woken.inner.contact.run(|| woken.probe_leader());
-            tokio::join!(woken.inner.waiters.wake(states), confirm, track);
+            // On Raft's thread, a change that nobody waits for wakes no other thread.
+            let (mut waking, inner) = (JoinSet::new(), Arc::clone(&woken.inner));
+            waking.spawn_on(async move { inner.waiters.wake(states).await }, &woken.inner.consensus.runtime());
+            let wake = async {
+                if let Some(Err(error)) = waking.join_next().await
+                    && error.is_panic()
+                {
+                    std::panic::resume_unwind(error.into_panic());
+                }
+            };
+            tokio::join!(wake, confirm, track);
         })
     }
 
     /// Returns the tables as applied on this node. They may be stale, but never go back in time.
     pub fn state(&self) -> Arc<ReplicatedState> {
-        Arc::clone(&self.inner.consensus.state().borrow().state)
+        self.inner.consensus.current_state()
     }
 
     /// Returns the state after all entries of this node's Raft log, committed or not. A node that has restarted without

@@ -11,6 +11,7 @@
 //! Design decisions and their costs:
 //! - A record is durable once an fdatasync of sled's file has returned. sled's own flush is not enough on Linux (see
 //!   [`log_writer`]). Appends, votes and committed indexes that arrive together share one fdatasync.
+//! - sled holds only small appends itself, and refers to the [payload files](log_payloads) for others.
 //! - The committed index is durable before an entry is applied, so the state that a node has applied and acted on never
 //!   regresses after a restart. This costs one more shared fdatasync per batch of commits. Entries that hold only
 //!   client data ([`is_client_data`](crate::tables::Command::is_client_data)) do not wait for it, because no promise
@@ -24,9 +25,7 @@
 //! - If a majority of the disks was rolled back, Raft commits different entries at indexes that were used before.
 //!   Members compare their states to detect that (`audit`). This costs one more round trip at the first contact with a
 //!   member, and a periodic pass over all keys.
-//! - openraft runs on its own thread, so a stall of the node's runtime does not delay an election. Its clock ticks only
-//!   while a tick can have an effect (`ticks`).
-//! - The separate package `histogram/` replaces one of openraft's dependencies, and explains why.
+//! - openraft runs on its own thread, so a stall of the node's runtime does not delay an election.
 
 mod audit;
 mod capture;
@@ -34,7 +33,10 @@ mod clock;
 mod commit_stall;
 pub mod consensus;
 mod election_block;
+mod heartbeats;
 mod log_error;
+mod log_payloads;
+mod log_records;
 mod log_reversion;
 pub mod log_store;
 mod log_view;
@@ -47,7 +49,6 @@ mod reset;
 pub mod runtime;
 mod serve;
 pub mod state_machine;
-mod ticks;
 pub mod types;
 
 pub use audit::{AuditFindings, AuditVerdict, RaftParticipation};

@@ -100,9 +100,18 @@ impl WaiterLists {
             if let Some(notify) = self.keys.get(key) {
                 notify.notify_waiters();
             }
-            if !self.prefixes.is_empty() {
-                let beginnings = (0..=key.len()).filter_map(|cut| self.prefixes.get(&key[..cut]));
-                beginnings.for_each(|notify| notify.notify_waiters());
+            // A lookup for each byte of a long key would delay Raft's thread, so jump to the next candidate.
+            let mut candidate = &key[..];
+            while let Some((prefix, notify)) =
+                self.prefixes.range::<[u8], _>((Bound::Unbounded, Bound::Included(candidate))).next_back()
+            {
+                let mut shared = prefix.iter().zip(candidate).take_while(|(one, other)| one == other).count();
+                if shared == prefix.len() {
+                    notify.notify_waiters();
+                    let Some(shorter) = shared.checked_sub(1) else { break };
+                    shared = shorter;
+                }
+                candidate = &candidate[..shared];
             }
             if is_prefix {
                 // All keys under the prefix were deleted.
@@ -149,6 +158,8 @@ mod tests {
             prefix("a/"),
             prefix("a/1"),
             prefix("b"),
+            prefix("A"),
+            prefix("0/"),
             WatchTarget::Members,
             WatchTarget::Goals,
             WatchTarget::Catalog,

@@ -68,6 +68,14 @@ impl openraft::Instant for RaftInstant {
         let now = Instant::now();
         Self(pace.map_or(now, |pace| pace.raft_time(now)))
     }
+
+    fn checked_add(&self, span: Duration) -> Option<Self> {
+        self.0.checked_add(span).map(Self)
+    }
+
+    fn checked_sub(&self, span: Duration) -> Option<Self> {
+        self.0.checked_sub(span).map(Self)
+    }
 }
 
 impl Add<Duration> for RaftInstant {

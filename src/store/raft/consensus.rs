@@ -27,18 +27,18 @@ use super::audit::{AuditFindings, RaftParticipation, StateAuditor};
 use super::clock;
 use super::commit_stall::CommitStall;
 use super::election_block::{ElectionBlock, ElectionBlocks};
+use super::heartbeats::send_heartbeats;
 use super::log_reversion::{LogReversionDetector, LogReverted};
 use super::log_store::{LogStore, RaftLogError};
 use super::network::{RPC_BYTES_MAX, RaftClientFactory, RaftTransport};
 use super::record_watcher::RecordWatcher;
 use super::serve::RaftServer;
 use super::state_machine::{AppliedState, SnapshotSize, StateMachine};
-use super::ticks;
 use super::types::Entry;
 use super::types::{Raft, TypeConfig};
 use crate::tables::ReplicatedState;
 use crate::tables::snapshot::SnapshotError;
-use crate::tables::{Command, CommandReply, Proposal};
+use crate::tables::{Command, CommandReply, Proposal, releases};
 
 /// The error text of Raft operations on a node whose epoch is superseded.
 const SUPERSEDED_MESSAGE: &str = "the cluster was recovered without this node";
@@ -47,6 +47,9 @@ const SUPERSEDED_MESSAGE: &str = "the cluster was recovered without this node";
 const LOG_OVERGROWTH_FACTOR_MAX: usize = 16;
 /// The maximum size of an encoded proposal. It leaves room for the enclosing request in one frame.
 const PROPOSAL_BYTES_MAX: usize = RPC_BYTES_MAX - (64 << 10);
+/// The least time between two notifications of nothing but the log's progress. Each wakes a dozen tasks on other
+/// threads, which would otherwise cost more than a write itself.
+const PROGRESS_NOTIFICATION_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of committed Raft entries that a node may lack and still count as caught up.
 pub const CAUGHT_UP_ENTRIES: u64 = 100;
 
@@ -66,8 +69,6 @@ impl RaftTiming {
     pub fn scaled(multiplier: u32) -> Self {
         let multiplier = multiplier.max(1);
         Self {
-            // The interval plus one openraft tick (13/64 of it) must stay below `election_min`, or openraft rejects the
-            // configuration.
             heartbeat: Duration::from_millis(200) * multiplier,
             election_min: Duration::from_millis(300) * multiplier,
             election_max: Duration::from_millis(600) * multiplier,
@@ -112,6 +113,8 @@ pub trait RaftLogHandle: Send + Sync + 'static {
     fn last_term_and_index(&self) -> Option<(u64, u64)> {
         None
     }
+    /// Sets whether the Raft log may write payload files, which releases before 0.21.0 cannot read.
+    fn allow_payload_files(&self, _is_allowed: bool) {}
     /// Closes the Raft log and releases its files.
     fn close(&self) -> BoxFuture<'_, ()>;
 }
@@ -239,6 +242,15 @@ pub struct RaftStatus {
     pub failed: Option<String>,
 }
 
+impl RaftStatus {
+    /// Returns whether the two differ at most in the progress of the log.
+    fn has_roles_of(&self, other: &Self) -> bool {
+        let flags = |it: &Self| (it.leader, it.is_leader, it.is_candidate, it.term, it.is_settled);
+        flags(self) == flags(other)
+            && (&self.voters, &self.learners, &self.failed) == (&other.voters, &other.learners, &other.failed)
+    }
+}
+
 /// A member's replication as the Raft leader sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberProgress {
@@ -291,6 +303,18 @@ impl Consensus {
         timing: RaftTiming,
         transport: Arc<dyn RaftTransport>,
     ) -> Result<Self, RaftOpenError> {
+        Self::open_with_block(folder, me, timing, transport, None).await
+    }
+
+    /// Like [`open`](Self::open), with an election block that holds from the start. Setting it afterwards is too late for
+    /// the only voter, which elects itself at once.
+    pub async fn open_with_block(
+        folder: &Path,
+        me: NodeId,
+        timing: RaftTiming,
+        transport: Arc<dyn RaftTransport>,
+        block: Option<ElectionBlock>,
+    ) -> Result<Self, RaftOpenError> {
         let (log_folder, snapshots) = (folder.join("log"), folder.join("snapshots"));
         let opened = tokio::task::spawn_blocking(move || {
             let machine = StateMachine::open(&snapshots)?;
@@ -308,7 +332,7 @@ impl Consensus {
         // dropped.
         std::thread::Builder::new().name("raft".to_owned()).spawn(move || {
             runtime.block_on(async {
-                let started = Self::start(foundation).await;
+                let started = Self::start_with_block(foundation, block).await;
                 let watched = started.as_ref().ok().cloned();
                 // A caller that has stopped waiting has dropped the guard too.
                 let _ = sender.send(started);
@@ -330,6 +354,13 @@ impl Consensus {
     where
         L: RaftLogStorage<TypeConfig> + RaftLogHandle + Clone,
     {
+        Self::start_with_block(on, None).await
+    }
+
+    async fn start_with_block<L>(on: RaftParts<L>, block: Option<ElectionBlock>) -> Result<Self, RaftOpenError>
+    where
+        L: RaftLogStorage<TypeConfig> + RaftLogHandle + Clone,
+    {
         let RaftParts { me, log, machine, incoming, timing, compaction, mutations: rules, transport } = on;
         let (applied, records, snapshot) = (machine.watch(), machine.records(), machine.snapshot_size());
         let confirmed = LogReversionDetector::new();
@@ -337,7 +368,10 @@ impl Consensus {
         let transport = auditor.clone();
         let network =
             RaftClientFactory { me, heartbeat: timing.heartbeat, transport, reversion_detector: confirmed.clone() };
-        let started = match openraft_config(timing, compaction).validate() {
+        let election_blocks = ElectionBlocks::default();
+        block.into_iter().for_each(|block| election_blocks.set(block, true, drop));
+        let config = Config { enable_elect: block.is_none(), ..openraft_config(timing, compaction) };
+        let started = match config.validate() {
             Ok(config) => Raft::new(me.0, Arc::new(config), network, log.clone(), machine)
                 .await
                 .map_err(|error| RaftOpenError::Raft(error.to_string())),
@@ -374,7 +408,7 @@ impl Consensus {
                 records,
                 leadership,
                 reversion_detector: confirmed,
-                election_blocks: ElectionBlocks::default(),
+                election_blocks,
                 commit_stall: CommitStall::default(),
                 runtime: Handle::current(),
             }),
@@ -394,36 +428,55 @@ impl Consensus {
         RaftTiming { heartbeat, election_min: clock::to_real(election_min), election_max: clock::to_real(election_max) }
     }
 
-    /// Updates [`leadership`](Self::leadership), compacts the log and suppresses needless openraft ticks
-    /// until Raft stops.
+    /// Updates [`leadership`](Self::leadership), compacts the log and sends the leader's heartbeats until Raft stops.
     ///
     /// [`open`](Self::open) runs this itself. A caller that starts Raft in another way must run it as a task.
     pub async fn drive(self) {
         let _last_word = RaftStoppedGuard(&self.inner.leadership);
         tokio::select! {
             () = self.watch_metrics() => {}
-            () = ticks::control_ticks(&self.inner.raft, self.inner.timing, &self.inner.server.leader_heard) => {}
+            () = send_heartbeats(&self.inner.raft, self.inner.timing.heartbeat) => {}
+            () = self.follow_member_releases() => {}
         }
+    }
+
+    /// Lets the log write payload files while all members' releases support them.
+    async fn follow_member_releases(&self) {
+        let (mut records, mut is_allowed) = (self.records(), false);
+        while records.wait_for(|applied| releases::supports_payload_files(&applied.state) != is_allowed).await.is_ok() {
+            is_allowed = !is_allowed;
+            self.inner.log.allow_payload_files(is_allowed);
+        }
+        // `watch_metrics` reports why Raft has stopped.
+        std::future::pending().await
     }
 
     async fn watch_metrics(&self) {
         let mut metrics = self.inner.raft.metrics();
         let mut compacted = 0;
+        let mut next_notification = tokio::time::Instant::now();
+        let mut has_unannounced_progress = false;
         loop {
-            let seen = metrics.borrow_watched().clone();
+            let (seen, now) = (metrics.borrow_watched().clone(), tokio::time::Instant::now());
             let committed = seen.local_committed.map(|entry| entry.index);
-            self.inner.commit_stall.observe(seen.last_log_index, committed, tokio::time::Instant::now());
-            let now = leadership_from_metrics(&seen, self.inner.log.as_ref());
+            self.inner.commit_stall.observe(seen.last_log_index, committed, now);
+            let status = leadership_from_metrics(&seen, self.inner.log.as_ref());
             self.inner.leadership.send_if_modified(|before| {
-                let differs = *before != now;
-                *before = now;
-                differs
+                has_unannounced_progress |= *before != status;
+                let notifies = has_unannounced_progress && (now >= next_notification || !before.has_roles_of(&status));
+                if notifies {
+                    (has_unannounced_progress, next_notification) = (false, now + PROGRESS_NOTIFICATION_INTERVAL);
+                }
+                *before = status;
+                notifies
             });
             self.compact(&seen, &mut compacted).await;
-            // A leader's metrics change on every tick, but only in ages that are not used here.
+            // A leader's metrics change with every heartbeat, but only in ages that are not used here.
             while metrics_equal_ignoring_ages(&seen, &metrics.borrow_watched()) {
-                if metrics.changed().await.is_err() {
-                    return;
+                tokio::select! {
+                    biased;
+                    changed = metrics.changed() => if changed.is_err() { return },
+                    () = tokio::time::sleep_until(next_notification), if has_unannounced_progress => break,
                 }
             }
         }
@@ -467,7 +520,7 @@ impl Consensus {
 
     /// Returns the time since this node last accepted a message from a Raft leader, or `None` if it never has.
     pub fn time_since_leader_message(&self) -> Option<Duration> {
-        self.inner.server.leader_heard.borrow().map(|at| at.elapsed())
+        self.inner.server.leader_heard.lock().map(|at| at.elapsed())
     }
 
     /// On the leader, returns its own progress and that of each member that has responded in its term.
@@ -603,6 +656,10 @@ impl Consensus {
 
     /// Waits until this node has applied log index `index`, and returns the replicated state at that time.
     pub async fn wait_applied(&self, index: u64, deadline: Duration) -> Result<Arc<AppliedState>, RaftReadError> {
+        let current = Arc::clone(&self.inner.applied.borrow());
+        if current.index >= index {
+            return Ok(current);
+        }
         let mut applied = self.state();
         match timeout(deadline, applied.wait_for(|applied| applied.index >= index)).await {
             Err(_) => Err(RaftReadError::Unconfirmed),
@@ -615,6 +672,11 @@ impl Consensus {
     /// regresses.
     pub fn state(&self) -> watch::Receiver<Arc<AppliedState>> {
         self.inner.applied.clone()
+    }
+
+    /// Returns the replicated state that this node has applied, more cheaply than a receiver does.
+    pub(crate) fn current_state(&self) -> Arc<ReplicatedState> {
+        Arc::clone(&self.inner.applied.borrow().state)
     }
 
     /// Returns the applied state with all later entries of this node's Raft log applied to it, committed or not.
@@ -636,7 +698,8 @@ impl Consensus {
     }
 
     /// Returns a receiver for this node's view of the Raft group. It is updated only if Raft was started by
-    /// [`open`](Self::open) or [`drive`](Self::drive) is running.
+    /// [`open`](Self::open) or [`drive`](Self::drive) is running. The value is always current, but the notification of
+    /// mere progress of the log may be a little late.
     pub fn leadership(&self) -> watch::Receiver<RaftStatus> {
         self.inner.leadership.subscribe()
     }
@@ -895,15 +958,17 @@ fn openraft_config(timing: RaftTiming, compaction: CompactionPolicy) -> Config {
         snapshot_policy: SnapshotPolicy::LogsSinceLast(compaction.entries),
         max_in_snapshot_log_to_keep: compaction.tail,
         purge_batch_size: 256,
-        // Retry a returning node within half a second, so that the group recovers as soon as a partition heals.
-        backoff: "50ms 100ms 200ms ...500ms".to_owned(),
+        // Retry a returning node within half a second, so that it catches up as soon as a partition heals.
+        backoff: Some("50ms 100ms 200ms ...500ms".to_owned()),
         // Replicate again to a member whose disk was restored. Otherwise this leader would send it nothing that it
         // could accept.
         allow_log_reversion: Some(true),
+        // See `heartbeats`.
+        enable_tick: false,
         enable_pre_vote: Some(true),
         enable_leader_restore: Some(false),
         // This resolves a partial partition in which a leader without quorum keeps a follower from voting for another
-        // node.
+        // node. Such a leader alternates between silence and sending.
         quorum_loss_probe_interval: Some(election_timeout_max * 2),
         ..Config::default()
     }
@@ -922,7 +987,7 @@ fn leadership_from_metrics(seen: &RaftMetrics<TypeConfig>, log: &dyn RaftLogHand
         term: seen.current_term,
         is_settled: voters.len() <= 1 && seen.membership_config == seen.committed_membership_config,
         voters,
-        learners: members.learner_ids().map(NodeId).collect(),
+        learners: members.non_write_voter_ids().map(NodeId).collect(),
         last_log: seen.last_log_index.unwrap_or(0),
         log_bytes: log.bytes() as u64,
         snapshot: index(&seen.snapshot),

@@ -9,10 +9,11 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use hasup_base::types::NodeId;
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
+use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
+use super::network::AppendResponse;
 use super::types::{LogId, TypeConfig, Vote};
 
 /// A report that a member's Raft log lacks entries that it had acknowledged to this leader.
@@ -94,7 +95,7 @@ impl LogReversionDetector {
     }
 
     /// Processes the response to the append request `sent`, and reports a log reversion if it reveals one.
-    pub(super) fn record_response(&self, sent: &InFlightAppend, response: &AppendEntriesResponse<TypeConfig>) {
+    pub(super) fn record_response(&self, sent: &InFlightAppend, response: &AppendResponse) {
         let mut by_member = self.by_member.lock();
         let heard = by_member.entry(sent.node).or_default();
         if heard.reversions != sent.reversions {
@@ -103,10 +104,10 @@ impl LogReversionDetector {
             return;
         }
         let confirmed = match response {
-            AppendEntriesResponse::Success => sent.last,
-            AppendEntriesResponse::PartialSuccess(last) => last.map(|id| id.index),
+            AppendResponse::Success => sent.last,
+            AppendResponse::PartialSuccess(last) => last.map(|id| id.index),
             // The index was acknowledged before this request was sent, so the conflict cannot be a delayed response.
-            AppendEntriesResponse::Conflict => {
+            AppendResponse::Conflict => {
                 if let (Some(confirmed), Some(lacks)) = (sent.before, sent.prev)
                     && lacks <= confirmed
                 {
@@ -116,7 +117,7 @@ impl LogReversionDetector {
                 }
                 return;
             }
-            AppendEntriesResponse::HigherVote(_) => return,
+            AppendResponse::HigherVote(_) => return,
         };
         let Some(confirmed) = confirmed else { return };
         heard.confirmed = match heard.confirmed {
@@ -149,9 +150,7 @@ mod tests {
     }
 
     /// Runs the request and response pairs in order, and returns the detected reversions.
-    fn detect_reversions(
-        asked: &[(AppendEntriesRequest<TypeConfig>, AppendEntriesResponse<TypeConfig>)],
-    ) -> Vec<LogReverted> {
+    fn detect_reversions(asked: &[(AppendEntriesRequest<TypeConfig>, AppendResponse)]) -> Vec<LogReverted> {
         let confirmed = LogReversionDetector::new();
         for (request, response) in asked {
             let sent = confirmed.record_request(NodeId(3), request);
@@ -160,7 +159,7 @@ mod tests {
         confirmed.detected.borrow().clone()
     }
 
-    use AppendEntriesResponse::{Conflict, PartialSuccess, Success};
+    use AppendResponse::{Conflict, PartialSuccess, Success};
 
     #[test]
     fn missing_acknowledged_entry_is_reported_as_reversion() {
@@ -227,7 +226,7 @@ mod tests {
 
     #[test]
     fn response_older_than_a_detected_reversion_is_ignored() {
-        let told = |late: AppendEntriesResponse<TypeConfig>, is_filled_up: bool| {
+        let told = |late: AppendResponse, is_filled_up: bool| {
             let confirmed = LogReversionDetector::new();
             let asks = |prev, entries| confirmed.record_request(NodeId(3), &append_request(5, prev, entries));
             confirmed.record_response(&asks(7, 8..10), &Success);

@@ -1,12 +1,14 @@
 //! The Raft log, vote and committed index, stored in sled. The module `log_writer` explains when each write is durable.
 
+use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::fs::{self, File};
 use std::io;
 use std::ops::{Bound, RangeBounds};
 use std::os::unix::fs::FileExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Sender, channel};
 
 use futures_util::future::BoxFuture;
@@ -22,12 +24,14 @@ use tokio::sync::oneshot;
 
 use super::consensus::{RaftLogHandle, RaftLogMark};
 pub use super::log_error::RaftLogError;
+use super::log_payloads::{PayloadWriter, UnreadablePayloadFile};
+use super::log_records::{StoredRecord, records_from};
 use super::log_view::InMemoryLogState;
 #[cfg(feature = "mutations")]
 pub use super::log_writer::DISABLE_SYNC_PACING;
 use super::log_writer::{
-    COMMITTED_KEY, LogChange, OpenTrees, PURGED_KEY, SEGMENT_BYTES, SledTrees, StoredEntry, SyncPacer, VOTE_KEY,
-    catch_sled_panic, for_each_entry, open_sled, remove_backwards, run_writer, sync,
+    COMMITTED_KEY, LogChange, LogWriter, OpenTrees, PURGED_KEY, SEGMENT_BYTES, SledTrees, SyncPacer, VOTE_KEY,
+    catch_sled_panic, open_sled, sync, truncate,
 };
 use super::types::{Entry, LogId, TypeConfig, Vote};
 
@@ -47,9 +51,15 @@ pub(super) struct SharedLogState {
     memory: Mutex<InMemoryLogState>,
     /// The Raft log's sled database, or `None` once the log is closed.
     trees: Mutex<Option<SledTrees>>,
+    path: PathBuf,
+    allows_payload_files: AtomicBool,
 }
 
 impl SharedLogState {
+    pub(super) fn allows_payload_files(&self) -> bool {
+        self.allows_payload_files.load(Ordering::Relaxed)
+    }
+
     /// Records that all entries up to `index` are on disk.
     pub(super) fn mark_durable(&self, index: u64) {
         let mut memory = self.memory.lock();
@@ -101,20 +111,25 @@ impl LogStore {
                 catch_sled_panic(begun).map_err(failed)?;
             }
         }
-        let memory = catch_sled_panic(|| load_and_verify(&trees)).map_err(|error| match error.kind() {
-            io::ErrorKind::Unsupported => {
-                RaftLogError::UnsupportedFormat { path: path.to_owned(), what: error.to_string() }
-            }
-            _ => damaged(error),
-        })?;
+        let (memory, payload_files) =
+            catch_sled_panic(|| load_and_verify(&trees, path)).map_err(|error| match error.kind() {
+                io::ErrorKind::Unsupported => {
+                    RaftLogError::UnsupportedFormat { path: path.to_owned(), what: error.to_string() }
+                }
+                _ if is_environment_error(&error) => failed(error),
+                _ => damaged(error),
+            })?;
         let purged = memory.purged.map(|purged| purged.index);
-        let shared = Arc::new(SharedLogState { memory: Mutex::new(memory), trees: Mutex::new(Some(trees.clone())) });
+        let shared = Arc::new(SharedLogState {
+            memory: Mutex::new(memory),
+            trees: Mutex::new(Some(trees.clone())),
+            path: path.to_owned(),
+            allows_payload_files: AtomicBool::new(false),
+        });
         let (queue, changes) = channel();
-        let of_thread = shared.clone();
-        std::thread::Builder::new()
-            .name("hasup-log".into())
-            .spawn(move || run_writer(trees, &changes, &of_thread, purged))
-            .map_err(failed)?;
+        let payloads = PayloadWriter::open(path, payload_files).map_err(failed)?;
+        let writer = LogWriter::new(trees, payloads, shared.clone(), purged);
+        std::thread::Builder::new().name("hasup-log".into()).spawn(move || writer.run(&changes)).map_err(failed)?;
         Ok(Self { shared, queue })
     }
 
@@ -130,6 +145,17 @@ impl LogStore {
 
     /// Returns the existing Raft log entries from index `first` to `last`, inclusive.
     async fn entries(&self, first: u64, last: u64) -> io::Result<Vec<Entry>> {
+        loop {
+            let purged = self.shared.memory.lock().purged;
+            match self.read_unless_purged(first, last).await {
+                // A purge may have deleted what was being read.
+                Err(_) if self.shared.memory.lock().purged != purged => {}
+                result => return result,
+            }
+        }
+    }
+
+    async fn read_unless_purged(&self, first: u64, last: u64) -> io::Result<Vec<Entry>> {
         let (wanted, older, mut newer) = {
             let memory = self.shared.memory.lock();
             let mut present = memory.sizes.range(first..=last).map(|(index, _)| *index);
@@ -144,7 +170,8 @@ impl LogStore {
             Some((first, last)) => {
                 let trees = self.shared.trees.lock().clone();
                 let trees = trees.ok_or_else(|| io::Error::other("the Raft log is closed"))?;
-                let read = move || catch_sled_panic(|| read_entries(&trees, first, last));
+                let path = self.shared.path.clone();
+                let read = move || catch_sled_panic(|| read_entries(&trees, &path, first, last));
                 tokio::task::spawn_blocking(read).await.map_err(io::Error::other)??
             }
         };
@@ -182,6 +209,10 @@ impl RaftLogHandle for LogStore {
         Some((last.committed_leader_id().term, last.index))
     }
 
+    fn allow_payload_files(&self, is_allowed: bool) {
+        self.shared.allows_payload_files.store(is_allowed, Ordering::Relaxed);
+    }
+
     /// Stops the writer thread and releases the log's directory, so that it can be opened again. All later operations
     /// fail.
     fn close(&self) -> BoxFuture<'_, ()> {
@@ -194,6 +225,11 @@ impl RaftLogHandle for LogStore {
             }
         })
     }
+}
+
+/// Returns whether `error` says nothing about the log's contents, such as a lack of permissions or file descriptors.
+fn is_environment_error(error: &io::Error) -> bool {
+    error.get_ref().is_some_and(|inner| inner.is::<UnreadablePayloadFile>())
 }
 
 fn open_trees(path: &Path) -> io::Result<SledTrees> {
@@ -284,7 +320,8 @@ fn require_segments(file: &File, segment_bytes: usize) -> io::Result<()> {
 }
 
 /// Reads and verifies the whole Raft log once, so that corruption is detected at startup and not during an election.
-fn load_and_verify(trees: &SledTrees) -> io::Result<InMemoryLogState> {
+/// Also returns the payload files that it refers to, each with its last index.
+fn load_and_verify(trees: &SledTrees, path: &Path) -> io::Result<(InMemoryLogState, BTreeMap<u64, u64>)> {
     let mut memory = InMemoryLogState {
         vote: read_meta(trees, VOTE_KEY)?,
         committed: read_meta(trees, COMMITTED_KEY)?,
@@ -292,37 +329,39 @@ fn load_and_verify(trees: &SledTrees) -> io::Result<InMemoryLogState> {
         ..InMemoryLogState::default()
     };
     let mut last: Option<LogId> = memory.purged;
-    let mut short = None;
+    let (mut torn, mut payload_files) = (None, BTreeMap::new());
+    let next_index = |last: Option<LogId>| last.map_or(0, |last| last.index + 1);
     // The writer thread removes purged entries that are still on disk.
-    for_each_entry(&trees.log, last.map_or(0, |last| last.index + 1), u64::MAX, |index, found| {
-        if short.is_some() {
-            return Err(io::Error::other(format!("entry {index} follows one that was never finished")));
+    for record in records_from(&trees.log, next_index(last)) {
+        let (key, record) = record?;
+        if torn.is_some() {
+            return Err(io::Error::other(format!("entry {key} follows one that was never finished")));
         }
-        let bytes = match found {
-            StoredEntry::Complete(bytes) => bytes,
-            StoredEntry::Truncated => {
-                short = Some(index);
-                return Ok(());
+        match &record {
+            StoredRecord::Truncated => {
+                torn = Some(key);
+                continue;
             }
-            StoredEntry::Damaged => return Err(io::Error::other(format!("entry {index} is corrupt"))),
-        };
-        let entry: Entry = decode(&bytes).map_err(unsupported_format_error)?;
-        let follows = last.is_none_or(|last| last.index + 1 == index);
-        if entry.log_id.index != index || !follows {
-            return Err(io::Error::other(format!("entry {index} is out of place")));
+            StoredRecord::Extent(extent) => drop(payload_files.insert(extent.file, key)),
+            StoredRecord::Entry(_) | StoredRecord::Damaged => {}
         }
-        memory.sizes.insert(index, bytes.len());
-        memory.bytes += bytes.len();
-        last = Some(entry.log_id);
-        Ok(())
-    })?;
-    if let Some(short) = short {
-        remove_backwards(trees, short, &mut SyncPacer::default())?;
+        for (index, bytes) in record.into_entries(path, next_index(last), key)? {
+            let entry: Entry = decode(&bytes).map_err(unsupported_format_error)?;
+            if entry.log_id.index != index || last.is_some_and(|last| last.index + 1 != index) {
+                return Err(io::Error::other(format!("entry {index} is out of place")));
+            }
+            memory.sizes.insert(index, bytes.len());
+            memory.bytes += bytes.len();
+            last = Some(entry.log_id);
+        }
+    }
+    if let Some(torn) = torn {
+        truncate(trees, torn, &mut SyncPacer::default())?;
         sync(trees)?;
     }
     memory.last = last;
     memory.durable = last.map_or(0, |last| last.index);
-    Ok(memory)
+    Ok((memory, payload_files))
 }
 
 fn read_meta<T: DeserializeOwned>(trees: &SledTrees, key: &[u8]) -> io::Result<Option<T>> {
@@ -336,17 +375,16 @@ fn unsupported_format_error(error: CodecError) -> io::Error {
     io::Error::new(io::ErrorKind::Unsupported, error)
 }
 
-fn read_entries(trees: &SledTrees, first: u64, last: u64) -> io::Result<Vec<Entry>> {
-    let mut entries = Vec::new();
-    for_each_entry(&trees.log, first, last, |index, found| match found {
-        StoredEntry::Complete(bytes) => {
-            entries.push(decode(&bytes).map_err(io::Error::other)?);
-            Ok(())
+fn read_entries(trees: &SledTrees, path: &Path, first: u64, last: u64) -> io::Result<Vec<Entry>> {
+    let (mut entries, mut records, mut next) = (Vec::new(), records_from(&trees.log, first), first);
+    while next <= last
+        && let Some((key, record)) = records.next().transpose()?
+    {
+        for (_, bytes) in record.into_entries(path, next, key)?.iter().take_while(|(index, _)| *index <= last) {
+            entries.push(decode(bytes).map_err(io::Error::other)?);
         }
-        StoredEntry::Truncated | StoredEntry::Damaged => {
-            Err(io::Error::other(format!("entry {index} of the Raft log is damaged")))
-        }
-    })?;
+        next = key + 1;
+    }
     Ok(entries)
 }
 
@@ -484,6 +522,7 @@ mod tests {
     use openraft::storage::RaftLogStorageExt;
     use openraft::vote::leader_id_std::CommittedLeaderId;
 
+    use super::super::log_records::chunk_key;
     use super::super::log_view::TAIL_CACHE_BYTES;
     use super::*;
 
@@ -501,6 +540,112 @@ mod tests {
             log.blocking_append([entry_of_size(index, len)]).await.unwrap();
         }
         log
+    }
+
+    fn payload_files(path: &Path) -> Vec<PathBuf> {
+        fs::read_dir(path.join("payloads")).unwrap().map(|file| file.unwrap().path()).collect()
+    }
+
+    async fn open_with_extent(path: &Path, entries: std::ops::Range<u64>) -> LogStore {
+        let mut log = LogStore::open(path, NodeId(1)).unwrap();
+        log.allow_payload_files(true);
+        log.blocking_append(entries.map(|index| entry_of_size(index, 10_000)).collect::<Vec<_>>()).await.unwrap();
+        log
+    }
+
+    #[tokio::test]
+    async fn random_changes_agree_with_a_model_across_restarts() {
+        for seed in 1..=4_u64 {
+            let mut state = seed;
+            let mut below = move |bound: u64| {
+                state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+                (state >> 33) % bound
+            };
+            let folder = tempfile::tempdir().unwrap();
+            let mut log = open_with_extent(folder.path(), 0..4).await;
+            let mut model: Vec<Entry> = (0..4).map(|index| entry_of_size(index, 10_000)).collect();
+            for step in 0..120 {
+                let chosen = below(model.len() as u64) as usize;
+                match below(8) {
+                    0 => {
+                        log.truncate_after(Some(model[chosen].log_id)).await.unwrap();
+                        model.truncate(chosen + 1);
+                    }
+                    1 if chosen > 0 => {
+                        log.purge(model[chosen - 1].log_id).await.unwrap();
+                        model.drain(..chosen);
+                    }
+                    2 => {
+                        log.close().await;
+                        log = LogStore::open(folder.path(), NodeId(1)).unwrap();
+                        log.allow_payload_files(below(4) > 0);
+                    }
+                    _ => {
+                        let next = model.last().unwrap().log_id.index + 1;
+                        let (count, size_max) = (1 + below(12), [100, 3_000, 120_000][below(3) as usize]);
+                        let new = (next..next + count).map(|index| entry_of_size(index, below(size_max) as usize));
+                        let new: Vec<Entry> = new.collect();
+                        log.blocking_append(new.clone()).await.unwrap();
+                        model.extend(new);
+                    }
+                }
+                let from = below(model.len() as u64) as usize;
+                let wanted = &model[from..=from + below((model.len() - from) as u64) as usize];
+                let found = log.try_get_log_entries(wanted[0].log_id.index..=wanted.last().unwrap().log_id.index);
+                assert!(found.await.unwrap() == wanted, "seed {seed}, step {step}");
+            }
+            log.close().await;
+            log = LogStore::open(folder.path(), NodeId(1)).unwrap();
+            assert!(log.try_get_log_entries(..).await.unwrap() == model, "seed {seed}");
+            log.purge(model.last().unwrap().log_id).await.unwrap();
+            log.close().await;
+            assert_eq!(payload_files(folder.path()), [] as [PathBuf; 0], "seed {seed}");
+        }
+    }
+
+    #[tokio::test]
+    async fn modified_shortened_or_missing_payload_file_is_damage() {
+        let folder = tempfile::tempdir().unwrap();
+        open_with_extent(folder.path(), 0..4).await.close().await;
+        let [file] = &payload_files(folder.path())[..] else { panic!("one file is expected") };
+        let intact = fs::read(file).unwrap();
+        let mut modified = intact.clone();
+        modified[12_345] ^= 1;
+        for contents in [Some(&modified[..]), Some(&intact[..intact.len() - 1]), None] {
+            contents.map_or_else(|| fs::remove_file(file), |contents| fs::write(file, contents)).unwrap();
+            let opened = LogStore::open(folder.path(), NodeId(1)).map(drop);
+            assert!(matches!(opened, Err(RaftLogError::Damaged { .. })), "{opened:?}");
+            assert_eq!(fs::read(file).ok().as_deref(), contents, "the evidence stays");
+        }
+    }
+
+    #[tokio::test]
+    async fn crash_leftovers_of_an_append_and_a_truncation_are_harmless() {
+        let folder = tempfile::tempdir().unwrap();
+        let log = open_with_extent(folder.path(), 0..6).await;
+        let trees = log.shared.trees.lock().clone().unwrap();
+        // The truncation after entry 2 has inserted its reference, but has not removed the longer one.
+        let reference = trees.log.get(chunk_key(5, 0)).unwrap().unwrap();
+        trees.log.insert(chunk_key(2, 0), reference).unwrap();
+        drop(trees);
+        log.close().await;
+        let [file] = &payload_files(folder.path())[..] else { panic!("one file is expected") };
+        fs::write(file, [fs::read(file).unwrap(), b"torn".to_vec()].concat()).unwrap();
+        fs::write(file.with_file_name("00000000000000000007"), "never referred to").unwrap();
+
+        let mut log = open_with_extent(folder.path(), 6..9).await;
+        log.truncate_after(Some(entry_of_size(7, 0).log_id)).await.unwrap();
+        log.close().await;
+        assert_eq!(payload_files(folder.path()).len(), 2);
+        let found = LogStore::open(folder.path(), NodeId(1)).unwrap().try_get_log_entries(..).await.unwrap();
+        assert!(found == (0..8).map(|index| entry_of_size(index, 10_000)).collect::<Vec<_>>());
+    }
+
+    #[tokio::test]
+    async fn no_payload_file_is_written_unless_allowed() {
+        let folder = tempfile::tempdir().unwrap();
+        open_with_entries(folder.path(), 2, 100_000).await.close().await;
+        assert!(!folder.path().join("payloads").exists());
     }
 
     #[tokio::test]

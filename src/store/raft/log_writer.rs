@@ -14,6 +14,7 @@
 //!   always lies in between.
 //! - No change is acknowledged before [`sync`] has returned: a flush of all buffers, then an explicit fdatasync. With
 //!   the attribute, that has little left to do, and no acknowledgement depends on the attribute.
+//! - Entries in a [payload file](super::log_payloads) are synced there before sled learns of them.
 
 use std::cell::Cell;
 use std::fs::File;
@@ -25,22 +26,19 @@ use std::sync::{Arc, Once};
 use std::time::Duration;
 
 use hasup_base::codec::encode;
+use hasup_base::sys::clock::boot_now;
+use hasup_base::types::BootTime;
 use openraft::storage::IOFlushed;
 use tokio::sync::oneshot;
 
+use super::log_payloads::{EncodedEntry, PayloadWriter};
+use super::log_records::{CHUNK_BYTES, StoredRecord, chunk_key, encode_record, extent_body, records_from};
 use super::log_store::SharedLogState;
 use super::types::TypeConfig;
 
-/// The maximum size of one sled value. sled keeps up to seventeen values in one record, and moves a record larger than
-/// a quarter of [`SEGMENT_BYTES`] into a file that it never syncs.
-const CHUNK_BYTES: usize = 1 << 10;
 /// The sled segment size of new logs. It is a quarter of sled's default, because sled holds dozens of buffers of this
 /// size.
 pub(super) const SEGMENT_BYTES: usize = 128 << 10;
-/// The size of the header in an entry's first chunk: a format byte, the length and the CRC-32, both as little-endian
-/// u32.
-const RECORD_HEADER_BYTES: usize = 1 + 4 + 4;
-const RECORD_FORMAT: u8 = 1;
 /// The maximum number of log changes that share one sync, so that the first of them is acknowledged in time.
 const CHANGES_PER_SYNC_MAX: usize = 512;
 /// The number of inserted or removed sled records after which the log is synced, even in the middle of a change.
@@ -49,6 +47,14 @@ const CHANGES_PER_SYNC_MAX: usize = 512;
 /// can deadlock: its eight threads wait for a lock whose holder waits for a truncation, which waits for one of those
 /// threads.
 const RECORDS_PER_SYNC: u32 = 32;
+/// The size up to which entries that are appended together go into sled itself. More goes into a payload file, which
+/// costs a second sync.
+const INLINE_BYTES_MAX: usize = 16 << 10;
+/// [`INLINE_BYTES_MAX`] of a busy log, where sled's CPU time for each record matters more than a sync.
+const BUSY_INLINE_BYTES_MAX: usize = 2 << 10;
+/// The log is busy after this many appends that each followed the previous one within [`BUSY_INTERVAL`].
+const BUSY_APPENDS: u32 = 20;
+const BUSY_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The delay after which the committed index is persisted if no other change has carried it.
 const COMMIT_PERSIST_DELAY: Duration = Duration::from_millis(200);
@@ -64,7 +70,7 @@ pub(super) const PURGED_KEY: &[u8] = b"purged";
 /// A queued change of the Raft log. Changes reach the disk in queue order.
 pub(super) enum LogChange {
     /// Appends encoded entries, given in index order.
-    Append { entries: Vec<(u64, Vec<u8>)>, told: IOFlushed<TypeConfig> },
+    Append { entries: Vec<EncodedEntry>, told: IOFlushed<TypeConfig> },
     /// Stores the vote, the committed log ID or another metadata key.
     Meta { key: &'static [u8], value: Vec<u8>, told: oneshot::Sender<io::Result<()>> },
     /// Removes the entries from this index onward.
@@ -73,12 +79,6 @@ pub(super) enum LogChange {
     Purge { upto: u64, purged: Vec<u8> },
     /// Stops the writer thread.
     Close { told: oneshot::Sender<io::Result<()>> },
-}
-
-/// A caller that waits for its change of the Raft log to become durable.
-enum SyncWaiter {
-    Append(IOFlushed<TypeConfig>, u64),
-    Other(oneshot::Sender<io::Result<()>>),
 }
 
 /// A handle of the open Raft log. Dropping the last one closes the log, and does not panic if the disk has failed.
@@ -136,7 +136,7 @@ impl SyncPacer {
         if DISABLE_SYNC_PACING.load(std::sync::atomic::Ordering::Relaxed) {
             return Ok(());
         }
-        self.0 += 1;
+        self.0 = self.0.wrapping_add(1);
         match self.0.is_multiple_of(RECORDS_PER_SYNC) {
             true => sync(trees),
             false => Ok(()),
@@ -144,179 +144,206 @@ impl SyncPacer {
     }
 }
 
-/// Runs the Raft log's writer until the queue closes or a [`LogChange::Close`] arrives. It also removes the entries up
-/// to `purged` that an earlier run left behind.
-///
-/// After a failed write, every further change fails: the state on disk is then unknown, and the node must stop.
-pub(super) fn run_writer(
+/// The state of the thread that makes all changes to the Raft log on disk.
+pub(super) struct LogWriter {
     trees: SledTrees,
-    queue: &Receiver<LogChange>,
-    shared: &SharedLogState,
-    mut purged: Option<u64>,
-) {
-    let mut failed: Option<String> = None;
-    let mut pace = SyncPacer::default();
-    // Purged entries are removed gradually, because removing them all at once would block Raft for seconds.
-    loop {
-        let first = match purged {
-            None => next_change(&trees, queue, &mut failed, shared),
-            Some(_) => queue.try_recv(),
-        };
-        let first = match first {
-            Ok(change) => change,
-            Err(TryRecvError::Disconnected) => return,
-            Err(TryRecvError::Empty) => {
-                remove_purged_records(&trees, &mut purged, RECORDS_PER_SYNC, &mut pace, &mut failed, shared);
-                continue;
-            }
-        };
-        let steps = pace.0;
-        let mut waiting = Vec::new();
-        let mut closing = None;
-        let mut next = Some(first);
-        while let Some(change) = next {
-            if let LogChange::Close { told } = change {
-                closing = Some(told);
-                break;
-            }
-            let written = match &failed {
-                Some(_) => Ok(()),
-                None => catch_sled_panic(|| write_change(&trees, &change, &mut pace)),
+    payloads: PayloadWriter,
+    shared: Arc<SharedLogState>,
+    pacer: SyncPacer,
+    appended_at: BootTime,
+    /// The number of appends since the last pause of [`BUSY_INTERVAL`].
+    close_appends: u32,
+    /// The index up to which purged records remain to be removed.
+    purged: Option<u64>,
+    /// The first error. Every later change fails too: the state on disk is unknown, and the node must stop.
+    failure: Option<String>,
+}
+
+impl LogWriter {
+    /// Creates the writer, which also removes the records up to `purged` that an earlier run left behind.
+    pub(super) fn new(
+        trees: SledTrees,
+        payloads: PayloadWriter,
+        shared: Arc<SharedLogState>,
+        purged: Option<u64>,
+    ) -> Self {
+        Self {
+            trees,
+            payloads,
+            shared,
+            pacer: SyncPacer::default(),
+            appended_at: BootTime::default(),
+            close_appends: 0,
+            purged,
+            failure: None,
+        }
+    }
+
+    /// Writes the queued changes until the queue closes or a [`LogChange::Close`] arrives.
+    pub(super) fn run(mut self, queue: &Receiver<LogChange>) {
+        // Purged records are removed gradually, because removing them all at once would block Raft for seconds.
+        loop {
+            let first = match self.purged {
+                None => self.wait_for_change(queue),
+                Some(_) => queue.try_recv(),
             };
-            if let Err(error) = written {
-                failed = Some(error.to_string());
-            }
-            if let LogChange::Purge { upto, .. } = &change {
-                purged = purged.max(Some(*upto));
-            }
-            waiting.extend(waiter_of(change));
-            next = match queue.try_recv() {
-                Ok(change) if waiting.len() < CHANGES_PER_SYNC_MAX => Some(change),
-                Ok(change) => {
-                    sync_and_notify(&trees, &mut failed, std::mem::take(&mut waiting), shared);
-                    Some(change)
+            let mut batch = match first {
+                Ok(change) => vec![change],
+                Err(TryRecvError::Disconnected) => return,
+                Err(TryRecvError::Empty) => {
+                    self.remove_purged_records(RECORDS_PER_SYNC);
+                    continue;
                 }
-                Err(TryRecvError::Empty | TryRecvError::Disconnected) => None,
             };
-        }
-        sync_and_notify(&trees, &mut failed, waiting, shared);
-        if closing.is_some() {
-            persist_commit(&trees, &mut failed, shared);
-        }
-        if let Some(told) = closing {
-            drop(trees);
-            // The requester may have stopped waiting.
-            let _ = told.send(Ok(()));
-            return;
-        }
-        // Remove more records than were just written, so that removal keeps up under any load.
-        let some = RECORDS_PER_SYNC.saturating_add(pace.0.wrapping_sub(steps).saturating_mul(2));
-        remove_purged_records(&trees, &mut purged, some, &mut pace, &mut failed, shared);
-    }
-}
-
-/// Waits for the next change of the Raft log. While idle, it persists a committed index that no change has carried.
-fn next_change(
-    trees: &SledTrees,
-    queue: &Receiver<LogChange>,
-    failed: &mut Option<String>,
-    shared: &SharedLogState,
-) -> Result<LogChange, TryRecvError> {
-    loop {
-        match queue.recv_timeout(COMMIT_PERSIST_DELAY) {
-            Ok(change) => return Ok(change),
-            Err(RecvTimeoutError::Disconnected) => return Err(TryRecvError::Disconnected),
-            Err(RecvTimeoutError::Timeout) if shared.unpersisted_commit().is_some() => {
-                persist_commit(trees, failed, shared)
+            while batch.len() < CHANGES_PER_SYNC_MAX
+                && !matches!(batch.last(), Some(LogChange::Close { .. }))
+                && let Ok(change) = queue.try_recv()
+            {
+                batch.push(change);
             }
-            // An index that is committed after this point is written with the next change.
-            Err(RecvTimeoutError::Timeout) => return queue.recv().map_err(|_| TryRecvError::Disconnected),
+            let records_before = self.pacer.0;
+            if let Some(closed) = self.write_batch(batch) {
+                self.persist_commit();
+                drop(self);
+                // The requester may have stopped waiting.
+                let _ = closed.send(Ok(()));
+                return;
+            }
+            // Remove more records than were just written, so that removal keeps up under any load.
+            let written = self.pacer.0.wrapping_sub(records_before);
+            self.remove_purged_records(written.saturating_mul(2).saturating_add(1));
         }
     }
-}
 
-/// Persists the committed index if the disk does not have it yet.
-fn persist_commit(trees: &SledTrees, failed: &mut Option<String>, shared: &SharedLogState) {
-    if failed.is_none() && shared.unpersisted_commit().is_some() {
-        sync_and_notify(trees, failed, Vec::new(), shared);
+    /// Waits for the next change. While idle, it persists a committed index that no change has carried.
+    fn wait_for_change(&mut self, queue: &Receiver<LogChange>) -> Result<LogChange, TryRecvError> {
+        loop {
+            match queue.recv_timeout(COMMIT_PERSIST_DELAY) {
+                Ok(change) => return Ok(change),
+                Err(RecvTimeoutError::Disconnected) => return Err(TryRecvError::Disconnected),
+                Err(RecvTimeoutError::Timeout) if self.has_commit_to_persist() => self.persist_commit(),
+                // An index that is committed after this point is written with the next change.
+                Err(RecvTimeoutError::Timeout) => return queue.recv().map_err(|_| TryRecvError::Disconnected),
+            }
+        }
     }
-}
 
-/// Removes up to `some` records of the entries up to `purged`, oldest first. Sets `purged` to `None` once none is left.
-fn remove_purged_records(
-    trees: &SledTrees,
-    purged: &mut Option<u64>,
-    some: u32,
-    pace: &mut SyncPacer,
-    failed: &mut Option<String>,
-    shared: &SharedLogState,
-) {
-    let Some(upto) = purged.filter(|_| failed.is_none()) else {
-        *purged = None;
-        return;
-    };
-    let removed = catch_sled_panic(|| {
-        let keys = trees.log.range(..=chunk_key(upto, u16::MAX)).keys().take(some as usize);
-        let keys = keys.collect::<Result<Vec<_>, _>>()?;
-        for key in &keys {
-            trees.log.remove(key)?;
-            pace.count_record(trees)?;
-        }
-        Ok(keys.len())
-    });
-    match removed {
-        Ok(count) if count < some as usize => *purged = None,
-        Ok(_) => {}
-        Err(error) => {
-            shared.record_failure(&error.to_string());
-            *failed = Some(error.to_string());
+    /// Runs `work` unless a write has failed, and records its failure.
+    fn attempt(&mut self, work: impl FnOnce(&mut Self) -> io::Result<()>) {
+        if self.failure.is_none()
+            && let Err(error) = catch_sled_panic(|| work(self))
+        {
+            self.shared.record_failure(&error.to_string());
+            self.failure = Some(error.to_string());
         }
     }
-}
 
-/// Syncs the written changes and notifies the callers that wait for them.
-fn sync_and_notify(trees: &SledTrees, failed: &mut Option<String>, waiting: Vec<SyncWaiter>, shared: &SharedLogState) {
-    let known = shared.unpersisted_commit();
-    let synced = || {
-        if let Some(known) = &known {
-            trees.meta.insert(COMMITTED_KEY, encode(known))?;
-        }
-        sync(trees)
-    };
-    if failed.is_none() {
-        match catch_sled_panic(synced) {
-            Ok(()) => known.into_iter().for_each(|known| shared.mark_commit_persisted(known)),
-            Err(error) => *failed = Some(error.to_string()),
-        }
-    }
-    if let Some(failed) = failed {
-        shared.record_failure(failed);
-    }
-    for waiting in waiting {
-        let result = match failed {
-            None => Ok(()),
-            Some(failed) => Err(io::Error::other(failed.clone())),
-        };
-        match waiting {
-            SyncWaiter::Append(told, last) => {
-                if result.is_ok() {
-                    shared.mark_durable(last);
+    /// Writes and syncs `batch`, and notifies its senders. Returns the sender that waits for the log to close, if any.
+    fn write_batch(&mut self, mut batch: Vec<LogChange>) -> Option<oneshot::Sender<io::Result<()>>> {
+        self.attempt(|writer| {
+            writer.write_changes(&mut batch)?;
+            writer.sync_with_commit()
+        });
+        let (mut closed, mut purged) = (None, None);
+        for change in batch {
+            let result = self.failure.clone().map_or(Ok(()), |failure| Err(io::Error::other(failure)));
+            match change {
+                LogChange::Append { entries, told } => {
+                    if let (Ok(()), Some((last, _))) = (&result, entries.last()) {
+                        self.shared.mark_durable(*last);
+                    }
+                    told.io_completed(result);
                 }
-                told.io_completed(result);
+                // The requester may have stopped waiting.
+                LogChange::Meta { told, .. } | LogChange::Truncate { told, .. } => drop(told.send(result)),
+                LogChange::Purge { upto, .. } => purged = purged.max(Some(upto)),
+                LogChange::Close { told } => closed = Some(told),
             }
-            // The requester may have stopped waiting.
-            SyncWaiter::Other(told) => drop(told.send(result)),
+        }
+        if let Some(upto) = purged {
+            self.purged = self.purged.max(purged);
+            self.attempt(|writer| writer.payloads.delete_purged_files(upto));
+        }
+        closed
+    }
+
+    /// Writes `changes` in order. Consecutive appends are written as one, and keep only their indexes.
+    fn write_changes(&mut self, changes: &mut [LogChange]) -> io::Result<()> {
+        let mut appended: Vec<EncodedEntry> = Vec::new();
+        for change in changes {
+            let continues = match (&*change, appended.last()) {
+                (LogChange::Append { entries, .. }, Some((last, _))) => {
+                    entries.first().is_none_or(|(first, _)| *first == last + 1)
+                }
+                _ => false,
+            };
+            if !continues {
+                self.write_entries(&std::mem::take(&mut appended))?;
+            }
+            match change {
+                LogChange::Append { entries, .. } => {
+                    appended.extend(entries.iter_mut().map(|(index, bytes)| (*index, std::mem::take(bytes))));
+                }
+                LogChange::Meta { key, value, .. } => drop(self.trees.meta.insert(*key, value.as_slice())?),
+                LogChange::Truncate { from, .. } => truncate(&self.trees, *from, &mut self.pacer)?,
+                LogChange::Purge { purged, .. } => drop(self.trees.meta.insert(PURGED_KEY, purged.as_slice())?),
+                LogChange::Close { .. } => {}
+            }
+        }
+        self.write_entries(&appended)
+    }
+
+    fn write_entries(&mut self, entries: &[EncodedEntry]) -> io::Result<()> {
+        let bytes: usize = entries.iter().map(|(_, entry)| entry.len()).sum();
+        if !entries.is_empty() {
+            let now = boot_now();
+            let follows_closely = now.since(std::mem::replace(&mut self.appended_at, now)) < BUSY_INTERVAL;
+            self.close_appends = if follows_closely { self.close_appends.saturating_add(1) } else { 0 };
+        }
+        let inline_max = if self.close_appends >= BUSY_APPENDS { BUSY_INLINE_BYTES_MAX } else { INLINE_BYTES_MAX };
+        if bytes > inline_max && self.shared.allows_payload_files() {
+            for (last, extent) in self.payloads.append(entries)? {
+                insert_record(&self.trees, last, &extent_body(extent), &mut self.pacer)?;
+            }
+            return Ok(());
+        }
+        entries.iter().try_for_each(|(index, entry)| insert_record(&self.trees, *index, entry, &mut self.pacer))
+    }
+
+    /// Syncs the log, together with the committed index if the disk does not have it yet.
+    fn sync_with_commit(&mut self) -> io::Result<()> {
+        let commit = self.shared.unpersisted_commit();
+        if let Some(commit) = &commit {
+            self.trees.meta.insert(COMMITTED_KEY, encode(commit))?;
+        }
+        sync(&self.trees)?;
+        commit.into_iter().for_each(|commit| self.shared.mark_commit_persisted(commit));
+        Ok(())
+    }
+
+    fn has_commit_to_persist(&self) -> bool {
+        self.failure.is_none() && self.shared.unpersisted_commit().is_some()
+    }
+
+    fn persist_commit(&mut self) {
+        if self.has_commit_to_persist() {
+            self.attempt(Self::sync_with_commit);
         }
     }
-}
 
-fn waiter_of(change: LogChange) -> Option<SyncWaiter> {
-    match change {
-        LogChange::Append { entries, told } => {
-            Some(SyncWaiter::Append(told, entries.last().map_or(0, |(index, _)| *index)))
-        }
-        LogChange::Meta { told, .. } | LogChange::Truncate { told, .. } => Some(SyncWaiter::Other(told)),
-        LogChange::Purge { .. } | LogChange::Close { .. } => None,
+    /// Removes up to `count` purged chunks, oldest first.
+    fn remove_purged_records(&mut self, count: u32) {
+        let Some(upto) = self.purged.take() else { return };
+        self.attempt(|writer| {
+            let keys = writer.trees.log.range(..=chunk_key(upto, u16::MAX)).keys().take(count as usize);
+            let keys = keys.collect::<Result<Vec<_>, _>>()?;
+            for key in &keys {
+                writer.trees.log.remove(key)?;
+                writer.pacer.count_record(&writer.trees)?;
+            }
+            writer.purged = (keys.len() == count as usize).then_some(upto);
+            Ok(())
+        });
     }
 }
 
@@ -362,139 +389,26 @@ pub(super) fn catch_sled_panic<T>(work: impl FnOnce() -> io::Result<T>) -> io::R
     })
 }
 
-fn write_change(trees: &SledTrees, change: &LogChange, pace: &mut SyncPacer) -> io::Result<()> {
-    match change {
-        LogChange::Append { entries, .. } => {
-            for (index, bytes) in entries {
-                for (chunk, value) in (0u16..).zip(encode_record(bytes)?.chunks(CHUNK_BYTES)) {
-                    trees.log.insert(chunk_key(*index, chunk), value)?;
-                    pace.count_record(trees)?;
-                }
-            }
-        }
-        LogChange::Meta { key, value, .. } => {
-            trees.meta.insert(key, value.as_slice())?;
-        }
-        LogChange::Truncate { from, .. } => remove_backwards(trees, *from, pace)?,
-        // The entries themselves are removed gradually.
-        LogChange::Purge { purged, .. } => {
-            trees.meta.insert(PURGED_KEY, purged.as_slice())?;
-        }
-        LogChange::Close { .. } => {}
+fn insert_record(trees: &SledTrees, index: u64, body: &[u8], pacer: &mut SyncPacer) -> io::Result<()> {
+    for (chunk, value) in (0u16..).zip(encode_record(body)?.chunks(CHUNK_BYTES)) {
+        trees.log.insert(chunk_key(index, chunk), value)?;
+        pacer.count_record(trees)?;
     }
     Ok(())
 }
 
 /// Removes the Raft entries from index `from` onward, last one first, so that a crash leaves no gap.
-pub(super) fn remove_backwards(trees: &SledTrees, from: u64, pace: &mut SyncPacer) -> io::Result<()> {
+pub(super) fn truncate(trees: &SledTrees, from: u64, pacer: &mut SyncPacer) -> io::Result<()> {
+    if let Some((_, StoredRecord::Extent(extent))) = records_from(&trees.log, from).next().transpose()?
+        && extent.first_index < from
+    {
+        insert_record(trees, from - 1, &extent_body(extent), pacer)?;
+        // The entries before `from` must not depend on the order in which sled persists different pages.
+        sync(trees)?;
+    }
     for key in trees.log.range(chunk_key(from, 0)..).keys().rev() {
         trees.log.remove(key?)?;
-        pace.count_record(trees)?;
+        pacer.count_record(trees)?;
     }
     Ok(())
-}
-
-fn chunk_key(index: u64, chunk: u16) -> [u8; 10] {
-    let mut key = [0; 10];
-    key[..8].copy_from_slice(&index.to_be_bytes());
-    key[8..].copy_from_slice(&chunk.to_be_bytes());
-    key
-}
-
-fn encode_record(bytes: &[u8]) -> io::Result<Vec<u8>> {
-    let len = u32::try_from(bytes.len()).map_err(io::Error::other)?;
-    if bytes.len() + RECORD_HEADER_BYTES > CHUNK_BYTES * usize::from(u16::MAX) {
-        return Err(io::Error::other(format!("an entry of {len} bytes is too long for the log")));
-    }
-    let mut record = Vec::with_capacity(RECORD_HEADER_BYTES + bytes.len());
-    record.push(RECORD_FORMAT);
-    record.extend_from_slice(&len.to_le_bytes());
-    record.extend_from_slice(&crc32fast::hash(bytes).to_le_bytes());
-    record.extend_from_slice(bytes);
-    Ok(record)
-}
-
-/// The result of reading one Raft entry from disk: complete, truncated or corrupt.
-#[derive(Debug, PartialEq, Eq)]
-pub(super) enum StoredEntry {
-    /// The Raft entry is complete and its checksum matches. Holds the encoded entry.
-    Complete(Vec<u8>),
-    /// The entry's last chunks are missing because a crash interrupted the write.
-    Truncated,
-    /// The entry is corrupt.
-    Damaged,
-}
-
-/// Calls `each` for the stored Raft entries from index `first` to `last`, in order.
-pub(super) fn for_each_entry(
-    log: &sled::Tree,
-    first: u64,
-    last: u64,
-    mut each: impl FnMut(u64, StoredEntry) -> io::Result<()>,
-) -> io::Result<()> {
-    let mut open: Option<(u64, u16, Vec<u8>)> = None;
-    for item in log.range(chunk_key(first, 0)..=chunk_key(last, u16::MAX)) {
-        let (found, value) = item?;
-        let (Some(index), Some(chunk)) = (found.get(..8), found.get(8..)) else {
-            return Err(io::Error::other("a key of the log has the wrong length"));
-        };
-        let (Ok(index), Ok(chunk)) = (index.try_into(), chunk.try_into()) else {
-            return Err(io::Error::other("a key of the log has the wrong length"));
-        };
-        let (index, chunk) = (u64::from_be_bytes(index), u16::from_be_bytes(chunk));
-        match &mut open {
-            Some((at, next, bytes)) if *at == index && *next == chunk => {
-                bytes.extend_from_slice(&value);
-                *next = next.wrapping_add(1);
-            }
-            Some((at, _, bytes)) if *at != index => {
-                each(*at, decode_record(bytes))?;
-                open = Some((index, chunk.wrapping_add(1), if chunk == 0 { value.to_vec() } else { Vec::new() }));
-            }
-            Some((_, _, bytes)) => bytes.clear(),
-            None => open = Some((index, chunk.wrapping_add(1), if chunk == 0 { value.to_vec() } else { Vec::new() })),
-        }
-    }
-    match open {
-        Some((index, _, bytes)) => each(index, decode_record(&bytes)),
-        None => Ok(()),
-    }
-}
-
-fn decode_record(bytes: &[u8]) -> StoredEntry {
-    let Some((header, body)) = bytes.split_at_checked(RECORD_HEADER_BYTES) else { return StoredEntry::Damaged };
-    let number = |at: usize| header[at..at + 4].iter().rev().fold(0u32, |sum, byte| (sum << 8) | u32::from(*byte));
-    let (len, checksum) = (number(1) as usize, number(5));
-    if header[0] != RECORD_FORMAT || body.len() > len {
-        StoredEntry::Damaged
-    } else if body.len() < len
-        && body.len() + RECORD_HEADER_BYTES == bytes.len()
-        && bytes.len().is_multiple_of(CHUNK_BYTES)
-    {
-        StoredEntry::Truncated
-    } else if body.len() != len || crc32fast::hash(body) != checksum {
-        StoredEntry::Damaged
-    } else {
-        StoredEntry::Complete(body.to_vec())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn record_cut_between_chunks_is_truncated_and_a_modified_one_is_damaged() {
-        let bytes: Vec<u8> = (0..10_000u32).map(|n| n as u8).collect();
-        let record = encode_record(&bytes).unwrap();
-        assert_eq!(decode_record(&record), StoredEntry::Complete(bytes));
-        assert_eq!(decode_record(&record[..CHUNK_BYTES]), StoredEntry::Truncated);
-        assert_eq!(decode_record(&record[..CHUNK_BYTES * 2]), StoredEntry::Truncated);
-        assert_eq!(decode_record(&[]), StoredEntry::Damaged);
-        for at in [0, 2, 6, 500, record.len() - 1] {
-            let mut bad = record.clone();
-            bad[at] ^= 1;
-            assert_eq!(decode_record(&bad), StoredEntry::Damaged, "{at}");
-        }
-    }
 }

@@ -6,25 +6,26 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::{BoxFuture, Either, select};
-use futures_util::stream::BoxStream;
+use futures_util::stream::{BoxStream, unfold};
 use futures_util::{Stream, StreamExt};
 use hasup_base::codec::{decode, encode};
 use hasup_base::types::NodeId;
 use openraft::errors::{ErrorSource, NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use openraft::{EmptyNode, RPCTypes, StorageError};
 use serde::{Deserialize, Serialize};
+use tokio::time::{Instant, timeout_at};
 
 use super::audit::{AuditRequest, AuditResponse};
 use super::clock;
 use super::log_reversion::LogReversionDetector;
 use super::runtime::run_blocking;
 use super::state_machine::SnapshotFile;
-use super::types::{Snapshot, SnapshotMeta, TypeConfig, Vote};
+use super::types::{LogId, Snapshot, SnapshotMeta, TypeConfig, Vote};
 
 /// The maximum size of an encoded Raft RPC, which must fit in one frame of the peer port.
 pub const RPC_BYTES_MAX: usize = 1 << 20;
@@ -99,11 +100,79 @@ pub trait RaftTransport: Send + Sync + 'static {
 #[derive(Serialize, Deserialize)]
 pub(crate) enum RaftRequest {
     Append(AppendEntriesRequest<TypeConfig>),
-    Vote(VoteRequest<TypeConfig>),
-    PreVote(VoteRequest<TypeConfig>),
+    Vote(WireVoteRequest),
+    PreVote(WireVoteRequest),
     Transfer(TransferLeaderRequest<TypeConfig>),
     Snapshot(SnapshotChunk),
     Audit(AuditRequest),
+}
+
+/// A request for a vote or pre-vote as it is encoded on the wire.
+#[derive(Clone, Copy, Serialize, Deserialize)]
+pub(crate) struct WireVoteRequest {
+    pub(super) vote: Vote,
+    pub(super) last_log_id: Option<LogId>,
+    /// Whether the leader of the previous term has asked the candidate to take over.
+    #[serde(default)]
+    leadership_transfer: bool,
+}
+
+impl From<VoteRequest<TypeConfig>> for WireVoteRequest {
+    fn from(VoteRequest { vote, last_log_id, leadership_transfer_from }: VoteRequest<TypeConfig>) -> Self {
+        Self { vote, last_log_id, leadership_transfer: leadership_transfer_from.is_some() }
+    }
+}
+
+impl WireVoteRequest {
+    /// Returns openraft's request for a recipient whose vote is `own_vote`.
+    ///
+    /// A transfer overrides only the lease of the leader that asked for it. The wire format does not name that leader,
+    /// but it is the only one of the previous term.
+    pub(super) fn for_recipient(self, own_vote: Vote) -> VoteRequest<TypeConfig> {
+        let follows_it = own_vote.committed && own_vote.leader_id.term.checked_add(1) == Some(self.vote.leader_id.term);
+        let leadership_transfer_from = (self.leadership_transfer && follows_it).then_some(own_vote);
+        VoteRequest { vote: self.vote, last_log_id: self.last_log_id, leadership_transfer_from }
+    }
+}
+
+/// The response to an append request as it is encoded on the wire.
+#[derive(Debug, Clone, Copy, Serialize, Deserialize)]
+pub(crate) enum AppendResponse {
+    /// The follower has the log up to the end of the request.
+    Success,
+    /// The follower has the log up to this entry of the request.
+    PartialSuccess(Option<LogId>),
+    /// The follower lacks the entry that precedes the request.
+    Conflict,
+    HigherVote(Vote),
+}
+
+impl AppendResponse {
+    /// Converts a follower's result for a request that ends at `last`.
+    pub(super) fn new(result: AppendResult<TypeConfig>, last: Option<LogId>) -> Self {
+        match result {
+            Ok(matched) if matched == last => Self::Success,
+            Ok(matched) => Self::PartialSuccess(matched),
+            Err(AppendError::Conflict { log_id: _, hint: _ }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+
+    /// Returns the result of a request that follows `previous` and ends at `last`, or `None` if the response cannot be
+    /// for that request.
+    fn into_result(self, previous: Option<LogId>, last: Option<LogId>) -> Option<AppendResult<TypeConfig>> {
+        match self {
+            Self::Success => Some(Ok(last)),
+            Self::PartialSuccess(matched) => (previous..=last).contains(&matched).then_some(Ok(matched)),
+            Self::Conflict => previous.map(|log_id| Err(AppendError::Conflict { log_id, hint: None })),
+            Self::HigherVote(vote) => Some(Err(AppendError::HigherVote(vote))),
+        }
+    }
+}
+
+/// Returns the ID up to which a follower has the log once it has accepted `request`.
+pub(super) fn last_log_id(request: &AppendEntriesRequest<TypeConfig>) -> Option<LogId> {
+    request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
 }
 
 /// One chunk of a Raft snapshot. A chunk at offset 0 restarts the transfer.
@@ -120,7 +189,7 @@ pub(crate) struct SnapshotChunk {
 /// A Raft response as it is encoded on the wire. Add new variants at the end.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum RaftResponse {
-    Append(AppendEntriesResponse<TypeConfig>),
+    Append(AppendResponse),
     Vote(VoteResponse<TypeConfig>),
     Transfer(TransferLeaderResponse<TypeConfig>),
     /// The snapshot chunk was accepted, and this many bytes have been received in total.
@@ -173,8 +242,37 @@ impl RaftClientFactory {
 /// The maximum number of append requests in flight to one member.
 const APPENDS_IN_FLIGHT_MAX: usize = 2;
 
+/// The time between two requests with entries below which a third is expected soon.
+const BUSY_APPEND_INTERVAL: Duration = Duration::from_millis(5);
+/// How long a request that only reports a commit waits for one with entries, which reports that too.
+const COMMIT_NOTICE_DELAY: Duration = Duration::from_millis(1);
+
+/// Leaves out the requests without entries that the next request makes redundant. While writes follow each other
+/// closely, that halves the messages. Otherwise nothing is delayed.
+fn merge_commit_notices(
+    input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin,
+) -> impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send {
+    unfold((input.fuse(), None::<Instant>, false), |(mut input, mut entries_sent_at, mut is_busy)| async move {
+        let mut request = input.next().await?;
+        if request.entries.is_empty() && std::mem::take(&mut is_busy) {
+            let deadline = Instant::now() + COMMIT_NOTICE_DELAY;
+            // Each request of a stream continues where the previous one ended, with a commit that is at least as new.
+            while request.entries.is_empty()
+                && let Ok(Some(next)) = timeout_at(deadline, input.next()).await
+            {
+                request = next;
+            }
+        }
+        if !request.entries.is_empty() {
+            let now = Instant::now();
+            is_busy = entries_sent_at.replace(now).is_some_and(|before| now - before < BUSY_APPEND_INTERVAL);
+        }
+        Some((request, (input, entries_sent_at, is_busy)))
+    })
+}
+
 /// The stream of responses to pipelined append requests, in request order.
-type AppendResponses<'s> = BoxStream<'s, Result<StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>>;
+type AppendResponses<'s> = BoxStream<'s, Result<AppendResult<TypeConfig>, RPCError<TypeConfig>>>;
 
 /// The Raft RPC client for one member.
 pub(super) struct RaftClient {
@@ -216,16 +314,17 @@ impl RaftClient {
         &self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         let deadline = match request.entries.is_empty() {
             true => option.soft_ttl(),
             false => option.soft_ttl().max(self.heartbeat * APPEND_TIMEOUT_HEARTBEATS),
         };
         let sent = self.reversion_detector.record_request(self.target, &request);
+        let (previous, last) = (request.prev_log_id, last_log_id(&request));
         match self.call(RPCTypes::AppendEntries, self.lane, &RaftRequest::Append(request), deadline).await? {
             RaftResponse::Append(response) => {
                 self.reversion_detector.record_response(&sent, &response);
-                Ok(response)
+                response.into_result(previous, last).ok_or_else(unexpected_response)
             }
             _ => Err(unexpected_response()),
         }
@@ -283,7 +382,7 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         &mut self,
         request: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RPCError<TypeConfig>> {
+    ) -> Result<AppendResult<TypeConfig>, RPCError<TypeConfig>> {
         self.append(request, option).await
     }
 
@@ -298,19 +397,19 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + Unpin + 'static,
     {
         let this = &*self;
-        let answers = input.map(move |request| {
-            let (prev, last) = (request.prev_log_id, request.entries.last().map(|entry| entry.log_id));
-            let option = option.clone();
-            async move { (prev, last.or(prev), this.append(request, option).await) }
+        let requests = merge_commit_notices(input).map(move |request| {
+            let (last, option) = (last_log_id(&request), option.clone());
+            async move { (last, this.append(request, option).await) }
         });
         // End the stream after an unsuccessful response. The requests that followed it are sent again.
-        let told = answers.buffered(APPENDS_IN_FLIGHT_MAX).scan(true, |goes_on, (prev, last, answer)| {
-            let is_next = std::mem::replace(goes_on, matches!(answer, Ok(AppendEntriesResponse::Success)));
-            let told = answer.map(|answer| answer.into_stream_result(prev, last));
-            std::future::ready(is_next.then_some(told))
+        let in_order = requests.buffered(APPENDS_IN_FLIGHT_MAX).boxed();
+        let responses = unfold(Some(in_order), |in_order| async move {
+            let mut in_order = in_order?;
+            let (last, result) = in_order.next().await?;
+            let is_complete = matches!(result, Ok(Ok(matched)) if matched == last);
+            Some((result, is_complete.then_some(in_order)))
         });
-        let told: AppendResponses<'s> = Box::pin(told);
-        Box::pin(std::future::ready(Ok(told)))
+        Box::pin(std::future::ready(Ok(responses.boxed())))
     }
 
     async fn vote(
@@ -318,7 +417,10 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        match self.call(RPCTypes::Vote, RaftRpcClass::Urgent, &RaftRequest::Vote(request), option.soft_ttl()).await? {
+        match self
+            .call(RPCTypes::Vote, RaftRpcClass::Urgent, &RaftRequest::Vote(request.into()), option.soft_ttl())
+            .await?
+        {
             RaftResponse::Vote(response) => Ok(response),
             _ => Err(unexpected_response()),
         }
@@ -329,7 +431,9 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         request: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        match self.call(RPCTypes::Vote, RaftRpcClass::Urgent, &RaftRequest::PreVote(request), option.soft_ttl()).await?
+        match self
+            .call(RPCTypes::Vote, RaftRpcClass::Urgent, &RaftRequest::PreVote(request.into()), option.soft_ttl())
+            .await?
         {
             RaftResponse::Vote(response) => Ok(response),
             _ => Err(unexpected_response()),
@@ -361,6 +465,50 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         {
             RaftResponse::Transfer(response) => Ok(response),
             _ => Err(unexpected_response()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn commit_notice_is_merged_only_while_writes_follow_closely() {
+        let log_id = |index| LogId::new(openraft::vote::leader_id_std::CommittedLeaderId { term: 1 }, index);
+        // Each request has its delay in milliseconds, the end of the previous one, whether it has an entry, and a commit.
+        let script =
+            [(0, 0, true, 0), (0, 1, false, 1), (2, 1, true, 1), (0, 2, false, 2), (0, 2, true, 2), (0, 3, false, 3)];
+        let input = futures_util::stream::iter(script).then(async |(delay, previous, has_entry, commit)| {
+            if delay > 0 {
+                tokio::time::sleep(Duration::from_millis(delay)).await;
+            }
+            let entry =
+                super::super::types::Entry { log_id: log_id(previous + 1), payload: openraft::EntryPayload::Blank };
+            AppendEntriesRequest {
+                vote: Vote::new_committed(1, 1),
+                prev_log_id: Some(log_id(previous)),
+                entries: Vec::from_iter(has_entry.then_some(entry)),
+                leader_commit: Some(log_id(commit)),
+            }
+        });
+        let sent = merge_commit_notices(input.chain(futures_util::stream::pending()).boxed()).take(5);
+        let sent: Vec<_> =
+            sent.map(|request| (request.entries.len(), request.leader_commit.unwrap().index)).collect().await;
+        assert_eq!(sent, [(1, 0), (0, 1), (1, 1), (1, 2), (0, 3)]);
+    }
+
+    #[test]
+    fn transfer_overrides_only_the_lease_of_the_previous_term() {
+        let authorizing_leader = |is_transfer: bool, own_vote: Vote| {
+            let leadership_transfer_from = is_transfer.then(|| Vote::new_committed(4, 1));
+            let sent = VoteRequest { vote: Vote::new(5, 2), last_log_id: None, leadership_transfer_from };
+            WireVoteRequest::from(sent).for_recipient(own_vote).leadership_transfer_from
+        };
+        assert_eq!(authorizing_leader(true, Vote::new_committed(4, 1)), Some(Vote::new_committed(4, 1)));
+        assert_eq!(authorizing_leader(false, Vote::new_committed(4, 1)), None);
+        for other in [Vote::new_committed(3, 3), Vote::new_committed(5, 3), Vote::new(4, 3)] {
+            assert_eq!(authorizing_leader(true, other), None, "{other}");
         }
     }
 }

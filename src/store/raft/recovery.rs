@@ -135,6 +135,27 @@ mod tests {
         Proposal::new(u128::from(key.as_bytes()[0]), 1, Command::Kv(put))
     }
 
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn only_voter_does_not_elect_itself_while_blocked_from_the_start() {
+        let folder = tempfile::tempdir().unwrap();
+        let first = open(folder.path()).await;
+        first.initialize_single().await.unwrap();
+        first.leadership().wait_for(|known| known.is_leader && known.is_settled).await.unwrap();
+        first.shutdown().await;
+        let (block, transport) = (super::super::ElectionBlock::JustStarted, Arc::new(UnreachableTransport));
+        let opened =
+            Consensus::open_with_block(folder.path(), NodeId(3), RaftTiming::default(), transport, Some(block));
+        let consensus = opened.await.unwrap();
+        let mut leadership = consensus.leadership();
+        let elected = tokio::time::timeout(Duration::from_millis(300), leadership.wait_for(|known| known.is_leader));
+        assert!(elected.await.is_err());
+        consensus.set_election_block(block, false);
+        tokio::time::timeout(Duration::from_secs(20), leadership.wait_for(|known| known.is_leader))
+            .await
+            .unwrap()
+            .unwrap();
+    }
+
     /// The survivor's log ends with an uncommitted entry, and most of its members are gone. The recovered group keeps
     /// all entries and accepts writes.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

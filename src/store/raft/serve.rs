@@ -10,16 +10,15 @@ use hasup_base::codec::{decode, encode};
 use hasup_base::mutation::{Mutation, Mutations};
 use hasup_base::types::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesResponse, SnapshotResponse, VoteResponse};
+use openraft::raft::{SnapshotResponse, VoteRequest, VoteResponse};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 use super::audit::{StateAuditor, VoterSets};
-use super::network::{RaftRequest, RaftResponse, SnapshotChunk};
+use super::network::{AppendResponse, RaftRequest, RaftResponse, SnapshotChunk, WireVoteRequest, last_log_id};
 use super::runtime::run_blocking;
 use super::state_machine::SnapshotFile;
-use super::ticks::LastLeaderContact;
-use super::types::{Raft, Snapshot, SnapshotMeta, Vote};
+use super::types::{Raft, Snapshot, SnapshotMeta, TypeConfig, Vote};
 
 /// Handles Raft requests from other members. It receives one snapshot at a time, and a sender whose transfer was
 /// displaced must restart it.
@@ -28,7 +27,8 @@ pub(super) struct RaftServer {
     /// The path at which an incoming snapshot is assembled.
     path: PathBuf,
     incoming: Mutex<Option<IncomingSnapshot>>,
-    pub(super) leader_heard: LastLeaderContact,
+    /// The time at which this member last accepted a message from its leader.
+    pub(super) leader_heard: parking_lot::Mutex<Option<Instant>>,
     mutations: Mutations,
     pub(super) auditor: Arc<StateAuditor>,
     /// Whether an undecodable request has been logged. Such requests arrive many times per second.
@@ -46,7 +46,7 @@ struct IncomingSnapshot {
 impl RaftServer {
     pub(super) fn new(raft: Raft, path: PathBuf, rules: Mutations, auditor: Arc<StateAuditor>) -> Self {
         let has_complained = AtomicBool::new(false);
-        let leader_heard = LastLeaderContact::new(None);
+        let leader_heard = parking_lot::Mutex::new(None);
         Self {
             raft,
             path,
@@ -109,23 +109,27 @@ impl RaftServer {
             }
             RaftRequest::Append(request) => {
                 self.auditor.record_leader_term(request.vote.leader_id.term);
-                let at = Instant::now();
-                let response = self.raft.append_entries(request).await.map_err(|error| told(&error))?;
+                let (at, last) = (Instant::now(), last_log_id(&request));
+                let result = self.raft.append_entries(request).await.map_err(|error| told(&error))?;
+                let response = AppendResponse::new(result, last);
                 // A request that is rejected because of a higher vote comes from a deposed leader.
-                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                    self.leader_heard.send_replace(Some(at));
+                if !matches!(response, AppendResponse::HigherVote(_)) {
+                    *self.leader_heard.lock() = Some(at);
                 }
                 Ok(RaftResponse::Append(response))
             }
             RaftRequest::Vote(request) => {
-                self.raft.vote(request).await.map(RaftResponse::Vote).map_err(|error| told(&error))
+                self.raft.vote(self.vote_request(request)).await.map(RaftResponse::Vote).map_err(|error| told(&error))
             }
             RaftRequest::PreVote(request) if self.mutations.is_active(Mutation::GrantPreVotesBlindly) => {
                 Ok(RaftResponse::Vote(VoteResponse::new(request.vote, request.last_log_id, true)))
             }
-            RaftRequest::PreVote(request) => {
-                self.raft.pre_vote(request).await.map(RaftResponse::Vote).map_err(|error| told(&error))
-            }
+            RaftRequest::PreVote(request) => self
+                .raft
+                .pre_vote(self.vote_request(request))
+                .await
+                .map(RaftResponse::Vote)
+                .map_err(|error| told(&error)),
             RaftRequest::Transfer(request) => self
                 .raft
                 .handle_transfer_leader(request)
@@ -136,6 +140,10 @@ impl RaftServer {
                 self.receive_snapshot_chunk(from, piece).await.map_err(|error| told(&error))
             }
         }
+    }
+
+    fn vote_request(&self, request: WireVoteRequest) -> VoteRequest<TypeConfig> {
+        request.for_recipient(self.raft.metrics().borrow_watched().vote)
     }
 
     async fn receive_snapshot_chunk(&self, from: NodeId, piece: SnapshotChunk) -> io::Result<RaftResponse> {
@@ -162,7 +170,7 @@ impl RaftServer {
         self.install(piece.vote, piece.meta).await.map(RaftResponse::Snapshot)
     }
 
-    async fn install(&self, vote: Vote, meta: SnapshotMeta) -> io::Result<SnapshotResponse<super::types::TypeConfig>> {
+    async fn install(&self, vote: Vote, meta: SnapshotMeta) -> io::Result<SnapshotResponse<TypeConfig>> {
         let path = self.path.clone();
         // openraft copies the file into the snapshot directory, so unlink it and keep only the handle.
         let snapshot = run_blocking(move || {

@@ -28,6 +28,11 @@ impl AclTable {
         self.indexes.is_empty()
     }
 
+    /// Returns whether `other` is a clone of this table, and neither has changed since. This takes constant time.
+    pub fn shares_records_with(&self, other: &Self) -> bool {
+        self.records.ptr_eq(&other.records)
+    }
+
     /// Returns the ACL record with the given kind and id.
     pub fn get(&self, kind: &str, id: &str) -> Option<&CatalogRecord> {
         self.records.get(&(CatalogName::from(kind), CatalogName::from(id))).map(Arc::as_ref)

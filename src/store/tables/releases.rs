@@ -39,6 +39,9 @@ const AGENTS_AND_LOGINS_RELEASE: [u32; 3] = [0, 13, 0];
 /// The first release that supports [named records](super::records).
 const NAMED_RECORDS_RELEASE: [u32; 3] = [0, 14, 0];
 
+/// The first release that reads a Raft log with payload files.
+const PAYLOAD_FILES_RELEASE: [u32; 3] = [0, 21, 0];
+
 /// The kinds in the ACL table for Consul's client agents, logins and prepared queries. An older member would stop
 /// watching the agents, and let the token of a login outlive its auth method.
 const AGENT_AND_LOGIN_KINDS: [&str; 3] = ["agent-key", "auth-method", "query"];
@@ -83,6 +86,12 @@ pub fn supports_epoch_overruling_and_rejoin_bans(state: &ReplicatedState) -> boo
 /// Returns whether all members can restore a Consul snapshot with its original indexes.
 pub fn supports_indexed_restore(state: &ReplicatedState) -> bool {
     all_members_run_at_least(state, INDEXED_RESTORE_RELEASE)
+}
+
+/// Returns whether the Raft log may write payload files. They are local, but would prevent a rollback while an upgrade
+/// is in progress.
+pub fn supports_payload_files(state: &ReplicatedState) -> bool {
+    all_members_run_at_least(state, PAYLOAD_FILES_RELEASE)
 }
 
 /// Returns a member whose release does not support named records. While there is one, none may be written.
