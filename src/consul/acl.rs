@@ -252,14 +252,15 @@ fn acl_not_found() -> HttpError {
 }
 
 /// Returns the ACL mode: from the configuration on a standalone agent, otherwise from the replicated tables.
-pub(crate) fn acl_mode(settings: &ConsulSettings, state: &ReplicatedState) -> AclMode {
+pub(crate) fn acl_mode(consul: &Consul, state: &ReplicatedState) -> AclMode {
+    let settings = consul.settings();
     let stored = || records::stored_acl_mode(&state.catalog.access);
     match settings.deployment {
         Deployment::Node => stored(),
         Deployment::Standalone => settings.acl.mode,
         // Consul's leader authorizes for all servers, so one with weaker settings must not open the store.
         Deployment::Server if settings.acl.mode == AclMode::Deny => AclMode::Deny,
-        Deployment::Server => settings.acl.mode.max(crate::servers::strictest_acl_mode(state)),
+        Deployment::Server => settings.acl.mode.max(crate::servers::server_facts(consul, state).strictest_acl_mode),
         // A client agent stores the mode of its servers, and enforces the stricter one.
         Deployment::Client if settings.acl.mode == AclMode::Deny || stored() == AclMode::Off => settings.acl.mode,
         Deployment::Client => stored(),
@@ -305,13 +306,16 @@ pub(crate) fn resolve_authorizer_in_state(
     authorizer_for_secret(consul, state, effective_token(consul, request).as_ref())
 }
 
+/// The permissions of every request while ACLs are off.
+static UNRESTRICTED: std::sync::LazyLock<Arc<Authorizer>> = std::sync::LazyLock::new(Arc::default);
+
 pub(crate) fn authorizer_for_secret(
     consul: &Consul,
     state: &ReplicatedState,
     secret: Option<&Secret>,
 ) -> Result<Arc<Authorizer>, HttpError> {
-    let otherwise = match acl_mode(consul.settings(), state) {
-        AclMode::Off => return Ok(Arc::default()),
+    let otherwise = match acl_mode(consul, state) {
+        AclMode::Off => return Ok(Arc::clone(&UNRESTRICTED)),
         AclMode::Allow => DefaultAccess::Allow,
         AclMode::Deny => DefaultAccess::Deny,
     };
@@ -385,7 +389,7 @@ pub(crate) async fn authorizer(consul: &Consul, request: &Request) -> Result<Arc
 
 /// Returns the resource budget class of a connection that has sent no request yet.
 pub(crate) fn budget_class_of_new_connection(consul: &Consul) -> BudgetClass {
-    if acl_mode(consul.settings(), &consul.store().state()) == AclMode::Deny {
+    if acl_mode(consul, &consul.store().state()) == AclMode::Deny {
         BudgetClass::Restricted
     } else {
         BudgetClass::Trusted
@@ -436,7 +440,7 @@ async fn require_acl_access(consul: &Consul, request: &Request, wanted: AccessLe
 }
 
 fn require_acls_enabled(consul: &Consul) -> Result<(), HttpError> {
-    match acl_mode(consul.settings(), &consul.store().state()) {
+    match acl_mode(consul, &consul.store().state()) {
         AclMode::Off => Err(HttpError::new(StatusCode::UNAUTHORIZED, "ACL support disabled")),
         AclMode::Allow | AclMode::Deny => Ok(()),
     }

@@ -80,11 +80,14 @@ pub(crate) async fn nodes(consul: &Consul, request: Request) -> Result<HttpReply
     let read = read::read_catalog(consul, &request, index).await?;
     let wanted =
         |node: &NodeView| read.admits(read.rights.may_read_node(&node.name)) && matches_node_meta(&request, node);
-    let mut found: Vec<NodeView> =
-        read.compute_if_any_readable(AclResource::Node, || view::nodes(&read.state).filter(wanted).collect());
-    sort_by_near_param(consul, &request, &read.state, &mut found, |node| &node.name);
-    let shown: Vec<_> = found.iter().map(|node| response_types::node_response(consul.settings(), node)).collect();
-    Ok(read.with_query_headers(HttpReply::json(&filter.apply(&shown)?), index(&read.state)))
+    let reply = read.shared_catalog_reply(consul, &request, "catalog/nodes", || {
+        let mut found: Vec<NodeView> =
+            read.compute_if_any_readable(AclResource::Node, || view::nodes(&read.state).filter(wanted).collect());
+        sort_by_near_param(consul, &request, &read.state, &mut found, |node| &node.name);
+        let shown: Vec<_> = found.iter().map(|node| response_types::node_response(consul.settings(), node)).collect();
+        filter.apply(&shown)
+    })?;
+    Ok(read.with_query_headers(reply, index(&read.state)))
 }
 
 /// Handles `/v1/catalog/services`: lists the service names with their tags.
@@ -97,45 +100,49 @@ pub(crate) async fn services(consul: &Consul, request: Request) -> Result<HttpRe
     };
     let read = read::read_catalog(consul, &request, index).await?;
     let state = &read.state;
-    let mut shown: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    let names = read.compute_if_any_readable(AclResource::Service, || view::service_names(state));
-    for name in names.into_iter().filter(|name| read.admits(read.rights.may_read_service(name))) {
-        let is_wanted = |service: &ServiceView| {
-            let node =
-                view::find_catalog_node_by_name(state, &service.node).filter(|node| matches_node_meta(&request, node));
-            node.map_or(Ok(false), |node| {
-                filter.is_match(&json!(response_types::catalog_service_response(consul.settings(), &node, service)))
-            })
-        };
-        let mut instances = Vec::new();
-        for service in view::instances(state, &name) {
-            if !has_wish || is_wanted(&service)? {
-                instances.push(service);
+    let reply = read.shared_catalog_reply(consul, &request, "catalog/services", || {
+        let mut shown: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        let names = read.compute_if_any_readable(AclResource::Service, || view::service_names(state));
+        for name in names.into_iter().filter(|name| read.admits(read.rights.may_read_service(name))) {
+            let is_wanted = |service: &ServiceView| {
+                let node = view::find_catalog_node_by_name(state, &service.node)
+                    .filter(|node| matches_node_meta(&request, node));
+                node.map_or(Ok(false), |node| {
+                    filter.is_match(&json!(response_types::catalog_service_response(consul.settings(), &node, service)))
+                })
+            };
+            let mut instances = Vec::new();
+            for service in view::instances(state, &name) {
+                if !has_wish || is_wanted(&service)? {
+                    instances.push(service);
+                }
+            }
+            if !instances.is_empty() {
+                let tags = shown.entry(name.to_string()).or_default();
+                let mut seen = BTreeSet::new();
+                let all = instances.iter().flat_map(|service| service.record.tags.iter().flatten());
+                tags.extend(all.filter(|tag| seen.insert(*tag)).cloned());
             }
         }
-        if !instances.is_empty() {
-            let tags = shown.entry(name.to_string()).or_default();
-            let mut seen = BTreeSet::new();
-            let all = instances.iter().flat_map(|service| service.record.tags.iter().flatten());
-            tags.extend(all.filter(|tag| seen.insert(*tag)).cloned());
-        }
-    }
-    Ok(read.with_query_headers(HttpReply::json(&shown), index(state)))
+        Ok(shown)
+    })?;
+    Ok(read.with_query_headers(reply, index(state)))
 }
 
 /// Handles `/v1/catalog/service/NAME`: lists the instances of a service, whatever their health.
 pub(crate) async fn service(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
-    instances(consul, &request, view::instances, view::service_index).await
+    instances(consul, &request, "catalog/service", view::instances, view::service_index).await
 }
 
 /// Handles `/v1/catalog/connect`: lists the instances through which a service is reached in a service mesh.
 pub(crate) async fn connect_instances(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
-    instances(consul, &request, view::connect_instances, |state, _| state.catalog.indexes.any).await
+    instances(consul, &request, "catalog/connect", view::connect_instances, |state, _| state.catalog.indexes.any).await
 }
 
 async fn instances(
     consul: &Consul,
     request: &Request,
+    endpoint: &'static str,
     find: fn(&ReplicatedState, &str) -> Vec<ServiceView>,
     index: fn(&ReplicatedState, &str) -> u64,
 ) -> Result<HttpReply, HttpError> {
@@ -155,14 +162,17 @@ async fn instances(
 
         fits.then_some((node, service))
     };
-    let all = read.compute_if_any_readable(AclResource::Service, || find(&read.state, &name));
-    let mut found: Vec<_> = all.into_iter().filter_map(wanted).collect();
-    sort_by_near_param(consul, request, &read.state, &mut found, |(node, _)| &node.name);
-    let shown: Vec<_> = found
-        .iter()
-        .map(|(node, service)| response_types::catalog_service_response(consul.settings(), node, service))
-        .collect();
-    Ok(read.with_query_headers(HttpReply::json(&filter.apply(&shown)?), index(&read.state)))
+    let reply = read.shared_catalog_reply(consul, request, endpoint, || {
+        let all = read.compute_if_any_readable(AclResource::Service, || find(&read.state, &name));
+        let mut found: Vec<_> = all.into_iter().filter_map(wanted).collect();
+        sort_by_near_param(consul, request, &read.state, &mut found, |(node, _)| &node.name);
+        let shown: Vec<_> = found
+            .iter()
+            .map(|(node, service)| response_types::catalog_service_response(consul.settings(), node, service))
+            .collect();
+        filter.apply(&shown)
+    })?;
+    Ok(read.with_query_headers(reply, index(&read.state)))
 }
 
 /// Returns the log index of the last change of any node or service.

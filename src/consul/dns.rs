@@ -7,8 +7,8 @@
 //!                             └────────────► recursors: forwards other domains, if configured
 //! ```
 //!
-//! `query_name`, `answer` and `size` are pure. Nothing is cached between queries, so responses reflect changes
-//! immediately.
+//! `query_name`, `answer` and `size` do no I/O. Responses reflect changes immediately: only the healthy instances of a
+//! service are [cached](crate::cache), until the catalog changes.
 
 mod answer;
 mod listen;
@@ -30,6 +30,7 @@ use hickory_proto::rr::Name;
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 use uuid::Uuid;
 
+pub(crate) use self::answer::HealthyInstances;
 use self::answer::{DnsAnswer, DnsLookup, DnsLookupContext, RecursorRecordsByName};
 pub use self::listen::{DnsListener, serve_dns};
 use crate::Consul;
@@ -245,7 +246,14 @@ async fn resolve(consul: &Consul, message: &[u8], transport: Transport) -> Optio
     if request.edns.as_ref().is_some_and(|edns| edns.version() > 0) {
         return fail(reply, ResponseCode::BADVERS);
     }
-    let answer = match find_dns_records(consul, query, request.edns.is_some()).await {
+    let answer = match find_dns_records(
+        consul,
+        query,
+        request.edns.is_some(),
+        size::useful_addresses(&reply, transport),
+    )
+    .await
+    {
         Some(answer) => answer,
         None if consul.settings().dns.recursors.is_empty() && !answer::is_reverse_dns_name(&query.name) => {
             return fail(reply, ResponseCode::Refused);
@@ -268,13 +276,19 @@ async fn resolve(consul: &Consul, message: &[u8], transport: Transport) -> Optio
 }
 
 /// Finds the records for a query, or returns `None` if it must be forwarded to the recursors.
-async fn find_dns_records(consul: &Consul, query: &Query, has_edns: bool) -> Option<DnsAnswer> {
+async fn find_dns_records(
+    consul: &Consul,
+    query: &Query,
+    has_edns: bool,
+    useful_addresses: usize,
+) -> Option<DnsAnswer> {
     let began = tokio::time::Instant::now();
     let mut inputs = LookupInputs {
         settings: &consul.settings().dns,
         node: &consul.settings().node,
         token: acl::dns_token(consul),
         has_edns,
+        useful_addresses,
         seed: Uuid::new_v4().as_u64_pair().0,
         outside: RecursorRecordsByName::new(),
     };
@@ -299,6 +313,7 @@ struct LookupInputs<'a> {
     node: &'a str,
     token: Option<Secret>,
     has_edns: bool,
+    useful_addresses: usize,
     /// Determines the order of the records.
     seed: u64,
     outside: RecursorRecordsByName,
@@ -320,6 +335,8 @@ async fn look_up_in_tables(consul: &Consul, query: &Query, inputs: &LookupInputs
             captured_rights: &captured_rights,
             node: inputs.node,
             state: &state,
+            cache: &consul.inner.caches.healthy_instances,
+            useful_addresses: inputs.useful_addresses,
             rights: &rights,
             settings: inputs.settings,
             datacenter: &consul.settings().datacenter,

@@ -44,17 +44,18 @@ pub(crate) fn service_and_node_checks(state: &ReplicatedState, service: &Service
 
 /// Handles `/v1/health/service/NAME`: lists the instances of a service with their nodes and checks.
 pub(crate) async fn service(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
-    instances(consul, &request, view::instances, view::service_index).await
+    instances(consul, &request, "health/service", view::instances, view::service_index).await
 }
 
 /// Handles `/v1/health/connect`: lists the instances through which a service is reached in a service mesh.
 pub(crate) async fn connect_instances(consul: &Consul, request: Request) -> Result<HttpReply, HttpError> {
-    instances(consul, &request, view::connect_instances, |state, _| state.catalog.indexes.any).await
+    instances(consul, &request, "health/connect", view::connect_instances, |state, _| state.catalog.indexes.any).await
 }
 
 async fn instances(
     consul: &Consul,
     request: &Request,
+    endpoint: &'static str,
     find: fn(&ReplicatedState, &str) -> Vec<ServiceView>,
     index: fn(&ReplicatedState, &str) -> u64,
 ) -> Result<HttpReply, HttpError> {
@@ -77,28 +78,32 @@ async fn instances(
             }
         },
     };
-    let mut found: Vec<(NodeView, ServiceView, Vec<CheckView>)> = Vec::new();
-    for service in read.compute_if_any_readable(AclResource::Service, || find(state, &name)) {
-        let Some(node) = view::find_catalog_node_by_name(state, &service.node) else { continue };
-        let checks = service_and_node_checks(state, &service);
-        let fits = read.admits(read.rights.may_read_instance(&node.name, &service.name))
-            && has_all_requested_tags(request, &service)
-            && matches_node_meta(request, &node)
-            && !targets_peer_cluster(request)
-            && !(is_passing && checks.iter().any(|check| check.health != Health::Passing));
-        if fits {
-            found.push((node, service, checks));
+    let reply = read.shared_catalog_reply(consul, request, endpoint, || {
+        let mut found: Vec<(NodeView, ServiceView, Vec<CheckView>)> = Vec::new();
+        for service in read.compute_if_any_readable(AclResource::Service, || find(state, &name)) {
+            let Some(node) = view::find_catalog_node_by_name(state, &service.node) else { continue };
+            let checks = service_and_node_checks(state, &service);
+            let fits = read.admits(read.rights.may_read_instance(&node.name, &service.name))
+                && has_all_requested_tags(request, &service)
+                && matches_node_meta(request, &node)
+                && !targets_peer_cluster(request)
+                && !(is_passing && checks.iter().any(|check| check.health != Health::Passing));
+            if fits {
+                found.push((node, service, checks));
+            }
         }
-    }
-    sort_by_near_param(consul, request, state, &mut found, |(node, ..)| &node.name);
-    let shown = found.iter().map(|(node, service, checks)| HealthEntry::new(consul, node, service, checks));
-    let shown: Vec<HealthEntry> = shown.collect();
-    Ok(read.with_query_headers(HttpReply::json(&filter.apply(&shown)?), index(state)))
+        sort_by_near_param(consul, request, state, &mut found, |(node, ..)| &node.name);
+        let shown = found.iter().map(|(node, service, checks)| HealthEntry::new(consul, node, service, checks));
+        let shown: Vec<HealthEntry> = shown.collect();
+        filter.apply(&shown)
+    })?;
+    Ok(read.with_query_headers(reply, index(state)))
 }
 
 async fn list_checks(
     consul: &Consul,
     request: &Request,
+    endpoint: &'static str,
     index: impl Fn(&ReplicatedState) -> u64,
     find: impl Fn(&ReplicatedState) -> Vec<CheckView>,
 ) -> Result<HttpReply, HttpError> {
@@ -112,11 +117,14 @@ async fn list_checks(
         };
         read.admits(read.rights.may_read_instance(&check.node, &check.service_name)) && (!has_wish || fits())
     };
-    let mut found: Vec<CheckView> =
-        read.compute_if_any_readable(AclResource::Node, || find(state)).into_iter().filter(on_wanted).collect();
-    sort_by_near_param(consul, request, state, &mut found, |check| &check.node);
-    let shown: Vec<CheckResponse> = found.iter().map(CheckResponse::from).collect();
-    Ok(read.with_query_headers(HttpReply::json(&filter.apply(&shown)?), index(state)))
+    let reply = read.shared_catalog_reply(consul, request, endpoint, || {
+        let mut found: Vec<CheckView> =
+            read.compute_if_any_readable(AclResource::Node, || find(state)).into_iter().filter(on_wanted).collect();
+        sort_by_near_param(consul, request, state, &mut found, |check| &check.node);
+        let shown: Vec<CheckResponse> = found.iter().map(CheckResponse::from).collect();
+        filter.apply(&shown)
+    })?;
+    Ok(read.with_query_headers(reply, index(state)))
 }
 
 fn checks_index(state: &ReplicatedState) -> u64 {
@@ -130,7 +138,7 @@ pub(crate) async fn checks(consul: &Consul, request: Request) -> Result<HttpRepl
         return Err(HttpError::bad_request("Missing service name"));
     }
     let index = |state: &ReplicatedState| view::service_index(state, &name);
-    list_checks(consul, &request, index, |state| {
+    list_checks(consul, &request, "health/checks", index, |state| {
         view::checks(state).into_iter().filter(|check| check.service_name.eq_ignore_ascii_case(&name)).collect()
     })
     .await
@@ -142,7 +150,7 @@ pub(crate) async fn node(consul: &Consul, request: Request) -> Result<HttpReply,
     if name.is_empty() {
         return Err(HttpError::bad_request("Missing node name"));
     }
-    list_checks(consul, &request, checks_index, |state| {
+    list_checks(consul, &request, "health/node", checks_index, |state| {
         view::find_catalog_node_by_name(state, &name).map(|node| view::checks_of(state, &node.name)).unwrap_or_default()
     })
     .await
@@ -154,7 +162,7 @@ pub(crate) async fn state(consul: &Consul, request: Request) -> Result<HttpReply
     if wanted.is_empty() {
         return Err(HttpError::bad_request("Missing check state"));
     }
-    list_checks(consul, &request, checks_index, |state| {
+    list_checks(consul, &request, "health/state", checks_index, |state| {
         let mut checks = view::checks(state);
         checks.retain(|check| wanted == "any" || response_types::status_name(check.health) == wanted);
         checks

@@ -3,6 +3,7 @@
 use std::convert::Infallible;
 use std::sync::Arc;
 
+use base64::prelude::{BASE64_STANDARD, Engine};
 use futures_util::StreamExt;
 use futures_util::stream::{iter, unfold};
 use hasup_store::TransactionResult;
@@ -41,7 +42,6 @@ pub(crate) struct KvEntryResponse {
 
 impl KvEntryResponse {
     pub(crate) fn new(key: &[u8], entry: &KvTableEntry, holder: Option<SessionId>) -> Self {
-        use base64::prelude::{BASE64_STANDARD, Engine};
         Self {
             lock_index: entry.lock_index,
             key: String::from_utf8_lossy(key).into_owned(),
@@ -52,6 +52,32 @@ impl KvEntryResponse {
             modify_index: entry.modify_index,
         }
     }
+}
+
+/// Appends the JSON of a [`KvEntryResponse`] to `out`. Most of serde's time would go into escaping the Base64 value.
+fn write_entry(out: &mut Vec<u8>, key: &[u8], entry: &KvTableEntry, holder: Option<SessionId>) {
+    fn field(out: &mut Vec<u8>, prefix: &str, value: &impl Serialize) {
+        out.extend_from_slice(prefix.as_bytes());
+        serde_json::to_writer(out, value).expect("numbers and strings are valid in JSON");
+    }
+    field(out, r#"{"LockIndex":"#, &entry.lock_index);
+    field(out, r#","Key":"#, &String::from_utf8_lossy(key));
+    field(out, r#","Flags":"#, &entry.flags);
+    if entry.value.is_empty() {
+        out.extend_from_slice(br#","Value":null"#);
+    } else {
+        out.extend_from_slice(br#","Value":""#);
+        let start = out.len();
+        out.resize(start + entry.value.len().div_ceil(3) * 4, 0);
+        BASE64_STANDARD.encode_slice(&*entry.value, &mut out[start..]).expect("the space fits exactly");
+        out.push(b'"');
+    }
+    if let Some(holder) = holder {
+        field(out, r#","Session":"#, &holder.to_string());
+    }
+    field(out, r#","CreateIndex":"#, &entry.create_index);
+    field(out, r#","ModifyIndex":"#, &entry.modify_index);
+    out.push(b'}');
 }
 
 /// Handles `/v1/kv/KEY`: reads, writes or deletes keys, depending on the HTTP method.
@@ -143,7 +169,11 @@ async fn get(consul: &Consul, request: &Request) -> Result<HttpReply, HttpError>
             .with_header(HeaderName::from_static("x-content-type-options"), "nosniff")
             .with_header(HeaderName::from_static("content-security-policy"), "sandbox")
     } else {
-        HttpReply::json(&[KvEntryResponse::new(&key, entry, state.table.holder(&key))])
+        let mut json = Vec::with_capacity(ENTRY_JSON_BYTES + key.len() + entry.value.len() / 3 * 4);
+        json.push(b'[');
+        write_entry(&mut json, &key, entry, state.table.holder(&key));
+        json.push(b']');
+        HttpReply::bytes(Some("application/json"), json)
     };
     Ok(read.with_query_headers(reply, entry.modify_index.max(state.table.restored_at())))
 }
@@ -152,6 +182,8 @@ fn may_read_key(rights: &Authorizer, key: &Bytes) -> bool {
     rights.allows(AccessLevel::Read, AclResource::Key, &**key)
 }
 
+/// The usual size of an entry's JSON without its key and value.
+const ENTRY_JSON_BYTES: usize = 160;
 /// Size of each chunk of a streamed key listing.
 const CHUNK_BYTES: usize = 256 << 10;
 
@@ -171,8 +203,7 @@ impl KeyListingStream {
         let mut keys = keys.filter(|(key, _)| may_read_key(&self.rights, key)).peekable();
         let last = loop {
             let Some((key, entry)) = keys.next() else { break None };
-            let shown = KvEntryResponse::new(key, entry, self.state.table.holder(key));
-            serde_json::to_writer(&mut out, &shown).expect("answers are made of what JSON holds");
+            write_entry(&mut out, key, entry, self.state.table.holder(key));
             match keys.peek() {
                 None => break None,
                 Some(_) if out.len() >= CHUNK_BYTES => break Some(key.clone()),
@@ -312,6 +343,20 @@ pub(crate) fn too_large(bytes: Option<u64>, limit: usize, setting: &str) -> Http
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn written_entry_equals_its_serialized_form() {
+        let holder = SessionId::parse("8e2f1c34-0000-4000-8000-00000000abcd");
+        for (key, length, holder) in
+            [(&b"a"[..], 0, None), (b"\"\\\n\xff", 1, holder), (b"", 2, None), (b"b", 300, holder)]
+        {
+            let value = Bytes::from(vec![0xfb; length]);
+            let entry = KvTableEntry { value, flags: u64::MAX, create_index: 2, modify_index: 3, lock_index: 4 };
+            let mut written = Vec::new();
+            write_entry(&mut written, key, &entry, holder);
+            assert_eq!(written, serde_json::to_vec(&KvEntryResponse::new(key, &entry, holder)).unwrap());
+        }
+    }
 
     #[test]
     fn separator_truncates_and_deduplicates_keys() {

@@ -32,6 +32,7 @@ mod agents;
 mod auto_encrypt;
 mod autopilot;
 mod budget;
+mod cache;
 mod catalog;
 mod certificates;
 mod check_runner;
@@ -277,6 +278,7 @@ struct ConsulInner {
     programs: Mutex<BTreeSet<Vec<String>>>,
     turns: SnapshotPermits,
     budget: HttpBudget,
+    caches: cache::Caches,
     in_flight: UnappliedWriteBytes,
     /// The addresses on which DNS is being served.
     dns_addresses: Mutex<Vec<std::net::SocketAddr>>,
@@ -337,6 +339,7 @@ impl Consul {
                 programs,
                 turns,
                 budget: HttpBudget::default(),
+                caches: cache::Caches::default(),
                 in_flight: UnappliedWriteBytes::default(),
                 dns_addresses: Mutex::default(),
                 guard,
@@ -493,7 +496,7 @@ impl Consul {
 
     /// Returns the ACL mode according to this node's replica of the tables.
     pub fn current_acl_mode(&self) -> AclMode {
-        acl::acl_mode(self.settings(), &self.store().state())
+        acl::acl_mode(self, &self.store().state())
     }
 
     /// Sets the managed services and checks that the catalog shows for this node.

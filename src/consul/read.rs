@@ -4,13 +4,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
+use hasup_store::leader_contact::LeaderContact;
 use hasup_store::tables::{ReplicatedState, WatchTarget};
 use hyper::header::HeaderName;
+use serde::Serialize;
 use tokio::time::{Instant, sleep};
 use uuid::Uuid;
 
 use crate::acl;
 use crate::acl::{AclResource, Authorizer};
+use crate::cache::{CachedResponse, ResponseKey};
 use crate::reply::{HttpError, HttpReply, QueryMeta};
 use crate::request::{ConsistencyMode, Request};
 use crate::{Consul, ConsulSettings, leadership};
@@ -47,6 +51,49 @@ impl TablesReadContext {
         if self.admits(self.rights.may_read_any(resource)) { find() } else { T::default() }
     }
 
+    /// Responds with the JSON of what `compute` returns, which is shared by all requests for the same catalog, with the
+    /// same parameters and permissions. `compute` may read the tables only through [`crate::view`].
+    pub(crate) fn shared_catalog_reply<T: Serialize>(
+        &self,
+        consul: &Consul,
+        request: &Request,
+        endpoint: &'static str,
+        compute: impl FnOnce() -> Result<T, HttpError>,
+    ) -> Result<HttpReply, HttpError> {
+        // This order also depends on the servers' records, and on the agent that has received the request.
+        let depends_on_more = request.has("near");
+        // Permissions that were built for this request alone are never seen again.
+        if depends_on_more || !self.rights.bypasses_acl_checks() && Arc::strong_count(&self.rights) == 1 {
+            return Ok(HttpReply::json(&compute()?));
+        }
+        let key = ResponseKey {
+            endpoint,
+            datacenter: consul.settings().datacenter.clone(),
+            path_suffix: request.path_suffix.clone(),
+            parameters: request.selecting_parameters(),
+            rights: (!self.rights.bypasses_acl_checks()).then(|| Arc::as_ptr(&self.rights).addr()),
+            reports_hidden_results: self.reports_hidden_results(),
+        };
+        let cache = &consul.inner.caches.responses;
+        let response = match cache.get(&self.state, &key) {
+            Some(response) => response,
+            None => {
+                let json = serde_json::to_vec(&compute()?).expect("answers are made of what JSON holds");
+                let (json, rights) = (Bytes::from(json.into_boxed_slice()), Arc::downgrade(&self.rights));
+                let bytes = key.bytes() + json.len();
+                let response = CachedResponse { json, has_hidden_results: self.has_hidden_results(), rights };
+                cache.insert(&self.state, key, response.clone(), bytes);
+                response
+            }
+        };
+        self.admits(!response.has_hidden_results);
+        Ok(HttpReply::bytes(Some("application/json"), response.json))
+    }
+
+    fn has_hidden_results(&self) -> bool {
+        self.has_hidden_results.as_ref().is_some_and(|has_hidden| has_hidden.load(Ordering::Relaxed))
+    }
+
     /// Returns the staleness of the tables, as the field `LastContact` has it.
     pub(crate) fn last_contact_nanos(&self) -> i64 {
         i64::try_from(self.last_contact.as_nanos()).unwrap_or(i64::MAX)
@@ -67,9 +114,8 @@ impl TablesReadContext {
 
     /// Adds the index and leader headers to `reply`. `index` is that of the last change of the requested data.
     pub(crate) fn with_query_headers(&self, reply: HttpReply, index: u64) -> HttpReply {
-        let has_hidden = self.has_hidden_results.as_ref().is_some_and(|has_hidden| has_hidden.load(Ordering::Relaxed));
         let header = HeaderName::from_static("x-consul-results-filtered-by-acls");
-        let reply = if has_hidden { reply.with_header(header, "true") } else { reply };
+        let reply = if self.has_hidden_results() { reply.with_header(header, "true") } else { reply };
         reply.with_query_meta_headers(QueryMeta {
             index: index.max(1),
             knows_leader: self.knows_leader,
@@ -114,19 +160,20 @@ pub(crate) async fn read_tables(
             is_news = true;
         }
     }
-    let contact = consul.store().leader_contact();
-    let is_local = match freshness {
+    let may_be_local = freshness != ConsistencyMode::Consistent || is_news && !request.has("consistent");
+    let is_local = |contact: &LeaderContact| match freshness {
         // A quorum has just committed this change, which is as much as Consul's leader knows, so thousands of
         // waiters need no new quorum read. This does not hold on a follower, which may only be catching up.
-        ConsistencyMode::Consistent => {
-            is_news && contact.leader == Some(consul.store().me()) && !request.has("consistent")
-        }
+        ConsistencyMode::Consistent => contact.leader == Some(consul.store().me()),
         ConsistencyMode::Bounded(bound) => contact.is_within(bound),
         ConsistencyMode::Stale | ConsistencyMode::Cached => true,
     };
-    let (state, knows_leader, last_contact) = match is_local {
-        true => (consul.store().state(), contact.leader.is_some(), leadership::last_contact(consul, contact)),
-        false => (consul.read().await?, true, Duration::ZERO),
+    let (state, knows_leader, last_contact) = match may_be_local
+        .then(|| consul.store().leader_contact())
+        .filter(is_local)
+    {
+        Some(contact) => (consul.store().state(), contact.leader.is_some(), leadership::last_contact(consul, contact)),
+        None => (consul.read().await?, true, Duration::ZERO),
     };
     // Resolve the permissions again, as they may have changed during the wait.
     let rights = acl::resolve_authorizer_in_state(consul, &state, request)?;

@@ -136,6 +136,14 @@ impl Request {
         self.query.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
+    /// Returns the query parameters without those that only say when and for whom the tables are read.
+    pub(crate) fn selecting_parameters(&self) -> Vec<(String, String)> {
+        let is_about_read = |name: &str| {
+            matches!(name, "index" | "wait" | "token" | "stale" | "max_stale" | "consistent" | "cached" | "pretty")
+        };
+        self.query.iter().filter(|(name, _)| !is_about_read(name)).cloned().collect()
+    }
+
     /// Parses a query parameter as an unsigned integer. Returns `None` if it is absent.
     pub(crate) fn number(&self, name: &str) -> Result<Option<u64>, HttpError> {
         if !self.has(name) {

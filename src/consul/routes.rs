@@ -58,7 +58,7 @@ macro_rules! routes {
     };
 }
 
-/// All routes of the Consul API. If several match, the longest path wins.
+/// All routes of the Consul API. If several match, the longest path wins. The keys' route comes first.
 pub(crate) const ROUTES: &[Route] = routes! {
     "kv/" ANY Read kv::handle,
     "txn" PUT Plain txn::handle,
@@ -225,8 +225,7 @@ async fn dispatch(
         }
         answer => answer.unwrap_or_else(HttpReply::from),
     };
-    let policy =
-        if acl::acl_mode(consul.settings(), &consul.store().state()) == AclMode::Deny { "deny" } else { "allow" };
+    let policy = if acl::acl_mode(consul, &consul.store().state()) == AclMode::Deny { "deny" } else { "allow" };
     let reply = reply.with_header(HeaderName::from_static("x-consul-default-acl-policy"), policy);
     Ok(if is_indented { reply.indented().await } else { reply })
 }
@@ -249,7 +248,12 @@ pub(crate) fn find_route(method: &Method, path: &[u8]) -> RouteMatch {
             0,
         );
     }
-    if normalize_path(path) != path {
+    // Most requests are for keys, and need no search of all routes.
+    let is_plain_key = path
+        .strip_prefix(b"kv/")
+        .is_some_and(|key| key.split(|byte| *byte == b'/').all(|segment| !matches!(segment, b"" | b"." | b"..")));
+    let routes = if is_plain_key { &ROUTES[..1] } else { ROUTES };
+    if !is_plain_key && normalize_path(path) != path {
         return RouteMatch::Handler(|_, request| async move { Ok(redirect_to_normalized(&request)) }.boxed(), 0);
     }
     // Rank a matching route by its length, and by whether it matches exactly.
@@ -258,9 +262,9 @@ pub(crate) fn find_route(method: &Method, path: &[u8]) -> RouteMatch {
         let fits = if words.ends_with(b"/") { path.starts_with(words) } else { path == words };
         fits.then_some((words.len(), path == words))
     };
-    let Some(best) = ROUTES.iter().filter_map(fit).max() else { return RouteMatch::None };
+    let Some(best) = routes.iter().filter_map(fit).max() else { return RouteMatch::None };
     let mut allowed = vec!["OPTIONS"];
-    for route in ROUTES.iter().filter(|route| fit(route) == Some(best)) {
+    for route in routes.iter().filter(|route| fit(route) == Some(best)) {
         if route.methods.contains(method) {
             return RouteMatch::Handler(route.handler, best.0);
         }

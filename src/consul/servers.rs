@@ -207,8 +207,13 @@ pub fn is_open(state: &ReplicatedState) -> bool {
 /// Returns whether this process may show clients the tables in `state`. A server's are empty or incomplete at first, and
 /// outdated once the cluster has retired.
 pub fn is_serving(consul: &Consul, state: &ReplicatedState) -> bool {
+    consul.settings().deployment != Deployment::Server || server_facts(consul, state).is_serving
+}
+
+/// Returns what a request needs from the servers' records, without decoding them each time.
+pub(crate) fn server_facts(consul: &Consul, state: &ReplicatedState) -> crate::cache::ServerFacts {
     let has_record = || state.catalog.access.get(SERVER_KIND, &consul.store().me().0.to_string()).is_some();
-    consul.settings().deployment != Deployment::Server || is_open(state) && has_record() && !is_retired(state)
+    consul.inner.caches.server_facts(state, || is_open(state) && has_record() && !is_retired(state))
 }
 
 /// Returns whether this is a node of `hasup start` that has not yet applied its own admission. Its tables are then empty

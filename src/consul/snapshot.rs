@@ -115,7 +115,7 @@ pub(crate) async fn authorize_snapshot(consul: &Consul, request: &Request) -> Re
 /// Returns whether snapshots include ACL records. While ACLs are disabled, any client may save and restore, and must
 /// neither read tokens nor plant any that would take effect later.
 fn includes_acls(consul: &Consul, state: &ReplicatedState) -> bool {
-    acl::acl_mode(consul.settings(), state) != AclMode::Off
+    acl::acl_mode(consul, state) != AclMode::Off
 }
 
 /// Handles `GET /v1/snapshot`: streams a compressed snapshot of Consul's tables to the client.

@@ -2,6 +2,7 @@
 //! tokens.
 
 mod agent_tokens;
+mod cached;
 pub(super) mod issuer;
 mod login;
 mod policies;

@@ -82,7 +82,7 @@ fn member_json(consul: &Consul, state: &ReplicatedState, member: &Member, is_wan
         "Addr": host,
         "Port": if is_wan { GOSSIP_PORT_WAN } else { lan_port(state, member) },
         "Tags": {
-            "acls": if acl::acl_mode(consul.settings(), state) == AclMode::Off { "0" } else { "1" }, "build": format!("{CONSUL_VERSION}:"), "dc": datacenter, "ft_fs": "1", "ft_si": "1",
+            "acls": if acl::acl_mode(consul, state) == AclMode::Off { "0" } else { "1" }, "build": format!("{CONSUL_VERSION}:"), "dc": datacenter, "ft_fs": "1", "ft_si": "1",
             "hasup": member.version, "id": consul.node_uuid(state, name), "port": port.to_string(), "raft_vsn": "3", "role": "consul",
             "segment": "", "vsn": "2", "vsn_max": "3", "vsn_min": "2", "wan_join_port": GOSSIP_PORT_WAN.to_string(),
         },
@@ -146,7 +146,7 @@ pub(crate) async fn handle_agent_self(consul: &Consul, request: Request) -> Resu
             "NodeID": id, "Revision": "", "Server": true, "Version": CONSUL_VERSION, "SessionTTLMin": ttl_min,
         },
         "DebugConfig": {
-            "ACLsEnabled": acl::acl_mode(consul.settings(), &state) != AclMode::Off, "CheckOutputMaxSize": settings.tuning.check_output_bytes_max, "ConnectEnabled": false, "Datacenter": settings.datacenter,
+            "ACLsEnabled": acl::acl_mode(consul, &state) != AclMode::Off, "CheckOutputMaxSize": settings.tuning.check_output_bytes_max, "ConnectEnabled": false, "Datacenter": settings.datacenter,
             "EnableLocalScriptChecks": settings.scripts != ScriptCheckPolicy::Off,
             "EnableRemoteScriptChecks": settings.scripts == ScriptCheckPolicy::All, "GRPCPort": -1, "GRPCTLSPort": -1,
             "DNSAddrs": dns.addresses, "DNSPort": dns.port, "DNSDomain": dns.domain,
@@ -159,7 +159,7 @@ pub(crate) async fn handle_agent_self(consul: &Consul, request: Request) -> Resu
         "Stats": {
             "build": { "prerelease": "", "revision": "", "version": CONSUL_VERSION },
             "consul": {
-                "acl": if acl::acl_mode(consul.settings(), &state) == AclMode::Off { "disabled" } else { "enabled" }, "known_datacenters": "1",
+                "acl": if acl::acl_mode(consul, &state) == AclMode::Off { "disabled" } else { "enabled" }, "known_datacenters": "1",
                 "leader": is_leader.to_string(), "leader_addr": leader_address(consul), "server": "true",
             },
             "hasup": { "version": env!("CARGO_PKG_VERSION") },

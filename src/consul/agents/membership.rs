@@ -299,7 +299,7 @@ pub(super) async fn handle_heartbeat(consul: &Consul, heartbeat: &Heartbeat) -> 
     });
     HeartbeatResponse {
         servers: servers.collect(),
-        acl_mode: acl::acl_mode(consul.settings(), &state),
+        acl_mode: acl::acl_mode(consul, &state),
         digest: if standing == Standing::Member { entries_digest(&state, &heartbeat.agent.name) } else { 0 },
         keyring: keyring::stored_keys(&state).ok().flatten().filter(|_| standing == Standing::Member),
         standing,

@@ -1,4 +1,4 @@
-//! Pure construction of DNS records for a query from the catalog tables.
+//! Construction of DNS records for a query from the catalog tables.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::IpAddr;
@@ -16,6 +16,7 @@ use rand_xoshiro::rand_core::{RngCore, SeedableRng};
 use super::query_name::{self, DnsQueryTarget};
 use super::{DnsDomain, DnsSettings};
 use crate::acl::{AclResource, Authorizer};
+use crate::cache::CatalogCache;
 use crate::catalog::sort_by_distance;
 use crate::go::duration;
 use crate::health::service_and_node_checks;
@@ -41,6 +42,7 @@ type CapturedRights<'a> = &'a (dyn Fn(&PreparedQuery) -> Result<Option<Arc<Autho
 /// The inputs from which a DNS response is built.
 pub(super) struct DnsLookupContext<'a> {
     pub(super) state: &'a ReplicatedState,
+    pub(super) cache: &'a CatalogCache<(String, bool), HealthyInstances>,
     /// The ACL permissions that apply to DNS queries.
     pub(super) rights: &'a Authorizer,
     pub(super) captured_rights: CapturedRights<'a>,
@@ -51,6 +53,8 @@ pub(super) struct DnsLookupContext<'a> {
     pub(super) outside: &'a RecursorRecordsByName,
     /// Whether the client uses EDNS, and so accepts more than 512 bytes.
     pub(super) has_edns: bool,
+    /// The number of a service's addresses beyond which the response would be trimmed anyway.
+    pub(super) useful_addresses: usize,
     /// The serial number of the SOA record: the current Unix time.
     pub(super) serial: u32,
 }
@@ -71,11 +75,24 @@ impl Default for DnsAnswer {
 }
 
 /// A usable service instance with its node and SRV weight.
-struct WeightedInstance {
+#[derive(Clone)]
+pub(crate) struct WeightedInstance {
     node: NodeView,
     service: ServiceView,
     /// The instance's weight in SRV records.
     weight: u16,
+}
+
+/// The healthy instances of one service, in catalog order.
+pub(crate) type HealthyInstances = Arc<[Arc<WeightedInstance>]>;
+
+impl WeightedInstance {
+    /// Estimates the memory of the decoded records from the size of the stored ones.
+    fn estimated_bytes(&self, state: &ReplicatedState) -> usize {
+        let node = state.catalog.nodes.get(&self.node.name).map_or(0, |node| node.body.len());
+        let service = state.catalog.services.get(&(self.service.node.clone(), self.service.id.clone()));
+        size_of::<Self>() + 4 * (node + service.map_or(0, |service| service.record.body.len()))
+    }
 }
 
 impl From<SelectedInstance> for WeightedInstance {
@@ -234,8 +251,8 @@ impl<'a> DnsLookup<'a> {
     fn name_server_records(&mut self, asked: &Name) -> (Vec<Record>, Vec<Record>) {
         let (domain, ttl) = (self.domain(asked), self.view.settings.node_ttl);
         let (mut servers, mut addresses) = (Vec::new(), Vec::new());
-        let found = view::instances(self.view.state, CONSUL_SERVICE);
-        for WeightedInstance { node, .. } in self.healthy_instances(found).into_iter().take(MAX_NAME_SERVERS) {
+        for instance in self.service_instances(CONSUL_SERVICE).iter().take(MAX_NAME_SERVERS) {
+            let node = &instance.node;
             let Some(name) = self.name_of(&node.name.to_lowercase(), "node", &domain) else { continue };
             servers.push(Record::from_rdata(domain.clone(), ttl_seconds(ttl), RData::NS(NS(name.clone()))));
             addresses.extend(self.node_records(&name, RecordType::ANY, &node.record, MAX_CNAME_DEPTH));
@@ -286,6 +303,7 @@ impl<'a> DnsLookup<'a> {
                 let find = || view::connect_instances(self.view.state, &name);
                 let found =
                     self.healthy_instances(self.view.rights.compute_if_any_readable(AclResource::Service, find));
+                let found = self.readable_and_shuffled(&found);
                 self.answer_instances(query, self.view.settings.ttl_of(&name), &found, follow)
             }
             Some(DnsQueryTarget::Query { name }) => self.run_prepared_query(query, &name, follow),
@@ -324,7 +342,7 @@ impl<'a> DnsLookup<'a> {
         let mut found = Vec::new();
         if self.view.rights.may_read_any(AclResource::Service) {
             self.follows_role |= view::follows_role(self.view.state, name);
-            found = self.healthy_instances(view::instances(self.view.state, name));
+            found = self.service_instances(name);
         }
         if let Some(tag) = tag {
             let mut tags = found.iter().flat_map(|instance| instance.service.record.tags.iter().flatten());
@@ -332,7 +350,8 @@ impl<'a> DnsLookup<'a> {
             found.retain(|instance| instance.service.has_tag(tag));
         }
         if let Some(name) = port {
-            found.retain_mut(|WeightedInstance { service: ServiceView { record, .. }, .. }| {
+            found.retain_mut(|instance| {
+                let record = &mut Arc::make_mut(instance).service.record;
                 let named = record.ports.iter().find(|port| port.name.eq_ignore_ascii_case(name)).map(|port| port.port);
                 named.map(|port| record.port = port).is_some()
             });
@@ -354,7 +373,7 @@ impl<'a> DnsLookup<'a> {
         let (service, rights) = (&prepared.service, captured.as_deref().unwrap_or(self.view.rights));
         self.follows_role |= rights.may_read_any(AclResource::Service) && view::follows_role(state, &service.service);
         let found = lookup::select_instances(state, service, rights).into_iter().map(WeightedInstance::from);
-        let mut found = self.shuffled(found.collect());
+        let mut found = self.shuffled(found.map(Arc::new).collect());
         sort_by_distance(state, self.view.node, &service.near, &mut found, |instance| &instance.node.name);
         let ttl = duration::parse(&prepared.dns.ttl).unwrap_or_else(|_| self.view.settings.ttl_of(&service.service));
         self.answer_instances(query, ttl, &found, follow).or_else(as_parent)
@@ -418,25 +437,40 @@ impl<'a> DnsLookup<'a> {
         Vec::new()
     }
 
-    /// Returns the healthy instances that may be read, in random order and with their weights.
-    fn healthy_instances(&mut self, services: Vec<ServiceView>) -> Vec<WeightedInstance> {
-        let (state, only_passing) = (self.view.state, self.view.settings.only_passing);
-        let rights = self.view.rights;
-        let usable = |service: ServiceView| {
-            if !rights.may_read_instance(&service.node, &service.name) {
-                return None;
-            }
-            let checks = service_and_node_checks(state, &service);
-            let has = |health: Health| checks.iter().any(|check| check.health == health);
-
-            let is_out = has(Health::Critical) || only_passing && has(Health::Warning);
-            let node = view::find_catalog_node_by_name(state, &service.node).filter(|_| !is_out)?;
-            Some(WeightedInstance::from(SelectedInstance { node, service, checks }))
-        };
-        self.shuffled(services.into_iter().filter_map(usable).collect())
+    /// Returns the healthy instances of the service `name` that may be read, in random order.
+    fn service_instances(&mut self, name: &str) -> Vec<Arc<WeightedInstance>> {
+        let (state, cache) = (self.view.state, self.view.cache);
+        let key = (name.to_owned(), self.view.settings.only_passing);
+        let healthy = cache.get(state, &key).unwrap_or_else(|| {
+            let instances = self.healthy_instances(view::instances(state, name));
+            let bytes = name.len() + instances.iter().map(|instance| instance.estimated_bytes(state)).sum::<usize>();
+            let healthy = HealthyInstances::from(instances);
+            cache.insert(state, key, Arc::clone(&healthy), bytes);
+            healthy
+        });
+        self.readable_and_shuffled(&healthy)
     }
 
-    fn shuffled(&mut self, mut found: Vec<WeightedInstance>) -> Vec<WeightedInstance> {
+    /// Returns the healthy ones among `services`, whoever may read them.
+    fn healthy_instances(&self, services: Vec<ServiceView>) -> Vec<Arc<WeightedInstance>> {
+        let (state, only_passing) = (self.view.state, self.view.settings.only_passing);
+        let usable = |service: ServiceView| {
+            let checks = service_and_node_checks(state, &service);
+            let has = |health: Health| checks.iter().any(|check| check.health == health);
+            let is_out = has(Health::Critical) || only_passing && has(Health::Warning);
+            let node = view::find_catalog_node_by_name(state, &service.node).filter(|_| !is_out)?;
+            Some(Arc::new(WeightedInstance::from(SelectedInstance { node, service, checks })))
+        };
+        services.into_iter().filter_map(usable).collect()
+    }
+
+    fn readable_and_shuffled(&mut self, instances: &[Arc<WeightedInstance>]) -> Vec<Arc<WeightedInstance>> {
+        let rights = self.view.rights;
+        let readable = instances.iter().filter(|it| rights.may_read_instance(&it.service.node, &it.service.name));
+        self.shuffled(readable.cloned().collect())
+    }
+
+    fn shuffled(&mut self, mut found: Vec<Arc<WeightedInstance>>) -> Vec<Arc<WeightedInstance>> {
         for last in (1..found.len()).rev() {
             let other = self.rng.next_u64() % (last as u64 + 1);
             found.swap(last, usize::try_from(other).unwrap_or(last));
@@ -466,7 +500,7 @@ impl<'a> DnsLookup<'a> {
         &mut self,
         query: &Query,
         ttl: Duration,
-        found: &[WeightedInstance],
+        found: &[Arc<WeightedInstance>],
         follow: u8,
     ) -> Option<DnsAnswer> {
         if found.is_empty() {
@@ -492,7 +526,13 @@ impl<'a> DnsLookup<'a> {
         found
     }
 
-    fn address_records(&mut self, query: &Query, ttl: Duration, found: &[WeightedInstance], follow: u8) -> Vec<Record> {
+    fn address_records(
+        &mut self,
+        query: &Query,
+        ttl: Duration,
+        found: &[Arc<WeightedInstance>],
+        follow: u8,
+    ) -> Vec<Record> {
         let (mut told, mut alias, mut handled) = (Vec::new(), Vec::new(), HashSet::new());
         for instance in found {
             match self.instance_address(query, instance) {
@@ -508,14 +548,16 @@ impl<'a> DnsLookup<'a> {
                 }
                 _ => {}
             }
-            if told.len() == self.view.settings.addresses_max && !told.is_empty() {
+            if told.len() == self.view.settings.addresses_max && !told.is_empty()
+                || told.len() >= self.view.useful_addresses
+            {
                 break;
             }
         }
         if told.is_empty() { alias } else { told }
     }
 
-    fn answer_srv(&mut self, query: &Query, ttl: Duration, found: &[WeightedInstance], follow: u8) -> DnsAnswer {
+    fn answer_srv(&mut self, query: &Query, ttl: Duration, found: &[Arc<WeightedInstance>], follow: u8) -> DnsAnswer {
         let (mut answer, mut handled) = (DnsAnswer::default(), HashSet::new());
         let domain = self.domain(&query.name);
         for instance in found {

@@ -151,6 +151,7 @@ pub(crate) async fn handle_dns_request(consul: &Consul, request: DnsRequest) -> 
         node: &request.node,
         token: request.token.map(|token| token.0),
         has_edns: request.has_edns,
+        useful_addresses: usize::MAX,
         seed: request.seed,
         outside: outside.collect::<Option<_>>().ok_or_else(invalid)?,
     };

@@ -51,6 +51,22 @@ fn required_additionals(answers: &[Record], additionals: &BTreeMap<&Name, &Recor
     needed
 }
 
+/// Returns the number of address records that is enough for `reply`: more than fit, so that it is truncated all the same.
+pub(super) fn useful_addresses(reply: &Message, transport: Transport) -> usize {
+    /// The size of an A record with a compressed name.
+    const ADDRESS_BYTES_MIN: usize = 16;
+    match (transport, udp_bytes(reply)) {
+        (Transport::Udp, UDP_BYTES) => UDP_ANSWERS_MAX + 1,
+        (Transport::Udp, bytes) => bytes / ADDRESS_BYTES_MIN + 1,
+        (Transport::Tcp, _) => usize::MAX,
+    }
+}
+
+/// Returns the size of the UDP response that the client accepts.
+fn udp_bytes(reply: &Message) -> usize {
+    reply.edns.as_ref().map_or(UDP_BYTES, |edns| usize::from(edns.max_payload()).max(UDP_BYTES))
+}
+
 /// Drops answers until the response fits, and returns it encoded.
 pub(super) fn trim_and_encode_dns_response(
     mut reply: Message,
@@ -58,7 +74,7 @@ pub(super) fn trim_and_encode_dns_response(
     settings: &DnsSettings,
 ) -> Option<Vec<u8>> {
     let wanted = reply.answers.len();
-    let takes = reply.edns.as_ref().map_or(UDP_BYTES, |edns| usize::from(edns.max_payload()).max(UDP_BYTES));
+    let takes = udp_bytes(&reply);
     let is_small = transport == Transport::Udp && takes == UDP_BYTES;
     let (bytes_max, answers_max) = match transport {
         Transport::Udp if is_small => (takes - UDP_HEAD_BYTES, settings.udp_answers_max.min(UDP_ANSWERS_MAX)),
@@ -71,28 +87,31 @@ pub(super) fn trim_and_encode_dns_response(
     // Measure without compression, as some intermediaries expand the names.
     let compresses = settings.compresses && !(is_small && wanted > answers_max);
     let fits = |reply: &Message| encode(reply, compresses).is_some_and(|bytes| bytes.len() <= bytes_max);
-    if wanted > answers_max || !fits(&reply) {
-        let additionals = std::mem::take(&mut reply.additionals);
-        let mut by_name = BTreeMap::new();
-        for record in &additionals {
-            by_name.entry(&record.name).or_insert(record);
-        }
-        let answers = std::mem::take(&mut reply.answers);
-        let mut with = |count: usize| {
-            reply.answers = answers[..count].to_vec();
-            reply.additionals = required_additionals(&reply.answers, &by_name);
-            fits(&reply)
-        };
-        // Binary search for the largest count that fits. At least one answer is always sent.
-        let (mut most, mut too_many) = (wanted.min(1), wanted.min(answers_max.max(1)) + 1);
-        while too_many - most > 1 {
-            let count = most + (too_many - most) / 2;
-            if with(count) { most = count } else { too_many = count }
-        }
-        if !with(most) {
-            reply.authorities.clear();
-            reply.additionals.clear();
-        }
+    if wanted <= answers_max
+        && let Some(bytes) = encode(&reply, compresses).filter(|bytes| bytes.len() <= bytes_max)
+    {
+        return Some(bytes);
+    }
+    let additionals = std::mem::take(&mut reply.additionals);
+    let mut by_name = BTreeMap::new();
+    for record in &additionals {
+        by_name.entry(&record.name).or_insert(record);
+    }
+    let answers = std::mem::take(&mut reply.answers);
+    let mut with = |count: usize| {
+        reply.answers = answers[..count].to_vec();
+        reply.additionals = required_additionals(&reply.answers, &by_name);
+        fits(&reply)
+    };
+    // Binary search for the largest count that fits. At least one answer is always sent.
+    let (mut most, mut too_many) = (wanted.min(1), wanted.min(answers_max.max(1)) + 1);
+    while too_many - most > 1 {
+        let count = most + (too_many - most) / 2;
+        if with(count) { most = count } else { too_many = count }
+    }
+    if !with(most) {
+        reply.authorities.clear();
+        reply.additionals.clear();
     }
     reply.metadata.truncation = settings.sets_truncation_flag && reply.answers.len() < wanted;
     encode(&reply, settings.compresses)
