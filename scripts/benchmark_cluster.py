@@ -1,6 +1,7 @@
 """Clusters for the benchmark scripts, whose first argument is the hasup to measure."""
 
 import contextlib
+import ctypes
 import json
 import os
 import shutil
@@ -18,9 +19,44 @@ T = TypeVar("T")
 HASUP = os.path.abspath(sys.argv[1]) if sys.argv[1:] else sys.exit("figures: name the hasup to measure")
 BIN = max(Path("/usr/lib/postgresql").glob("*/bin"), key=lambda path: int(path.parent.name))
 
+LIBPQ = ctypes.CDLL("libpq.so.5")
+LIBPQ.PQconnectdb.restype = LIBPQ.PQexec.restype = ctypes.c_void_p
+LIBPQ.PQgetvalue.restype = LIBPQ.PQerrorMessage.restype = ctypes.c_char_p
+CONNECTION_OK, PGRES_COMMAND_OK, PGRES_TUPLES_OK = 0, 1, 2
+IGNORE_NOTICE = ctypes.CFUNCTYPE(None, ctypes.c_void_p, ctypes.c_char_p)(lambda argument, message: None)
+
 
 class Failure(Exception):
     """A command, connection or query failed."""
+
+
+class Session:
+    """A libpq connection."""
+
+    def __init__(self, dsn: str) -> None:
+        self.handle = ctypes.c_void_p(LIBPQ.PQconnectdb(dsn.encode()))
+        if LIBPQ.PQstatus(self.handle) != CONNECTION_OK:
+            message = LIBPQ.PQerrorMessage(self.handle).decode()
+            self.close()
+            raise Failure(message)
+        LIBPQ.PQsetNoticeProcessor(self.handle, IGNORE_NOTICE, None)
+
+    def value(self, sql: str) -> str:
+        result = ctypes.c_void_p(LIBPQ.PQexec(self.handle, sql.encode()))
+        try:
+            if LIBPQ.PQresultStatus(result) not in (PGRES_COMMAND_OK, PGRES_TUPLES_OK):
+                raise Failure(LIBPQ.PQerrorMessage(self.handle).decode())
+            return str(LIBPQ.PQgetvalue(result, 0, 0).decode()) if LIBPQ.PQntuples(result) else ""
+        finally:
+            LIBPQ.PQclear(result)
+
+    def close(self) -> None:
+        LIBPQ.PQfinish(self.handle)
+
+
+def query(dsn: str, sql: str) -> str:
+    with contextlib.closing(Session(dsn)) as session:
+        return session.value(sql)
 
 
 def run(*words: object, user: str | None = None) -> str:
@@ -51,7 +87,8 @@ def postgres_dir(path: Path) -> Path:
 class Node:
     """A hasup node on its own loopback address, or at `host` in the network namespace that the command `inside` enters."""
 
-    def __init__(self, root: Path, number: int, host: str = "", inside: Sequence[str] = ()) -> None:
+    def __init__(self, root: Path, number: int, host: str = "", inside: Sequence[str] = (), program: str = HASUP) -> None:
+        self.program = program
         self.name, self.host, self.dir = f"n{number}", host or f"127.50.0.{number}", root / f"n{number}"
         self.inside, port = inside, 5432 if inside else 5500 + number
         self.dir.mkdir(mode=0o755, exist_ok=True)
@@ -64,7 +101,7 @@ class Node:
         self.daemon: subprocess.Popen[bytes] | None = None
 
     def words(self, *words: object) -> list[str]:
-        return [*self.inside, HASUP, "--config", str(self.dir / "node.toml"), *map(str, words)]
+        return [*self.inside, self.program, "--config", str(self.dir / "node.toml"), *map(str, words)]
 
     def json(self, *words: object) -> Any:
         return json.loads(run(*self.words("--json", *words)))
@@ -104,11 +141,11 @@ def form(nodes: list[Node]) -> None:
 
 
 @contextlib.contextmanager
-def cluster(size: int) -> Iterator[tuple[Path, list[Node]]]:
+def cluster(size: int, program: str = HASUP, first: int = 1) -> Iterator[tuple[Path, list[Node]]]:
     with tempfile.TemporaryDirectory(prefix="hasup-fig.", dir="/var/tmp") as name:
         root = Path(name)
         root.chmod(0o755)
-        nodes = [Node(root, number) for number in range(1, size + 1)]
+        nodes = [Node(root, number, program=program) for number in range(first, first + size)]
         try:
             form(nodes)
             yield root, nodes
