@@ -1,8 +1,10 @@
 //! Tests of the preparation for a clean shutdown in a switchover, on real servers.
 
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use hasup_base::types::{Lsn, Timeline};
+use hasup_postgres::{PgError, switchover};
 
 use crate::fixture::{TEST_TIMEOUT, TestCluster, TestNode, eventually, should_run};
 
@@ -123,4 +125,90 @@ async fn promotion_cancels_a_query_that_blocks_replay() {
     assert!(took < Duration::from_secs(15), "{took:?}");
     assert!(reader.query("read", "select count(*) from t", TEST_TIMEOUT).await.is_err(), "it was ended");
     assert_eq!(second.sql("select count(*) from t").await, "0");
+}
+
+/// A consumer that reads nothing is disconnected and keeps its slot. One that works, and the standby, stay connected.
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_stalled_consumer_is_disconnected() {
+    if !should_run() {
+        return;
+    }
+    let cluster = TestCluster::new();
+    let first = cluster.make_primary(cluster.node(1).await.with_logical_wal()).await;
+    let _second = cluster.standby(2, &first).await;
+    first.sql("create table t (id bigint)").await;
+    let mut consumers = Vec::new();
+    for (slot, output) in [("stalled", Stdio::piped()), ("working", Stdio::null())] {
+        first.sql(&format!("select pg_create_logical_replication_slot('{slot}', 'test_decoding')")).await;
+        let mut command = tokio::process::Command::new(first.postgres.programs().path("pg_recvlogical"));
+        command.arg("-h").arg(first.postgres.layout().socket_dir()).args(["-p", &first.port().to_string()]);
+        command.args(["-U", "postgres", "-d", "postgres", "-S", slot, "--start", "-n", "-s", "1", "-f", "-"]);
+        // PostgreSQL would otherwise disconnect the stalled consumer itself.
+        command.env("PGOPTIONS", "-c wal_sender_timeout=0");
+        consumers.push(command.stdout(output).stderr(Stdio::null()).kill_on_drop(true).spawn().unwrap());
+    }
+    first.sql("insert into t select generate_series(1, 50000)").await;
+    eventually("a blocked WAL sender", async || {
+        let blocked = "select count(*) from pg_stat_activity join pg_replication_slots on pid = active_pid \
+                       where slot_name = 'stalled' and wait_event = 'WalSenderWriteData'";
+        if first.sql(blocked).await == "1" { Ok(()) } else { Err("not yet".to_owned()) }
+    })
+    .await;
+    let position = "select confirmed_flush_lsn from pg_replication_slots where slot_name = 'stalled'";
+    let others = "select array_agg(pid order by pid) from pg_stat_replication \
+                  where pid not in (select coalesce(active_pid, 0) from pg_replication_slots where slot_name = 'stalled')";
+    let before = (first.sql(position).await, first.sql(others).await);
+
+    let watch = switchover::WalSenderWatch::start(&first.postgres).await.unwrap();
+    assert_eq!(watch.disconnect_stalled().await.unwrap(), 1);
+    eventually("two WAL senders", async || match first.sql("select count(*) from pg_stat_replication").await {
+        count if count == "2" => Ok(()),
+        count => Err(count),
+    })
+    .await;
+    assert_eq!((first.sql(position).await, first.sql(others).await), before);
+}
+
+/// Idle sessions are closed only while there are many, and long transactions only if they write.
+#[tokio::test(flavor = "multi_thread")]
+async fn only_many_idle_sessions_and_long_writers_are_ended() {
+    if !should_run() {
+        return;
+    }
+    let cluster = TestCluster::new();
+    let first = cluster.primary(1).await;
+    first.sql("create table t (id bigint)").await;
+    let mut idle = Vec::new();
+    for _ in 0..60 {
+        let mut session = first.session().await;
+        session.query("rename", "set application_name = idle; set statement_timeout = 0", TEST_TIMEOUT).await.unwrap();
+        idle.push(session);
+    }
+    let [mut open, mut reader, mut writer] = [(); 3].map(|()| idle.pop().unwrap());
+    open.query("begin", "begin; insert into t values (1)", TEST_TIMEOUT).await.unwrap();
+    let count = async |condition: &str| -> u32 {
+        first.sql(&format!("select count(*) from pg_stat_activity where {condition}")).await.parse().unwrap()
+    };
+    let prepare = async {
+        eventually("two long transactions", async || {
+            match count("wait_event = 'PgSleep' and xact_start < now() - interval '5 s'").await {
+                2 => Ok(()),
+                other => Err(other.to_string()),
+            }
+        })
+        .await;
+        switchover::close_idle_sessions(&first.postgres, TEST_TIMEOUT).await.unwrap();
+        assert!((1..50).contains(&count("application_name = 'idle' and state = 'idle'").await));
+        switchover::terminate_long_writers(&first.postgres).await.unwrap();
+    };
+    let write = writer.query("write", "insert into t values (2); select pg_sleep(600)", TEST_TIMEOUT);
+    tokio::select! {
+        read = reader.query("read", "select pg_sleep(600)", TEST_TIMEOUT) => panic!("the reader has ended: {read:?}"),
+        (written, ()) = async { tokio::join!(write, prepare) } => {
+            // The client sees either the error message or the closed connection first.
+            assert!(matches!(written, Err(PgError::Query { .. } | PgError::Connect { .. })), "{written:?}");
+        }
+    }
+    open.query("commit", "commit", TEST_TIMEOUT).await.unwrap();
+    assert_eq!(first.sql("select array_agg(id) from t").await, "{1}");
 }

@@ -266,9 +266,8 @@ impl NodeRequest {
             Self::Switchover { .. } | Self::Promote { .. } => Duration::from_secs(90),
             Self::ModeSet { .. } | Self::ConsulRetire | Self::SecretRotate { .. } => Duration::from_secs(90),
             Self::Shutdown { .. } => Duration::from_secs(60),
-            Self::NodesRemove { .. } | Self::NodesRebuild { .. } | Self::LogLost { .. } | Self::Leave => {
-                Duration::from_secs(60)
-            }
+            Self::Leave => Duration::from_secs(90),
+            Self::NodesRemove { .. } | Self::NodesRebuild { .. } | Self::LogLost { .. } => Duration::from_secs(60),
             // The members are removed one after another.
             Self::TerminatedRemove { .. } => Duration::from_secs(300),
             Self::PostgresSet { .. } | Self::AccessAdd { .. } | Self::AccessRemove { .. } => Duration::from_secs(30),

@@ -105,7 +105,7 @@ impl ProtocolTiming {
     /// exchange reports; they revoke the generation and report their final WAL positions, at worst after a hung WAL
     /// receiver is stopped. The promotion takes a few tenths of a second, which the revocation usually leaves unused,
     /// and up to one second more if WAL replay must cancel a client's query. Replaying WAL that a standby has received
-    /// but not yet applied is not included.
+    /// but not yet applied is not included: the status adds that.
     pub fn max_failover_time(&self, election: Duration) -> Duration {
         self.promise_duration().max(election * 2)
             + self.report_max_age

@@ -393,6 +393,7 @@ impl Node {
         let base_backup = BaseBackupClient::new(&cluster, &database.local, parts.copy_rate_kib);
         let rebuilder = Arc::new(DatabaseRebuilder::new(&cluster, &database, base_backup));
         let executor = StepExecutor::new(&cluster, &database, &links, &rebuilder);
+        let warm_up = Arc::clone(&executor.warm_up);
         let health_checks = HealthChecks::new(&cluster, &database, &links, &machine);
         let publisher = StatusPublisher::new(&cluster, &database, &links, &backup, &recovery, health_checks);
         let record_monitor = Arc::clone(&publisher.record_monitor);
@@ -431,6 +432,7 @@ impl Node {
             tasks.spawn("guard link", early.guard_task);
             tasks.spawn("relay", relay_task);
             tasks.spawn("local ports", Arc::clone(&links.local_ports).update_relay_routes(early.wake_relay));
+            tasks.spawn("switchover warm-up", warm_up.run());
             spawn_database_tasks(&cluster, &database, &recovery);
             links.pool.spawn_tasks(tasks);
         }
@@ -729,6 +731,10 @@ fn spawn_database_tasks(cluster: &Arc<Cluster>, database: &DatabaseParts, recove
         tasks.spawn(
             "blocked replay",
             database::replay_blockers::unblock_replay(Arc::clone(cluster), Arc::clone(&database.local)),
+        );
+        tasks.spawn(
+            "replay conflicts",
+            database::replay_blockers::end_conflicts_after_revocations(Arc::clone(&database.local)),
         );
         tasks.spawn("wal end", Arc::clone(&database.local.offline_wal_reader).read_wal_end_offline());
 

@@ -12,6 +12,7 @@ pub mod rejected_settings;
 pub mod required_settings;
 pub mod session_settings;
 pub mod settings;
+pub mod sizing;
 pub(crate) mod socket_dirs;
 pub mod sync_standby_names;
 pub mod validate;

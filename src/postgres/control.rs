@@ -212,9 +212,11 @@ impl Postgres {
         }
         let logical_args = logical_sync::configure_logical_replication(self, &mut config);
         layout.write_if_changed(&layout.config_file(), config.as_bytes())?;
-        // If this file is missing, PostgreSQL logs a message on each reload.
-        if !exists(&layout.shared_settings_file())? {
-            layout.write(&layout.shared_settings_file(), b"")?;
+        // If one of these files is missing, PostgreSQL logs a message on each reload.
+        for file in [layout.shared_settings_file(), layout.sizing_file()] {
+            if !exists(&file)? {
+                layout.write(&file, b"")?;
+            }
         }
         let socket_locks = settings::socket_dirs(layout, adopted.as_ref())
             .iter()
@@ -770,7 +772,7 @@ const BLOCKER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// Query that terminates clients' transactions while WAL replay waits for one of them. Replay would otherwise wait for
 /// `max_standby_streaming_delay`, 30 s by default, and ignore a promotion request meanwhile. Transactions are found by
 /// their `virtualxid` lock, as their start time is hidden if `track_activities` is off.
-const TERMINATE_REPLAY_BLOCKERS_QUERY: &str = "\
+pub(crate) const TERMINATE_REPLAY_BLOCKERS_QUERY: &str = "\
 select count(pg_terminate_backend(pid))::text from pg_stat_activity
 where backend_type = 'client backend' and pid <> pg_backend_pid() and pg_is_in_recovery()
   and pid in (select pid from pg_locks where locktype = 'virtualxid')

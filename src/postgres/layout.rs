@@ -62,6 +62,16 @@ impl PostgresLayout {
         self.config_dir().join("cluster.conf")
     }
 
+    /// Returns the path of the file with the settings that are derived from the machine.
+    pub fn sizing_file(&self) -> PathBuf {
+        self.config_dir().join("sizing.conf")
+    }
+
+    /// Returns the line with which `hasup.conf` includes `sizing.conf`.
+    pub(crate) fn sizing_include(&self) -> String {
+        format!("include_if_exists {}", quote_conf_value(&self.sizing_file().to_string_lossy()))
+    }
+
     /// Returns the line with which `hasup.conf` includes `cluster.conf`.
     pub(crate) fn shared_settings_include(&self) -> String {
         format!("include_if_exists {}", quote_conf_value(&self.shared_settings_file().to_string_lossy()))

@@ -53,6 +53,7 @@ pub mod role_privileges;
 pub mod salvage;
 pub mod server_log;
 pub mod slots;
+pub mod switchover;
 pub mod tablespaces;
 pub mod temporary_server;
 pub mod wal;

@@ -35,7 +35,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(2);
 /// Timeout for writes to resume after a step.
 const WRITES_RESUME_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the switchover command, including its own wait for a standby.
-const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(70);
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(90);
 const HOUR_MS: u64 = 3_600_000;
 
 /// The state of a running drill.

@@ -88,6 +88,12 @@ fn node_file(node: &NodeUnderTest) -> String {
             }
         }
     }
+    // The nodes of a test usually share one machine.
+    if let Some(toml::Value::Table(postgres)) = file.get_mut("postgres")
+        && let toml::Value::Table(settings) = postgres.entry("settings").or_insert_with(|| toml::Table::new().into())
+    {
+        settings.entry(hasup_base::config::MEMORY_SETTING).or_insert_with(|| text("512MB"));
+    }
     file.to_string()
 }
 

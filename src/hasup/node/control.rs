@@ -11,3 +11,4 @@ pub(crate) mod mutation;
 pub(crate) mod rebuild;
 pub(crate) mod service_role;
 pub(crate) mod step;
+pub(crate) mod warm_up;

@@ -113,6 +113,8 @@ pub(crate) struct LocalDatabase {
     pub(crate) source: Upstream,
     pub(crate) startup: PostgresStartupMonitor,
     pub(crate) jobs: PostgresJobGate,
+    /// Notified when the WAL receiver is stopped for a revocation.
+    pub(crate) revocations: tokio::sync::Notify,
     pub(crate) write_probe: Arc<WriteProbe>,
     pub(crate) offline_wal_reader: Arc<OfflineWalEndReader>,
     pub(crate) measurements: Arc<PostgresMeasurements>,
@@ -174,6 +176,7 @@ impl LocalDatabase {
             source,
             startup,
             jobs,
+            revocations: tokio::sync::Notify::new(),
             write_probe,
             offline_wal_reader,
             measurements,
@@ -468,7 +471,9 @@ impl LocalDatabase {
 
     // Requests from peers.
 
+    /// Runs a checkpoint. A standby is asked only before a switchover, and first catches up with its replay.
     pub(crate) async fn checkpoint(&self) -> Result<(), PgError> {
+        replay_blockers::finish_replay(self).await;
         self.postgres.checkpoint(CHECKPOINT_TIMEOUT).await
     }
 

@@ -9,11 +9,14 @@ use std::fmt::Write;
 use std::fs;
 use std::time::Duration;
 
-use hasup_base::config::{ClusterPostgresConfig, LocalPostgresSetting, is_managed_by_hasup, no_effect_reason};
+use hasup_base::config::{
+    ClusterPostgresConfig, LocalPostgresSetting, SIZING_PLACE, is_managed_by_hasup, no_effect_reason,
+};
 use hasup_base::sys::optional;
 
 use super::conf_file::ConfFile;
 use super::settings::quote_conf_value;
+use super::sizing;
 use super::validate::validate_settings;
 use crate::control::POLL_INTERVAL;
 use crate::{PgError, Postgres, file_error};
@@ -37,15 +40,17 @@ fn render_settings(settings: &BTreeMap<String, String>) -> String {
     text
 }
 
-/// Adds the `include` line for the cluster-wide settings to `config`, a `hasup.conf` from a release without them.
+/// Adds the line `include` to `config`, a `hasup.conf` from a release without it, after the files that it overrides.
 /// Returns `None` if the line is already there.
 fn with_include(config: &str, include: &str) -> Option<String> {
     if config.lines().any(|line| line == include) {
         return None;
     }
-    let is_theirs = |line: &str| line.starts_with("include_if_exists ") && line.ends_with("postgresql.conf'");
+    let precedes = |line: &str| {
+        line.starts_with("include_if_exists ") && (line.ends_with("postgresql.conf'") || line.ends_with("sizing.conf'"))
+    };
     let ends = config.match_indices('\n').map(|(at, _)| at + 1);
-    let (at, _) = ends.zip(config.lines()).find(|(_, line)| is_theirs(line))?;
+    let (at, _) = ends.zip(config.lines()).filter(|(_, line)| precedes(line)).last()?;
     Some(format!("{}{include}\n{}", &config[..at], &config[at..]))
 }
 
@@ -80,7 +85,8 @@ pub fn ineffective_setting_warnings(postgres: &Postgres) -> Vec<String> {
         move |name: &String| Some(format!("{name} is set {place} and has no effect: {}", no_effect_reason(name)?))
     };
     let of_cluster: Vec<_> = of_cluster.keys().filter_map(told("for the cluster")).collect();
-    of_cluster.into_iter().chain(postgres.settings().extra.keys().filter_map(told("in the node file"))).collect()
+    let of_node = postgres.settings().extra.keys().filter_map(told("in the node file"));
+    of_cluster.into_iter().chain(of_node).chain(sizing::invalid_budget_warning(postgres)).collect()
 }
 
 /// Applies the cluster-wide settings to this node's PostgreSQL, and returns those that it rejects, with its error
@@ -90,15 +96,29 @@ pub fn ineffective_setting_warnings(postgres: &Postgres) -> Vec<String> {
 /// Fails if the files cannot be written or PostgreSQL cannot be queried.
 pub async fn apply(postgres: &Postgres, shared: &ClusterPostgresConfig) -> Result<BTreeMap<String, String>, PgError> {
     let refused = write_settings(postgres, shared).await?;
-    let layout = postgres.layout();
-    let config = optional::found(fs::read_to_string(layout.config_file()))
-        .map_err(file_error("read", &layout.config_file()))?
-        .unwrap_or_default();
-    if let Some(config) = with_include(&config, &layout.shared_settings_include()) {
-        layout.write(&layout.config_file(), config.as_bytes())?;
-    }
+    add_missing_include(postgres, &postgres.layout().shared_settings_include())?;
     reload_and_wait(postgres).await;
     Ok(refused)
+}
+
+/// Derives settings from the machine again, and applies them if they have changed. PostgreSQL runs in the cgroup of the
+/// process `guard_pid`.
+///
+/// # Errors
+/// Fails if the files cannot be read or written.
+pub async fn apply_sizing(postgres: &Postgres, guard_pid: u32) -> Result<(), PgError> {
+    if sizing::update(postgres, guard_pid)? | add_missing_include(postgres, &postgres.layout().sizing_include())? {
+        reload_and_wait(postgres).await;
+    }
+    Ok(())
+}
+
+/// Adds the line `include` to the `hasup.conf` of a server that an earlier release has started. Returns whether it did.
+fn add_missing_include(postgres: &Postgres, include: &str) -> Result<bool, PgError> {
+    let path = postgres.layout().config_file();
+    let config = optional::found(fs::read_to_string(&path)).map_err(file_error("read", &path))?.unwrap_or_default();
+    let Some(config) = with_include(&config, include) else { return Ok(false) };
+    postgres.layout().write(&path, config.as_bytes()).map(|()| true)
 }
 
 /// Writes the settings of a restored cluster, so that they apply from PostgreSQL's first start.
@@ -147,8 +167,8 @@ pub async fn pending_restart(postgres: &Postgres, limit: Duration) -> Result<Vec
     Ok(rows.into_iter().flatten().flatten().collect())
 }
 
-/// Returns the settings made on this node only, by name: in its node file, by `ALTER SYSTEM`, or in a file in the
-/// data directory.
+/// Returns the settings made on this node only, by name: in its node file, by `ALTER SYSTEM`, in a file in the
+/// data directory, or derived from the machine.
 ///
 /// # Errors
 /// Fails if PostgreSQL does not respond.
@@ -164,7 +184,11 @@ pub async fn node_local_settings(
         let [Some(name), value, Some(file)] = &row[..] else { continue };
         let path = std::path::Path::new(file);
         let name = name.to_ascii_lowercase();
-        if is_managed_by_hasup(&name) || path == adopted {
+        if is_managed_by_hasup(&name) {
+            continue;
+        }
+        if path == adopted {
+            own.retain(|other, own: &mut LocalPostgresSetting| *other != name || own.place != SIZING_PLACE);
             continue;
         }
         let value = value.clone().unwrap_or_default();
@@ -173,6 +197,8 @@ pub async fn node_local_settings(
             if postgres.settings().extra.keys().any(|extra| extra.eq_ignore_ascii_case(&name)) {
                 own.insert(name, LocalPostgresSetting { value, place: "the node file".to_owned(), is_of_node: true });
             }
+        } else if path == layout.sizing_file() {
+            own.insert(name, LocalPostgresSetting { value, place: SIZING_PLACE.to_owned(), is_of_node: true });
         } else if path.starts_with(&config) {
             own.remove(&name);
         } else {

@@ -138,8 +138,8 @@ pub(crate) fn operator_archive_library(layout: &PostgresLayout) -> Option<String
     get("archive_library").filter(|_| get("archive_command").is_none()).cloned()
 }
 
-/// Renders `hasup.conf`. In order, it has overridable defaults, the operator's `postgresql.conf`, hasup's settings, the
-/// retained settings of an adopted cluster, and `dynamic.conf`.
+/// Renders `hasup.conf`. In order, it has overridable defaults, the operator's `postgresql.conf`, derived and
+/// cluster-wide settings, hasup's settings, the retained settings of an adopted cluster, and `dynamic.conf`.
 pub fn render_config(layout: &PostgresLayout, settings: &StaticSettings, adopted: Option<&AdoptedSettings>) -> String {
     let mut text = String::from("# Written by hasup at each start of PostgreSQL; edit postgresql.conf.\n");
     text.push_str(OVERRIDABLE_DEFAULTS);
@@ -147,7 +147,8 @@ pub fn render_config(layout: &PostgresLayout, settings: &StaticSettings, adopted
         let _infallible = writeln!(text, "{keyword} {}", quote_conf_value(&path.to_string_lossy()));
     };
     include("include_if_exists", &layout.pgdata.join("postgresql.conf"));
-    // The cluster-wide and node settings may override this.
+    // The cluster-wide and node settings may override these.
+    let _infallible = writeln!(text, "{}", layout.sizing_include());
     let _infallible = writeln!(text, "max_slot_wal_keep_size = '{}MB'", settings.slot_keep_mib);
     let _infallible = writeln!(text, "{}", layout.shared_settings_include());
     let mut set = |name: &str, value: &str| {

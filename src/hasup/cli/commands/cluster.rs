@@ -1,13 +1,14 @@
 //! Commands that send a request to a running node and print its response.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::iter::once;
 use std::process::ExitCode;
 use std::time::Duration;
 
 use hasup_api::postgres::PostgresConfigInfo;
 use hasup_api::request::NodeRequest;
 use hasup_api::response::ApiResponse;
-use hasup_base::config::{Secret, SharedReport, parse_settings};
+use hasup_base::config::{SIZING_PLACE, Secret, SharedReport, parse_settings};
 use hasup_ha::options;
 use hasup_net::tls::Fingerprint;
 use serde_json::json;
@@ -322,11 +323,28 @@ fn postgres_text(info: &PostgresConfigInfo) -> String {
         [] => "No settings are shared; `hasup postgres set work_mem=16MB` sets one on all nodes\n".to_owned(),
         rows => format_table(&["SETTING", "VALUE", "STATE"], rows),
     };
+    text += &sizing_text(info);
     text += &format!("\n{}", access_text(info));
     if !info.unreachable.is_empty() {
         text += &format!("\nno response from {}\n", info.unreachable.join(", "));
     }
     text
+}
+
+/// Returns the table of the settings that the nodes have derived from their machines, or nothing if there are none.
+fn sizing_text(info: &PostgresConfigInfo) -> String {
+    let cell = |report: &SharedReport, name: &String| match report.own.get(name) {
+        Some(own) if own.place != SIZING_PLACE => format!("set by {}", own.place),
+        Some(own) if report.pending.contains(name) => format!("{} after a restart", own.value),
+        Some(own) => own.value.clone(),
+        None => "-".to_owned(),
+    };
+    let all = info.nodes.values().flat_map(|report| &report.own);
+    let names: BTreeSet<&String> = all.filter(|(_, own)| own.place == SIZING_PLACE).map(|(name, _)| name).collect();
+    let row = |name: &String| once(name.clone()).chain(info.nodes.values().map(|report| cell(report, name))).collect();
+    let rows: Vec<Vec<String>> = names.into_iter().map(row).collect();
+    let head: Vec<&str> = once("SIZED FOR THE MACHINE").chain(info.nodes.keys().map(String::as_str)).collect();
+    if rows.is_empty() { String::new() } else { format!("\n{}", format_table(&head, &rows)) }
 }
 
 fn access_text(info: &PostgresConfigInfo) -> String {

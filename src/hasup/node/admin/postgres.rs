@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::postgres::PostgresConfigInfo;
 use hasup_api::response::ApiResponse;
-use hasup_base::config::{ClusterPostgresConfig, ClusterPostgresConfigError, SharedReport};
+use hasup_base::config::{ClusterPostgresConfig, ClusterPostgresConfigError, MEMORY_SETTING, SharedReport};
 use hasup_base::types::NodeId;
 use hasup_ha::record::{EventKind, MemberKind};
 use hasup_net::peer::{PeerRequest, PeerResponse};
@@ -78,7 +78,15 @@ fn describe_settings_outcome(
         let nodes = reports.iter().filter(|(_, report)| is_so(report)).map(|(node, _)| node);
         node_names(state, nodes)
     };
+    let needs_restart = on(&|report| {
+        let is_sized = |name: &String| matches!(name.as_str(), "shared_buffers" | "wal_buffers");
+        report.pending.iter().any(|name| is_sized(name) && !changed.contains(name))
+    });
     for name in changed {
+        if name == MEMORY_SETTING && !needs_restart.is_empty() {
+            let nodes = join_with_and(&needs_restart);
+            told.push(format!("some of the new sizes take effect on {nodes} only after `hasup postgres restart`"));
+        }
         let Some(value) = state.postgres.settings.get(name) else {
             let pending = on(&|report| report.pending.contains(name));
             told.push(match pending.as_slice() {
@@ -322,9 +330,12 @@ impl PostgresAdmin {
 
     /// Returns the cluster-wide PostgreSQL configuration and its state on each node.
     pub(super) async fn list_postgres_config(&self) -> ApiResult {
-        let index = self.cluster.store.read().await?.postgres.index;
-        let reports =
-            if index == 0 { BTreeMap::new() } else { self.cluster_settings.collect_settings_reports(index).await };
+        let state = self.cluster.store.read().await?;
+        let reports = if releases::supports_cluster_postgres_settings(&state) {
+            self.cluster_settings.collect_settings_reports(state.postgres.index).await
+        } else {
+            BTreeMap::new()
+        };
         Ok(ApiResponse::Postgres(build_postgres_info(&self.cluster.store.state(), &reports, None)))
     }
 }

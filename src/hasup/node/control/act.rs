@@ -18,7 +18,7 @@ use hasup_postgres::controldata::system_identifier;
 use hasup_postgres::guard::{Lease, StopMode};
 use hasup_postgres::{
     PgError, UpstreamConfig, WalReceiverIdentity, WriteProbeResult, observe, password, provision, rewind,
-    role_privileges,
+    role_privileges, switchover,
 };
 use hasup_services::RootClient;
 use hasup_store::tables::Command;
@@ -34,6 +34,7 @@ use super::step::{
     CHECKPOINT_TIMEOUT, StepError, fetch_and_compare_timeline_history, reject_other_clusters_database,
     replication_source, request_peer_checkpoint, update_persistent_state,
 };
+use super::warm_up::SwitchoverWarmUp;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::format_error_chain;
 use crate::node::database::cluster_settings::ClusterSettingsSync;
@@ -48,6 +49,7 @@ use crate::node::database::{
 };
 use crate::node::links::LinkParts;
 use crate::node::links::pool::ConnectionPool;
+use crate::node::links::pool::records::PoolSettings;
 use crate::node::links::services::{kill_active_services, stop_active_services, wait_for_active_services_to_stop};
 
 /// The delay between SIGQUIT and SIGKILL in an immediate stop of PostgreSQL: enough for its processes to handle
@@ -60,6 +62,8 @@ const FIRST_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for the standbys' checkpoint before a switchover. The switchover proceeds if it expires.
 const STANDBY_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for closing idle sessions before a switchover. The shutdown closes the rest.
+const IDLE_SESSIONS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for a promotion that is making progress. It is long because all received WAL must be replayed first.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 /// Timeout for applying lowered PostgreSQL settings, which normally takes a few tenths of a second.
@@ -80,6 +84,7 @@ pub(crate) struct StepExecutor {
     pool: Arc<ConnectionPool>,
     rebuilder: Arc<DatabaseRebuilder>,
     pub(crate) service_role: ServiceRole,
+    pub(crate) warm_up: Arc<SwitchoverWarmUp>,
     pub(super) restore_switch: Arc<RestoreSwitch>,
     /// The highest generation under which this node may have run a primary.
     pub(crate) highest_primary_generation: Mutex<Generation>,
@@ -105,6 +110,7 @@ impl StepExecutor {
             rebuilder: Arc::clone(rebuilder),
             restore_switch: Arc::new(RestoreSwitch::new(cluster, database, rebuilder)),
             service_role: ServiceRole::new(cluster, &links.root, &database.minority_writes),
+            warm_up: Arc::new(SwitchoverWarmUp::new(cluster, &database.local, &database.guard)),
             highest_primary_generation: Mutex::new(cluster.persistent_state.get().acknowledged),
         }
     }
@@ -319,6 +325,7 @@ impl StepExecutor {
     async fn stop_wal_receiver(&self) -> Result<(), StepError> {
         let limit = self.cluster.lease_timing().receiver_stop_timeout;
         self.database.source.record_receiver_stopping();
+        self.database.revocations.notify_one();
         let cut = self.database.postgres.revoke_replication(limit).await;
         if let Err(error) = cut {
             tracing::warn!(%error, "could not stop the WAL receiver in time; stopping PostgreSQL instead");
@@ -532,6 +539,9 @@ impl StepExecutor {
                 for error in join_all(asked).await.into_iter().filter_map(Result::err) {
                     tracing::info!(error = %format_error_chain(&error), "a standby made no checkpoint before the switchover, which may take longer");
                 }
+                if let Err(error) = self.finish_switchover_preparation().await {
+                    tracing::info!(error = %format_error_chain(&error), "writes may pause for longer in the switchover");
+                }
                 self.pool.handover.prepare().await;
                 self.database.record_switchover_checkpoint(generation);
             }
@@ -540,6 +550,15 @@ impl StepExecutor {
                 SHORT_QUERY_TIMEOUT,
             ),
         }
+    }
+
+    /// Does the last work that the shutdown would otherwise do in the write gap.
+    async fn finish_switchover_preparation(&self) -> Result<(), PgError> {
+        // A pool keeps the sessions few, and might hand one to a client just as it is closed.
+        if self.cluster.role.plan.borrow().is_handing_over && PoolSettings::of(&self.cluster.store.state()).is_none() {
+            switchover::close_idle_sessions(&self.database.postgres, IDLE_SESSIONS_TIMEOUT).await?;
+        }
+        self.database.postgres.checkpoint(CHECKPOINT_TIMEOUT).await
     }
 
     async fn stop_postgres_cleanly(
@@ -701,6 +720,7 @@ impl StepExecutor {
             self.guard.client()?.stop(StopMode::Immediate { kill_after: SIGKILL_DELAY }).await?;
         }
         self.record_outside_promotion()?;
+        self.cluster_settings.update_sizing().await;
         let spec = required_settings::prepare_start(&self.database.postgres, None, &members).await?;
         self.database.timeline_limit.reset()?;
         let promoted = self.cluster.store.state().assignment.as_ref().map(|record| record.value.promoted);

@@ -390,6 +390,7 @@ impl ControlLoop {
             true => self.minority_writes.view(rules, durable.resigned, self.guard.minority_write_status()),
             false => self.minority_writes.view_without_database(rules, durable.resigned),
         };
+        let is_stopping = is_handover_requested(&self.cluster, &self.guard);
         NodeView {
             now,
             me: self.cluster.local_node.me,
@@ -397,7 +398,12 @@ impl ControlLoop {
             timing: ProtocolTiming::from_options(&state.options),
             mutations: Mutations::of_this_process(),
             record: self.clock.applied_assignment(state, now),
-            goals: (*state.goals.value).clone(),
+            // A shutdown does not wait for a warm-up.
+            goals: if is_stopping {
+                (*state.goals.value).clone()
+            } else {
+                self.executor.warm_up.goals_to_act_on(state)
+            },
             persistent: durable,
             acted_under: *self.executor.highest_primary_generation.lock(),
             resigning: self.cluster.role.plan.borrow().resigning.clone(),
@@ -408,7 +414,7 @@ impl ControlLoop {
             guard,
             postgres,
             job,
-            is_stopping: is_handover_requested(&self.cluster, &self.guard),
+            is_stopping,
             superseded_by: self.cluster.heartbeats.superseding_epoch(),
             is_probing_epoch: self.startup_probe.may_be_superseded(state, now),
             membership: self.cluster.membership.current(state),

@@ -21,6 +21,7 @@ use tokio::time::timeout;
 
 use super::LocalDatabase;
 use super::access_rules::AccessRuleSync;
+use super::guard_link::GuardLink;
 use crate::node::cluster::errors::format_error_chain;
 use crate::node::cluster::{Cluster, member_name};
 
@@ -46,6 +47,9 @@ pub(crate) struct ClusterSettingsSync {
     cluster: Arc<Cluster>,
     database: Arc<LocalDatabase>,
     access_rules: Arc<AccessRuleSync>,
+    guard: GuardLink,
+    /// The last reason why the settings could not be derived from the machine, so that it is logged once.
+    sizing_failure: Mutex<Option<String>>,
     applied: watch::Sender<AppliedSettings>,
     /// This node's cached settings report, for peers that poll it.
     local_report: Mutex<Option<SharedReport>>,
@@ -57,11 +61,14 @@ impl ClusterSettingsSync {
         cluster: &Arc<Cluster>,
         database: &Arc<LocalDatabase>,
         access_rules: &Arc<AccessRuleSync>,
+        guard: &GuardLink,
     ) -> Self {
         Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(database),
             access_rules: Arc::clone(access_rules),
+            guard: guard.clone(),
+            sizing_failure: Mutex::default(),
             applied: watch::Sender::default(),
             local_report: Mutex::default(),
             reports: Mutex::default(),
@@ -86,6 +93,7 @@ impl ClusterSettingsSync {
                                 rejected_setting_message(self.cluster.local_node.name.as_str(), name, why)
                             );
                         }
+                        self.update_sizing().await;
                         *self.local_report.lock() = None;
                         self.applied.send_replace(AppliedSettings { index: wanted.index, refused });
                     }
@@ -105,10 +113,26 @@ impl ClusterSettingsSync {
         }
     }
 
+    /// Derives PostgreSQL's settings from this machine. After a failure, the former values stay.
+    pub(crate) async fn update_sizing(&self) {
+        let Some(guard) = self.guard.status() else { return };
+        let updated = cluster_settings::apply_sizing(&self.database.postgres, guard.guard_pid).await;
+        let failure = updated.err().map(|error| format_error_chain(&error));
+        if std::mem::replace(&mut *self.sizing_failure.lock(), failure.clone()) != failure
+            && let Some(error) = failure
+            && self.database.postgres.layout().wal_dir().is_dir()
+        {
+            tracing::warn!(error, "could not size PostgreSQL for this machine, so it keeps its present sizes");
+        }
+    }
+
     /// Periodically collects the settings reports of all nodes for the status. Runs until the node stops.
     pub(crate) async fn poll_settings_reports(self: Arc<Self>) {
         loop {
             sleep_at_least(SETTINGS_REPORT_INTERVAL).await;
+            if self.guard.postgres_process().is_some() {
+                self.update_sizing().await;
+            }
             *self.local_report.lock() = None;
             if releases::supports_cluster_postgres_settings(&self.cluster.store.state()) {
                 self.collect_settings_reports(0).await;

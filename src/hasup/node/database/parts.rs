@@ -44,7 +44,7 @@ impl DatabaseParts {
         let local = Arc::new(LocalDatabase::new(postgres, wakeup, super::RecordedData::of(cluster))?);
         let access_rules = Arc::new(AccessRuleSync::new(cluster, &local));
         Ok(Self {
-            cluster_settings: Arc::new(ClusterSettingsSync::new(cluster, &local, &access_rules)),
+            cluster_settings: Arc::new(ClusterSettingsSync::new(cluster, &local, &access_rules, &guard)),
             access_rules,
             app_password: Arc::new(AppPasswordSync::new(cluster, &local, password_file)),
             user_slots: Arc::new(UserSlotSync::new(cluster, &local)),

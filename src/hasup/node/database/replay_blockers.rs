@@ -1,6 +1,7 @@
 //! Background tasks that unblock a standby's WAL replay.
 //!
-//! If an operator or a client's query holds up replay, it is resumed when a new active node needs this standby.
+//! A query that blocks replay is ended when the active role moves. Replay that an operator has paused is resumed only
+//! once a new active node needs this standby.
 //!
 //! Replay also pauses if a setting such as `max_connections` is lower than on the primary. The standby then neither
 //! replays nor can be promoted, so it is restarted. A paused standby still confirms commits, which would block if all
@@ -15,9 +16,9 @@ use hasup_base::types::{BootTime, NodeId};
 use hasup_ha::heartbeat::HeartbeatView;
 use hasup_ha::record::MemberKind;
 use hasup_ha::timing::ProtocolTiming;
-use hasup_postgres::PostgresCondition;
 use hasup_postgres::config::required_settings;
 use hasup_postgres::guard::StopMode;
+use hasup_postgres::{PostgresCondition, switchover};
 use hasup_store::tables::ReplicatedState;
 
 use super::LocalDatabase;
@@ -30,6 +31,8 @@ const UNBLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval for checking whether replay has paused because of too low settings.
 const PAUSE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for which a standby watches its replay catch up when the active role moves.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(8);
 /// The length of the time slot in which one standby with paused replay may restart. The slots of the standbys follow
 /// one another.
 const RESTART_SLOT_DURATION: Duration = Duration::from_secs(20);
@@ -130,6 +133,28 @@ pub(crate) async fn unblock_replay(cluster: Arc<Cluster>, database: Arc<LocalDat
             Ok(false) => {}
             Err(error) => tracing::debug!(error = %format_error_chain(&error), "WAL replay may still be blocked"),
         }
+    }
+}
+
+/// Ends the queries that block this standby's replay as soon as it revokes a generation, so that the backlog is replayed
+/// while the next active node is chosen. Runs until the node stops.
+pub(crate) async fn end_conflicts_after_revocations(database: Arc<LocalDatabase>) {
+    loop {
+        database.revocations.notified().await;
+        // Without a backlog, a new connection would only compete with the promotion for the CPU.
+        let observation = database.last_observation();
+        if observation.live_facts().is_some_and(|live| live.in_recovery && live.replay_lsn < live.receive_lsn) {
+            finish_replay(&database).await;
+        }
+    }
+}
+
+/// Waits a limited time for this standby's replay, and ends the queries that block it.
+pub(super) async fn finish_replay(database: &LocalDatabase) {
+    match switchover::finish_replay(&database.postgres, REPLAY_TIMEOUT).await {
+        Ok(0) => {}
+        Ok(_) => tracing::warn!("ended client sessions that blocked WAL replay, because the active role is moving"),
+        Err(error) => tracing::debug!(error = %format_error_chain(&error), "WAL replay may still be blocked"),
     }
 }
 

@@ -28,7 +28,7 @@ use crate::node::cluster::pause::require_not_paused;
 use crate::node::cluster::{Cluster, find_member, member_name};
 
 /// Timeout for a requested switchover, after which the response advises checking the status.
-const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(50);
+const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(70);
 /// Timeout for a standby to become ready before a switchover. A node that was active until just now needs a few seconds
 /// to stream.
 const STANDBY_READY_TIMEOUT: Duration = Duration::from_secs(8);
@@ -305,7 +305,7 @@ impl SwitchoverCoordinator {
         });
         match tokio::time::timeout(SWITCHOVER_TIMEOUT, over).await {
             Ok(Ok(applied)) if !is_done(&applied.state) => {
-                Err(refusal_error("The switchover was cancelled before it began. Nothing was changed"))
+                Err(refusal_error("The switchover was cancelled before it began. The active role has not moved"))
             }
             Ok(Ok(applied)) => {
                 let record = applied.state.assignment.as_ref();

@@ -740,7 +740,8 @@ fn cluster_status(
         majority,
         durability: state.options.durability,
         lease_ms: duration_millis(view.timing.lease),
-        failover_limit_ms: (survived > 0).then(|| duration_millis(view.timing.max_failover_time(election))),
+        failover_limit_ms: (survived > 0)
+            .then(|| duration_millis(view.timing.max_failover_time(election) + failover_readiness::replay_time(nodes))),
         failure_cost: match hindrance {
             _ if is_behind => {
                 "This node is still reading the latest changes of the cluster. Look again in a moment.".to_owned()

@@ -1,6 +1,7 @@
-//! The check whether another node could take over if the active node failed now.
+//! The check whether another node could take over if the active node failed now, and how soon.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use hasup_api::status::{CONSENSUS_CHECK, NodeStatus};
 use hasup_base::types::NodeId;
@@ -46,6 +47,17 @@ pub(super) fn failover_blocker(
         ));
     }
     None
+}
+
+/// Returns the time that the standby with the most received WAL left would take to replay it. The new active node
+/// needs its own replay, and a standby's, before it accepts writes.
+pub(super) fn replay_time(nodes: &[NodeStatus]) -> Duration {
+    /// The speed of replay that has to read most pages from an SSD. It is several times higher from memory.
+    const REPLAY_BYTES_PER_SECOND: u64 = 10_000_000;
+    let backlog = |node: &NodeStatus| Some(node.replay_lag_bytes?.saturating_sub(node.lag_bytes?));
+    let standbys = nodes.iter().filter(|node| node.is_reachable && !node.is_spare);
+    // The rest of the limit already has a second for the promotion.
+    Duration::from_secs(standbys.filter_map(backlog).max().unwrap_or(0) / REPLAY_BYTES_PER_SECOND)
 }
 
 #[cfg(test)]

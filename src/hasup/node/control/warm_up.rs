@@ -1,0 +1,164 @@
+//! The warm-up of a switchover: the work that can be done while the active node serves clients and runs its services.
+//!
+//! The control loop sees the switchover's goal only once its warm-up has ended, in whatever way. For the protocol, that
+//! is the same as a goal that was replicated late.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use hasup_base::types::{Generation, NodeId};
+use hasup_ha::record::{EventKind, OperatorGoals, SwitchoverGoal};
+use hasup_postgres::{PgError, switchover};
+use hasup_store::tables::ReplicatedState;
+use parking_lot::Mutex;
+use tokio::time::{Instant, sleep, timeout};
+
+use super::step::request_peer_checkpoint;
+use crate::node::cluster::Cluster;
+use crate::node::cluster::errors::format_error_chain;
+use crate::node::database::LocalDatabase;
+use crate::node::database::guard_link::GuardLink;
+
+/// Timeout for the whole warm-up. The timeout of a requested switchover includes it.
+const WARM_UP_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for a standby to replay its backlog and write its buffers, in one round.
+const STANDBY_TIMEOUT: Duration = Duration::from_secs(10);
+/// The duration of a round below which little is left to write or replay.
+const QUICK_ROUND: Duration = Duration::from_millis(200);
+/// The interval for checking that a standby whose response is awaited still streams.
+const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Prepares the local primary and its standbys for each switchover that is ordered.
+pub(crate) struct SwitchoverWarmUp {
+    cluster: Arc<Cluster>,
+    database: Arc<LocalDatabase>,
+    guard: GuardLink,
+    /// The pending goal, once its warm-up has ended.
+    warmed_up: Mutex<Option<SwitchoverGoal>>,
+}
+
+impl SwitchoverWarmUp {
+    pub(crate) fn new(cluster: &Arc<Cluster>, database: &Arc<LocalDatabase>, guard: &GuardLink) -> Self {
+        let (cluster, database) = (Arc::clone(cluster), Arc::clone(database));
+        Self { cluster, database, guard: guard.clone(), warmed_up: Mutex::default() }
+    }
+
+    /// Returns the goals in `state`, without a switchover that is still warming up.
+    pub(super) fn goals_to_act_on(&self, state: &ReplicatedState) -> OperatorGoals {
+        let mut goals = OperatorGoals::clone(&state.goals);
+        if self.pending_goal(state).is_some_and(|goal| self.warmed_up.lock().as_ref() != Some(goal)) {
+            goals.switchover = None;
+        }
+        goals
+    }
+
+    /// Returns the goal that asks this node to hand its database over.
+    fn pending_goal<'a>(&self, state: &'a ReplicatedState) -> Option<&'a SwitchoverGoal> {
+        let node = &self.cluster.local_node;
+        let assignment = state.assignment.as_ref().filter(|it| node.has_database && it.node == node.me && it.opened)?;
+        state.goals.switchover.as_ref().filter(|goal| assignment.covers_generation(goal.from))
+    }
+
+    /// Warms up for each goal, until the node stops. A cancellation ends the warm-up at once.
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut records = self.cluster.store.records();
+        loop {
+            let state = Arc::clone(&records.borrow_and_update().state);
+            let goal = self.pending_goal(&state).cloned();
+            drop(state);
+            let warm_up = async {
+                if let Some(goal) = &goal {
+                    self.warm_up_and_release(goal).await;
+                }
+                std::future::pending().await
+            };
+            let changed = async { records.wait_for(|it| self.pending_goal(&it.state) != goal.as_ref()).await.is_ok() };
+            let is_running = tokio::select! {
+                is_running = changed => is_running,
+                never = warm_up => never,
+            };
+            *self.warmed_up.lock() = None;
+            if !is_running {
+                return;
+            }
+        }
+    }
+
+    async fn warm_up_and_release(&self, goal: &SwitchoverGoal) {
+        let began = Instant::now();
+        match timeout(WARM_UP_TIMEOUT, self.warm_up(goal)).await {
+            Ok(Ok(())) => tracing::debug!(took = ?began.elapsed(), "prepared PostgreSQL for the switchover"),
+            Ok(Err(error)) => tracing::info!(
+                error = %format_error_chain(&error),
+                "could not prepare PostgreSQL for the switchover, so writes may pause for longer"
+            ),
+            Err(_) => tracing::info!("PostgreSQL is still busy, so writes may pause for longer in the switchover"),
+        }
+        *self.warmed_up.lock() = Some(goal.clone());
+        self.cluster.signals.wake_control_loop.notify_one();
+    }
+
+    /// Repeats checkpoints on all nodes until they are quick, or no longer get quicker.
+    async fn warm_up(&self, goal: &SwitchoverGoal) -> Result<(), PgError> {
+        // No session may be ended for a handover that cannot begin.
+        let can_begin = || self.streaming_standbys().any(|node| goal.to.is_none_or(|to| to == node));
+        if !can_begin() || is_ordered_for_failed_service(&self.cluster.store.state()) {
+            return Ok(());
+        }
+        let postgres = &self.database.postgres;
+        let (mut began, mut previous) = (Instant::now(), Duration::MAX);
+        let senders = switchover::WalSenderWatch::start(postgres).await?;
+        let (stalled, ()) = tokio::try_join!(senders.disconnect_stalled(), self.checkpoint_everywhere())?;
+        if stalled > 0 {
+            tracing::warn!(connections = stalled, "closed stalled replication connections before the switchover");
+        }
+        loop {
+            let took = began.elapsed();
+            if took < QUICK_ROUND {
+                return Ok(());
+            }
+            let sessions = if can_begin() { switchover::terminate_long_writers(postgres).await? } else { 0 };
+            if sessions > 0 {
+                tracing::info!(sessions, "ended long transactions or autovacuum before the switchover");
+            } else if took > previous / 3 * 2 {
+                return Ok(());
+            }
+            previous = took;
+            began = Instant::now();
+            self.checkpoint_everywhere().await?;
+        }
+    }
+
+    /// Runs a checkpoint here, while the standbys catch up with replay and run theirs.
+    async fn checkpoint_everywhere(&self) -> Result<(), PgError> {
+        let generation = self.cluster.store.state().assignment.as_ref().map(|it| it.generation).unwrap_or_default();
+        let standbys = join_all(self.streaming_standbys().map(|node| self.checkpoint_standby(node, generation)));
+        tokio::try_join!(self.database.postgres.checkpoint(WARM_UP_TIMEOUT), async { Ok(standbys.await) }).map(drop)
+    }
+
+    async fn checkpoint_standby(&self, node: NodeId, generation: Generation) {
+        let stream_ended = async {
+            while self.streaming_standbys().any(|other| other == node) {
+                sleep(STREAM_POLL_INTERVAL).await;
+            }
+        };
+        tokio::select! {
+            () = stream_ended => {}
+            done = request_peer_checkpoint(&self.cluster, node, generation, STANDBY_TIMEOUT) => if let Err(error) = done {
+                tracing::debug!(error = %format_error_chain(&error), "a standby made no checkpoint in the warm-up");
+            },
+        }
+    }
+
+    fn streaming_standbys(&self) -> impl Iterator<Item = NodeId> + use<> {
+        let view = self.database.view(&self.guard.view(), self.guard.postgres_process());
+        view.standbys.into_keys().map(|member| member.node)
+    }
+}
+
+/// Returns whether the latest goal is the reaction to a failed service, which is down until the role has moved.
+fn is_ordered_for_failed_service(state: &ReplicatedState) -> bool {
+    let mut since_goal = state.events.iter().rev().take_while(|stored| stored.id.index >= state.goals.index);
+    since_goal.any(|stored| stored.event.kind == EventKind::ServiceFailed.as_str())
+}

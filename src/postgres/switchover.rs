@@ -1,0 +1,167 @@
+//! Removes what would lengthen the write gap of a switchover or failover: sessions and replication connections that a
+//! shutdown waits for, and queries that block a standby's replay.
+//!
+//! All of it is an optimization. The shutdown or promotion would end the same connections a moment later.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
+
+use crate::client::PgSession;
+use crate::config::settings::REPLICATION_ROLE;
+use crate::control::TERMINATE_REPLAY_BLOCKERS_QUERY;
+use crate::{PgError, Postgres};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The silence after which a standby counts as stalled. Standbys report every second.
+const STALL_TIMEOUT: Duration = Duration::from_secs(3);
+/// The silence after which a consumer counts as stalled. Consumers usually report every 10 s, and PostgreSQL asks
+/// them after 5 s. Disconnecting one that works could cost it its slot up to PostgreSQL 16.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(11);
+/// The number of idle sessions from which closing them first pays off. Each adds about a millisecond to a shutdown.
+const MANY_IDLE_SESSIONS: u32 = 50;
+
+/// Query that terminates autovacuum, and transactions that have written and are older than the pool would wait for.
+/// A commit that waits for a standby would become visible too early.
+const TERMINATE_LONG_WRITERS_QUERY: &str = "\
+select count(pg_terminate_backend(pid))::text from pg_stat_activity
+where pid <> pg_backend_pid() and (backend_type = 'autovacuum worker'
+  or backend_type = 'client backend' and state = 'active' and backend_xid is not null
+    and xact_start < now() - interval '5 s' and wait_event is distinct from 'SyncRep')";
+
+/// The sessions outside a transaction that have been idle for a moment, and are not hasup's.
+const IDLE_SESSIONS: &str = "\
+pg_stat_activity where backend_type = 'client backend' and state = 'idle' and application_name <> 'hasup'
+  and state_change < now() - interval '0.5 s'";
+
+/// One observation of a WAL sender.
+struct WalSender {
+    last_reply: Option<String>,
+    is_standby: bool,
+}
+
+/// Finds the receivers of WAL that do not respond. A clean shutdown waits until each has confirmed all WAL.
+pub struct WalSenderWatch {
+    session: PgSession,
+    /// The senders whose receiver has not replied yet, by PID.
+    silent: BTreeMap<i32, WalSender>,
+    started_at: Instant,
+}
+
+impl WalSenderWatch {
+    /// Records the last reply of each receiver. WAL that is written from now on makes the standbys reply at once.
+    ///
+    /// # Errors
+    /// Fails if PostgreSQL does not respond.
+    pub async fn start(postgres: &Postgres) -> Result<Self, PgError> {
+        let (mut session, started_at) = (postgres.new_session(QUERY_TIMEOUT).await?, Instant::now());
+        let silent = list_wal_senders(&mut session).await?;
+        Ok(Self { session, silent, started_at })
+    }
+
+    /// Waits until each receiver has replied or has stalled, and disconnects the stalled ones. Their slots stay as they
+    /// are. Returns how many were disconnected.
+    ///
+    /// # Errors
+    /// Fails if PostgreSQL does not respond.
+    pub async fn disconnect_stalled(mut self) -> Result<usize, PgError> {
+        let mut disconnected = 0;
+        while !self.silent.is_empty() {
+            sleep(POLL_INTERVAL).await;
+            let mut senders = list_wal_senders(&mut self.session).await?;
+            senders.retain(|pid, now| self.silent.get(pid).is_some_and(|before| before.last_reply == now.last_reply));
+            self.silent.clear();
+            for (pid, sender) in senders {
+                if self.started_at.elapsed() >= if sender.is_standby { STALL_TIMEOUT } else { SILENCE_TIMEOUT } {
+                    self.terminate(pid).await?;
+                    disconnected += 1;
+                } else {
+                    self.silent.insert(pid, sender);
+                }
+            }
+        }
+        Ok(disconnected)
+    }
+
+    /// Signals a WAL sender until it has exited. After the first signal, it blocks in sending its error message.
+    async fn terminate(&mut self, pid: i32) -> Result<(), PgError> {
+        let sql = format!("select count(pg_terminate_backend(pid))::text from pg_stat_replication where pid = {pid}");
+        let deadline = Instant::now() + STALL_TIMEOUT;
+        while count(&mut self.session, "end a stalled WAL sender", &sql).await? > 0 && Instant::now() < deadline {
+            sleep(POLL_INTERVAL).await;
+        }
+        Ok(())
+    }
+}
+
+async fn list_wal_senders(session: &mut PgSession) -> Result<BTreeMap<i32, WalSender>, PgError> {
+    // hasup's base backups stream WAL under the same role as the standbys, and are left alone.
+    let sql = format!(
+        "select pid, reply_time, usename = '{REPLICATION_ROLE}' from pg_stat_replication \
+         where state in ('streaming', 'catchup') \
+           and (usename <> '{REPLICATION_ROLE}' or application_name ~ '^n[0-9]+_i[0-9]+$')"
+    );
+    let parse = |row: Vec<Option<String>>| {
+        let [pid, last_reply, is_standby] = row.try_into().ok()?;
+        Some((pid?.parse().ok()?, WalSender { last_reply, is_standby: is_standby? == "t" }))
+    };
+    Ok(session.query("list its WAL senders", &sql, QUERY_TIMEOUT).await?.into_iter().filter_map(parse).collect())
+}
+
+async fn count(session: &mut PgSession, what: &'static str, sql: &str) -> Result<u32, PgError> {
+    let value = session.value(what, sql, QUERY_TIMEOUT).await?;
+    value.parse().map_err(|_| PgError::UnexpectedResult { what, detail: value })
+}
+
+/// Terminates autovacuum and long writing transactions, which the shutdown would abort. Returns their number.
+///
+/// # Errors
+/// Fails if PostgreSQL does not respond.
+pub async fn terminate_long_writers(postgres: &Postgres) -> Result<u32, PgError> {
+    count(&mut postgres.new_session(QUERY_TIMEOUT).await?, "end long transactions", TERMINATE_LONG_WRITERS_QUERY).await
+}
+
+/// Closes idle sessions while there are many, for up to `limit`. Sessions in use continue.
+///
+/// # Errors
+/// Fails if PostgreSQL does not respond.
+pub async fn close_idle_sessions(postgres: &Postgres, limit: Duration) -> Result<(), PgError> {
+    let (mut session, deadline) = (postgres.new_session(QUERY_TIMEOUT).await?, Instant::now() + limit);
+    let what = "close idle sessions";
+    // Sessions that are still exiting are found again, so that only a few exit at once.
+    let terminate = format!(
+        "select count(pg_terminate_backend(pid))::text from (select pid from {IDLE_SESSIONS} order by pid limit 25) as idle"
+    );
+    while Instant::now() < deadline
+        && count(&mut session, what, &format!("select count(*)::text from {IDLE_SESSIONS}")).await?
+            >= MANY_IDLE_SESSIONS
+    {
+        count(&mut session, what, &terminate).await?;
+    }
+    Ok(())
+}
+
+/// On a standby, waits for up to `limit` until the WAL that it has now is replayed, and terminates the transactions that
+/// block that. Returns their number. It returns early if replay is paused, or has stopped at an incomplete record.
+///
+/// # Errors
+/// Fails if PostgreSQL does not respond.
+pub async fn finish_replay(postgres: &Postgres, limit: Duration) -> Result<u32, PgError> {
+    let (mut session, deadline) = (postgres.new_session(QUERY_TIMEOUT).await?, Instant::now() + limit);
+    let what = "replay its WAL";
+    let received = session.value(what, "select coalesce(pg_last_wal_receive_lsn(), '0/0')", QUERY_TIMEOUT).await?;
+    let is_replaying = format!(
+        "select case when pg_is_in_recovery() and pg_last_wal_replay_lsn() < '{received}' then \
+           not pg_is_wal_replay_paused() and not exists (select from pg_stat_activity where backend_type = 'startup' \
+             and wait_event in ('RecoveryWalStream', 'RecoveryRetrieveRetryInterval')) \
+         else false end"
+    );
+    let mut terminated = 0;
+    while Instant::now() < deadline && session.value(what, &is_replaying, QUERY_TIMEOUT).await? == "t" {
+        terminated += count(&mut session, what, TERMINATE_REPLAY_BLOCKERS_QUERY).await?;
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(terminated)
+}
