@@ -12,8 +12,8 @@ use hasup_base::config::{InvalidMemoryBudget, MEMORY_SETTING, MemoryBudget};
 use hasup_base::sys::optional;
 
 use super::conf_file::ConfFile;
-use super::validate::memory_bytes;
-use crate::layout::file_system_bytes;
+use super::validate::meminfo_bytes;
+use crate::layout::{disk_usage_bytes, file_system_bytes, free_bytes};
 use crate::{PgError, Postgres, file_error};
 
 /// The lines for the `postgresql.conf` of a new database. Base backups carry them to the other nodes.
@@ -29,24 +29,29 @@ struct Resources {
     memory_mib: u64,
     /// The size of the file system that holds the WAL.
     disk_mib: u64,
+    /// The space that the WAL takes now, plus the free space beside it.
+    wal_space_mib: u64,
+    /// The size of `/dev/shm`, where parallel workers share their memory.
+    shm_mib: u64,
     max_connections: u64,
 }
 
 /// Returns the derived settings, in MiB.
-fn derive(Resources { memory_mib, disk_mib, max_connections }: Resources) -> [(&'static str, u64); 6] {
+fn derive(resources: Resources) -> [(&'static str, u64); 6] {
+    let Resources { memory_mib, disk_mib, wal_space_mib, shm_mib, max_connections } = resources;
     // The kernel reports slightly different amounts after an update, which must not call for a restart.
     let memory = memory_mib / 128 * 128;
     [
         ("shared_buffers", (memory / 4).clamp(16, 32 << 10)),
         ("effective_cache_size", (memory / 4 * 3).max(64)),
-        // Each connection can sort or hash twice at once within another quarter.
-        ("work_mem", (memory / 4 / 2 / max_connections.max(1)).clamp(4, 64)),
+        // Each connection can sort twice at once, or hash once, within another quarter.
+        ("work_mem", (memory / 4 / 2 / max_connections.max(1)).min(shm_mib / 16).clamp(4, 64)),
         // Each of the three autovacuum workers takes this too.
-        ("maintenance_work_mem", (memory / 16).clamp(16, 1024)),
+        ("maintenance_work_mem", (memory / 16).min(shm_mib / 2).clamp(16, 1024)),
         // PostgreSQL's own choice is at most one segment, and hasup's segments are small.
         ("wal_buffers", (memory / 4 / 32).clamp(1, 16)),
         // More would lengthen crash recovery and rewinds.
-        ("max_wal_size", (disk_mib / 20 / 1024).clamp(1, 8) * 1024),
+        ("max_wal_size", ((disk_mib / 20).min(wal_space_mib / 4) / 1024).clamp(1, 8) * 1024),
     ]
 }
 
@@ -107,9 +112,13 @@ pub fn update(postgres: &Postgres, guard_pid: u32) -> Result<bool, PgError> {
     let mut text = String::new();
     if let Some(wanted_bytes) = wanted_bytes {
         let max_connections = settings.effective.get("max_connections").and_then(|value| value.parse().ok());
+        let wal = layout.wal_dir();
         let resources = Resources {
             memory_mib: available_memory(guard_pid)?.min(wanted_bytes) >> 20,
-            disk_mib: file_system_bytes(&layout.wal_dir())? >> 20,
+            disk_mib: file_system_bytes(&wal)? >> 20,
+            wal_space_mib: (free_bytes(&wal)? + disk_usage_bytes(&wal)) >> 20,
+            // Without it, PostgreSQL uses another kind of shared memory.
+            shm_mib: file_system_bytes(Path::new("/dev/shm")).unwrap_or(u64::MAX) >> 20,
             max_connections: max_connections.unwrap_or(DEFAULT_MAX_CONNECTIONS),
         };
         text.push_str(
@@ -130,13 +139,14 @@ pub fn update(postgres: &Postgres, guard_pid: u32) -> Result<bool, PgError> {
     Ok(is_changed)
 }
 
-/// Returns the memory of the machine, or the limit of the process `pid` if that is lower.
+/// Returns the memory of the machine without reserved huge pages, or the limit of the process `pid` if that is lower.
 fn available_memory(pid: u32) -> Result<u64, PgError> {
     let unknown = || file_error("read", Path::new("/proc/meminfo"))(io::ErrorKind::InvalidData.into());
     let path = format!("/proc/{pid}/cgroup");
     let limit = fs::read_to_string(&path).and_then(|groups| cgroup_limit(Path::new("/sys/fs/cgroup"), &groups));
     let limit = limit.map_err(file_error("find the memory limit of", Path::new(&path)))?;
-    Ok(memory_bytes().ok_or_else(unknown)?.min(limit))
+    let total = meminfo_bytes("MemTotal:").ok_or_else(unknown)?;
+    Ok(total.saturating_sub(meminfo_bytes("Hugetlb:").unwrap_or(0)).min(limit))
 }
 
 /// Returns the lowest memory limit of the cgroups in `groups` and their ancestors, or `u64::MAX` if they have none.
@@ -167,12 +177,20 @@ mod tests {
     #[test]
     fn settings_follow_memory_disk_and_connections() {
         let values = |memory_mib, disk_mib, max_connections| {
-            derive(Resources { memory_mib, disk_mib, max_connections }).map(|(_, mib)| mib)
+            let (wal_space_mib, shm_mib) = (disk_mib, memory_mib / 2);
+            derive(Resources { memory_mib, disk_mib, wal_space_mib, shm_mib, max_connections }).map(|(_, mib)| mib)
         };
         assert_eq!(values(24_010, 250_000, 100), [5984, 17_952, 29, 1024, 16, 8192]);
         assert_eq!(values(4096, 50_000, 1000), [1024, 3072, 4, 256, 16, 2048]);
         assert_eq!(values(512, 8000, 100), [128, 384, 4, 32, 4, 1024]);
         assert_eq!(values(100, 0, 0), [16, 64, 4, 16, 1, 1024]);
+    }
+
+    #[test]
+    fn a_nearly_full_disk_and_a_small_dev_shm_lower_the_settings() {
+        let resources =
+            Resources { memory_mib: 24_010, disk_mib: 250_000, wal_space_mib: 9000, shm_mib: 64, max_connections: 100 };
+        assert_eq!(derive(resources).map(|(_, mib)| mib), [5984, 17_952, 4, 32, 16, 2048]);
     }
 
     #[test]

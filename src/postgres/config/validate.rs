@@ -209,7 +209,7 @@ async fn run_validation(
     let loads = control.is_some() && programs.major >= PRELOAD_CHECK_MIN_MAJOR;
     let (mut said, printed) = run(vec!["-C", if loads { "shared_memory_size" } else { "port" }]).await?;
     if loads && let Ok(megabytes) = printed.trim().parse() {
-        said.extend(check_shared_memory_size(megabytes, memory_bytes(), settings));
+        said.extend(check_shared_memory_size(megabytes, meminfo_bytes("MemTotal:"), settings));
     }
     if !said.is_empty() || loads || control.is_none() {
         return Ok(said);
@@ -222,10 +222,10 @@ async fn run_validation(
     Ok(said)
 }
 
-/// Returns this machine's total memory in bytes, or `None` if it is unknown.
-pub(super) fn memory_bytes() -> Option<u64> {
+/// Returns the amount after `label` in `/proc/meminfo`, in bytes, or `None` if it is unknown.
+pub(super) fn meminfo_bytes(label: &str) -> Option<u64> {
     let told = fs::read_to_string("/proc/meminfo").ok()?;
-    let total = told.lines().find_map(|line| line.strip_prefix("MemTotal:"))?;
+    let total = told.lines().find_map(|line| line.strip_prefix(label))?;
     total.trim().trim_end_matches(" kB").parse::<u64>().ok().map(|kilobytes| kilobytes << 10)
 }
 
