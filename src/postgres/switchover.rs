@@ -24,12 +24,16 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(11);
 const MANY_IDLE_SESSIONS: u32 = 50;
 
 /// Query that terminates autovacuum, and transactions that have written and are older than the pool would wait for.
-/// A commit that waits for a standby would become visible too early.
+/// It spares those that may be committing, whose rows would become visible before a standby has them. One that starts
+/// its commit just before the signal is still ended, and its client gets no acknowledgement.
 const TERMINATE_LONG_WRITERS_QUERY: &str = "\
 select count(pg_terminate_backend(pid))::text from pg_stat_activity
 where pid <> pg_backend_pid() and (backend_type = 'autovacuum worker'
   or backend_type = 'client backend' and state = 'active' and backend_xid is not null
-    and xact_start < now() - interval '5 s' and wait_event is distinct from 'SyncRep')";
+    and xact_start < now() - interval '5 s' and coalesce(wait_event, '') !~* '^(syncrep|wal)'
+    and query !~* '^[[:space:]]*(commit|end|prepare)')";
+/// How often long writers are looked for. A bulk update waits for the WAL some of the time, as a commit does.
+const LONG_WRITER_ATTEMPTS: u32 = 5;
 
 /// The sessions outside a transaction that have been idle for a moment, and are not hasup's.
 const IDLE_SESSIONS: &str = "\
@@ -115,12 +119,19 @@ async fn count(session: &mut PgSession, what: &'static str, sql: &str) -> Result
     value.parse().map_err(|_| PgError::UnexpectedResult { what, detail: value })
 }
 
-/// Terminates autovacuum and long writing transactions, which the shutdown would abort. Returns their number.
+/// Terminates autovacuum and long writing transactions, which the shutdown would abort. Returns the most that it
+/// found at once.
 ///
 /// # Errors
 /// Fails if PostgreSQL does not respond.
 pub async fn terminate_long_writers(postgres: &Postgres) -> Result<u32, PgError> {
-    count(&mut postgres.new_session(QUERY_TIMEOUT).await?, "end long transactions", TERMINATE_LONG_WRITERS_QUERY).await
+    let (mut session, mut terminated) = (postgres.new_session(QUERY_TIMEOUT).await?, 0);
+    for _ in 0..LONG_WRITER_ATTEMPTS {
+        // A session that is still exiting is counted again.
+        terminated = count(&mut session, "end long transactions", TERMINATE_LONG_WRITERS_QUERY).await?.max(terminated);
+        sleep(POLL_INTERVAL).await;
+    }
+    Ok(terminated)
 }
 
 /// Closes idle sessions while there are many, for up to `limit`. Sessions in use continue.

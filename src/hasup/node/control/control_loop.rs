@@ -681,7 +681,7 @@ fn takes_effect_immediately(step: &Step) -> bool {
 
 /// Returns whether this node must hand over the active role, because the daemon was asked to or because the guard
 /// is shutting down.
-fn is_handover_requested(cluster: &Cluster, guard: &GuardLink) -> bool {
+pub(super) fn is_handover_requested(cluster: &Cluster, guard: &GuardLink) -> bool {
     *cluster.role.shutdown.borrow() == Some(true) || guard.status().is_some_and(|status| status.is_ending)
 }
 

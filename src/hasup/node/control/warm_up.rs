@@ -14,6 +14,7 @@ use hasup_store::tables::ReplicatedState;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 
+use super::control_loop::is_handover_requested;
 use super::step::request_peer_checkpoint;
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::format_error_chain;
@@ -26,8 +27,8 @@ const WARM_UP_TIMEOUT: Duration = Duration::from_secs(20);
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The duration of a round below which little is left to write or replay.
 const QUICK_ROUND: Duration = Duration::from_millis(200);
-/// The interval for checking that a standby whose response is awaited still streams.
-const STREAM_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// The interval for checking whether a wait should end early.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Prepares the local primary and its standbys for each switchover that is ordered.
 pub(crate) struct SwitchoverWarmUp {
@@ -87,7 +88,14 @@ impl SwitchoverWarmUp {
 
     async fn warm_up_and_release(&self, goal: &SwitchoverGoal) {
         let began = Instant::now();
-        match timeout(WARM_UP_TIMEOUT, self.warm_up(goal)).await {
+        let warm_up = async {
+            tokio::select! {
+                biased;
+                () = self.wait_until_urgent() => Ok(()),
+                done = self.warm_up(goal) => done,
+            }
+        };
+        match timeout(WARM_UP_TIMEOUT, warm_up).await {
             Ok(Ok(())) => tracing::debug!(took = ?began.elapsed(), "prepared PostgreSQL for the switchover"),
             Ok(Err(error)) => tracing::info!(
                 error = %format_error_chain(&error),
@@ -99,11 +107,20 @@ impl SwitchoverWarmUp {
         self.cluster.signals.wake_control_loop.notify_one();
     }
 
+    /// Returns once the handover cannot wait, because this node shuts down or one of its services has failed.
+    async fn wait_until_urgent(&self) {
+        while !is_handover_requested(&self.cluster, &self.guard)
+            && !is_ordered_for_failed_service(&self.cluster.store.state())
+        {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
     /// Repeats checkpoints on all nodes until they are quick, or no longer get quicker.
     async fn warm_up(&self, goal: &SwitchoverGoal) -> Result<(), PgError> {
         // No session may be ended for a handover that cannot begin.
         let can_begin = || self.streaming_standbys().any(|node| goal.to.is_none_or(|to| to == node));
-        if !can_begin() || is_ordered_for_failed_service(&self.cluster.store.state()) {
+        if !can_begin() {
             return Ok(());
         }
         let postgres = &self.database.postgres;
@@ -140,7 +157,7 @@ impl SwitchoverWarmUp {
     async fn checkpoint_standby(&self, node: NodeId, generation: Generation) {
         let stream_ended = async {
             while self.streaming_standbys().any(|other| other == node) {
-                sleep(STREAM_POLL_INTERVAL).await;
+                sleep(POLL_INTERVAL).await;
             }
         };
         tokio::select! {
