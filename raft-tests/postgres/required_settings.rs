@@ -138,6 +138,20 @@ async fn settings_that_are_meant_for_clients_do_not_hinder_hasup() {
     .await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn removed_setting_that_awaits_a_restart_is_not_reported_as_invalid() {
+    if !should_run() {
+        return;
+    }
+    let cluster = TestCluster::new();
+    let first = cluster.primary(1).await;
+    first.sql("alter system set wal_buffers = '3MB'").await;
+    let second = cluster.standby(2, &first).await;
+    second.sql("alter system reset wal_buffers").await;
+    assert_eq!(second.sql("select count(*) from pg_file_settings where error ~ 'wal_buffers'").await, "1");
+    assert_eq!(rejected_settings::warnings(&second.postgres, TEST_TIMEOUT).await.unwrap(), Vec::<String>::new());
+}
+
 /// Problems that would make a node unavailable later are reported while PostgreSQL still runs: an invalid configuration
 /// line, unlike one that only awaits a restart, and a tablespace outside the data directory.
 #[tokio::test(flavor = "multi_thread")]

@@ -33,7 +33,7 @@ fn each_node_is_sized_for_its_memory_below_every_setting_of_the_operator() {
 
     nodes[0].hasup(&["postgres", "set", "hasup.memory=much"]).assert_fails(2, &["`auto`, `off` or a size", "Nothing"]);
     let set = nodes[0].hasup(&["postgres", "set", "hasup.memory=640MB", "work_mem=5MB"]);
-    assert!(set.out.contains("take effect on n68 only after `hasup postgres restart`"), "{set:?}");
+    assert!(set.out.contains("640MB: takes effect on n68 after `hasup postgres restart`"), "{set:?}");
     assert!(listed().contains("shared_buffers 256MB 192MB 160MB after a restart"), "{}", listed());
     assert_eq!((show("effective_cache_size")[2].as_str(), show("work_mem")), ("480MB", ["5MB"; 3].map(String::from)));
 
@@ -48,4 +48,5 @@ fn each_node_is_sized_for_its_memory_below_every_setting_of_the_operator() {
 
     nodes[0].json(&["postgres", "set", "hasup.memory=off"]);
     assert_eq!(show("effective_cache_size")[2], "4GB");
+    assert!(listed().contains("hasup.memory off after a restart on n68"), "{}", listed());
 }

@@ -50,6 +50,12 @@ pub struct SharedReport {
 }
 
 impl SharedReport {
+    /// Returns whether the setting `name`, or a size that is derived from it, takes effect only after a restart.
+    pub fn awaits_restart(&self, name: &str) -> bool {
+        let is_derived = |other: &str| name == MEMORY_SETTING && matches!(other, "shared_buffers" | "wal_buffers");
+        self.pending.iter().any(|pending| pending == name || is_derived(pending))
+    }
+
     /// Returns the pending settings that a restart of this node would apply. `active` is the active node's report.
     ///
     /// A standby keeps the old value of a lowered setting until the active node has applied the new one.

@@ -7,10 +7,11 @@ use crate::PgError;
 use crate::control::Postgres;
 
 /// Query for the configuration lines that PostgreSQL rejects. A setting that only awaits a restart has the same error
-/// text as an invalid value, and is excluded.
+/// text as an invalid value, and is excluded. So is a removed one, which PostgreSQL lists as an error without a line.
 pub(crate) const REJECTED_SETTINGS_QUERY: &str = "\
 select f.sourcefile, f.sourceline, f.name, f.error from pg_file_settings f left join pg_settings s on s.name = lower(f.name)
-where f.error is not null and (f.error <> 'setting could not be applied' or s.context <> 'postmaster') order by f.seqno";
+where f.error is not null and (f.error <> 'setting could not be applied' or s.context <> 'postmaster')
+  and f.error not like '% cannot be changed without restarting the server' order by f.seqno";
 
 /// Returns a warning for each configuration line that PostgreSQL rejects, with its consequences for the cluster.
 ///

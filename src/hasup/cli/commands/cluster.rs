@@ -309,7 +309,7 @@ fn postgres_text(info: &PostgresConfigInfo) -> String {
             nodes.collect::<Vec<_>>().join(", ")
         };
         let parts = [
-            ("after a restart on", on(&|report| report.pending.contains(name))),
+            ("after a restart on", on(&|report| report.awaits_restart(name))),
             ("refused on", on(&|report| report.refused.contains_key(name))),
             ("another value on", on(&|report| report.own.contains_key(name))),
         ];
@@ -337,6 +337,7 @@ fn sizing_text(info: &PostgresConfigInfo) -> String {
         Some(own) if own.place != SIZING_PLACE => format!("set by {}", own.place),
         Some(own) if report.pending.contains(name) => format!("{} after a restart", own.value),
         Some(own) => own.value.clone(),
+        None if report.pending.contains(name) => "default after a restart".to_owned(),
         None => "-".to_owned(),
     };
     let all = info.nodes.values().flat_map(|report| &report.own);

@@ -8,7 +8,7 @@ use futures_util::future::join_all;
 use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::postgres::PostgresConfigInfo;
 use hasup_api::response::ApiResponse;
-use hasup_base::config::{ClusterPostgresConfig, ClusterPostgresConfigError, MEMORY_SETTING, SharedReport};
+use hasup_base::config::{ClusterPostgresConfig, ClusterPostgresConfigError, SharedReport};
 use hasup_base::types::NodeId;
 use hasup_ha::record::{EventKind, MemberKind};
 use hasup_net::peer::{PeerRequest, PeerResponse};
@@ -78,17 +78,9 @@ fn describe_settings_outcome(
         let nodes = reports.iter().filter(|(_, report)| is_so(report)).map(|(node, _)| node);
         node_names(state, nodes)
     };
-    let needs_restart = on(&|report| {
-        let is_sized = |name: &String| matches!(name.as_str(), "shared_buffers" | "wal_buffers");
-        report.pending.iter().any(|name| is_sized(name) && !changed.contains(name))
-    });
     for name in changed {
-        if name == MEMORY_SETTING && !needs_restart.is_empty() {
-            let nodes = join_with_and(&needs_restart);
-            told.push(format!("some of the new sizes take effect on {nodes} only after `hasup postgres restart`"));
-        }
         let Some(value) = state.postgres.settings.get(name) else {
-            let pending = on(&|report| report.pending.contains(name));
+            let pending = on(&|report| report.awaits_restart(name));
             told.push(match pending.as_slice() {
                 [] => format!("{name} has its default again"),
                 pending => {
@@ -98,7 +90,7 @@ fn describe_settings_outcome(
             continue;
         };
         let what = format!("{name} = {value}");
-        let is_pending = |report: &SharedReport| report.pending.contains(name);
+        let is_pending = |report: &SharedReport| report.awaits_restart(name);
         let is_refused = |report: &SharedReport| report.refused.contains_key(name);
         let is_own = |report: &SharedReport| report.own.contains_key(name);
         let in_effect = on(&|report| !is_pending(report) && !is_refused(report) && !is_own(report));
