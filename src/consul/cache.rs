@@ -28,7 +28,7 @@ pub(crate) struct Caches {
     server_facts: RwLock<Option<(ReplicatedState, ServerFacts)>>,
 }
 
-/// What every request to a server of `hasup agent` needs to know from the servers' records.
+/// The ACL mode and readiness of the servers, which `hasup agent` checks on every request.
 #[derive(Clone, Copy)]
 pub(crate) struct ServerFacts {
     pub(crate) strictest_acl_mode: AclMode,

@@ -152,7 +152,7 @@ pub(super) struct LogWriter {
     pacer: SyncPacer,
     appended_at: BootTime,
     /// The number of appends since the last pause of [`BUSY_INTERVAL`].
-    close_appends: u32,
+    recent_appends: u32,
     /// The index up to which purged records remain to be removed.
     purged: Option<u64>,
     /// The first error. Every later change fails too: the state on disk is unknown, and the node must stop.
@@ -173,7 +173,7 @@ impl LogWriter {
             shared,
             pacer: SyncPacer::default(),
             appended_at: BootTime::default(),
-            close_appends: 0,
+            recent_appends: 0,
             purged,
             failure: None,
         }
@@ -298,9 +298,9 @@ impl LogWriter {
         if !entries.is_empty() {
             let now = boot_now();
             let follows_closely = now.since(std::mem::replace(&mut self.appended_at, now)) < BUSY_INTERVAL;
-            self.close_appends = if follows_closely { self.close_appends.saturating_add(1) } else { 0 };
+            self.recent_appends = if follows_closely { self.recent_appends.saturating_add(1) } else { 0 };
         }
-        let inline_max = if self.close_appends >= BUSY_APPENDS { BUSY_INLINE_BYTES_MAX } else { INLINE_BYTES_MAX };
+        let inline_max = if self.recent_appends >= BUSY_APPENDS { BUSY_INLINE_BYTES_MAX } else { INLINE_BYTES_MAX };
         if bytes > inline_max && self.shared.allows_payload_files() {
             for (last, extent) in self.payloads.append(entries)? {
                 insert_record(&self.trees, last, &extent_body(extent), &mut self.pacer)?;
