@@ -4,9 +4,10 @@ use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use hasup_base::types::{Lsn, Timeline};
-use hasup_postgres::{PgError, switchover};
+use hasup_postgres::config::sync_standby_names;
+use hasup_postgres::{PgError, SyncStandbyNamesSetting, switchover};
 
-use crate::fixture::{TEST_TIMEOUT, TestCluster, TestNode, eventually, should_run};
+use crate::fixture::{TEST_TIMEOUT, TestCluster, TestNode, any_one_of, eventually, should_run};
 
 /// The WAL segment size of the test servers, in bytes.
 const SEGMENT_SIZE: u64 = 4 << 20;
@@ -199,7 +200,7 @@ async fn only_many_idle_sessions_and_long_writers_are_ended() {
         .await;
         switchover::close_idle_sessions(&first.postgres, TEST_TIMEOUT).await.unwrap();
         assert!((1..50).contains(&count("application_name = 'idle' and state = 'idle'").await));
-        switchover::terminate_long_writers(&first.postgres).await.unwrap();
+        switchover::end_long_writers(&first.postgres).await.unwrap();
     };
     let write = writer.query("write", "insert into t values (2); select pg_sleep(600)", TEST_TIMEOUT);
     tokio::select! {
@@ -211,4 +212,38 @@ async fn only_many_idle_sessions_and_long_writers_are_ended() {
     }
     open.query("commit", "commit", TEST_TIMEOUT).await.unwrap();
     assert_eq!(first.sql("select array_agg(id) from t").await, "{1}");
+}
+
+/// A signal would end the commit's wait, and show its row while no standby has it.
+#[tokio::test(flavor = "multi_thread")]
+async fn long_writer_that_is_ended_in_its_commit_keeps_waiting_for_a_standby() {
+    if !should_run() {
+        return;
+    }
+    let cluster = TestCluster::new();
+    let first = cluster.primary(1).await;
+    first.sql("create table t (id bigint)").await;
+    sync_standby_names::set(&first.postgres, &any_one_of(&[2]), false, TEST_TIMEOUT).await.unwrap();
+    let mut writer = first.session().await;
+    let prepare = "set application_name = writer; set statement_timeout = 0; set synchronous_commit = on; \
+                   set client_connection_check_interval = 0";
+    writer.query("prepare", prepare, TEST_TIMEOUT).await.unwrap();
+    let wait_for = async |what: &str, condition: &str, expected: &str| {
+        let sql = format!("select count(*) from pg_stat_activity where application_name = 'writer' and {condition}");
+        eventually(what, async || match first.sql(&sql).await {
+            count if count == expected => Ok(()),
+            count => Err(count),
+        })
+        .await;
+    };
+    let end_and_release = async {
+        wait_for("a long commit", "wait_event = 'SyncRep' and xact_start < now() - interval '5 s'", "1").await;
+        assert!(switchover::end_long_writers(&first.postgres).await.unwrap() >= 1);
+        assert_eq!(first.sql("select count(*) from t").await, "0", "no standby has the row");
+        sync_standby_names::set(&first.postgres, &SyncStandbyNamesSetting::Empty, true, TEST_TIMEOUT).await.unwrap();
+    };
+    let (written, ()) = tokio::join!(writer.query("write", "insert into t values (1)", TEST_TIMEOUT), end_and_release);
+    written.unwrap();
+    wait_for("the end of the session", "true", "0").await;
+    assert_eq!(first.sql("select count(*) from t").await, "1");
 }

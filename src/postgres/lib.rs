@@ -27,6 +27,7 @@
 pub mod adopt;
 pub mod basebackup;
 pub mod client;
+mod client_socket;
 pub mod collation;
 pub mod config;
 pub mod connection_usage;
@@ -148,6 +149,9 @@ pub enum PgError {
         /// The unexpected result.
         detail: String,
     },
+    /// A backend's connection to its client could not be closed.
+    #[error("the system does not let hasup close the connection of a client")]
+    CloseConnection(#[source] io::Error),
     /// A helper program failed.
     #[error(transparent)]
     Tool(#[from] ExecError),

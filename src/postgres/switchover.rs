@@ -6,12 +6,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use rustix::process::Pid;
 use tokio::time::{Instant, sleep};
 
 use crate::client::PgSession;
 use crate::config::settings::REPLICATION_ROLE;
 use crate::control::TERMINATE_REPLAY_BLOCKERS_QUERY;
-use crate::{PgError, Postgres};
+use crate::{PgError, Postgres, client_socket};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -22,18 +23,20 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(11);
 /// The number of idle sessions from which closing them first pays off. Each adds about a millisecond to a shutdown.
 const MANY_IDLE_SESSIONS: u32 = 50;
+/// The number of idle sessions that exit at once, so that the sessions in use keep getting CPU time.
+const IDLE_SESSIONS_AT_ONCE: u32 = 25;
+/// Timeout for a busy session to notice that its connection is closed. hasup's default for
+/// `client_connection_check_interval` is 5 s.
+const CONNECTION_CHECK_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// Query that terminates autovacuum, and transactions that have written and are older than the pool would wait for.
-/// It spares those that may be committing, whose rows would become visible before a standby has them. One that starts
-/// its commit just before the signal is still ended, and its client gets no acknowledgement.
-const TERMINATE_LONG_WRITERS_QUERY: &str = "\
-select count(pg_terminate_backend(pid))::text from pg_stat_activity
-where pid <> pg_backend_pid() and (backend_type = 'autovacuum worker'
-  or backend_type = 'client backend' and state = 'active' and backend_xid is not null
-    and xact_start < now() - interval '5 s' and coalesce(wait_event, '') !~* '^(syncrep|wal)'
-    and query !~* '^[[:space:]]*(commit|end|prepare)')";
-/// How often long writers are looked for. A bulk update waits for the WAL some of the time, as a commit does.
-const LONG_WRITER_ATTEMPTS: u32 = 5;
+/// Query that terminates autovacuum, whose commits wait for no standby.
+const TERMINATE_AUTOVACUUM_QUERY: &str =
+    "select count(pg_terminate_backend(pid))::text from pg_stat_activity where backend_type = 'autovacuum worker'";
+
+/// The running statements whose transaction has written, and is older than the pool would wait for.
+const LONG_WRITERS: &str = "\
+pg_stat_activity where backend_type = 'client backend' and state = 'active' and application_name <> 'hasup'
+  and backend_xid is not null and xact_start < now() - interval '5 s'";
 
 /// The sessions outside a transaction that have been idle for a moment, and are not hasup's.
 const IDLE_SESSIONS: &str = "\
@@ -119,37 +122,44 @@ async fn count(session: &mut PgSession, what: &'static str, sql: &str) -> Result
     value.parse().map_err(|_| PgError::UnexpectedResult { what, detail: value })
 }
 
-/// Terminates autovacuum and long writing transactions, which the shutdown would abort. Returns the most that it
-/// found at once.
+/// Closes the connections of `sessions`, which is the `from` clause of a query, and returns their PIDs.
+async fn close_connections(postgres: &Postgres, session: &mut PgSession, sessions: &str) -> Result<Vec<i32>, PgError> {
+    let rows = session.query("list its sessions", &format!("select pid from {sessions}"), QUERY_TIMEOUT).await?;
+    let pids: Vec<i32> = rows.into_iter().filter_map(|row| row.first()?.as_ref()?.parse().ok()).collect();
+    for pid in pids.iter().copied().filter_map(Pid::from_raw) {
+        client_socket::close_input(pid, postgres.settings().port).map_err(PgError::CloseConnection)?;
+    }
+    Ok(pids)
+}
+
+/// Ends autovacuum and long writing transactions, which the shutdown would abort, and returns their number. A
+/// transaction that reaches its commit first completes it.
 ///
 /// # Errors
-/// Fails if PostgreSQL does not respond.
-pub async fn terminate_long_writers(postgres: &Postgres) -> Result<u32, PgError> {
-    let (mut session, mut terminated) = (postgres.new_session(QUERY_TIMEOUT).await?, 0);
-    for _ in 0..LONG_WRITER_ATTEMPTS {
-        // A session that is still exiting is counted again.
-        terminated = count(&mut session, "end long transactions", TERMINATE_LONG_WRITERS_QUERY).await?.max(terminated);
+/// Fails if PostgreSQL does not respond, or a connection cannot be closed.
+pub async fn end_long_writers(postgres: &Postgres) -> Result<usize, PgError> {
+    let (mut session, what) = (postgres.new_session(QUERY_TIMEOUT).await?, "end long transactions");
+    let workers = count(&mut session, what, TERMINATE_AUTOVACUUM_QUERY).await?;
+    let writers = close_connections(postgres, &mut session, LONG_WRITERS).await?;
+    let remaining = format!("select count(*)::text from pg_stat_activity where pid = any(array{writers:?}::int[])");
+    let deadline = Instant::now() + CONNECTION_CHECK_TIMEOUT;
+    while count(&mut session, what, &remaining).await? > 0 && Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
     }
-    Ok(terminated)
+    Ok(workers as usize + writers.len())
 }
 
 /// Closes idle sessions while there are many, for up to `limit`. Sessions in use continue.
 ///
 /// # Errors
-/// Fails if PostgreSQL does not respond.
+/// Fails if PostgreSQL does not respond, or a connection cannot be closed.
 pub async fn close_idle_sessions(postgres: &Postgres, limit: Duration) -> Result<(), PgError> {
     let (mut session, deadline) = (postgres.new_session(QUERY_TIMEOUT).await?, Instant::now() + limit);
-    let what = "close idle sessions";
-    // Sessions that are still exiting are found again, so that only a few exit at once.
-    let terminate = format!(
-        "select count(pg_terminate_backend(pid))::text from (select pid from {IDLE_SESSIONS} order by pid limit 25) as idle"
-    );
-    while Instant::now() < deadline
-        && count(&mut session, what, &format!("select count(*)::text from {IDLE_SESSIONS}")).await?
-            >= MANY_IDLE_SESSIONS
-    {
-        count(&mut session, what, &terminate).await?;
+    let idle = format!("select count(*)::text from {IDLE_SESSIONS}");
+    // Sessions that are still exiting are found again.
+    let next = format!("{IDLE_SESSIONS} order by pid limit {IDLE_SESSIONS_AT_ONCE}");
+    while Instant::now() < deadline && count(&mut session, "count idle sessions", &idle).await? >= MANY_IDLE_SESSIONS {
+        close_connections(postgres, &mut session, &next).await?;
     }
     Ok(())
 }

@@ -555,10 +555,11 @@ impl StepExecutor {
     /// Does the last work that the shutdown would otherwise do in the write gap.
     async fn finish_switchover_preparation(&self) -> Result<(), PgError> {
         // A pool keeps the sessions few, and might hand one to a client just as it is closed.
+        let mut closed = Ok(());
         if self.cluster.role.plan.borrow().is_handing_over && PoolSettings::of(&self.cluster.store.state()).is_none() {
-            switchover::close_idle_sessions(&self.database.postgres, IDLE_SESSIONS_TIMEOUT).await?;
+            closed = switchover::close_idle_sessions(&self.database.postgres, IDLE_SESSIONS_TIMEOUT).await;
         }
-        self.database.postgres.checkpoint(CHECKPOINT_TIMEOUT).await
+        self.database.postgres.checkpoint(CHECKPOINT_TIMEOUT).await.and(closed)
     }
 
     async fn stop_postgres_cleanly(

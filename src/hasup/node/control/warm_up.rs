@@ -135,7 +135,11 @@ impl SwitchoverWarmUp {
             if took < QUICK_ROUND {
                 return Ok(());
             }
-            let sessions = if can_begin() { switchover::terminate_long_writers(postgres).await? } else { 0 };
+            let ended = if can_begin() { switchover::end_long_writers(postgres).await } else { Ok(0) };
+            let sessions = ended.unwrap_or_else(|error| {
+                tracing::info!(error = %format_error_chain(&error), "long transactions continue until the shutdown");
+                0
+            });
             if sessions > 0 {
                 tracing::info!(sessions, "ended long transactions or autovacuum before the switchover");
             } else if took > previous / 3 * 2 {
