@@ -34,7 +34,7 @@ pub use raw::{
     render_flags_as_toml, render_saved_flags_file,
 };
 use serde::{Serialize, Serializer};
-pub use sizing::{InvalidMemoryBudget, MEMORY_SETTING, MemoryBudget, SIZING_PLACE};
+pub use sizing::{InvalidMemoryBudget, InvalidOwnSetting, MEMORY_SETTING, MemoryBudget, SIZING_PLACE};
 pub use validate::{EffectiveSetting, LoadedConfig, MachineDefaults, load_config};
 use zeroize::Zeroize;
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::managed_settings::{WAL_LEVEL, is_managed_by_hasup, no_effect_reason};
-use super::sizing::{InvalidMemoryBudget, MEMORY_SETTING, MemoryBudget};
+use super::sizing::{InvalidOwnSetting, MEMORY_SETTING, check_own_setting};
 
 /// The maximum length of a setting's value or a `pg_hba.conf` rule.
 const TEXT_BYTES_MAX: usize = 4096;
@@ -84,9 +84,9 @@ pub enum ClusterPostgresConfigError {
     /// The `wal_level` value is neither `replica` nor `logical`, so the WAL would not suffice for standbys.
     #[error("wal_level is `replica`, or `logical` for logical replication; `{0}` is neither. Nothing was changed")]
     InvalidWalLevel(String),
-    /// The value of `hasup.memory` is invalid.
+    /// The name or value of `hasup.memory` is wrong.
     #[error("{0}. Nothing was changed")]
-    InvalidMemoryBudget(InvalidMemoryBudget),
+    InvalidOwnSetting(InvalidOwnSetting),
     /// The setting would have no effect under hasup.
     #[error("{name} has no effect in a hasup cluster: {why}. Nothing was changed")]
     NoEffect {
@@ -223,9 +223,7 @@ impl ClusterPostgresConfig {
                         return Err(ClusterPostgresConfigError::NoEffect { name, why });
                     }
                     check_text(&format!("the value of {name}"), value)?;
-                    if name == MEMORY_SETTING {
-                        value.parse::<MemoryBudget>().map_err(ClusterPostgresConfigError::InvalidMemoryBudget)?;
-                    }
+                    check_own_setting(&name, value).map_err(ClusterPostgresConfigError::InvalidOwnSetting)?;
                     changed.settings.insert(name, value.clone());
                 }
             }

@@ -355,20 +355,32 @@ fn parse_toml_value(kind: SettingType, value: &DeValue<'_>) -> Option<SettingVal
             _ => None,
         },
         SettingType::Map => {
-            let scalar = |value: &DeValue<'_>| match value {
-                DeValue::String(text) => Some(text.to_string()),
-                DeValue::Integer(number) => Some(number.to_string()),
-                DeValue::Float(number) => Some(number.to_string()),
-                DeValue::Boolean(truth) => Some(if *truth { "on" } else { "off" }.to_owned()),
-                _ => None,
-            };
-            let entry = |(name, value): (&toml::Spanned<_>, &toml::Spanned<DeValue<'_>>)| {
-                let name: &std::borrow::Cow<'_, str> = name.get_ref();
-                scalar(value.get_ref()).map(|text| (name.to_string(), text))
-            };
-            value.as_table()?.iter().map(entry).collect::<Option<_>>().map(SettingValue::Map)
+            let mut map = BTreeMap::new();
+            for (name, value) in value.as_table()? {
+                insert_map_entry(&mut map, name.get_ref().to_string(), value.get_ref())?;
+            }
+            Some(SettingValue::Map(map))
         }
     }
+}
+
+/// Adds a scalar to `map` as text. TOML reads an unquoted name such as `auto_explain.log_analyze` as a table, whose
+/// entries are added under their dotted names. Returns `None` for other values, and for a name that is set twice.
+fn insert_map_entry(map: &mut BTreeMap<String, String>, name: String, value: &DeValue<'_>) -> Option<()> {
+    let text = match value {
+        DeValue::String(text) => text.to_string(),
+        DeValue::Integer(number) => number.to_string(),
+        DeValue::Float(number) => number.to_string(),
+        DeValue::Boolean(truth) => if *truth { "on" } else { "off" }.to_owned(),
+        DeValue::Table(table) => {
+            let mut entries = table.iter();
+            return entries.try_for_each(|(part, value)| {
+                insert_map_entry(map, format!("{name}.{}", part.get_ref()), value.get_ref())
+            });
+        }
+        DeValue::Datetime(_) | DeValue::Array(_) => return None,
+    };
+    map.insert(name, text).is_none().then_some(())
 }
 
 /// Parses a setting's value from an environment variable or a flag, and stores it or reports a problem.

@@ -27,6 +27,29 @@ pub enum MemoryBudget {
 #[error("{MEMORY_SETTING} is `auto`, `off` or a size of at least 128MB, such as `8GB`, but not `{}`", .0.escape_debug())]
 pub struct InvalidMemoryBudget(String);
 
+/// Checks a PostgreSQL setting if it has hasup's prefix. PostgreSQL accepts any name and value there.
+///
+/// # Errors
+/// Fails if hasup has no such setting, or the value is invalid.
+pub(super) fn check_own_setting(name: &str, value: &str) -> Result<(), InvalidOwnSetting> {
+    match name.to_ascii_lowercase() {
+        name if name == MEMORY_SETTING => Ok(value.parse::<MemoryBudget>().map(drop)?),
+        name if name.starts_with("hasup.mem") => Err(InvalidOwnSetting::Misspelled(name)),
+        _ => Ok(()),
+    }
+}
+
+/// The error for a setting with hasup's prefix that would be ignored.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum InvalidOwnSetting {
+    /// The name resembles [`MEMORY_SETTING`].
+    #[error("hasup has no setting {0}, but one named {MEMORY_SETTING}")]
+    Misspelled(String),
+    /// The value of [`MEMORY_SETTING`] is invalid.
+    #[error(transparent)]
+    Value(#[from] InvalidMemoryBudget),
+}
+
 impl FromStr for MemoryBudget {
     type Err = InvalidMemoryBudget;
 

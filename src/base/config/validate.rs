@@ -14,6 +14,7 @@ use super::raw::{
     ConfigProblem, ConfigProblems, ConfigSources, OverriddenSettings, RawSettings, SettingOrigin, SettingValue,
     merge_sources_with_overrides,
 };
+use super::sizing::check_own_setting;
 use super::{BalancerCredentials, EndpointConfig, LogConfig, LogFormat, NodeConfig, PostgresConfig};
 use crate::types::units::parse_rate;
 use crate::types::{NodeMode, NodeName};
@@ -208,7 +209,7 @@ impl ConfigValidator {
             Some((SettingValue::Map(settings), _)) => settings,
             _ => BTreeMap::new(),
         };
-        for name in settings.keys() {
+        for (name, value) in &settings {
             let is_name = !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'.');
             if !is_name {
                 self.report_problem(
@@ -221,6 +222,8 @@ impl ConfigValidator {
                 let is_level = name.eq_ignore_ascii_case(WAL_LEVEL);
                 let cure = "remove it; `hasup postgres set wal_level=logical` sets it for all nodes";
                 self.report_problem("postgres.settings", &what, if is_level { cure } else { "remove it" });
+            } else if let Err(error) = check_own_setting(name, value) {
+                self.report_problem("postgres.settings", &error.to_string(), "correct it");
             }
         }
         PostgresConfig { bin_dir, data_dir, listen, port, advertise, copy_rate_kib, settings }
@@ -718,6 +721,17 @@ port = 6432
         let settings = loaded.unwrap().config.postgres.settings;
         let pairs: Vec<_> = settings.iter().map(|(name, value)| format!("{name}={value}")).collect();
         assert_eq!(pairs, ["jit=off", "max_connections=50", "work_mem=16MB"]);
+    }
+
+    #[test]
+    fn memory_setting_needs_no_quotes_and_is_checked() {
+        let load = |line: &str| load_config(&file(&format!("[postgres.settings]\n{line}\n")), &test_machine());
+        for line in ["hasup.memory = \"8GB\"", "\"hasup.memory\" = \"8GB\""] {
+            assert_eq!(load(line).unwrap().config.postgres.settings["hasup.memory"], "8GB");
+        }
+        let problem = |line| load(line).unwrap_err().to_string();
+        assert!(problem("hasup.memory = \"much\"").contains("`auto`, `off` or a size"));
+        assert!(problem("hasup.memroy = \"8GB\"").contains("but one named hasup.memory"));
     }
 
     #[test]
