@@ -1,9 +1,9 @@
 //! Tests that a switchover and a failover remove what would lengthen their write gap. They compare the order of events
-//! in PostgreSQL's logs, not durations.
+//! in PostgreSQL's logs, and the write gap only with the limit that the status has promised.
 
 use std::fs;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::wait::wait_for_true;
@@ -82,10 +82,25 @@ fn reports_that_block_replay_are_ended_early_and_count_for_the_failover_limit() 
 
     wait_until_all_are_healthy(&nodes);
     let _reports = block_replay(two, &[one, three]);
+    two.sql("create table lines as select generate_series(1, 700000) as id");
+    let backlog = "select floor((pg_last_wal_receive_lsn() - pg_last_wal_replay_lsn()) / 10e6)";
+    let expected_limit = || {
+        let seconds = [one, three].map(|standby| standby.sql(backlog).parse::<u64>().unwrap());
+        idle_limit.map(|idle| idle + 1000 * seconds[0].max(seconds[1]))
+    };
+    let predicted = one.wait_for_status("the backlog that the standbys report", |status| {
+        limit(status) == expected_limit() && limit(status) >= idle_limit.map(|idle| idle + 3000)
+    });
+    let lost_at = Instant::now();
     nodes[1].kill();
     let survivors = [&nodes[0], &nodes[2]];
     survivors[0].wait_for_status("a successor", |status| status["active"] != "n55" && status["active_ready"] == true);
-    assert_eq!(survivors[find_active(&survivors)].sql("select id from orders"), "3");
+    assert_eq!(
+        survivors[find_active(&survivors)].sql("update orders set id = id returning id").lines().next(),
+        Some("3")
+    );
+    let (gap, predicted) = (lost_at.elapsed(), Duration::from_millis(limit(&predicted).unwrap()));
+    assert!(gap <= predicted, "writes resumed after {gap:?}, and the status had predicted {predicted:?}");
     for standby in survivors {
         assert!(standby.log().contains("blocked WAL replay, because the active role is moving"), "{}", standby.log());
         assert!(!standby.log().contains("the new active node needs this standby"), "{}", standby.log());
