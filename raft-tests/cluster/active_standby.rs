@@ -80,6 +80,7 @@ fn run_example(name: &str, schedule: &Schedule) -> Option<Value> {
 }
 
 #[test]
+#[ignore = "extended"]
 fn example_loses_no_note_and_responds_on_one_node_at_a_time() {
     let name = "example_loses_no_note_and_responds_on_one_node_at_a_time";
     let Some(report) = run_example(name, &parse_schedule(THREE_FAULTS).unwrap()) else { return };

@@ -81,7 +81,7 @@ pub const CHECKERS: &[(&str, &str)] = &[
     ("recovered", "after all repairs, the cluster became healthy and accepted writes in time"),
     ("nothing_left", "no process, mount, namespace or cgroup of the run is left on the machine"),
     ("expected_lines", "the nodes logged no error or warning that the faults do not explain"),
-    ("no_panic", "no daemon panicked"),
+    ("no_panic", "no daemon panicked or crashed"),
 ];
 
 /// Maximum number of findings that a verdict lists. All findings are counted.

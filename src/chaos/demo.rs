@@ -14,9 +14,9 @@ use std::path::PathBuf;
 use anyhow::Context;
 use cluster::DemoCluster;
 pub use smoke::{BenchArgs, FaultKind};
-use tokio::signal::unix::{SignalKind, signal};
 
 use crate::block_on_dedicated_thread;
+use crate::stop_signals::StopSignals;
 
 /// Run three nodes on this machine's loopback addresses
 #[derive(Debug, Clone, clap::Args)]
@@ -133,27 +133,4 @@ async fn run_demo(
     };
     *last_line = Some(serde_json::to_string(&report)?);
     Ok(u8::from(!report.ok))
-}
-
-/// Listens for SIGINT, SIGTERM and SIGHUP, each of which stops the demo cleanly.
-struct StopSignals([tokio::signal::unix::Signal; 3]);
-
-impl StopSignals {
-    fn new() -> anyhow::Result<Self> {
-        let await_one = |kind| signal(kind).context("set up signal handling");
-        Ok(Self([
-            await_one(SignalKind::interrupt())?,
-            await_one(SignalKind::terminate())?,
-            await_one(SignalKind::hangup())?,
-        ]))
-    }
-
-    async fn wait(&mut self) {
-        let [interrupt, terminate, hangup] = &mut self.0;
-        tokio::select! {
-            _ = interrupt.recv() => {}
-            _ = terminate.recv() => {}
-            _ = hangup.recv() => {}
-        }
-    }
 }

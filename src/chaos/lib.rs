@@ -34,6 +34,7 @@ pub mod report;
 pub mod run;
 pub mod shrink;
 pub mod status;
+mod stop_signals;
 mod testbed;
 
 pub use hasup_chaos_schedule::{fractional_millis, whole_millis};

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::fs::{File, OpenOptions};
+use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
@@ -22,6 +23,10 @@ use super::status::{EventView, ObservedStatus};
 use crate::clients::http;
 use crate::node_files;
 
+/// The word of a node's command prefix that detaches it from the terminal.
+pub(crate) const NEW_SESSION: &str = "setsid";
+/// The start of the line that the supervisor adds to the log of a daemon that has crashed.
+pub(crate) const CRASH_NOTICE: &str = "the supervisor saw a crash:";
 pub(crate) mod root;
 
 /// Delay before an exited daemon is restarted, as in hasup's systemd unit.
@@ -153,7 +158,10 @@ impl NodeUnderTest {
             command.env_remove(name);
         }
         // Ctrl-C goes to the terminal's whole process group, and should reach only the harness.
-        command.process_group(0);
+        // `setsid` makes a group too, and would fork if it already led one.
+        if !self.prefix.iter().any(|word| word == NEW_SESSION) {
+            command.process_group(0);
+        }
         command
     }
 
@@ -322,7 +330,12 @@ async fn supervise(
                     seen.pid = child.id().and_then(|pid| i32::try_from(pid).ok());
                     seen.starts += 1;
                 });
-                child.wait().await.map_or_else(|error| error.to_string(), describe)
+                let status = child.wait().await;
+                if let Some(status) = status.as_ref().ok().filter(|status| process::has_crashed(**status)) {
+                    // The log outlasts this supervisor. If it cannot be opened, neither can the daemon start again.
+                    let _ = open_log(&node.log).map(|mut log| writeln!(log, "{CRASH_NOTICE} {}", describe(*status)));
+                }
+                status.map_or_else(|error| error.to_string(), describe)
             }
             Err(error) => format!("it could not be started: {error:#}"),
         };

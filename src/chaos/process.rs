@@ -2,7 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
+use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
 use std::time::Duration;
 
 use hasup_base::sys::clock::boot_now;
@@ -235,6 +237,14 @@ impl SharedMemoryTracker {
             }
         }
     }
+}
+
+/// Returns whether a program has ended with a panic, or with a signal that only its own defect raises.
+pub(crate) fn has_crashed(status: ExitStatus) -> bool {
+    const EXIT_PANIC: i32 = 101;
+    let signal = status.signal().and_then(|number| Signal::try_from(number).ok());
+    status.code() == Some(EXIT_PANIC)
+        || matches!(signal, Some(Signal::SIGABRT | Signal::SIGSEGV | Signal::SIGBUS | Signal::SIGILL | Signal::SIGFPE))
 }
 
 #[cfg(test)]

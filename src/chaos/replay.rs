@@ -17,6 +17,7 @@ use super::checkers::CheckerOutcome;
 use super::report::{RunRecord, RunReport};
 use super::run::{RunPlan, execute, host_names, print_progress};
 use super::testbed::application::Application;
+use super::testbed::scratch;
 
 /// The result shown for a checker that did not run.
 const NOT_RUN: &str = "not asked";
@@ -96,6 +97,17 @@ pub async fn run(args: ReplayArgs) -> anyhow::Result<u8> {
             "this report is of an existing cluster, not of hosts that a run created, so nothing was started. Repeat \
              it with `hasup chaos run --inventory FILE --schedule FILE`, or with `hasup chaos drill`"
         );
+    }
+    let Application { declared, settings, outside, consul_binary, node_binary } = &old.application;
+    for file in [declared, settings, outside, consul_binary, node_binary, &old.upgrade_to].into_iter().flatten() {
+        if let Some(place) = scratch::find_foreign_part(file)? {
+            bail!(
+                "the report names {}, and another user can change {}. Nothing was started. Copy the file to a directory \
+                 of root, and correct its path in report.json",
+                file.display(),
+                place.display()
+            );
+        }
     }
     let (schedule, remark) = old.schedule()?;
     let allow_skip = old.allow_skip.iter().map(|word| word.parse::<ScheduleStepKind>()).collect::<Result<_, _>>();

@@ -17,7 +17,6 @@ use hasup_chaos_schedule::{
     AddressingMode, HOSTS_MAX, Schedule, ScheduleError, consul, hosts_needed, parse_schedule_duration,
     parse_write_interval, random,
 };
-use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::Instant;
 
 use super::capabilities::MachineCapabilities;
@@ -25,7 +24,9 @@ use super::remote::inventory::Inventory;
 use super::remote::operator::CommandDeclinedError;
 use super::remote::run;
 use super::report::{RunRecord, html};
+use super::stop_signals::StopSignals;
 use super::testbed::application::Application;
+use super::testbed::consul::read_version;
 use super::testbed::{Testbed, add_leftover_verdict, print_verdicts, scratch};
 use super::whole_millis;
 use crate::testbed::judge;
@@ -154,7 +155,11 @@ pub async fn run(args: RunArgs) -> anyhow::Result<u8> {
     };
     let programs = [&args.application.consul_binary, &args.application.node_binary];
     for program in programs.into_iter().flatten() {
-        resolve_executable(program).map_err(|error| usage_error(format!("{error:#}")))?;
+        let version = async { read_version(&resolve_executable(program)?).await };
+        let version = version.await.map_err(|error| usage_error(format!("{error:#}")))?;
+        if !is_consul && !version.starts_with("hasup ") {
+            bail!(usage_error(format!("{} is {version}. Nothing was started. Use --consul-binary", program.display())));
+        }
     }
     if args.no_postgres {
         schedule = schedule.without_postgres().map_err(usage_error)?;
@@ -162,7 +167,7 @@ pub async fn run(args: RunArgs) -> anyhow::Result<u8> {
     if is_consul && inventory.is_none() {
         check_consul_run(&schedule, hosts, &args.application)?;
     }
-    schedule.options.extend(args.options);
+    schedule.options.extend(args.options.iter().map(|option| option_as_one_word(option, is_consul)));
     if text.is_none() && inventory.is_none() && !is_consul {
         schedule.use_default_lease();
     }
@@ -258,8 +263,7 @@ pub(super) async fn execute(plan: RunPlan) -> anyhow::Result<RunRecord> {
     let (dir, keep) = create_work_dir(plan.report.as_deref())?;
     let started = Instant::now();
     let tell = move |line: &str| print_progress(json, &format!("{:7.1} s  {line}", started.elapsed().as_secs_f64()));
-    let mut interrupted = signal(SignalKind::interrupt()).context("listen for SIGINT")?;
-    let mut terminated = signal(SignalKind::terminate()).context("listen for SIGTERM")?;
+    let mut stop = StopSignals::new()?;
     // The system under test must not see the schedule. These files appear empty on the hosts, and the schedule is saved
     // only after the hosts are gone.
     let hidden: Vec<PathBuf> = plan.hidden.iter().filter_map(|path| fs::canonicalize(path).ok()).collect();
@@ -274,11 +278,13 @@ pub(super) async fn execute(plan: RunPlan) -> anyhow::Result<RunRecord> {
     }
     let result = tokio::select! {
         result = range.run_schedule(&schedule, &plan.allow_skip, &tell) => result,
-        _ = interrupted.recv() => Err(anyhow::anyhow!("interrupted")),
-        _ = terminated.recv() => Err(anyhow::anyhow!("interrupted")),
+        () = stop.wait() => Err(anyhow::anyhow!("interrupted")),
     };
     tell("stopping the clients, and running the checkers");
-    let (mut report, timeline) = judge::evaluate(&mut range, result, &schedule).await;
+    let (mut report, timeline) = tokio::select! {
+        evaluated = judge::evaluate(&mut range, result, &schedule) => evaluated,
+        () = stop.wait() => bail!("the checkers were interrupted, so there is no verdict. The logs are in {}", dir.display()),
+    };
     for finding in report.verdicts.iter_mut().flat_map(|verdict| &mut verdict.findings) {
         *finding = add_schedule_times(finding, range.schedule_start());
     }
@@ -302,6 +308,20 @@ pub(super) async fn execute(plan: RunPlan) -> anyhow::Result<RunRecord> {
     };
     save_report_or_remove_dir(&record, &dir, keep, &tell)?;
     Ok(record)
+}
+
+/// Returns an option as one word of a schedule, which replays it. The value for an agent is JSON, or else a string.
+fn option_as_one_word(option: &str, is_for_agents: bool) -> String {
+    match option.split_once('=') {
+        Some((name, value)) if is_for_agents && value.contains(|it: char| it.is_whitespace() || it == '#') => {
+            let json = serde_json::from_str(value).unwrap_or_else(|_| serde_json::Value::from(value)).to_string();
+            let escape = |it: char| {
+                if it.is_whitespace() || it == '#' { format!("\\u{:04x}", u32::from(it)) } else { it.to_string() }
+            };
+            format!("{}={}", name.trim(), json.chars().map(escape).collect::<String>())
+        }
+        _ => option.split_whitespace().collect(),
+    }
 }
 
 /// Adds the time since `start` to each timestamp in `finding`. Those are of the boot-time clock, as in the journals.
@@ -388,8 +408,13 @@ pub(super) fn create_work_dir(report: Option<&Path>) -> anyhow::Result<(PathBuf,
         bail!("{} is not empty; nothing was started. Name an empty or nonexistent directory", dir.display());
     }
     let resolved = fs::canonicalize(&dir).with_context(|| format!("find {}", dir.display()))?;
-    scratch::require_safe_path(&std::path::absolute(&dir)?)?;
-    scratch::require_safe_path(&resolved)?;
+    if let Some(place) = scratch::find_foreign_part(&dir)? {
+        bail!(
+            "another user can change {}, and so could replace programs that root runs. Nothing was started. Name a \
+             directory elsewhere, such as in /var/tmp",
+            place.display()
+        );
+    }
     fs::set_permissions(&resolved, fs::Permissions::from_mode(0o755))
         .context("set the permissions of the directory")?;
     Ok((resolved, report.is_some()))
@@ -406,6 +431,14 @@ mod tests {
     }
 
     #[test]
+    fn option_with_spaces_survives_the_schedule() {
+        let word = option_as_one_word(r#"node_meta={"rack": "a #1"}"#, true);
+        let schedule = Schedule::parse(&format!("option {word}\nend 1s"), &["n1"]).unwrap();
+        let value: serde_json::Value = serde_json::from_str(&schedule.options[0]["node_meta=".len()..]).unwrap();
+        assert_eq!(value["rack"], "a #1");
+    }
+
+    #[test]
     fn work_dir_must_be_empty_and_default_one_must_be_new() {
         let outer = tempfile::tempdir().unwrap();
         let named = outer.path().join("a/b");
@@ -416,6 +449,11 @@ mod tests {
         let open = outer.path().join("a");
         fs::set_permissions(&open, fs::Permissions::from_mode(0o777)).unwrap();
         assert!(create_work_dir(Some(&open.join("c"))).unwrap_err().to_string().contains("could replace"));
+        if nix::unistd::Uid::effective().is_root() {
+            fs::set_permissions(&open, fs::Permissions::from_mode(0o755)).unwrap();
+            std::os::unix::fs::chown(&open, Some(65534), None).unwrap();
+            assert!(create_work_dir(Some(&open.join("d"))).unwrap_err().to_string().contains("could replace"));
+        }
 
         let own = scratch::choose_default_temp_dir("").unwrap().join(format!("hasup-chaos.{}", std::process::id()));
         let target = tempfile::tempdir().unwrap();

@@ -2,6 +2,7 @@
 //!
 //! Each candidate runs in a process of its own, as `hasup chaos replay` of the report with another schedule.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -14,15 +15,15 @@ use nix::sys::signal::Signal;
 use serde::Serialize;
 use serde_json::Value;
 use tokio::process::Command;
-use tokio::signal::unix::{self, SignalKind, signal};
 use tokio::time::{Instant, sleep_until};
 
-use self::outline::Outline;
+use self::outline::{Outline, Pauses};
 use self::search::Search;
 use crate::process;
 use crate::remote::operator::CommandDeclinedError;
 use crate::replay::read_trusted_report;
 use crate::run::{create_work_dir, print_progress};
+use crate::stop_signals::StopSignals;
 
 mod outline;
 mod search;
@@ -65,7 +66,7 @@ struct ShrinkResult {
     steps: usize,
     /// Number of completed runs.
     runs: u32,
-    /// Whether the search ended because no single step can be removed, rather than by its time limit or a signal.
+    /// Whether the search ended because no single step can be removed, and every run was judged.
     is_minimal: bool,
     /// The file with the smallest failing schedule, if that is not the original.
     schedule: Option<PathBuf>,
@@ -78,11 +79,12 @@ struct Replayer {
     original: Value,
     work_dir: PathBuf,
     deadline: Instant,
-    interrupted: unix::Signal,
-    terminated: unix::Signal,
+    stop: StopSignals,
     runs: u32,
-    /// Whether a run was aborted before its first step, and so says nothing about its schedule.
-    has_false_start: bool,
+    /// The schedules that did not violate the checker.
+    passed: BTreeSet<String>,
+    /// Whether a run was aborted, and so may say nothing about its schedule.
+    has_aborted_run: bool,
 }
 
 /// The outcome of running a candidate schedule.
@@ -90,6 +92,8 @@ enum Trial {
     /// The checker was violated. The run's report is in this directory.
     Violated(PathBuf),
     Passed,
+    /// The run was aborted with this error before it violated the checker.
+    Aborted(String),
     /// The time is up, or a signal has arrived.
     Stopped,
 }
@@ -104,54 +108,64 @@ pub async fn run(mut args: ShrinkArgs) -> anyhow::Result<u8> {
     }
     let original = read_report(&args.dir)?;
     let checker = choose_checker(&original, args.checker.as_deref())?;
-    let outline = Outline::parse(original["schedule"].as_str().context("the report has no schedule")?)?;
+    let mut smallest = original["schedule"].as_str().context("the report has no schedule")?.to_owned();
+    let steps_before = Outline::parse(&smallest)?.step_count();
     let mut replayer = Replayer {
         original,
         deadline: Instant::now() + args.within,
-        interrupted: signal(SignalKind::interrupt()).context("listen for SIGINT")?,
-        terminated: signal(SignalKind::terminate()).context("listen for SIGTERM")?,
+        stop: StopSignals::new()?,
         work_dir: create_work_dir(None)?.0,
         runs: 0,
-        has_false_start: false,
+        passed: BTreeSet::new(),
+        has_aborted_run: false,
     };
     let tell = |line: &str| print_progress(args.json, line);
-    tell(&format!("shrinking {} steps that violate {checker}", outline.step_count()));
-    let (file, mut search) = (args.dir.join("shrunk.chaos"), Search::new(outline.step_count()));
-    let mut report: Option<PathBuf> = None;
-    let is_minimal = loop {
-        let Some(candidate) = search.next_candidate() else { break !replayer.has_false_start };
-        let schedule = outline.print(&candidate);
-        match replayer.try_schedule(&schedule, &checker, args.tries).await? {
-            Trial::Violated(dir) => {
-                tell(&format!("{} steps: violated", candidate.len()));
-                let written = write_durably(&file, schedule.as_bytes(), 0o644);
-                written.with_context(|| format!("write {}", file.display()))?;
-                report.replace(dir).map_or(Ok(()), |former| remove_dir(&former))?;
-                search.record(candidate, true);
-            }
-            Trial::Passed => {
-                tell(&format!("{} steps: not violated", candidate.len()));
+    tell(&format!("shrinking {steps_before} steps that violate {checker}"));
+    let (file, mut report, mut is_stopped) = (args.dir.join("shrunk.chaos"), None::<PathBuf>, false);
+    for pauses in [Pauses::Shortened, Pauses::Kept] {
+        let outline = Outline::parse(&smallest)?;
+        let mut search = Search::new(outline.step_count());
+        while let Some(candidate) = search.next_candidate().filter(|_| !is_stopped) {
+            let (schedule, steps) = (outline.print(&candidate, pauses), outline.describe(&candidate));
+            if replayer.passed.contains(&schedule) {
                 search.record(candidate, false);
+                continue;
             }
-            Trial::Stopped => break false,
+            let trial = replayer.try_schedule(&schedule, &checker, args.tries).await?;
+            search.record(candidate, matches!(trial, Trial::Violated(_)));
+            match trial {
+                Trial::Violated(dir) => {
+                    tell(&format!("{steps}: violated"));
+                    let written = write_durably(&file, schedule.as_bytes(), 0o644);
+                    written.with_context(|| format!("write {}", file.display()))?;
+                    report.replace(dir).map_or(Ok(()), |former| remove_dir(&former))?;
+                    smallest = schedule;
+                }
+                Trial::Passed => tell(&format!("{steps}: not violated")),
+                Trial::Aborted(error) => tell(&format!("{steps}: not judged, as the run was aborted: {error}")),
+                Trial::Stopped => is_stopped = true,
+            }
         }
-    };
+    }
     if let Some(report) = &report {
-        tell(&format!("\n{}", outline.print(search.failing())));
+        tell(&format!("\n{smallest}"));
         tell(&format!("this schedule is in {}, and its report in {}", file.display(), report.display()));
     } else {
         remove_dir(&replayer.work_dir)?;
-        tell("no smaller schedule violated the checker; if that depends on timing, raise --tries");
+        let advice =
+            if is_stopped { "it may need a longer --within" } else { "if that depends on timing, raise --tries" };
+        tell(&format!("no smaller schedule violated the checker; {advice}"));
     }
+    let is_minimal = !is_stopped && !replayer.has_aborted_run;
     if !is_minimal {
-        let why = if replayer.has_false_start { "a run did not start" } else { "the search was stopped early" };
+        let why = if is_stopped { "the search was stopped early" } else { "a run was aborted" };
         tell(&format!("{why}, so more steps may be removable"));
     }
     let result = ShrinkResult {
         ok: report.is_some(),
         checker,
-        steps_before: outline.step_count(),
-        steps: search.failing().len(),
+        steps_before,
+        steps: Outline::parse(&smallest)?.step_count(),
         runs: replayer.runs,
         is_minimal,
         schedule: report.as_ref().map(|_| file),
@@ -164,6 +178,7 @@ pub async fn run(mut args: ShrinkArgs) -> anyhow::Result<u8> {
 impl Replayer {
     /// Runs `schedule` until it violates `checker`, at most `tries` times.
     async fn try_schedule(&mut self, schedule: &str, checker: &str, tries: u32) -> anyhow::Result<Trial> {
+        let mut trial = Trial::Passed;
         for _ in 0..tries {
             let dir = self.work_dir.join(self.runs.to_string());
             let is_complete = self.replay(schedule, &dir).await?;
@@ -171,13 +186,17 @@ impl Replayer {
             if violated_checkers(&report).contains(&checker) {
                 return Ok(Trial::Violated(dir));
             }
-            self.has_false_start |= !report["error"].is_null() && report["faults"][0].is_null();
+            if let Some(error) = report["error"].as_str() {
+                self.has_aborted_run = true;
+                trial = Trial::Aborted(error.lines().next().unwrap_or_default().to_owned());
+            }
             remove_dir(&dir)?;
             if !is_complete {
                 return Ok(Trial::Stopped);
             }
         }
-        Ok(Trial::Passed)
+        self.passed.insert(schedule.to_owned());
+        Ok(trial)
     }
 
     /// Runs `schedule` with its report in `dir`. Returns false if the run was stopped.
@@ -194,8 +213,7 @@ impl Replayer {
         let is_complete = tokio::select! {
             _ = child.wait() => true,
             () = sleep_until(self.deadline) => false,
-            _ = self.interrupted.recv() => false,
-            _ = self.terminated.recv() => false,
+            () = self.stop.wait() => false,
         };
         // A run removes its hosts on SIGTERM.
         process::send_signal(child.id().and_then(|pid| i32::try_from(pid).ok()), Signal::SIGTERM);
@@ -232,8 +250,10 @@ fn choose_checker(report: &Value, wanted: Option<&str>) -> Result<String, Comman
     let chosen = violated.iter().find(|name| wanted.is_none_or(|wanted| wanted == **name));
     chosen.map(|name| (*name).to_owned()).ok_or_else(|| {
         CommandDeclinedError::Usage(if violated.is_empty() {
-            let excluded = SCHEDULE_BOUND_CHECKERS.join(" and ");
-            format!("the report violates no checker apart from {excluded}, which need all steps. Nothing was started")
+            match violated_checkers(report).join(" and ") {
+                none if none.is_empty() => "the report has no violation to keep. Nothing was started".to_owned(),
+                bound => format!("the report violates only {bound}, which needs all steps. Nothing was started"),
+            }
         } else {
             format!("--checker must be one that the report violates: {}. Nothing was started", violated.join(", "))
         })

@@ -39,7 +39,7 @@ use crate::report::run_verdict::SkippedStep;
 
 pub mod application;
 pub mod cluster_setup;
-mod consul;
+pub(crate) mod consul;
 mod features;
 mod files;
 mod inject;

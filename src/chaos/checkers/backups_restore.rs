@@ -51,7 +51,11 @@ pub fn backups_restore(restores: &[RestoredTime], histories: Histories<'_>, stal
             }
         }
     }
-    Verdict::new("backups_restore", restores.len(), !restores.is_empty(), findings)
+    // After a large clock offset, no row is certain to be in any restore.
+    let first_due = histories.current.acknowledged().map(|row| row.span.answered + histories.clock_error).min();
+    let has_due_row = restores.iter().any(|restore| first_due.is_some_and(|due| due < restore.at));
+    let has_enough = has_due_row || !findings.is_empty();
+    Verdict::new("backups_restore", restores.len(), has_enough, findings)
 }
 
 /// Describes each way in which the restored `keys` differ from the database as of `at`.

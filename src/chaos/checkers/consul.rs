@@ -23,9 +23,12 @@ pub const CONSUL_CHECKERS: &[(&str, &str)] = &[
     ),
     ("services_converge", "in the end, the catalog and DNS on every agent have the services as they were registered"),
     ("expected_writes", "clients observed what the schedule's `silent` and `writes` require"),
-    ("recovered", "after all repairs, three servers vote, every node is alive, and every client works"),
+    (
+        "recovered",
+        "after all repairs, three servers vote, every node is alive, every client works, and lost locks are granted",
+    ),
     ("nothing_left", "no process, mount, namespace or cgroup of the run is left on the machine"),
-    ("no_panic", "no hasup agent panicked"),
+    ("no_panic", "no agent panicked or crashed"),
 ];
 
 /// The longest time for which a status may stay green while its host's client cannot write. By default, Consul's
@@ -71,8 +74,15 @@ pub fn status_true(journal: &Journal, not_green: &[String]) -> Verdict {
             let within: Vec<_> =
                 queries.iter().filter(|(span, _)| span.sent > *from && span.answered < *until).collect();
             for streak in within.split(|(_, health)| *health == Health::Failing) {
-                let [(first, _), .., (last, _)] = streak else { continue };
-                let length = last.sent.since(first.answered);
+                let Some((first, _)) = streak.iter().find(|(_, health)| *health != Health::NoResponse) else {
+                    continue;
+                };
+                // A missing response neither reports the outage nor denies it.
+                let length_of = |responses: &[&(RequestInterval, Health)]| match responses {
+                    [(first, _), .., (last, _)] => last.sent.since(first.answered),
+                    _ => Duration::ZERO,
+                };
+                let length: Duration = streak.split(|(_, health)| *health == Health::NoResponse).map(length_of).sum();
                 if length >= STATUS_TIMEOUT {
                     findings.push(format!(
                         "{source} on {node} reported no outage for {} s from {} on, while no write succeeded there",
@@ -86,6 +96,19 @@ pub fn status_true(journal: &Journal, not_green: &[String]) -> Verdict {
     findings.extend(not_green.iter().map(|status| format!("after all repairs, {status}")));
     let examined = queries.values().map(Vec::len).sum();
     Verdict::new("status_true", examined, examined > 0 && !gaps.is_empty(), findings)
+}
+
+/// Updates the `lost` locks with the later part `journal`: those that were not granted again since their last loss.
+pub fn track_lost_locks(lost: &mut BTreeSet<String>, journal: &Journal) {
+    let mut entries: Vec<&AgentEntry> = journal.agents.iter().collect();
+    entries.sort_by_key(|entry| entry.span.answered);
+    for entry in entries {
+        if let AgentEvent::LockLost { lock } = &entry.event {
+            lost.insert(lock.clone());
+        } else if let AgentEvent::LockGranted { lock } = &entry.event {
+            lost.remove(lock);
+        }
+    }
 }
 
 /// Returns the holds that the lock delay protects. `blind` lists the hosts and intervals in which a holder cannot
@@ -228,6 +251,37 @@ mod tests {
         assert_eq!(check_outage(20, Health::Warning).violations, 1);
         assert_eq!(status_true(&Journal::default(), &["n1 is red".to_owned()]).violations, 1);
         assert!(!status_true(&Journal::default(), &[]).ok);
+    }
+
+    #[test]
+    fn timeouts_neither_excuse_a_green_status_nor_count_as_one() {
+        let violations = |is_silent: fn(u64) -> bool| {
+            let outcome = |second| if (10..50).contains(&second) { "unknown" } else { "ok" };
+            let rows = (0..60).map(|second| (second, "row", format!("k{second} n1 - {}", outcome(second))));
+            let statuses = (0..60).map(|second| {
+                let health = if is_silent(second) { Health::NoResponse } else { Health::Green };
+                event(second, "n1", &AgentEvent::Status { source: StatusSource::Leader, health, detail: String::new() })
+            });
+            status_true(&journal(rows.chain(statuses)), &[]).violations
+        };
+        assert_eq!([violations(|second| second % 10 == 0), violations(|second| (12..48).contains(&second))], [1, 0]);
+    }
+
+    #[test]
+    fn lock_is_lost_until_its_next_grant() {
+        let (granted, gone) = (
+            |lock: &str| AgentEvent::LockGranted { lock: lock.to_owned() },
+            |lock: &str| AgentEvent::LockLost { lock: lock.to_owned() },
+        );
+        let mut lost = BTreeSet::new();
+        let events = [
+            event(3, "n2", &granted("a")),
+            event(2, "n1", &gone("a")),
+            event(1, "n1", &granted("b")),
+            event(2, "n1", &gone("b")),
+        ];
+        track_lost_locks(&mut lost, &journal(events));
+        assert_eq!(Vec::from_iter(lost), ["b"]);
     }
 
     #[test]

@@ -18,8 +18,10 @@ pub struct LoginAttempt {
 /// The state of the cluster's operations after all repairs.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct OperationRemains {
-    /// Number of operations that the schedule ordered.
+    /// Number of operations that were ordered and not refused.
     pub ordered: usize,
+    /// The output of each command that crashed.
+    pub crashed_commands: Vec<String>,
     /// The steps whose commands have not exited.
     pub running_commands: Vec<String>,
     /// The output of each restore that rolled the database back, although its command ended as if it had not.
@@ -32,10 +34,11 @@ pub struct OperationRemains {
     pub switchover_failure: Option<String>,
 }
 
-/// Checks that no node admitted the rejected role. Each of the `servers`, nodes and pools, must have responded to an attempt.
+/// Checks that no node admitted the rejected role. Each of the `servers`, nodes and pools, must have responded to an
+/// attempt since the time given with it.
 #[must_use]
-pub fn access_rules_hold(attempts: &[LoginAttempt], servers: &[impl AsRef<str>]) -> Verdict {
-    let is_complete = servers.iter().all(|server| attempts.iter().any(|attempt| attempt.node == server.as_ref()));
+pub fn access_rules_hold(attempts: &[LoginAttempt], servers: &[(String, BootTime)]) -> Verdict {
+    let is_complete = servers.iter().all(|(name, since)| attempts.iter().any(|it| it.node == *name && it.at >= *since));
     let admitted = attempts.iter().filter(|attempt| attempt.is_admitted);
     let findings = admitted.map(|it| format!("{} admitted the rejected role at {}", it.node, it.at)).collect();
     Verdict::new("access_rules_hold", attempts.len(), is_complete, findings)
@@ -78,7 +81,8 @@ pub fn operations_end(remains: &OperationRemains) -> Verdict {
     let leftovers = remains.leftovers.iter().map(|(node, leftover)| format!("{node} still has {leftover}"));
     let switchover = remains.switchover_failure.iter().map(|why| format!("a final switchover failed: {why}"));
     let restores = remains.unannounced_restores.iter().map(|it| format!("the database was rolled back after: {it}"));
-    let findings = commands.chain(restores).chain(listed).chain(leftovers).chain(switchover).collect();
+    let crashes = remains.crashed_commands.iter().map(|output| format!("a command crashed: {output}"));
+    let findings = commands.chain(crashes).chain(restores).chain(listed).chain(leftovers).chain(switchover).collect();
     Verdict::new("operations_end", remains.ordered, remains.ordered > 0, findings)
 }
 
@@ -89,9 +93,11 @@ mod tests {
     #[test]
     fn one_admitted_login_is_a_violation() {
         let attempt = |is_admitted| LoginAttempt { at: BootTime(0), node: "n2".to_owned(), is_admitted };
-        assert!(access_rules_hold(&[attempt(false)], &["n2"]).ok);
-        assert!(!access_rules_hold(&[attempt(false)], &["n1", "n2"]).ok);
-        assert_eq!(access_rules_hold(&[attempt(false), attempt(true)], &["n2"]).violations, 1);
+        let since = |name: &str, at| (name.to_owned(), BootTime(at));
+        assert!(access_rules_hold(&[attempt(false)], &[since("n2", 0)]).ok);
+        assert!(!access_rules_hold(&[attempt(false)], &[since("n2", 1)]).ok);
+        assert!(!access_rules_hold(&[attempt(false)], &[since("n1", 0), since("n2", 0)]).ok);
+        assert_eq!(access_rules_hold(&[attempt(false), attempt(true)], &[since("n2", 0)]).violations, 1);
     }
 
     #[test]
@@ -120,12 +126,13 @@ mod tests {
         assert!(operations_end(&OperationRemains { ordered: 1, ..OperationRemains::default() }).ok);
         let remains = OperationRemains {
             ordered: 1,
+            crashed_commands: vec!["panicked".to_owned()],
             running_commands: vec!["at 1000ms order backup n1".to_owned()],
             unannounced_restores: vec!["Nothing was done".to_owned()],
             listed: vec![("n1".to_owned(), "n2 is being rebuilt".to_owned())],
             leftovers: vec![("n2".to_owned(), "2 PostgreSQL servers".to_owned())],
             switchover_failure: Some("n1 is active".to_owned()),
         };
-        assert_eq!(operations_end(&remains).violations, 5);
+        assert_eq!(operations_end(&remains).violations, 6);
     }
 }

@@ -26,6 +26,7 @@ pub struct HealthSample {
     pub is_ok: bool,
     /// Whether the command exited with 1.
     pub is_warning: bool,
+    pub has_crashed: bool,
     /// The command's output, in one line.
     pub output: String,
 }
@@ -102,6 +103,9 @@ pub fn status_true(samples: &[HealthSample], outages: &[Outage], last: &[HealthS
             format!("`hasup check` on {node} {result} at {at}, although {} for {seconds} s", outage.description)
         }));
     }
+    let crashed = samples.iter().find(|sample| sample.has_crashed);
+    findings
+        .extend(crashed.map(|it| format!("`hasup check` on {} crashed at {}: {}", it.node, it.span.sent, it.output)));
     let failing = last.iter().filter(|sample| !sample.is_ok);
     findings.extend(failing.map(|it| format!("after all repairs, `hasup check` on {} says: {}", it.node, it.output)));
     Verdict::new("status_true", samples.len() + last.len(), !samples.is_empty(), findings)
@@ -144,7 +148,14 @@ mod tests {
 
     fn sample(at: u64, node: &str, is_ok: bool) -> HealthSample {
         let span = RequestInterval { sent: second(at), answered: second(at + 1) };
-        HealthSample { span, node: node.to_owned(), is_ok, is_warning: false, output: "WARNING".to_owned() }
+        HealthSample {
+            span,
+            node: node.to_owned(),
+            is_ok,
+            is_warning: false,
+            has_crashed: false,
+            output: "WARNING".to_owned(),
+        }
     }
 
     fn outage(from: u64, until: u64, reporter: Option<&str>) -> Outage {

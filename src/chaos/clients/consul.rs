@@ -286,6 +286,7 @@ async fn query_status(client: &Client, source: StatusSource) {
             Ok(Value::String(leader)) if is_leader && !leader.is_empty() => (Health::Green, String::new()),
             Ok(body) if body["Healthy"] == true => (Health::Green, String::new()),
             Ok(body) => (Health::Failing, body.to_string()),
+            Err(error @ AgentError::NoResponse(_)) => (Health::NoResponse, error.to_string()),
             Err(error) => (Health::Failing, error.to_string()),
         };
         client.record(sent, AgentEvent::Status { source, health, detail });

@@ -36,8 +36,9 @@ pub enum Health {
     Green,
     /// The source reported a problem, but no outage.
     Warning,
-    /// The source reported an outage, or did not respond.
+    /// The source reported an outage.
     Failing,
+    NoResponse,
 }
 
 /// The state of a test service. A registered one has a port.

@@ -236,7 +236,7 @@ pub fn assess_run(facts: &RunVerdictInput<'_>) -> RunAssessment {
         format!("`{step}` was skipped: {why}; `--allow-skip {quote}{kind}{quote}` allows that")
     }));
     if facts.has_steps && facts.faults.is_empty() && facts.error.is_none() {
-        doubts.push("nothing was broken: no step of the schedule was played".to_owned());
+        doubts.push("nothing was broken: no fault of the schedule was injected".to_owned());
     }
     let without_clients = doubts.len();
     // An aborted run has left its faults in effect, so its throughput means nothing.

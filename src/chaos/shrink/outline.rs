@@ -18,6 +18,15 @@ pub(super) struct Outline {
     end: Duration,
 }
 
+/// What becomes of the time between the steps that a smaller schedule keeps.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Pauses {
+    /// It is cut to the longest pause of the original, so that fewer steps also take less time.
+    Shortened,
+    /// It stays, as a violation may need a long fault.
+    Kept,
+}
+
 impl Outline {
     /// Parses a schedule. Expectations such as `silent` are dropped, as they hold only for the original steps.
     pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
@@ -41,12 +50,24 @@ impl Outline {
         self.steps.len()
     }
 
-    /// Prints the schedule with only the steps whose ascending indexes are in `kept`. The pause that removed steps
-    /// leave is cut to the longest pause of the original, so that fewer steps also take less time.
-    pub(super) fn print(&self, kept: &[usize]) -> String {
+    /// Returns the number of the steps in `kept`, and their text if they are few.
+    pub(super) fn describe(&self, kept: &[usize]) -> String {
+        let steps: Vec<&str> = kept.iter().filter_map(|index| Some(self.steps.get(*index)?.1.as_str())).collect();
+        match steps.len() {
+            1 => format!("1 step ({})", steps[0]),
+            count @ 2..=6 => format!("{count} steps ({})", steps.join(", ")),
+            count => format!("{count} steps"),
+        }
+    }
+
+    /// Prints the schedule with only the steps whose ascending indexes are in `kept`.
+    pub(super) fn print(&self, kept: &[usize], pauses: Pauses) -> String {
         let times = || self.steps.iter().map(|(at, _)| *at);
-        let pauses = times().chain([self.end]).zip([Duration::ZERO].into_iter().chain(times()));
-        let longest_pause = pauses.map(|(at, previous)| at.saturating_sub(previous)).max().unwrap_or_default();
+        let neighbors = times().chain([self.end]).zip([Duration::ZERO].into_iter().chain(times()));
+        let longest_pause = match pauses {
+            Pauses::Shortened => neighbors.map(|(at, previous)| at.saturating_sub(previous)).max().unwrap_or_default(),
+            Pauses::Kept => Duration::MAX,
+        };
         let (mut original, mut shifted) = (Duration::ZERO, Duration::ZERO);
         let mut shift = |at: Duration| {
             shifted += at.saturating_sub(original).min(longest_pause);
@@ -75,16 +96,20 @@ mod tests {
     #[test]
     fn all_steps_keep_their_times() {
         assert_eq!(
-            Outline::parse(SCHEDULE).unwrap().print(&[0, 1, 2, 3]),
+            Outline::parse(SCHEDULE).unwrap().print(&[0, 1, 2, 3], Pauses::Shortened),
             "lenient\nat 1000ms cut n1\nat 4000ms crash n2\nat 9000ms heal\nat 12000ms boot n2\nend 15000ms\n"
         );
     }
 
     #[test]
-    fn pause_of_removed_steps_is_cut_to_the_longest_original_one() {
+    fn pause_of_removed_steps_is_cut_to_the_longest_original_one_or_kept() {
         let outline = Outline::parse(SCHEDULE).unwrap();
-        assert_eq!(outline.print(&[0, 3]), "lenient\nat 1000ms cut n1\nat 6000ms boot n2\nend 9000ms\n");
-        assert_eq!(outline.print(&[]), "lenient\nend 5000ms\n");
+        assert_eq!(
+            outline.print(&[0, 3], Pauses::Shortened),
+            "lenient\nat 1000ms cut n1\nat 6000ms boot n2\nend 9000ms\n"
+        );
+        assert_eq!(outline.print(&[], Pauses::Shortened), "lenient\nend 5000ms\n");
+        assert_eq!(outline.print(&[0], Pauses::Kept), "lenient\nat 1000ms cut n1\nend 15000ms\n");
     }
 
     #[test]

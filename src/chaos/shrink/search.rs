@@ -19,11 +19,6 @@ impl Search {
         Self { failing: (0..steps).collect(), chunk_size: steps.div_ceil(2).max(1), passed: BTreeSet::new() }
     }
 
-    /// Returns the smallest set of steps that is known to fail.
-    pub(super) fn failing(&self) -> &[usize] {
-        &self.failing
-    }
-
     /// Returns the next set of steps to run, or `None` if no single step can be removed.
     pub(super) fn next_candidate(&mut self) -> Option<Vec<usize>> {
         loop {
@@ -60,7 +55,7 @@ mod tests {
             let has_failed = fails(&candidate);
             search.record(candidate, has_failed);
         }
-        (search.failing().to_vec(), tried.len())
+        (search.failing, tried.len())
     }
 
     #[test]

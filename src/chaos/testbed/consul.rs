@@ -4,7 +4,7 @@
 //! and faults are those of every run. `steps` has the steps that differ, `observer` watches the agents from outside
 //! their hosts, and `judge` computes the verdicts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::process::Stdio;
@@ -24,18 +24,18 @@ use ring::rand::{SecureRandom, SystemRandom};
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::process::Command;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use self::observer::Observer;
 use super::cluster_setup::write_for_node;
 use super::{Testbed, inject, workloads};
 use crate::capabilities::node_user;
-use crate::checkers::consul::DELIVERY_TIMEOUT;
+use crate::checkers::consul::{DELIVERY_TIMEOUT, track_lost_locks};
 use crate::clients::consul::api::{AgentApi, AgentError, KeyEntry};
 use crate::clients::consul::{CHANGE_INTERVAL, LOCKS_PREFIX};
-use crate::journal::consul::{AgentEvent, Health};
+use crate::journal::consul::{AgentEvent, Health, StatusSource};
 use crate::journal::{Journal, WriteOutcome};
-use crate::node::{DaemonSupervisor, FirstStart, NodeUnderTest};
+use crate::node::{DaemonSupervisor, FirstStart, NEW_SESSION, NodeUnderTest};
 
 pub(super) mod judge;
 mod observer;
@@ -95,7 +95,8 @@ pub(super) async fn run_schedule(
     start_agents(testbed, schedule).await?;
     tell(&format!("starting {SERVERS} servers of {}", cluster(testbed)?.program));
     wait_until_formed(testbed).await?;
-    tell("the cluster has formed");
+    let leader = find_leader(testbed).await.unwrap_or_else(|| "unknown".to_owned());
+    tell(&format!("the cluster has formed, and its leader is {leader}"));
     start_clients(testbed, schedule.pace)?;
     match wait_until_ready(testbed, true).await? {
         Some(Unreadiness::Broken(problem)) => bail!("before the first fault: {problem}"),
@@ -117,7 +118,14 @@ pub(super) async fn run_schedule(
         }
     });
     // Each client changes its watched key once more, and the deliveries fall due.
-    sleep(CHANGE_INTERVAL + DELIVERY_TIMEOUT + POLL_INTERVAL).await;
+    let deliveries_due = Instant::now() + CHANGE_INTERVAL + DELIVERY_TIMEOUT + POLL_INTERVAL;
+    if matches!(testbed.recovered, Some(Ok(_)))
+        && let Some(lock) = wait_for_lost_locks(testbed, tell).await?
+    {
+        let seconds = RECOVERY_TIMEOUT.as_secs();
+        testbed.recovered = Some(Err(format!("{seconds} s after the recovery, nobody was granted the lost {lock}")));
+    }
+    sleep_until(deliveries_due).await;
     inject::take_final_measurements_of_all_faults(testbed)
 }
 
@@ -146,7 +154,7 @@ fn generate_gossip_key() -> anyhow::Result<String> {
 }
 
 /// Returns the first line that `program --version` prints.
-async fn read_version(program: &Path) -> anyhow::Result<String> {
+pub(crate) async fn read_version(program: &Path) -> anyhow::Result<String> {
     let mut command = Command::new(program);
     command.arg("--version").stdin(Stdio::null()).kill_on_drop(true);
     let context = || format!("run `{} --version`", program.display());
@@ -174,7 +182,9 @@ async fn start_agents(testbed: &mut Testbed, schedule: &Schedule) -> anyhow::Res
         node.config.set_extension("json");
         // Consul logs to standard output.
         node.stdout_file.clone_from(&node.log);
-        node.prefix.extend(["setpriv", "--reuid", user, "--regid", user, "--clear-groups", "--"].map(str::to_owned));
+        // An agent gets neither root's terminal nor its environment.
+        let unprivileged = ["--reuid", user, "--regid", user, "--clear-groups", "--no-new-privs", "--reset-env", "--"];
+        node.prefix.extend([NEW_SESSION, "setpriv"].into_iter().chain(unprivileged).map(str::to_owned));
     }
     testbed.consul = Some(AgentCluster {
         program: read_version(&testbed.nodes.first().context("there are no hosts")?.program).await?,
@@ -320,7 +330,7 @@ async fn wait_until_ready(testbed: &mut Testbed, needs_locks: bool) -> anyhow::R
             if needs_locks {
                 check_locks_are_held(testbed).await?;
             }
-            anyhow::Ok(list_statuses_not_green(&journal))
+            list_statuses_not_green(testbed, &journal)
         };
         let problem = match checks.await {
             Ok(statuses) if statuses.is_empty() => return Ok(None),
@@ -331,6 +341,22 @@ async fn wait_until_ready(testbed: &mut Testbed, needs_locks: bool) -> anyhow::R
             return Ok(Some(problem));
         }
     }
+}
+
+/// Waits until each lost lock is granted again, which takes up to two session TTLs and a lock delay after an election.
+/// Returns one that is still lost after [`RECOVERY_TIMEOUT`].
+async fn wait_for_lost_locks(testbed: &Testbed, tell: &(dyn Fn(&str) + Sync)) -> anyhow::Result<Option<String>> {
+    let (deadline, offsets) = (Instant::now() + RECOVERY_TIMEOUT, workloads::journal_ends(testbed)?);
+    let mut lost = BTreeSet::new();
+    track_lost_locks(&mut lost, &workloads::read_journals(testbed)?);
+    if !lost.is_empty() {
+        tell("waiting until the lost locks are granted again");
+    }
+    while !lost.is_empty() && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+        track_lost_locks(&mut lost, &workloads::read_journals_from(testbed, &offsets)?);
+    }
+    Ok(lost.pop_first())
 }
 
 /// Checks that every client writes, and that its blocking queries have delivered a change of each host that was made
@@ -364,16 +390,23 @@ async fn check_locks_are_held(testbed: &Testbed) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Describes each status whose latest response in `journal` is not green.
-fn list_statuses_not_green(journal: &Journal) -> Vec<String> {
+/// Describes each status that has no response in `journal`, or whose latest one is not green.
+fn list_statuses_not_green(testbed: &Testbed, journal: &Journal) -> anyhow::Result<Vec<String>> {
     let mut latest = BTreeMap::new();
-    for entry in &journal.agents {
-        if let AgentEvent::Status { source, health, detail } = &entry.event {
-            latest.insert((&entry.node, source), (health, detail));
+    for node in &testbed.nodes {
+        let has_check = has_check_command(&cluster(testbed)?.program, !is_client_agent(testbed, &node.name));
+        let sources = [StatusSource::Leader, StatusSource::Autopilot].into_iter();
+        for source in sources.chain(has_check.then_some(StatusSource::HasupCheck)) {
+            latest.insert((&node.name, source), (Health::NoResponse, "it has not responded"));
         }
     }
-    let not_green = latest.into_iter().filter(|(_, (health, _))| **health != Health::Green);
-    not_green.map(|((node, source), (_, detail))| format!("{source} on {node} is not green: {detail}")).collect()
+    for entry in &journal.agents {
+        if let AgentEvent::Status { source, health, detail } = &entry.event {
+            latest.insert((&entry.node, *source), (*health, detail));
+        }
+    }
+    let not_green = latest.into_iter().filter(|(_, (health, _))| *health != Health::Green);
+    Ok(not_green.map(|((node, source), (_, detail))| format!("{source} on {node} is not green: {detail}")).collect())
 }
 
 #[cfg(test)]

@@ -30,8 +30,10 @@ use crate::hosts::LeftoverScanner;
 use crate::journal::lists::Lists;
 use crate::journal::uploads::UploadOperation;
 use crate::journal::{Journal, NextSteps, RequestInterval, RowInsert, WriteOutcome};
+use crate::node::CRASH_NOTICE;
 use crate::node::NodeUnderTest;
 use crate::node::root;
+use crate::node_files;
 use crate::report::run_verdict::{
     ClientThroughput, RunVerdict, RunVerdictInput, Throughput, assess_run, fault_free_intervals,
 };
@@ -120,8 +122,7 @@ pub(crate) async fn evaluate(
     verdicts.extend(bound);
     verdicts.extend(check_calm_role(testbed, &journal, &outside));
     let faults = fault_records(testbed, &journal, &outside);
-    let told = |fault: &FaultRecord| (format!("{}: {}", fault.step, fault.on), fault.why_not.clone());
-    let told: Vec<_> = faults.iter().map(told).collect();
+    let told = step_effects(&faults);
     let work = measure_throughput(testbed, &journal, &outside);
     let complaint = testbed.application_verdict.as_ref().and_then(ApplicationVerdict::failure_message);
     let judgement = assess_run(&RunVerdictInput {
@@ -395,13 +396,21 @@ fn check_expected_lines(testbed: &Testbed) -> Verdict {
     expected_lines(&logs, &testbed.applied_steps.iter().map(|it| it.step.fault.kind()).collect(), is_well)
 }
 
-/// Checks that no daemon, guard or `hasup root` logged a panic.
+/// Returns each step with the reason why it did not take effect. Repairs count only beside something that they repair.
+pub(super) fn step_effects(faults: &[FaultRecord]) -> Vec<(String, Option<String>)> {
+    if faults.iter().all(|fault| fault.kind.undoes_fault()) {
+        return Vec::new();
+    }
+    faults.iter().map(|fault| (format!("{}: {}", fault.step, fault.on), fault.why_not.clone())).collect()
+}
+
+/// Checks that no daemon, guard or `hasup root` logged a panic, and that no daemon crashed.
 pub(super) fn check_no_panic(testbed: &Testbed) -> Verdict {
     let mut findings = Vec::new();
     for node in &testbed.nodes {
         for log in [node.log.clone(), root::log_path(node), node.local_path(&node.data_dir.join("guard.log"))] {
-            let text = fs::read(&log).unwrap_or_default();
-            let panicked = |line: &&str| line.contains("panicked at");
+            let text = node_files::read(&log).unwrap_or_default();
+            let panicked = |line: &&str| line.contains("panicked at") || line.contains(CRASH_NOTICE);
             let text = String::from_utf8_lossy(&text);
             findings.extend(text.lines().filter(panicked).map(|line| format!("{}: {line}", node.name)));
         }

@@ -9,7 +9,7 @@ use std::process::Command;
 use anyhow::{Context, bail, ensure};
 use hasup_base::sys::fs::first_inaccessible_dir;
 use nix::sys::statvfs::{FsFlags, statvfs};
-use nix::unistd::{Gid, Uid, User, chown};
+use nix::unistd::{Gid, Group, Uid, User, chown};
 
 use crate::capabilities::node_user;
 
@@ -41,28 +41,43 @@ pub(crate) fn choose_default_temp_dir(flag: &str) -> anyhow::Result<&'static Pat
     })
 }
 
-/// Checks that the nodes' users cannot replace the directory `dir`, in which root will run programs and write files.
+/// Returns a part of `path` through which another user could replace it. The owner of a final directory does not
+/// count, as root takes that over.
 ///
 /// # Errors
-/// Names the parent directory or link that they can change.
-pub(crate) fn require_safe_path(dir: &Path) -> anyhow::Result<()> {
-    let users = [true, false].map(|has_database| User::from_name(node_user(has_database)));
-    let users: Vec<User> = users.into_iter().flatten().flatten().filter(|user| user.uid != Uid::effective()).collect();
+/// Fails if the path does not exist.
+pub(crate) fn find_foreign_part(path: &Path) -> anyhow::Result<Option<PathBuf>> {
+    let (uids, gids) = trusted_ids();
+    let find = || format!("find {}; nothing was started", path.display());
     // Without a trailing slash, a link is examined instead of its target.
-    let dir: PathBuf = dir.components().collect();
-    for place in dir.ancestors() {
-        let found = fs::symlink_metadata(place).with_context(|| format!("stat {}", place.display()))?;
-        let has_bit = |bit: u32| found.is_dir() && found.mode() & (STICKY | bit) == bit;
-        let controls =
-            |user: &User| user.uid.as_raw() == found.uid() || user.gid.as_raw() == found.gid() && has_bit(0o020);
-        ensure!(
-            (place == dir && found.is_dir()) || !(has_bit(0o002) || users.iter().any(controls)),
-            "the nodes' user can change {}, and so could replace programs that root runs. Nothing was started. Name a \
-             directory elsewhere, such as in /var/tmp",
-            place.display()
-        );
+    let named: PathBuf = std::path::absolute(path).with_context(find)?.components().collect();
+    for path in [named, fs::canonicalize(path).with_context(find)?] {
+        for place in path.ancestors() {
+            let found = fs::symlink_metadata(place).with_context(|| format!("stat {}", place.display()))?;
+            let ignores_mode = found.is_symlink() || found.is_dir() && found.mode() & STICKY != 0;
+            let others = if gids.contains(&found.gid()) { 0o002 } else { 0o022 };
+            let is_foreign = !uids.contains(&found.uid()) || !ignores_mode && found.mode() & others != 0;
+            if is_foreign && !(place == path && found.is_dir()) {
+                return Ok(Some(place.to_owned()));
+            }
+        }
     }
-    Ok(())
+    Ok(None)
+}
+
+/// Returns the users who control this process anyway, and their own groups: root, the user who has logged in or run
+/// `sudo`, and the owner of this program.
+fn trusted_ids() -> (Vec<u32>, Vec<u32>) {
+    let callers = [std::env::var("SUDO_UID").ok(), fs::read_to_string("/proc/self/loginuid").ok()];
+    let callers = callers.into_iter().flatten().filter_map(|uid| uid.trim().parse().ok());
+    let owner = fs::metadata("/proc/self/exe").map(|program| program.uid());
+    let uids: Vec<u32> = [0, Uid::effective().as_raw()].into_iter().chain(callers).chain(owner).collect();
+    let own_group = |uid: &u32| {
+        let user = User::from_uid(Uid::from_raw(*uid)).ok()??;
+        Group::from_gid(user.gid).ok()?.filter(|group| group.name == user.name).map(|group| group.gid.as_raw())
+    };
+    let gids = uids.iter().filter_map(own_group).collect();
+    (uids, gids)
 }
 
 /// Makes the nodes' user the owner of `dir`.

@@ -27,7 +27,9 @@ use crate::report::RunReport;
 use crate::report::consul::ConsulFigures;
 use crate::report::run_verdict::{RunVerdict, RunVerdictInput, assess_run, fault_free_intervals};
 use crate::report::timeline::RunTimeline;
-use crate::testbed::judge::{check_expected_writes, check_no_panic, fault_intervals, fault_records, stop_clients};
+use crate::testbed::judge::{
+    check_expected_writes, check_no_panic, fault_intervals, fault_records, step_effects, stop_clients,
+};
 use crate::testbed::{Testbed, inject, workloads};
 
 /// Timeout for every server to have applied the last writes.
@@ -83,7 +85,7 @@ pub(in crate::testbed) async fn evaluate(
     }
     verdicts.push(check_no_panic(testbed));
     let faults = fault_records(testbed, &journal, &journal);
-    let effects: Vec<_> = faults.iter().map(|it| (format!("{}: {}", it.step, it.on), it.why_not.clone())).collect();
+    let effects = step_effects(&faults);
     let judgement = assess_run(&RunVerdictInput {
         verdicts: &verdicts,
         faults: &effects,
@@ -144,11 +146,9 @@ fn check_locks(testbed: &Testbed, journal: &Journal) -> Verdict {
             blind.extend(hosts.map(|host| (host.as_str(), (applied.at, applied.at + CONSUL_BLIND_TIME))));
         }
     }
-    lock_exclusive(&Journal {
-        holds: protected_holds(&journal.holds, &blind),
-        agents: journal.agents.clone(),
-        ..Journal::default()
-    })
+    let holds = protected_holds(&journal.holds, &blind);
+    let examined = holds.iter().filter(|hold| hold.span.sent < hold.span.answered).count();
+    Verdict { examined, ..lock_exclusive(&Journal { holds, agents: journal.agents.clone(), ..Journal::default() }) }
 }
 
 /// Runs the checkers that need a working cluster, and adds a final read of every register to `journal`. Returns the

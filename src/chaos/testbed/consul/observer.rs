@@ -21,7 +21,7 @@ use crate::testbed::Testbed;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// Timeout for `hasup check`. Monitoring counts a check that takes longer as failed.
+/// Timeout for `hasup check`.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The tasks that watch the agents, and their journal.
@@ -84,8 +84,8 @@ async fn run_checks(node: NodeUnderTest, lines: JournalSender) {
                 let health = if output.status.code() == Some(1) { Health::Warning } else { Health::Failing };
                 (health, String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned())
             }
-            Ok(Err(error)) => (Health::Failing, error.to_string()),
-            Err(_) => (Health::Failing, "timeout".to_owned()),
+            Ok(Err(error)) => (Health::NoResponse, error.to_string()),
+            Err(_) => (Health::NoResponse, "timeout".to_owned()),
         };
         let span = RequestInterval { sent, answered: boot_now() };
         let event = AgentEvent::Status { source: StatusSource::HasupCheck, health, detail };

@@ -11,6 +11,7 @@ use tokio::time::timeout;
 use crate::checkers::HealthSample;
 use crate::journal::RequestInterval;
 use crate::node::NodeUnderTest;
+use crate::process;
 
 /// Timeout for a read-only command. A frozen node never responds.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
@@ -24,6 +25,7 @@ pub(super) const EXIT_REFUSED: i32 = 3;
 pub(super) struct CommandResult {
     /// The exit code, or `None` after a signal, a timeout or a failure to start.
     pub(super) code: Option<i32>,
+    pub(super) has_crashed: bool,
     pub(super) stdout: String,
     /// The end of the command's output, in one line.
     pub(super) summary: String,
@@ -39,7 +41,12 @@ impl CommandResult {
                 let mut last: Vec<&str> =
                     text.lines().rev().map(str::trim).filter(|it| !it.is_empty()).take(4).collect();
                 last.reverse();
-                Self { code: output.status.code(), summary: last.join(" "), stdout }
+                Self {
+                    code: output.status.code(),
+                    has_crashed: process::has_crashed(output.status),
+                    summary: last.join(" "),
+                    stdout,
+                }
             }
             Err(error) => Self { summary: error.to_string(), ..Self::default() },
         }
@@ -83,7 +90,14 @@ pub(super) async fn check_health(node: &NodeUnderTest) -> HealthSample {
     let result = run(command(node, &["check"]), QUERY_TIMEOUT).await;
     let span = RequestInterval { sent, answered: boot_now() };
     let is_warning = result.code == Some(1);
-    HealthSample { span, node: node.name.clone(), is_ok: result.is_ok(), is_warning, output: result.summary }
+    HealthSample {
+        span,
+        node: node.name.clone(),
+        is_ok: result.is_ok(),
+        is_warning,
+        has_crashed: result.has_crashed,
+        output: result.summary,
+    }
 }
 
 /// Returns the text of `field` in each element of a JSON array.

@@ -18,6 +18,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
+use tokio_postgres::error::SqlState;
 
 use super::{POOL_PORT, commands};
 use crate::checkers::{HealthSample, LoginAttempt, Notification};
@@ -133,14 +134,15 @@ impl Observers {
             let (recorder, access) = (self.recorder.clone(), access.clone());
             self.clients.spawn(async move {
                 loop {
-                    let result = access.connect(&target).await.map(drop);
-                    let is_rejected = matches!(&result, Err(ClientError::Postgres(error)) if is_rejection(error));
-                    if result.is_ok() || is_rejected {
-                        let attempt =
-                            LoginAttempt { at: boot_now(), node: target.name.clone(), is_admitted: !is_rejected };
-                        recorder.lock().logins.push(attempt);
+                    let is_admitted = passes_access_rules(&access.connect(&target).await.map(drop));
+                    if let Some(is_admitted) = is_admitted {
+                        recorder.lock().logins.push(LoginAttempt {
+                            at: boot_now(),
+                            node: target.name.clone(),
+                            is_admitted,
+                        });
                     }
-                    sleep(if result.is_ok() || is_rejected { LOGIN_INTERVAL } else { CONNECT_RETRY_DELAY }).await;
+                    sleep(if is_admitted.is_some() { LOGIN_INTERVAL } else { CONNECT_RETRY_DELAY }).await;
                 }
             });
         }
@@ -249,9 +251,17 @@ async fn connect_to_pool(node: &NodeUnderTest) -> io::Result<TcpStream> {
     socket.connect(([127, 0, 0, 1], POOL_PORT).into()).await
 }
 
-/// Returns whether `pg_hba.conf` has rejected a login.
-fn is_rejection(error: &tokio_postgres::Error) -> bool {
-    error.code() == Some(&tokio_postgres::error::SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
+/// Returns whether `pg_hba.conf` has let a login pass, or `None` if it failed before that.
+fn passes_access_rules(result: &Result<(), ClientError>) -> Option<bool> {
+    match result {
+        Ok(()) => Some(true),
+        Err(ClientError::Postgres(error)) => match *error.code()? {
+            SqlState::INVALID_AUTHORIZATION_SPECIFICATION => Some(false),
+            SqlState::INVALID_PASSWORD => Some(true),
+            _ => None,
+        },
+        Err(_) => None,
+    }
 }
 
 async fn receive_notification(mut stream: TcpStream, recorder: &Recorder) -> io::Result<()> {

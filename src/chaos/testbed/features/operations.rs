@@ -84,6 +84,17 @@ impl OrderedOperation {
         (!is_announced).then_some(result.summary)
     }
 
+    /// Returns whether the command has exited as refused.
+    pub(super) fn is_refused(&self) -> bool {
+        self.progress.borrow().exit.as_ref().is_some_and(|(result, _)| result.code == Some(EXIT_REFUSED))
+    }
+
+    /// Returns the command's output if it has crashed.
+    pub(super) fn crash_output(&self) -> Option<String> {
+        let (result, _) = self.progress.borrow().exit.clone()?;
+        result.has_crashed.then_some(result.summary)
+    }
+
     /// Returns the evidence of the step. In a lenient schedule, a command may be refused, and may fail if another
     /// step has disturbed it.
     pub(super) fn evidence(&self, is_lenient: bool, is_disturbed: bool) -> FaultEvidence {

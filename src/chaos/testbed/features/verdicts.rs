@@ -28,7 +28,7 @@ use crate::journal::Journal;
 use crate::report::run_verdict::Interval;
 use crate::testbed::cluster_setup::HEALTHY_TIMEOUT;
 use crate::testbed::{AppliedStep, Testbed, inject, judge, workloads};
-use crate::{process, whole_millis};
+use crate::{node_files, process, whole_millis};
 
 /// Timeout for something that follows the repairs with a delay: a repeated notification, the cleanup of an interrupted
 /// restore, or a standby's readiness for a switchover.
@@ -87,7 +87,10 @@ pub(in crate::testbed) async fn check_features(
     let members: Vec<&str> = testbed.supervisors.iter().map(|supervisor| supervisor.node.name.as_str()).collect();
     if features.has(Feature::AccessRules) {
         let pools = members.iter().filter(|_| features.has(Feature::Pool)).map(|member| observers::pool_name(member));
-        let servers: Vec<String> = members.iter().map(|member| (*member).to_owned()).chain(pools).collect();
+        // A node may have been rebuilt or replaced. A pool leaves the decision to the primary, and may just keep waiting.
+        let healed = testbed.healed.unwrap_or(BootTime(0));
+        let nodes = members.iter().map(|member| ((*member).to_owned(), healed));
+        let servers: Vec<(String, BootTime)> = nodes.chain(pools.map(|pool| (pool, BootTime(0)))).collect();
         verdicts.push(access_rules_hold(&observations.logins, &servers));
     }
     if !features.repairs.health.is_empty() {
@@ -210,7 +213,7 @@ fn check_edited_files(testbed: &Testbed, edits: usize) -> anyhow::Result<Verdict
     let mut copies = BTreeMap::new();
     for node in testbed.supervisors.iter().map(|supervisor| &supervisor.node) {
         for file in observers::edited_files() {
-            let copy = optional::read(node.local_path(&file)).context("read an edited file")?;
+            let copy = optional::found(node_files::read(&node.local_path(&file))).context("read an edited file")?;
             copies.insert(format!("{} on {}", file.display(), node.name), copy);
         }
     }
@@ -257,10 +260,11 @@ async fn check_operations(testbed: &Testbed) -> anyhow::Result<Option<Verdict>> 
     if ordered == 0 {
         return Ok(None);
     }
+    let ordered = ordered.saturating_sub(testbed.features.operations.iter().filter(|it| it.is_refused()).count());
     let deadline = Instant::now() + AFTERMATH_TIMEOUT;
     let mut remains = loop {
         let remains = OperationRemains { ordered, ..find_remains(testbed).await? };
-        if operations_end(&remains).ok || Instant::now() > deadline {
+        if operations_end(&remains).violations == 0 || Instant::now() > deadline {
             break remains;
         }
         sleep(POLL_INTERVAL).await;
@@ -268,6 +272,7 @@ async fn check_operations(testbed: &Testbed) -> anyhow::Result<Option<Verdict>> 
     // A flag that an interrupted operation has left set shows only when the next one runs.
     if !kinds().any(|kind| kind == ScheduleStepKind::Mark) {
         remains.switchover_failure = try_switchover(testbed).await?;
+        remains.ordered += 1;
     }
     Ok(Some(operations_end(&remains)))
 }
@@ -276,7 +281,9 @@ async fn find_remains(testbed: &Testbed) -> anyhow::Result<OperationRemains> {
     let running = testbed.features.operations.iter().filter(|operation| operation.is_running());
     let running_commands = running.map(|it| testbed.applied_steps[it.step_index].step.to_string()).collect();
     let unannounced_restores = testbed.features.operations.iter().filter_map(|it| it.unannounced_restore()).collect();
-    let mut remains = OperationRemains { running_commands, unannounced_restores, ..OperationRemains::default() };
+    let crashed_commands = testbed.features.operations.iter().filter_map(|it| it.crash_output()).collect();
+    let mut remains =
+        OperationRemains { crashed_commands, running_commands, unannounced_restores, ..OperationRemains::default() };
     for node in testbed.supervisors.iter().map(|supervisor| &supervisor.node) {
         let status = commands::status(node).await;
         remains.leftovers.extend(status["me"].is_null().then(|| (node.name.clone(), "no status".to_owned())));
@@ -285,9 +292,9 @@ async fn find_remains(testbed: &Testbed) -> anyhow::Result<OperationRemains> {
         let own = inject::find_host(testbed, &node.name)?.processes(&workloads::client_pids(testbed));
         let servers = process::component_pids(&process::scan(), &own, NodeProcess::Postgres).len();
         remains.leftovers.extend((servers > 1).then(|| (node.name.clone(), format!("{servers} PostgreSQL servers"))));
-        let copies = optional::read_dir(node.local_path(&node.data_dir.join("restore"))).context("list restores")?;
-        for copy in copies.iter().filter(|entry| entry.path().is_dir()) {
-            remains.leftovers.push((node.name.clone(), format!("the copy restore/{}", copy.file_name().display())));
+        let copies = optional::found(node_files::list_directories(&node.local_path(&node.data_dir.join("restore"))));
+        for copy in copies.context("list restores")?.unwrap_or_default() {
+            remains.leftovers.push((node.name.clone(), format!("the copy restore/{}", copy.display())));
         }
     }
     Ok(remains)
