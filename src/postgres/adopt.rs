@@ -440,7 +440,7 @@ impl AdoptionInspector<'_> {
         if let Err(lacking) = found {
             self.add_problem(format!(
                 "a backup is being restored in it{lacking}. Start PostgreSQL without hasup until it accepts writes, then stop it. \
-                 `hasup manual backup` has the command, under Restore"
+                 `hasup manual backup-tools` has the command, under Restore"
             ));
         }
         if control.is_wal_level_minimal {
