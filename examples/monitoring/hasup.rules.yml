@@ -1,4 +1,5 @@
-# Prometheus alert rules for hasup. They treat each job as one cluster; see prometheus.yml and `hasup manual alerts`.
+# Prometheus alert rules for hasup. They treat each job as one cluster.
+# See prometheus.yml and `hasup manual monitoring`.
 groups:
   - name: hasup-availability
     rules:

@@ -28,6 +28,18 @@ fn unknown_manual_page_lists_all_pages() {
 }
 
 #[test]
+fn name_of_a_merged_page_still_shows_its_text() {
+    for (name, heading) in [
+        ("alerts", "## Prometheus and Grafana"),
+        ("consul-clients", "## Tested clients"),
+        ("consul-queries", "## Prepared queries"),
+    ] {
+        let output = bash(&format!("\"$0\" manual {name}"));
+        assert!(output.status.success() && String::from_utf8_lossy(&output.stdout).contains(heading), "{name}");
+    }
+}
+
+#[test]
 fn manual_uses_the_pager_on_a_terminal() {
     let on_terminal =
         |pager: &str| bash(&format!("PAGER='{pager}' script -qec \"$0 manual chaos\" /dev/null </dev/null"));

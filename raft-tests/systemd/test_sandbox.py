@@ -5,7 +5,7 @@ import unittest
 
 from hosts import REPOSITORY, SUBNET, Network, wait_for, wait_until_healthy
 
-SECTION = (REPOSITORY / "src/manual/start.md").read_text().split("### Users and sandbox")[1]
+SECTION = (REPOSITORY / "src/manual/security.md").read_text().split("## Users and sandbox")[1]
 ADDRESSES = {"front": f"{SUBNET}.100", "front6": "fd00::100"}
 IN_SANDBOX = f"""
 [[address]]

@@ -21,74 +21,100 @@ struct ManualPage {
     page: &'static str,
     /// One or two questions that the manual page answers, shown in the list of pages.
     about: &'static str,
+    /// The heading under which the page is listed.
+    group: &'static str,
     /// The page's content in Markdown.
     #[serde(skip)]
     text: &'static str,
 }
 
 macro_rules! pages {
-    ($($name:literal: $about:literal,)*) => {
-        /// Every page, in the order in which a new user needs them.
+    ($($group:literal { $($name:literal: $about:literal,)* })*) => {
+        /// Every page, by group. A test compares the README's index with this list.
         const PAGES: &[ManualPage] = &[
-            $(ManualPage { page: $name, about: $about, text: include_str!(concat!("../../../manual/", $name, ".md")) },)*
+            $($(ManualPage {
+                page: $name,
+                about: $about,
+                group: $group,
+                text: include_str!(concat!("../../../manual/", $name, ".md")),
+            },)*)*
         ];
     };
 }
 
 pages! {
-    "start": "How do I install hasup? How many nodes do I need?",
-    "adopt": "How do I keep my database?",
-    "patroni": "How do I move from Patroni?",
-    "coming-from": "What replaces the commands that I know?",
-    "no-postgres": "How do I run without PostgreSQL?",
-    "how-it-works": "How is the active node chosen?",
-    "clients": "How do applications connect?",
-    "pool": "How do I switch over without errors?",
-    "load-balancers": "How does a load balancer find the primary?",
-    "operate": "How do I switch over, pause, or add and replace nodes?",
-    "certificates": "How do I rotate the CA, or use my own?",
-    "ui": "How do I use the web UI?",
-    "monitoring": "What should I alert on? Why did the active role move?",
-    "problems": "What does a code mean?",
-    "alerts": "How do I set up Prometheus and Grafana?",
-    "notify": "How do I get mail or chat alerts?",
-    "postgres": "How do I configure PostgreSQL?",
-    "backup": "How do I back up the cluster?",
-    "backup-targets": "Where can backups go?",
-    "backup-encryption": "How do I encrypt them?",
-    "restore": "How do I bring back a table, and test the backups?",
-    "restore-cluster": "How do I restore on new machines?",
-    "restore-in-place": "How do I roll the whole database back?",
-    "backup-tools": "How do I use pg_dump, pg_basebackup or Barman?",
-    "failures": "What happens when something fails? What can be lost?",
-    "recovery": "What do I do after losing quorum or a Raft log?",
-    "salvage": "How do I get back rows that only one node had?",
-    "updates": "How do I update one machine at a time?",
-    "upgrade": "How do I upgrade hasup and PostgreSQL?",
-    "upgrade-postgres": "How do I change the major version?",
-    "network": "How do I change addresses, or use host names or NAT?",
-    "services": "How do services and virtual IPs follow the active node?",
-    "files": "How do I replicate a directory to all nodes?",
-    "consul": "How do Consul clients use hasup? What is different?",
-    "consul-config": "How do I configure `hasup agent`?",
-    "consul-settings": "Which of Consul's settings apply?",
-    "consul-access": "How do I secure Consul's API?",
-    "consul-login": "How do programs log in with a JWT?",
-    "consul-cluster": "How do I run three Consul servers as hasup?",
-    "consul-migrate": "How do I move from Consul to hasup, and back?",
-    "consul-snapshots": "How do I save and load Consul's snapshots?",
-    "consul-agents": "How do I run client agents?",
-    "consul-clients": "Which Consul clients are tested?",
-    "consul-dns": "How do I find nodes and services by DNS?",
-    "consul-queries": "How do I store a service lookup under a name?",
-    "settings": "Which settings and options are there?",
-    "api": "Which routes and exit codes are there?",
-    "drill": "How do I test my own cluster?",
-    "chaos": "How do I run a schedule of faults?",
-    "benchmarks": "How fast is it? What does it cost?",
-    "protocol": "What are the exact rules and guarantees?",
-    "develop": "How do I build, test and change hasup?",
+    "Get started" {
+        "start": "How do I install hasup? How many nodes do I need?",
+        "how-it-works": "How is the active node chosen?",
+        "production": "What should I check before going live?",
+        "security": "Who can connect? Which secrets are there? What runs as root?",
+        "coming-from": "What replaces the commands that I know?",
+    }
+    "PostgreSQL" {
+        "adopt": "How do I keep my database?",
+        "patroni": "How do I move from Patroni?",
+        "clients": "How do applications connect?",
+        "pool": "How do I switch over without errors?",
+        "load-balancers": "How does a load balancer find the primary?",
+        "postgres": "How do I configure PostgreSQL?",
+        "upgrade-postgres": "How do I change the major version?",
+    }
+    "Services" {
+        "no-postgres": "How do I run without PostgreSQL?",
+        "services": "How do services and virtual IPs follow the active node?",
+        "files": "How do I replicate a directory to all nodes?",
+    }
+    "Consul" {
+        "consul": "Which Consul clients work? What is different?",
+        "consul-migrate": "How do I move from Consul to hasup, and back?",
+        "consul-cluster": "How do I run three Consul servers as hasup?",
+        "consul-agents": "How do I run client agents?",
+        "consul-config": "How do I configure `hasup agent`?",
+        "consul-settings": "Which of Consul's settings apply?",
+        "consul-access": "How do I secure Consul's API?",
+        "consul-login": "How do programs log in with a JWT?",
+        "consul-dns": "How do I find services by DNS or a prepared query?",
+        "consul-snapshots": "How do I save and load Consul's snapshots?",
+    }
+    "Operate" {
+        "operate": "How do I switch over, pause, or add and replace nodes?",
+        "ui": "How do I use the web UI?",
+        "monitoring": "What should I alert on? How do I set up Prometheus?",
+        "notify": "How do I get mail or chat alerts?",
+        "network": "How do I change addresses, or use host names or NAT?",
+        "certificates": "How do I rotate the CA, or use my own?",
+        "updates": "How do I update one machine at a time?",
+        "upgrade": "How do I upgrade hasup and PostgreSQL?",
+        "drill": "How do I test my own cluster?",
+    }
+    "Back up" {
+        "backup": "How do I back up the cluster?",
+        "backup-targets": "Where can backups go?",
+        "backup-encryption": "How do I encrypt them?",
+        "backup-tools": "How do I use pg_dump, pg_basebackup or Barman?",
+    }
+    "Recover" {
+        "recovery": "Which command repairs which failure?",
+        "problems": "What does a code mean?",
+        "failures": "What happens when something fails? What can be lost?",
+        "restore": "How do I bring back a table, and test the backups?",
+        "restore-in-place": "How do I roll the whole database back?",
+        "restore-cluster": "How do I restore on new machines?",
+        "salvage": "How do I get back rows that only one node had?",
+    }
+    "Reference" {
+        "settings": "Which settings and options are there?",
+        "api": "Which routes and exit codes are there?",
+        "benchmarks": "How fast is it? What does it cost?",
+        "protocol": "What are the exact rules and guarantees?",
+        "chaos": "How do I run a schedule of faults?",
+        "develop": "How do I build, test and change hasup?",
+    }
 }
+
+/// The names of released pages that were merged into another one, each with the page that now has its text.
+const MERGED_PAGES: &[(&str, &str)] =
+    &[("alerts", "monitoring"), ("consul-clients", "consul"), ("consul-queries", "consul-dns")];
 
 /// Shell command for the pager if `PAGER` is not set.
 const DEFAULT_PAGER: &str = "command -v less >/dev/null || exec cat; exec less";
@@ -99,17 +125,32 @@ const WIDTH_MAX: u16 = 110;
 
 /// Returns the parser for manual page names, used by the command line and by completions.
 pub(crate) fn manual_page_name_parser() -> PossibleValuesParser {
-    PAGES.iter().map(|page| PossibleValue::new(page.page).help(page.about)).collect::<Vec<_>>().into()
+    let current = PAGES.iter().map(|page| PossibleValue::new(page.page).help(page.about));
+    let merged = MERGED_PAGES.iter().map(|&(former, _)| PossibleValue::new(former).hide(true));
+    current.chain(merged).collect::<Vec<_>>().into()
+}
+
+/// Returns the page called `name`, or the page into which it was merged.
+fn find_page(name: &str) -> Option<&'static ManualPage> {
+    let name = MERGED_PAGES.iter().find(|&&(former, _)| former == name).map_or(name, |&(_, current)| current);
+    PAGES.iter().find(|page| page.page == name)
+}
+
+/// Returns the pages of each group. No group is empty.
+fn page_groups() -> impl Iterator<Item = &'static [ManualPage]> {
+    PAGES.chunk_by(|a, b| a.group == b.group)
 }
 
 /// Shows the manual page `name`, or lists all pages.
 pub(crate) fn run(name: Option<&str>, out: OutputWriter) -> Result<ExitCode, CliError> {
-    let Some(page) = name.and_then(|name| PAGES.iter().find(|page| page.page == name)) else {
+    let Some(page) = name.and_then(find_page) else {
         out.print(&PAGES, &format_page_list())?;
         return Ok(ExitCode::SUCCESS);
     };
     if out.is_json() {
-        out.print(&serde_json::json!({"page": page.page, "about": page.about, "text": page.text}), "")?;
+        // `page` repeats the requested name, also that of a merged page.
+        let json = serde_json::json!({"page": name, "about": page.about, "group": page.group, "text": page.text});
+        out.print(&json, "")?;
     } else if std::io::stdout().is_terminal() {
         let columns = rustix::termios::tcgetwinsize(std::io::stdout()).map_or(0, |size| size.ws_col);
         let columns = if columns == 0 { WIDTH_MAX } else { columns.min(WIDTH_MAX) };
@@ -125,8 +166,11 @@ pub(crate) fn run(name: Option<&str>, out: OutputWriter) -> Result<ExitCode, Cli
 
 fn format_page_list() -> String {
     let width = PAGES.iter().map(|page| page.page.len()).max().unwrap_or_default();
-    let pages = PAGES.iter().map(|ManualPage { page, about, .. }| format!("{page:<width$}  {about}\n"));
-    format!("{}\n`hasup manual PAGE` shows a page.", pages.collect::<String>())
+    let groups = page_groups().map(|pages| {
+        let rows = pages.iter().map(|ManualPage { page, about, .. }| format!("  {page:<width$}  {about}\n"));
+        format!("{}:\n{}\n", pages[0].group, rows.collect::<String>())
+    });
+    format!("{}`hasup manual PAGE` shows a page.", groups.collect::<String>())
 }
 
 /// Shows `text` in the user's pager. Returns `false` if no pager is available.
@@ -193,10 +237,21 @@ mod tests {
     #[test]
     fn the_readme_is_short_and_has_the_list_of_pages() {
         assert!(README.len() <= 8 << 10, "{} bytes: what is looked up belongs on a page", README.len());
-        let rows = README.lines().filter(|line| line.starts_with('|') && line.contains("](src/manual/"));
-        let rows: Vec<String> = rows.map(|row| row.split_whitespace().collect::<Vec<_>>().join(" ")).collect();
-        let row = |ManualPage { page, about, .. }: &ManualPage| format!("| [{page}](src/manual/{page}.md) | {about} |");
-        assert_eq!(rows, PAGES.iter().map(row).collect::<Vec<_>>());
+        let (_, index) = README.split_once("\n## Manual\n").unwrap();
+        let rows: Vec<&str> = index.lines().filter(|line| line.starts_with("| **")).collect();
+        let row = |pages: &[ManualPage]| {
+            let links = pages.iter().map(|ManualPage { page, .. }| format!("[{page}](src/manual/{page}.md)"));
+            format!("| **{}** | {} |", pages[0].group, links.collect::<Vec<_>>().join(", "))
+        };
+        assert_eq!(rows, page_groups().map(row).collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn names_of_merged_pages_lead_to_their_text() {
+        for &(former, current) in MERGED_PAGES {
+            assert!(PAGES.iter().all(|page| page.page != former), "{former} is still a page");
+            assert_eq!(find_page(former).map(|page| page.page), Some(current));
+        }
     }
 
     #[test]
