@@ -242,7 +242,9 @@ async fn long_writer_that_is_ended_in_its_commit_keeps_waiting_for_a_standby() {
         assert_eq!(first.sql("select count(*) from t").await, "0", "no standby has the row");
         sync_standby_names::set(&first.postgres, &SyncStandbyNamesSetting::Empty, true, TEST_TIMEOUT).await.unwrap();
     };
-    let (written, ()) = tokio::join!(writer.query("write", "insert into t values (1)", TEST_TIMEOUT), end_and_release);
+    // The commit lasts through all the steps above, each of which has its own timeout.
+    let write = writer.query("write", "insert into t values (1)", TEST_TIMEOUT * 4);
+    let (written, ()) = tokio::join!(write, end_and_release);
     written.unwrap();
     wait_for("the end of the session", "true", "0").await;
     assert_eq!(first.sql("select count(*) from t").await, "1");

@@ -25,8 +25,8 @@ use crate::node_files;
 
 /// The word of a node's command prefix that detaches it from the terminal.
 pub(crate) const NEW_SESSION: &str = "setsid";
-/// The start of the line that the supervisor adds to the log of a daemon that has crashed.
-pub(crate) const CRASH_NOTICE: &str = "the supervisor saw a crash:";
+/// The start of the line that the harness adds to a node's log when one of its programs has crashed.
+pub(crate) const CRASH_NOTICE: &str = "the harness saw a crash:";
 pub(crate) mod root;
 
 /// Delay before an exited daemon is restarted, as in hasup's systemd unit.
@@ -219,6 +219,14 @@ impl NodeUnderTest {
         found
     }
 
+    /// Adds a line to the daemon's log if `program` has crashed. The checkers look for it there.
+    pub(crate) fn log_crash(&self, program: &str, status: ExitStatus) {
+        if process::has_crashed(status) {
+            // If the log cannot be opened, the daemon cannot be started either, and the run fails.
+            let _ = open_log(&self.log).map(|mut log| writeln!(log, "{CRASH_NOTICE} {program}, {}", describe(status)));
+        }
+    }
+
     /// Returns the last lines of the daemon's log.
     #[must_use]
     pub fn log_tail(&self) -> String {
@@ -331,11 +339,9 @@ async fn supervise(
                     seen.starts += 1;
                 });
                 let status = child.wait().await;
-                if let Some(status) = status.as_ref().ok().filter(|status| process::has_crashed(**status)) {
-                    // The log outlasts this supervisor. If it cannot be opened, neither can the daemon start again.
-                    let _ = open_log(&node.log).map(|mut log| writeln!(log, "{CRASH_NOTICE} {}", describe(*status)));
-                }
-                status.map_or_else(|error| error.to_string(), describe)
+                status
+                    .inspect(|status| node.log_crash("the daemon", *status))
+                    .map_or_else(|error| error.to_string(), describe)
             }
             Err(error) => format!("it could not be started: {error:#}"),
         };

@@ -98,17 +98,6 @@ pub async fn run(args: ReplayArgs) -> anyhow::Result<u8> {
              it with `hasup chaos run --inventory FILE --schedule FILE`, or with `hasup chaos drill`"
         );
     }
-    let Application { declared, settings, outside, consul_binary, node_binary } = &old.application;
-    for file in [declared, settings, outside, consul_binary, node_binary, &old.upgrade_to].into_iter().flatten() {
-        if let Some(place) = scratch::find_foreign_part(file)? {
-            bail!(
-                "the report names {}, and another user can change {}. Nothing was started. Copy the file to a directory \
-                 of root, and correct its path in report.json",
-                file.display(),
-                place.display()
-            );
-        }
-    }
     let (schedule, remark) = old.schedule()?;
     let allow_skip = old.allow_skip.iter().map(|word| word.parse::<ScheduleStepKind>()).collect::<Result<_, _>>();
     let plan = RunPlan {
@@ -169,7 +158,27 @@ pub(super) fn read_trusted_report(path: &Path) -> anyhow::Result<String> {
             path.display()
         );
     }
+    if let Ok(report) = serde_json::from_str(&text) {
+        require_safe_files(&report)?;
+    }
     Ok(text)
+}
+
+/// Checks that no other user can replace the programs and files that `report` names.
+fn require_safe_files(report: &StoredReport) -> anyhow::Result<()> {
+    let Application { declared, settings, outside, consul_binary, node_binary } = &report.application;
+    for file in [declared, settings, outside, consul_binary, node_binary, &report.upgrade_to].into_iter().flatten() {
+        fs::metadata(file).with_context(|| format!("find {}; nothing was started", file.display()))?;
+        if let Some(place) = scratch::find_foreign_part(file)? {
+            bail!(
+                "the report names {}, and another user can change {}. Nothing was started. Copy the file to a directory \
+                 of root, and correct its path in report.json",
+                file.display(),
+                place.display()
+            );
+        }
+    }
+    Ok(())
 }
 
 fn read_stored_report(path: &Path) -> anyhow::Result<StoredReport> {

@@ -394,7 +394,10 @@ fn parse_random_duration(text: &str) -> Result<Duration, String> {
 /// Creates the run's empty working directory. Also returns whether it is to be kept regardless of the verdict.
 pub(super) fn create_work_dir(report: Option<&Path>) -> anyhow::Result<(PathBuf, bool)> {
     let (dir, made) = match report {
-        Some(dir) => (dir.to_owned(), fs::create_dir_all(dir)),
+        Some(dir) => {
+            require_safe_path(dir)?;
+            (dir.to_owned(), fs::create_dir_all(dir))
+        }
         None => {
             // The path is short because it holds PostgreSQL's Unix sockets. It must not exist yet, because anyone could
             // plant a link there.
@@ -408,16 +411,22 @@ pub(super) fn create_work_dir(report: Option<&Path>) -> anyhow::Result<(PathBuf,
         bail!("{} is not empty; nothing was started. Name an empty or nonexistent directory", dir.display());
     }
     let resolved = fs::canonicalize(&dir).with_context(|| format!("find {}", dir.display()))?;
-    if let Some(place) = scratch::find_foreign_part(&dir)? {
-        bail!(
-            "another user can change {}, and so could replace programs that root runs. Nothing was started. Name a \
-             directory elsewhere, such as in /var/tmp",
-            place.display()
-        );
-    }
+    // Another user may have created a missing part first.
+    require_safe_path(&dir)?;
     fs::set_permissions(&resolved, fs::Permissions::from_mode(0o755))
         .context("set the permissions of the directory")?;
     Ok((resolved, report.is_some()))
+}
+
+fn require_safe_path(dir: &Path) -> anyhow::Result<()> {
+    match scratch::find_foreign_part(dir)? {
+        None => Ok(()),
+        Some(place) => bail!(
+            "another user can change {}, and so could replace programs that root runs. Nothing was started. Name a \
+             directory elsewhere, such as in /var/tmp",
+            place.display()
+        ),
+    }
 }
 
 #[cfg(test)]
@@ -452,7 +461,13 @@ mod tests {
         if nix::unistd::Uid::effective().is_root() {
             fs::set_permissions(&open, fs::Permissions::from_mode(0o755)).unwrap();
             std::os::unix::fs::chown(&open, Some(65534), None).unwrap();
-            assert!(create_work_dir(Some(&open.join("d"))).unwrap_err().to_string().contains("could replace"));
+            // The link `through` ends in a safe place, by way of the other user's directory.
+            std::os::unix::fs::symlink(outer.path(), open.join("back")).unwrap();
+            std::os::unix::fs::symlink("a/back", outer.path().join("through")).unwrap();
+            for dir in [open.join("d"), outer.path().join("through/d")] {
+                assert!(create_work_dir(Some(&dir)).unwrap_err().to_string().contains("could replace"));
+                assert!(!dir.exists());
+            }
         }
 
         let own = scratch::choose_default_temp_dir("").unwrap().join(format!("hasup-chaos.{}", std::process::id()));

@@ -28,12 +28,14 @@ pub const CONSUL_CHECKERS: &[(&str, &str)] = &[
         "after all repairs, three servers vote, every node is alive, every client works, and lost locks are granted",
     ),
     ("nothing_left", "no process, mount, namespace or cgroup of the run is left on the machine"),
-    ("no_panic", "no agent panicked or crashed"),
+    ("no_panic", "no hasup agent and no `hasup check` panicked or crashed"),
 ];
 
 /// The longest time for which a status may stay green while its host's client cannot write. By default, Consul's
 /// followers notice the loss of the leader within 10 s.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(15);
+/// The longest time without a response that monitoring does not take for an outage: one timeout and its pauses.
+const MAX_SILENCE: Duration = Duration::from_secs(5);
 /// The time within which a blocking query must deliver a change in a fault-free period.
 pub const DELIVERY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long after a fault a blocking query may still wait on a dead connection between agents. Consul's keepalive
@@ -71,18 +73,15 @@ pub fn status_true(journal: &Journal, not_green: &[String]) -> Verdict {
     for ((node, source), queries) in &queries {
         let outages = gaps.get(node).into_iter().flatten().filter(|(from, until)| until.since(*from) > STATUS_TIMEOUT);
         for (from, until) in outages {
-            let within: Vec<_> =
-                queries.iter().filter(|(span, _)| span.sent > *from && span.answered < *until).collect();
-            for streak in within.split(|(_, health)| *health == Health::Failing) {
-                let Some((first, _)) = streak.iter().find(|(_, health)| *health != Health::NoResponse) else {
-                    continue;
-                };
-                // A missing response neither reports the outage nor denies it.
-                let length_of = |responses: &[&(RequestInterval, Health)]| match responses {
-                    [(first, _), .., (last, _)] => last.sent.since(first.answered),
-                    _ => Duration::ZERO,
-                };
-                let length: Duration = streak.split(|(_, health)| *health == Health::NoResponse).map(length_of).sum();
+            let is_within = |span: &RequestInterval| span.sent > *from && span.answered < *until;
+            let responses: Vec<_> =
+                queries.iter().filter(|(span, health)| is_within(span) && *health != Health::NoResponse).collect();
+            let streaks = responses.split(|(_, health)| *health == Health::Failing).flat_map(|streak| {
+                streak.chunk_by(|(earlier, _), (later, _)| later.sent.since(earlier.answered) <= MAX_SILENCE)
+            });
+            for streak in streaks {
+                let [(first, _), .., (last, _)] = streak else { continue };
+                let length = last.sent.since(first.answered);
                 if length >= STATUS_TIMEOUT {
                     findings.push(format!(
                         "{source} on {node} reported no outage for {} s from {} on, while no write succeeded there",
@@ -264,7 +263,7 @@ mod tests {
             });
             status_true(&journal(rows.chain(statuses)), &[]).violations
         };
-        assert_eq!([violations(|second| second % 10 == 0), violations(|second| (12..48).contains(&second))], [1, 0]);
+        assert_eq!([violations(|second| second % 2 == 0), violations(|second| (12..48).contains(&second))], [1, 0]);
     }
 
     #[test]

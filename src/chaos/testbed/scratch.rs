@@ -1,5 +1,6 @@
 //! Chooses the working directory of a test cluster, and makes it accessible to the nodes.
 
+use std::ffi::OsStr;
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
@@ -8,6 +9,7 @@ use std::process::Command;
 
 use anyhow::{Context, bail, ensure};
 use hasup_base::sys::fs::first_inaccessible_dir;
+use hasup_base::sys::optional;
 use nix::sys::statvfs::{FsFlags, statvfs};
 use nix::unistd::{Gid, Group, Uid, User, chown};
 
@@ -18,6 +20,8 @@ use crate::capabilities::node_user;
 const MIN_FREE_MIB: u64 = 512;
 /// The mode bit with which users cannot replace each other's files in a directory.
 const STICKY: u32 = 0o1000;
+/// The number of links that Linux follows in one path.
+const MAX_LINKS: u32 = 40;
 const USER_LOCK_FILE: &str = "/run/hasup-chaos-user.lock";
 
 /// Returns the parent for a default working directory: `/tmp`, or `/var/tmp` if `/tmp` is too small or mounted
@@ -41,25 +45,32 @@ pub(crate) fn choose_default_temp_dir(flag: &str) -> anyhow::Result<&'static Pat
     })
 }
 
-/// Returns a part of `path` through which another user could replace it. The owner of a final directory does not
-/// count, as root takes that over.
+/// Returns a part of `path`, or of a link in it, through which another user could replace it. The end of the path need
+/// not exist. The owner of a final directory does not count, as root takes that over.
 ///
 /// # Errors
-/// Fails if the path does not exist.
+/// Fails if the path cannot be examined.
 pub(crate) fn find_foreign_part(path: &Path) -> anyhow::Result<Option<PathBuf>> {
     let (uids, gids) = trusted_ids();
-    let find = || format!("find {}; nothing was started", path.display());
-    // Without a trailing slash, a link is examined instead of its target.
-    let named: PathBuf = std::path::absolute(path).with_context(find)?.components().collect();
-    for path in [named, fs::canonicalize(path).with_context(find)?] {
-        for place in path.ancestors() {
-            let found = fs::symlink_metadata(place).with_context(|| format!("stat {}", place.display()))?;
-            let ignores_mode = found.is_symlink() || found.is_dir() && found.mode() & STICKY != 0;
-            let others = if gids.contains(&found.gid()) { 0o002 } else { 0o022 };
-            let is_foreign = !uids.contains(&found.uid()) || !ignores_mode && found.mode() & others != 0;
-            if is_foreign && !(place == path && found.is_dir()) {
-                return Ok(Some(place.to_owned()));
-            }
+    let names = |path: &Path| path.iter().rev().map(OsStr::to_owned).collect::<Vec<_>>();
+    let (mut remaining, mut resolved, mut links) = (names(&std::path::absolute(path)?), PathBuf::new(), 0);
+    while let Some(name) = remaining.pop() {
+        let place = resolved.join(name);
+        let found =
+            optional::found(fs::symlink_metadata(&place)).with_context(|| format!("stat {}", place.display()))?;
+        let Some(found) = found else { break };
+        let ignores_mode = found.is_symlink() || found.is_dir() && found.mode() & STICKY != 0;
+        let others = if gids.contains(&found.gid()) { 0o002 } else { 0o022 };
+        let is_foreign = !uids.contains(&found.uid()) || !ignores_mode && found.mode() & others != 0;
+        if is_foreign && !(remaining.is_empty() && found.is_dir()) {
+            return Ok(Some(place));
+        }
+        if found.is_symlink() {
+            links += 1;
+            ensure!(links <= MAX_LINKS, "{} is a loop of links; nothing was started", path.display());
+            remaining.extend(names(&fs::read_link(&place)?));
+        } else {
+            resolved = place;
         }
     }
     Ok(None)

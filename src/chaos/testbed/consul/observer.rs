@@ -81,6 +81,7 @@ async fn run_checks(node: NodeUnderTest, lines: JournalSender) {
         let (health, detail) = match timeout(CHECK_TIMEOUT, command.output()).await {
             Ok(Ok(output)) if output.status.success() => (Health::Green, String::new()),
             Ok(Ok(output)) => {
+                node.log_crash("`hasup check`", output.status);
                 let health = if output.status.code() == Some(1) { Health::Warning } else { Health::Failing };
                 (health, String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).trim().to_owned())
             }
