@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use hasup_base::types::{Lsn, Timeline};
 use hasup_postgres::config::sync_standby_names;
+use hasup_postgres::slots::logical_handover;
 use hasup_postgres::{PgError, SyncStandbyNamesSetting, switchover};
 
 use crate::fixture::{TEST_TIMEOUT, TestCluster, TestNode, any_one_of, eventually, should_run};
@@ -238,7 +239,8 @@ async fn long_writer_that_is_ended_in_its_commit_keeps_waiting_for_a_standby() {
     };
     let end_and_release = async {
         wait_for("a long commit", "wait_event = 'SyncRep' and xact_start < now() - interval '5 s'", "1").await;
-        assert!(switchover::end_long_writers(&first.postgres).await.unwrap() >= 1);
+        let drain = logical_handover::drain_consumers(&first.postgres, TEST_TIMEOUT);
+        tokio::try_join!(switchover::end_long_writers(&first.postgres), drain).unwrap();
         assert_eq!(first.sql("select count(*) from t").await, "0", "no standby has the row");
         sync_standby_names::set(&first.postgres, &SyncStandbyNamesSetting::Empty, true, TEST_TIMEOUT).await.unwrap();
     };

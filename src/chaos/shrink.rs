@@ -152,8 +152,11 @@ pub async fn run(mut args: ShrinkArgs) -> anyhow::Result<u8> {
         tell(&format!("this schedule is in {}, and its report in {}", file.display(), report.display()));
     } else {
         remove_dir(&replayer.work_dir)?;
-        let advice =
-            if is_stopped { "it may need a longer --within" } else { "if that depends on timing, raise --tries" };
+        let advice = if is_stopped {
+            "let it run for longer, with --within"
+        } else {
+            "if that depends on timing, raise --tries"
+        };
         tell(&format!("no smaller schedule violated the checker; {advice}"));
     }
     let is_minimal = !is_stopped && !replayer.has_aborted_run;

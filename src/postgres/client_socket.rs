@@ -23,8 +23,8 @@ pub(crate) fn close_input(pid: Pid, port: u16) -> io::Result<()> {
         None => Ok(()),
     });
     match closed.as_ref().err().and_then(Errno::from_io_error) {
-        // The backend has exited, or its client has left.
-        Some(Errno::SRCH | Errno::NOENT | Errno::BADF | Errno::NOTCONN) => Ok(()),
+        // The backend is exiting, which gives its files in /proc to root, or its client has left.
+        Some(Errno::SRCH | Errno::NOENT | Errno::ACCESS | Errno::BADF | Errno::NOTCONN) => Ok(()),
         _ => closed,
     }
 }

@@ -33,6 +33,10 @@ const CONNECTION_CHECK_TIMEOUT: Duration = Duration::from_secs(6);
 const TERMINATE_AUTOVACUUM_QUERY: &str =
     "select count(pg_terminate_backend(pid))::text from pg_stat_activity where backend_type = 'autovacuum worker'";
 
+/// The sessions that are not hasup's, without replication connections.
+const CLIENT_SESSIONS: &str = "\
+pg_stat_activity where backend_type = 'client backend' and pid <> pg_backend_pid() and application_name <> 'hasup'";
+
 /// The running statements whose transaction has written, and is older than the pool would wait for.
 const LONG_WRITERS: &str = "\
 pg_stat_activity where backend_type = 'client backend' and state = 'active' and application_name <> 'hasup'
@@ -132,7 +136,7 @@ async fn close_connections(postgres: &Postgres, session: &mut PgSession, session
     Ok(pids)
 }
 
-/// Ends autovacuum and long writing transactions, which the shutdown would abort, and returns their number. A
+/// Ends autovacuum and long writing transactions, which the shutdown would abort, and returns how many have ended. A
 /// transaction that reaches its commit first completes it.
 ///
 /// # Errors
@@ -141,12 +145,37 @@ pub async fn end_long_writers(postgres: &Postgres) -> Result<usize, PgError> {
     let (mut session, what) = (postgres.new_session(QUERY_TIMEOUT).await?, "end long transactions");
     let workers = count(&mut session, what, TERMINATE_AUTOVACUUM_QUERY).await?;
     let writers = close_connections(postgres, &mut session, LONG_WRITERS).await?;
-    let remaining = format!("select count(*)::text from pg_stat_activity where pid = any(array{writers:?}::int[])");
+    let remaining = wait_for_writes_to_end(&mut session, &writers).await?;
+    Ok(workers as usize + writers.len() - remaining as usize)
+}
+
+/// Waits until none of the closed sessions `pids` has a transaction that has written. Returns how many still have one
+/// after [`CONNECTION_CHECK_TIMEOUT`].
+async fn wait_for_writes_to_end(session: &mut PgSession, pids: &[i32]) -> Result<u32, PgError> {
+    let sql = format!(
+        "select count(*)::text from pg_stat_activity where pid = any(array{pids:?}::int[]) and backend_xid is not null"
+    );
     let deadline = Instant::now() + CONNECTION_CHECK_TIMEOUT;
-    while count(&mut session, what, &remaining).await? > 0 && Instant::now() < deadline {
+    loop {
+        let remaining = count(session, "end its writing transactions", &sql).await?;
+        if remaining == 0 || Instant::now() > deadline {
+            return Ok(remaining);
+        }
         sleep(POLL_INTERVAL).await;
     }
-    Ok(workers as usize + writers.len())
+}
+
+/// Ends all client sessions, and waits for those that have written. Where their connections cannot be closed, they get
+/// the signal that the shutdown is about to send.
+pub(crate) async fn end_client_sessions(postgres: &Postgres, session: &mut PgSession) -> Result<(), PgError> {
+    match close_connections(postgres, session, CLIENT_SESSIONS).await {
+        Ok(pids) => wait_for_writes_to_end(session, &pids).await.map(drop),
+        Err(PgError::CloseConnection(_)) => {
+            let terminate = format!("select count(pg_terminate_backend(pid))::text from {CLIENT_SESSIONS}");
+            count(session, "terminate client sessions", &terminate).await.map(drop)
+        }
+        Err(error) => Err(error),
+    }
 }
 
 /// Closes idle sessions while there are many, for up to `limit`. Sessions in use continue.

@@ -25,7 +25,7 @@ use crate::wal::changes::{DecodingScope, has_decodable_change};
 use crate::wal::end::WalSegmentReader;
 use crate::wal::position::parse_segment_name;
 use crate::wal::timeline_history;
-use crate::{PgError, file_error, layout};
+use crate::{PgError, file_error, layout, switchover};
 
 /// The reason why a logical slot was not recreated on the new active node.
 #[derive(Debug, thiserror::Error)]
@@ -65,11 +65,6 @@ const CONFIRMED_FLUSH_OFFSET: usize = NAME_OFFSET + 96;
 const TWO_PHASE_OFFSET: usize = NAME_OFFSET + 112;
 const PLUGIN_OFFSET: usize = TWO_PHASE_OFFSET + 1;
 const NAME_BYTES: usize = 64;
-
-/// Query that terminates client sessions, as the shutdown would a moment later. Replication connections stay.
-const TERMINATE_CLIENTS_QUERY: &str = "\
-select count(pg_terminate_backend(pid)) from pg_stat_activity
-where backend_type = 'client backend' and pid <> pg_backend_pid() and application_name <> 'hasup'";
 
 /// Parses the `state` file of a persistent logical slot. Returns the slot and its confirmed flush LSN, or `None` for
 /// any other slot.
@@ -118,12 +113,10 @@ pub fn set_default_read_only(postgres: &Postgres, does: bool) -> Result<(), PgEr
 /// # Errors
 /// Fails if PostgreSQL does not respond in time.
 pub async fn drain_consumers(postgres: &Postgres, limit: Duration) -> Result<(), PgError> {
-    let deadline = Instant::now() + limit;
-    let left = || deadline.saturating_duration_since(Instant::now()).max(POLL_INTERVAL);
     set_default_read_only(postgres, true)?;
-    let mut session = postgres.new_session(left()).await?;
-    session.query("terminate client sessions", TERMINATE_CLIENTS_QUERY, left()).await?;
-    session.query("run a checkpoint", "checkpoint", left()).await.map(drop)
+    let mut session = postgres.new_session(limit).await?;
+    switchover::end_client_sessions(postgres, &mut session).await?;
+    session.query("run a checkpoint", "checkpoint", limit).await.map(drop)
 }
 
 /// Returns the logical slots whose consumers had received all changes when this server shut down cleanly at `end`.
