@@ -36,6 +36,7 @@ mod failover_causes;
 mod failover_series;
 mod files;
 mod foreign_database;
+mod frameworks;
 mod full_disk;
 mod haproxy;
 mod https;

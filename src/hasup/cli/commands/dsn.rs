@@ -18,7 +18,8 @@ use crate::cli::args::Cli;
 use crate::cli::host::local;
 use crate::cli::host::prompt::{is_interactive, prompt_secret_line};
 use crate::cli::output::drivers::{
-    ConnectionUri, Driver, disable_prepared_statements, driver_setup_note, format_dsn_for_driver,
+    ConnectionUri, Driver, adapt_to_pool, disable_prepared_statements, driver_setup_note, format_dsn_for_driver,
+    timeout_note,
 };
 use crate::cli::output::responses::OutputWriter;
 
@@ -38,7 +39,7 @@ pub(crate) struct DsnOptions {
 }
 
 /// Runs `hasup dsn`. Prints only the connection string on standard output, so that scripts can capture it. Explanations
-/// go to standard error if both streams are terminals.
+/// go to standard error if both streams are terminals, and what the program must set always does.
 pub(crate) async fn run(cli: &Cli, wanted: DsnOptions, out: OutputWriter) -> Result<ExitCode, CliError> {
     let DsnOptions { local, pool, driver, no_address, portable } = wanted;
     let is_local = local || pool;
@@ -74,6 +75,7 @@ pub(crate) async fn run(cli: &Cli, wanted: DsnOptions, out: OutputWriter) -> Res
     // Otherwise the local port belongs to another machine.
     let has_local_port = advice.is_none() || is_local;
     let mut told = advice.unwrap_or_else(|| describe_dsn_credentials(&dsn));
+    let mut notes = Vec::new();
     if let Some(driver) = driver {
         let uri = parse_uri(&dsn.uri)?;
         let one = match (&dsn.address, dsn.local_uri.as_deref().filter(|_| has_local_port)) {
@@ -81,6 +83,10 @@ pub(crate) async fn run(cli: &Cli, wanted: DsnOptions, out: OutputWriter) -> Res
             (None, local) => local.map(parse_uri).transpose()?,
         };
         dsn.uri = format_dsn_for_driver(driver, &uri, one.as_ref())?;
+        notes.extend(timeout_note(driver, one.as_ref().filter(|_| driver.is_single_host()).unwrap_or(&uri)));
+        if pool {
+            notes.extend(adapt_to_pool(driver, &mut dsn.uri).map(str::to_owned));
+        }
         if pool
             && !pool_supports_prepared_statements(cli).await?
             && let Some(instruction) = disable_prepared_statements(driver, &mut dsn.uri)
@@ -99,7 +105,8 @@ pub(crate) async fn run(cli: &Cli, wanted: DsnOptions, out: OutputWriter) -> Res
     let is_read_by_a_person = std::io::stdout().is_terminal() && std::io::stderr().is_terminal();
     let told = if is_read_by_a_person && !out.is_json() { told } else { String::new() };
     let warning = dsn.warning.filter(|_| !out.is_json()).map(|warning| format!("warning: {warning}\n"));
-    write!(std::io::stderr(), "{told}{}", warning.unwrap_or_default()).context("write to standard error")?;
+    let notes: String = notes.iter().filter(|_| !out.is_json()).flat_map(|note| ["note: ", note, "\n"]).collect();
+    write!(std::io::stderr(), "{told}{notes}{}", warning.unwrap_or_default()).context("write to standard error")?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -9,11 +9,23 @@ use hasup_base::types::percent;
 
 use crate::cli::CliError;
 
-/// A PostgreSQL client driver for which `hasup dsn` can format the connection string.
+/// JDBC's `socketTimeout`, in seconds. It is the driver's only way to notice a dead server, and also limits statements.
+const JDBC_SOCKET_TIMEOUT: u32 = 30;
+
+/// A PostgreSQL client driver or framework for which `hasup dsn` can format the connection string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+#[expect(clippy::doc_markdown, reason = "the comments are help texts")]
 pub enum Driver {
     /// JDBC for Java, as a URL
     Jdbc,
+    /// Spring Boot, as lines of application.properties
+    Spring,
+    /// Django, as DATABASE_URL
+    Django,
+    /// SQLAlchemy, with psycopg 2 or 3
+    Sqlalchemy,
+    /// Ruby on Rails, as DATABASE_URL
+    Rails,
     /// pgx for Go
     Pgx,
     /// lib/pq for Go; supports only one host
@@ -95,6 +107,25 @@ impl ConnectionUri {
         Self { hosts: vec![place.to_owned()], ..self.clone() }
     }
 
+    /// Returns libpq's comma-separated lists of the hosts and of their ports.
+    fn host_and_port_lists(&self) -> (String, String) {
+        let places = self.hosts.iter().filter_map(|place| place.rsplit_once(':'));
+        let (hosts, ports): (Vec<_>, Vec<_>) = places.map(|(host, port)| (host.trim_matches(['[', ']']), port)).unzip();
+        (hosts.join(","), ports.join(","))
+    }
+
+    /// Returns a copy of the URI that names its hosts in the parameters `host` and `port`.
+    fn with_hosts_as_params(&self) -> Self {
+        let (hosts, ports) = self.host_and_port_lists();
+        let lists = [("host".to_owned(), hosts), ("port".to_owned(), ports)];
+        Self { hosts: Vec::new(), parameters: [&lists[..], &self.parameters].concat(), ..self.clone() }
+    }
+
+    /// Returns whether the client must notice a dead server itself. The local port and the pool do that for theirs.
+    fn needs_timeouts(&self) -> bool {
+        self.get("tcp_user_timeout").is_some()
+    }
+
     fn get(&self, name: &str) -> Option<&str> {
         self.parameters.iter().find(|(known, _)| known == name).map(|(_, value)| value.as_str())
     }
@@ -103,6 +134,13 @@ impl ConnectionUri {
     fn with_only_params(&self, names: &[&str]) -> Self {
         let parameters = self.parameters.iter().filter(|(name, _)| names.contains(&name.as_str())).cloned().collect();
         Self { parameters, ..self.clone() }
+    }
+}
+
+impl Driver {
+    /// Returns whether the driver connects to only one host.
+    pub(crate) fn is_single_host(self) -> bool {
+        matches!(self, Self::LibPq | Self::NodePostgres)
     }
 }
 
@@ -168,24 +206,67 @@ pub(crate) fn format_dsn_for_driver(
             uri.parameters.push(("sslmode".to_owned(), "require".to_owned()));
             uri.to_string()
         }
-        Driver::Jdbc => {
-            let user = if uri.user.is_empty() { String::new() } else { format!("user={}&", uri.user) };
-            let known = [("connect_timeout", "connectTimeout"), ("sslmode", "sslmode"), ("sslrootcert", "sslrootcert")];
-            let rest: String =
-                known.iter().filter_map(|(name, own)| Some(format!("&{own}={}", uri.get(name)?))).collect();
-            let hosts = uri.hosts.join(",");
-            format!("jdbc:postgresql://{hosts}/{}?{user}targetServerType=primary&tcpKeepAlive=true{rest}", uri.database)
+        Driver::Jdbc => format_jdbc_url(uri),
+        Driver::Spring if uri.user.is_empty() => format!("spring.datasource.url={}", format_jdbc_url(uri)),
+        Driver::Spring => {
+            format!("spring.datasource.username={}\nspring.datasource.url={}", uri.user, format_jdbc_url(uri))
+        }
+        // These frameworks parse the URL themselves, and fail on a list of hosts. They pass its parameters on to libpq.
+        Driver::Django | Driver::Sqlalchemy => uri.with_hosts_as_params().to_string(),
+        Driver::Rails => {
+            // Before 7.1, Rails overwrites the parameter `host` with the URL's own, unless the URL has no `//`.
+            let user = Some(("username".to_owned(), uri.user.clone())).filter(|(_, user)| !user.is_empty());
+            let parameters = user.into_iter().chain(uri.with_hosts_as_params().parameters);
+            let query: Vec<String> = parameters.map(|(name, value)| format!("{name}={value}")).collect();
+            format!("postgresql:{}?{}", uri.database, query.join("&"))
         }
         Driver::Env => format_libpq_env(uri),
     })
 }
 
+fn format_jdbc_url(uri: &ConnectionUri) -> String {
+    let user = if uri.user.is_empty() { String::new() } else { format!("user={}&", uri.user) };
+    let known = [("connect_timeout", "connectTimeout"), ("sslmode", "sslmode"), ("sslrootcert", "sslrootcert")];
+    let rest: String = known.iter().filter_map(|(name, own)| Some(format!("&{own}={}", uri.get(name)?))).collect();
+    let timeout = if uri.needs_timeouts() { format!("&socketTimeout={JDBC_SOCKET_TIMEOUT}") } else { String::new() };
+    let (hosts, database) = (uri.hosts.join(","), &uri.database);
+    format!("jdbc:postgresql://{hosts}/{database}?{user}targetServerType=primary&tcpKeepAlive=true{rest}{timeout}")
+}
+
+/// Returns what a program must know or set, so that `driver` notices a machine that has lost power. Returns `None` if
+/// the string for `uri` takes care of that.
+pub(crate) fn timeout_note(driver: Driver, uri: &ConnectionUri) -> Option<String> {
+    let setting = match driver {
+        _ if !uri.needs_timeouts() => return None,
+        Driver::Psycopg | Driver::Django | Driver::Sqlalchemy | Driver::Rails | Driver::TokioPostgres => return None,
+        Driver::Jdbc | Driver::Spring => {
+            return Some(format!(
+                "socketTimeout ends the wait for a dead server, but also for any statement, after \
+                 {JDBC_SOCKET_TIMEOUT} s. Raise this timeout above your longest statement"
+            ));
+        }
+        Driver::Pgx => "give each query a context with a deadline",
+        Driver::LibPq => "connect through a Dialer that sets TCP_USER_TIMEOUT and short keepalives",
+        Driver::Asyncpg => "connect with command_timeout",
+        Driver::NodePostgres => "set query_timeout and connectionTimeoutMillis",
+        Driver::PostgresJs => "set keep_alive, and give each query a timeout in the program",
+        Driver::Env => "add tcp_user_timeout and the keepalives_ parameters of `hasup dsn` to the program's own string",
+    };
+    Some(format!("this string cannot carry a timeout for a dead server, so a query could wait for minutes: {setting}"))
+}
+
+/// Adds to `text` what `driver` needs with any pool in transaction mode, or returns an instruction for the program.
+pub(crate) fn adapt_to_pool(driver: Driver, text: &mut String) -> Option<&'static str> {
+    if driver == Driver::Rails {
+        text.push_str("&advisory_locks=false");
+    }
+    (driver == Driver::Django).then_some("through the pool, the database's settings need DISABLE_SERVER_SIDE_CURSORS")
+}
+
 /// Formats the URI as libpq environment variables, one per line. libpq has none for TCP timeouts.
 fn format_libpq_env(uri: &ConnectionUri) -> String {
-    let ends: Vec<(&str, &str)> = uri.hosts.iter().filter_map(|place| place.rsplit_once(':')).collect();
-    let hosts: Vec<_> = ends.iter().map(|(host, _)| host.trim_matches(['[', ']'])).collect();
-    let ports: Vec<_> = ends.iter().map(|(_, port)| *port).collect();
-    let mut lines = vec![format!("PGHOST={}", hosts.join(",")), format!("PGPORT={}", ports.join(","))];
+    let (hosts, ports) = uri.host_and_port_lists();
+    let mut lines = vec![format!("PGHOST={hosts}"), format!("PGPORT={ports}")];
     let named = [("PGUSER", uri.user.as_str()), ("PGDATABASE", &uri.database)];
     lines.extend(named.iter().filter(|(_, value)| !value.is_empty()).map(|(name, value)| format!("{name}={value}")));
     for (name, parameter) in [
@@ -205,10 +286,13 @@ fn format_libpq_env(uri: &ConnectionUri) -> String {
 /// only the program can do that.
 pub(crate) fn disable_prepared_statements(driver: Driver, text: &mut String) -> Option<&'static str> {
     match driver {
-        Driver::Jdbc => text.push_str("&prepareThreshold=0"),
+        Driver::Jdbc | Driver::Spring => text.push_str("&prepareThreshold=0"),
+        Driver::Rails => text.push_str("&prepared_statements=false"),
+        // They are off by default.
+        Driver::Django => {}
         Driver::Pgx => text.push_str("&default_query_exec_mode=exec"),
         Driver::PostgresJs => text.push_str("&prepare=false"),
-        Driver::Psycopg => return Some("with psycopg 3, connect with prepare_threshold=None"),
+        Driver::Psycopg | Driver::Sqlalchemy => return Some("with psycopg 3, connect with prepare_threshold=None"),
         Driver::Asyncpg => return Some("connect with statement_cache_size=0"),
         Driver::LibPq => return Some("run statements with parameters in a transaction, or add binary_parameters=yes"),
         Driver::TokioPostgres => {
@@ -228,6 +312,7 @@ pub(crate) fn driver_setup_note(driver: Driver, ca_file: &str) -> Option<String>
              and PGPASSWORD for the program"
         )),
         Driver::TokioPostgres => Some(format!("have the program trust the certificate in {ca_file} for TLS")),
+        Driver::Spring => Some("give the password as spring.datasource.password".to_owned()),
         Driver::Asyncpg => Some(
             "in a list of hosts, a dead one uses up the time limit: an address or a local port is better".to_owned(),
         ),
@@ -255,6 +340,18 @@ mod tests {
     }
 
     #[test]
+    fn each_string_has_its_timeouts_or_a_note() {
+        let uri = ConnectionUri::parse(FULL).unwrap();
+        let local = ConnectionUri::parse("postgresql://app@127.0.0.1:6432/app?connect_timeout=35").unwrap();
+        for driver in Driver::value_variants().iter().copied() {
+            let text = format_dsn_for_driver(driver, &uri, Some(&uri)).unwrap();
+            assert_ne!(text.contains("tcp_user_timeout"), timeout_note(driver, &uri).is_some(), "{driver:?}");
+            assert_eq!(timeout_note(driver, &local), None);
+        }
+        assert!(!format_jdbc_url(&local).contains("socketTimeout"));
+    }
+
+    #[test]
     fn each_driver_gets_only_supported_parameters() {
         let uri = ConnectionUri::parse(FULL).unwrap();
         let told = |driver, one: Option<&str>| {
@@ -263,8 +360,11 @@ mod tests {
         assert_eq!(
             told(Driver::Jdbc, None),
             "jdbc:postgresql://10.0.0.1:5432,[fd00::2]:5433/app?user=app&targetServerType=primary&tcpKeepAlive=true&connectTimeout=2&\
-             sslmode=verify-ca&sslrootcert=/my%20ca"
+             sslmode=verify-ca&sslrootcert=/my%20ca&socketTimeout=30"
         );
+        let lists = "host=10.0.0.1,fd00::2&port=5432,5433&target_session_attrs=read-write&";
+        assert!(told(Driver::Django, None).starts_with(&format!("postgresql://app@/app?{lists}")));
+        assert!(told(Driver::Rails, None).starts_with(&format!("postgresql:app?username=app&{lists}")));
         let in_rust = told(Driver::TokioPostgres, None);
         assert!(in_rust.contains("tcp_user_timeout=3&"), "{in_rust}");
         assert_eq!(in_rust.parse::<tokio_postgres::Config>().unwrap().get_hosts().len(), 2);
