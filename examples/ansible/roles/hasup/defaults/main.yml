@@ -1,0 +1,53 @@
+---
+# The role leaves alone what is null or not listed here.
+
+# The inventory group with all machines of the cluster. A new cluster starts on its first host.
+hasup_group: hasup
+# Required: the package that scripts/package has built, on the machine that runs Ansible. A newer one is an upgrade.
+hasup_package: null
+# The packages with PostgreSQL. A witness needs only postgresql-common.
+hasup_postgres_packages: [postgresql]
+# The wiped hosts that are to replace their lost nodes. Give it for one run: -e hasup_replace=db1
+hasup_replace: []
+# Seconds to wait for a node to start, or for the cluster to become healthy. A base backup has no timeout.
+hasup_timeout: 600
+
+# The node file, /etc/hasup/hasup.toml. A change restarts the nodes one at a time.
+hasup_node_name: "{{ inventory_hostname_short }}"
+hasup_host_ip: "{{ ansible_host | default(inventory_hostname) }}"
+# Further settings by their full names: {postgres.listen: [0.0.0.0], postgres.settings.work_mem: 16MB}
+hasup_node_settings: {}
+# The text of /etc/hasup/declared.toml. Install its programs and create its directories before this role runs.
+hasup_declarations: null
+# Whether unattended upgrades take turns. True also installs them.
+hasup_updates: null
+
+# The remaining variables apply to the cluster, and must be the same for all hosts.
+
+# As in `hasup options set`: {degrade_after: 30s}
+hasup_options: {}
+# As in `hasup postgres set`. A null value unsets a setting. If one needs a rolling restart, the role runs it.
+hasup_postgres_settings: {}
+# All pg_hba.conf rules, in order. Other rules are removed.
+hasup_access_rules: null
+# The password of the role app. Without it, hasup generates one.
+hasup_app_password: null
+
+# A directory that all nodes mount, s3://… or sftp://…; false disables backups.
+hasup_backup_target: null
+# Flags of `hasup backup enable`.
+hasup_backup_flags: [--encrypt]
+# The contents of S3's credentials file, or the private key for SFTP.
+hasup_backup_credentials: null
+# Required for backups: the file that receives the recovery key, on the machine that runs Ansible. Former keys stay in it.
+hasup_recovery_key_file: null
+
+# Whether the pool is enabled. True also installs PgBouncer.
+hasup_pool: null
+# Flags of `hasup pool enable`.
+hasup_pool_flags: []
+
+# Receivers of notifications. `arguments` are those of `hasup notify add`, and `secret` is the URL or the SMTP password.
+#   - {name: ops, arguments: [mail, ops@example.com, --smtp, mail.example.com, --smtp-user, hasup], secret: …}
+#   - {name: chat, state: absent}
+hasup_receivers: []

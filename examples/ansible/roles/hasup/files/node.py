@@ -1,0 +1,189 @@
+"""The steps of the role that run on a host and need more than one command. Each prints its result as JSON."""
+
+import json
+import os
+import re
+import subprocess
+import sys
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+NODE_FILE = Path("/etc/hasup/hasup.toml")
+UNITS = ["hasup", "hasup-guard", "hasup-root"]
+
+
+class Failure(Exception):
+    """A command has failed, or a condition does not hold. The message is for the operator."""
+
+
+def run(*words: str) -> "subprocess.CompletedProcess[str]":
+    return subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, text=True)
+
+
+def output(*words: str) -> str:
+    done = run(*words)
+    if done.returncode:
+        raise Failure(f"`{' '.join(words)}` failed: {done.stderr.strip()}")
+    return done.stdout.strip()
+
+
+def hasup(*words: str) -> Any:
+    return json.loads(output("hasup", "--json", *words))
+
+
+def read(path: Path) -> str | None:
+    """Returns None only if the file does not exist. Any other error ends the program."""
+    try:
+        return path.read_text()
+    except FileNotFoundError:
+        return None
+
+
+def retry(timeout: str, attempt: Callable[[], Any]) -> Any:
+    deadline = time.monotonic() + float(timeout)
+    while True:
+        try:
+            return attempt()
+        except Failure as failure:
+            if time.monotonic() > deadline:
+                raise Failure(f"Gave up after {timeout} s. {failure}") from None
+        time.sleep(1)
+
+
+def status_with_quorum(name: str) -> Any:
+    """Returns the current status of this machine's node, if that is a member with a quorum."""
+    try:
+        done = run("hasup", "status", "--json")
+    except FileNotFoundError:
+        raise Failure("hasup is not installed") from None
+    if not done.stdout:
+        raise Failure(done.stderr.strip())
+    status = json.loads(done.stdout)
+    # Another member responds in place of a stopped daemon.
+    if status["me"] != name or status.get("stale_ms") or status.get("not_a_member") or not status["cluster"]["majority"]:
+        raise Failure(f"{name} is no running member with a quorum: {describe(status)}")
+    return status
+
+
+def describe(status: Any) -> str:
+    problems = [problem["message"] for problem in status.get("problems", [])]
+    return "; ".join([status["cluster"]["failure_cost"], *problems, *status["waiting_on"]])
+
+
+def survey() -> Any:
+    """Finds out whether this machine belongs to a cluster. That is read from the disk, as the daemon may be broken."""
+    node_file = read(NODE_FILE)
+    named = re.search(r"""^\s*data_dir\s*=\s*["'](.*?)["']""", node_file or "", re.MULTILINE)
+    data = Path(named[1] if named else "/var/lib/hasup")
+    # The request of `hasup start` or `hasup join` is deleted after the identity is written, so it is read first.
+    request = json.loads(read(data / "begin.json") or "{}")
+    identity = json.loads(read(data / "identity.json") or "{}")
+    if "start" in request:
+        state = "starting"
+    elif "join" in request:
+        state = "joining"
+    elif identity:
+        state = "member"
+    elif (data / "raft").exists() or (data / "pgdata").exists() or run("systemctl", "is-enabled", "hasup").returncode == 0:
+        # For example, the disk with the data directory is not mounted.
+        state = "unclear"
+    else:
+        state = "empty"
+    try:
+        members = [node["name"] for node in status_with_quorum(identity["name"])["nodes"]] if identity else []
+    except Failure:
+        members = []
+    return {
+        "state": state,
+        "name": identity.get("name"),
+        "cluster": identity.get("cluster_id"),
+        "has_quorum": bool(members),
+        "members": members,
+        "has_root_key": NODE_FILE.with_name("root.key").exists(),
+        "has_foreign_node_file": node_file is not None and not node_file.startswith("# Managed by Ansible"),
+        "stopped_units": [unit for unit in UNITS if run("systemctl", "is-active", unit).returncode],
+    }
+
+
+def pending(package: str, restart_marker: str) -> Any:
+    """Returns the steps of an upgrade or a change of settings that this node has yet to take."""
+
+    def runs_former_program(unit: str) -> bool:
+        process = output("systemctl", "show", "--property=MainPID", "--value", unit)
+        return process != "0" and os.readlink(f"/proc/{process}/exe").endswith(" (deleted)")
+
+    installed = run("dpkg-query", "--show", "--showformat=${db:Status-Status} ${Version}", "hasup").stdout
+    needs_package = installed != f"installed {output('dpkg-deb', '--field', package, 'Version')}"
+    needs_restart = needs_package or os.path.exists(restart_marker) or any(map(runs_former_program, UNITS))
+    return {"needs_package": needs_package, "needs_restart": needs_restart, "is_active": hasup("status")["state"] == "active"}
+
+
+def wait_for_quorum(name: str, timeout: str) -> Any:
+    retry(timeout, lambda: status_with_quorum(name))
+    return {}
+
+
+def wait_until_healthy(name: str, timeout: str) -> Any:
+    """Waits until all nodes work, no operation runs, and a cluster of three or more can lose any node."""
+
+    def attempt() -> Any:
+        status = status_with_quorum(name)
+        states = {node["state"] for node in status["nodes"]}
+        # A rotation lasts for weeks, and conflicts with no restart.
+        steps = [it["step"] for it in status.get("operations", []) if not it["kind"].endswith("_rotation")]
+        is_redundant = status["cluster"]["losses_survived"] > 0 or len(status["nodes"]) < 3
+        is_working = "active" in states and states <= {"active", "standby", "witness"}
+        if steps or status["cluster"].get("paused") or not (is_working and is_redundant):
+            raise Failure(f"The cluster is not healthy: {'; '.join([describe(status), *steps])}")
+        return {"needs_switchover": status["state"] == "active" and "standby" in states}
+
+    return retry(timeout, attempt)
+
+
+def replace(name: str, timeout: str) -> Any:
+    """Keeps the place of a lost node. hasup refuses that until the node is unreachable, and another one is active."""
+    # The response has a join token, so it is not printed.
+    retry(timeout, lambda: hasup("nodes", "replace", name))
+    return {}
+
+
+def set_access_rules(*rules: str) -> Any:
+    """Makes `rules` the cluster's only rules.
+
+    The new rules are put in front of the former ones, which are then removed from the end. So at any moment, a
+    connection is treated either as before or as afterwards.
+    """
+
+    def current() -> list[str]:
+        return [" ".join(rule.split()) for rule in hasup("postgres", "list")["access"]]
+
+    def change(*words: str) -> None:
+        hasup("postgres", "access", *words)
+
+    wanted = [" ".join(rule.split()) for rule in rules]
+    if len(set(wanted)) < len(wanted):
+        raise Failure("hasup_access_rules has a rule twice. No rule was changed. Remove one of the two")
+    if current() == wanted:
+        return {"changed": False}
+    for position, rule in enumerate(wanted, 1):
+        rest = current()[position - 1 :]
+        if rest[:1] == [rule]:
+            continue
+        if rule in rest:
+            # hasup refuses a duplicate, so a copy with a comment stands in while the rule moves.
+            change("add", "--at", str(position), f"{rule} # moved at {time.time_ns()}")
+            change("remove", rule)
+        change("add", "--at", str(position), rule)
+    for rule in reversed(current()[len(wanted) :]):
+        change("remove", rule)
+    return {"changed": True}
+
+
+if __name__ == "__main__":
+    STEPS: list[Callable[..., Any]] = [survey, pending, wait_for_quorum, wait_until_healthy, replace, set_access_rules]
+    try:
+        print(json.dumps({step.__name__: step for step in STEPS}[sys.argv[1]](*sys.argv[2:])))
+    except Failure as failure:
+        sys.exit(str(failure))

@@ -1,0 +1,25 @@
+---
+# Tasks pass this program to `python3 -`.
+hasup_program: "{{ lookup('ansible.builtin.file', role_path ~ '/files/node.py') }}"
+hasup_package_copy: /var/cache/hasup.deb
+hasup_user: "{{ hasup_node_settings.user | default('postgres') }}"
+# These files exist from just before a file in /etc/hasup changes until the change is in effect. Unlike a handler, they
+# outlast an interrupted run.
+hasup_restart_marker: /run/hasup-ansible.restart
+hasup_reload_marker: /run/hasup-ansible.reload
+hasup_option_words: "{{ hasup_options.items() | map('join', '=') | map('replace', '=True', '=true') | map('replace', '=False', '=false') | list }}"
+
+hasup_hosts: "{{ groups[hasup_group] }}"
+hasup_is_whole_group: "{{ hasup_hosts | difference(ansible_play_batch) | length == 0 }}"
+hasup_hosts_to_replace: "{{ hasup_replace.split(',') | select | list if hasup_replace is string else hasup_replace }}"
+
+# These follow from hasup_nodes, which survey.yml sets.
+hasup_node: "{{ hasup_nodes[inventory_hostname] }}"
+hasup_members: "{{ hasup_nodes | dict2items | selectattr('value.state', '==', 'member') | list }}"
+hasup_quorum: "{{ hasup_members | selectattr('value.has_quorum') | list }}"
+# The host that runs the commands for the cluster. A token from a node without root's key would spread another key.
+hasup_delegate: >-
+  {{ ((hasup_quorum | selectattr('value.has_root_key') | list + hasup_quorum) | map(attribute='key') | list + hasup_hosts)[0] }}
+hasup_is_lost: >-
+  {{ hasup_node.state in ['empty', 'unclear']
+     and hasup_node_name in hasup_quorum | map(attribute='value.members') | flatten }}
