@@ -338,7 +338,7 @@ fn join_with_too_little_disk_or_another_postgresql_version_changes_nothing() {
     let other = TestNode::new(46);
     let bin = stub_postgres_programs("14.11", other.folder.path());
     let ended = other.try_start(&["join", &first.peer_address(), "--token", token, "--postgres-bin-dir", &bin]);
-    ended.assert_fails(3, &["this node has PostgreSQL 14", "Install postgresql-", "--witness"]);
+    ended.assert_fails(3, &["this node has PostgreSQL 14", "Install PostgreSQL ", "--witness"]);
     assert!(!database(&other), "something was begun");
 
     // First the whole data directory is on a small disk, then only the database.

@@ -69,7 +69,7 @@ const VERSION_FOR_DOTTED_BUCKET: EngineVersion = EngineVersion(2, 58);
 /// A failure of the engine.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
-    #[error("pgBackRest is not installed. Run `apt-get install pgbackrest`")]
+    #[error("pgBackRest is not installed. Install the package `pgbackrest`")]
     NotInstalled,
     #[error("pgBackRest {installed} is installed, but {feature} needs {needed} or later")]
     TooOld { installed: EngineVersion, feature: String, needed: EngineVersion },

@@ -21,18 +21,18 @@ pub enum ProgramsError {
     /// PostgreSQL is not installed, or not in the version that the data needs.
     #[error(
         "PostgreSQL {wanted} is not installed (looked in {looked}), so this node cannot run the database. Install the \
-         package `{package}`, or set `postgres.bin_dir`"
+         package {package}, or set `postgres.bin_dir`"
     )]
     Missing {
         /// The required version, as text for the message.
         wanted: String,
         /// The directories that were searched.
         looked: String,
-        /// The package to install on Debian and Ubuntu.
+        /// The names of the package to install, as text for the message.
         package: String,
     },
     /// The installed version is too old.
-    #[error("PostgreSQL {major} in {bin_dir} is too old; 14 or newer is needed. Install `postgresql`")]
+    #[error("PostgreSQL {major} in {bin_dir} is too old; 14 or newer is needed. Install a newer version")]
     TooOld { major: u32, bin_dir: PathBuf },
 }
 
@@ -47,8 +47,8 @@ impl PostgresPrograms {
         Self { bin_dir: PathBuf::new(), major: 0 }
     }
 
-    /// Finds PostgreSQL's programs in the directory `setting` if given, else in Debian's directories, by `pg_config`
-    /// and in `PATH`. Selects the version `wanted`, that of an existing data directory, or else the newest.
+    /// Finds PostgreSQL's programs in the directory `setting` if given, else in the packages' directories, by
+    /// `pg_config` and in `PATH`. Selects the version `wanted`, that of an existing data directory, or else the newest.
     pub fn find(setting: Option<&Path>, wanted: Option<u32>) -> Result<Self, ProgramsError> {
         let candidates = setting.map_or_else(default_bin_dirs, |folder| vec![folder.to_owned()]);
         let found = candidates.iter().filter_map(|folder| probe_bin_dir(folder));
@@ -58,7 +58,10 @@ impl PostgresPrograms {
             None => Err(ProgramsError::Missing {
                 wanted: wanted.map_or_else(|| format!("{MAJOR_MIN} or newer"), |major| major.to_string()),
                 looked: candidates.iter().map(|folder| folder.display().to_string()).collect::<Vec<_>>().join(", "),
-                package: wanted.map_or_else(|| "postgresql".to_owned(), |major| format!("postgresql-{major}")),
+                package: wanted.map_or_else(
+                    || "`postgresql` (on RPM systems: `postgresql-server`)".to_owned(),
+                    |major| format!("`postgresql-{major}` (on RPM systems: `postgresql{major}-server`)"),
+                ),
             }),
             Some(found) if found.major < MAJOR_MIN => {
                 Err(ProgramsError::TooOld { major: found.major, bin_dir: found.bin_dir })
@@ -95,7 +98,7 @@ fn default_bin_dirs() -> Vec<PathBuf> {
         let entries = fs::read_dir(root).into_iter().flatten().flatten();
         folders.extend(entries.map(|entry| entry.path().join("bin")));
     }
-    // Fedora and Red Hat's own packages, then PGDG's.
+    // The RPM packages of postgresql.org. Those of Fedora and Red Hat install into `/usr/bin`.
     let entries = fs::read_dir("/usr").into_iter().flatten().flatten();
     folders.extend(entries.map(|entry| entry.path()).filter_map(|path| {
         path.file_name()?.to_str()?.strip_prefix("pgsql-")?.parse::<u32>().ok()?;
