@@ -44,6 +44,8 @@ FULL_PARTS = {
     "models": r"sim::|storage::|hasup_",
     "process": r"",
 }
+# The modules of raft-tests/systemd whose tests of the tier `full` are not in the part `systemd`.
+SYSTEMD_PARTS = {"test_pool": "pool", "test_packages": "package", "test_container": "package"}
 PARTS = ["standard", "extended", *FULL_PARTS, "systemd", "pool", "ipv6", "simulator", "package"]
 # The parts with tests of the simulator's build.
 SIMULATOR_PARTS = {"standard", "timing", "models", "simulator"}
@@ -140,7 +142,7 @@ def systemd_tests() -> Iterator[Job]:
     script = str(REPOSITORY / "raft-tests/systemd/run")
     for line in output_of([script, "--list"]).splitlines():
         tier, *tests = line.split()
-        names, part = [f"systemd::{test}" for test in tests], "pool" if tests[0].startswith("test_pool.") else "systemd"
+        names, part = [f"systemd::{test}" for test in tests], SYSTEMD_PARTS.get(tests[0].partition(".")[0], "systemd")
         yield Job(names, part if tier == "full" else tier, [script, *tests], harness=Harness.UNITTEST, weight=2)
 
 
@@ -169,7 +171,7 @@ def find_jobs(parts: list[str], pattern: str) -> list[Job]:
         return ORDER.index(suite) if suite in ORDER else len(ORDER)
 
     jobs = select(rust_tests(MAIN_BUILD)) + select(other_jobs())
-    if {"extended", "systemd", "pool"} & set(parts):
+    if {"extended", "systemd", *SYSTEMD_PARTS.values()} & set(parts):
         jobs += select(systemd_tests())
     for job in jobs:
         if job.part not in ("standard", "extended"):

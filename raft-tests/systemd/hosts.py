@@ -108,11 +108,24 @@ def base_system(suite: str) -> Path:
     return base
 
 
-def build_package(binary: Path, directory: Path) -> Path:
-    """Builds the Debian package of `binary`."""
+def minimal_system(suite: str) -> Path:
+    """Returns a Debian system with only the required packages, like a container's base, and builds it if it is missing."""
+    base, draft = CACHE / f"{suite}-minimal", CACHE / f"{suite}-minimal.draft"
+    with locked(base.name):
+        if not base.exists():
+            shutil.rmtree(draft, ignore_errors=True)
+            debootstrap = ["debootstrap", "--variant=minbase", suite, str(draft)]
+            execute(with_machine_network(["unshare", "--mount", *debootstrap]), timeout=1800)
+            execute(["chroot", str(draft), "apt-get", "clean"])
+            draft.rename(base)
+    return base
+
+
+def build_package(binary: Path, directory: Path, format: str = "deb") -> Path:
+    """Builds a package of `binary`."""
     execute(["strip", "-o", str(directory / "hasup"), str(binary)])
     script = [str(REPOSITORY / "scripts/package"), "--binary", str(directory / "hasup"), "--folder", str(directory)]
-    return Path(execute(["env", "DPKG_DEB_COMPRESSOR_TYPE=none", *script]).stdout.strip())
+    return Path(execute(["env", "DPKG_DEB_COMPRESSOR_TYPE=none", *script, "--format", format]).stdout.strip())
 
 
 class Namespace:
@@ -176,10 +189,20 @@ class Host:
         self.power = threading.Lock()
         self.process: subprocess.Popen[bytes] | None = None
         self.namespace: Namespace | None = None
+        self._create_disk()
+
+    def _create_disk(self) -> None:
         for directory in ("upper/etc", "work", "root"):
             (self.disk / directory).mkdir(parents=True)
-        (self.disk / "upper/etc/hostname").write_text(f"{name}\n")
-        (self.disk / "upper/etc/hosts").write_text(f"127.0.0.1 localhost\n{address} {name}\n")
+        (self.disk / "upper/etc/hostname").write_text(f"{self.name}\n")
+        (self.disk / "upper/etc/hosts").write_text(f"127.0.0.1 localhost\n{self.address} {self.name}\n")
+
+    def wipe(self) -> None:
+        """Cuts the power, and boots the host as a new system."""
+        self.power_off()
+        shutil.rmtree(self.disk)
+        self._create_disk()
+        self.power_on()
 
     def power_on(self) -> None:
         with self.power:

@@ -45,6 +45,7 @@ macro_rules! pages {
 pages! {
     "Get started" {
         "start": "How do I install hasup? How many nodes do I need?",
+        "install": "Is there an RPM, a tarball or a container image?",
         "how-it-works": "How is the active node chosen?",
         "production": "What should I check before going live?",
         "security": "Who can connect? Which secrets are there? What runs as root?",
