@@ -75,6 +75,7 @@ mod recover_during_restore;
 mod release_fixtures;
 mod removal;
 mod removal_guard;
+mod repeated_commands;
 mod resource_limits;
 mod restore;
 mod restore_cluster;

@@ -141,6 +141,9 @@ pub struct BackupRequested {
     /// The request's number. The backup has ended once `answered` in the status has reached it. `None` if no backup was
     /// needed.
     pub request: Option<u64>,
+    /// Whether a setting was changed or a run was requested. Since 0.21.0.
+    #[serde(default = "crate::response::assume_changed")]
+    pub changed: bool,
 }
 
 /// The state of the cluster's backups.

@@ -58,6 +58,9 @@ pub struct AclInfo {
     #[serde(default, skip_serializing_if = "Option::is_none", serialize_with = "serialize_optional_secret")]
     #[schema(value_type = Option<String>)]
     pub management_token: Option<Secret>,
+    /// Whether the request changed anything. Absent from the response to a read. Since 0.21.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changed: Option<bool>,
 }
 
 /// Consul's client agents, and their key if they were just enabled.
@@ -71,6 +74,9 @@ pub struct AgentsInfo {
     pub key: Option<Secret>,
     /// The agents that have attached, including those that have failed or left within 72 hours.
     pub agents: Vec<AgentInfo>,
+    /// Whether the request changed anything. Absent from the response to a read. Since 0.21.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changed: Option<bool>,
 }
 
 /// One of Consul's client agents.

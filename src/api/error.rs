@@ -119,12 +119,21 @@ pub struct ApiError {
     pub code: ErrorCode,
     /// What happened, what it means for the cluster, and what to do.
     pub message: String,
+    /// Whether the request failed only because its result already holds. Since 0.21.0.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub already_holds: bool,
 }
 
 impl ApiError {
     /// Creates an API error. `message` should say what happened, what it means, and what to do.
     pub fn new(code: ErrorCode, message: impl Into<String>) -> Self {
-        Self { code, message: message.into() }
+        Self { code, message: message.into(), already_holds: false }
+    }
+
+    /// Records whether the request's result already holds. If so, `--if-needed` turns the error into a success.
+    #[must_use]
+    pub fn with_already_holds(self, already_holds: bool) -> Self {
+        Self { already_holds, ..self }
     }
 }
 
@@ -158,7 +167,7 @@ impl From<UnconfirmedRead> for ApiError {
 
 impl From<ClusterPostgresConfigError> for ApiError {
     fn from(error: ClusterPostgresConfigError) -> Self {
-        Self::new(ErrorCode::BadRequest, error.to_string())
+        Self::new(ErrorCode::BadRequest, error.to_string()).with_already_holds(error.already_holds())
     }
 }
 

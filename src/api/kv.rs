@@ -75,6 +75,9 @@ impl KeyRequest {
 pub struct KvChanged {
     /// The Raft log index of the change.
     pub index: u64,
+    /// Whether the request changed a key. Since 0.21.0.
+    #[serde(default = "crate::response::assume_changed")]
+    pub changed: bool,
 }
 
 /// The response to a read of the key-value store: the matching entries, ordered by key.

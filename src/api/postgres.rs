@@ -13,9 +13,12 @@ use crate::schemas;
 /// The cluster-wide PostgreSQL settings and `pg_hba.conf` rules, and their state on each node.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct PostgresConfigInfo {
-    /// The effect of the requested change. `None` if nothing was changed.
+    /// The effect of the requested change. `None` if none was requested.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
+    /// Whether the request changed anything. Absent from the response to a read. Since 0.21.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub changed: Option<bool>,
     /// The settings, by name.
     pub settings: BTreeMap<String, String>,
     /// The `pg_hba.conf` rules, in order.
@@ -43,6 +46,9 @@ pub struct Dsn {
     /// The URI of the responding node's connection pool. `None` if it is not enabled. Since 0.15.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool_uri: Option<String>,
+    /// The URI of the pools of all data nodes, for other machines. `None` unless they listen on the network. Since 0.21.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub network_pool_uri: Option<String>,
     /// The user name. Empty in an adopted cluster, which has its own users.
     pub user: String,
     /// The database name. Empty in an adopted cluster.
@@ -70,7 +76,8 @@ impl Dsn {
     /// `passfile`, clients prompt for the password.
     pub fn replace_file_paths(&mut self, ca_file: &Path, passfile: Option<&Path>) {
         let named = |name: &str, path: &Path| format!("{name}={}", percent::encode(&path.to_string_lossy()));
-        for uri in [Some(&mut self.uri), self.local_uri.as_mut(), self.pool_uri.as_mut()].into_iter().flatten() {
+        let others = [&mut self.local_uri, &mut self.pool_uri, &mut self.network_pool_uri];
+        for uri in others.into_iter().flatten().chain([&mut self.uri]) {
             let Some((place, parameters)) = uri.split_once('?') else { continue };
             let parameters = parameters.split('&').filter_map(|parameter| match parameter.split_once('=') {
                 Some(("sslrootcert", _)) => Some(named("sslrootcert", ca_file)),

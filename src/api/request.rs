@@ -101,6 +101,8 @@ pub enum NodeRequest {
     OptionsSet {
         /// The option names and their unparsed values.
         changes: BTreeMap<String, String>,
+        /// Whether the response includes `changed`. Clients before 0.21.0 accept only strings in it.
+        reports_change: bool,
     },
     /// List the cluster-wide PostgreSQL settings and `pg_hba.conf` rules.
     PostgresList,

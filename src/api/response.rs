@@ -32,6 +32,8 @@ pub enum ApiResponse {
     Terminated(UnreachableMembers),
     /// The response to `OptionsList` and `OptionsSet`: every option with its value.
     Options(BTreeMap<String, String>),
+    /// The response to `OptionsSet` with `reports_change`.
+    OptionsChanged(OptionsChange),
     /// The response to `PostgresList`, `PostgresSet`, `AccessAdd` and `AccessRemove`.
     Postgres(PostgresConfigInfo),
     /// The response to `TokenCreate`.
@@ -97,11 +99,40 @@ pub enum ApiResponse {
 pub struct ActionResponse {
     /// A sentence that says what was done.
     pub message: String,
+    /// Whether the request changed anything. `false` if its result already held. Since 0.21.0.
+    #[serde(default = "assume_changed")]
+    pub changed: bool,
+}
+
+/// The response to a change of the cluster's options, if the client asks whether it had an effect.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct OptionsChange {
+    /// Whether any option has another value than before.
+    #[serde(default = "assume_changed")]
+    pub changed: bool,
+    /// Every option with its value.
+    #[serde(flatten)]
+    pub options: BTreeMap<String, String>,
+}
+
+/// Returns the value of `changed` in the response of a node before 0.21.0, which does not report it.
+pub(crate) fn assume_changed() -> bool {
+    true
 }
 
 impl ActionResponse {
     /// Returns an API response that confirms an action with `message`.
     pub fn response(message: impl Into<String>) -> ApiResponse {
-        ApiResponse::Done(Self { message: message.into() })
+        Self::outcome(true, message)
+    }
+
+    /// Returns an API response to a request whose result already held.
+    pub fn unchanged(message: impl Into<String>) -> ApiResponse {
+        Self::outcome(false, message)
+    }
+
+    /// Returns an API response with `message` that says whether the request has `changed` anything.
+    pub fn outcome(changed: bool, message: impl Into<String>) -> ApiResponse {
+        ApiResponse::Done(Self { message: message.into(), changed })
     }
 }

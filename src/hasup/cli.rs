@@ -18,7 +18,8 @@ use anyhow::Context;
 pub use args::{Cli, Command, RootFlags};
 use clap::FromArgMatches;
 pub use commands::startup::{Daemon, prepare_daemon, run_daemon};
-use hasup_api::error::ApiError;
+use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::response::ActionResponse;
 use hasup_base::sys::journal::{self, JournalPriority};
 use hasup_base::types::escape;
 use hasup_chaos::remote::operator;
@@ -48,6 +49,11 @@ pub enum CliError {
 }
 
 impl CliError {
+    /// Returns a refusal that `--if-needed` turns into a success if the command's result `already_holds`.
+    fn refusal(message: String, already_holds: bool) -> Self {
+        ApiError::new(ErrorCode::Refused, message).with_already_holds(already_holds).into()
+    }
+
     /// Returns the process exit code for this error.
     pub fn exit_code(&self) -> u8 {
         match self {
@@ -102,7 +108,21 @@ pub fn report_error(error: &CliError, json: bool) -> ExitCode {
 /// The command failed, was refused, or has an unknown outcome.
 pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
     let out = output::responses::OutputWriter::new(cli.reach.json);
+    match dispatch_command(cli, out).await {
+        Err(CliError::Node(error)) if error.already_holds && cli.command.has_if_needed() => {
+            out.print(&ActionResponse::unchanged(&error.message), &error.message)?;
+            Ok(ExitCode::SUCCESS)
+        }
+        result => result,
+    }
+}
+
+async fn dispatch_command(cli: &Cli, out: output::responses::OutputWriter) -> Result<ExitCode, CliError> {
     match &cli.command {
+        // `prepare_daemon` handles these unless `--if-needed` finds a node.
+        Command::Start { .. } | Command::Join { .. } => {
+            commands::existing_node::confirm(cli, out).await.map(|()| ExitCode::SUCCESS)
+        }
         Command::Kv { command } => commands::kv::run(cli, command, out).await,
         Command::Notify(flags) => commands::notify::run(cli, flags, out).await.map(|()| ExitCode::SUCCESS),
         Command::Backup(flags) => commands::backup::run(cli, flags, out).await.map(|()| ExitCode::SUCCESS),
@@ -117,8 +137,8 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
         Command::Ui(flags) => commands::ui::run(cli, flags, out).await,
         Command::Updates(flags) => commands::updates::run(cli, flags, out).await,
         Command::Reboot(flags) => commands::updates::reboot(cli, flags, out).await,
-        Command::Leave { yes } => commands::leave::run(cli, *yes, out).await,
-        Command::Rejoin { drop, yes } => commands::rejoin::run(cli, *drop, *yes, out).await,
+        Command::Leave { yes, .. } => commands::leave::run(cli, *yes, out).await,
+        Command::Rejoin { drop, yes, .. } => commands::rejoin::run(cli, *drop, *yes, out).await,
         Command::Recover { acknowledge: true, .. } => commands::recover::acknowledge(cli, out).await,
         Command::Recover { off, force, .. } => commands::recover::run(cli, off, *force, out).await,
         Command::Repair { from } => {
@@ -164,7 +184,7 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
             commands::restore_in_place::run(cli, flags, out).await.map(|()| ExitCode::SUCCESS)
         }
         Command::Restore(flags) => commands::restore::run(cli, flags, out).await,
-        Command::Destroy { yes } => commands::destroy::run(cli, *yes, out).await,
+        Command::Destroy { yes, .. } => commands::destroy::run(cli, *yes, out).await,
         Command::Demo(args) => {
             let mut args = args.clone();
             args.json |= cli.reach.json;
@@ -379,7 +399,9 @@ mod tests {
             "notify remove chat",
             "pool",
             "pool enable --port 7000 --size 5 --force",
+            "pool enable --network --force --set pool_mode=session --set query_timeout=5",
             "pool disable",
+            "dsn --pool --local",
             "dsn --pool",
             "demo --smoke --json",
             "chaos run --schedule f --allow-skip loss --json",
@@ -417,6 +439,10 @@ mod tests {
             "status --nonsense",
             "kv put a",
             "token create --ttl soon",
+            "switchover --if-needed",
+            "switchover n2 --if-needed",
+            "postgres restart --all --if-needed",
+            "restore --at now --in-place --if-needed",
             "manual x",
             "why --at soon",
             "salvage show",

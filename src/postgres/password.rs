@@ -27,8 +27,12 @@ pub struct RoleLogin {
 impl RoleLogin {
     /// Returns whether the role can log in with `password`. Takes a few milliseconds.
     pub fn accepts(&self, password: &str) -> bool {
-        self.is_valid
-            && self.verifier.as_ref().is_some_and(|verifier| verifier_matches(verifier, password) == Some(true))
+        self.is_valid && self.has_password(password)
+    }
+
+    /// Returns whether `password` is the role's password, even if it may not log in. Takes a few milliseconds.
+    pub fn has_password(&self, password: &str) -> bool {
+        self.verifier.as_ref().is_some_and(|verifier| verifier_matches(verifier, password) == Some(true))
     }
 }
 

@@ -117,12 +117,24 @@ pub enum ClusterPostgresConfigError {
     /// The `pg_hba.conf` rule to add already exists.
     #[error("the pg_hba.conf rule `{0}` already exists. Nothing was changed")]
     DuplicateRule(String),
+    /// The rule exists at another position than the requested one.
+    #[error("`{row}` is rule {number} already. Nothing was changed. To move it, remove it first")]
+    MisplacedRule { row: String, number: usize },
     /// The `pg_hba.conf` rule to remove does not exist.
     #[error(
         "there is no pg_hba.conf rule `{0}`. Nothing was changed. `hasup postgres access list` shows the rules with \
          their numbers"
     )]
     RuleNotFound(String),
+}
+
+impl ClusterPostgresConfigError {
+    /// Returns whether the change was rejected only because its result already holds.
+    pub fn already_holds(&self) -> bool {
+        // A number names another rule after each removal.
+        matches!(self, Self::DuplicateRule(_))
+            || matches!(self, Self::RuleNotFound(row) if row.trim().parse::<usize>().is_err())
+    }
 }
 
 /// Returns a hint on what to use instead of the hasup-managed setting `name`, or an empty string.
@@ -250,8 +262,11 @@ impl ClusterPostgresConfig {
         if !is_row {
             return Err(ClusterPostgresConfigError::InvalidRule(row));
         }
-        if self.access.iter().any(|known| known.split_whitespace().eq(words.iter().copied())) {
-            return Err(ClusterPostgresConfigError::DuplicateRule(row));
+        if let Some(place) = self.access.iter().position(|known| known.split_whitespace().eq(words.iter().copied())) {
+            return Err(match at.is_none_or(|at| at.clamp(1, self.access.len()) == place + 1) {
+                true => ClusterPostgresConfigError::DuplicateRule(row),
+                false => ClusterPostgresConfigError::MisplacedRule { row, number: place + 1 },
+            });
         }
         let mut changed = self.clone();
         let place = at.map_or(changed.access.len(), |at| at.saturating_sub(1).min(changed.access.len()));

@@ -111,6 +111,9 @@ pub(crate) async fn store_acl_mode_and_bootstrap(
         |access| {
             let is_first =
                 mode.is_some_and(|mode| mode != AclMode::Off) && access.get(SETTING, BOOTSTRAP_SETTING).is_none();
+            if !is_first && !wants_token && mode == Some(super::records::stored_acl_mode(access)) {
+                return Ok((Vec::new(), false));
+            }
             let mut steps: Vec<TransactionStep> =
                 mode.map(|mode| put_setting_step(MODE_SETTING, &mode)).into_iter().collect();
             steps.extend(builtin_policy_steps(access).into_iter().chain(anonymous_token_step(access)));

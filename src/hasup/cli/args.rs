@@ -148,6 +148,9 @@ pub struct StartupFlags {
     /// Return immediately, without waiting for the node to come up
     #[arg(long)]
     pub no_wait: bool,
+    /// Succeed if this machine already runs such a node, with the settings and options that are given here
+    #[arg(long)]
+    pub if_needed: bool,
 }
 
 /// The top-level commands of `hasup`. Each visible one also belongs to a group in the module `help`.
@@ -300,6 +303,9 @@ pub enum Command {
         /// Cancel the scheduled switchover
         #[arg(long, conflicts_with_all = ["node", "to", "at", "force"])]
         cancel: bool,
+        /// With --cancel: succeed if no switchover is scheduled
+        #[arg(long, requires = "cancel", conflicts_with_all = ["node", "to", "at", "force"])]
+        if_needed: bool,
     },
     /// Suspend automatic failover for manual maintenance
     ///
@@ -348,6 +354,9 @@ pub enum Command {
         /// With --drop: do not ask for confirmation
         #[arg(long, requires = "drop")]
         yes: bool,
+        /// Succeed if this node is a member of the current cluster
+        #[arg(long)]
+        if_needed: bool,
     },
     /// Install system updates on one node at a time
     ///
@@ -365,6 +374,9 @@ pub enum Command {
         /// Do not ask for confirmation
         #[arg(long)]
         yes: bool,
+        /// Succeed if the node has left already, or this machine has none
+        #[arg(long)]
+        if_needed: bool,
     },
     /// Restore this node's Raft log from its peers
     ///
@@ -389,6 +401,9 @@ pub enum Command {
         /// Confirm the deletion
         #[arg(long)]
         yes: bool,
+        /// Succeed if the data directory is empty or absent
+        #[arg(long)]
+        if_needed: bool,
     },
     /// List or change cluster-wide options, such as durability
     Options {
@@ -456,8 +471,10 @@ pub enum Command {
         /// Print the connection string for programs on this node: one address that always forwards to the active node
         #[arg(long)]
         local: bool,
-        /// Print the connection string of this node's connection pool, whose clients see no errors in a switchover
-        #[arg(long, conflicts_with = "local")]
+        /// Print the connection string of the connection pool, whose clients see no errors in a switchover
+        ///
+        /// If the pool listens on the network, the string names all nodes, unless --local is given.
+        #[arg(long)]
         pool: bool,
         /// Use this driver's format instead of libpq's
         #[arg(long = "for", value_name = "DRIVER")]
@@ -544,6 +561,38 @@ pub enum Command {
     ExecApart(PassthroughArgs),
 }
 
+impl Command {
+    /// Returns whether `--if-needed` was given.
+    pub(super) fn has_if_needed(&self) -> bool {
+        match self {
+            Self::Start { begin, .. } | Self::Join { begin, .. } => begin.if_needed,
+            Self::Switchover { if_needed, .. }
+            | Self::Rejoin { if_needed, .. }
+            | Self::Leave { if_needed, .. }
+            | Self::Destroy { if_needed, .. }
+            | Self::Nodes {
+                command: Some(NodesCommand::Remove { if_needed, .. } | NodesCommand::Cancel { if_needed, .. }),
+            }
+            | Self::Postgres {
+                command:
+                    Some(
+                        PostgresCommand::Unset { if_needed, .. }
+                        | PostgresCommand::Restart { if_needed, .. }
+                        | PostgresCommand::Access {
+                            command:
+                                Some(AccessCommand::Add { if_needed, .. } | AccessCommand::Remove { if_needed, .. }),
+                        },
+                    ),
+            }
+            | Self::Token { command: Some(TokenCommand::Revoke { if_needed, .. }) }
+            | Self::Config { command: ConfigCommand::Pull(PullFlags { if_needed, .. }) }
+            | Self::Restore(RestoreFlags { if_needed, .. }) => *if_needed,
+            Self::Notify(flags) => flags.has_if_needed(),
+            _ => false,
+        }
+    }
+}
+
 /// Flags of `hasup root`. It reads no other settings, because users other than root can write those.
 #[derive(Debug, Clone, Args)]
 pub struct RootFlags {
@@ -592,6 +641,9 @@ pub enum NodesCommand {
         /// With --terminated: do not ask for confirmation
         #[arg(long, requires = "terminated")]
         yes: bool,
+        /// Succeed if the node is no member
+        #[arg(long)]
+        if_needed: bool,
     },
     /// Rebuild a standby from a new base backup
     ///
@@ -614,6 +666,9 @@ pub enum NodesCommand {
     Cancel {
         /// The node to keep as it is
         node: String,
+        /// Succeed if nothing waits for that node
+        #[arg(long)]
+        if_needed: bool,
     },
     /// Give this node the new addresses of nodes that were moved
     ///
@@ -665,6 +720,9 @@ pub enum PostgresCommand {
         /// The settings; example: work_mem
         #[arg(required = true, value_name = "NAME")]
         names: Vec<String>,
+        /// Skip the settings that are not set
+        #[arg(long)]
+        if_needed: bool,
     },
     /// Manage the pg_hba.conf rules that allow connections
     Access {
@@ -683,6 +741,9 @@ pub enum PostgresCommand {
         /// End the running restart after its current step
         #[arg(long, conflicts_with = "all")]
         cancel: bool,
+        /// With --cancel: succeed if no restart is running
+        #[arg(long, requires = "cancel", conflicts_with = "all")]
+        if_needed: bool,
     },
 }
 
@@ -699,12 +760,18 @@ pub enum AccessCommand {
         /// Position of the rule, as the first matching rule decides; default: last
         #[arg(long, value_name = "N")]
         at: Option<usize>,
+        /// Succeed if the rule exists, at the position given with --at
+        #[arg(long)]
+        if_needed: bool,
     },
     /// Remove a pg_hba.conf rule
     Remove {
         /// The number or the text of the rule
         #[arg(required = true, value_name = "RULE")]
         row: Vec<String>,
+        /// Succeed if no rule has this text
+        #[arg(long)]
+        if_needed: bool,
     },
 }
 
@@ -798,6 +865,9 @@ pub struct PullFlags {
     /// Join token that root created on that node; it verifies the declarations and contains the key for root.key
     #[arg(long, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
+    /// Succeed if this node is the active one
+    #[arg(long)]
+    pub if_needed: bool,
     /// Wait for the local node, which is still joining
     #[arg(long, hide = true)]
     pub joining: bool,

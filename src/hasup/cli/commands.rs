@@ -12,6 +12,7 @@ pub(crate) mod completions;
 pub(crate) mod declared;
 pub(crate) mod destroy;
 pub(crate) mod dsn;
+pub(crate) mod existing_node;
 pub(crate) mod files;
 mod join_files;
 pub(crate) mod kept_database;

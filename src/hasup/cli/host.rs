@@ -3,6 +3,7 @@
 pub(crate) mod agent_dir;
 pub(crate) mod apt;
 pub(crate) mod config_access;
+pub(crate) mod idle_unit;
 pub(crate) mod leftovers;
 pub(crate) mod local;
 pub(crate) mod local_status;

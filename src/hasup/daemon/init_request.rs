@@ -99,6 +99,10 @@ impl InitRequest {
         match unprivileged::read(&path) {
             Ok(bytes) => serde_json::from_slice(&bytes).map_err(|source| InitRequestError::Invalid { path, source }),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::Run),
+            // An empty directory may still belong to the user for whom systemd has created it.
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied && super::is_vacant(data_dir) => {
+                Ok(Self::Run)
+            }
             Err(source) => Err(InitRequestError::File { action: "reading", path, source }),
         }
     }

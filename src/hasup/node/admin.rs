@@ -24,11 +24,12 @@ use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::handle::QueuedApiRequest;
 use hasup_api::history::EventInfo;
 use hasup_api::request::NodeRequest;
-use hasup_api::response::{ActionResponse, ApiResponse};
+use hasup_api::response::{ActionResponse, ApiResponse, OptionsChange};
 use hasup_base::config::Secret;
 use hasup_consul::{AclMode, Consul};
 use hasup_ha::options;
 use hasup_ha::record::EventKind;
+use hasup_net::peer::join::JoinTokenText;
 use hasup_services::RootClient;
 use hasup_store::UnconfirmedRead;
 use hasup_store::tables::releases;
@@ -96,7 +97,8 @@ fn require_join_token(state: &ReplicatedState, id: &str) -> Result<(), ApiError>
         "There is no join token {id}. Nothing was revoked. Valid ids, as in `hasup token list`: {known}. The id is the \
          part of a token between the first two hyphens"
     );
-    Err(ApiError::new(ErrorCode::NotFound, text))
+    // A whole token in place of its id may still be valid.
+    Err(ApiError::new(ErrorCode::NotFound, text).with_already_holds(JoinTokenText::is_id(id)))
 }
 
 /// Returns whether `request` concerns PostgreSQL.
@@ -288,7 +290,8 @@ impl ApiRequestDispatcher {
             NodeRequest::NodesReplace { name } => mark_member_for_replacement(&self.cluster, &name).await,
             NodeRequest::NodesCancel { name } => cancel::cancel_member_change(&self.cluster, &name).await,
             NodeRequest::NodesMoved { addresses } => {
-                Ok(ActionResponse::response(self.cluster.network.hints.set(&addresses).await?))
+                let (changed, message) = self.cluster.network.hints.set(&addresses).await?;
+                Ok(ActionResponse::outcome(changed, message))
             }
             NodeRequest::LogLost { name } => evict_member_with_lost_raft_log(&self.cluster, &name).await,
             NodeRequest::RepairStore { from } => self.store_repair.repair_store_from(&from).await,
@@ -302,8 +305,17 @@ impl ApiRequestDispatcher {
                 let name = self.cluster.local_node.name.to_string();
                 remove_member(&self.cluster, &name, RemovalCause::Operator).await
             }
-            NodeRequest::OptionsList => Ok(self.options_response(&self.cluster.store.state().options)),
-            NodeRequest::OptionsSet { changes } => self.set_cluster_options(&changes).await,
+            NodeRequest::OptionsList => {
+                Ok(ApiResponse::Options(self.list_options(&self.cluster.store.state().options)))
+            }
+            NodeRequest::OptionsSet { changes, reports_change } => {
+                let change = self.set_cluster_options(&changes).await?;
+                Ok(if reports_change {
+                    ApiResponse::OptionsChanged(change)
+                } else {
+                    ApiResponse::Options(change.options)
+                })
+            }
             NodeRequest::PostgresList => self.postgres_admin.list_postgres_config().await,
             NodeRequest::PostgresSet { changes } => self.postgres_admin.set_postgres_settings(&changes).await,
             NodeRequest::AccessAdd { row, at } => self.postgres_admin.add_hba_rule(&row, at).await,
@@ -372,10 +384,12 @@ impl ApiRequestDispatcher {
                 ServerGroup::new(&self.cluster, &self.switchovers, &self.consul).retire().await
             }
             NodeRequest::RecoverAcknowledge => {
-                Ok(ActionResponse::response(match self.overruler.confirm_overruled_machines_off().await?.as_slice() {
-                    [] => "No overruled recovery waits for a confirmation. Nothing was changed".to_owned(),
-                    machines => format!("Recorded as switched off: {}", machines.join(", ")),
-                }))
+                Ok(match self.overruler.confirm_overruled_machines_off().await?.as_slice() {
+                    [] => {
+                        ActionResponse::unchanged("No overruled recovery waits for a confirmation. Nothing was changed")
+                    }
+                    machines => ActionResponse::response(format!("Recorded as switched off: {}", machines.join(", "))),
+                })
             }
             NodeRequest::Rejoin { drops_data } => {
                 rejoin_recovered_cluster(
@@ -411,7 +425,7 @@ impl ApiRequestDispatcher {
         self.switchovers.perform_switchover(Some(node), SwitchoverRequirement::All).await
     }
 
-    async fn set_cluster_options(&self, changes: &BTreeMap<String, String>) -> ApiResult {
+    async fn set_cluster_options(&self, changes: &BTreeMap<String, String>) -> Result<OptionsChange, ApiError> {
         if !self.cluster.local_node.has_database {
             options::require_options_without_database(changes)
                 .map_err(|error| ApiError::new(ErrorCode::BadRequest, error.to_string()))?;
@@ -436,12 +450,12 @@ impl ApiRequestDispatcher {
             let command = Command::set_options(Some(state.options.index), changed.clone());
             Ok::<_, ApiError>((command, event, changed))
         };
-        let changed = self.cluster.store.read_modify_write(command, STORE_WRITE_TIMEOUT).await?;
-        Ok(self.options_response(&changed))
+        let (changed, values) = self.cluster.write_if_changed(command).await?;
+        Ok(OptionsChange { changed, options: self.list_options(&values) })
     }
 
-    fn options_response(&self, values: &hasup_ha::record::ClusterOptions) -> ApiResponse {
-        ApiResponse::Options(options::list_applicable_options(values, self.cluster.local_node.has_database))
+    fn list_options(&self, values: &hasup_ha::record::ClusterOptions) -> BTreeMap<String, String> {
+        options::list_applicable_options(values, self.cluster.local_node.has_database)
     }
 
     fn list_history_events(&self, limit: u32) -> Vec<EventInfo> {
@@ -463,6 +477,10 @@ impl ApiRequestDispatcher {
                 "Nothing was done: this cluster admits client agents by its `encrypt` setting".to_owned(),
             ));
         }
+        if enabled.is_some() {
+            let _reported_by_the_change = self.cluster.store.read().await;
+        }
+        let changed = enabled.map(|enabled| enabled != hasup_consul::client_agent_key(consul).is_some());
         let key = match enabled {
             Some(true) => Some(hasup_consul::enable_client_agents(consul).await.map_err(refusal_error)?),
             Some(false) => hasup_consul::disable_client_agents(consul).await.map(|()| None).map_err(refusal_error)?,
@@ -475,16 +493,21 @@ impl ApiRequestDispatcher {
             version: agent.version,
         });
         let enabled = consul.is_agent() || hasup_consul::client_agent_key(consul).is_some();
-        Ok(ApiResponse::Agents(AgentsInfo { enabled, key, agents: agents.collect() }))
+        Ok(ApiResponse::Agents(AgentsInfo { enabled, key, agents: agents.collect(), changed }))
     }
 
     /// Sets the Consul ACL mode if `mode` is given, and returns the mode in effect. Also returns a new management token
     /// if none existed or `makes_token` is set.
     async fn configure_consul_acl(&self, mode: Option<AclMode>, makes_token: bool) -> ApiResult {
-        let management_token = match (mode, makes_token) {
-            (None, false) => None,
-            _ => self.consul.set_acl_mode(mode, makes_token).await.map_err(refusal_error)?,
-        };
-        Ok(ApiResponse::Acl(AclInfo { mode: self.consul.current_acl_mode(), management_token }))
+        if mode.is_none() && !makes_token {
+            let mode = self.consul.current_acl_mode();
+            return Ok(ApiResponse::Acl(AclInfo { mode, management_token: None, changed: None }));
+        }
+        let _reported_by_the_change = self.cluster.store.read().await;
+        let before = self.consul.current_acl_mode();
+        let management_token = self.consul.set_acl_mode(mode, makes_token).await.map_err(refusal_error)?;
+        let mode = self.consul.current_acl_mode();
+        let changed = Some(mode != before || management_token.is_some());
+        Ok(ApiResponse::Acl(AclInfo { mode, management_token, changed }))
     }
 }

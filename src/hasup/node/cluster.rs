@@ -217,6 +217,28 @@ impl Cluster {
         self.store.read_modify_write(command, STORE_WRITE_TIMEOUT).await
     }
 
+    /// Performs a read-modify-write, unless its result already holds. `change` must return a history event exactly if
+    /// its command has an effect. Returns whether that was so, and the value of `change`.
+    pub(crate) async fn write_if_changed<T>(
+        &self,
+        change: impl Fn(&ReplicatedState) -> Result<(Command, Option<HistoryEvent>, T), ApiError>,
+    ) -> Result<(bool, T), ApiError> {
+        let change = |state: &ReplicatedState| {
+            change(state).map(|(command, event, value)| {
+                let changed = event.is_some();
+                (command, event, (changed, value))
+            })
+        };
+        // Without a write, no compare-and-set would notice that this replica is stale.
+        if change(&self.store.state())?.1.is_none() {
+            let state = self.store.read().await?;
+            if let (_, None, unchanged) = change(&state)? {
+                return Ok(unchanged);
+            }
+        }
+        self.store.read_modify_write(change, STORE_WRITE_TIMEOUT).await
+    }
+
     /// Replaces the named record of type `T` by the result of `change`, which runs again after a conflict. `None`
     /// deletes the record. Appends `event` to the history together with the change.
     pub(crate) async fn update_record<T: StoredRecord>(

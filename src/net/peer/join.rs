@@ -14,6 +14,7 @@
 //! recognises the same node.
 
 mod client;
+mod identify;
 mod message;
 mod preview;
 mod probe;
@@ -21,6 +22,7 @@ mod root_suffix;
 mod token;
 
 pub use client::{JoinError, join};
+pub use identify::{PeerCluster, identify_cluster};
 pub use message::{JoinGrant, JoinRefusal, JoinRequest, OptionMismatch, Transport, UnreachableAddress};
 pub(super) use preview::{PREVIEW_FRAME_ID, PreviewRequest};
 pub use preview::{PreviewResponse, preview_join};

@@ -156,7 +156,7 @@ pub(crate) async fn run(cli: &Cli, flags: &BackupFlags, out: OutputWriter) -> Re
             backup_verify::wait_for_test(&client, number, out).await
         }
         ApiResponse::BackupRequested(BackupRequested { request: Some(number), .. }) if waits => {
-            wait_for_backup(&client, number, out).await
+            wait_for_backup(&client, number, true, out).await
         }
         response => out.print(&response, &format_response(&response)),
     }
@@ -183,16 +183,16 @@ async fn enable(cli: &Cli, client: &ApiClient, flags: &EnableFlags, out: OutputW
         recovery_key::print_if_readable(cli, client).await?;
     }
     match response {
-        ApiResponse::BackupRequested(BackupRequested { request: Some(number), message }) if !flags.no_wait => {
+        ApiResponse::BackupRequested(BackupRequested { request: Some(number), message, changed }) if !flags.no_wait => {
             print_escaped_to_stderr(&message)?;
-            wait_for_backup(client, number, out).await
+            wait_for_backup(client, number, changed, out).await
         }
         response => out.print(&response, &format_response(&response)),
     }
 }
 
 /// Shows the progress until the request `number` is answered, and then the result.
-async fn wait_for_backup(client: &ApiClient, number: u64, out: OutputWriter) -> Result<(), CliError> {
+async fn wait_for_backup(client: &ApiClient, number: u64, changed: bool, out: OutputWriter) -> Result<(), CliError> {
     let (mut progress, mut seen_at) = (ProgressLine::default(), Instant::now());
     let mut target = RequestTarget::default();
     let status = loop {
@@ -229,7 +229,7 @@ async fn wait_for_backup(client: &ApiClient, number: u64, out: OutputWriter) -> 
     match (&status.failure, &status.last_backup) {
         (None, Some(last)) => {
             let took = format_seconds(last.finished_at.saturating_sub(last.started_at));
-            out.print(&status, &format!("The {} backup is complete, after {took}", last.kind))
+            out.print_outcome(changed, &status, &format!("The {} backup is complete, after {took}", last.kind))
         }
         (failure, _) => Err(CliError::Failed(anyhow::anyhow!(
             "The backup failed. Earlier backups are unharmed, and hasup retries by itself.\n{}",

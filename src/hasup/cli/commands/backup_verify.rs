@@ -71,7 +71,7 @@ pub(super) async fn wait_for_test(client: &ApiClient, number: u64, out: OutputWr
     match &test.failure {
         None => {
             let took = format_duration(test.restore_seconds.unwrap_or_default());
-            out.print(&test, &format!("The backups can be restored; a restore takes {took}"))
+            out.print_outcome(true, &test, &format!("The backups can be restored; a restore takes {took}"))
         }
         Some(failure) => Err(CliError::Failed(anyhow::anyhow!(
             "The test restore failed, so the backups may not be restorable. If the target is damaged, run `hasup backup \

@@ -63,7 +63,16 @@ pub(crate) async fn run(cli: &Cli, out: OutputWriter) -> Result<ExitCode, CliErr
                 // Get the node's refusal before the operator is prompted for a password.
                 client.request(&NodeRequest::Dsn).await?;
             }
-            let mut answer = client.request(&build_request(cli)?).await?;
+            let mut request = build_request(cli)?;
+            if let (NodeRequest::PostgresSet { changes }, true) = (&mut request, cli.command.has_if_needed())
+                && let ApiResponse::Postgres(current) = client.request(&NodeRequest::PostgresList).await?
+            {
+                changes.retain(|name, _| current.settings.contains_key(&name.to_ascii_lowercase()));
+                if changes.is_empty() {
+                    return Err(CliError::refusal("None of these is set for the cluster".to_owned(), true));
+                }
+            }
+            let mut answer = client.request(&request).await?;
             if let ApiResponse::Token(token) = &mut answer {
                 token.join_token =
                     declared::append_root_token_part_if_supported(cli, &client, &token.join_token).await?;
@@ -87,7 +96,10 @@ pub(crate) async fn run(cli: &Cli, out: OutputWriter) -> Result<ExitCode, CliErr
                 }
                 _ => format_response(&answer),
             };
-            out.print(&answer, &text)?;
+            match request.is_read_only() {
+                true => out.print(&answer, &text)?,
+                false => out.print_outcome(true, &answer, &text)?,
+            }
         }
     }
     Ok(ExitCode::SUCCESS)
@@ -119,11 +131,14 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
         Command::Options { command: None | Some(OptionsCommand::List) } => NodeRequest::OptionsList,
         Command::Options { command: Some(OptionsCommand::Set { changes }) } => NodeRequest::OptionsSet {
             changes: options::parse_option_changes(changes).map_err(|error| usage(error.to_string()))?,
+            reports_change: true,
         },
         Command::Postgres { command } => postgres_request(command.as_ref())?,
         Command::Token { command: Some(TokenCommand::Create { ttl }) } => NodeRequest::TokenCreate { ttl: *ttl },
         Command::Token { command: None | Some(TokenCommand::List) } => NodeRequest::TokenList,
-        Command::Token { command: Some(TokenCommand::Revoke { id }) } => NodeRequest::TokenRevoke { id: id.clone() },
+        Command::Token { command: Some(TokenCommand::Revoke { id, .. }) } => {
+            NodeRequest::TokenRevoke { id: id.clone() }
+        }
         Command::Acl(flags) => flags.request(),
         Command::Agents(flags) => flags.request(),
         Command::Pool(flags) => flags.request(),
@@ -134,7 +149,7 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
         Command::Password { generate } => {
             NodeRequest::PasswordSet { password: dsn::prompt_new_password_unless_generated(*generate)? }
         }
-        Command::Nodes { command: Some(NodesCommand::Cancel { node }) } => {
+        Command::Nodes { command: Some(NodesCommand::Cancel { node, .. }) } => {
             NodeRequest::NodesCancel { name: node.clone() }
         }
         Command::Secret { command } => command.request()?,
@@ -210,16 +225,23 @@ fn postgres_request(command: Option<&PostgresCommand>) -> Result<NodeRequest, Cl
             let changes = parse_settings(changes).map_err(|error| CliError::Usage(error.to_string()))?;
             NodeRequest::PostgresSet { changes: changes.into_iter().map(|(name, value)| (name, Some(value))).collect() }
         }
-        Some(PostgresCommand::Unset { names }) => {
+        Some(PostgresCommand::Unset { names, .. }) => {
             NodeRequest::PostgresSet { changes: names.iter().map(|name| (name.clone(), None)).collect() }
         }
-        Some(PostgresCommand::Access { command: Some(AccessCommand::Add { row, at }) }) => {
+        Some(PostgresCommand::Access { command: Some(AccessCommand::Add { row, at, .. }) }) => {
             NodeRequest::AccessAdd { row: row.join(" "), at: *at }
         }
-        Some(PostgresCommand::Access { command: Some(AccessCommand::Remove { row }) }) => {
+        Some(PostgresCommand::Access { command: Some(AccessCommand::Remove { row, if_needed }) }) => {
+            if *if_needed && row.join(" ").trim().parse::<usize>().is_ok() {
+                let text = "a second run would remove the next rule with that number. Nothing was changed. With \
+                            --if-needed, give the rule's text";
+                return Err(CliError::Usage(text.to_owned()));
+            }
             NodeRequest::AccessRemove { row: row.join(" ") }
         }
-        Some(PostgresCommand::Restart { all, cancel }) => NodeRequest::PostgresRestart { all: *all, cancel: *cancel },
+        Some(PostgresCommand::Restart { all, cancel, .. }) => {
+            NodeRequest::PostgresRestart { all: *all, cancel: *cancel }
+        }
     })
 }
 
@@ -257,6 +279,7 @@ pub(crate) fn format_response(answer: &ApiResponse) -> String {
         ApiResponse::UpdateLock(progress) => progress.waiting_for.clone().unwrap_or_default(),
         ApiResponse::Terminated(found) => terminated::format_unreachable_members(found),
         ApiResponse::Options(options) => options_text(options),
+        ApiResponse::OptionsChanged(change) => options_text(&change.options),
         ApiResponse::Postgres(info) => postgres_text(info),
         ApiResponse::Token(token) => {
             format!("valid until {}\n{}", responses::format_unix_time(token.expires_at), token.join_token.expose())

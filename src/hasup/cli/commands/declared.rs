@@ -201,10 +201,11 @@ pub(crate) async fn pull(cli: &Cli, flags: &PullFlags, out: OutputWriter) -> Res
              name it with --from",
             found.node
         );
-        return Err(CliError::Refused(format!("{text}. Nothing was changed")));
+        return Err(CliError::refusal(format!("{text}. Nothing was changed"), true));
     }
     let taken = place.install(&found, vouched.as_ref(), flags.yes).await?;
-    out.print(&json!({"node": found.node, "changed": taken.has_changed, "message": taken.message}), &taken.message)
+    let changed = taken.has_changed || taken.has_new_key;
+    out.print_outcome(changed, &json!({"node": found.node, "message": taken.message}), &taken.message)
 }
 
 fn expect_declarations(answer: ApiResponse) -> Result<NodeDeclarations, CliError> {
@@ -223,6 +224,7 @@ pub struct DeclarationPaths {
 
 struct PullOutcome {
     has_changed: bool,
+    has_new_key: bool,
     message: String,
 }
 
@@ -238,8 +240,12 @@ impl DeclarationPaths {
         let path = self.folder.join("declared.toml");
         let (node, shown) = (escape_invisible(&found.node), path.display());
         let is_root = geteuid().is_root();
+        let mut has_new_key = false;
         if let Some(part) = vouched.filter(|_| is_root) {
+            let read_key = || read_if_exists(&self.folder.join(ROOT_KEY_FILE)).ok().flatten().map(Zeroizing::new);
+            let before = read_key();
             save_root_key(&self.folder, &part.key)?;
+            has_new_key = read_key() != before;
         }
         // A file in a wrong encoding can still be replaced.
         let present = match read_verbatim(&path) {
@@ -250,7 +256,7 @@ impl DeclarationPaths {
         };
         if present == found.text.as_bytes() {
             let told = format!("{shown} is already the same as on {node}");
-            return Ok(PullOutcome { has_changed: false, message: told });
+            return Ok(PullOutcome { has_changed: false, has_new_key, message: told });
         }
         let difference = format_diff(&String::from_utf8_lossy(&present), &found.text);
         if !is_root {
@@ -280,7 +286,7 @@ impl DeclarationPaths {
         }
         write_durably(&path, found.text.as_bytes(), 0o644).with_context(|| format!("write {shown}"))?;
         let told = format!("{shown} is now as on {node}. {}", self.reload_root().await);
-        Ok(PullOutcome { has_changed: true, message: told })
+        Ok(PullOutcome { has_changed: true, has_new_key, message: told })
     }
 
     /// Tells `hasup root` to reload the declarations, and returns a message with the outcome.

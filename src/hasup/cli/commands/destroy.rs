@@ -47,7 +47,7 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
             "there is no hasup node in {}. Nothing was deleted. Give the node's data directory with --data-dir",
             data_dir.display()
         );
-        return Err(CliError::Refused(text));
+        return Err(CliError::refusal(text, daemon::is_vacant(data_dir)));
     }
     // A database outside the data directory predates hasup or was placed there deliberately, so it is kept.
     let is_inside = config.postgres.data_dir.starts_with(data_dir);
@@ -122,7 +122,7 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
         }
         text.extend(leftovers::remove_leftovers(&config).iter().map(|kept| format!(". {kept}")));
     }
-    out.print(&json!({"deleted": data_dir}), &text)?;
+    out.print_outcome(true, &json!({"deleted": data_dir}), &text)?;
     Ok(ExitCode::SUCCESS)
 }
 

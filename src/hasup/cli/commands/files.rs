@@ -77,7 +77,7 @@ pub(crate) async fn run(cli: &Cli, command: Option<&FilesCommand>, out: OutputWr
             })?;
             let text =
                 format!("This node goes on with the files of {name} that it has. `hasup services` shows its services");
-            out.print(&json!({"message": text}), &text)
+            out.print_outcome(true, &json!({"message": text}), &text)
         }
         Some(FilesCommand::Accept { name, services_dir }) => {
             let files = accept_deletions(name, services_dir).await.map_err(|why| {
@@ -86,7 +86,7 @@ pub(crate) async fn run(cli: &Cli, command: Option<&FilesCommand>, out: OutputWr
                 ))
             })?;
             let text = format!("{files} files of {name} are deleted on the other nodes, too");
-            out.print(&json!({"files": files, "message": text}), &text)
+            out.print_outcome(files > 0, &json!({"files": files, "message": text}), &text)
         }
     }
 }

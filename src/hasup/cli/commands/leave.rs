@@ -36,19 +36,19 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
     let status = match own.status().await {
         Ok(status) => status,
         Err(error) => {
-            return Err(CliError::Refused(
-                match local_status::diagnose_unresponsive_node_if_present(cli, Some(&config.admin_socket()), None).await
-                {
-                    Some(LocalNodeDiagnosis { message: told, has_left: true, .. }) => {
-                        format!("{told}. Nothing was done")
-                    }
-                    found => format!(
-                        "{}. The node has to answer to leave the cluster. Nothing was done. To remove a node that will not \
-                     come back, run `hasup nodes remove NODE` on another member",
-                        found.map_or(error.message, |found| found.message)
-                    ),
-                },
-            ));
+            let socket = config.admin_socket();
+            let found = local_status::diagnose_unresponsive_node_if_present(cli, Some(&socket), None).await;
+            if let Some(LocalNodeDiagnosis { message, has_left: true, .. }) = found {
+                return Err(CliError::refusal(format!("{message}. Nothing was done"), true));
+            }
+            if found.is_none() && crate::daemon::is_vacant(&config.data_dir) {
+                return Err(CliError::refusal(format!("{}. Nothing was done", local_status::NO_NODE_MESSAGE), true));
+            }
+            return Err(CliError::Refused(format!(
+                "{}. The node has to answer to leave the cluster. Nothing was done. To remove a node that will not come \
+                 back, run `hasup nodes remove NODE` on another member",
+                found.map_or(error.message, |found| found.message)
+            )));
         }
     };
     require_known_to_members(&status)?;
@@ -90,7 +90,7 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
         "{name} has left the cluster and has stopped. Its data is still in {}; `hasup destroy --yes` deletes it. Unless that is certain to happen, run `hasup secret rotate` on a member",
         config.data_dir.display()
     );
-    out.print(&json!({"node": name, "left": true, "data_dir": config.data_dir}), &text)?;
+    out.print_outcome(true, &json!({"node": name, "left": true, "data_dir": config.data_dir}), &text)?;
     Ok(ExitCode::SUCCESS)
 }
 
@@ -149,6 +149,8 @@ fn refuse_last_copy(status: &Status) -> Result<(), CliError> {
 fn leave_error(name: &str, error: ApiError) -> ApiError {
     ApiError {
         message: format!("{}. {name} has not left the cluster. Run `hasup leave` again", error.message),
+        // Even if the members have removed the node, it has not stopped.
+        already_holds: false,
         ..error
     }
 }

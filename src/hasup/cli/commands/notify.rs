@@ -38,6 +38,12 @@ pub struct NotifyFlags {
     command: Option<NotifyCommand>,
 }
 
+impl NotifyFlags {
+    pub(crate) fn has_if_needed(&self) -> bool {
+        matches!(self.command, Some(NotifyCommand::Remove { if_needed: true, .. }))
+    }
+}
+
 #[derive(Debug, Subcommand)]
 enum NotifyCommand {
     /// Test a receiver from every node, and add it
@@ -49,6 +55,9 @@ enum NotifyCommand {
     Remove {
         /// The receiver's name, as `hasup notify list` shows it
         name: String,
+        /// Succeed if there is no such receiver
+        #[arg(long)]
+        if_needed: bool,
     },
     /// Send a test from every node
     Test {
@@ -184,7 +193,7 @@ pub(crate) async fn run(cli: &Cli, flags: &NotifyFlags, out: OutputWriter) -> Re
     let request = match &flags.command {
         None | Some(NotifyCommand::List) => NotifyRequest::List,
         Some(NotifyCommand::Add(add)) => NotifyRequest::Add(Box::new(add_body(add)?)),
-        Some(NotifyCommand::Remove { name }) => NotifyRequest::Remove { name: name.clone() },
+        Some(NotifyCommand::Remove { name, .. }) => NotifyRequest::Remove { name: name.clone() },
         Some(NotifyCommand::Test { name }) => NotifyRequest::Test(NotifyTestBody { name: name.clone() }),
     };
     let response = client.request(&NodeRequest::Notify(request)).await?;

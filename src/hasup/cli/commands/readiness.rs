@@ -29,7 +29,7 @@ const TOKEN_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Timeout of `hasup start` for PostgreSQL to accept writes. It covers initdb and the first start on a slow disk.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 /// Time after which a joining node treats an unreachable member as down.
-const UNREACHABLE_GRACE_PERIOD: Duration = Duration::from_secs(10);
+pub(super) const UNREACHABLE_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Time for which a joining node must report that it is not a member before it counts as removed.
 const NOT_A_MEMBER_GRACE_PERIOD: Duration = Duration::from_secs(10);
 
@@ -124,7 +124,11 @@ pub(crate) async fn wait_for_node_and_print_next_steps(
             );
         }
         warnings.iter().for_each(|warning| text += &format!("\nwarning: {warning}"));
-        return out.print(&json!({"node": name, "state": status.state, "raft": role, "warnings": warnings}), &text);
+        return out.print_outcome(
+            true,
+            &json!({"node": name, "state": status.state, "raft": role, "warnings": warnings}),
+            &text,
+        );
     }
     let other = || ApiError::new(ErrorCode::Internal, "The node sent an unexpected response");
     let mut dsn = None;
@@ -144,7 +148,7 @@ pub(crate) async fn wait_for_node_and_print_next_steps(
         text = format!("{}\n{text}", start_from::describe_restore(&restored.origin, password_file));
         value["restored"] = json!(restored);
     }
-    out.print(&value, &text)
+    out.print_outcome(true, &value, &text)
 }
 
 /// Returns whether `node` is still joining and is not the node that reported `status`.
@@ -154,7 +158,7 @@ fn is_joining(status: &Status, node: &NodeStatus) -> bool {
 
 /// Returns whether a joining node is streaming and has its final Raft role. It may stay a learner if the number of
 /// members is even, or if `one_is_gone` because another member is down or still joining.
-fn has_joined(status: &Status, one_is_gone: bool) -> bool {
+pub(super) fn has_joined(status: &Status, one_is_gone: bool) -> bool {
     let Some(me) = status.node(&status.me) else { return false };
     let serves = match status.state {
         NodeState::Witness | NodeState::Active => true,

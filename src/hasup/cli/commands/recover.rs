@@ -80,7 +80,7 @@ pub(crate) async fn run(cli: &Cli, off: &[String], force: bool, out: OutputWrite
                 "seconds": began.elapsed().as_secs_f64(),
                 "in_place_restore": info.in_place_restore,
             });
-            out.print(&result, &text)?;
+            out.print_outcome(true, &result, &text)?;
             return Ok(ExitCode::SUCCESS);
         }
         if began.elapsed() > DAEMON_RESTART_TIMEOUT {

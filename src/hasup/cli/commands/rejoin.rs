@@ -38,7 +38,7 @@ pub(crate) async fn run(cli: &Cli, drops_data: bool, yes: bool, out: OutputWrite
     loop {
         let is_back = |state| matches!(state, NodeState::Joining | NodeState::Standby | NodeState::Witness);
         if own.status().await.is_ok_and(|status| is_back(status.state) && status.not_a_member.is_none()) {
-            out.print(&rejoining, &rejoined_message(&rejoining, config.has_database))?;
+            out.print_outcome(true, &rejoining, &rejoined_message(&rejoining, config.has_database))?;
             return Ok(ExitCode::SUCCESS);
         }
         if began.elapsed() > JOIN_TIMEOUT {

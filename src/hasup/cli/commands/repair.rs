@@ -59,7 +59,7 @@ pub(crate) async fn run_store_repair_from_member(cli: &Cli, from: &str, out: Out
         sleep(STATUS_POLL_INTERVAL).await;
     }
     let text = format!("{name} has the replicated state of {from}. `hasup salvage` lists what only {name} had");
-    out.print(&json!({"node": name, "from": from}), &text)
+    out.print_outcome(true, &json!({"node": name, "from": from}), &text)
 }
 
 pub(crate) async fn run(cli: &Cli, out: OutputWriter) -> Result<(), CliError> {
@@ -115,7 +115,7 @@ pub(crate) async fn run(cli: &Cli, out: OutputWriter) -> Result<(), CliError> {
     } else {
         format!("{name} begins a new Raft log, and keeps its data, once you start hasup here: `hasup run`{former}")
     };
-    out.print(&json!({"node": name, "former_log": aside, "is_started": is_started}), &text)
+    out.print_outcome(true, &json!({"node": name, "former_log": aside, "is_started": is_started}), &text)
 }
 
 /// Locks the data directory, which keeps the daemon from starting while its supervisor retries it.

@@ -41,5 +41,5 @@ pub(crate) async fn run(cli: &Cli, name: &str, out: OutputWriter) -> Result<(), 
         secret.expose()
     );
     let value = json!({"join": join, "join_token": secret.expose(), "join_token_expires_at": token.expires_at});
-    out.print(&value, &text)
+    out.print_outcome(true, &value, &text)
 }

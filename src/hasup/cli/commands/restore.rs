@@ -48,6 +48,9 @@ pub struct RestoreFlags {
     #[arg(long, group = "action")]
     #[arg(conflicts_with_all = ["at", "lsn", "restore_point", "backup", "shell", "database", "in_place"])]
     pub(crate) cancel: bool,
+    /// With --cancel, succeed if no restore is running
+    #[arg(long, requires = "cancel", conflicts_with_all = ["shell", "database", "in_place", "confirm_original_gone"])]
+    pub(crate) if_needed: bool,
     /// Let this role's functions run with the rights of the owners of the tables that use them
     #[arg(long, value_name = "ROLE", requires = "database", conflicts_with = "shell")]
     pub(crate) trust: Vec<String>,

@@ -167,6 +167,6 @@ async fn restore_beside(client: &ApiClient, body: CopyStartBody, out: OutputWrit
     if !restored.skipped.is_empty() {
         text += &format!("The copy is incomplete. Left out:\n- {}\n\n", restored.skipped.join("\n- "));
     }
-    out.print(&restored, (text + restored.advice.trim_start()).trim_end())?;
+    out.print_outcome(true, &restored, (text + restored.advice.trim_start()).trim_end())?;
     Ok(ExitCode::SUCCESS)
 }

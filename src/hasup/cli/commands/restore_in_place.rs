@@ -207,5 +207,5 @@ async fn follow(
          `hasup salvage` lists the former database, which takes disk space on each node until you drop it.",
         describe_stop(stop.0, stop.1)
     );
-    out.print(&restore, &text)
+    out.print_outcome(true, &restore, &text)
 }

@@ -163,7 +163,7 @@ pub(crate) async fn show_or_drop_salvaged_files(
             paths.chain((more > 0).then(|| format!("and {more} more"))).collect::<Vec<_>>().join("\n")
         }
     };
-    out.print(&found, &text)
+    if drops { out.print_outcome(true, &found, &text) } else { out.print(&found, &text) }
 }
 
 fn is_only_wal(info: &SalvageEntryInfo) -> bool {

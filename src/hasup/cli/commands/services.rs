@@ -24,19 +24,20 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(100);
 pub(crate) async fn run(command: &ServicesCommand, out: OutputWriter) -> Result<(), CliError> {
     let (ServicesCommand::Stop { name, services_dir } | ServicesCommand::Start { name, services_dir }) = command;
     let (link, keeping) = RootClient::new(services_dir);
-    let text = tokio::select! {
+    let (changed, text) = tokio::select! {
         done = stop_or_start_service(command, name, services_dir, &link) => done?,
         () = keeping => return Err(CliError::Refused("nothing was changed: hasup root does not answer".to_owned())),
     };
-    out.print(&json!({ "message": text }), &text)
+    out.print_outcome(changed, &json!({ "message": text }), &text)
 }
 
+/// Returns whether the service's hold has changed, and the message for the operator.
 async fn stop_or_start_service(
     command: &ServicesCommand,
     name: &str,
     services_dir: &Path,
     link: &RootClient,
-) -> Result<String, CliError> {
+) -> Result<(bool, String), CliError> {
     let mut seen = link.watch();
     if !timeout(CONNECT_TIMEOUT, seen.wait_for(Option::is_some)).await.is_ok_and(|found| found.is_ok()) {
         return Err(CliError::Refused(format!(
@@ -46,10 +47,11 @@ async fn stop_or_start_service(
         )));
     }
     let (service, is_stop) = (name.to_owned(), matches!(command, ServicesCommand::Stop { .. }));
+    let was_held = link.status().is_some_and(|status| status.services.iter().any(|it| it.name == name && it.held));
     let order = if is_stop { RootRequest::Hold { service } } else { RootRequest::Release { service } };
     link.request(order).await.map_err(|why| CliError::Refused(format!("nothing was changed: {why}")))?;
     if !is_stop {
-        return Ok(format!("{name} will run here again whenever the role of this node requires it"));
+        return Ok((was_held, format!("{name} will run here again whenever the role of this node requires it")));
     }
     let is_stopped = |status: &Option<RootStatus>| {
         let services = status.iter().flat_map(|status| &status.services);
@@ -58,7 +60,8 @@ async fn stop_or_start_service(
     if timeout(STOP_TIMEOUT, seen.wait_for(is_stopped)).await.is_err() {
         return Err(CliError::Refused(format!("{name} is still being stopped. `hasup services` shows when it has")));
     }
-    Ok(format!(
+    let message = format!(
         "{name} is stopped on this machine. `hasup services start {name}` starts it again, as a restart of the machine does"
-    ))
+    );
+    Ok((!was_held, message))
 }

@@ -21,6 +21,7 @@ use tokio::time::sleep;
 
 use super::adoption::{AdoptionConsent, check_adoption};
 use super::declared::{self, RootJoinTask};
+use super::existing_node;
 use super::join_files::require_empty_mirrored_directories;
 use super::readiness::{STATUS_POLL_INTERVAL, wait_for_node_and_print_next_steps};
 use super::start_from::{self, RestoreSource};
@@ -32,7 +33,7 @@ use crate::cli::host::local::{
 };
 use crate::cli::host::local_status::{self, LocalNodeDiagnosis};
 use crate::cli::host::prompt::join_token;
-use crate::cli::host::{settings_check, systemd};
+use crate::cli::host::{idle_unit, settings_check, systemd};
 use crate::cli::output::responses::OutputWriter;
 use crate::daemon::init_request::{self, InitFailure, InitFailureKind};
 use crate::daemon::{self, InitRequest};
@@ -63,8 +64,10 @@ pub enum Daemon {
         config: NodeConfig,
         /// Whether the node creates a cluster or joins one.
         begin: InitRequest,
-        /// `Some(json)` to wait for the node and print its connection details, as JSON if `json` is true.
-        announce: Option<bool>,
+        /// Whether to wait for the node and print its connection details.
+        waits: bool,
+        /// Whether the output is JSON.
+        json: bool,
         /// The directory in which root declares services, if known.
         declared: Option<PathBuf>,
         /// The task that copies `declared.toml` from the active node as root, if this node is joining.
@@ -104,6 +107,11 @@ pub enum Daemon {
 /// The settings are invalid, the node is already initialized, or its directories cannot be created.
 pub fn prepare_daemon(cli: &Cli) -> Result<Option<Daemon>, CliError> {
     match &cli.command {
+        Command::Start { node, begin, .. } | Command::Join { node, begin, .. }
+            if begin.if_needed && existing_node::is_present(cli, node)? =>
+        {
+            Ok(None)
+        }
         Command::Start { node, begin, adopt, stop_running, empty_unlogged, restore } => {
             let options =
                 options::parse_option_changes(&begin.options).map_err(|error| CliError::Usage(error.to_string()))?;
@@ -140,6 +148,7 @@ pub fn prepare_daemon(cli: &Cli) -> Result<Option<Daemon>, CliError> {
             arrange_service_pull(&cli.reach, daemon, vouched).map(Some)
         }
         Command::Run { node, .. } => {
+            idle_unit::wait_for_node(&cli.reach, node);
             let local = LocalSettings::load(&cli.reach, node)
                 .inspect_err(|error| record_start_refusal(&cli.reach, node, error))?;
             let notes = local.describe_overridden_file_settings();
@@ -158,6 +167,7 @@ pub fn prepare_daemon(cli: &Cli) -> Result<Option<Daemon>, CliError> {
             Ok(Some(Daemon::Node { config, begin, announce: None, notes, declared, helper: None }))
         }
         Command::Guard { node } => {
+            idle_unit::wait_for_node(&cli.reach, node);
             let local = LocalSettings::load(&cli.reach, node)?;
             create_node_dirs(&local, look_up_daemon_ids_if_root(&local.config)?)?;
             let config = local.config;
@@ -309,6 +319,10 @@ fn prepare_start_or_join(
     if !flags.foreground {
         crate::cli::host::config_access::make_node_file_readable_by_daemon(Path::new(NODE_FILE))?;
     }
+    let is_first_attempt = begin_before == InitRequest::Run && !daemon::is_member(&config.data_dir);
+    if is_first_attempt && owner.is_some() && systemd::manages_data_dir(&config.data_dir)? {
+        systemd::stop_idle_units(!flags.foreground)?;
+    }
     create_node_dirs(&local, owner)?;
     // Files that are created as hasup's user need no change of owner.
     let given = owner.filter(|_| unprivileged::unprivileged_user().is_none());
@@ -342,7 +356,7 @@ fn prepare_start_or_join(
     Ok(if flags.foreground {
         Daemon::Node { config, begin, announce, notes: Vec::new(), declared, helper: None }
     } else {
-        Daemon::Service { config, begin, announce, declared, joining: None }
+        Daemon::Service { config, begin, waits: !flags.no_wait, json: cli.reach.json, declared, joining: None }
     })
 }
 
@@ -411,7 +425,7 @@ fn runtime() -> Result<Runtime, CliError> {
 
 /// Builds the error message for a node that is already initialized in `data_dir`. It includes the node's status, or the
 /// reason why the node does not respond.
-fn already_initialized_message(data_dir: &Path, found: Result<Status, LocalNodeDiagnosis>) -> String {
+pub(super) fn already_initialized_message(data_dir: &Path, found: Result<Status, LocalNodeDiagnosis>) -> String {
     match found {
         Ok(Status { not_a_member: Some(told), .. }) => format!("{told}. Nothing was changed"),
         Ok(Status { me, state, nodes, .. }) => {
@@ -516,11 +530,13 @@ pub async fn run_daemon(daemon: Daemon) -> Result<(), CliError> {
                 () = told => Ok(()),
             }
         }
-        Daemon::Service { config, begin, announce, declared, joining } => {
+        Daemon::Service { config, begin, waits, json, declared, joining } => {
             systemd::start(&config, look_up_daemon_ids_if_root(&config)?)?;
-            let Some(json) = announce else {
-                return Ok(joining.map_or(Ok(()), |joining| joining.save_root_key_and_advise_config_pull())?);
-            };
+            if !waits {
+                joining.map_or(Ok(()), |joining| joining.save_root_key_and_advise_config_pull())?;
+                let value = serde_json::json!({"node": config.node_name.as_str()});
+                return if json { OutputWriter::new(json).print_outcome(true, &value, "") } else { Ok(()) };
+            }
             let up = async {
                 wait_for_node_and_print_next_steps(&config, &begin, declared.as_deref(), OutputWriter::new(json))
                     .await?;

@@ -20,7 +20,7 @@ pub(crate) async fn remove(cli: &Cli, silent_for: Duration, yes: bool, out: Outp
         return Err(anyhow::anyhow!("the node sent an unexpected response. Nothing was removed").into());
     };
     if found.terminated.is_empty() {
-        return out.print(&answer, &format_unreachable_members(found));
+        return out.print_outcome(false, &answer, &format_unreachable_members(found));
     }
     if !yes && !confirm_removal(found)? {
         return Err(CliError::Refused(format!(

@@ -21,5 +21,8 @@ pub enum TokenCommand {
     Revoke {
         /// The token's id, as `hasup token list` prints it
         id: String,
+        /// Succeed if no token has this id
+        #[arg(long)]
+        if_needed: bool,
     },
 }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use hasup_api::error::ErrorCode;
 use hasup_api::request::NodeRequest;
+use hasup_api::response::ApiResponse;
 use hasup_api::updates::{UpdatePurpose, UpdatesEnabledBody, UpdatesRequest, UpdatesStatus};
 use hasup_base::sys::optional;
 use hasup_base::types::units::parse_duration_or_seconds;
@@ -76,7 +77,8 @@ pub struct RebootFlags {
 
 pub(crate) async fn run(cli: &Cli, flags: &UpdatesFlags, out: OutputWriter) -> Result<ExitCode, CliError> {
     let set = |enabled| NodeRequest::Updates(UpdatesRequest::Set(UpdatesEnabledBody { enabled }));
-    let response = match &flags.command {
+    let mut has_hook_changed = false;
+    let mut response = match &flags.command {
         None | Some(UpdatesCommand::Status) => {
             let updates = local::client(cli)?.status().await?.updates.unwrap_or_default();
             out.print(&updates, &format_status(&updates))?;
@@ -98,7 +100,7 @@ pub(crate) async fn run(cli: &Cli, flags: &UpdatesFlags, out: OutputWriter) -> R
         Some(UpdatesCommand::Enable) => {
             let client = local_root_client(cli, "updates enable")?;
             let was_installed = apt::is_hook_installed();
-            install_hook(cli, &client).await?;
+            has_hook_changed = install_hook(cli, &client).await?;
             match client.request(&set(true)).await {
                 Ok(response) => response,
                 Err(error) if error.code == ErrorCode::Unknown => return Err(error.into()),
@@ -114,6 +116,7 @@ pub(crate) async fn run(cli: &Cli, flags: &UpdatesFlags, out: OutputWriter) -> R
         Some(UpdatesCommand::Disable) => {
             // This must also work without the daemon and the node file, or a broken node could never be updated.
             require_local_root(cli, "updates disable")?;
+            has_hook_changed = apt::is_hook_installed();
             remove_hook()?;
             let not_recorded = |error: &dyn std::fmt::Display| {
                 anyhow::anyhow!("The hook is removed, but the cluster does not know it. Run this again. {error}")
@@ -122,6 +125,9 @@ pub(crate) async fn run(cli: &Cli, flags: &UpdatesFlags, out: OutputWriter) -> R
             client.request(&set(false)).await.map_err(|error| not_recorded(&error))?
         }
     };
+    if let ApiResponse::Done(done) = &mut response {
+        done.changed |= has_hook_changed;
+    }
     out.print(&response, &format_response(&response))?;
     Ok(ExitCode::SUCCESS)
 }
@@ -130,14 +136,16 @@ fn remove_hook() -> Result<(), CliError> {
     if apt::remove_hook()? { systemd::reload_units() } else { Ok(()) }
 }
 
-async fn install_hook(cli: &Cli, client: &ApiClient) -> Result<(), CliError> {
+/// Installs the hook, and returns whether one of its files was missing or different.
+async fn install_hook(cli: &Cli, client: &ApiClient) -> Result<bool, CliError> {
     let refuse = |cause: &str, hint: &str| Err(CliError::Refused(format!("{cause}. Nothing was changed. {hint}")));
     let config = LocalSettings::load(&cli.reach, &NodeFlags::default())?.config;
     if !systemd::manages_data_dir(&config.data_dir)? {
         return refuse("systemd does not run this node", "The hook needs a node that `hasup start` or `join` set up");
     }
     if !optional::exists(apt::UNATTENDED_UPGRADE).map_err(anyhow::Error::new)? {
-        return refuse("This machine has no unattended upgrades", "Run `apt install unattended-upgrades` first");
+        let hint = "On Debian, run `apt install unattended-upgrades` first. dnf-automatic is not supported";
+        return refuse("This machine has no unattended upgrades", hint);
     }
     if apt::setting("Unattended-Upgrade::InstallOnShutdown/b")?.as_deref() == Some("true") {
         let hint = "Turn off Unattended-Upgrade::InstallOnShutdown in /etc/apt/apt.conf.d";
@@ -145,14 +153,14 @@ async fn install_hook(cli: &Cli, client: &ApiClient) -> Result<(), CliError> {
     }
     // A node that does not answer would postpone every update.
     client.status().await?;
-    apt::install_hook(&systemd::program_path_for_unit()?)?;
+    let changed = apt::install_hook(&systemd::program_path_for_unit()?)?;
     systemd::reload_units()?;
     if apt::setting("APT::Periodic::Unattended-Upgrade")?.is_none_or(|interval| interval == "0") {
         print_escaped_to_stderr(
             "warning: unattended upgrades are turned off here. `dpkg-reconfigure unattended-upgrades` turns them on",
         )?;
     }
-    Ok(())
+    Ok(changed)
 }
 
 fn format_status(updates: &UpdatesStatus) -> String {
@@ -198,7 +206,11 @@ pub(crate) async fn reboot(cli: &Cli, flags: &RebootFlags, out: OutputWriter) ->
     // Without a quorum, the wait for the lock names the cause.
     let _unreported = session.report_killed_job().await;
     reboot_with_lock(&session, patience).await?;
-    out.print(&json!({"rebooting": true}), "This machine is rebooting. It keeps the update lock until it is healthy")?;
+    out.print_outcome(
+        true,
+        &json!({"rebooting": true}),
+        "This machine is rebooting. It keeps the update lock until it is healthy",
+    )?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -7,6 +7,7 @@
 
 use std::fs;
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::{Command, ExitStatus, Stdio};
 use std::time::SystemTime;
@@ -90,13 +91,21 @@ fn write(path: &str, text: &str, mode: u32) -> anyhow::Result<()> {
         .with_context(|| format!("write {path}"))
 }
 
-/// Installs the hook, which runs `program`. The drop-in comes last, as it needs the other files.
-pub(crate) fn install_hook(program: &Path) -> anyhow::Result<()> {
+/// Writes a file unless it has this text and mode. Returns whether it was written.
+fn write_if_different(path: &str, text: &str, mode: u32) -> anyhow::Result<bool> {
+    let is_same = fs::read(path).is_ok_and(|bytes| bytes == text.as_bytes())
+        && fs::metadata(path).is_ok_and(|found| found.mode() & 0o7777 == mode);
+    if is_same { Ok(false) } else { write(path, text, mode).map(|()| true) }
+}
+
+/// Installs the hook, which runs `program`, and returns whether a file was written. The drop-in comes last, as it needs
+/// the other files.
+pub(crate) fn install_hook(program: &Path) -> anyhow::Result<bool> {
     for path in [program, Path::new("/etc/hasup")] {
         trusted::check(path).map_err(anyhow::Error::msg).context("root cannot run the hook safely")?;
     }
     let guard = format!("{HOOK_DIR}/apt.conf");
-    write(&guard, &format!("// {HEADER}\n{FORBID_DPKG}"), 0o644)?;
+    let mut changed = write_if_different(&guard, &format!("// {HEADER}\n{FORBID_DPKG}"), 0o644)?;
     let program = program.display();
     let script = format!(
         "#!/bin/sh\n# {HEADER}\nunset APT_CONFIG\nexport PATH={SYSTEM_PATH}\n\
@@ -108,15 +117,16 @@ pub(crate) fn install_hook(program: &Path) -> anyhow::Result<()> {
          [ $? = {UPGRADE_FAILED_EXIT_CODE} ] || touch {JOB_FAILURE_FILE}\n\
          exit 1\n"
     );
-    write(&format!("{HOOK_DIR}/unattended-upgrade"), &script, 0o755)?;
-    write(
+    changed |= write_if_different(&format!("{HOOK_DIR}/unattended-upgrade"), &script, 0o755)?;
+    changed |= write_if_different(
         DROP_IN,
         &format!(
             "# {HEADER}\n[Service]\nEnvironment=PATH={HOOK_DIR}:{SYSTEM_PATH} APT_CONFIG={guard}\n\
              RuntimeDirectory={JOB_RUNTIME_DIR}\nExecStopPost=-{program} updates ended\n"
         ),
         0o644,
-    )
+    )?;
+    Ok(changed)
 }
 
 /// Returns whether the hook is installed. If that is unknown, it counts as installed, so that its removal is attempted.

@@ -87,6 +87,18 @@ impl LocalSettings {
         (named == self.config.services_dir).then_some(named)
     }
 
+    /// Returns the settings that the existing node gets without this command's flags. Its systemd unit also sees
+    /// neither this environment nor another node file.
+    pub(crate) fn without_command_line(&self, is_under_systemd: bool) -> Result<Self, CliError> {
+        let mut sources = self.sources.clone();
+        sources.flags.retain(|(_, key, _)| key == "data_dir");
+        if is_under_systemd {
+            sources.env.clear();
+            sources.files = read_layer(Path::new(NODE_FILE), false)?.into_iter().collect();
+        }
+        Self::from_sources(sources)
+    }
+
     /// Returns log messages about node file values that persisted flags override.
     pub(crate) fn describe_overridden_file_settings(&self) -> Vec<String> {
         let outvoted = self.effective.iter().filter_map(|effective| {
@@ -342,7 +354,9 @@ pub(crate) fn ensure_owned_dir(path: &Path, mode: u32, owner: Option<(Uid, Gid)>
     if path.is_dir() {
         // An empty directory of root was prepared for this purpose, possibly as a mount point.
         let may_be_given = owner.is_some() && is_named && fs::metadata(path)?.uid() == 0 && is_unused(path)?;
-        if may_be_given && trusted::check_allowing_writable_last_component(path).is_ok() {
+        // A unit that was started before the node existed has created its directories for the packaged user.
+        let is_of_idle_unit = owner.is_some() && super::systemd::is_unused_unit_directory(path);
+        if is_of_idle_unit || may_be_given && trusted::check_allowing_writable_last_component(path).is_ok() {
             let folder = File::open(path)?;
             folder.set_permissions(fs::Permissions::from_mode(mode))?;
             fchown(&folder, Some(user), Some(group))?;

@@ -22,7 +22,7 @@ use crate::daemon::last_exit::{DaemonExitReason, LastExit};
 use crate::http::client::ApiTarget;
 
 /// Message for a machine without a node, shown if no other member responds either.
-const NO_NODE_MESSAGE: &str =
+pub(crate) const NO_NODE_MESSAGE: &str =
     "There is no hasup node on this machine. `hasup start` creates a cluster, `hasup join` joins one";
 
 /// A node's status, with a notice if another member responded in place of the local node.

@@ -77,10 +77,12 @@ pub(crate) fn select_unprivileged_user(cli: &Cli, node: &NodeFlags) -> Result<()
     }
     let found = match &named {
         Some(name) => User::from_name(name),
-        None => match data_dir_owner(&sources) {
-            Some(owner) => User::from_uid(owner),
-            None => User::from_name(default),
-        },
+        None => {
+            match data_dir_owner(&sources).filter(|_| !super::systemd::is_unused_unit_directory(&data_dir(&sources))) {
+                Some(owner) => User::from_uid(owner),
+                None => User::from_name(default),
+            }
+        }
     };
     let found = found.context("look up the user that hasup runs as")?;
     let Some(user) = found.or_else(|| User::from_name(FALLBACK_USER).ok().flatten()) else { return Ok(()) };

@@ -11,6 +11,7 @@
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Write};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command as Program, Stdio};
@@ -46,6 +47,8 @@ const UNITS: [(&str, &str); 3] = [
 const ADMIN_UNIT_DIR: &str = "/etc/systemd/system";
 /// The user that the packaged units run as.
 const PACKAGED_USER: &str = "postgres";
+/// The `StateDirectory` and the `RuntimeDirectory` of the units.
+const UNIT_DIRECTORIES: [&str; 2] = ["/var/lib/hasup", "/run/hasup"];
 /// First line of a unit file that hasup wrote. Existing files are recognized by this text, so it must not change.
 const GENERATED_UNIT_MARKER: &str = "# Written when this machine's node began; `hasup destroy` removes it.\n";
 /// File that lists the units that hasup masked. Only root can write it, because root unmasks what it lists.
@@ -106,7 +109,7 @@ pub(crate) fn find_systemd_start_blockers(
             found.push(format!(
                 "PostgreSQL already runs on this machine, started by systemd ({unit}). Nothing was started. hasup has \
                  to run PostgreSQL itself. Stop that server first with `systemctl disable --now {unit}`; its data stays \
-                 in place. To keep its databases, pass its data directory (`pg_lsclusters` shows it) to \
+                 in place. To keep its databases, pass its data directory (SQL: `show data_directory`) to \
                  `hasup start --adopt`"
             ));
         }
@@ -262,6 +265,28 @@ pub(crate) fn start(config: &NodeConfig, owner: Option<(Uid, Gid)>) -> Result<()
     systemctl(&[&["start", "--no-block"], &units[..]].concat())
 }
 
+/// Stops the units that were started before this machine had a node. They would keep their earlier settings and user.
+/// `hasup root` is stopped only `with_root`.
+pub(crate) fn stop_idle_units(with_root: bool) -> Result<(), CliError> {
+    for unit in [DAEMON_UNIT, GUARD_UNIT].into_iter().chain(with_root.then_some(ROOT_UNIT)) {
+        if matches!(unit_property(unit, "ActiveState")?.as_deref(), Some("active" | "activating")) {
+            systemctl(&["stop", unit])?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether `path` is an empty directory that systemd creates for the packaged units, and belongs to their user.
+pub(crate) fn is_unused_unit_directory(path: &Path) -> bool {
+    let is_of_units = |found: fs::Metadata| {
+        found.is_dir()
+            && User::from_name(PACKAGED_USER).is_ok_and(|user| user.is_some_and(|it| it.uid.as_raw() == found.uid()))
+    };
+    UNIT_DIRECTORIES.iter().any(|known| path == Path::new(known))
+        && path.symlink_metadata().is_ok_and(is_of_units)
+        && crate::daemon::is_vacant(path)
+}
+
 /// Starts the daemon again, even if systemd has given up restarting it.
 ///
 /// # Errors
@@ -380,8 +405,11 @@ pub(crate) fn is_unit_active(unit: &str) -> Result<bool, CliError> {
 /// Returns whether the guard runs a PostgreSQL whose program file has been replaced since it started.
 pub(crate) fn runs_replaced_postgres() -> Result<bool, CliError> {
     let Some(group) = unit_property(GUARD_UNIT, "ControlGroup")? else { return Ok(false) };
-    let list = format!("/sys/fs/cgroup{group}/cgroup.procs");
-    let processes = fs::read_to_string(&list).with_context(|| format!("read {list}"))?;
+    // With cgroup v1, systemd has a hierarchy of its own.
+    let mut lists = ["", "/systemd"].into_iter().map(|tree| format!("/sys/fs/cgroup{tree}{group}/cgroup.procs"));
+    let processes = lists.find_map(|list| optional::read_to_string(list).transpose()).transpose();
+    let processes =
+        processes.map_err(anyhow::Error::new)?.with_context(|| format!("find the control group {group}"))?;
     let mut programs = processes.lines().filter_map(|pid| fs::read_link(format!("/proc/{pid}/exe")).ok());
     Ok(programs.any(|program| program.ends_with("postgres (deleted)")))
 }

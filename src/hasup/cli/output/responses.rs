@@ -39,6 +39,16 @@ impl OutputWriter {
         self.print_unescaped(value, &escape::escape_multiline(text))
     }
 
+    /// Like [`print`](Self::print), for the result of a command that can change something. The JSON object gets the
+    /// field `changed`, unless the node has already reported it.
+    pub(crate) fn print_outcome(self, changed: bool, value: &impl Serialize, text: &str) -> Result<(), CliError> {
+        let mut value = serde_json::to_value(value).context("write the answer as JSON")?;
+        if let Some(fields) = value.as_object_mut() {
+            fields.entry("changed").or_insert(changed.into());
+        }
+        self.print(&value, text)
+    }
+
     /// Prints `value` as one JSON document in JSON mode, otherwise `text` unescaped, for output that a program reads
     /// back.
     pub(crate) fn print_unescaped(self, value: &impl Serialize, text: &str) -> Result<(), CliError> {

@@ -365,7 +365,7 @@ async fn apply_raft_multiplier(group: &ServerGroup, node: &NodeHandle) {
     let highest = configured.max().unwrap_or(1);
     let changes = [("consul_raft_multiplier".to_owned(), highest.to_string())].into();
     if highest != state.options.raft_multiplier
-        && let Err(error) = node.request(NodeRequest::OptionsSet { changes }).await
+        && let Err(error) = node.request(NodeRequest::OptionsSet { changes, reports_change: false }).await
     {
         tracing::warn!(%error, "could not apply `raft_multiplier`. Run `hasup options set consul_raft_multiplier={highest}`");
     }

@@ -84,7 +84,10 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
         }
         NodeRequest::Leave => call(Method::POST, "/v1/leave", None),
         NodeRequest::OptionsList => call(Method::GET, "/v1/options", None),
-        NodeRequest::OptionsSet { changes } => call(Method::PATCH, "/v1/options", Some(json!(changes))),
+        NodeRequest::OptionsSet { changes, reports_change } => {
+            let target = if *reports_change { "/v1/options?changed" } else { "/v1/options" };
+            call(Method::PATCH, target, Some(json!(changes)))
+        }
         NodeRequest::PostgresList => call(Method::GET, "/v1/postgres", None),
         NodeRequest::PostgresSet { changes } => call(Method::PATCH, "/v1/postgres/settings", Some(json!(changes))),
         NodeRequest::AccessAdd { row, at } => {
@@ -264,6 +267,9 @@ pub(in crate::http) fn decode_response(request: &ApiRequest, body: &[u8]) -> ser
         | NodeRequest::RecoverAcknowledge
         | NodeRequest::Shutdown { .. } => ApiResponse::Done(serde_json::from_slice(body)?),
         NodeRequest::TerminatedList { .. } => ApiResponse::Terminated(serde_json::from_slice(body)?),
+        NodeRequest::OptionsSet { reports_change: true, .. } => {
+            ApiResponse::OptionsChanged(serde_json::from_slice(body)?)
+        }
         NodeRequest::OptionsList | NodeRequest::OptionsSet { .. } => {
             ApiResponse::Options(serde_json::from_slice(body)?)
         }

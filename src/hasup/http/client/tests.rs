@@ -74,7 +74,7 @@ async fn many_key_watches_do_not_block_other_requests() {
     let node = fixture(&mut tasks).await;
     let client = ApiClient::new(vec![ApiTarget::Admin(node.socket.clone())], None, None).unwrap();
     let put = |key: &str| KeyRequest::Put { key: key.to_owned(), value: b"v".to_vec(), flags: 0, cas: None };
-    let ApiResponse::KvChanged(KvChanged { index }) = client.request(&put("a")).await.unwrap() else {
+    let ApiResponse::KvChanged(KvChanged { index, .. }) = client.request(&put("a")).await.unwrap() else {
         panic!("no change")
     };
     // Open more watches than there are connection slots or queue entries. Each uses a file descriptor on both sides.

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use axum::response::Response;
 use hasup_api::bodies::{AccessBody, RestartBody};
 use hasup_api::postgres::{Dsn, PostgresConfigInfo};
+use hasup_api::query::QueryParams;
 use hasup_api::request::NodeRequest;
 use hasup_api::response::ActionResponse;
 use utoipa_axum::routes;
@@ -33,11 +34,16 @@ async fn list_options(node: NodeClient) -> Response {
 #[utoipa::path(
     patch,
     path = "/v1/options",
+    params(("changed" = Option<bool>, Query, description = "Whether to add the boolean `changed` to the response.")),
     request_body = BTreeMap<String, String>,
     responses((status = OK, body = BTreeMap<String, String>))
 )]
-async fn set_options(node: NodeClient, JsonBody(body): JsonBody<BTreeMap<String, String>>) -> Response {
-    node.respond(NodeRequest::OptionsSet { changes: body }).await
+async fn set_options(
+    node: NodeClient,
+    query: QueryParams,
+    JsonBody(body): JsonBody<BTreeMap<String, String>>,
+) -> Response {
+    node.respond(NodeRequest::OptionsSet { changes: body, reports_change: query.has_flag("changed") }).await
 }
 
 /// Lists the cluster-wide PostgreSQL settings and `pg_hba.conf` rules.

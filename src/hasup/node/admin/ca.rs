@@ -72,9 +72,18 @@ pub(super) async fn import_ca(cluster: &Cluster, bundle: &Secret) -> ApiResult {
         }
         Ok::<_, ApiError>((Command::SetTrust { expected, trust }, None, ()))
     };
+    let imported = CertificateAuthority::import(bundle.expose()).map_err(bad)?;
+    let is_in_use = || {
+        let has_all = |own: &[String]| {
+            own.first() == imported.certificates().first() && imported.certificates().iter().all(|it| own.contains(it))
+        };
+        !is_rotating(&cluster.store.state()) && decrypt_cluster_ca(cluster).is_ok_and(|ca| has_all(ca.certificates()))
+    };
+    if is_in_use() && cluster.store.read().await.is_ok() && is_in_use() {
+        return Ok(ActionResponse::unchanged("The cluster has this CA already. Nothing was changed"));
+    }
     let state = cluster.store.state();
     command(&state)?;
-    let imported = CertificateAuthority::import(bundle.expose()).map_err(bad)?;
     // An import may be the repair of a CA whose key cannot be decrypted.
     if let Ok(old) = decrypt_cluster_ca(cluster)
         && old.certificates()[0] != imported.certificates()[0]

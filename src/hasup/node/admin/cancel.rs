@@ -37,7 +37,8 @@ pub(super) async fn cancel_member_change(cluster: &Cluster, name: &str) -> ApiRe
             return Err(refusal_error(format!(
                 "No removal, rebuild or replacement of {name} is waiting. Nothing was changed. A base backup that has \
                  begun cannot be cancelled"
-            )));
+            ))
+            .with_already_holds(true));
         }
         let step = format!("{} of {name} is cancelled", cancelled.join(" and "));
         let fact = format!("an operator cancelled it on {}", cluster.local_node.name);

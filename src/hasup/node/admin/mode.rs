@@ -16,7 +16,7 @@ use hasup_store::tables::{Command, ReplicatedState};
 use tokio::time::sleep;
 
 use crate::node::cluster::errors::{ApiResult, refusal_error};
-use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT, find_member};
+use crate::node::cluster::{Cluster, find_member};
 use crate::node::links::declared_health::SwitchoverRequirement;
 use crate::node::links::switchover::SwitchoverCoordinator;
 
@@ -80,7 +80,7 @@ pub(crate) async fn apply_configured_mode(cluster: Arc<Cluster>, mode: NodeMode)
     }
     loop {
         match apply_mode_preferences(&cluster, mode).await {
-            Ok((priority, nofailover)) => {
+            Ok((_, priority, nofailover)) => {
                 let name = &cluster.local_node.name;
                 match mode {
                     NodeMode::Master => tracing::info!(
@@ -113,14 +113,15 @@ pub(crate) async fn apply_configured_mode(cluster: Arc<Cluster>, mode: NodeMode)
     }
 }
 
-/// Sets this node's priority and `nofailover` mark according to `mode`, and returns them. Does not move the active
-/// role.
-async fn apply_mode_preferences(cluster: &Cluster, mode: NodeMode) -> Result<(u32, bool), ApiError> {
+/// Sets this node's priority and `nofailover` mark according to `mode`, and returns whether they have changed, and
+/// their values. Does not move the active role.
+async fn apply_mode_preferences(cluster: &Cluster, mode: NodeMode) -> Result<(bool, u32, bool), ApiError> {
     let state = cluster.store.read().await?;
     let (priority, nofailover) = failover_preferences_for_mode(mode, cluster.local_node.me, &state)
         .map_err(|why| refusal_error(format!("{why}. Nothing was changed")))?;
-    set_failover_preferences(cluster, cluster.local_node.name.as_str(), Some(priority), Some(nofailover)).await?;
-    Ok((priority, nofailover))
+    let (changed, _) =
+        store_failover_preferences(cluster, cluster.local_node.name.as_str(), Some(priority), Some(nofailover)).await?;
+    Ok((changed, priority, nofailover))
 }
 
 /// Changes this node's mode at an operator's request, with a switchover if needed: `master` takes the active role,
@@ -136,10 +137,11 @@ pub(super) async fn change_node_mode(
     failover_preferences_for_mode(mode, cluster.local_node.me, &state)
         .map_err(|why| refusal_error(format!("{why}. Nothing was changed")))?;
     let is_active = state.assignment.as_ref().is_some_and(|record| record.value.node == cluster.local_node.me);
-    match mode {
+    let has_handed_over = match mode {
         NodeMode::Standby | NodeMode::HotStandby | NodeMode::HotBackup if is_active => {
             // Set the mark last, so that nothing has changed if no node takes over.
             switchovers.perform_switchover(None, SwitchoverRequirement::All).await?;
+            true
         }
         NodeMode::Master if !is_active => {
             // Clear the mark first: a marked node is not chosen even on request.
@@ -153,13 +155,14 @@ pub(super) async fn change_node_mode(
             }
             return Ok(ActionResponse::response(format!("{name} is active, and preferred among equally safe nodes")));
         }
-        _ => {}
-    }
-    let (priority, nofailover) = apply_mode_preferences(cluster, mode).await?;
-    Ok(ActionResponse::response(match nofailover {
+        _ => false,
+    };
+    let (changed, priority, nofailover) = apply_mode_preferences(cluster, mode).await?;
+    let message = match nofailover {
         true => format!("{name} is a standby and does not become active by itself"),
         false => format!("{name} may become active, with priority {priority}"),
-    }))
+    };
+    Ok(ActionResponse::outcome(changed || has_handed_over, message))
 }
 
 pub(crate) async fn set_failover_preferences(
@@ -168,6 +171,17 @@ pub(crate) async fn set_failover_preferences(
     priority: Option<u32>,
     nofailover: Option<bool>,
 ) -> ApiResult {
+    let (changed, message) = store_failover_preferences(cluster, name, priority, nofailover).await?;
+    Ok(ActionResponse::outcome(changed, message))
+}
+
+/// Stores a member's priority and `nofailover` mark. Returns whether they have changed, and their description.
+async fn store_failover_preferences(
+    cluster: &Cluster,
+    name: &str,
+    priority: Option<u32>,
+    nofailover: Option<bool>,
+) -> Result<(bool, String), ApiError> {
     let command = |state: &ReplicatedState| {
         let before = find_member(state, name)?;
         let mut member = before.clone();
@@ -180,7 +194,7 @@ pub(crate) async fn set_failover_preferences(
         let event = cluster.setting_change_event(EventKind::MemberChanged, fact.into_iter().collect(), step);
         Ok::<_, ApiError>((Command::ChangeMember { expected: state.members_index, member }, event, done))
     };
-    Ok(ActionResponse::response(cluster.store.read_modify_write(command, STORE_WRITE_TIMEOUT).await?))
+    cluster.write_if_changed(command).await
 }
 
 #[cfg(test)]

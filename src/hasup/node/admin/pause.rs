@@ -11,7 +11,7 @@ use hasup_store::tables::{Command, ReplicatedState, releases};
 
 use crate::node::cluster::errors::{ApiResult, refusal_error};
 use crate::node::cluster::pause::build_resume_command;
-use crate::node::cluster::{Cluster, OPERATOR_REQUEST_RULE, STORE_WRITE_TIMEOUT, pause_status};
+use crate::node::cluster::{Cluster, OPERATOR_REQUEST_RULE, pause_status};
 
 /// Pauses automatic failover for `lasts`, or until it is resumed. If the cluster is already paused, only the end
 /// time changes.
@@ -48,16 +48,15 @@ pub(super) async fn pause_cluster(cluster: &Cluster, lasts: Option<Duration>) ->
             rule: OPERATOR_REQUEST_RULE.to_owned(),
             step: format!("the cluster is {told}"),
         };
-        let event = cluster.new_history_event(EventKind::Paused, record.generation, why);
+        let is_new = state.goals.pause != Some(pause);
+        let event = is_new.then(|| cluster.new_history_event(EventKind::Paused, record.generation, why));
         let goals = OperatorGoals { pause: Some(pause), ..(*state.goals.value).clone() };
-        Ok((Command::set_goals(Some(state.goals.index), goals), Some(event), told))
+        Ok((Command::set_goals(Some(state.goals.index), goals), event, told))
     };
-    let told = cluster.store.read_modify_write(command, STORE_WRITE_TIMEOUT).await?;
+    let (changed, told) = cluster.write_if_changed(command).await?;
     let stays = cluster.wording(", and PostgreSQL that you stop stays stopped", "");
-    Ok(ActionResponse::response(format!(
-        "The cluster is {told}. No other node becomes active{stays}. `hasup resume` ends \
-             the pause"
-    )))
+    let message = format!("The cluster is {told}. No other node becomes active{stays}. `hasup resume` ends the pause");
+    Ok(ActionResponse::outcome(changed, message))
 }
 
 /// Ends a pause, so that the cluster fails over automatically again.
@@ -66,10 +65,10 @@ pub(super) async fn resume_automatic_failover(cluster: &Cluster) -> ApiResult {
     let command = |state: &ReplicatedState| {
         let is_paused = state.goals.pause.is_some();
         let (command, event) = build_resume_command(cluster, state, "an operator ended it".to_owned());
-        Ok::<_, ApiError>((command, Some(event).filter(|_| is_paused), is_paused))
+        Ok::<_, ApiError>((command, Some(event).filter(|_| is_paused), ()))
     };
-    Ok(ActionResponse::response(match cluster.store.read_modify_write(command, STORE_WRITE_TIMEOUT).await? {
-        true => "The pause is over: the cluster acts by itself again",
-        false => "The cluster was not paused",
-    }))
+    Ok(match cluster.write_if_changed(command).await? {
+        (true, ()) => ActionResponse::response("The pause is over: the cluster acts by itself again"),
+        (false, ()) => ActionResponse::unchanged("The cluster was not paused"),
+    })
 }

@@ -212,8 +212,7 @@ impl PeerDispatcher {
                 }
             }
             PeerRequest::Admin(bytes) => {
-                self.app_password.handle_forwarded_password_change(&bytes).await?;
-                Ok(PeerResponse::Admin(Vec::new()))
+                Ok(PeerResponse::Admin(self.app_password.handle_forwarded_password_change(&bytes).await?))
             }
             // The cluster group handles these requests and never passes them on.
             PeerRequest::Ping

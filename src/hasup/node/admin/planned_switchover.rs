@@ -81,12 +81,14 @@ impl SwitchoverScheduler {
                 rule: OPERATOR_REQUEST_RULE.to_owned(),
                 step: format!("the {told} is planned"),
             };
-            let event = self.cluster.new_history_event(EventKind::SwitchoverPlanned, record.generation, why);
+            let is_new = state.goals.planned.as_ref() != Some(&planned);
+            let event =
+                is_new.then(|| self.cluster.new_history_event(EventKind::SwitchoverPlanned, record.generation, why));
             let goals = OperatorGoals { planned: Some(planned), ..(*state.goals.value).clone() };
-            Ok((Command::set_goals(Some(state.goals.index), goals), Some(event), told))
+            Ok((Command::set_goals(Some(state.goals.index), goals), event, told))
         };
-        let told = self.cluster.store.read_modify_write(command, STORE_WRITE_TIMEOUT).await?;
-        Ok(ActionResponse::response(format!("The {told} is planned. `hasup switchover --cancel` cancels it")))
+        let (changed, told) = self.cluster.write_if_changed(command).await?;
+        Ok(ActionResponse::outcome(changed, format!("The {told} is planned. `hasup switchover --cancel` cancels it")))
     }
 
     /// Cancels a planned switchover, or a requested one that still waits for a standby. A switchover that is already
@@ -101,7 +103,11 @@ impl SwitchoverScheduler {
                 (Some(planned), _) => planned_switchover_info(planned, state).to_string(),
                 (None, Some(_)) => "switchover that was ordered".to_owned(),
                 (None, None) => {
-                    return Err(refusal_error("No switchover is planned, or it has begun. Nothing was changed"));
+                    let is_running = state.goals.switchover.as_ref().is_some_and(|goal| {
+                        state.assignment.as_ref().is_some_and(|it| it.covers_generation(goal.from) || !it.opened)
+                    });
+                    let error = refusal_error("No switchover is planned, or it has begun. Nothing was changed");
+                    return Err(error.with_already_holds(!is_running));
                 }
             };
             let (command, event) = self.build_drop_switchover_command(

@@ -56,10 +56,12 @@ pub(super) fn nodes_without_report(state: &ReplicatedState, reports: &BTreeMap<N
 fn build_postgres_info(
     state: &ReplicatedState,
     reports: &BTreeMap<NodeId, SharedReport>,
-    message: Option<String>,
+    outcome: Option<(bool, String)>,
 ) -> PostgresConfigInfo {
+    let (changed, message) = outcome.unzip();
     PostgresConfigInfo {
         message,
+        changed,
         settings: state.postgres.settings.clone(),
         access: state.postgres.access.clone(),
         nodes: reports.iter().map(|(node, report)| (member_name(*node, state), report.clone())).collect(),
@@ -158,13 +160,23 @@ impl PostgresAdmin {
             return Err(ApiError::new(ErrorCode::BadRequest, text));
         }
         let names: BTreeSet<String> = changes.keys().map(|name| name.to_ascii_lowercase()).collect();
-        let index = self.update_shared_postgres_config(set).await?;
-        let reports = self.cluster_settings.collect_settings_reports(index).await;
+        let (mut changed, index) = self.update_shared_postgres_config(set).await?;
+        let mut reports = self.cluster_settings.collect_settings_reports(index).await;
+        if !changed && reports.values().any(|report| names.iter().any(|name| report.refused.contains_key(name))) {
+            // The operator may have removed the cause. A node tries again only when the configuration is written.
+            let rewrite = |state: &ReplicatedState| {
+                let (expected, shared) = (state.postgres.index, set(&state.postgres)?);
+                Ok::<_, ApiError>((Command::SetSharedPostgres { expected, shared }, None, ()))
+            };
+            self.cluster.store.read_modify_write(rewrite, STORE_WRITE_TIMEOUT).await?;
+            let index = self.cluster.store.read().await?.postgres.index;
+            (changed, reports) = (true, self.cluster_settings.collect_settings_reports(index).await);
+        }
         let state = self.cluster.store.state();
         Ok(ApiResponse::Postgres(build_postgres_info(
             &state,
             &reports,
-            Some(describe_settings_outcome(&state, &reports, &names)),
+            Some((changed, describe_settings_outcome(&state, &reports, &names))),
         )))
     }
 
@@ -225,8 +237,9 @@ impl PostgresAdmin {
             }
             Err(error) => return Err(validation_unavailable_error(&error)),
         }
+        pool::requests::refuse_unenforceable(&self.cluster.store.state(), &wanted.access)?;
         self.refuse_lockout(&wanted.access).await?;
-        let index = self.update_shared_postgres_config(change).await?;
+        let (changed, index) = self.update_shared_postgres_config(change).await?;
         let reports = self.cluster_settings.collect_settings_reports(index).await;
         let state = self.cluster.store.state();
         let refused = |report: &SharedReport| report.refused.get(HBA_RULES_KEY).cloned();
@@ -249,7 +262,7 @@ impl PostgresAdmin {
                 join_with_and(&late)
             );
         }
-        Ok(ApiResponse::Postgres(build_postgres_info(&state, &reports, Some(told))))
+        Ok(ApiResponse::Postgres(build_postgres_info(&state, &reports, Some((changed, told)))))
     }
 
     /// Refuses `rules` if another running node would have to reject all clients, because its PostgreSQL refuses them.
@@ -294,12 +307,12 @@ impl PostgresAdmin {
         Ok(())
     }
 
-    /// Applies `change` to the cluster-wide PostgreSQL configuration in the store. Returns the Raft log index of the
-    /// change.
+    /// Applies `change` to the cluster-wide PostgreSQL configuration in the store. Returns whether that had an
+    /// effect, and the Raft log index of the configuration.
     async fn update_shared_postgres_config(
         &self,
         change: impl Fn(&ClusterPostgresConfig) -> Result<ClusterPostgresConfig, ClusterPostgresConfigError>,
-    ) -> Result<u64, ApiError> {
+    ) -> Result<(bool, u64), ApiError> {
         let command = |state: &ReplicatedState| {
             if !releases::supports_cluster_postgres_settings(state) {
                 return Err(refusal_error(
@@ -315,9 +328,9 @@ impl PostgresAdmin {
             );
             Ok::<_, ApiError>((Command::SetSharedPostgres { expected: state.postgres.index, shared }, event, ()))
         };
-        self.cluster.store.read_modify_write(command, STORE_WRITE_TIMEOUT).await?;
+        let (changed, ()) = self.cluster.write_if_changed(command).await?;
         // The state that this node has applied by now includes the change.
-        Ok(self.cluster.store.read().await?.postgres.index)
+        Ok((changed, self.cluster.store.read().await?.postgres.index))
     }
 
     /// Returns the cluster-wide PostgreSQL configuration and its state on each node.

@@ -93,7 +93,7 @@ impl RollingRestarter {
         };
         let waiting: Vec<NodeId> = reports.keys().copied().filter(|node| needs(node)).collect();
         if waiting.is_empty() {
-            return Ok(ActionResponse::response(
+            return Ok(ActionResponse::unchanged(
                 "No setting waits for a restart. `--all` restarts PostgreSQL on all nodes in any case",
             ));
         }
@@ -164,8 +164,12 @@ impl RollingRestarter {
     pub(super) async fn cancel(&self) -> ApiResult {
         let state = self.cluster.store.read().await?;
         let Some((running, _)) = running_restart(&state)? else {
-            return Err(refusal_error("No rolling restart is running. Nothing was changed"));
+            return Err(refusal_error("No rolling restart is running. Nothing was changed").with_already_holds(true));
         };
+        let message = "The rolling restart ends after its current step. `hasup status` shows it until then";
+        if running.is_cancelled {
+            return Ok(ActionResponse::unchanged(message));
+        }
         let cancel = |stored: Option<RollingRestart>| match stored {
             Some(mut record) if record.id == running.id => {
                 record.cancel();
@@ -175,9 +179,7 @@ impl RollingRestarter {
         };
         let fact = format!("an operator cancelled it on {}", self.cluster.local_node.name);
         self.cluster.update_record(cancel, self.event(fact, "the rolling restart ends after its current step")).await?;
-        Ok(ActionResponse::response(
-            "The rolling restart ends after its current step. `hasup status` shows it until then",
-        ))
+        Ok(ActionResponse::response(message))
     }
 
     /// Performs this node's steps, and ends a restart whose step is overdue. Runs until the node stops.

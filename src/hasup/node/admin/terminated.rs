@@ -130,13 +130,16 @@ pub(super) async fn remove_terminated_members(
         }
         removed.push(next);
     }
-    Ok(ActionResponse::response(match removed.as_slice() {
-        [] => "No node was removed: none is gone for good".to_owned(),
-        removed => format!(
-            "Removed from the cluster: {}. If one of them starts again, run `hasup destroy --yes` there. {ROTATION_ADVICE}",
-            removed.join(", ")
-        ),
-    }))
+    Ok(ActionResponse::outcome(
+        !removed.is_empty(),
+        match removed.as_slice() {
+            [] => "No node was removed: none is gone for good".to_owned(),
+            removed => format!(
+                "Removed from the cluster: {}. If one of them starts again, run `hasup destroy --yes` there. {ROTATION_ADVICE}",
+                removed.join(", ")
+            ),
+        },
+    ))
 }
 
 #[cfg(test)]

@@ -90,8 +90,9 @@ impl UpdateCoordinator {
                         record.waiting.retain(|it| it.node != me);
                     }
                 };
+                let changed = record.enabled.contains(&me) != body.enabled;
                 self.change(&record, event, change).await?;
-                Ok(ActionResponse::response(format!("From now on, {step}")))
+                Ok(ActionResponse::outcome(changed, format!("From now on, {step}")))
             }
             UpdatesRequest::Acquire(body) => {
                 Ok(ApiResponse::UpdateLock(self.acquire(&state, &record, body.purpose).await?))
@@ -107,7 +108,7 @@ impl UpdateCoordinator {
             }
             UpdatesRequest::Release => {
                 let Some(lock) = &record.lock else {
-                    return Ok(ActionResponse::response("No node holds the update lock. Nothing was changed"));
+                    return Ok(ActionResponse::unchanged("No node holds the update lock. Nothing was changed"));
                 };
                 let holder = member_name(lock.node, &state);
                 let step = format!("the update lock of {holder} is released");

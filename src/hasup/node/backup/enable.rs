@@ -142,7 +142,10 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
             "The backup settings changed meanwhile. Nothing was changed. Try again",
         )),
     };
-    cluster.update_record(replace, event).await?;
+    let has_new_settings = same_target.is_none_or(|old| !parts.target.are_equivalent(old, &settings));
+    if has_new_settings {
+        cluster.update_record(replace, event).await?;
+    }
     // The next updates compare this node's copy of the settings, which a follower gets only after the leader.
     let _reported_by_those_updates = cluster.store.read().await;
     if !unchecked.is_empty() {
@@ -154,11 +157,17 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
         BackupResults::update(cluster, &settings, None, note).await?;
     }
 
-    let is_working = same_target.is_some_and(|old| old.is_enabled) && {
-        let BackupResults { runs, archive_failure, .. } = BackupResults::of(&state, &settings)?;
-        runs.last_success.is_some() && runs.failure.is_none() && archive_failure.is_none()
-    };
-    let request = if is_working { None } else { Some(requests::request_run(cluster, &settings, false, None).await?) };
+    let BackupResults { runs, archive_failure, .. } = BackupResults::of(&state, &settings)?;
+    let has_no_failure = runs.failure.is_none() && archive_failure.is_none();
+    let (request, changed) =
+        if same_target.is_some_and(|old| old.is_enabled) && has_no_failure && runs.last_success.is_some() {
+            (None, has_new_settings)
+        } else if !has_new_settings && has_no_failure && runs.requested > runs.answered {
+            // The first backup is still running.
+            (Some(runs.requested), false)
+        } else {
+            (Some(requests::request_run(cluster, &settings, false, None).await?), true)
+        };
     let mut message = format!("Backups go to {location}: {schedule}");
     if let Some(id) = settings.passphrase_id() {
         message +=
@@ -176,7 +185,7 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
         message +=
             ".\nWarning: that directory is on the same file system as this node's data, so both can be lost together";
     }
-    Ok(BackupRequested { message, request })
+    Ok(BackupRequested { message, request, changed })
 }
 
 /// Returns the settings that result from `body`, as for a new target.
@@ -285,7 +294,7 @@ async fn claim(parts: &BackupParts, state: &ReplicatedState, target: &OpenTarget
         format: if encryption.is_some() { TargetMarker::FORMAT } else { TargetMarker::PLAIN_FORMAT },
         encryption,
         cluster_id: parts.cluster.local_node.cluster_id.clone(),
-        cluster_name: state.identity.as_ref().map(|identity| identity.name.clone()).unwrap_or_default(),
+        cluster_name: state.cluster_name(),
         has_database: parts.cluster.local_node.has_database,
         created_at: now_ms() / 1000,
     };

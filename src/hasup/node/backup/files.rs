@@ -74,13 +74,18 @@ pub(super) async fn record_shown_key(cluster: &Cluster, id: &str) -> ApiResult {
     if id.len() != 8 || !id.bytes().all(|byte| byte.is_ascii_hexdigit()) {
         return Err(refusal_error("The id of a recovery key is its last eight digits. Nothing was changed"));
     }
+    let message = format!("The recovery key that ends in {id} counts as stored");
+    let stored = cluster.store.state().record::<RecoveryKeyIds>()?;
+    if stored.is_some_and(|ids| ids.shown.last().is_some_and(|newest| newest == id)) {
+        return Ok(ActionResponse::unchanged(message));
+    }
     update_key_ids(cluster, |ids| {
         ids.shown.retain(|known| known != id);
         ids.shown.push(id.to_owned());
         ids.shown.drain(..ids.shown.len().saturating_sub(SHOWN_KEYS_MAX));
     })
     .await?;
-    Ok(ActionResponse::response(format!("The recovery key that ends in {id} counts as stored")))
+    Ok(ActionResponse::response(message))
 }
 
 async fn update_key_ids(cluster: &Cluster, change: impl Fn(&mut RecoveryKeyIds)) -> Result<(), ApiError> {

@@ -73,7 +73,7 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
     let (time, running) = (choice.describe_stop(at_ms), latest_restore(&state)?.filter(InPlaceRestore::is_running));
     match running {
         Some(same) if same.at_ms == at_ms && same.plan.point == choice.point => {
-            return Ok(ActionResponse::response(format!("The database is already being restored to {time}")));
+            return Ok(ActionResponse::unchanged(format!("The database is already being restored to {time}")));
         }
         Some(other) => {
             return Err(refusal(format!(
@@ -117,7 +117,7 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
         message += &format!(" Down or being rebuilt, and so due for a new base backup: {}.", names(&absent));
     }
     if body.dry_run {
-        return Ok(ActionResponse::response(message));
+        return Ok(ActionResponse::unchanged(message));
     }
     let begin = |state: &ReplicatedState| {
         let restore =
@@ -133,7 +133,8 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
 /// Cancels the in-place restore that is being prepared.
 pub(super) async fn cancel(cluster: &Cluster) -> ApiResult {
     let Some(restore) = latest_restore(&*cluster.store.read().await?)?.filter(InPlaceRestore::is_running) else {
-        return Err(refusal_error("No in-place restore is running. `hasup history` shows how the last one ended"));
+        return Err(refusal_error("No in-place restore is running. `hasup history` shows how the last one ended")
+            .with_already_holds(true));
     };
     abandon(cluster, restore.id, format!("an operator cancelled it on {}", cluster.local_node.name)).await?;
     Ok(ActionResponse::response("The restore is cancelled. The database was not changed"))

@@ -141,7 +141,7 @@ pub(super) async fn archive_before_stopping(parts: &BackupParts, limit: Duration
 
 async fn disable(cluster: &Cluster) -> ApiResult {
     let Some(settings) = BackupSettings::enabled_in(&*cluster.store.read().await?)? else {
-        return Ok(ActionResponse::response("Backups are not enabled. Nothing was changed"));
+        return Ok(ActionResponse::unchanged("Backups are not enabled. Nothing was changed"));
     };
     let facts = vec![format!("they went to {}", settings.location)];
     let event = cluster.setting_change_event(EventKind::Backup, facts, "backups are disabled".to_owned());
@@ -165,7 +165,7 @@ async fn back_up_now(cluster: &Cluster, full: bool) -> Result<BackupRequested, A
     let request = request_run(cluster, &settings, full, event).await?;
     let message =
         format!("The active node backs up to {}. `hasup backup status` shows the progress", settings.location);
-    Ok(BackupRequested { message, request: Some(request) })
+    Ok(BackupRequested { message, request: Some(request), changed: true })
 }
 
 /// Asks the active node for a backup run, and returns the request's number. The request survives a failover.

@@ -103,7 +103,7 @@ pub(crate) async fn end_hold(cluster: &Cluster) -> Result<ApiResponse, ApiError>
     let state = cluster.store.read().await?;
     if !is_on_hold(&state) {
         return match read(&state)? {
-            Some(_) => Ok(ActionResponse::response("The hold has already ended. Nothing was changed".to_owned())),
+            Some(_) => Ok(ActionResponse::unchanged("The hold has already ended. Nothing was changed")),
             None => Err(ApiError::new(
                 ErrorCode::Refused,
                 "This cluster was not restored with `hasup start --from`, so it is not on hold. Nothing was changed",

@@ -133,6 +133,18 @@ impl TargetHandle {
         Ok(StoredPassphrase { id: passphrase.id(), encrypted: self.encrypt_json(passphrase, PASSPHRASE_CONTEXT)? })
     }
 
+    /// Returns whether `old` and `new` are equal apart from the random part of their encryption. A value that cannot be
+    /// decrypted is equal to none.
+    pub(super) fn are_equivalent(&self, old: &BackupSettings, new: &BackupSettings) -> bool {
+        let secrets = |settings| self.credentials(settings).ok().zip(self.passphrase(settings).ok());
+        let with_old_secrets = BackupSettings {
+            encrypted_credentials: old.encrypted_credentials.clone(),
+            encryption: old.encryption.clone(),
+            ..new.clone()
+        };
+        with_old_secrets == *old && secrets(old).is_some_and(|known| secrets(new) == Some(known))
+    }
+
     fn credentials(&self, settings: &BackupSettings) -> Result<Credentials, ApiError> {
         self.decrypt_json(&settings.encrypted_credentials, ENCRYPTION_CONTEXT).ok_or_else(|| {
             refusal_error(

@@ -2,7 +2,7 @@
 //! checksums of the database's repository, and restores one older backup in turn.
 //!
 //! A standby claims a test in the store, or the active node if there is no standby. It renews the claim with its
-//! progress. If it dies, the claim expires, and the test is still due for the next node.
+//! progress. If it dies, the claim expires, or it releases the claim when it returns. The test is then still due.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -228,7 +228,7 @@ pub(super) async fn request(cluster: &Cluster) -> Result<BackupRequested, ApiErr
     };
     RestoreTests::update(cluster, &settings, request).await?;
     let message = "A test restore is requested. `hasup backup status` shows the progress".to_owned();
-    Ok(BackupRequested { message, request: Some(number.into_inner()) })
+    Ok(BackupRequested { message, request: Some(number.into_inner()), changed: true })
 }
 
 /// Returns whether this node is a standby, or is active and has none. An in-place restore goes first, as it needs the
@@ -255,14 +255,25 @@ pub(super) async fn run_tests(parts: Arc<BackupParts>) {
         let Ok(Some(settings)) = state.record::<BackupSettings>() else { continue };
         // The status reports an unreadable record.
         let (Ok(results), Ok(tests)) = (BackupResults::of(&state, &settings), state.record()) else { continue };
+        let tests = RestoreTests::for_target(tests, &settings);
+        // This node runs no test now. The others honor its claim as long as it is reachable, although it may never
+        // continue the test, for example because it has become active.
+        let is_own = |claim: &TestClaim| claim.node == cluster.local_node.me;
+        if tests.claim.as_ref().is_some_and(is_own) {
+            let release = |tests: &mut RestoreTests| {
+                tests.interruptions += u32::from(tests.claim.take_if(|claim| is_own(claim)).is_some());
+                Ok(())
+            };
+            let _retried = RestoreTests::update(cluster, &settings, release).await;
+            continue;
+        }
         let Some(backup) = results.runs.last_success else { continue };
         let is_open = |tests: &RestoreTests| {
-            // This node runs no test now, so a claim of its own is from before a restart.
-            let is_held = |claim: &TestClaim| claim.node != cluster.local_node.me && claim.is_alive(cluster, now_ms());
+            let is_held = |claim: &TestClaim| claim.is_alive(cluster, now_ms());
             let is_due = settings.is_enabled && tests.is_due(backup.finished_at_ms, now_ms());
             (is_due || tests.requested > tests.answered) && !tests.claim.as_ref().is_some_and(is_held)
         };
-        if is_open(&RestoreTests::for_target(tests, &settings)) && may_test(&parts, &state) {
+        if is_open(&tests) && may_test(&parts, &state) {
             // Another node was faster, or the store is unavailable. The next round looks again.
             let _retried = claim_and_test(&parts, &settings, is_open).await;
         }

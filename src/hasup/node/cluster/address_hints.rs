@@ -186,11 +186,11 @@ impl AddressHints {
     }
 
     /// Probes the new peer address given for each node name, and stores the addresses as hints on this node, all or
-    /// none. Returns the message for the operator.
+    /// none. Returns whether a hint has changed, and the message for the operator.
     ///
     /// # Errors
     /// A node is no member, is not found at its new address, or still answers at its old one; or this node is a copy.
-    pub(crate) async fn set(&self, addresses: &BTreeMap<String, String>) -> Result<String, ApiError> {
+    pub(crate) async fn set(&self, addresses: &BTreeMap<String, String>) -> Result<(bool, String), ApiError> {
         let changing = Arc::clone(&self.changing).lock_owned().await;
         let state = self.store.state();
         let mut moves = Vec::new();
@@ -221,15 +221,19 @@ impl AddressHints {
             }
         }
         if found.is_empty() {
-            return Ok("Only this node was named, and it knows its own address. Name the other moved nodes".to_owned());
+            let message = "Only this node was named, and it knows its own address. Name the other moved nodes";
+            return Ok((false, message.to_owned()));
         }
-        self.replace(hints, changing).await?;
-        let found = found.join(" and ");
-        tracing::warn!("this node uses new addresses of its peers: {found}");
-        Ok(format!(
+        let (changed, found) = (hints != *self.hints.lock(), found.join(" and "));
+        if changed {
+            self.replace(hints, changing).await?;
+            tracing::warn!("this node uses new addresses of its peers: {found}");
+        }
+        let message = format!(
             "This node now reaches {found}. Run the same command on the other nodes. Once they have a quorum, the \
              cluster records the new addresses; then give your clients the new connection string (`hasup dsn`)"
-        ))
+        );
+        Ok((changed, message))
     }
 
     async fn verify_peer_moved(&self, member: &Member, new: &str) -> Result<(), AddressHintError> {

@@ -36,6 +36,8 @@ const OVERLAP_WARNING_SECONDS: u64 = 7 * 24 * 3600;
 const LAST_STEPS_SECONDS: u64 = 60;
 /// The interval for noticing the end of the overlap or a new Raft leader, and for retrying a failed step.
 const ROTATION_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The time for which a request waits for the steps that it has started. It is below the client's timeout.
+const STEPS_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// A callback that brings other files with the cluster's CA certificates up to date. It runs on a blocking thread.
 pub(crate) type CaCopyUpdater = dyn Fn() -> std::io::Result<()> + Send + Sync;
@@ -85,7 +87,9 @@ pub(crate) async fn rotate_ca(cluster: &Cluster, overlap: Option<Duration>) -> A
         facts.into_iter().collect(),
         "the CA is rotated".to_owned(),
     );
-    if known.is_some() {
+    if known.is_some() && !changes {
+        change(known.clone())?;
+    } else if known.is_some() {
         cluster.update_record(change, event).await?;
     } else {
         // Of two simultaneous requests, the first one counts.
@@ -94,13 +98,32 @@ pub(crate) async fn rotate_ca(cluster: &Cluster, overlap: Option<Duration>) -> A
         };
         start_operation(cluster, Operation::CaRotation, event, start).await?;
     }
+    let is_trusted = |rotation: &CaRotation| rotation.trusting.contains(&cluster.local_node.me);
+    wait_for_steps(cluster, |rotation| rotation.is_none_or(is_trusted)).await;
     let ends_at =
         format_unix_time(known.filter(|_| overlap.is_none()).map_or(overlap_ends_at, |it| it.overlap_ends_at));
-    Ok(ActionResponse::response(format!(
-        "The CA is being rotated. Clients that trust only the old CA work until {ends_at}. Give them {}, which holds the \
+    Ok(ActionResponse::outcome(
+        changes,
+        format!(
+            "The CA is being rotated. Clients that trust only the old CA work until {ends_at}. Give them {}, which holds the \
          new CA within seconds. `hasup status` shows the progress",
-        cluster.local_node.ca_file.display()
-    )))
+            cluster.local_node.ca_file.display()
+        ),
+    ))
+}
+
+/// Waits until the rotation `is_far_enough` for the operator's next command. Gives up if a node is down or slow.
+async fn wait_for_steps(cluster: &Cluster, is_far_enough: impl Fn(Option<&CaRotation>) -> bool) {
+    let steps = async {
+        // This replica may not have applied the request yet.
+        let _unconfirmed = cluster.store.read().await;
+        let is_done = |state: &ReplicatedState| {
+            state.members.keys().any(|node| cluster.current_heartbeat_report(*node).is_none())
+                || state.record::<CaRotation>().map_or(true, |rotation| is_far_enough(rotation.as_ref()))
+        };
+        let _stopping = cluster.store.records().wait_for(|applied| is_done(&applied.state)).await.map(drop);
+    };
+    let _shown_by_the_status = tokio::time::timeout(STEPS_TIMEOUT, steps).await;
 }
 
 /// Creates a CA, and returns the record that starts the rotation to it.
@@ -122,17 +145,23 @@ pub(crate) fn new_rotation(cluster: &Cluster, overlap: Duration) -> Result<CaRot
 /// would lock out every client that verifies certificates.
 async fn end_overlap(cluster: &Cluster, state: &ReplicatedState) -> ApiResult {
     if !is_rotating(state) {
-        return Ok(ActionResponse::response("No rotation of the CA is in progress. Nothing was changed".to_owned()));
+        return Ok(ActionResponse::unchanged("No rotation of the CA is in progress. Nothing was changed"));
     }
-    // Zero, as the Raft leader's clock may be behind this node's.
-    let end = |rotation| CaRotation { overlap_ends_at: 0, ..rotation };
-    let facts = vec!["`hasup ca rotate --finish`".to_owned()];
-    let event =
-        cluster.setting_change_event(EventKind::OptionsChanged, facts, "the overlap of the CAs ends".to_owned());
-    cluster.update_record(|known: Option<CaRotation>| Ok(known.map(end)), event).await?;
-    Ok(ActionResponse::response(
-        "The overlap is over, and the nodes are changing to the new CA. `hasup status` shows the progress".to_owned(),
-    ))
+    let changed = state.record::<CaRotation>()?.is_some_and(|rotation| rotation.overlap_ends_at != 0);
+    if changed {
+        // Zero, as the Raft leader's clock may be behind this node's.
+        let end = |rotation| CaRotation { overlap_ends_at: 0, ..rotation };
+        let facts = vec!["`hasup ca rotate --finish`".to_owned()];
+        let event =
+            cluster.setting_change_event(EventKind::OptionsChanged, facts, "the overlap of the CAs ends".to_owned());
+        cluster.update_record(|known: Option<CaRotation>| Ok(known.map(end)), event).await?;
+    }
+    wait_for_steps(cluster, |rotation| rotation.is_none()).await;
+    let message = match is_rotating(&cluster.store.state()) {
+        true => "The overlap is over, and the nodes are changing to the new CA. `hasup status` shows the progress",
+        false => "The overlap is over, and the nodes use the new CA",
+    };
+    Ok(ActionResponse::outcome(changed, message))
 }
 
 /// Returns whether a rotation of the CA is in progress.

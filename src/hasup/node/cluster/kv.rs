@@ -11,13 +11,15 @@ use hasup_store::tables::{
     Bytes, Command, CommandRejection, CommandReply, KvCommand, KvTableEntry, ReplicatedState, WatchTarget,
 };
 use hasup_store::{Store, WriteError};
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// Timeout for a key-value write, including the search for a Raft leader.
 const KV_WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for a Raft leader to confirm the result of a watch. Together with one more attempt, it fits into the margin
 /// that is added to the watch's wait time.
 const WATCH_CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for confirming that a key to delete is absent. With the write, it stays below the client's timeout.
+const ABSENCE_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Executes a key-value request against `store`.
 ///
@@ -52,24 +54,39 @@ pub async fn execute(request: KeyRequest, store: &Store) -> Result<ApiResponse, 
                 return Err(WriteError::Refused(CommandRejection::ValueLength { bytes: value.len() as u64 }).into());
             }
             let (key, value) = (Bytes::from(key), Bytes::from(value));
-            write_kv_command(store, KvCommand::Put { key, value, flags, expected: cas }).await
+            // The store keeps the index of a key whose value and flags stay the same.
+            let before = store.state().table.get(&key).map(|entry| entry.modify_index);
+            let index = write_kv_command(store, KvCommand::Put { key, value, flags, expected: cas }).await?;
+            Ok(ApiResponse::KvChanged(KvChanged { index, changed: before != Some(index) }))
         }
         KeyRequest::Delete { key, recurse: true, .. } => {
-            write_kv_command(store, KvCommand::DeletePrefix { prefix: Bytes::from(key) }).await
+            let changed = may_exist(store, |state| state.table.list(key.as_bytes()).next().is_some()).await;
+            let index = write_kv_command(store, KvCommand::DeletePrefix { prefix: Bytes::from(key) }).await?;
+            Ok(ApiResponse::KvChanged(KvChanged { index, changed }))
         }
         KeyRequest::Delete { key, recurse: false, cas } => {
-            write_kv_command(store, KvCommand::Delete { key: Bytes::from(key), expected: cas }).await
+            let changed = may_exist(store, |state| state.table.get(key.as_bytes()).is_some()).await;
+            let index = write_kv_command(store, KvCommand::Delete { key: Bytes::from(key), expected: cas }).await?;
+            Ok(ApiResponse::KvChanged(KvChanged { index, changed }))
         }
     }
+}
+
+/// Returns `false` only if a quorum confirms that the keys which `exists` looks for are absent.
+async fn may_exist(store: &Store, exists: impl Fn(&ReplicatedState) -> bool) -> bool {
+    exists(&store.state())
+        || !timeout(ABSENCE_CONFIRM_TIMEOUT, store.read())
+            .await
+            .is_ok_and(|read| read.is_ok_and(|state| !exists(&state)))
 }
 
 async fn read_store_state(store: &Store, stale: bool) -> Result<std::sync::Arc<ReplicatedState>, ApiError> {
     if stale { Ok(store.state()) } else { Ok(store.read().await?) }
 }
 
-async fn write_kv_command(store: &Store, command: KvCommand) -> Result<ApiResponse, ApiError> {
+async fn write_kv_command(store: &Store, command: KvCommand) -> Result<u64, ApiError> {
     match store.write(Command::Kv(command), None, KV_WRITE_TIMEOUT).await? {
-        CommandReply::Applied { index } => Ok(ApiResponse::KvChanged(KvChanged { index })),
+        CommandReply::Applied { index } => Ok(index),
         other => {
             Err(ApiError::new(ErrorCode::Internal, format!("The store returned an unexpected response: {other:?}")))
         }

@@ -48,11 +48,13 @@ pub(super) fn is_ready_for_removal(cluster: &Cluster, node: NodeId) -> bool {
 /// Removes a member that is not active. It first leaves the voter sets and the synchronous standby sets, so that
 /// nothing depends on it.
 pub(crate) async fn remove_member(cluster: &Cluster, name: &str, cause: RemovalCause) -> ApiResult {
+    // Only a quorum can confirm that a node is no member.
+    let is_confirmed = cluster.store.state().member_named(name).is_none() && cluster.store.read().await.is_ok();
     let state = cluster.store.state();
     if let Some(excluded) = exclusion::rejoin_candidates(&state).find(|excluded| excluded.name.as_str() == name) {
         return remove_excluded_member(cluster, &state, excluded).await;
     }
-    let Member { id, kind, .. } = *find_member(&state, name)?;
+    let Member { id, kind, .. } = *find_member(&state, name).map_err(|error| error.with_already_holds(is_confirmed))?;
     let is_active = |state: &ReplicatedState| state.assignment.as_ref().is_some_and(|record| record.value.node == id);
     if is_active(&state) && state.members.len() == 1 {
         return Err(refusal_error(format!(

@@ -53,6 +53,8 @@ const MAX_PASSWORD_BYTES: usize = 256;
 /// The key-derivation context for encrypting the password. It separates this use of the cluster secret from all others,
 /// and must not change.
 const ENCRYPTION_CONTEXT: &str = "hasup 2026 application password";
+/// The active node's response to a forwarded password that the role already has. Any other response means a change.
+const UNCHANGED_RESPONSE: &[u8] = b"unchanged";
 
 type Password = Zeroizing<String>;
 
@@ -292,8 +294,8 @@ impl AppPasswordSync {
         let Some(active) = state.assignment.as_ref().map(|record| record.value.node) else {
             return Err(refused("The cluster has no active node yet. Nothing was changed".to_owned()));
         };
-        if active == self.cluster.local_node.me {
-            self.set_password_on_primary(&password).await?;
+        let changed = if active == self.cluster.local_node.me {
+            self.set_password_on_primary(&password).await?
         } else {
             let request = codec::encode(&ForwardedAdminRequest::SetPassword((*password).clone()));
             let asked = self
@@ -303,7 +305,7 @@ impl AppPasswordSync {
                 .call(active, MemberProtocol::Raft, PeerRequest::Admin(request), FORWARD_TIMEOUT)
                 .await;
             match asked {
-                Ok(PeerResponse::Admin(_)) => {}
+                Ok(PeerResponse::Admin(response)) => response != UNCHANGED_RESPONSE,
                 // The active node's message describes the outcome.
                 Ok(PeerResponse::Refused(PeerRefusal::Unable { because })) => {
                     return Err(ApiError::new(ErrorCode::Unknown, because));
@@ -316,10 +318,14 @@ impl AppPasswordSync {
                     return Err(ApiError::new(ErrorCode::Unknown, text));
                 }
             }
-        }
+        };
         // This node's files follow its store, which may lag briefly.
         let _late = self.cluster.store.read().await;
         let _looked = self.sync_application_password().await;
+        if !changed {
+            let message = format!("The role {APPLICATION_ROLE} has this password already. Nothing was changed");
+            return Ok(ActionResponse::unchanged(message));
+        }
         Ok(ActionResponse::response(format!(
             "The role {APPLICATION_ROLE} has a new password. It is in {} on every node. Open connections stay open, \
              but restart any clients of the pool. Clients that have \
@@ -342,28 +348,52 @@ impl AppPasswordSync {
         Ok(())
     }
 
-    /// On the active node, executes a password change that another node has forwarded.
-    pub(crate) async fn handle_forwarded_password_change(&self, request: &[u8]) -> Result<(), PeerRefusal> {
+    /// On the active node, executes a password change that another node has forwarded. Returns the response.
+    pub(crate) async fn handle_forwarded_password_change(&self, request: &[u8]) -> Result<Vec<u8>, PeerRefusal> {
         let ForwardedAdminRequest::SetPassword(password) =
             codec::decode(request).map_err(|_| PeerRefusal::Unsupported)?;
         let password = Zeroizing::new(password);
-        self.set_password_on_primary(&password).await.map_err(|error| PeerRefusal::Unable { because: error.message })
+        match self.set_password_on_primary(&password).await {
+            Ok(true) => Ok(Vec::new()),
+            Ok(false) => Ok(UNCHANGED_RESPONSE.to_vec()),
+            Err(error) => Err(PeerRefusal::Unable { because: error.message }),
+        }
     }
 
-    async fn set_password_on_primary(&self, password: &Password) -> Result<(), ApiError> {
+    /// Sets the password in the database, this node's files and the store. Returns whether any of them had another.
+    async fn set_password_on_primary(&self, password: &Password) -> Result<bool, ApiError> {
         let postgres = &self.database.postgres;
-        if let Ok(None) = password::role_login(postgres, APPLICATION_ROLE, PASSWORD_QUERY_TIMEOUT).await {
-            let text = format!("There is no role {APPLICATION_ROLE}: it was dropped or renamed. Nothing was changed");
-            return Err(ApiError::new(ErrorCode::Refused, text));
-        }
         let mut compared = self.last_check.lock().await;
-        password::set(postgres, APPLICATION_ROLE, password, PASSWORD_WRITE_TIMEOUT).await.map_err(|error| {
-            let text = format!(
-                "PostgreSQL did not confirm the new password: {}. {UNKNOWN_OUTCOME_ADVICE}",
-                format_error_chain(&error)
-            );
-            ApiError::new(ErrorCode::Unknown, text)
-        })?;
+        let is_in_database = match password::role_login(postgres, APPLICATION_ROLE, PASSWORD_QUERY_TIMEOUT).await {
+            Ok(Some(login)) => {
+                let wanted = password.clone();
+                run_blocking(move || Ok(login.has_password(&wanted))).await.unwrap_or(false)
+            }
+            Ok(None) => {
+                let text =
+                    format!("There is no role {APPLICATION_ROLE}: it was dropped or renamed. Nothing was changed");
+                return Err(ApiError::new(ErrorCode::Refused, text));
+            }
+            Err(error) => {
+                let text = format!(
+                    "PostgreSQL on the active node did not respond: {}. Nothing was changed. Try again",
+                    format_error_chain(&error)
+                );
+                return Err(ApiError::new(ErrorCode::Unavailable, text));
+            }
+        };
+        // The same password would get a new salt, with which the pool's clients could not log in to a new primary.
+        if !is_in_database {
+            password::set(postgres, APPLICATION_ROLE, password, PASSWORD_WRITE_TIMEOUT).await.map_err(|error| {
+                let text = format!(
+                    "PostgreSQL did not confirm the new password: {}. {UNKNOWN_OUTCOME_ADVICE}",
+                    format_error_chain(&error)
+                );
+                ApiError::new(ErrorCode::Unknown, text)
+            })?;
+        } else if self.is_stored_and_in_file(password).await {
+            return Ok(false);
+        }
         // If the store write fails, this file holds the password until a later one succeeds.
         let (path, written) = (self.password_file.clone(), password.clone());
         let told = async {
@@ -371,7 +401,7 @@ impl AppPasswordSync {
             self.publish_password(password).await?;
             self.reconcile_password_sources(&mut compared).await
         };
-        told.await.map_err(|error| {
+        told.await.map(|()| true).map_err(|error| {
             let text = format!(
                 "The role {APPLICATION_ROLE} has the new password, but the files of the other nodes do not have it yet: {}. The \
                  nodes keep trying",
@@ -379,6 +409,14 @@ impl AppPasswordSync {
             );
             ApiError::new(ErrorCode::Unknown, text)
         })
+    }
+
+    /// Returns whether the store and this node's file are known to hold `password`.
+    async fn is_stored_and_in_file(&self, password: &Password) -> bool {
+        let (path, derived) = (self.password_file.clone(), || derive_initial_password(&self.cluster.secret.current()));
+        self.cluster.store.read().await.is_ok()
+            && self.stored_application_password().is_ok_and(|stored| stored.unwrap_or_else(derived) == *password)
+            && run_blocking(move || read_password_file(&path)).await.is_ok_and(|own| own.as_ref() == Some(password))
     }
 }
 

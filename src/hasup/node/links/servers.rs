@@ -165,7 +165,7 @@ impl ServerGroup {
             self.cluster.store.read().await.map_err(|_| ApiError::new(ErrorCode::NoMajority, "No cluster leader"))?;
         let mut known = state.members.values().map(AsRef::as_ref).chain(exclusion::rejoin_candidates(&state));
         let Some(member) = known.find(|member| member.id == node) else {
-            return Ok(ActionResponse::response("It is no member"));
+            return Ok(ActionResponse::unchanged("It is no member"));
         };
         if state.members.len() > 1 && state.assignment.as_ref().is_some_and(|assignment| assignment.node == node) {
             self.switchovers.perform_switchover(None, SwitchoverRequirement::Nothing).await?;

@@ -65,7 +65,7 @@ impl SwitchoverCoordinator {
             match self.check_switchover_readiness(to.as_deref(), demand)? {
                 SwitchoverReadiness::Ready { from, holder, to } => break (from, holder, to),
                 SwitchoverReadiness::AlreadyActive(name) => {
-                    return Ok(ActionResponse::response(format!("{name} is active already")));
+                    return Ok(ActionResponse::unchanged(format!("{name} is active already")));
                 }
                 // The standby may still be recovering from the previous switchover.
                 SwitchoverReadiness::NotYet(why) => match timeout_at(limit, rounds.changed()).await {

@@ -97,7 +97,7 @@ async fn add(cluster: &Cluster, body: AddReceiverBody) -> ApiResult {
         return Err(refusal_error(text));
     }
     if current.named(name).is_some_and(|(_, existing)| *existing == receiver) {
-        return Ok(ActionResponse::response(format!("{name} is a receiver already. Nothing was changed")));
+        return Ok(ActionResponse::unchanged(format!("{name} is a receiver already. Nothing was changed")));
     }
     let id = current.named(name).map_or_else(|| Uuid::new_v4().simple().to_string(), |(id, _)| id.clone());
     let insert = |mut receivers: Receivers| {
@@ -157,7 +157,7 @@ async fn test_before_adding(cluster: &Cluster, receiver: &Receiver) -> Result<St
 
 async fn remove(cluster: &Cluster, name: &str) -> ApiResult {
     let current = read_current_receivers(cluster).await?;
-    let (id, receiver) = current.named(name).ok_or_else(|| unknown_receiver(name))?;
+    let (id, receiver) = current.named(name).ok_or_else(|| unknown_receiver(name).with_already_holds(true))?;
     let facts = vec![format!("{name}: {}", receiver.channel.masked())];
     let event = cluster.setting_change_event(EventKind::OptionsChanged, facts, "a receiver is removed".to_owned());
     let without = |stored: Option<Receivers>| {
@@ -261,7 +261,7 @@ async fn test_here(cluster: &Cluster, receiver: &Receiver) -> Option<String> {
         text: format!("{} can send to {}. An operator asked for this test", cluster.local_node.name, receiver.name),
         problem: None,
     };
-    let name = sender::cluster_name(cluster);
+    let name = cluster.store.state().cluster_name();
     let message = Message { id, cluster: name, notifications: vec![notification], open: Vec::new(), lost: 0 };
     sender::attempt(cluster, receiver, &message).await.err().map(|error| error.reason)
 }

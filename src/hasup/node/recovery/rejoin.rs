@@ -212,9 +212,13 @@ pub(crate) async fn rejoin_recovered_cluster(
                      Nothing was done. If the cluster was recovered on a node that has a new address, run \
                      `hasup nodes moved NODE=ADDRESS` here first.\n{blocked}"
             ),
-            (None, None) => format!(
-                "{name} belongs to the cluster that goes on, so there is nothing to join again. Nothing was done. `hasup status` shows how it is"
-            ),
+            (None, None) => {
+                let error = refusal_error(format!(
+                    "{name} belongs to the cluster that goes on, so there is nothing to join again. Nothing was done. `hasup status` shows how it is"
+                ));
+                // A node that has just started may not have learned of a recovery yet.
+                return Err(error.with_already_holds(cluster.store.read().await.is_ok()));
+            }
         }));
     }
     super::pending_restore::require_no_switch(database)?;

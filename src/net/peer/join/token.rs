@@ -98,6 +98,11 @@ impl JoinTokenText {
         Ok((Self { proof, fingerprint, has_database: true }, record))
     }
 
+    /// Returns whether `text` has the form of a token's id.
+    pub fn is_id(text: &str) -> bool {
+        text.len() == 2 * ID_BYTES && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+    }
+
     /// Marks the token as one of a cluster with or without a database. A joining machine needs to know that before it
     /// chooses its user and touches any PostgreSQL that it has.
     #[must_use]

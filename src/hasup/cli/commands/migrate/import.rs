@@ -88,7 +88,7 @@ pub(super) async fn run(
          on the client agents",
         report.last_index, report.counts
     );
-    out.print(&json!({ "snapshot": report, "path": directory.import_path() }), &text)
+    out.print_outcome(true, &json!({ "snapshot": report, "path": directory.import_path() }), &text)
 }
 
 fn require_importable(snapshot: &[u8], request: &ImportRequest<'_>) -> Result<SnapshotReport, CliError> {

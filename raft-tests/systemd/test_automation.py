@@ -1,0 +1,60 @@
+"""Tests the order in which configuration management sets a machine up: the units first, and everything twice."""
+
+import json
+import unittest
+
+from hosts import Network
+
+UNITS = "hasup hasup-guard hasup-root"
+
+
+class Automation(unittest.TestCase):
+    def start_units_early(self, host):
+        host.install_hasup()
+        host.run(f"systemctl enable --now {UNITS}; sleep 2")
+        self.assertEqual(host.output("systemctl show --property NRestarts --value hasup"), "0")
+        self.assertEqual(host.output("ls -A /var/lib/hasup"), "")
+
+    def run_twice(self, host, command):
+        changes = [json.loads(host.output(f"hasup --json {command}"))["changed"] for _ in range(2)]
+        self.assertEqual(changes, [True, False], command)
+
+    def test_units_that_start_before_the_node_exists_do_no_harm(self):
+        with Network() as net:
+            db1, db2 = net.boot("db1"), net.boot("db2")
+            db1.install("unattended-upgrades")
+            self.start_units_early(db1)
+            db2.write("/etc/hasup/hasup.toml", f'host_ip = "{db2.address}"\n')
+            self.start_units_early(db2)
+            start = f"start --host-ip {db1.address} --options check_ttl_multiplier=3 --if-needed"
+            self.run_twice(db1, start)
+            db2.write("/run/token", db1.output("hasup token create"), "600")
+            self.run_twice(db2, f"join {db1.address} --postgres-port 5440 --token-file /run/token --if-needed")
+            for host in (db1, db2):
+                self.assertEqual(host.output("stat -c %U /etc/hasup"), "root")
+            self.assertEqual(db1.run(f"hasup {start} --api-port 7500", check=False).returncode, 3)
+            self.run_twice(db1, "updates enable")
+            db1.run("rm /etc/hasup/updates/apt.conf")
+            self.run_twice(db1, "updates enable")
+            self.run_twice(db1, "updates disable")
+
+            db1.write("/etc/hasup/declared.toml", '[[service]]\nname = "idle"\ncommand = ["/bin/sleep", "infinity"]\n')
+            self.assertFalse(json.loads(db1.output("hasup --json config pull --yes --if-needed"))["changed"])
+            db1.run("systemctl reload hasup-root; until hasup services | grep -q 'idle.*running'; do sleep 0.2; done")
+            self.run_twice(db2, "config pull --yes")
+            self.run_twice(db1, "services stop idle")
+            self.run_twice(db1, "services start idle")
+            self.run_twice(db2, "leave --yes --if-needed")
+            self.run_twice(db2, "destroy --yes --if-needed")
+
+    def test_node_without_postgres_gets_its_own_user_after_the_units_have_started(self):
+        with Network() as net:
+            app1, app2 = hosts = [net.boot("app1"), net.boot("app2")]
+            for host in hosts:
+                self.start_units_early(host)
+            self.run_twice(app1, f"start --no-postgres --host-ip {app1.address} --if-needed")
+            app2.write("/run/token", app1.output("hasup token create"), "600")
+            self.run_twice(app2, f"join {app1.address} --host-ip {app2.address} --token-file /run/token --if-needed")
+            for host in hosts:
+                self.assertEqual(host.output("stat -c %U /var/lib/hasup /run/hasup").split(), ["hasup", "hasup"])
+                self.assertIn("--user hasup", host.output("pgrep -af 'hasup roo[t] '"))
