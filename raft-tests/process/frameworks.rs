@@ -8,7 +8,7 @@ use std::time::Duration;
 use raft_tests::program::{acquire_test_slot, namespace_skip_reason, skip, tool_bin_dir};
 use raft_tests::wait::wait_until;
 
-use crate::node::{TOLERANT_LEASE, TestNode, form_cluster, subnet_skip_reason};
+use crate::node::{TOLERANT_LEASE, TestNode, form_cluster, subnet_skip_reason, wait_until_all_are_healthy};
 
 /// Each client repeats this, prints its result or the error, and so waits for a response nearly all the time.
 const STATEMENT: &str = "insert into t select host(inet_server_addr()) from pg_sleep(1) returning server";
@@ -88,19 +88,26 @@ struct Client {
 
 impl Client {
     fn start(node: &TestNode, driver: &'static str, words: &[&str]) -> Self {
+        Self::start_with(node, driver, words, &[], STATEMENT)
+    }
+
+    /// Starts a client that repeats `statement`, with the string of `hasup dsn` for `flags`.
+    fn start_with(node: &TestNode, driver: &'static str, words: &[&str], flags: &[&str], statement: &str) -> Self {
         let password = fs::read_to_string(node.data_dir().join("postgres/app.password")).unwrap();
         let output = node.folder.path().join(format!("{driver}.out"));
         let file = File::create(&output).unwrap();
         let mut command = Command::new(words[0]);
-        command.args(&words[1..]).env("STATEMENT", STATEMENT).env("PASSWORD", password.trim());
-        command.env("DATABASE_URL", node.hasup(&["dsn", "--for", driver]).out.trim());
+        command.args(&words[1..]).env("STATEMENT", statement).env("PASSWORD", password.trim());
+        command.env("DATABASE_URL", node.hasup(&[&["dsn", "--for", driver], flags].concat()).out.trim());
         let process = command.stdin(Stdio::null()).stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap();
         Self { driver, output, process }
     }
 
+    /// Waits for a write on one of `nodes` that is reported after this call.
     fn wait_for_write_on(&self, nodes: &[TestNode]) {
+        let before = fs::read_to_string(&self.output).unwrap().len();
         wait_until(TIMEOUT, || {
-            let output = fs::read_to_string(&self.output).unwrap();
+            let output = fs::read_to_string(&self.output).unwrap().split_off(before);
             let has_written = nodes.iter().any(|node| output.contains(&format!("written on {}", node.host)));
             if has_written { Ok(()) } else { Err(format!("{} has not written:\n{output}", self.driver)) }
         });
@@ -114,12 +121,13 @@ impl Drop for Client {
     }
 }
 
-/// Drops all packets to and from a node's PostgreSQL, until it is dropped itself.
+/// Drops all packets to and from a node's PostgreSQL and pool, until it is dropped itself.
 struct Silence(String);
 
 impl Silence {
     fn start(node: &TestNode) -> Self {
-        let (table, host, port) = (format!("hasup_silence_{}", std::process::id()), &node.host, node.ports[2]);
+        let (table, host, port) =
+            (format!("hasup_silence_{}", std::process::id()), &node.host, format!("{{ {}, 6434 }}", node.ports[2]));
         let drops = format!("ip saddr {host} tcp sport {port} drop; ip daddr {host} tcp dport {port} drop;");
         let rules = format!("table ip {table} {{ chain drops {{ type filter hook input priority 0; {drops} }}\n}}");
         assert!(Command::new("nft").arg(&rules).status().unwrap().success(), "{rules}");
@@ -167,4 +175,48 @@ fn frameworks_write_again_after_a_power_loss() {
     for client in &clients {
         client.wait_for_write_on(&nodes[1..]);
     }
+}
+
+#[test]
+#[ignore = "full"]
+fn pooled_frameworks_see_no_error_in_switchovers_and_write_again_after_a_power_loss() {
+    let name = "pooled_frameworks_see_no_error_in_switchovers_and_write_again_after_a_power_loss";
+    let missing =
+        (!Path::new(JDBC_DRIVER).exists()).then(|| "JDBC is not installed; run scripts/setup full".to_owned());
+    let why = subnet_skip_reason().or_else(namespace_skip_reason).or(missing);
+    let python = match why.map_or_else(|| tool_bin_dir("frameworks"), Err) {
+        Ok(bin) => bin.join("python").display().to_string(),
+        Err(why) => return skip(name, &why),
+    };
+    let _slot = acquire_test_slot();
+    let mut nodes = form_cluster(TestNode::three_in_subnet(153), &["--options", "check_ttl_multiplier=4"]);
+    nodes[0].sql_in("app", "create table t (server text); alter table t owner to app");
+    nodes[0].json(&["pool", "enable", "--network", "--force"]);
+    let source = nodes[0].folder.path().join("Client.java").display().to_string();
+    fs::write(&source, JAVA).unwrap();
+    // By default, Django logs in for each request.
+    let django = DJANGO.replace("    except", "        django.db.connection.close()\n    except");
+    let statement = STATEMENT.replace("pg_sleep(1)", "pg_sleep(0.05)");
+    let clients = [
+        Client::start_with(&nodes[1], "django", &[&python, "-Wignore", "-c", &django], &["--pool"], &statement),
+        Client::start_with(&nodes[1], "jdbc", &["java", "-cp", JDBC_DRIVER, &source], &["--pool"], &statement),
+    ];
+    let wait_for_writes_on = |nodes: &[TestNode]| clients.iter().for_each(|client| client.wait_for_write_on(nodes));
+    wait_for_writes_on(&nodes[..1]);
+    for target in [1, 2, 0, 1, 2, 0, 2, 1, 2, 0] {
+        wait_until_all_are_healthy(&nodes);
+        nodes[0].json(&["switchover", "--to", &nodes[target].name]);
+        wait_for_writes_on(&nodes[target..=target]);
+    }
+    for client in &clients {
+        let output = fs::read_to_string(&client.output).unwrap();
+        let errors: Vec<_> = output.lines().filter(|line| !line.starts_with("written on")).collect();
+        assert!(errors.is_empty(), "{}: {errors:?}", client.driver);
+    }
+
+    // The first node has both the primary and the pool that the clients use.
+    wait_until_all_are_healthy(&nodes);
+    let _silence = Silence::start(&nodes[0]);
+    nodes[0].kill();
+    wait_for_writes_on(&nodes[1..]);
 }

@@ -1,4 +1,4 @@
-//! A quick test of the connection pool. `raft-tests/systemd/test_pool.py` has the others.
+//! Tests of the connection pool. `raft-tests/systemd/test_pool.py` has the others.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -10,8 +10,38 @@ use nix::sys::signal::Signal;
 use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
+use tokio::net::{TcpListener, TcpSocket};
 
-use crate::node::{TestNode, start_cluster, wait_for_check};
+use crate::node::{TestNode, form_cluster, start_cluster, wait_for_check};
+
+/// The addresses of two application servers. The pool treats only 127.0.0.1 as its own machine.
+const OFFICE: &str = "127.1.1.5";
+const LAB: &str = "127.1.2.5";
+const POOL_PORT: u16 = 6434;
+
+/// Logs in to a port of `node` from the address `source`, and runs a query. `options` override the defaults of the login.
+fn log_in(source: &str, node: &TestNode, port: u16, options: &str) -> Result<(), String> {
+    let password = std::fs::read_to_string(node.data_dir().join("postgres/app.password")).unwrap();
+    tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+        // psql cannot choose its source address, so its connection is forwarded.
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let entry = listener.local_addr().unwrap().port();
+        let forward = async {
+            let (mut client, _) = listener.accept().await.unwrap();
+            let socket = TcpSocket::new_v4().unwrap();
+            socket.bind(format!("{source}:0").parse().unwrap()).unwrap();
+            if let Ok(mut server) = socket.connect(format!("{}:{port}", node.host).parse().unwrap()).await {
+                let _ = tokio::io::copy_bidirectional(&mut client, &mut server).await;
+            }
+        };
+        let login =
+            format!("host=127.0.0.1 port={entry} user=app dbname=app sslmode=require gssencmode=disable {options}");
+        let mut psql = tokio::process::Command::new("psql");
+        psql.args(["-XAtwc", "select 1", "-d", &login]).env("PGPASSWORD", password.trim());
+        let output = tokio::join!(psql.output(), forward).0.unwrap();
+        require!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr))
+    })
+}
 
 #[test]
 fn pooled_session_survives_a_switchover() {
@@ -30,7 +60,11 @@ fn pooled_session_survives_a_switchover() {
     let started = one.start(&["--options", "check_ttl_multiplier=3"]);
     two.join(&one, started["join_token"].as_str().unwrap());
     assert!(!two.hasup(&["dsn", "--pool"]).out.contains("postgresql:"), "there is no pool yet");
-    two.json(&["pool", "enable"]);
+    two.json(&["pool", "enable", "--network", "--force"]);
+    assert_eq!(one.json(&["pool", "enable", "--network", "--force"])["changed"], false);
+    one.json(&["postgres", "access", "add", &format!("host all app {LAB}/24 reject")]);
+    log_in(OFFICE, &two, POOL_PORT, "").unwrap();
+    assert!(log_in(LAB, &two, POOL_PORT, "").unwrap_err().contains("login rejected"));
 
     let dsn = two.json(&["dsn", "--pool"]);
     let mut psql = Command::new("psql");
@@ -60,10 +94,104 @@ fn pooled_session_survives_a_switchover() {
     send_signal([pool], Signal::SIGCONT);
     assert!(changed.out.contains("The pool on n246"), "{changed:?}");
 
-    one.json(&["pool", "disable"]);
+    assert_eq!([&one, &two].map(|node| node.json(&["pool", "disable"])["changed"].clone()), [true, false]);
     assert!(std::net::TcpStream::connect((two.host.as_str(), 6434)).is_err());
     drop(input);
     psql.wait().unwrap();
+}
+
+#[test]
+#[ignore = "full"]
+fn pool_on_the_network_admits_the_same_clients_as_postgres() {
+    if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned())) {
+        return skip("pool_on_the_network_admits_the_same_clients_as_postgres", &why);
+    }
+    let _slot = acquire_test_slot();
+    let [one, mut two, _three] = form_cluster(TestNode::three_in_subnet(151), &["--options", "check_ttl_multiplier=4"]);
+    let access = |action: &str, rule: &str| one.hasup(&["postgres", "access", action, rule]);
+    let enable = ["pool", "enable", "--network", "--force"];
+    assert_eq!(access("add", "hostssl all app 10.0.0.0/8 cert").code, Some(0));
+    one.hasup(&enable).assert_fails(3, &["cannot enforce", "10.0.0.0/8 cert"]);
+    assert_eq!(access("remove", "1").code, Some(0));
+    one.json(&enable);
+    for rule in
+        ["host all +app all reject", "host all all localhost reject", "hostssl all all all md5 clientcert=verify-ca"]
+    {
+        access("add", rule).assert_fails(3, &["cannot enforce"]);
+    }
+
+    one.sql("create role guest login password 'guest'");
+    let logins = [(OFFICE, ""), (LAB, ""), (LAB, "dbname=postgres"), (LAB, "user=guest password=guest")];
+    let cases: [(&[&str], _); 6] = [
+        (&[], [true, true, true, true]),
+        (&["host all all 127.1.2.9/24 reject"], [true, false, false, false]),
+        (&["host sameuser all 127.1.2.0 255.255.255.0 reject"], [true, false, true, true]),
+        (
+            &["hostssl app guest 127.1.0.0/16 scram-sha-256", "host app all 127.1.0.0/16 reject"],
+            [false, false, true, true],
+        ),
+        (
+            &["hostnossl all all all reject", "host all a,b,c,d,e,f,g,h,i,j,k, \"guest\" 127.1.2.5/32 reject"],
+            [true, true, true, false],
+        ),
+        (
+            &["host all all 127.0.0.0/16 md5", "host all app 127.1.1.0/24 md5", "host all all all reject"],
+            [true, false, false, false],
+        ),
+    ];
+    for (rules, expected) in cases {
+        assert!(rules.iter().all(|rule| access("add", rule).code == Some(0)), "{rules:?}");
+        for (node, port) in [(&one, one.ports[2]), (&one, POOL_PORT), (&two, POOL_PORT)] {
+            let results = logins.map(|(source, options)| log_in(source, node, port, options));
+            assert_eq!(results.each_ref().map(Result::is_ok), expected, "{rules:?} at port {port}: {results:?}");
+        }
+        assert!(rules.iter().all(|rule| access("remove", rule).code == Some(0)), "{rules:?}");
+    }
+    let users = std::fs::read_to_string(two.data_dir().join("pool/users.txt")).unwrap();
+    let lookup = format!("user=hasup_pool password={}", users.split('"').nth(3).unwrap());
+    for options in ["sslmode=disable", "password=wrong", "user=postgres", "user=pgbouncer dbname=pgbouncer", &lookup] {
+        assert!(log_in(OFFICE, &two, POOL_PORT, options).is_err(), "{options}");
+    }
+
+    // PgBouncer outlives its daemon, and must not keep admitting clients by outdated rules.
+    two.kill_daemon();
+    log_in(LAB, &two, POOL_PORT, "").unwrap();
+    assert!(access("add", "host all all 127.1.2.0/24 reject").out.contains("may still use the former rules"));
+    let is_refused = |source| require!(log_in(source, &two, POOL_PORT, "").is_err(), "{source} is admitted");
+    wait_until(Duration::from_secs(20), || is_refused(LAB));
+    two.run();
+    wait_until(Duration::from_secs(30), || log_in(OFFICE, &two, POOL_PORT, ""));
+    assert!(log_in(LAB, &two, POOL_PORT, "").is_err());
+}
+
+#[test]
+#[ignore = "full"]
+fn read_only_leak_is_reported_and_session_mode_prevents_it() {
+    if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned())) {
+        return skip("read_only_leak_is_reported_and_session_mode_prevents_it", &why);
+    }
+    let _slot = acquire_test_slot();
+    let [mut node, ..] = TestNode::three_in_subnet(152);
+    node.start(&["--options", "check_ttl_multiplier=4"]);
+    node.wait_for_status("the pool", |_| node.hasup(&["pool", "enable"]).code == Some(0));
+    let dsn = node.json(&["dsn", "--pool"]);
+    let run = |statement: &str, options: &str| {
+        let mut psql = Command::new("psql");
+        psql.args(["-XAtwc", statement, "-d", dsn["uri"].as_str().unwrap()]).env("PGOPTIONS", options);
+        psql.env_remove("PGPASSFILE").env_remove("PGPASSWORD").output().unwrap().status.success()
+    };
+    let leak = "set session characteristics as transaction read only";
+    // A reload shortly after the start replaces the server connections, so the leak is repeated.
+    let check = wait_for_check(&node, "the leak", |check| check.out.contains("read-only") || !run(leak, ""));
+    assert!(!run("create table t ()", ""));
+    node.sql(check.out.split('`').find(|part| part.starts_with("select pg_terminate_backend")).unwrap());
+    wait_for_check(&node, "no warning", |check| check.code == Some(0));
+
+    node.hasup(&["pool", "enable", "--set", "auth_type=trust"]).assert_fails(2, &["cannot be set"]);
+    node.json(&["pool", "enable", "--set", "pool_mode=session", "--set", "ignore_startup_parameters=options"]);
+    assert!(run(leak, "") && run("create table t ()", "-c work_mem=8MB"));
+    node.json(&["pool", "enable", "--set", "pool_mode=session"]);
+    assert!(!run("select 1", "-c work_mem=8MB"), "an omitted setting returns to its default");
 }
 
 #[test]

@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import psycopg2
 
-from hosts import Network, Writer, active_host, enter_network, wait_for, wait_until_healthy
+from hosts import SUBNET, Client, Network, Writer, active_host, enter_network, wait_for, wait_until_healthy
 from tiers import extended
 
 POOL = "/var/lib/hasup/pool"
@@ -58,6 +58,18 @@ def login_error(host, user, password, database="app", port=6434):
     except psycopg2.Error as error:
         return str(error)
     return None
+
+
+def is_admitted(address, port, user, password, database="app", **options):
+    """Returns whether the client's machine can log in and run a query."""
+    try:
+        connection = psycopg2.connect(
+            host=address, port=port, user=user, password=password, dbname=database, connect_timeout=10, **options
+        )
+        with contextlib.closing(connection):
+            return value(connection, "select 1") == 1
+    except psycopg2.OperationalError:
+        return False
 
 
 def pools(host):
@@ -660,6 +672,52 @@ class Removal(PoolCluster):
         self.assertEqual(writer.errors, [])
 
 
+class OtherMachines(unittest.TestCase):
+    def test_rules_apply_at_every_address_also_after_the_virtual_one_moves(self):
+        virtual = f"{SUBNET}.100"
+        with Network("trixie") as net:
+            hosts = net.cluster(START_FLAGS)
+            for host in hosts:
+                host.install("pgbouncer")
+                host.run("systemctl disable --now pgbouncer")
+                host.write("/etc/hasup/declared.toml", f'[[address]]\nname = "front"\nip = "{virtual}/24"\n')
+                host.run("""sed -i '1i postgres.listen = ["0.0.0.0"]' /etc/hasup/hasup.toml""")
+                host.run("systemctl restart hasup-root; systemctl stop hasup; systemctl start hasup")
+                wait_until_healthy(hosts)
+            first = active_host(hosts)
+            first.sql("create role guest login password 'secret'")
+            password = first.output("cat /var/lib/hasup/postgres/app.password")
+            first.run("hasup pool enable")
+            self.assertFalse(is_admitted(first.address, 6434, "app", password))
+            first.run("hasup pool enable --network")
+            self.assertTrue(is_admitted(first.address, 6434, "guest", "secret"))
+            first.run(f"hasup postgres access add host all guest {Client.address}/32 reject")
+            places = [(address, port) for address in [virtual, *(host.address for host in hosts)] for port in (5432, 6434)]
+
+            def check(active):
+                wait_for("the address", lambda: virtual in active.output("ip address"))
+                wait_until_healthy(hosts)
+                for place in places:
+                    self.assertTrue(is_admitted(*place, "app", password), place)
+                    self.assertFalse(is_admitted(*place, "app", password, sslmode="disable"), place)
+                    self.assertFalse(is_admitted(*place, "guest", "secret"), place)
+                self.assertIsNone(login_error(active, "guest", "secret"))
+
+            check(first)
+            self.assertIn(f"@{virtual}:6434/", first.output("hasup dsn --pool --for lib-pq"))
+            self.assertIn("@127.0.0.1:6434/", first.output("hasup dsn --pool --local"))
+            self.assertNotIn(virtual, first.output("hasup dsn --pool"))
+            files = {"sslrootcert": psycopg2.extensions.parse_dsn(net.dsn(first))["sslrootcert"], "password": password}
+            second = next(host for host in hosts if host is not first)
+            with Writer(psycopg2.extensions.make_dsn(first.output("hasup dsn --pool --portable"), **files)) as writer:
+                first.run(f"hasup switchover --to {second.name}")
+                writer.wait_for_write()
+            self.assertEqual(writer.errors, [])
+            check(second)
+            first.run("hasup pool enable")
+            self.assertFalse(any(is_admitted(*place, "app", password) for place in places if place[1] == 6434))
+
+
 class Adopted(unittest.TestCase):
     def test_pool_works_with_rules_that_admit_only_the_application(self):
         with Network("trixie") as net:
@@ -683,3 +741,14 @@ class Adopted(unittest.TestCase):
             self.assertEqual(host.output(f"""{psql} "select pg_has_role('hasup_pool', 'member')" """), "f")
             self.assertEqual(host.sql("select rolsuper from pg_roles where rolname = 'hasup_pool'"), "f")
             self.assertIn("pg_hba.conf", login_error(host, "clerk", "secret", "shop"))
+
+            host.run("hasup pool enable --network")
+            shop = ("shop", "secret", "shop")
+            self.assertEqual([is_admitted(host.address, port, *shop) for port in (5432, 6434)], [True, True])
+            # No command can refuse a rule in this file. The group needs the catalog, which PgBouncer cannot read.
+            rule = f"host all +shop {Client.address}/32 reject"
+            host.run(f"sed -i '1i {rule}' /var/lib/postgresql/17/main/pg_hba.conf")
+            wait_for("a warning", lambda: any(rule in warning for warning in pool_warnings(host)))
+            wait_for("a rejection", lambda: not is_admitted(host.address, 6434, *shop), 5)
+            self.assertFalse(is_admitted(host.address, 5432, *shop))
+            self.assertIsNone(login_error(host, *shop))

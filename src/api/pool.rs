@@ -1,5 +1,6 @@
 //! The requests and responses about the connection pool.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
@@ -35,12 +36,19 @@ impl PoolRequest {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub struct PoolEnableBody {
-    /// The loopback port on every node. Default: 6434.
+    /// The port on every node. Default: 6434.
     pub port: Option<u16>,
     /// The server connections for each database on each node. Default: as many as fit into `max_connections`.
     pub size: Option<u32>,
-    /// Whether to accept a size at which the pools could exceed `max_connections`.
+    /// Whether to accept a size at which the pools could exceed `max_connections`, and a PgBouncer before 1.21 on the
+    /// network.
     pub force: bool,
+    /// Whether the pools also listen on the addresses of PostgreSQL, for other machines. Since 0.21.0.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub network: bool,
+    /// Settings of PgBouncer, by name. Since 0.21.0.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub settings: BTreeMap<String, String>,
 }
 
 /// The state of the pools.
@@ -48,10 +56,16 @@ pub struct PoolEnableBody {
 pub struct PoolStatus {
     /// Whether the cluster runs pools.
     pub enabled: bool,
-    /// The loopback port on every node, or 0 if the pools are disabled.
+    /// The port on every node, or 0 if the pools are disabled.
     pub port: u16,
     /// The server connections for each database on each node, or 0 if that is not decided yet.
     pub size: u32,
+    /// Whether the pools also listen for other machines. Since 0.21.0.
+    #[serde(default)]
+    pub network: bool,
+    /// The operator's settings of PgBouncer, by name. Since 0.21.0.
+    #[serde(default)]
+    pub settings: BTreeMap<String, String>,
     /// The pool of each node. In a node's status, only its own.
     pub nodes: Vec<NodePoolStatus>,
     /// The problems of all pools.
@@ -126,10 +140,11 @@ impl PoolStatus {
             0 => "",
             _ => ", with problems",
         };
+        let reach = if self.network { " on the network" } else { "" };
         match self.size {
             _ if !self.enabled => "Pool: disabled".to_owned(),
-            0 => format!("Pool: port {}{health}", self.port),
-            size => format!("Pool: port {}, {size} connections per database and node{health}", self.port),
+            0 => format!("Pool: port {}{reach}{health}", self.port),
+            size => format!("Pool: port {}{reach}, {size} connections per database and node{health}", self.port),
         }
     }
 }

@@ -40,7 +40,7 @@ use crate::node::database::source::PersistedSource;
 use crate::node::database::user_slots::UserSlotsReport;
 use crate::node::links::interrupted_jobs::InterruptionMark;
 use crate::node::links::pool::peer::{PoolPeerRequest, Readiness};
-use crate::node::links::pool::records::{PoolReports, PoolSettings};
+use crate::node::links::pool::records::{PoolReports, PoolRules, PoolSettings};
 use crate::node::notify::queue::SharedQueue;
 use crate::node::recovery::auto_rejoin::FailedRejoin;
 use crate::node::recovery::lost_rotation::{KnownRotations, RevivedSecret};
@@ -115,6 +115,7 @@ fn formats_are_unchanged() {
         .json::<UpdateRecord>("update lock")
         .json::<PoolSettings>("pool settings")
         .json::<PoolReports>("pool reports")
+        .json::<PoolRules>("pool rules")
         .json::<PoolPeerRequest>("pool request")
         .json::<Readiness>("pool readiness")
         .json::<InPlaceRestore>("in-place restore")

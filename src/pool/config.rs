@@ -1,24 +1,41 @@
 //! Renders PgBouncer's configuration files.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use crate::POOL_ROLE;
-use crate::login::AUTH_QUERY;
+use crate::login::auth_query;
 use crate::program::Version;
+use crate::settings::{CustomSettings, IGNORED_PARAMETERS, MAX_CLIENTS, MAX_PREPARED, POOL_MODE};
 use crate::sizing::LOGIN_CONNECTIONS;
 
 /// The name of the main configuration file in the pool's directory.
 pub const CONFIG_FILE: &str = "pgbouncer.ini";
 /// The name of the file with the password of [`POOL_ROLE`].
 pub const USERS_FILE: &str = "users.txt";
+/// The name of the file with the [access rules](crate::access).
+pub const RULES_FILE: &str = "hba.conf";
+/// hasup's values for settings that an operator may choose. The keepalives are those of its PostgreSQL, and end the
+/// transaction of a client whose machine has died.
+const DEFAULTS: [(&str, &str); 9] = [
+    ("log_connections", "0"),
+    ("log_disconnections", "0"),
+    ("log_stats", "0"),
+    (MAX_CLIENTS, "10000"),
+    (MAX_PREPARED, "200"),
+    ("server_idle_timeout", "60"),
+    ("tcp_keepcnt", "3"),
+    ("tcp_keepidle", "10"),
+    ("tcp_keepintvl", "3"),
+];
 
 /// The inputs of one node's `pgbouncer.ini`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolConfig {
     /// The directory for the files and the admin console's socket. Only hasup's user may enter it.
     pub directory: PathBuf,
-    /// The addresses to listen on. They must be loopback addresses: `pg_hba.conf` sees only the node's address.
+    /// The addresses to listen on.
     pub listen: Vec<IpAddr>,
     /// The port to listen on.
     pub port: u16,
@@ -26,7 +43,7 @@ pub struct PoolConfig {
     pub upstream: SocketAddr,
     /// The number of server connections for each database.
     pub size: u32,
-    /// The maximum number of client connections.
+    /// The number of client connections for which there are file descriptors.
     pub clients_max: u64,
     /// The CA certificates that PostgreSQL's certificate is verified with.
     pub ca_file: PathBuf,
@@ -36,22 +53,50 @@ pub struct PoolConfig {
     pub key_file: PathBuf,
     /// The version of the PgBouncer that reads the file.
     pub version: Version,
+    /// The version of the access rules in [`RULES_FILE`], if the pool listens on the network.
+    pub rules_version: Option<u64>,
+    /// The operator's settings.
+    pub custom: CustomSettings,
 }
 
 impl PoolConfig {
+    /// Returns whether a PgBouncer that has loaded the file `running` must restart to use this configuration.
+    pub fn needs_restart(&self, running: &str) -> bool {
+        // A reload would change the mode under clients that rely on their sessions.
+        !running.contains(&self.listen_settings()) || !running.contains(&self.mode_setting())
+    }
+
     /// Returns the settings that PgBouncer reads only at its start, as they appear in the file.
-    pub fn listen_settings(&self) -> String {
+    fn listen_settings(&self) -> String {
         let addresses: Vec<String> = self.listen.iter().map(ToString::to_string).collect();
         format!("listen_addr = {}\nlisten_port = {}\n", addresses.join(","), self.port)
     }
 
+    fn mode_setting(&self) -> String {
+        format!("{POOL_MODE} = {}\n", if self.custom.is_session_mode() { "session" } else { "transaction" })
+    }
+
+    /// Renders the settings that an operator may choose, apart from the mode.
+    fn adjustable_settings(&self) -> String {
+        let mut settings: BTreeMap<_, _> = DEFAULTS.into_iter().map(|(name, value)| (name, value.to_owned())).collect();
+        settings.extend(self.custom.permitted().filter(|(name, _)| *name != POOL_MODE));
+        if !self.version.supports_prepared_statements() {
+            settings.remove(MAX_PREPARED);
+        }
+        // JDBC always sends this parameter.
+        let ignored = settings.remove(IGNORED_PARAMETERS).map(|names| format!(",{names}")).unwrap_or_default();
+        settings.insert(IGNORED_PARAMETERS, format!("extra_float_digits{ignored}"));
+        let clients = settings.get(MAX_CLIENTS).and_then(|count| count.parse().ok()).unwrap_or(u64::MAX);
+        settings.insert(MAX_CLIENTS, clients.min(self.clients_max).to_string());
+        settings.iter().flat_map(|(name, value)| [name, " = ", value, "\n"]).collect()
+    }
+
     /// Renders `pgbouncer.ini`.
     pub fn render(&self) -> String {
-        let prepared = if self.version.supports_prepared_statements() { "max_prepared_statements = 200\n" } else { "" };
         // `auth_user` is not global, as it would then also apply to the admin console. That has no `admin_users`, so it
         // admits only hasup's user, on the Unix socket.
         //
-        // `md5` uses SCRAM for every role that has a SCRAM verifier.
+        // The access rules require TLS of clients on other machines.
         //
         // The relay holds a connection for up to 30 s during a failover, which `server_connect_timeout` must outlast.
         // `server_login_retry` only keeps a login that PostgreSQL refuses from being repeated in a busy loop.
@@ -65,15 +110,13 @@ impl PoolConfig {
              listen_backlog = 1024\n\
              unix_socket_dir = {directory}\n\
              unix_socket_mode = 0700\n\
-             pool_mode = transaction\n\
-             {prepared}\
+             {mode}\
              default_pool_size = {size}\n\
              max_db_connections = {per_database}\n\
-             max_client_conn = {clients}\n\
-             ignore_startup_parameters = extra_float_digits\n\
-             auth_type = md5\n\
+             auth_type = hba\n\
+             auth_hba_file = {rules}\n\
              auth_file = {users}\n\
-             auth_query = {AUTH_QUERY}\n\
+             auth_query = {lookup}\n\
              client_tls_sslmode = allow\n\
              client_tls_cert_file = {certificate}\n\
              client_tls_key_file = {key}\n\
@@ -81,17 +124,17 @@ impl PoolConfig {
              server_tls_ca_file = {ca}\n\
              server_connect_timeout = 35\n\
              server_login_retry = 0.05\n\
-             server_idle_timeout = 60\n\
-             log_connections = 0\n\
-             log_disconnections = 0\n\
-             log_stats = 0\n",
+             {adjustable}",
             host = self.upstream.ip(),
             port = self.upstream.port(),
             listen = self.listen_settings(),
             directory = self.directory.display(),
             size = self.size,
             per_database = self.size + LOGIN_CONNECTIONS,
-            clients = self.clients_max,
+            mode = self.mode_setting(),
+            adjustable = self.adjustable_settings(),
+            rules = self.directory.join(RULES_FILE).display(),
+            lookup = auth_query(self.rules_version),
             users = self.directory.join(USERS_FILE).display(),
             certificate = self.certificate_file.display(),
             key = self.key_file.display(),

@@ -27,6 +27,8 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the probe's login, and for its query.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The same for a sample of a server connection, which must not delay the supervisor for long.
+const SAMPLE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the logins to PostgreSQL that are in progress. One takes about 10 ms.
 const LOGIN_TIMEOUT: Duration = Duration::from_millis(500);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -106,6 +108,21 @@ pub struct StalledLogins {
     pub is_in_use: bool,
 }
 
+/// A connection to PostgreSQL that serves clients.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServerConnection {
+    /// The database's name.
+    pub database: String,
+    /// The clients' role.
+    pub role: String,
+    /// The id of PostgreSQL's process.
+    pub pid: u64,
+    /// Whether the next client could use the connection.
+    pub is_idle: bool,
+    /// The time of the latest request, to the second, in a form that sorts chronologically.
+    pub request_time: String,
+}
+
 /// A connection to the admin console of the PgBouncer that runs in a directory.
 pub struct Console(Session);
 
@@ -150,6 +167,18 @@ impl Console {
             usage.servers += server_count(&pool);
         }
         Ok(usage)
+    }
+
+    /// Lists the connections to PostgreSQL, without those that look up passwords.
+    pub async fn servers(&mut self) -> Result<Vec<ServerConnection>, PoolError> {
+        let describe = |row: &Row| ServerConnection {
+            database: text(row, "database").to_owned(),
+            role: text(row, "user").to_owned(),
+            pid: number(row, "remote_pid"),
+            is_idle: text(row, "state") == "idle",
+            request_time: text(row, "request_time").to_owned(),
+        };
+        Ok(self.run("SHOW SERVERS").await?.iter().map(describe).filter(|server| server.role != POOL_ROLE).collect())
     }
 
     /// Stops the pools from growing, and waits for the logins to PostgreSQL that are in progress.
@@ -237,12 +266,13 @@ impl Console {
     /// Returns whether it is this PgBouncer that listens at `address`. It keeps running if another program was first.
     pub async fn listens_at(&mut self, address: SocketAddr) -> Result<bool, PoolError> {
         let knock = async {
+            // Linux connects a wildcard address to the loopback address.
             let mut stream = TcpStream::connect(address).await?;
             stream.write_all(&GSS_ENCRYPTION_REQUEST).await?;
             stream.read_u8().await?;
-            std::io::Result::Ok((stream.local_addr()?, stream))
+            std::io::Result::Ok((stream.local_addr()?, stream.peer_addr()?, stream))
         };
-        let Ok(Ok((own, _stays_open))) = timeout(PROBE_TIMEOUT, knock).await else { return Ok(false) };
+        let Ok(Ok((own, address, _stays_open))) = timeout(PROBE_TIMEOUT, knock).await else { return Ok(false) };
         let end = |row: &Row, host: &str, port: &str| {
             Some(SocketAddr::new(text(row, host).parse().ok()?, text(row, port).parse().ok()?))
         };
@@ -289,6 +319,22 @@ pub async fn kill(directory: &Path) -> Result<(), PoolError> {
         sleep(POLL_INTERVAL * 10).await;
     }
     Err(PoolError::Timeout(COMMAND_TIMEOUT))
+}
+
+/// Borrows a server connection of `role` to `database` from the pool in `directory`. Returns the id of PostgreSQL's
+/// process, and whether a client has made that session read-only.
+///
+/// # Errors
+/// Fails if the role cannot log in, or gets no connection at once.
+pub async fn sample_read_only(directory: &Path, database: &str, role: &str) -> Result<(u64, bool), PoolError> {
+    let sql = "select pg_catalog.pg_backend_pid() as pid, setting, source from pg_catalog.pg_settings \
+               where name operator(pg_catalog.=) 'default_transaction_read_only'";
+    let stream = connect_to_socket(directory).await?;
+    let mut config = Config::new();
+    config.user(role).dbname(database).application_name("hasup");
+    let rows = Session::open(&config, stream, SAMPLE_TIMEOUT).await?.query(sql, SAMPLE_TIMEOUT).await?;
+    let row = rows.first().ok_or_else(|| PoolError::Protocol("the query returned no row".to_owned()))?;
+    Ok((number(row, "pid"), text(row, "setting") == "on" && text(row, "source") == "session"))
 }
 
 /// Logs in to the pool in `directory` as [`POOL_ROLE`], and calls the lookup function on the active node. Uses the Unix

@@ -12,10 +12,12 @@
 //!
 //! Deliberately absent: any knowledge of the cluster. The daemon decides when a pool runs and when it pauses.
 
+pub mod access;
 pub mod config;
 pub mod console;
 pub mod login;
 pub mod program;
+pub mod settings;
 pub mod sizing;
 pub mod watchdog;
 
@@ -29,7 +31,7 @@ pub const POOL_ROLE: &str = "hasup_pool";
 #[derive(Debug, thiserror::Error)]
 pub enum PoolError {
     /// No `pgbouncer` program was found.
-    #[error("PgBouncer is not installed. Run `apt-get install pgbouncer`")]
+    #[error("PgBouncer is not installed. Install the package `pgbouncer`")]
     NotInstalled,
     /// The installed PgBouncer is too old, or its version cannot be read.
     #[error("PgBouncer 1.18 or newer is needed, but the installed one reports `{0}`")]

@@ -6,13 +6,33 @@
 
 use crate::POOL_ROLE;
 
-/// The query with which PgBouncer looks up a role. It has no name or operator that depends on `search_path`.
-pub const AUTH_QUERY: &str = "SELECT * FROM pg_catalog.hasup_pool_login($1)";
 /// A query that fails unless the lookup function can be called.
 pub(crate) const PROBE_QUERY: &str = "SELECT * FROM pg_catalog.hasup_pool_login('')";
 
 /// The databases that need the lookup function. A connection limit of -2 marks one that is being dropped.
 const OPEN_DATABASES: &str = "pg_database where datallowconn and datconnlimit <> -2";
+
+/// Returns the query with which PgBouncer looks up a role. It finds none if the primary requires newer access rules
+/// than `rules_version`. It has no name or operator that depends on `search_path`.
+pub(crate) fn auth_query(rules_version: Option<u64>) -> String {
+    let is_current = |version| format!(" WHERE {} OPERATOR(pg_catalog.<=) {version}", required_rules_version_sql());
+    format!("SELECT * FROM pg_catalog.hasup_pool_login($1){}", rules_version.map(is_current).unwrap_or_default())
+}
+
+/// Returns an expression for the oldest version of the access rules with which a pool may admit clients. It is in the
+/// comment on the role, which all databases share.
+pub fn required_rules_version_sql() -> String {
+    let comment = format!("pg_catalog.shobj_description('{POOL_ROLE}'::pg_catalog.regrole, 'pg_authid')");
+    format!("COALESCE(pg_catalog.substring({comment}, '[0-9]+$'), '0')::numeric")
+}
+
+/// Returns the statements that set the result of [`required_rules_version_sql`].
+pub fn require_rules_version_sql(version: u64) -> String {
+    format!(
+        "set synchronous_commit = local;
+        comment on role {POOL_ROLE} is 'Written by hasup. Pools need the access rules of version {version}'"
+    )
+}
 
 /// Returns a query for the OID and name of each database that needs the lookup function, and whether it is a template.
 pub fn list_databases_sql() -> String {

@@ -45,6 +45,11 @@ impl Version {
     pub fn supports_prepared_statements(self) -> bool {
         self >= Self { major: 1, minor: 21 }
     }
+
+    /// Returns whether one cancel request from a client can make PgBouncer exit.
+    pub fn can_crash_on_cancel(self) -> bool {
+        self < Self { major: 1, minor: 21 }
+    }
 }
 
 impl fmt::Display for Version {

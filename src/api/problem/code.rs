@@ -220,6 +220,8 @@ problem_codes! {
     PoolFailed = "pool_failed", "run `hasup pool`";
     /// The pools could exceed `max_connections`.
     PoolTooLarge = "pool_too_large", "raise that setting, or lower the size";
+    /// The pool cannot enforce an access rule, and rejects clients instead.
+    PoolRuleUnenforceable = "pool_rule_unenforceable", "remove or rewrite that rule";
     /// The pool's role or functions cannot be changed.
     PoolSetupFailed = "pool_setup_failed", "correct the error in the message";
     /// A system update has failed.

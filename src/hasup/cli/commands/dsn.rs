@@ -6,12 +6,14 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::pool::PoolRequest;
 use hasup_api::postgres::Dsn;
 use hasup_api::request::NodeRequest;
 use hasup_api::response::ApiResponse;
 use hasup_base::config::Secret;
 use hasup_base::sys::unprivileged;
 use hasup_pool::program::Version;
+use hasup_pool::settings::CustomSettings;
 
 use crate::cli::CliError;
 use crate::cli::args::Cli;
@@ -28,7 +30,7 @@ use crate::cli::output::responses::OutputWriter;
 pub(crate) struct DsnOptions {
     /// Whether the connection string names the local relay port, for programs that run on the node.
     pub(crate) local: bool,
-    /// Whether the connection string names the node's connection pool.
+    /// Whether the connection string names the connection pool.
     pub(crate) pool: bool,
     /// The PostgreSQL client driver to format the connection string for, or `None` for a libpq URI.
     pub(crate) driver: Option<Driver>,
@@ -42,18 +44,24 @@ pub(crate) struct DsnOptions {
 /// go to standard error if both streams are terminals, and what the program must set always does.
 pub(crate) async fn run(cli: &Cli, wanted: DsnOptions, out: OutputWriter) -> Result<ExitCode, CliError> {
     let DsnOptions { local, pool, driver, no_address, portable } = wanted;
-    let is_local = local || pool;
     let ApiResponse::Dsn(mut dsn) = local::client(cli)?.request(&NodeRequest::Dsn).await? else {
         return Err(ApiError::new(ErrorCode::Internal, "The node sent an unexpected response").into());
     };
+    let network_pool = dsn.network_pool_uri.clone().filter(|_| pool && !local);
+    let is_local = local || pool && network_pool.is_none();
     if pool {
         let refusal = "this node has no connection pool. `hasup pool enable` starts one on every node";
         dsn.local_uri = Some(dsn.pool_uri.take().ok_or_else(|| CliError::Refused(refusal.to_owned()))?);
     }
-    if is_local || portable {
-        dsn.pool_uri = None;
+    if is_local || pool || portable {
+        (dsn.pool_uri, dsn.network_pool_uri) = (None, None);
     }
-    if is_local {
+    if let Some(uri) = network_pool {
+        // A switchover breaks the connections to the virtual IP address, so only drivers for one host get it.
+        let port = parse_uri(&uri)?.host_and_port_lists().1.split(',').next().unwrap_or_default().to_owned();
+        let address = dsn.address.as_deref().filter(|_| !no_address).and_then(|address| address.rsplit_once(':'));
+        (dsn.uri, dsn.address) = (uri, address.map(|(ip, _)| format!("{ip}:{port}")));
+    } else if is_local {
         let Some(uri) = dsn.local_uri.clone() else { return Err(no_local_port_error()) };
         (dsn.uri, dsn.address) = (uri, None);
     } else if let Some(address) = dsn.address.take_if(|_| no_address) {
@@ -85,15 +93,16 @@ pub(crate) async fn run(cli: &Cli, wanted: DsnOptions, out: OutputWriter) -> Res
         dsn.uri = format_dsn_for_driver(driver, &uri, one.as_ref())?;
         notes.extend(timeout_note(driver, one.as_ref().filter(|_| driver.is_single_host()).unwrap_or(&uri)));
         if pool {
-            notes.extend(adapt_to_pool(driver, &mut dsn.uri).map(str::to_owned));
-        }
-        if pool
-            && !pool_supports_prepared_statements(cli).await?
-            && let Some(instruction) = disable_prepared_statements(driver, &mut dsn.uri)
-        {
-            let warning =
-                format!("prepared statements need PgBouncer 1.21, which this node does not run: {instruction}");
-            dsn.warning = Some(dsn.warning.map_or(warning.clone(), |other| format!("{other}; {warning}")));
+            let (settings, carries_prepared) = inspect_pool(cli, is_local).await?;
+            if !settings.is_session_mode() {
+                notes.extend(adapt_to_pool(driver, &mut dsn.uri).map(str::to_owned));
+            }
+            if !carries_prepared && let Some(instruction) = disable_prepared_statements(driver, &mut dsn.uri) {
+                let warning = format!(
+                    "prepared statements need PgBouncer 1.21 with max_prepared_statements above 0: {instruction}"
+                );
+                dsn.warning = Some(dsn.warning.map_or(warning.clone(), |other| format!("{other}; {warning}")));
+            }
         }
         let beside = dsn.ca_file.as_deref().and_then(|ca_file| driver_setup_note(driver, ca_file));
         told += &beside.map(|beside| format!("{beside}\n")).unwrap_or_default();
@@ -110,12 +119,22 @@ pub(crate) async fn run(cli: &Cli, wanted: DsnOptions, out: OutputWriter) -> Res
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns whether the node's PgBouncer is running, and carries prepared statements.
-async fn pool_supports_prepared_statements(cli: &Cli) -> Result<bool, CliError> {
-    let status = local::client(cli)?.status().await?;
-    let version = status.pool.and_then(|pool| pool.nodes.into_iter().next()?.version);
-    let version = version.and_then(|number| Version::parse(&format!("PgBouncer {number}")));
-    Ok(version.is_some_and(Version::supports_prepared_statements))
+/// Returns the operator's settings of the pool, and whether it carries prepared statements on this node, or on all nodes
+/// where it runs.
+async fn inspect_pool(cli: &Cli, is_local: bool) -> Result<(CustomSettings, bool), CliError> {
+    let client = local::client(cli)?;
+    let status = if is_local {
+        client.status().await?.pool.unwrap_or_default()
+    } else if let ApiResponse::Pool(status) = client.request(&NodeRequest::Pool(PoolRequest::Status)).await? {
+        status
+    } else {
+        return Err(ApiError::new(ErrorCode::Internal, "The node sent an unexpected response").into());
+    };
+    let settings = CustomSettings::from(status.settings);
+    let versions =
+        status.nodes.iter().filter_map(|node| Version::parse(&format!("PgBouncer {}", node.version.as_ref()?)));
+    let carries_prepared = versions.min().is_some_and(|oldest| settings.carries_prepared_statements(oldest));
+    Ok((settings, carries_prepared))
 }
 
 /// Returns instructions for copying the password file and CA certificate, for programs that cannot read the node's
@@ -225,6 +244,7 @@ mod tests {
                 address: None,
                 local_uri: None,
                 pool_uri: None,
+                network_pool_uri: None,
                 user: "app".to_owned(),
                 database: "app".to_owned(),
                 password_file: Some("/node".to_owned()),

@@ -1,6 +1,6 @@
 //! `hasup pool`: enables, disables and shows the connection pool.
 
-use clap::{Args, Subcommand, value_parser};
+use clap::{ArgGroup, Args, Subcommand, value_parser};
 use hasup_api::pool::{NodePoolStatus, PoolEnableBody, PoolRequest, PoolStatus};
 use hasup_api::request::NodeRequest;
 use hasup_base::types::escape;
@@ -22,32 +22,48 @@ enum PoolCommand {
     Status,
     /// Run PgBouncer on every node, so that switchovers cause no errors
     ///
-    /// Install the package pgbouncer on every node first. Programs on the nodes connect with `hasup dsn --pool`. Running
-    /// this again replaces all settings.
+    /// Install the package pgbouncer on every node first. Programs connect with `hasup dsn --pool`. Running this again
+    /// replaces all settings.
     ///
-    /// Example: hasup pool enable --size 10
+    /// Example: hasup pool enable --network --set query_wait_timeout=30
+    #[command(group(ArgGroup::new("risk").args(["size", "network"]).multiple(true)))]
     Enable {
-        /// Loopback port of the pool; default: 6434
+        /// Port of the pool; default: 6434
         #[arg(long, value_name = "PORT", value_parser = value_parser!(u16).range(1024..))]
         port: Option<u16>,
         /// Server connections for each database on each node; default: as many as fit into max_connections
         #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u32).range(1..=10_000))]
         size: Option<u32>,
-        /// Accept a size at which the pools could exceed max_connections
-        #[arg(long, requires = "size")]
+        /// Also listen on PostgreSQL's addresses, and admit other machines over TLS by the access rules
+        #[arg(long)]
+        network: bool,
+        /// Pass a setting to PgBouncer, such as pool_mode=session; can be repeated
+        #[arg(long = "set", value_name = "NAME=VALUE", value_parser = parse_setting)]
+        settings: Vec<(String, String)>,
+        /// Accept a size at which the pools could exceed max_connections, and PgBouncer before 1.21 on the network
+        #[arg(long, requires = "risk")]
         force: bool,
     },
     /// Stop the pools and disconnect their clients
     Disable,
 }
 
+fn parse_setting(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE, such as pool_mode=session")?;
+    Ok((name.trim().to_owned(), value.trim().to_owned()))
+}
+
 impl PoolFlags {
     pub(crate) fn request(&self) -> NodeRequest {
-        NodeRequest::Pool(match self.command {
+        NodeRequest::Pool(match &self.command {
             None | Some(PoolCommand::Status) => PoolRequest::Status,
-            Some(PoolCommand::Enable { port, size, force }) => {
-                PoolRequest::Enable(PoolEnableBody { port, size, force })
-            }
+            Some(PoolCommand::Enable { port, size, network, settings, force }) => PoolRequest::Enable(PoolEnableBody {
+                port: *port,
+                size: *size,
+                force: *force,
+                network: *network,
+                settings: settings.iter().cloned().collect(),
+            }),
             Some(PoolCommand::Disable) => PoolRequest::Disable,
         })
     }
@@ -56,6 +72,7 @@ impl PoolFlags {
 /// Formats the state of all pools for the terminal.
 pub(crate) fn format_status(status: &PoolStatus) -> String {
     let mut lines = vec![status.summary()];
+    lines.extend(status.settings.iter().map(|(name, value)| format!("{name} = {value}")));
     if status.enabled {
         let row = |node: &NodePoolStatus| {
             let count = |count: u64| if node.version.is_some() { count.to_string() } else { "-".to_owned() };

@@ -108,7 +108,7 @@ impl ConnectionUri {
     }
 
     /// Returns libpq's comma-separated lists of the hosts and of their ports.
-    fn host_and_port_lists(&self) -> (String, String) {
+    pub(crate) fn host_and_port_lists(&self) -> (String, String) {
         let places = self.hosts.iter().filter_map(|place| place.rsplit_once(':'));
         let (hosts, ports): (Vec<_>, Vec<_>) = places.map(|(host, port)| (host.trim_matches(['[', ']']), port)).unzip();
         (hosts.join(","), ports.join(","))
@@ -121,7 +121,7 @@ impl ConnectionUri {
         Self { hosts: Vec::new(), parameters: [&lists[..], &self.parameters].concat(), ..self.clone() }
     }
 
-    /// Returns whether the client must notice a dead server itself. The local port and the pool do that for theirs.
+    /// Returns whether the client must notice a dead server itself. The local port does that for programs on its node.
     fn needs_timeouts(&self) -> bool {
         self.get("tcp_user_timeout").is_some()
     }

@@ -30,6 +30,8 @@ const VIRTUAL_ADDRESS_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// The connection timeout for clients of the local relay port, slightly longer than the time that the relay holds a
 /// waiting client.
 const LOCAL_PORT_TIMEOUT_PARAMS: &str = "connect_timeout=35";
+/// The timeout for each pool in a list. A login waits during a switchover, and three of these outlast the longest pause.
+const NETWORK_POOL_TIMEOUT_PARAMS: &str = "connect_timeout=5";
 
 /// Returns the status note that clients with an outdated connection string cannot write. It is not a warning, as hasup
 /// cannot know whether any exist.
@@ -94,8 +96,9 @@ pub(crate) fn build_dsn(
 ) -> Dsn {
     let state = cluster.store.state();
     let is_replaced = |member: &Member| matches!(state.goals.replacing.get(&member.id), Some(Some(_)));
-    let data = state.members.values().filter(|member| member.kind == MemberKind::Data && !is_replaced(member));
-    let of_nodes = data.map(|member| format!("{}:{}", bracket_ipv6_host(&member.postgres_host), member.postgres_port));
+    let data = || state.members.values().filter(|member| member.kind == MemberKind::Data && !is_replaced(member));
+    let of_nodes =
+        data().map(|member| format!("{}:{}", bracket_ipv6_host(&member.postgres_host), member.postgres_port));
     let hosts: Vec<String> = address.iter().cloned().chain(of_nodes).collect();
     let ca_file = ca_file_for_clients(cluster, database);
     // An adopted cluster has its own roles and databases.
@@ -121,13 +124,19 @@ pub(crate) fn build_dsn(
     let local = local_ports.address().map(|address| uri(&address.to_string(), LOCAL_PORT_TIMEOUT_PARAMS));
     let loopback = local_ports.loopback_addresses().first().map(SocketAddr::ip);
     let pool = loopback.zip(PoolSettings::of(&state)).map(|(ip, pool)| SocketAddr::new(ip, pool.port));
+    // No `target_session_attrs`: PgBouncer repeats what its first server connection reported about being read-only.
+    let pool_uri = |place: &str, limits: &str| format!("postgresql://{user}{at}{place}/{dbname}?{limits}&{common}");
+    let network_pool_uri = PoolSettings::of(&state).filter(|pool| pool.is_on_network).map(|pool| {
+        let hosts: Vec<_> =
+            data().map(|member| format!("{}:{}", bracket_ipv6_host(&member.postgres_host), pool.port)).collect();
+        pool_uri(&hosts.join(","), &format!("{NETWORK_POOL_TIMEOUT_PARAMS}&{}", keepalive_params(lease, false)))
+    });
     Dsn {
         uri: uri(&hosts.join(","), &limits),
         address,
         local_uri: local,
-        // No `target_session_attrs`: PgBouncer repeats what its first server connection reported about being read-only.
-        pool_uri: pool
-            .map(|address| format!("postgresql://{user}{at}{address}/{dbname}?{LOCAL_PORT_TIMEOUT_PARAMS}&{common}")),
+        pool_uri: pool.map(|address| pool_uri(&address.to_string(), LOCAL_PORT_TIMEOUT_PARAMS)),
+        network_pool_uri,
         user: user.to_owned(),
         database: dbname.to_owned(),
         password_file: (!is_adopted).then(|| app_password.password_file.display().to_string()),
@@ -170,6 +179,7 @@ mod tests {
             address: None,
             local_uri: Some("postgresql://app@l:1/app?connect_timeout=35&sslrootcert=/d/ca&passfile=/d/p".to_owned()),
             pool_uri: None,
+            network_pool_uri: None,
             user: String::new(),
             database: String::new(),
             password_file: None,

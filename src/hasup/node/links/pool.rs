@@ -8,8 +8,10 @@ mod handover;
 mod pause;
 pub(crate) mod peer;
 mod provision;
+mod read_only;
 pub(crate) mod records;
 pub(crate) mod requests;
+mod rules;
 mod supervisor;
 
 use std::path::{Path, PathBuf};
@@ -25,7 +27,7 @@ use zeroize::Zeroizing;
 
 use self::handover::HandoverPause;
 use self::pause::PauseControl;
-use self::records::{PoolReports, PoolSettings};
+use self::records::{PoolReports, PoolRules, PoolSettings};
 use self::supervisor::PoolSupervisor;
 use super::relay::LocalRelayPorts;
 use crate::node::cluster::Cluster;
@@ -106,6 +108,13 @@ fn build_status(state: &ReplicatedState, nodes: Vec<NodePoolStatus>) -> PoolStat
     };
     let misfit = reports.capacity.and_then(|capacity| settings.describe_misfit(capacity, state));
     problems.extend(misfit.map(|misfit| Problem::new(ProblemCode::PoolTooLarge, format!("the pools {misfit}"))));
+    for rule in PoolRules::of(state).unenforceable.iter().filter(|_| settings.is_on_network) {
+        let message = format!(
+            "the pool cannot enforce the access rule {rule}. It rejects all clients on other machines that this rule might \
+             match. Remove or rewrite the rule"
+        );
+        problems.push(Problem::new(ProblemCode::PoolRuleUnenforceable, message));
+    }
     for member in state.members.values() {
         let problem = match nodes.iter().find(|node| node.name == member.name.as_str()) {
             Some(node) => node.problem.as_ref(),
@@ -115,5 +124,14 @@ fn build_status(state: &ReplicatedState, nodes: Vec<NodePoolStatus>) -> PoolStat
         problems.extend(message.map(|message| Problem::new(ProblemCode::PoolFailed, message).on_node(&member.name)));
     }
     let size = reports.capacity.map_or(0, |capacity| settings.effective_size(capacity, state));
-    PoolStatus { enabled: true, port: settings.port, size, nodes, warnings: messages_of(&problems), problems }
+    PoolStatus {
+        enabled: true,
+        port: settings.port,
+        size,
+        network: settings.is_on_network,
+        settings: settings.custom.as_map().clone(),
+        nodes,
+        warnings: messages_of(&problems),
+        problems,
+    }
 }

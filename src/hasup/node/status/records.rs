@@ -26,7 +26,7 @@ use crate::node::cluster::ca::RetiredCasRecord;
 use crate::node::cluster::operations::InPlaceRestore;
 use crate::node::cluster::operations::Orders;
 use crate::node::cluster::receivers::{DeliveryFailures, Receivers};
-use crate::node::links::pool::records::{PoolReports, PoolSettings};
+use crate::node::links::pool::records::{PoolReports, PoolRules, PoolSettings};
 use crate::node::recovery::lost_rotation::RevivedSecret;
 
 /// The shortest interval between two scans.
@@ -50,6 +50,7 @@ const CHECKS: &[RecordCheck] = &[
     check::<KeysFailure>,
     check::<Orders>,
     check::<PoolReports>,
+    check::<PoolRules>,
     check::<PoolSettings>,
     check::<Receivers>,
     check::<RecoveryKeyIds>,

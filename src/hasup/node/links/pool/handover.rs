@@ -78,11 +78,12 @@ impl HandoverPause {
         }
     }
 
-    /// Returns the generation of this node's promotion, if it is the assigned node and there are pools.
+    /// Returns the generation of this node's promotion, if it is the assigned node and there are pools to pause. In
+    /// session mode, a pause would wait in vain for the clients to disconnect.
     fn promotion(&self) -> Option<Generation> {
         let state = self.cluster.store.state();
         let assignment = state.assignment.as_ref().filter(|it| it.node == self.cluster.local_node.me)?;
-        PoolSettings::of(&state).map(|_| assignment.promoted)
+        PoolSettings::of(&state).filter(|settings| !settings.custom.is_session_mode()).map(|_| assignment.promoted)
     }
 
     async fn pause_all(&self, promoted: Generation) {

@@ -8,10 +8,11 @@ use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
 use hasup_pool::program::Version;
 use hasup_pool::sizing::Capacity;
+use hasup_postgres::config::access;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::{ConnectionPool, provision};
+use super::{ConnectionPool, provision, rules};
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
 use crate::node::cluster::{Cluster, with_member_names};
 
@@ -20,7 +21,11 @@ use crate::node::cluster::{Cluster, with_member_names};
 #[serde(rename_all = "snake_case")]
 pub(crate) enum PoolPeerRequest {
     /// Check that the node could run a pool on `port`. Answered with [`Readiness`].
-    Check { port: u16 },
+    Check {
+        port: u16,
+        #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+        is_on_network: bool,
+    },
     /// Report the pool's state, once it reflects the store's latest settings. Answered with `NodePoolStatus`.
     Status,
     /// Pause until a node that was promoted after `promoted` accepts writes. Answered with `()` once the running
@@ -40,6 +45,9 @@ pub(crate) struct Readiness {
     pub(super) version: Version,
     /// The primary's limits. Only the active node reports them.
     pub(super) capacity: Option<Capacity>,
+    /// The node's access rules that a pool on the network cannot enforce, if that was asked for.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) unenforceable: Vec<String>,
 }
 
 /// Sends `request` to another node. Fails with [`ErrorCode::Unreachable`] if there is no response within `limit`.
@@ -61,7 +69,7 @@ pub(super) async fn call<T: DeserializeOwned>(
 /// Handles a [`PoolPeerRequest`], and returns the encoded response.
 pub(crate) async fn respond(pool: &ConnectionPool, request: &[u8]) -> Vec<u8> {
     match serde_json::from_slice(request) {
-        Ok(PoolPeerRequest::Check { port }) => encode(check_here(pool, port).await),
+        Ok(PoolPeerRequest::Check { port, is_on_network }) => encode(check_here(pool, port, is_on_network).await),
         Ok(PoolPeerRequest::Status) => encode(Ok(pool.supervisor.fresh_status().await)),
         Ok(PoolPeerRequest::Pause { promoted }) => {
             pool.pause.pause(promoted).await;
@@ -80,8 +88,9 @@ pub(crate) async fn respond(pool: &ConnectionPool, request: &[u8]) -> Vec<u8> {
 }
 
 /// Checks that this node could run a pool on `port`.
-pub(super) async fn check_here(pool: &ConnectionPool, port: u16) -> Result<Readiness, ApiError> {
-    let version = pool.supervisor.check(port).await.map_err(|problem| refusal_error(problem.to_string()))?;
+pub(super) async fn check_here(pool: &ConnectionPool, port: u16, is_on_network: bool) -> Result<Readiness, ApiError> {
+    let version =
+        pool.supervisor.check(port, is_on_network).await.map_err(|problem| refusal_error(problem.to_string()))?;
     let mut capacity = None;
     if provision::is_active(&pool.cluster) {
         let postgres = &pool.database.postgres;
@@ -95,7 +104,11 @@ pub(super) async fn check_here(pool: &ConnectionPool, port: u16) -> Result<Readi
         })?;
         capacity = Some(survey.capacity);
     }
-    Ok(Readiness { version, capacity })
+    // Each node of an adopted cluster has its own `pg_hba.conf`, which counts once that node is active.
+    let has_rules = is_on_network && access::admits_clients(&pool.database.postgres);
+    let unenforceable =
+        if has_rules { rules::translate_own(&pool.database.postgres)?.unenforceable } else { Vec::new() };
+    Ok(Readiness { version, capacity, unenforceable })
 }
 
 fn encode<T: Serialize>(response: Result<T, ApiError>) -> Vec<u8> {

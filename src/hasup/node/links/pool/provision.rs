@@ -19,7 +19,8 @@ use ring::rand::{SecureRandom, SystemRandom};
 use tokio::time::{sleep, timeout};
 
 use super::derive_password;
-use super::records::{PoolReports, PoolSettings};
+use super::records::{PoolReports, PoolRules, PoolSettings};
+use super::rules::{self, RequiredVersion};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::{format_error_chain, refusal_error};
 use crate::node::database::{LocalDatabase, SHORT_QUERY_TIMEOUT};
@@ -37,7 +38,7 @@ const SESSION_DEFAULTS_SQL: &str = "\
     select setting::text from pg_catalog.pg_db_role_setting setting \
     union all select pg_catalog.current_setting(name) from pg_catalog.unnest(array['DateStyle', 'IntervalStyle', \
     'TimeZone', 'default_transaction_read_only', 'standard_conforming_strings']) name order by 1";
-const PREPARE_FAILURE: &str = "logins through the pool may fail, because its role or lookup function cannot be created";
+const PREPARE_FAILURE: &str = "logins through the pool may fail, because hasup cannot prepare them";
 
 /// The primary's databases and limits.
 pub(super) struct Survey {
@@ -55,6 +56,8 @@ pub(super) enum ProvisionError {
     Database { name: String, source: PgError },
     #[error("the operating system provides no random numbers")]
     Random,
+    #[error("the access rules cannot be shared: {}", .0.message)]
+    Rules(ApiError),
 }
 
 /// The parts of one primary that were found in order, and are not checked again.
@@ -65,6 +68,7 @@ struct Verified {
     databases: BTreeSet<String>,
     /// The role's login, and the salt of the password that it accepts.
     login: Option<(RoleLogin, String)>,
+    rules_version: RequiredVersion,
     failures: u32,
 }
 
@@ -104,7 +108,7 @@ pub(super) async fn run(cluster: Arc<Cluster>, database: Arc<LocalDatabase>) {
             let (result, consequence) = match state.record::<PoolSettings>() {
                 Ok(Some(_)) => (prepare(&cluster, &database.postgres, &mut verified).await, PREPARE_FAILURE),
                 Ok(None) => {
-                    (verified.databases, verified.login) = Default::default();
+                    (verified.databases, verified.login, verified.rules_version) = Default::default();
                     (clean_up(&cluster, &database.postgres).await, "the disabled pool's role or functions remain")
                 }
                 Err(_) => (Ok(()), ""),
@@ -136,7 +140,8 @@ async fn prepare(cluster: &Cluster, postgres: &Postgres, verified: &mut Verified
     if reports.password_salt.is_empty() {
         return Ok(());
     }
-    // This comes first, so that no failure below keeps the pools from applying a new `reject` rule.
+    // These come first, so that no failure below keeps the pools from applying a new `reject` rule.
+    let shared_rules = rules::share(cluster, postgres).await;
     if let Some(hash) = hash_login_settings(postgres).await? {
         share(cluster, |reports| reports.access_hash.clone_from(&hash)).await;
     }
@@ -144,7 +149,9 @@ async fn prepare(cluster: &Cluster, postgres: &Postgres, verified: &mut Verified
     let is_intact = postgres.run_sql(what, &login::is_role_intact_sql(), SHORT_QUERY_TIMEOUT).await?;
     if is_intact.into_iter().flatten().flatten().next().as_deref() != Some("t") {
         postgres.new_session(CHANGE_TIMEOUT).await?.query(what, &login::create_role_sql(), CHANGE_TIMEOUT).await?;
+        verified.rules_version = RequiredVersion::default();
     }
+    verified.rules_version.update(postgres, &cluster.store.state(), shared_rules.is_ok()).await?;
     let login = password::role_login(postgres, POOL_ROLE, SHORT_QUERY_TIMEOUT).await?;
     let login = login.map(|login| (login, reports.password_salt.clone()));
     if login != verified.login {
@@ -157,7 +164,7 @@ async fn prepare(cluster: &Cluster, postgres: &Postgres, verified: &mut Verified
     let Survey { databases, capacity } = survey(postgres).await?;
     verified.databases.retain(|known| databases.iter().any(|(oid, _)| oid == known));
     // One broken database must not keep the others from working.
-    let mut result = Ok(());
+    let mut result = shared_rules.map_err(ProvisionError::Rules);
     for (oid, name) in databases {
         if !verified.databases.contains(&oid) {
             match run_in(postgres, name, "create the pool's lookup function", &login::create_function_sql()).await {
@@ -186,7 +193,8 @@ pub(super) async fn share_access_hash(cluster: &Cluster, postgres: &Postgres) ->
                 && let Ok(Some(hash)) = hash_login_settings(postgres).await
             {
                 let change = |reports: &mut PoolReports| reports.access_hash.clone_from(&hash);
-                return PoolReports::update(cluster, change).await.is_ok();
+                return rules::share(cluster, postgres).await.is_ok()
+                    && PoolReports::update(cluster, change).await.is_ok();
             }
             sleep(RELOAD_POLL_INTERVAL).await;
         }
@@ -258,7 +266,13 @@ async fn clean_up(cluster: &Cluster, postgres: &Postgres) -> Result<(), Provisio
     result?;
     let mut session = postgres.new_session(CHANGE_TIMEOUT).await?;
     session.query("drop the pool's role", &login::drop_role_sql(), CHANGE_TIMEOUT).await?;
-    if let Err(error) = cluster.update_record(|_: Option<PoolReports>| Ok(None), None).await {
+    let deleted = async {
+        if cluster.store.state().record_index::<PoolRules>() > 0 {
+            cluster.update_record(|_: Option<PoolRules>| Ok(None), None).await?;
+        }
+        cluster.update_record(|_: Option<PoolReports>| Ok(None), None).await
+    };
+    if let Err(error) = deleted.await {
         tracing::debug!(%error, "could not delete the reports about the pool");
     }
     Ok(())

@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hasup_api::error::ApiError;
 use hasup_base::types::NodeId;
+use hasup_pool::access::ClientRules;
+use hasup_pool::program::Version;
+use hasup_pool::settings::CustomSettings;
 use hasup_pool::sizing::Capacity;
 use hasup_store::tables::{ReplicatedState, StoredRecord};
 use serde::{Deserialize, Serialize};
@@ -18,6 +21,14 @@ pub(crate) struct PoolSettings {
     pub(crate) size: Option<u32>,
     /// Whether the operator accepts that the pools could exceed `max_connections`.
     pub(crate) is_forced: bool,
+    /// Whether the pools also listen on the addresses of PostgreSQL. Since 0.21.0, like the following fields.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) is_on_network: bool,
+    /// Whether the operator accepts a PgBouncer on the network that a cancel request can crash.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) accepts_cancel_crash: bool,
+    #[serde(default, skip_serializing_if = "CustomSettings::is_empty")]
+    pub(crate) custom: CustomSettings,
 }
 
 impl StoredRecord for PoolSettings {
@@ -28,6 +39,11 @@ impl PoolSettings {
     /// Returns the settings if the pool is enabled. The status reports a record that cannot be read.
     pub(crate) fn of(state: &ReplicatedState) -> Option<Self> {
         state.record().ok().flatten()
+    }
+
+    /// Returns whether a PgBouncer of `version` must stay on the loopback addresses, although the pools should not.
+    pub(super) fn is_too_old_for_network(&self, version: Version) -> bool {
+        self.is_on_network && version.can_crash_on_cancel() && !self.accepts_cancel_crash
     }
 
     /// Returns the number of server connections for each database on each node.
@@ -52,6 +68,23 @@ impl PoolSettings {
 
 fn node_count(state: &ReplicatedState) -> u32 {
     u32::try_from(state.members.len()).unwrap_or(u32::MAX)
+}
+
+/// The primary's access rules, [translated](super::rules) for pools on the network. Since 0.21.0.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct PoolRules {
+    pub(crate) rules: ClientRules,
+}
+
+impl StoredRecord for PoolRules {
+    const NAME: &'static str = "pool.rules";
+}
+
+impl PoolRules {
+    /// Returns the rules. If they are missing, or cannot be read, which the status reports, they admit no client.
+    pub(super) fn of(state: &ReplicatedState) -> ClientRules {
+        state.record::<Self>().ok().flatten().unwrap_or_default().rules
+    }
 }
 
 /// The facts and problems that the nodes share. The record outlasts the settings until the active node has removed the

@@ -7,7 +7,10 @@ use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::pool::{DEFAULT_POOL_PORT, NodePoolStatus, PoolEnableBody, PoolRequest, PoolState, PoolStatus};
 use hasup_api::response::{ActionResponse, ApiResponse};
 use hasup_ha::record::{EventKind, Member};
-use hasup_pool::program::may_start_elsewhere;
+use hasup_pool::access::ClientRules;
+use hasup_pool::program::{Version, may_start_elsewhere};
+use hasup_pool::settings::CustomSettings;
+use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::releases::all_members_run_at_least;
 use tokio::time::{Instant, sleep};
 
@@ -37,13 +40,77 @@ pub(crate) async fn handle(pool: &ConnectionPool, request: PoolRequest) -> ApiRe
     }
 }
 
-async fn enable(pool: &ConnectionPool, body: PoolEnableBody) -> ApiResult {
-    let settings =
-        PoolSettings { port: body.port.unwrap_or(DEFAULT_POOL_PORT), size: body.size, is_forced: body.force };
+fn parse_settings(body: &PoolEnableBody) -> Result<PoolSettings, ApiError> {
+    let custom = CustomSettings::new(&body.settings)
+        .map_err(|error| ApiError::new(ErrorCode::BadRequest, format!("Nothing was changed: {error}")))?;
+    let settings = PoolSettings {
+        port: body.port.unwrap_or(DEFAULT_POOL_PORT),
+        size: body.size,
+        // Accepting an old PgBouncer must not silence the warning about an automatic size.
+        is_forced: body.force && (body.size.is_some() || !body.network),
+        is_on_network: body.network,
+        accepts_cancel_crash: body.force && body.network,
+        custom,
+    };
     if settings.port < 1024 || settings.size.is_some_and(|size| !(1..=SIZE_MAX).contains(&size)) {
         let text = format!("The port must be at least 1024, and the size from 1 to {SIZE_MAX}. Nothing was changed");
         return Err(ApiError::new(ErrorCode::BadRequest, text));
     }
+    Ok(settings)
+}
+
+/// Returns the reasons why a node cannot run a pool with `settings`, although it could run one with others.
+fn objections(settings: &PoolSettings, readiness: &Readiness) -> Vec<String> {
+    let version = readiness.version;
+    let mut reasons: Vec<String> = readiness
+        .unenforceable
+        .iter()
+        .map(|rule| format!("the pool cannot enforce the access rule {rule}. Remove or rewrite it"))
+        .collect();
+    reasons.extend(settings.custom.unknown_to(version).map(|name| format!("PgBouncer {version} has no {name}")));
+    if settings.is_too_old_for_network(version) {
+        reasons.push(format!(
+            "one cancel request can crash PgBouncer {version}, which disconnects all its clients. Install 1.21 or newer, \
+             or accept that with --force"
+        ));
+    }
+    reasons
+}
+
+/// Returns the result of `hasup pool enable`, with the limits that apply to the `versions` of the named nodes.
+fn describe_enabled(settings: &PoolSettings, size: u32, versions: &[(String, Version)]) -> String {
+    let reach = if settings.is_on_network { " of the nodes' addresses" } else { "" };
+    let mut lines = vec![format!(
+        "The pool runs on port {}{reach}, with {size} connections per database and node. `hasup dsn --pool` prints its \
+         connection string.",
+        settings.port
+    )];
+    let is_session_mode = settings.custom.is_session_mode();
+    lines.push(match (is_session_mode, settings.is_on_network) {
+        (true, _) => {
+            "In session mode, each client holds a server connection, and a switchover disconnects it.".to_owned()
+        }
+        (false, is_on_network) => format!(
+            "Sessions that use temporary tables, held cursors, advisory locks or LISTEN need `hasup dsn{}`.",
+            if is_on_network { "" } else { " --local" }
+        ),
+    });
+    let nodes_where = |is_so: fn(Version) -> bool| {
+        let names: Vec<&str> =
+            versions.iter().filter(|(_, version)| is_so(*version)).map(|(name, _)| &**name).collect();
+        (!names.is_empty()).then(|| format!("PgBouncer is older than 1.21 on {}.", names.join(", ")))
+    };
+    let without_prepared = nodes_where(|version| !version.supports_prepared_statements()).filter(|_| !is_session_mode);
+    lines.extend(without_prepared.map(|nodes| format!("Drivers must turn prepared statements off: {nodes}")));
+    let crashing = nodes_where(Version::can_crash_on_cancel);
+    lines.extend(
+        crashing.map(|nodes| format!("One cancel request can crash a pool and disconnect its clients: {nodes}")),
+    );
+    lines.join("\n")
+}
+
+async fn enable(pool: &ConnectionPool, body: PoolEnableBody) -> ApiResult {
+    let settings = parse_settings(&body)?;
     pool.cluster.store.read().await?;
     let state = pool.cluster.store.state();
     if !all_members_run_at_least(&state, [0, 15, 0]) {
@@ -51,14 +118,19 @@ async fn enable(pool: &ConnectionPool, body: PoolEnableBody) -> ApiResult {
             "The pool needs hasup 0.15.0 on every node. Nothing was changed. Upgrade them first",
         ));
     }
-    let checks = join_all(state.members.values().map(|member| check(pool, member, settings.port))).await;
-    let (mut ready, mut problems, mut outdated) = (Vec::new(), Vec::new(), Vec::new());
+    let is_extended = |settings: &PoolSettings| settings.is_on_network || !settings.custom.is_empty();
+    if is_extended(&settings) && !all_members_run_at_least(&state, [0, 21, 0]) {
+        return Err(refusal_error(
+            "--network and --set need hasup 0.21.0 on every node. Nothing was changed. Upgrade them first",
+        ));
+    }
+    let checks = join_all(state.members.values().map(|member| check(pool, member, &settings))).await;
+    let (mut ready, mut problems, mut versions) = (Vec::new(), Vec::new(), Vec::new());
     for (member, checked) in state.members.values().zip(checks) {
         match checked {
             Ok(readiness) => {
-                if !readiness.version.supports_prepared_statements() {
-                    outdated.push(member.name.to_string());
-                }
+                problems.extend(objections(&settings, &readiness).iter().map(|why| format!("{}: {why}", member.name)));
+                versions.push((member.name.to_string(), readiness.version));
                 ready.push(readiness);
             }
             // That node starts its pool when it returns, or warns that it cannot.
@@ -76,10 +148,17 @@ async fn enable(pool: &ConnectionPool, body: PoolEnableBody) -> ApiResult {
     if let Some(misfit) = settings.describe_misfit(capacity, &state) {
         return Err(refusal_error(format!("Nothing was changed: the pools {misfit}")));
     }
-    let facts = vec![format!("port {}", settings.port)];
-    let event = pool.cluster.setting_change_event(EventKind::OptionsChanged, facts, "the pool is enabled".to_owned());
-    pool.cluster.update_record(|_| Ok(Some(settings.clone())), event).await?;
-    tracing::info!(port = settings.port, "the pool was enabled");
+    let former = PoolSettings::of(&pool.cluster.store.state());
+    let is_changed = former.as_ref() != Some(&settings);
+    if is_changed {
+        let mut facts = vec![format!("port {}", settings.port)];
+        facts.extend(settings.is_on_network.then(|| "on the network".to_owned()));
+        facts.extend(settings.custom.as_map().iter().map(|(name, value)| format!("{name} = {value}")));
+        let event =
+            pool.cluster.setting_change_event(EventKind::OptionsChanged, facts, "the pool is enabled".to_owned());
+        pool.cluster.update_record(|_| Ok(Some(settings.clone())), event).await?;
+        tracing::info!(port = settings.port, is_on_network = settings.is_on_network, "the pool was enabled");
+    }
 
     let nodes = wait_for_all(pool, PoolState::is_working).await;
     let is_late = |node: &&NodePoolStatus| !node.state.is_working() && node.state != PoolState::Unreachable;
@@ -94,26 +173,52 @@ async fn enable(pool: &ConnectionPool, body: PoolEnableBody) -> ApiResult {
     if let Some(problem) = PoolReports::of(&pool.cluster.store.state()).database_problem {
         return Err(ApiError::new(ErrorCode::Unknown, format!("The pool is enabled, but {problem}")));
     }
-    let mut text = format!(
-        "The pool runs on port {}, with {} connections per database and node. `hasup dsn --pool` prints its connection \
-         string.\nSessions that use temporary tables, held cursors, advisory locks or LISTEN need `hasup dsn --local`.",
-        settings.port,
-        settings.effective_size(capacity, &state)
-    );
-    if !outdated.is_empty() {
-        text += &format!(
-            "\nDrivers must turn prepared statements off: PgBouncer is older than 1.21 on {}.",
-            outdated.join(", ")
-        );
+    if is_extended(&settings) || former.as_ref().is_some_and(is_extended) {
+        wait_until_current(pool, &nodes).await?;
     }
+    let mut text = describe_enabled(&settings, settings.effective_size(capacity, &state), &versions);
     text.extend(unreachable_notes(&nodes, "starts"));
-    Ok(ActionResponse::response(text))
+    Ok(ActionResponse::outcome(is_changed, text))
+}
+
+/// Waits until the pools of the reachable `nodes` use the latest settings and access rules. A pool that works may still
+/// have the former ones.
+async fn wait_until_current(pool: &ConnectionPool, nodes: &[NodePoolStatus]) -> Result<(), ApiError> {
+    let deadline = Instant::now() + CHANGE_TIMEOUT;
+    loop {
+        let mut late = apply_access_rules(pool).await;
+        late.retain(|name| nodes.iter().any(|node| node.name == *name && node.state != PoolState::Unreachable));
+        if late.is_empty() {
+            return Ok(());
+        }
+        if Instant::now() > deadline {
+            let text = format!(
+                "The pool's settings are stored, but not in force on {} yet. hasup keeps trying. See `hasup pool status`",
+                late.join(", ")
+            );
+            return Err(ApiError::new(ErrorCode::Unknown, text));
+        }
+        sleep(CHANGE_POLL_INTERVAL).await;
+    }
+}
+
+/// Refuses the cluster-wide access `rules` if they add one that a pool on the network cannot enforce.
+pub(crate) fn refuse_unenforceable(state: &ReplicatedState, rules: &[String]) -> Result<(), ApiError> {
+    let is_on_network = PoolSettings::of(state).is_some_and(|settings| settings.is_on_network);
+    let added = rules.iter().filter(|rule| is_on_network && !state.postgres.access.contains(rule));
+    match added.flat_map(|rule| ClientRules::translate(rule).unenforceable).next() {
+        Some(rule) => Err(refusal_error(format!(
+            "The pool listens on the network, and cannot enforce the access rule {rule}. Nothing was changed. Rewrite the \
+             rule, or run `hasup pool enable` without --network first"
+        ))),
+        None => Ok(()),
+    }
 }
 
 async fn disable(pool: &ConnectionPool) -> ApiResult {
     pool.cluster.store.read().await?;
     if matches!(pool.cluster.store.state().record::<PoolSettings>(), Ok(None)) {
-        return Ok(ActionResponse::response("The pool is not enabled"));
+        return Ok(ActionResponse::unchanged("The pool is not enabled"));
     }
     let facts = vec!["`hasup pool disable`".to_owned()];
     let event = pool.cluster.setting_change_event(EventKind::OptionsChanged, facts, "the pool is disabled".to_owned());
@@ -163,10 +268,13 @@ fn unreachable_notes(nodes: &[NodePoolStatus], verb: &str) -> Vec<String> {
     unreachable.map(|node| format!("\n{} is unreachable. Its pool {verb} when it returns.", node.name)).collect()
 }
 
-async fn check(pool: &ConnectionPool, member: &Member, port: u16) -> Result<Readiness, ApiError> {
+async fn check(pool: &ConnectionPool, member: &Member, settings: &PoolSettings) -> Result<Readiness, ApiError> {
+    let PoolSettings { port, is_on_network, .. } = *settings;
     match member.id == pool.cluster.local_node.me {
-        true => peer::check_here(pool, port).await,
-        false => peer::call(&pool.cluster, member.id, &PoolPeerRequest::Check { port }, CHECK_TIMEOUT).await,
+        true => peer::check_here(pool, port, is_on_network).await,
+        false => {
+            peer::call(&pool.cluster, member.id, &PoolPeerRequest::Check { port, is_on_network }, CHECK_TIMEOUT).await
+        }
     }
 }
 

@@ -14,17 +14,21 @@ use hasup_base::sys::optional;
 use hasup_base::sys::rotate::{LOG_BYTES_MAX, rotate};
 use hasup_ha::record::MemberKind;
 use hasup_pool::PoolError;
-use hasup_pool::config::{CONFIG_FILE, PoolConfig, USERS_FILE, render_users};
-use hasup_pool::console::{self, Console, Usage};
+use hasup_pool::access::ClientRules;
+use hasup_pool::config::{CONFIG_FILE, PoolConfig, RULES_FILE, USERS_FILE, render_users};
+use hasup_pool::console::{self, Console, ServerConnection, Usage};
 use hasup_pool::program::{Program, Version, enabled_system_units, find_program};
 use hasup_postgres::config::access;
+use hasup_postgres::config::settings::LOCALHOST;
 use hasup_store::tables::ReplicatedState;
 use rustix::process::{Resource, getrlimit};
-use tokio::sync::{Notify, watch};
+use tokio::net::lookup_host;
+use tokio::sync::{Notify, OnceCell, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::pause::{ConsoleState, DRAIN_TIMEOUT, PauseControl};
-use super::records::{PoolReports, PoolSettings};
+use super::read_only::ReadOnlyWatch;
+use super::records::{PoolReports, PoolRules, PoolSettings};
 use super::{derive_password, pool_directory};
 use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::format_error_chain;
@@ -52,8 +56,8 @@ const START_TIMEOUT: Duration = HANG_TIMEOUT;
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Timeout for the round that a request for the status waits for.
 pub(super) const FRESH_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
-/// The limit on client connections, unless there are too few file descriptors.
-const CLIENTS_MAX: u64 = 10_000;
+/// Timeout for resolving a name in `postgres.listen`.
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The file with a hash of everything that the running PgBouncer has loaded, so that a new daemon need not reload it.
 /// It is empty until a new PgBouncer is known to have all its ports.
 const LOADED_FILE: &str = "loaded";
@@ -64,7 +68,7 @@ pub(super) enum PoolProblem {
     #[error(transparent)]
     PgBouncer(#[from] PoolError),
     #[error(
-        "Debian's own PgBouncer is enabled, and would take the local port 6432 at boot. Run `systemctl disable --now \
+        "the system's PgBouncer is enabled, and would take the local port 6432 at boot. Run `systemctl disable --now \
          {0}`"
     )]
     SystemUnit(String),
@@ -99,6 +103,19 @@ pub(super) enum PoolProblem {
          or idle transactions in pg_stat_activity, or choose a larger size with `hasup pool enable --size`"
     )]
     Exhausted(String),
+    #[error(
+        "a client has left a server connection of the role {} to the database {} read-only, so the writes of other clients \
+         fail. Run `select pg_terminate_backend({})` on the active node, and have that client use read-only \
+         transactions instead", .0.role, .0.database, .0.pid
+    )]
+    ReadOnly(ServerConnection),
+    #[error(
+        "it is closed to other machines, because one cancel request can crash PgBouncer {0}. Install 1.21 or newer, or \
+         add --force to `hasup pool enable --network`"
+    )]
+    TooOldForNetwork(Version),
+    #[error("cannot resolve {0} of `postgres.listen`: {1}")]
+    Resolve(String, std::io::Error),
     #[error("cannot admit the pool's role in pg_hba.conf: {}", format_error_chain(.0))]
     Access(hasup_postgres::PgError),
     #[error("it is stopped: {0}")]
@@ -118,6 +135,7 @@ struct Supervision {
     usage: Usage,
     /// The time since which the clients of each database and role have been waiting for a server connection.
     stalled_since: BTreeMap<(String, Option<String>), Instant>,
+    read_only: ReadOnlyWatch,
 }
 
 impl Supervision {
@@ -141,6 +159,8 @@ pub(super) struct PoolSupervisor {
     log: PathBuf,
     /// The pool's state, and the time at which the round that found it began.
     status: watch::Sender<(NodePoolStatus, Option<Instant>)>,
+    /// The addresses of `postgres.listen`. Like PostgreSQL, the pool resolves names only once.
+    network_addresses: OnceCell<Vec<IpAddr>>,
     wake: Notify,
     is_shutting_down: AtomicBool,
 }
@@ -162,6 +182,7 @@ impl PoolSupervisor {
             directory: pool_directory(&cluster.local_node.data_dir),
             log: cluster.local_node.data_dir.join("pool.log"),
             status: watch::Sender::new((starting, None)),
+            network_addresses: OnceCell::new(),
             wake: Notify::new(),
             is_shutting_down: AtomicBool::new(false),
         }
@@ -200,17 +221,18 @@ impl PoolSupervisor {
     }
 
     /// Checks that a pool could run on `port`, and returns the version of the installed PgBouncer.
-    pub(super) async fn check(&self, port: u16) -> Result<Version, PoolProblem> {
+    pub(super) async fn check(&self, port: u16, is_on_network: bool) -> Result<Version, PoolProblem> {
         let version = Program::find().await?.version;
-        let (listen, upstream) = self.addresses()?;
+        let (mut listen, upstream) = self.addresses(is_on_network).await?;
         check_system_units(upstream)?;
         if !self.ports.is_open(upstream) && TcpListener::bind(upstream).is_err() {
             return Err(PoolProblem::LocalPortClosed(upstream));
         }
-        let is_own_port = PoolSettings::of(&self.cluster.store.state()).is_some_and(|settings| settings.port == port);
-        if !is_own_port {
-            check_port_is_free(&listen, port)?;
+        if let Some(current) = PoolSettings::of(&self.cluster.store.state()).filter(|current| current.port == port) {
+            let (own, _) = self.addresses(false).await?;
+            listen.retain(|ip| !current.is_on_network && !ip.is_unspecified() && !own.contains(ip));
         }
+        check_port_is_free(&listen, port)?;
         Ok(version)
     }
 
@@ -227,8 +249,13 @@ impl PoolSupervisor {
         let (mut records, mut supervision) = (self.cluster.store.records(), Supervision::default());
         loop {
             let (began_at, state) = (Instant::now(), self.cluster.store.state());
-            let indexes =
-                |state: &ReplicatedState| (state.record_index::<PoolSettings>(), state.record_index::<PoolReports>());
+            let indexes = |state: &ReplicatedState| {
+                [
+                    state.record_index::<PoolSettings>(),
+                    state.record_index::<PoolReports>(),
+                    state.record_index::<PoolRules>(),
+                ]
+            };
             let (index, settings) = (indexes(&state), PoolSettings::of(&state));
             let unreadable = state.record::<PoolSettings>().and(state.record::<PoolReports>()).err();
             drop(state);
@@ -292,6 +319,8 @@ impl PoolSupervisor {
                 | PoolProblem::NoPrimary
                 | PoolProblem::LoginsWait(_)
                 | PoolProblem::Exhausted(_)
+                | PoolProblem::ReadOnly(_)
+                | PoolProblem::TooOldForNetwork(_)
                 | PoolProblem::RoleWaits(..),
             ) if known.probed_at.is_some() => PoolState::Running,
             Err(_) if is_lasting => PoolState::Failed,
@@ -309,21 +338,41 @@ impl PoolSupervisor {
     }
 
     /// Returns the addresses to listen on, and the relay's address.
-    fn addresses(&self) -> Result<(Vec<IpAddr>, SocketAddr), PoolProblem> {
+    async fn addresses(&self, is_on_network: bool) -> Result<(Vec<IpAddr>, SocketAddr), PoolProblem> {
         let local = self.ports.loopback_addresses();
         let upstream = *local.first().ok_or(PoolProblem::NoLocalPort)?;
-        Ok((local.iter().map(SocketAddr::ip).collect(), upstream))
+        let mut listen: Vec<IpAddr> = local.iter().map(SocketAddr::ip).collect();
+        if is_on_network {
+            let hosts = &self.database.postgres.settings().listen_addresses;
+            let network = self.network_addresses.get_or_try_init(|| resolve(hosts)).await?;
+            listen.extend(network);
+            listen.sort_unstable();
+            listen.dedup();
+            // A wildcard cannot be bound beside another address of its family.
+            listen.retain(|ip| {
+                !network.iter().any(|other| other.is_unspecified() && other != ip && other.is_ipv4() == ip.is_ipv4())
+            });
+        }
+        Ok((listen, upstream))
     }
 
     /// Runs one round for an enabled pool.
     async fn supervise(&self, settings: &PoolSettings, known: &mut Supervision) -> Result<(), PoolProblem> {
         self.admit_role(true)?;
-        let (listen, upstream) = self.addresses()?;
+        let (_, upstream) = self.addresses(false).await?;
         // If rotation fails, the log keeps growing.
         let _ = rotate(&self.log, LOG_BYTES_MAX, || ());
         let probed_at = known.probed_at.take();
         let stalled_since = std::mem::take(&mut known.stalled_since);
         let is_running = self.observe(known).await?;
+        let running = known.console.as_ref().map(|(_, version)| *version);
+        // A newer PgBouncer that was installed meanwhile replaces one that may not listen on the network.
+        let version = match running.filter(|version| !settings.is_too_old_for_network(*version)) {
+            Some(version) => version,
+            None => Program::find().await.map(|program| program.version).or_else(|error| running.ok_or(error))?,
+        };
+        let is_on_network = settings.is_on_network && !settings.is_too_old_for_network(version);
+        let (listen, _) = self.addresses(is_on_network).await?;
         // During a pause, nothing is changed, and a test query would wait.
         let Ok(mut shared) = self.pause.console.try_lock() else {
             known.probed_at = probed_at;
@@ -334,7 +383,7 @@ impl PoolSupervisor {
         let Some(capacity) = reports.capacity.filter(|_| !self.is_shutting_down.load(Ordering::Relaxed)) else {
             return Ok(());
         };
-        let (version, tls) = (known.console.as_ref().map(|(_, version)| *version), self.database.postgres.ssl());
+        let tls = self.database.postgres.ssl();
         let config = PoolConfig {
             directory: self.directory.clone(),
             listen,
@@ -342,16 +391,16 @@ impl PoolSupervisor {
             upstream,
             size: settings.effective_size(capacity, &state),
             // The other half of the file descriptors is for server connections.
-            clients_max: getrlimit(Resource::Nofile).current.map_or(CLIENTS_MAX, |limit| CLIENTS_MAX.min(limit / 2)),
+            clients_max: getrlimit(Resource::Nofile).current.map_or(u64::MAX, |limit| limit / 2),
             ca_file: ca_file_for_clients(&self.cluster, &self.database),
             certificate_file: tls.certificate,
             key_file: tls.key,
-            version: match version {
-                Some(version) => version,
-                None => Program::find().await?.version,
-            },
+            version,
+            rules_version: is_on_network.then(|| state.record_index::<PoolRules>()),
+            custom: settings.custom.clone(),
         };
-        let applied = self.apply(&config, &reports, &mut shared, known).await;
+        let rules = if is_on_network { PoolRules::of(&state) } else { ClientRules::default() };
+        let applied = self.apply(&config, &rules, &reports, &mut shared, known).await;
         drop(shared);
         let is_unchanged = !applied.inspect_err(|_| known.console = None)? && is_running;
         let probed_at = probed_at.filter(|_| is_unchanged);
@@ -384,6 +433,14 @@ impl PoolSupervisor {
         // The test query has its own server connection. One that was opened during the outage can still hang.
         if known.is_reconnecting() && !(stalled_since.is_empty() && known.stalled_since.is_empty()) {
             return self.check_surroundings(upstream).and(Err(PoolProblem::NoPrimary));
+        }
+        if let Some((console, _)) = known.console.as_mut().filter(|_| !settings.custom.is_session_mode())
+            && let Some(server) = known.read_only.check(console, &self.directory).await?
+        {
+            return Err(PoolProblem::ReadOnly(server.clone()));
+        }
+        if settings.is_too_old_for_network(version) {
+            return Err(PoolProblem::TooOldForNetwork(version));
         }
         self.check_surroundings(upstream)
     }
@@ -429,20 +486,21 @@ impl PoolSupervisor {
     async fn apply(
         &self,
         config: &PoolConfig,
+        rules: &ClientRules,
         reports: &PoolReports,
         shared: &mut ConsoleState,
         known: &mut Supervision,
     ) -> Result<bool, PoolProblem> {
         let read = |name: &str| fs::read_to_string(self.directory.join(name)).unwrap_or_default();
-        if known.console.is_some() && !read(CONFIG_FILE).contains(&config.listen_settings()) {
+        if known.console.is_some() && config.needs_restart(&read(CONFIG_FILE)) {
             known.console = None;
             drain_and_kill(&self.directory).await?;
         }
         let users = zeroize::Zeroizing::new(render_users(&derive_password(&self.cluster, reports)));
-        let mut hasher = blake3::Hasher::new();
+        let (rules, mut hasher) = (rules.render(), blake3::Hasher::new());
         // A new size needs no reload.
         hasher.update(PoolConfig { size: 0, ..config.clone() }.render().as_bytes());
-        hasher.update(users.as_bytes()).update(reports.access_hash.as_bytes());
+        hasher.update(users.as_bytes()).update(reports.access_hash.as_bytes()).update(rules.as_bytes());
         for path in [&config.ca_file, &config.certificate_file] {
             hasher.update(&fs::read(path).map_err(PoolError::io(format!("read {}", path.display())))?);
         }
@@ -458,6 +516,8 @@ impl PoolSupervisor {
             }
         };
         write(USERS_FILE, &users)?;
+        // The configuration names the version of the rules, so it must never be newer than they are.
+        write(RULES_FILE, &rules)?;
         write(CONFIG_FILE, &config.render())?;
         let is_started = known.console.is_none();
         if is_started {
@@ -573,6 +633,17 @@ async fn drain_and_kill(directory: &Path) -> Result<(), PoolError> {
         let _may_be_paused_already = console.pause(DRAIN_TIMEOUT).await;
     }
     console::kill(directory).await
+}
+
+/// Resolves PostgreSQL's listen addresses, apart from `localhost`, for which the pool follows `local.listen`.
+async fn resolve(hosts: &[String]) -> Result<Vec<IpAddr>, PoolProblem> {
+    let mut addresses = Vec::new();
+    for host in hosts.iter().filter(|host| *host != LOCALHOST) {
+        let found =
+            timeout(RESOLVE_TIMEOUT, lookup_host((host.as_str(), 0))).await.unwrap_or_else(|late| Err(late.into()));
+        addresses.extend(found.map_err(|error| PoolProblem::Resolve(host.clone(), error))?.map(|address| address.ip()));
+    }
+    Ok(addresses)
 }
 
 fn check_system_units(upstream: SocketAddr) -> Result<(), PoolProblem> {
