@@ -74,6 +74,13 @@ impl Browser {
         self.command("POST", "/url", &json!({ "url": url })).unwrap();
     }
 
+    /// Shrinks the page to the screen of a small phone.
+    pub(crate) fn emulate_phone(&self) {
+        let screen = json!({ "width": 360, "height": 640, "deviceScaleFactor": 1, "mobile": false });
+        let command = json!({ "cmd": "Emulation.setDeviceMetricsOverride", "params": screen });
+        self.command("POST", "/goog/cdp/execute", &command).unwrap();
+    }
+
     /// Runs the body of a JavaScript function in the page, and returns its result.
     #[track_caller]
     pub(crate) fn run(&self, script: &str) -> Value {

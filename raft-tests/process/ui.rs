@@ -1,5 +1,9 @@
 //! Tests of the web UI in a browser. What a page says is compared with the commands and with PostgreSQL.
 
+use std::fs;
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::Command;
 use std::time::Duration;
 
 use hasup_api::status::format_unix_time;
@@ -383,7 +387,7 @@ fn backup_starts_from_the_page_and_its_failure_shows_there() {
     assert!(browser.texts("tbody strong").is_empty());
     let lost = node.json(&["backup", "list"])["backups"].as_array().unwrap().clone();
     let lost = lost.iter().find_map(|it| it["name"].as_str().filter(|name| name.ends_with('F'))).unwrap();
-    std::fs::remove_dir_all(target.path().join("database/backup/hasup").join(lost).join("bundle")).unwrap();
+    fs::remove_dir_all(target.path().join("database/backup/hasup").join(lost).join("bundle")).unwrap();
     browser.follow("Backups");
     browser.follow("List the backups");
     browser.wait_for_text("tbody", &format!("{lost} (damaged)"));
@@ -393,4 +397,49 @@ fn backup_starts_from_the_page_and_its_failure_shows_there() {
     back_up();
     browser.wait_for_text("#backups .value", "Failed");
     unmounted.mount();
+}
+
+#[test]
+fn phone_shows_the_name_the_connection_strings_the_pool_and_the_receivers() {
+    let no_pgbouncer = || (!Path::new("/usr/sbin/pgbouncer").exists()).then(|| "PgBouncer is not installed".to_owned());
+    if let Some(why) = postgres_skip_reason().or_else(browser_skip_reason).or_else(no_pgbouncer) {
+        return skip("phone_shows_the_name_the_connection_strings_the_pool_and_the_receivers", &why);
+    }
+    let _place = acquire_test_slot();
+    let (mut node, browser) = (TestNode::new(181), Browser::start());
+    node.start(&LONG_LEASE);
+    browser.emulate_phone();
+    browser.open(&link(&node, &["--read-only"]));
+    node.json(&["options", "set", "cluster_name=Shop-prod"]);
+    browser.wait_for_text(".brand", "Shop-prod");
+    let assert_fits = || {
+        let hidden = "return [...document.querySelectorAll('nav a, main pre, main td')]
+            .filter(it => it.getBoundingClientRect().right > innerWidth || !it.offsetParent).map(it => it.innerText)";
+        assert_eq!(browser.run(hidden), json!([]), "these are beside the screen");
+    };
+
+    browser.follow("Clients");
+    browser.wait_for_text("#pool", "not enabled");
+    node.json(&["pool", "enable"]);
+    browser.wait_for_text("#pool [data-label=State]", "running");
+    let strings = browser.texts(".dsn");
+    assert_eq!(strings.len(), 3);
+    for uri in strings {
+        let login = Command::new("psql").args(["-XAtw", "-c", "select current_user", &uri]).output().unwrap();
+        assert_eq!(login.stdout, b"app\n", "{uri}: {}", String::from_utf8_lossy(&login.stderr));
+    }
+    assert_fits();
+
+    let receiver = TcpListener::bind("127.0.0.1:0").unwrap();
+    let (address, file) = (receiver.local_addr().unwrap(), node.folder.path().join("url"));
+    // It closes each connection without a response.
+    std::thread::spawn(move || receiver.incoming().for_each(drop));
+    fs::write(&file, format!("http://{address}/top-secret")).unwrap();
+    node.json(&["notify", "add", "heartbeat", "--no-test", "--url-file", file.to_str().unwrap()]);
+    browser.follow("Notifications");
+    browser.wait_for_text("[data-label=State]", "failing");
+    let page = browser.texts("main").concat();
+    assert!(page.contains(&format!("http://{address}/***")) && !page.contains("top-secret"), "{page}");
+    assert_fits();
+    browser.assert_no_errors();
 }

@@ -39,6 +39,16 @@ struct OptionDefinition {
 
 const OPTION_DEFINITIONS: &[OptionDefinition] = &[
     OptionDefinition {
+        name: "cluster_name",
+        valid_values: "up to 63 letters, digits, - and _, like shop-prod, or nothing for the generated name",
+        get: |options| options.cluster_name.clone().unwrap_or_default(),
+        set: |options, text| {
+            options.cluster_name =
+                if text.is_empty() { None } else { Some(is_dns_label(text).then_some(text)?.into()) };
+            Some(())
+        },
+    },
+    OptionDefinition {
         name: "check_ttl_multiplier",
         valid_values: "a number from 0.5 to 30",
         get: |options| options.check_ttl_multiplier.to_string(),
@@ -276,7 +286,9 @@ pub fn describe_option_changes(before: &ClusterOptions, after: &ClusterOptions) 
     let differ = OPTION_DEFINITIONS.iter().map(|row| (row.name, (row.get)(before), (row.get)(after)));
     differ
         .filter(|(_, old, new)| old != new)
-        .map(|(name, old, new)| format!("{name}={new}, before it was {old}"))
+        .map(|(name, old, new)| {
+            format!("{name}={new}, before it was {}", if old.is_empty() { "not set" } else { &old })
+        })
         .collect()
 }
 
@@ -331,7 +343,7 @@ mod tests {
     fn options_round_trip_through_text() {
         let texts = [
             "check_ttl_multiplier=0.5,check_fail_fast=false,minority=active,minority_budget=500",
-            "raft_multiplier=3,degrade_after=1 min 60 s,consul_domain=Example.org.",
+            "raft_multiplier=3,degrade_after=1 min 60 s,consul_domain=Example.org.,cluster_name=Shop",
         ];
         let texts = texts.map(str::to_owned);
         let changed = apply_option_changes(&ClusterOptions::default(), &parse_option_changes(&texts).unwrap()).unwrap();
@@ -359,6 +371,7 @@ mod tests {
             "write_stall_limit=2h",
             "minority=alone",
             "minority_budget=0",
+            "cluster_name=<b>",
             "consul_datacenter=a.b",
             "consul_domain=a..b",
         ] {

@@ -419,6 +419,9 @@ pub struct ClusterOptions {
     /// Whether the servers of `hasup agent` admit a server at any address. Since 0.18.0.
     #[serde(default)]
     pub admits_unlisted_servers: bool,
+    /// The name that the operator chose for the cluster, in place of [`ClusterIdentity::name`]. Since 0.21.0.
+    #[serde(default)]
+    pub cluster_name: Option<String>,
 }
 
 /// The datacenter and the DNS domain of a cluster's Consul API. `None` stands for the default, which is all that older
@@ -451,6 +454,7 @@ impl Default for ClusterOptions {
             minority: MinorityOptions::default(),
             consul: ConsulNames::default(),
             admits_unlisted_servers: false,
+            cluster_name: None,
         }
     }
 }
@@ -606,7 +610,7 @@ pub struct ClusterSecrets {
 pub struct ClusterIdentity {
     /// The random ID that `hasup start` generates once.
     pub id: String,
-    /// The cluster's display name.
+    /// The cluster's generated name.
     pub name: String,
     /// The cluster epoch.
     pub generation: ClusterEpoch,

@@ -15,12 +15,14 @@ use super::protocol::{self, HTML};
 use super::{Visit, assets};
 
 /// The paths and names of the node's pages.
-const CLUSTER_PAGES: [(&str, &str); 7] = [
+const CLUSTER_PAGES: [(&str, &str); 9] = [
     ("", "Overview"),
     ("events", "Events"),
     ("plots", "Plots"),
+    ("clients", "Clients"),
     ("services", "Services and files"),
     ("backups", "Backups"),
+    ("notifications", "Notifications"),
     ("salvage", "Salvage"),
     ("settings", "Settings"),
 ];

@@ -18,6 +18,7 @@ mod actions;
 mod assets;
 mod backups;
 mod certificate;
+mod clients;
 mod components;
 mod consul;
 mod events;
@@ -25,6 +26,7 @@ mod frame;
 mod listing;
 mod mask;
 mod network;
+mod notifications;
 mod overview;
 mod plots;
 mod protocol;
@@ -72,7 +74,7 @@ use self::session::{Session, SessionAuthority};
 /// pages must not delay the frame, which shows that this node answers, or an operator's forms.
 const CONCURRENT_VIEWS_MAX: usize = 32;
 /// The pages that wait for other nodes or for the backup target, besides Consul's.
-const SLOW_PAGES: [&str; 4] = ["events/why", "backups/list", "salvage", "settings"];
+const SLOW_PAGES: [&str; 6] = ["events/why", "clients", "backups/list", "notifications", "salvage", "settings"];
 /// Maximum number of concurrent actions. They have their own limit, so that viewers cannot lock out an operator.
 const CONCURRENT_ACTIONS_MAX: usize = 8;
 /// Timeout for a request to get its turn, and for its body to arrive.
@@ -240,6 +242,8 @@ async fn render(visit: &Visit<'_>, name: &str) -> Result<Page, ApiError> {
         "services" => Ok(services::render(visit.status)),
         "backups" => Ok(backups::render(visit)),
         "backups/list" => backups::render_list(visit).await,
+        "clients" => Ok(clients::render(visit).await),
+        "notifications" => notifications::render(visit).await,
         "salvage" => salvage::render(visit).await,
         "settings" => settings::render(visit).await,
         _ => actions::render(visit, name.strip_prefix(actions::PREFIX).ok_or_else(not_found)?).await,

@@ -42,6 +42,9 @@ const NAMED_RECORDS_RELEASE: [u32; 3] = [0, 14, 0];
 /// The first release that reads a Raft log with payload files.
 const PAYLOAD_FILES_RELEASE: [u32; 3] = [0, 21, 0];
 
+/// The first release that supports [`ClusterOptions::cluster_name`].
+const CLUSTER_NAME_RELEASE: [u32; 3] = [0, 21, 0];
+
 /// The kinds in the ACL table for Consul's client agents, logins and prepared queries. An older member would stop
 /// watching the agents, and let the token of a login outlive its auth method.
 const AGENT_AND_LOGIN_KINDS: [&str; 3] = ["agent-key", "auth-method", "query"];
@@ -107,6 +110,7 @@ pub fn member_too_old_for_options<'a>(state: &'a ReplicatedState, options: &Clus
 fn can_read_options(member: &Member, options: &ClusterOptions) -> bool {
     (options.consul == ConsulNames::default() || member.runs_at_least(CONSUL_NAMES_RELEASE))
         && (!options.admits_unlisted_servers || member.runs_at_least([0, 18, 0]))
+        && (options.cluster_name.is_none() || member.runs_at_least(CLUSTER_NAME_RELEASE))
 }
 
 /// Returns the members whose release does not support pausing. While there are any, no pause may be written,
@@ -171,6 +175,8 @@ mod tests {
         assert!(member_too_old_for_options(&log.state, &ClusterOptions::default()).is_none());
         set_version(&mut log, "0.13.0");
         assert!(member_too_old_for_options(&log.state, &named).is_none());
+        let renamed = ClusterOptions { cluster_name: Some("shop".to_owned()), ..ClusterOptions::default() };
+        assert!(member_too_old_for_options(&log.state, &renamed).is_some());
         log.propose(Command::set_options(None, named));
         assert!(matches!(unwrap_rejection(set_version(&mut log, "0.12.0")), CommandRejection::TooOld { .. }));
     }

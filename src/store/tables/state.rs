@@ -153,6 +153,12 @@ impl ReplicatedState {
         Self { next_node_id: NodeId(1), ..Self::default() }
     }
 
+    /// Returns the name that the operator chose for the cluster, or else its generated one. Empty before it has formed.
+    pub fn cluster_name(&self) -> String {
+        let generated = || self.identity.as_ref().map(|identity| identity.name.clone());
+        self.options.cluster_name.clone().or_else(generated).unwrap_or_default()
+    }
+
     /// Applies the Raft log entry at `index`, which must be higher than all earlier ones, and returns the reply.
     ///
     /// No command panics or blocks the log. The same entries must produce the same state on every node and release, so

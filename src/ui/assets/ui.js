@@ -131,15 +131,9 @@ function show(received) {
   element("top").dataset.site = top.dataset.site;
   offlineAlert = offline;
   if (!main) return;
-  const isNewPage = title !== main.dataset.title;
   title = main.dataset.title || "";
   morph(element("main"), main);
   element("main").dataset.refresh = main.dataset.refresh || "Infinity";
-  const current = document.querySelector("#top [aria-current]");
-  // On a phone, the navigation scrolls sideways.
-  if (isNewPage && current instanceof HTMLElement && current.parentElement) {
-    current.parentElement.scrollLeft = current.offsetLeft - 80;
-  }
 }
 
 /**

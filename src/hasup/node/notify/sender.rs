@@ -21,10 +21,6 @@ const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 /// The number of failed attempts in a row from which `hasup check` warns. They span 6 s.
 const FAILURES_UNTIL_WARNING: u32 = 3;
 
-pub(super) fn cluster_name(cluster: &Cluster) -> String {
-    cluster.store.state().identity.as_ref().map(|identity| identity.name.clone()).unwrap_or_default()
-}
-
 /// Makes one attempt to send `message` from this node.
 pub(super) async fn attempt(cluster: &Cluster, receiver: &Receiver, message: &Message) -> Result<(), DeliveryError> {
     let address = cluster.local_node.addresses.peer.first().and_then(|address| parse_server(address).ok());
@@ -83,7 +79,7 @@ impl ReceiverSender<'_> {
 
     /// Returns the message that is due. A heartbeat or a repetition has no notifications.
     async fn due_message(&mut self) -> Result<Option<Message>, ApiError> {
-        let (mut outbox, name) = (self.queue.outbox(self.cluster)?, cluster_name(self.cluster));
+        let (mut outbox, name) = (self.queue.outbox(self.cluster)?, self.cluster.store.state().cluster_name());
         if outbox.sealed_message(self.id, &name).is_none() && self.is_group_complete(&outbox) {
             self.queue.update(self.cluster, |outbox| outbox.seal(self.id)).await?;
             (outbox, self.pending_since) = (self.queue.outbox(self.cluster)?, None);

@@ -734,7 +734,7 @@ fn cluster_status(
         no_database: !view.has_database(),
         consul_servers: is_agent_cluster(state),
         id: identity.map(|identity| identity.id.clone()).unwrap_or_default(),
-        name: identity.map(|identity| identity.name.clone()).unwrap_or_default(),
+        name: state.cluster_name(),
         cluster_generation: identity.map(|identity| identity.generation).unwrap_or_default(),
         generation: record.map(|record| record.generation).unwrap_or_default(),
         majority,
