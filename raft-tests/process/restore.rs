@@ -317,6 +317,29 @@ fn test_restore_moves_to_another_standby_if_its_node_is_killed() {
 
 #[test]
 #[ignore = "full"]
+fn test_restore_moves_to_a_standby_if_its_node_returns_as_the_active_one() {
+    let Some(_slot) = begin("test_restore_moves_to_a_standby_if_its_node_returns_as_the_active_one") else { return };
+    let mut nodes = start_cluster(59, &["--options", "check_ttl_multiplier=15"]);
+    let _target = enable_backups(&nodes[0], &[]);
+    nodes[0].json(&["backup", "verify", "--no-wait"]);
+    let tester = wait_for("a copy", BACKUP_TIMEOUT, || nodes.iter().position(|node| copies(node) > 0));
+    let of_copy = nodes[tester].data_dir().join("restore").display().to_string();
+    let signal_copy = |signal| Command::new("pkill").args([signal, "--full", &of_copy]).status().unwrap().success();
+    wait_for_true("a frozen test", BACKUP_TIMEOUT, || signal_copy("-STOP"));
+    let name = nodes[tester].json(&["status"])["me"].as_str().unwrap().to_owned();
+    nodes[0].json(&["switchover", "--to", &name]);
+    assert_eq!(nodes[0].json(&["backup", "status"])["test"]["running"]["node"], name);
+
+    nodes[tester].kill_daemon();
+    signal_copy("-KILL");
+    nodes[tester].run();
+    nodes[0].wait_for_status("a passed test", |status| status["backup"]["test"]["last_passed_at"].is_u64());
+    assert_eq!(nodes[0].json(&["status"])["active"], name);
+    assert!(!nodes[tester].log().contains("the test restore has passed"));
+}
+
+#[test]
+#[ignore = "full"]
 fn test_restore_without_a_database_reads_the_keys() {
     let Some(_slot) = begin("test_restore_without_a_database_reads_the_keys") else { return };
     let mut node = TestNode::new(62);
