@@ -3,9 +3,16 @@
 import json
 import unittest
 
-from hosts import Network
+from hosts import Network, wait_for
 
 UNITS = "hasup hasup-guard hasup-root"
+DECLARED = """
+[[service]]
+name = "idle"
+command = ["/bin/sleep", "infinity"]
+user = "nobody"
+runs = "active"
+"""
 
 
 class Automation(unittest.TestCase):
@@ -38,9 +45,10 @@ class Automation(unittest.TestCase):
             self.run_twice(db1, "updates enable")
             self.run_twice(db1, "updates disable")
 
-            db1.write("/etc/hasup/declared.toml", '[[service]]\nname = "idle"\ncommand = ["/bin/sleep", "infinity"]\n')
+            db1.write("/etc/hasup/declared.toml", DECLARED)
             self.assertFalse(json.loads(db1.output("hasup --json config pull --yes --if-needed"))["changed"])
-            db1.run("systemctl reload hasup-root; until hasup services | grep -q 'idle.*running'; do sleep 0.2; done")
+            db1.run("systemctl reload hasup-root")
+            wait_for("the service", lambda: db1.run("hasup services | grep 'idle.*running'"))
             self.run_twice(db2, "config pull --yes")
             self.run_twice(db1, "services stop idle")
             self.run_twice(db1, "services start idle")
