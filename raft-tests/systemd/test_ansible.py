@@ -368,7 +368,7 @@ class Playbook(unittest.TestCase):
             site.assert_refused("db2 is unclear", "--limit db1")
             self.assertEqual(site.cluster_ids(), [None] * 3)
             for host in (db2, db3):
-                host.run("mv /var/lib/away /var/lib/hasup")
+                host.run("mv -T /var/lib/away /var/lib/hasup")
             site.play("-e hasup_replace=db1")
             self.assertEqual(site.cluster_ids(), cluster_ids)
 
@@ -411,7 +411,7 @@ class Playbook(unittest.TestCase):
                 self.assertEqual(len(writer.servers), 2, "the active node goes last, so one switchover is enough")
                 self.assertEqual(json.loads(db3.output("hasup postgres --json"))["access"], rules)
                 self.assertNotIn("work_mem", json.loads(db3.output("hasup postgres --json"))["settings"])
-                active_host(hosts).run("pgrep -u nobody -f 'sleep infinit[y]'")
+                wait_for("the service", lambda: active_host(hosts).run("pgrep -u nobody -f 'sleep infinit[y]'"), TIMEOUT)
 
                 site.variables["hasup_node_settings"] = {"postgres.settings.max_files_per_process": 900}
                 site.interrupt("", lambda: all(host.run("grep max_files /etc/hasup/hasup.toml") for host in hosts))

@@ -112,7 +112,11 @@ def pending(package: str, restart_marker: str) -> Any:
 
     def runs_former_program(unit: str) -> bool:
         process = output("systemctl", "show", "--property=MainPID", "--value", unit)
-        return process != "0" and os.readlink(f"/proc/{process}/exe").endswith(" (deleted)")
+        try:
+            return os.readlink(f"/proc/{process}/exe").endswith(" (deleted)")
+        except FileNotFoundError:
+            # The unit is restarting, and gets the installed program.
+            return False
 
     installed = run("dpkg-query", "--show", "--showformat=${db:Status-Status} ${Version}", "hasup").stdout
     needs_package = installed != f"installed {output('dpkg-deb', '--field', package, 'Version')}"

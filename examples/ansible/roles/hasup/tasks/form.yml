@@ -73,6 +73,7 @@
         hasup_step: Join the cluster
         hasup_arguments: [join, "{{ hasup_contact.address }}", --if-needed]
         hasup_input: "{{ hasup_token }}"
+      when: hasup_node.state != 'member'
 
     - name: Look for root's key
       ansible.builtin.stat:
