@@ -49,6 +49,7 @@ ip = "{SUBNET}.100/24"
 [[files]]
 name = "uploads"
 path = "/srv/uploads"
+owned_by_root = true
 """
 
 DJANGO = """
