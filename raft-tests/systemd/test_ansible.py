@@ -55,6 +55,7 @@ owned_by_root = true
 DJANGO = """
 import time, dj_database_url, django.conf, django.db, django.db.transaction
 django.conf.settings.configure(DATABASES={'default': dj_database_url.config()})
+django.setup()
 while True:
     try:
         with django.db.transaction.atomic(), django.db.connection.cursor() as cursor:
