@@ -98,6 +98,8 @@ impl PoolConfig {
         //
         // The access rules require TLS of clients on other machines.
         //
+        // PgBouncer keeps each database name that a client has sent until `autodb_idle_timeout`.
+        //
         // The relay holds a connection for up to 30 s during a failover, which `server_connect_timeout` must outlast.
         // `server_login_retry` only keeps a login that PostgreSQL refuses from being repeated in a busy loop.
         format!(
@@ -122,6 +124,7 @@ impl PoolConfig {
              client_tls_key_file = {key}\n\
              server_tls_sslmode = verify-ca\n\
              server_tls_ca_file = {ca}\n\
+             autodb_idle_timeout = 60\n\
              server_connect_timeout = 35\n\
              server_login_retry = 0.05\n\
              {adjustable}",

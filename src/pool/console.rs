@@ -239,20 +239,27 @@ impl Console {
     pub async fn stalled_logins(&mut self) -> Result<Vec<StalledLogins>, PoolError> {
         let pools = self.pools().await?;
         let is_stalled = |pool: &&Row| number(pool, "cl_waiting") > 0 && server_count(pool) == 0;
+        // Any client can create a pool by naming a database, so this must not take quadratic time.
+        let is_used = |pool: &&Row| number(pool, "cl_active") + number(pool, "cl_waiting") + server_count(pool) > 0;
+        let mut users = BTreeMap::<&str, Vec<&str>>::new();
+        for pool in pools.iter().filter(is_used).filter(|pool| text(pool, "user") != POOL_ROLE) {
+            users.entry(text(pool, "database")).or_default().push(text(pool, "user"));
+        }
         let describe = |pool: &Row| {
-            let database = text(pool, "database");
-            let role = Some(text(pool, "user")).filter(|role| *role != POOL_ROLE).map(str::to_owned);
-            let is_other_role = |other: &&Row| ![POOL_ROLE, text(pool, "user")].contains(&text(other, "user"));
-            let mut others = pools.iter().filter(is_other_role).filter(|other| text(other, "database") == database);
-            let is_used =
-                |other: &Row| number(other, "cl_active") + number(other, "cl_waiting") + server_count(other) > 0;
-            StalledLogins { role, database: database.to_owned(), is_in_use: others.any(is_used) }
+            let (database, user) = (text(pool, "database"), text(pool, "user"));
+            let is_in_use = users.get(database).is_some_and(|users| users.iter().any(|other| *other != user));
+            let role = (user != POOL_ROLE).then(|| user.to_owned());
+            StalledLogins { role, database: database.to_owned(), is_in_use }
         };
         Ok(pools.iter().filter(is_stalled).map(describe).collect())
     }
 
     /// Disconnects all clients of `database`.
     pub async fn disconnect_clients(&mut self, database: &str) -> Result<(), PoolError> {
+        // A name that is not UTF-8 is read as empty, which newer versions of PgBouncer take for all databases.
+        if database.is_empty() {
+            return Ok(());
+        }
         for command in ["KILL", "RESUME"] {
             match self.run(&format!("{command} {}", quote(database))).await {
                 // The console cannot parse every name that a client may send.

@@ -49,6 +49,7 @@ fn failure(response: Result<ApiResponse, ApiError>) -> Markup {
 fn connection_strings(dsn: &Dsn, node: &str) -> Markup {
     let strings = [
         ("From any machine".to_owned(), Some(&dsn.uri)),
+        ("From any machine, through the pool".to_owned(), dsn.network_pool_uri.as_ref()),
         (format!("On {node}"), dsn.local_uri.as_ref()),
         (format!("On {node}, through the pool"), dsn.pool_uri.as_ref()),
     ];

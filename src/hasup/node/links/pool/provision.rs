@@ -149,7 +149,6 @@ async fn prepare(cluster: &Cluster, postgres: &Postgres, verified: &mut Verified
     let is_intact = postgres.run_sql(what, &login::is_role_intact_sql(), SHORT_QUERY_TIMEOUT).await?;
     if is_intact.into_iter().flatten().flatten().next().as_deref() != Some("t") {
         postgres.new_session(CHANGE_TIMEOUT).await?.query(what, &login::create_role_sql(), CHANGE_TIMEOUT).await?;
-        verified.rules_version = RequiredVersion::default();
     }
     verified.rules_version.update(postgres, &cluster.store.state(), shared_rules.is_ok()).await?;
     let login = password::role_login(postgres, POOL_ROLE, SHORT_QUERY_TIMEOUT).await?;

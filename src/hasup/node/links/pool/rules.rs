@@ -47,8 +47,6 @@ pub(super) async fn share(cluster: &Cluster, postgres: &Postgres) -> Result<(), 
 /// Keeps the oldest version of the rules that one primary accepts up to date.
 #[derive(Default)]
 pub(super) struct RequiredVersion {
-    /// The version that PostgreSQL requires, once it has been read.
-    required: Option<u64>,
     /// The time since which PostgreSQL has been requiring too old a version.
     behind_since: Option<Instant>,
 }
@@ -64,22 +62,16 @@ impl RequiredVersion {
     ) -> Result<(), PgError> {
         let (what, wanted) = ("require current rules of the pools", state.record_index::<PoolRules>());
         let wanted = wanted + u64::from(!is_shared);
-        let required = match self.required {
-            Some(required) => required,
-            None => {
-                let sql = format!("select {}", login::required_rules_version_sql());
-                let rows = postgres.run_sql(what, &sql, SHORT_QUERY_TIMEOUT).await?;
-                let text = rows.into_iter().flatten().flatten().next();
-                *self.required.insert(text.and_then(|text| text.parse().ok()).unwrap_or(u64::MAX))
-            }
-        };
+        // The version is read each time, as a restored dump can change it.
+        let sql = format!("select {}", login::required_rules_version_sql());
+        let text = postgres.run_sql(what, &sql, SHORT_QUERY_TIMEOUT).await?.into_iter().flatten().flatten().next();
+        let required = text.and_then(|text| text.parse().ok()).unwrap_or(u64::MAX);
         self.behind_since = (required < wanted).then(|| self.behind_since.unwrap_or_else(Instant::now));
         // A restored database may require a version of another cluster.
         if required > wanted || self.behind_since.is_some_and(|since| since.elapsed() >= LOAD_TIMEOUT) {
-            self.required = None;
             let mut session = postgres.new_session(SHORT_QUERY_TIMEOUT).await?;
             session.query(what, &login::require_rules_version_sql(wanted), SHORT_QUERY_TIMEOUT).await?;
-            *self = Self { required: Some(wanted), behind_since: None };
+            self.behind_since = None;
         }
         Ok(())
     }

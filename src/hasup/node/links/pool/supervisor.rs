@@ -47,6 +47,8 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(15);
 const STALLED_LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same for clients that have logged in. A test query must have succeeded meanwhile, to rule out a failover.
 const STALLED_ROLE_TIMEOUT: Duration = Duration::from_secs(2 * PROBE_INTERVAL.as_secs());
+/// The number of databases whose stalled clients are disconnected in one round. A switchover's pause waits for that.
+const DISCONNECTIONS_MAX: usize = 16;
 /// The time after an outage in which stalled logins are attributed to it. By then they are refused or reported by role.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(STALLED_ROLE_TIMEOUT.as_secs() + PROBE_INTERVAL.as_secs());
 /// The wait for a server connection from which the pool counts as exhausted. PgBouncer ends that wait after two minutes.
@@ -608,13 +610,17 @@ async fn review_stalled_logins(
     before: &BTreeMap<(String, Option<String>), Instant>,
     now: &mut BTreeMap<(String, Option<String>), Instant>,
 ) -> Result<(), PoolProblem> {
-    let mut result = Ok(());
+    let (mut result, mut disconnections) = (Ok(()), 0..DISCONNECTIONS_MAX);
     for stalled in console.stalled_logins().await? {
         let key = (stalled.database.clone(), stalled.role.clone());
         let since = before.get(&key).copied().unwrap_or_else(Instant::now);
         if since.elapsed() >= if stalled.role.is_some() { STALLED_ROLE_TIMEOUT } else { STALLED_LOGIN_TIMEOUT } {
             if !stalled.is_in_use {
-                console.disconnect_clients(&stalled.database).await?;
+                if disconnections.next().is_some() {
+                    console.disconnect_clients(&stalled.database).await?;
+                } else {
+                    now.insert(key, since);
+                }
                 continue;
             }
             result = Err(match stalled.role {
