@@ -12,8 +12,8 @@ use crate::node::{TOLERANT_LEASE, TestNode, form_cluster, subnet_skip_reason, wa
 
 /// Each client repeats this, prints its result or the error, and so waits for a response nearly all the time.
 const STATEMENT: &str = "insert into t select host(inet_server_addr()) from pg_sleep(1) returning server";
-/// JDBC spends its timeout twice, on the response and on closing TLS. This is twice that, and far less than TCP's own.
-const TIMEOUT: Duration = Duration::from_secs(120);
+/// JDBC needs 40 s to give up a dead server. TCP's own timeout is far longer.
+const TIMEOUT: Duration = Duration::from_secs(60);
 const JDBC_DRIVER: &str = "/usr/share/java/postgresql.jar";
 
 const DJANGO: &str = "

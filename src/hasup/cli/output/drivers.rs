@@ -10,7 +10,8 @@ use hasup_base::types::percent;
 use crate::cli::CliError;
 
 /// JDBC's `socketTimeout`, in seconds. It is the driver's only way to notice a dead server, and also limits statements.
-const JDBC_SOCKET_TIMEOUT: u32 = 30;
+/// The driver spends it twice, on the response and on closing TLS.
+const JDBC_SOCKET_TIMEOUT: u32 = 20;
 
 /// A PostgreSQL client driver or framework for which `hasup dsn` can format the connection string.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -241,8 +242,8 @@ pub(crate) fn timeout_note(driver: Driver, uri: &ConnectionUri) -> Option<String
         Driver::Psycopg | Driver::Django | Driver::Sqlalchemy | Driver::Rails | Driver::TokioPostgres => return None,
         Driver::Jdbc | Driver::Spring => {
             return Some(format!(
-                "socketTimeout ends the wait for a dead server, but also for any statement, after \
-                 {JDBC_SOCKET_TIMEOUT} s. Raise this timeout above your longest statement"
+                "socketTimeout ends any statement after {JDBC_SOCKET_TIMEOUT} s, and the wait for a dead server after \
+                 twice that. Raise this timeout above your longest statement"
             ));
         }
         Driver::Pgx => "give each query a context with a deadline",
@@ -360,7 +361,7 @@ mod tests {
         assert_eq!(
             told(Driver::Jdbc, None),
             "jdbc:postgresql://10.0.0.1:5432,[fd00::2]:5433/app?user=app&targetServerType=primary&tcpKeepAlive=true&connectTimeout=2&\
-             sslmode=verify-ca&sslrootcert=/my%20ca&socketTimeout=30"
+             sslmode=verify-ca&sslrootcert=/my%20ca&socketTimeout=20"
         );
         let lists = "host=10.0.0.1,fd00::2&port=5432,5433&target_session_attrs=read-write&";
         assert!(told(Driver::Django, None).starts_with(&format!("postgresql://app@/app?{lists}")));
