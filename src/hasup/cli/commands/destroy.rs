@@ -21,6 +21,7 @@ use tokio::time::{Instant, sleep};
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::commands::updates::leftovers::remove_update_leftovers;
+use crate::cli::host::idle_unit::expects_node;
 use crate::cli::host::local::{
     LocalSettings, NODE_FILE, SAVED_FLAGS_FILE, data_dir_from_node_file_text, ensure_owned_dir, is_generated_node_file,
 };
@@ -47,7 +48,7 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
             "there is no hasup node in {}. Nothing was deleted. Give the node's data directory with --data-dir",
             data_dir.display()
         );
-        return Err(CliError::refusal(text, daemon::is_vacant(data_dir)));
+        return Err(CliError::refusal(text, daemon::is_vacant(data_dir) && !expects_node(&cli.reach)));
     }
     // A database outside the data directory predates hasup or was placed there deliberately, so it is kept.
     let is_inside = config.postgres.data_dir.starts_with(data_dir);
@@ -306,7 +307,7 @@ async fn wait_until_socket_closed(socket: &Path) -> Result<(), CliError> {
 }
 
 /// Waits until no daemon holds the lock on `data_dir`. A daemon still writes there after it has closed its socket.
-async fn wait_until_daemon_exited(data_dir: &Path) -> Result<(), CliError> {
+pub(super) async fn wait_until_daemon_exited(data_dir: &Path) -> Result<(), CliError> {
     let deadline = Instant::now() + SHUTDOWN_TIMEOUT;
     while daemon::is_running(data_dir)? {
         if Instant::now() > deadline {

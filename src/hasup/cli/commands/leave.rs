@@ -17,6 +17,7 @@ use serde_json::json;
 
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
+use crate::cli::host::idle_unit::expects_node;
 use crate::cli::host::local::{self, LocalSettings};
 use crate::cli::host::local_status::{self, LocalNodeDiagnosis};
 use crate::cli::host::prompt::{is_interactive, prompt_yes_no};
@@ -41,7 +42,7 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
             if let Some(LocalNodeDiagnosis { message, has_left: true, .. }) = found {
                 return Err(CliError::refusal(format!("{message}. Nothing was done"), true));
             }
-            if found.is_none() && crate::daemon::is_vacant(&config.data_dir) {
+            if found.is_none() && crate::daemon::is_vacant(&config.data_dir) && !expects_node(&cli.reach) {
                 return Err(CliError::refusal(format!("{}. Nothing was done", local_status::NO_NODE_MESSAGE), true));
             }
             return Err(CliError::Refused(format!(
@@ -85,6 +86,7 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
     // The node may have been started from a shell or by a unit with another name.
     if unprivileged::connect_to(&config.admin_socket()).is_ok() {
         own.request(&NodeRequest::Shutdown { handover: true }).await?;
+        super::destroy::wait_until_daemon_exited(&config.data_dir).await?;
     }
     let text = format!(
         "{name} has left the cluster and has stopped. Its data is still in {}; `hasup destroy --yes` deletes it. Unless that is certain to happen, run `hasup secret rotate` on a member",

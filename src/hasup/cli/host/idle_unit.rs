@@ -1,8 +1,10 @@
-//! The wait of a systemd unit that is started before `hasup start` or `hasup join`.
+//! A machine without a node: whether it should have one, and the wait of a systemd unit that is started before
+//! `hasup start` or `hasup join`.
 
 use std::path::Path;
 use std::time::Duration;
 
+use hasup_base::sys::optional;
 use sd_notify::NotifyState;
 
 use super::local::{NODE_FILE, data_dir, is_generated_node_file, read_config_sources_without_saved_flags};
@@ -12,6 +14,7 @@ use crate::daemon::{self, InitRequest};
 
 /// The interval of the checks for a node. It is far below the unit's `WatchdogSec`.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const ENABLED_UNIT_LINK: &str = "/etc/systemd/system/multi-user.target.wants/hasup.service";
 
 /// If this is the main process of a systemd unit, blocks until the data directory holds a node. Writes no file.
 ///
@@ -23,7 +26,7 @@ pub(crate) fn wait_for_node(reach: &GlobalFlags, node: &NodeFlags) {
     }
     // The caller reports settings that cannot be read.
     let Ok(sources) = read_config_sources_without_saved_flags(reach, node) else { return };
-    // A generated node file shows that this machine had a node, whose absence is a failure.
+    // The absence of a node that this machine had is a failure.
     if sources.files.iter().any(|file| file.name == NODE_FILE && is_generated_node_file(&file.text)) {
         return;
     }
@@ -39,6 +42,13 @@ pub(crate) fn wait_for_node(reach: &GlobalFlags, node: &NodeFlags) {
         std::thread::sleep(POLL_INTERVAL);
     }
     let _unsupervised = sd_notify::notify(&[NotifyState::Status("")]);
+}
+
+/// Returns whether this machine is set up for a node, so that an empty data directory may be a disk that is not mounted.
+pub(crate) fn expects_node(reach: &GlobalFlags) -> bool {
+    let Ok(sources) = read_config_sources_without_saved_flags(reach, &NodeFlags::default()) else { return true };
+    let is_enabled = || !matches!(optional::exists(ENABLED_UNIT_LINK), Ok(false));
+    sources.files.iter().any(|file| file.name == NODE_FILE && (is_generated_node_file(&file.text) || is_enabled()))
 }
 
 fn has_no_node(data_dir: &Path) -> bool {

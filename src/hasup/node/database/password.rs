@@ -383,17 +383,17 @@ impl AppPasswordSync {
             }
         };
         // The same password would get a new salt, with which the pool's clients could not log in to a new primary.
-        if !is_in_database {
-            password::set(postgres, APPLICATION_ROLE, password, PASSWORD_WRITE_TIMEOUT).await.map_err(|error| {
-                let text = format!(
-                    "PostgreSQL did not confirm the new password: {}. {UNKNOWN_OUTCOME_ADVICE}",
-                    format_error_chain(&error)
-                );
-                ApiError::new(ErrorCode::Unknown, text)
-            })?;
-        } else if self.is_stored_and_in_file(password).await {
+        // If only the database has it, an earlier attempt may have committed on no standby, so it is set again.
+        if is_in_database && self.is_stored_and_in_file(password).await? {
             return Ok(false);
         }
+        password::set(postgres, APPLICATION_ROLE, password, PASSWORD_WRITE_TIMEOUT).await.map_err(|error| {
+            let text = format!(
+                "PostgreSQL did not confirm the new password: {}. {UNKNOWN_OUTCOME_ADVICE}",
+                format_error_chain(&error)
+            );
+            ApiError::new(ErrorCode::Unknown, text)
+        })?;
         // If the store write fails, this file holds the password until a later one succeeds.
         let (path, written) = (self.password_file.clone(), password.clone());
         let told = async {
@@ -411,12 +411,12 @@ impl AppPasswordSync {
         })
     }
 
-    /// Returns whether the store and this node's file are known to hold `password`.
-    async fn is_stored_and_in_file(&self, password: &Password) -> bool {
+    /// Returns whether the store and this node's file are known to hold `password`. Fails without a quorum.
+    async fn is_stored_and_in_file(&self, password: &Password) -> Result<bool, ApiError> {
         let (path, derived) = (self.password_file.clone(), || derive_initial_password(&self.cluster.secret.current()));
-        self.cluster.store.read().await.is_ok()
-            && self.stored_application_password().is_ok_and(|stored| stored.unwrap_or_else(derived) == *password)
-            && run_blocking(move || read_password_file(&path)).await.is_ok_and(|own| own.as_ref() == Some(password))
+        self.cluster.store.read().await?;
+        Ok(self.stored_application_password().is_ok_and(|stored| stored.unwrap_or_else(derived) == *password)
+            && run_blocking(move || read_password_file(&path)).await.is_ok_and(|own| own.as_ref() == Some(password)))
     }
 }
 

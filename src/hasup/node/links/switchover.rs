@@ -61,9 +61,15 @@ impl SwitchoverCoordinator {
     pub(crate) async fn perform_switchover(&self, to: Option<String>, demand: SwitchoverRequirement<'_>) -> ApiResult {
         let limit = Instant::now() + STANDBY_READY_TIMEOUT;
         let mut rounds = self.cluster.signals.rounds.subscribe();
+        let mut is_current = false;
         let (from, holder, target) = loop {
             match self.check_switchover_readiness(to.as_deref(), demand)? {
                 SwitchoverReadiness::Ready { from, holder, to } => break (from, holder, to),
+                // This node's copy of the assignment may be outdated.
+                SwitchoverReadiness::AlreadyActive(_) if !is_current => {
+                    self.cluster.store.read().await?;
+                    is_current = true;
+                }
                 SwitchoverReadiness::AlreadyActive(name) => {
                     return Ok(ActionResponse::unchanged(format!("{name} is active already")));
                 }
