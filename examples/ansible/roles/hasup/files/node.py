@@ -97,6 +97,7 @@ def survey() -> Any:
         members = []
     return {
         "state": state,
+        "data_dir": str(data),
         "name": identity.get("name"),
         "cluster": identity.get("cluster_id"),
         "has_quorum": bool(members),

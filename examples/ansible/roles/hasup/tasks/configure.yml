@@ -16,7 +16,8 @@
     - name: Change PostgreSQL's settings
       ansible.builtin.command:
         argv: "{{ ['hasup', '--json', 'postgres'] + item }}"
-      loop: "{{ [['set'] + hasup_set, ['unset'] + hasup_unset] | selectattr('1', 'defined') | list }}"
+      loop: "{{ [['set'] + hasup_set, ['unset', '--if-needed'] + hasup_unset] }}"
+      when: item not in [['set'], ['unset', '--if-needed']]
       register: hasup_result
       changed_when: hasup_result.rc == 0 and (hasup_result.stdout | from_json).changed
 
