@@ -9,9 +9,10 @@ use std::time::Duration;
 use hasup_base::types::{Lsn, Timeline};
 use hasup_ha::record::SyncStandbySet;
 use hasup_postgres::config::{commit_settings, read_only, sync_standby_names};
+use hasup_postgres::initdb::initdb;
 use hasup_postgres::rewind::{self, Rewind};
 use hasup_postgres::server_log::ServerLogReader;
-use hasup_postgres::wal::sparse_segment;
+use hasup_postgres::wal::{sparse_segment, timeline_history};
 use hasup_postgres::{Divergence, SyncStandbyNamesSetting, WriteProbeResult, find_divergence, observe};
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -98,6 +99,36 @@ async fn revocation_stops_acknowledgements_and_loses_no_acknowledged_commit() {
     first.stop().await;
     first.start(None).await;
     assert!(first.live_facts().await.in_recovery);
+}
+
+/// A new database's WAL is still at its very beginning when its first promotion fails, and the next one skips a timeline.
+#[tokio::test(flavor = "multi_thread")]
+async fn young_database_does_not_follow_a_placeholder_timeline() {
+    if !should_run() {
+        return;
+    }
+    let cluster = TestCluster::new();
+    let node = cluster.node(1).await;
+    let postgres = &node.postgres;
+    initdb(postgres.programs(), postgres.layout(), &postgres.settings().extra, TEST_TIMEOUT).await.unwrap();
+    node.start(None).await;
+    sync_standby_names::set(postgres, &SyncStandbyNamesSetting::Empty, true, TEST_TIMEOUT).await.unwrap();
+    // A promotion writes these too, but PostgreSQL looks for new timelines only now and then.
+    timeline_history::write_placeholders(&postgres.layout().wal_dir(), Timeline(3)).unwrap();
+    eventually("PostgreSQL declines the placeholder", async || {
+        let log = node.server_log_tail();
+        if log.contains("new timeline 2 forked off") { Ok(()) } else { Err(log) }
+    })
+    .await;
+    node.arm(2, Duration::from_secs(600)).await;
+    node.promote(2, Timeline(3)).await;
+    node.sql("create table t as select 1").await;
+
+    let history = std::fs::read_to_string(postgres.layout().wal_dir().join("00000003.history")).unwrap();
+    assert!(!history.contains("reserved"), "{history}");
+    node.stop().await;
+    node.start(None).await;
+    assert_eq!(node.sql("select count(*) from t").await, "1");
 }
 
 /// The first acknowledgement on a new timeline does not wait for a WAL segment to be zero-filled, and a streaming

@@ -14,8 +14,8 @@ use crate::{PgError, file_error};
 /// The text in the third column of a history file that marks it as a placeholder.
 const PLACEHOLDER_REASON: &str = "reserved";
 /// The contents of a placeholder history file. It branches off timeline 1 before any real record, so that no running
-/// standby tries to switch to it.
-pub const PLACEHOLDER_HISTORY: &str = "1\t0/1000000\treserved\n";
+/// standby tries to switch to it. The first record is in the second segment, whose position depends on the segment size.
+pub const PLACEHOLDER_HISTORY: &str = "1\t0/0000001\treserved\n";
 
 /// The ancestry of a PostgreSQL timeline, parsed from its history file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,7 +45,8 @@ impl TimelineHistory {
             if history.ancestors.last().is_some_and(|(last, _)| *last >= number) || number >= timeline {
                 return Err(format!("`{line}` is out of order in the history of timeline {timeline}"));
             }
-            history.is_placeholder |= columns.next() == Some(PLACEHOLDER_REASON);
+            // Only the last line counts: before 0.21.0, a young database could take a placeholder for its ancestor.
+            history.is_placeholder = columns.next() == Some(PLACEHOLDER_REASON);
             // A recovery that stops on an ancestor of its target timeline keeps the later switch points in the file.
             // PostgreSQL reads the newest line first, and so never reaches them.
             history.ancestors.iter_mut().rev().take_while(|(_, end)| *end > lsn).for_each(|(_, end)| *end = lsn);
@@ -257,6 +258,9 @@ mod tests {
             TimelineHistory::parse(Timeline(5), "1\t0/3000148\tno recovery target specified\n\n3\t0/5000000\tx\n");
         assert_eq!(parsed, Ok(history(5, &[(1, 0x300_0148), (3, 0x500_0000)])));
         assert!(TimelineHistory::parse(Timeline(2), PLACEHOLDER_HISTORY).unwrap().is_placeholder);
+        let older = "1\t0/1000000\treserved\n";
+        assert!(TimelineHistory::parse(Timeline(2), older).unwrap().is_placeholder);
+        assert!(!TimelineHistory::parse(Timeline(3), &format!("{older}\n2\t0/B49940\tx\n")).unwrap().is_placeholder);
         for bad in ["x 0/1 y", "1 z y", "1", "3 0/1 y\n2 0/2 y", "5 0/1 y"] {
             assert!(TimelineHistory::parse(Timeline(5), bad).is_err(), "{bad}");
         }
