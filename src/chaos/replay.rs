@@ -268,7 +268,8 @@ mod tests {
             fs::set_permissions(file.path(), fs::Permissions::from_mode(mode)).unwrap();
             read_trusted_report(file.path()).is_ok()
         };
-        for more in [r#", "upgrade_to": "/x""#, r#", "application": {"outside": "/x"}"#, r#", "seed": "x""#] {
+        let (upgrade, outside) = (r#", "upgrade_to": "/bin/sh""#, r#", "application": {"outside": "/bin/sh"}"#);
+        for more in [upgrade, outside, r#", "seed": "x""#] {
             assert_eq!([is_read(more, 0o644), is_read(more, 0o666)], [true, false], "{more}");
         }
         assert!(is_read("", 0o666));
