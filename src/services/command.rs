@@ -1,5 +1,6 @@
 //! Runs declared programs as their user, with the role in their environment and their output in hasup's log.
 
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::sync::Arc;
@@ -15,8 +16,11 @@ use tokio::process::{Child, Command};
 
 use super::declared::ProgramSpec;
 use super::fence::{FenceTarget, ServiceFence};
+use super::leftovers::{Leftovers, record_start};
+use super::login_sessions::LABEL_VARIABLE;
+use super::marker::{self, MarkerAllocator};
 use super::network::NetworkSockets;
-use super::process_group::{MARKER_VARIABLE, ServiceCgroups, ServiceProcesses};
+use super::process_group::{MARKER_VARIABLE, ProgramStart, ServiceCgroups, ServiceProcesses};
 use super::systemd::Systemd;
 
 /// Maximum number of bytes of a program's output per log line.
@@ -26,21 +30,33 @@ const DEFAULT_PATH_VARIABLE: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/u
 /// Path of util-linux's `setpriv`, which runs a program as another user with that user's groups.
 const SETPRIV_PATH: &str = "/usr/bin/setpriv";
 
-/// The shell script that launches a program: it resets the OOM score inherited from `hasup root`, joins the cgroup and
-/// execs the program.
-const LAUNCH_SCRIPT: &str = "echo 0 >/proc/self/oom_score_adj; echo 0 >\"$0\" && exec \"$@\"";
+/// Returns the command line that a program is appended to. It puts the program in `cgroup` and applies the marker before
+/// the program's first instruction. It also resets the OOM score inherited from `hasup root`, so that the program is
+/// killed before PostgreSQL.
+fn launcher(start: &ProgramStart, cgroup: Option<&Path>) -> Vec<String> {
+    let mut script = "echo 0 >/proc/self/oom_score_adj; ".to_owned();
+    if let Some(marker) = start.marker {
+        let (limit, slack) = (marker.0, marker.timer_slack_ns());
+        script += &format!("echo {slack} >/proc/self/timerslack_ns; /usr/bin/prlimit --pid $$ --locks={limit}; ");
+    }
+    script += if cgroup.is_some() { r#"echo 0 >"$0" && exec "$@""# } else { r#"exec "$@""# };
+    let argument = cgroup.map_or_else(|| "sh".to_owned(), |cgroup| cgroup.join("cgroup.procs").display().to_string());
+    vec!["/bin/sh".to_owned(), "-c".to_owned(), script, argument]
+}
 
 /// Tracks the current processes of one entry, and registers them with the fence if they depend on the active role.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ProcessTracker {
     now: Arc<Mutex<Option<ServiceProcesses>>>,
+    /// The file from which the next `hasup root` learns of a program's processes.
+    record: Arc<Mutex<Option<PathBuf>>>,
     under: Option<(ServiceFence, String)>,
 }
 
 impl ProcessTracker {
     /// Creates a tracker for the entry `name`, whose processes are killed when the active role ends.
     pub(crate) fn fenced(fence: &ServiceFence, name: &str) -> Self {
-        Self { now: Arc::default(), under: Some((fence.clone(), name.to_owned())) }
+        Self { under: Some((fence.clone(), name.to_owned())), ..Self::default() }
     }
 
     /// Registers the processes that may exist from now on. Must be called before starting them. `permits` are the files
@@ -66,6 +82,9 @@ impl ProcessTracker {
         if let Some((fence, name)) = &self.under {
             fence.unregister_service(name);
         }
+        let record = self.record.lock().take();
+        // A record that stays only causes another search at the next start.
+        let _ = record.map(fs::remove_file);
     }
 }
 
@@ -73,6 +92,8 @@ impl ProcessTracker {
 #[derive(Debug, Clone)]
 pub(crate) struct HostContext {
     pub(crate) groups: ServiceCgroups,
+    pub(crate) markers: MarkerAllocator,
+    pub(crate) leftovers: Leftovers,
     /// The set in which `hasup root` spawns its background tasks, such as those that copy program output to the log.
     pub(crate) tasks: Tasks,
     /// The runtime directory, for state that lasts until the next reboot.
@@ -136,7 +157,7 @@ pub(crate) fn check_program_trust_and_resolve_user(program: &ProgramSpec) -> Res
 ///
 /// # Errors
 /// Returns the reason why the program cannot be started.
-pub(crate) fn start_program(
+pub(crate) async fn start_program(
     name: &str,
     program: &ProgramSpec,
     variables: Vec<(&'static str, String)>,
@@ -147,36 +168,43 @@ pub(crate) fn start_program(
     let own = geteuid();
     let ProgramSpec { argv: words, user, environment, directory } = program;
     let program = words.first().ok_or("it names no program")?;
-    let group = machine.groups.ensure_cgroup(name);
-    // The wrapper puts the program in the cgroup before its first instruction, and resets its OOM score so that it is
-    // killed before PostgreSQL.
-    let mut line = ["/bin/sh", "-c", LAUNCH_SCRIPT].map(str::to_owned).to_vec();
-    line.push(
-        group.as_ref().map_or(Path::new("/dev/null").into(), |group| group.join("cgroup.procs")).display().to_string(),
-    );
+    machine.leftovers.wait_until_gone(name).await?;
+    let (cgroup, is_fenced, started) = (machine.groups.ensure_cgroup(name), alive.under.is_some(), boot_now().0);
+    let mut start = ProgramStart { name: name.to_owned(), started, marker: None };
+    let mark = machine.groups.variable(&start);
+    start.marker = (is_fenced || cgroup.is_none()).then(|| machine.markers.allocate(name, &mark));
+    let mut line = launcher(&start, cgroup.as_deref());
     if own.is_root() {
         line.extend([SETPRIV_PATH.to_owned(), format!("--reuid={}", found.uid), format!("--regid={}", found.gid)]);
+        if is_fenced && marker::can_be_lost() {
+            line.push("--bounding-set=-sys_resource".to_owned());
+        }
         line.extend(["--init-groups", "--pdeathsig=KILL", "--"].map(str::to_owned));
     }
     line.extend(words.iter().cloned());
-    let mark = format!("{name}.{}", boot_now().0);
+    let members = machine.groups.processes(&start, cgroup);
     let (first, rest) = line.split_first().ok_or("it names no program")?;
     let mut command = Command::new(first);
     command.args(rest).env_clear().env("PATH", DEFAULT_PATH_VARIABLE).env("LANG", "C.UTF-8").env("HOME", &found.dir);
     command.env("USER", user).env("LOGNAME", user).envs(environment).env(MARKER_VARIABLE, &mark).envs(variables);
     command.current_dir(directory).process_group(0).kill_on_drop(true);
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let members = |leader| match &group {
-        Some(folder) => ServiceProcesses::Group { folder: folder.clone(), leader },
-        None => ServiceProcesses::Started { leader, mark: mark.clone() },
-    };
+    command.envs(members.session_label.as_ref().map(|label| (LABEL_VARIABLE, label)));
+    match record_start(&machine.folder, &start) {
+        Ok(record) => *alive.record.lock() = Some(record),
+        Err(error) if is_fenced => {
+            let folder = machine.folder.display();
+            return Err(format!("it was not started, as {folder} is not writable: {error}. Check `df -i {folder}`"));
+        }
+        Err(error) => tracing::warn!(%error, "{name} may leave processes behind if hasup-root crashes"),
+    }
     // Register first, because a slow disk may delay the start past the end of the lease.
-    alive.register(members(None), Vec::new())?;
+    alive.register(members.clone(), Vec::new())?;
     let mut child = command.spawn().map_err(|error| {
         alive.clear();
         format!("{program} could not be started: {error}")
     })?;
-    alive.register(members(child.id()), Vec::new())?;
+    alive.register(ServiceProcesses { leader: child.id(), ..members }, Vec::new())?;
     if let Some(out) = child.stdout.take() {
         machine.tasks.spawn("output", forward_output_to_log(name.to_owned(), out));
     }
@@ -226,7 +254,7 @@ pub(crate) async fn stop_processes(alive: &ProcessTracker, limit: Duration) {
 }
 
 /// Runs a program to completion with the timeout `limit`, then kills any processes that it left behind. The processes
-/// are registered in `alive`.
+/// are registered in `alive`. If it exits by itself, what it has moved to a login session or another cgroup stays.
 ///
 /// # Errors
 /// Returns a description of the failure.
@@ -239,12 +267,15 @@ pub(crate) async fn run_to_completion(
     alive: ProcessTracker,
 ) -> Result<(), String> {
     let group = ProcessCleanupGuard(alive, machine.tasks.clone());
-    let mut running = start_program(name, program, variables, machine, &group.0)?;
-    match tokio::time::timeout(limit, running.wait()).await {
-        Ok(ended) if ended.is_success => Ok(()),
-        Ok(ended) => Err(ended.description),
-        Err(_) => Err(format!("it took longer than {} s and was killed", limit.as_secs_f32())),
+    let mut running = start_program(name, program, variables, machine, &group.0).await?;
+    let ended = tokio::time::timeout(limit, running.wait()).await;
+    let ended = ended.map_err(|_| format!("it took longer than {} s and was killed", limit.as_secs_f32()))?;
+    if let Some(members) = group.0.members() {
+        let leader = members.leader.filter(|_| members.cgroup.is_none());
+        // This fails if the role has ended, so that everything is killed.
+        let _ = group.0.register(ServiceProcesses { leader, session_label: None, marker: None, ..members }, Vec::new());
     }
+    if ended.is_success { Ok(()) } else { Err(ended.description) }
 }
 
 /// A guard that kills a program's remaining processes on drop, even if the future that runs it is cancelled.
@@ -252,6 +283,9 @@ struct ProcessCleanupGuard(ProcessTracker, Tasks);
 
 impl Drop for ProcessCleanupGuard {
     fn drop(&mut self) {
+        // The task does not run if `hasup root` is exiting.
+        let unfinished = self.0.members().filter(|members| members.session_label.is_some());
+        ServiceProcesses::kill(unfinished.iter(), &mut None);
         let alive = self.0.clone();
         self.1.spawn("end of a program", async move { stop_processes(&alive, Duration::ZERO).await });
     }

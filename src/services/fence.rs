@@ -59,23 +59,18 @@ pub(crate) struct FenceTarget {
 
 /// Kills `targets`, and returns the minimum pause before the next attempt, which is as long as this one took. A search
 /// of all processes can outlast a fixed interval, and at real-time priority it would keep the killed ones from exiting.
-pub(crate) fn kill_all<'a>(targets: impl IntoIterator<Item = &'a FenceTarget>) -> Duration {
+pub(crate) fn kill_all<'a>(
+    targets: impl Iterator<Item = &'a FenceTarget> + Clone,
+    markers_searched_at: &mut Option<BootTime>,
+) -> Duration {
     let began = boot_now();
-    targets.into_iter().for_each(FenceTarget::kill);
-    boot_now().since(began).min(KILL_PAUSE_MAX)
-}
-
-impl FenceTarget {
-    /// Kills the service's processes and removes its permits, so that systemd cannot restart it.
-    pub(crate) fn kill(&self) {
-        for permit in &self.permits {
-            // This does no disk I/O, because `/run` is in memory.
-            let _ = fs::remove_file(permit);
-        }
-        if !self.members.is_gone() {
-            self.members.kill();
-        }
+    for target in targets.clone() {
+        target.members.kill_process_group();
+        // Without them, systemd cannot restart the service. This does no disk I/O, because `/run` is in memory.
+        target.permits.iter().for_each(|permit| drop(fs::remove_file(permit)));
     }
+    ServiceProcesses::kill(targets.map(|target| &target.members), markers_searched_at);
+    boot_now().since(began).min(KILL_PAUSE_MAX)
 }
 
 /// Holds this machine's role and lease deadline, and the services and addresses to remove when the lease expires. Cheap
@@ -100,6 +95,7 @@ struct FenceState {
     watchdog: Option<WatchdogSender>,
     /// Set while services or addresses remain registered with the fence although the lease has ended.
     kills: Option<KillSchedule>,
+    markers_searched_at: Option<BootTime>,
     /// Whether the fence killed anything at a deadline that has not been reported yet.
     has_unreported_kill: bool,
     /// Whether the fence thread should exit.
@@ -170,6 +166,7 @@ impl ServiceFence {
             addresses: BTreeMap::new(),
             watchdog: None,
             kills: None,
+            markers_searched_at: None,
             has_unreported_kill: false,
             should_exit: false,
         };
@@ -217,7 +214,8 @@ impl ServiceFence {
             if let Some(kernel) = kernel {
                 state.addresses.values().for_each(|place| drop(place.remove(kernel)));
             }
-            let pause = kill_all(state.services.values());
+            let FenceState { services, markers_searched_at, .. } = &mut *state;
+            let pause = kill_all(services.values(), markers_searched_at);
             state.kills = Some(KillSchedule::new(state.kills.map_or(now, |kills| kills.since), boot_now(), pause));
         }
         self.propagate_state(&mut state, boot_now());

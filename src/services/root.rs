@@ -26,9 +26,11 @@ use super::declared::{
 use super::fence::ServiceFence;
 use super::files::MirrorSupervisor;
 use super::hooks;
+use super::leftovers::{self, Leftovers};
+use super::marker::MarkerAllocator;
 use super::network::NetworkSockets;
 use super::preflight::run_preflight_loop;
-use super::process_group::ServiceCgroups;
+use super::process_group::{ProgramStart, ServiceCgroups};
 use super::protocol::{
     AddressState, DeclarationKind, HookState, PROTOCOL_VERSION, PreflightFailure, RootRequest, RootStatus, ServiceState,
 };
@@ -92,8 +94,11 @@ impl RootSupervisor {
     ) -> Self {
         let kernel = NetworkSockets::open()
             .map_err(|error| tracing::warn!(%error, "virtual addresses cannot be managed on this machine"));
+        let groups = ServiceCgroups::open(&options.folder);
         let machine = HostContext {
-            groups: ServiceCgroups::open(&options.folder),
+            leftovers: Leftovers::kill(previous.program_starts, &options.folder, &groups, &tasks),
+            groups,
+            markers: MarkerAllocator::default(),
             tasks,
             folder: options.folder.clone(),
             kernel: kernel.ok().map(Arc::new),
@@ -504,6 +509,7 @@ fn held_services_dir(folder: &Path) -> PathBuf {
 pub(crate) struct PreviousRun {
     held_services: BTreeSet<String>,
     started_role: String,
+    pub(crate) program_starts: Vec<ProgramStart>,
 }
 
 impl PreviousRun {
@@ -512,6 +518,7 @@ impl PreviousRun {
         Ok(Self {
             held_services: markers.iter().filter_map(|marker| marker.file_name().into_string().ok()).collect(),
             started_role: optional::read_to_string(started_role_path(folder))?.unwrap_or_default(),
+            program_starts: leftovers::read_starts(folder)?,
         })
     }
 }

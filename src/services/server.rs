@@ -93,7 +93,11 @@ pub async fn run(options: RootOptions) -> Result<(), RootError> {
     trusted::check(&options.folder).map_err(RootError::UntrustedDirectory)?;
     let systemd = options.systemd.clone();
     let sandbox = Sandbox::of_this_process();
-    let needed = sandbox.and_then(|_| Sandbox::for_declarations_file(&options.declared));
+    let previous = PreviousRun::read(&options.folder).map_err(os_error("read the state of its services"))?;
+    // In the sandbox, this process could not kill what the programs of the previous one have left.
+    let needed = sandbox
+        .and_then(|_| Sandbox::for_declarations_file(&options.declared))
+        .filter(|needed| *needed == Sandbox::Lifted || previous.program_starts.is_empty());
     let mut lifting_error = None;
     if let Some(needed) = needed.filter(|_| needed != sandbox) {
         match (needed.prepare_restart(&systemd).await, needed) {
@@ -103,7 +107,6 @@ pub async fn run(options: RootOptions) -> Result<(), RootError> {
         }
     }
     let newest = read_newest_generation(&options.folder).map_err(os_error("read the newest generation"))?;
-    let previous = PreviousRun::read(&options.folder).map_err(os_error("read the state of its services"))?;
     let (listener, deadlines) = open_sockets(&options)?;
     let (fence, watch) = ServiceFence::start(deadlines, newest).map_err(os_error("start the fence thread"))?;
     raise_priority_and_lock_memory(watch.thread_id);

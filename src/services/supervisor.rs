@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::command::{self, HostContext, ProcessTracker, RunningProgram};
 use super::declared::{ServiceCheck, ServiceDeclaration, ServiceKind, ServicePlacement, ServiceProbe};
+use super::leftovers;
 use super::protocol::ServiceState;
 use super::state::RootState;
 use super::unit::{ManagedUnit, ServiceStartOutcome};
@@ -149,7 +150,7 @@ impl ServiceRunner {
         match &service.kind {
             ServiceKind::Unit(name) => {
                 let is_owned = service.runs != ServicePlacement::Everywhere;
-                Self::Unit(ManagedUnit::new(name, is_owned, &machine.folder, &machine.systemd))
+                Self::Unit(ManagedUnit::new(name, is_owned, machine))
             }
             ServiceKind::Command(_) => Self::Command(None),
         }
@@ -179,8 +180,24 @@ impl ServiceSupervisor {
                 wait_for_state(&mut self.seen, |board| board.role.standing != RoleKind::Unknown),
             )
             .await;
-            if !self.board.borrow().should_run(&self.service.name) {
+            let may_stay = {
+                let (board, name) = (self.board.borrow(), &self.service.name);
+                // The fence learns of the unit only at its start, so it must not run while it waits for that.
+                let must_wait = !board.are_service_start_conditions_met(name);
+                board.should_run(name) && !(must_wait && self.service.runs == ServicePlacement::Active)
+            };
+            if !may_stay {
                 unit.stop(&self.alive, self.service.stop_timeout).await;
+            }
+        } else {
+            let unit = unit.clone();
+            let mut has_failed = false;
+            while timeout(leftovers::EXIT_TIMEOUT, unit.kill_leftovers()).await.is_err() {
+                self.publish_failure(leftovers::STILL_RUNNING.to_owned());
+                has_failed = true;
+            }
+            if has_failed {
+                self.stop().await;
             }
         }
     }
@@ -298,7 +315,7 @@ impl ServiceSupervisor {
                 if self.board.borrow().role.standing == RoleKind::MinorityWrites {
                     told.push(("HASUP_MINORITY", "1".to_owned()));
                 }
-                *running = Some(command::start_program(name, program, told, &self.machine, &self.alive)?);
+                *running = Some(command::start_program(name, program, told, &self.machine, &self.alive).await?);
                 Ok(ServiceStartOutcome::Up)
             }
         }

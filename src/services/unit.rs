@@ -10,7 +10,9 @@ use hasup_base::sys::fs::{ensure_dir, write_durably, write_volatile};
 use hasup_base::sys::trusted;
 use tokio::time::{sleep, timeout};
 
-use super::command::ProcessTracker;
+use super::command::{HostContext, ProcessTracker};
+use super::login_sessions::{self, LABEL_VARIABLE};
+use super::marker::{Marker, MarkerAllocator};
 use super::process_group::{ServiceProcesses, is_alive, systemd_cgroup_mount};
 use super::sandbox::LIFTING_DROP_IN;
 use super::supervision::{UnitMonitor, UnitProcessLiveness, UnitStateProperties, UnitVerdict};
@@ -67,6 +69,9 @@ pub(crate) struct ManagedUnit {
     /// The directory of the permit files, which the unit's start condition checks.
     permits: PathBuf,
     systemd: Systemd,
+    markers: MarkerAllocator,
+    /// Tells the unit's marker from that of the same unit in a container.
+    machine_id: String,
     supervision: UnitMonitor,
     /// Whether the restart after the unit's last failure is left to its own `Restart=` setting.
     restarts_itself: bool,
@@ -82,16 +87,17 @@ pub(crate) enum ServiceStartOutcome {
 }
 
 impl ManagedUnit {
-    /// Creates a handle for the unit `name`, whose permit file lives under `folder`.
-    pub(crate) fn new(name: &str, is_owned: bool, folder: &Path, systemd: &Systemd) -> Self {
-        let (name, permits) = (name.to_owned(), folder.join("may-run"));
+    pub(crate) fn new(name: &str, is_owned: bool, machine: &HostContext) -> Self {
+        let (name, permits) = (name.to_owned(), machine.folder.join("may-run"));
         Self {
             declared: name.clone(),
             name,
             triggered: None,
             is_owned,
             permits,
-            systemd: systemd.clone(),
+            systemd: machine.systemd.clone(),
+            markers: machine.markers.clone(),
+            machine_id: fs::read_to_string("/etc/machine-id").unwrap_or_default(),
             supervision: UnitMonitor::default(),
             restarts_itself: false,
         }
@@ -104,6 +110,10 @@ impl ManagedUnit {
 
     fn permits(&self) -> Vec<PathBuf> {
         self.names().map(|name| self.permits.join(name)).collect()
+    }
+
+    fn marker(&self, name: &str) -> Marker {
+        self.markers.allocate(&format!("unit {name}"), &self.machine_id)
     }
 
     fn drop_in_dir(&self, name: &str) -> PathBuf {
@@ -163,6 +173,10 @@ impl ManagedUnit {
         if *name == self.name && name.ends_with(".service") {
             // hasup restarts the unit itself, with its own backoff.
             text += "StartLimitIntervalSec=0\n[Service]\nRestart=no\n";
+        }
+        if name.ends_with(".service") {
+            text += &format!("[Service]\nEnvironment={LABEL_VARIABLE}={}\n", login_sessions::label(name));
+            text += &self.marker(name).unit_settings();
         }
         if fs::read_to_string(&path).is_ok_and(|found| found == text) {
             return Ok(false);
@@ -245,7 +259,17 @@ impl ManagedUnit {
         };
         let mount =
             systemd_cgroup_mount().ok_or("this machine has no control groups, so no unit can follow the role")?;
-        Ok(ServiceProcesses::Group { folder: mount.join(group.trim_start_matches('/')), leader: None })
+        Ok(ServiceProcesses { cgroup: Some(mount.join(group.trim_start_matches('/'))), ..self.processes_outside() })
+    }
+
+    /// Returns the processes that have left the unit's cgroup. They are known only for a unit with hasup's drop-in.
+    fn processes_outside(&self) -> ServiceProcesses {
+        let name = Some(self.triggered.as_ref().unwrap_or(&self.name)).filter(|_| self.is_owned);
+        ServiceProcesses {
+            session_label: name.map(|name| login_sessions::label(name)),
+            marker: name.map(|name| self.marker(name)),
+            ..ServiceProcesses::default()
+        }
     }
 
     /// Asks systemd whether the unit, or the unit that it triggers, is active or changing state. Returns true if
@@ -258,6 +282,11 @@ impl ManagedUnit {
             }
         }
         false
+    }
+
+    /// Kills what a stopped unit has left outside its cgroup, as after a crash of `hasup root`, and waits for its exit.
+    pub(crate) async fn kill_leftovers(&self) {
+        self.processes_outside().stop(Duration::ZERO).await;
     }
 
     fn with_hint(&self, failure: &str) -> String {
@@ -312,6 +341,7 @@ impl ManagedUnit {
 
     /// Stops the unit cleanly and kills what remains after `limit`. Returns once systemd reports it as down.
     pub(crate) async fn stop(&self, alive: &ProcessTracker, limit: Duration) {
+        let deadline = boot_now() + limit;
         self.remove_permits();
         if !limit.is_zero()
             && let Err(error) = self.systemctl_stop(&[], limit).await
@@ -320,11 +350,13 @@ impl ManagedUnit {
         }
         let mut left = match alive.members() {
             Some(members) => Some(members),
-            None => self.processes().await.ok(),
+            None => Some(self.processes().await.unwrap_or_else(|_| self.processes_outside())),
         };
         loop {
             if let Some(members) = &left {
-                members.stop(Duration::ZERO).await;
+                // systemd sends no SIGTERM to the processes of login sessions.
+                let grace = if members.has_login_sessions() { deadline.since(boot_now()) } else { Duration::ZERO };
+                members.stop(grace).await;
             }
             // Cancel any start job that systemd would otherwise continue.
             let _ = self.systemctl_stop(&["--no-block"], QUERY_TIMEOUT).await;
@@ -339,6 +371,8 @@ impl ManagedUnit {
             }
             sleep(PROCESS_POLL_INTERVAL).await;
         }
+        // Its stop commands, or a start that was still running, may have left more.
+        self.kill_leftovers().await;
         alive.clear();
     }
 }

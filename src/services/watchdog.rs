@@ -10,6 +10,7 @@ use std::fs::File;
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::FileExt;
+use std::path::PathBuf;
 use std::time::Duration;
 
 use hasup_base::sys::clock::boot_now;
@@ -19,8 +20,11 @@ use rustix::event::{PollFd, PollFlags, poll};
 use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, RecvFlags, SendFlags, SocketFlags, SocketType, recv, send, socketpair};
+use serde::{Deserialize, Serialize};
 
 use super::fence::{BootTimer, FenceTarget, kill_all};
+use super::marker::Marker;
+use super::process_group::ServiceProcesses;
 
 /// Time after the lease deadline at which the watchdog assumes that the fence thread hangs.
 const FENCE_GRACE_PERIOD: Duration = Duration::from_millis(20);
@@ -31,6 +35,53 @@ const KILL_RETRY_INTERVAL: Duration = Duration::from_millis(5);
 const ORPHANED_CLEANUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Size of the watchdog's receive buffer, more than the list of all services of a machine needs.
 const MESSAGE_BYTES_MAX: usize = 128 << 10;
+
+/// [`ServiceProcesses`] as the watchdog receives them. After an upgrade, it can be of another release than `hasup root`.
+#[derive(Serialize, Deserialize)]
+pub(crate) enum SentProcesses {
+    Group {
+        folder: PathBuf,
+        leader: Option<u32>,
+        #[serde(default)]
+        session_label: Option<String>,
+        #[serde(default)]
+        marker: Option<Marker>,
+    },
+    Started {
+        leader: Option<u32>,
+        mark: String,
+        #[serde(default)]
+        session_label: Option<String>,
+        #[serde(default)]
+        marker: Option<Marker>,
+    },
+}
+
+impl From<ServiceProcesses> for SentProcesses {
+    fn from(ServiceProcesses { cgroup, leader, variable, session_label, marker }: ServiceProcesses) -> Self {
+        match cgroup {
+            Some(folder) => Self::Group { folder, leader, session_label, marker },
+            None => Self::Started { leader, mark: variable.unwrap_or_default(), session_label, marker },
+        }
+    }
+}
+
+impl From<SentProcesses> for ServiceProcesses {
+    fn from(sent: SentProcesses) -> Self {
+        match sent {
+            SentProcesses::Group { folder, leader, session_label, marker } => {
+                Self { cgroup: Some(folder), leader, variable: None, session_label, marker }
+            }
+            SentProcesses::Started { leader, mark, session_label, marker } => Self {
+                cgroup: None,
+                leader,
+                variable: Some(mark).filter(|mark| !mark.is_empty()),
+                session_label,
+                marker,
+            },
+        }
+    }
+}
 
 /// The watchdog's end of a [`WatchdogSender`]: the descriptors that become its standard input and output.
 #[derive(Debug)]
@@ -88,12 +139,13 @@ pub fn run_watchdog(input: OwnedFd, lease: OwnedFd) -> io::Result<()> {
     let _ = priority::lock_current_memory();
     let (lease, timer) = (File::from(lease), BootTimer::new()?);
     let (mut left, mut message) = (Vec::<FenceTarget>::new(), vec![0; MESSAGE_BYTES_MAX]);
+    let mut markers_searched_at = None;
     loop {
         let mut end = [0; 8];
         lease.read_exact_at(&mut end, 0)?;
         let (end, now) = (BootTime(u64::from_ne_bytes(end)) + FENCE_GRACE_PERIOD, boot_now());
         let wake = if now >= end {
-            let pause = kill_all(&left).max(KILL_RETRY_INTERVAL);
+            let pause = kill_all(left.iter(), &mut markers_searched_at).max(KILL_RETRY_INTERVAL);
             boot_now() + pause
         } else {
             end
@@ -113,7 +165,7 @@ pub fn run_watchdog(input: OwnedFd, lease: OwnedFd) -> io::Result<()> {
     }
     let until = boot_now() + ORPHANED_CLEANUP_TIMEOUT;
     while !left.is_empty() && boot_now() < until {
-        let pause = kill_all(&left).max(KILL_RETRY_INTERVAL);
+        let pause = kill_all(left.iter(), &mut markers_searched_at).max(KILL_RETRY_INTERVAL);
         left.retain(|target| !target.members.is_gone());
         std::thread::sleep(pause);
     }

@@ -16,7 +16,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{SHORT_LEASE, TEST_TIMEOUT, is_process_alive, test_root_options};
-use crate::fence::{FenceTarget, ServiceFence};
+use crate::fence::{FenceTarget, ServiceFence, kill_all};
+use crate::marker::{Marker, MarkerAllocator};
 use crate::process_group::{MARKER_VARIABLE, ServiceProcesses, systemd_cgroup_mount};
 use crate::role_state::NewestGeneration;
 use crate::watchdog::{WatchdogSender, WatchdogStdio};
@@ -156,6 +157,61 @@ async fn stalled_disk_keeps_no_service_running_past_its_lease() {
 }
 
 #[test]
+fn blocked_search_for_one_service_delays_the_kill_of_none() {
+    // Opening a FIFO blocks, as reading about a process does while a stalled one holds its lock.
+    let cgroup = tempfile::tempdir().unwrap();
+    let events = cgroup.path().join("cgroup.events");
+    nix::unistd::mkfifo(&events, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let mut services = [(); 2].map(|()| Command::new("sleep").arg("20").process_group(0).spawn().unwrap());
+    let targets = [
+        ServiceProcesses { cgroup: Some(cgroup.path().to_owned()), ..without_cgroup(Some(services[0].id()), "unused") },
+        without_cgroup(Some(services[1].id()), "unused"),
+    ]
+    .map(|members| FenceTarget { members, permits: Vec::new() });
+    let fence = thread::spawn(move || kill_all(targets.iter(), &mut None));
+    let began = boot_now();
+    while services.iter_mut().any(|service| service.try_wait().unwrap().is_none()) {
+        assert!(boot_now().since(began) < KILL_TIMEOUT, "a service outlives its role");
+        thread::sleep(Duration::from_millis(2));
+    }
+    assert!(!fence.is_finished());
+    fs::write(&events, "populated 0").unwrap();
+    fence.join().unwrap();
+}
+
+fn without_cgroup(leader: Option<u32>, variable: &str) -> ServiceProcesses {
+    ServiceProcesses { leader, variable: Some(variable.to_owned()), ..ServiceProcesses::default() }
+}
+
+#[test]
+fn process_without_its_group_and_environment_is_found_by_its_marker() {
+    let spawn = |limit: u64, slack: u64| {
+        let mut command = Command::new("prlimit");
+        let script = format!("echo {slack} >/proc/self/timerslack_ns; echo; exec sleep 20");
+        command.args([&format!("--locks={limit}"), "env", "-i", "sh", "-c", &script]);
+        let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
+        std::io::Read::read_exact(child.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+        child
+    };
+    let marker = MarkerAllocator::default().allocate("worker", &std::process::id().to_string());
+    let (Marker(limit), slack, reset_limit) = (marker, marker.timer_slack_ns(), 1000);
+    let mut own = vec![spawn(limit, 50_000)];
+    if rustix::thread::capabilities(None).unwrap().effective.contains(rustix::thread::CapabilitySet::SYS_NICE) {
+        own.push(spawn(reset_limit, slack));
+    }
+    let others = [spawn(limit + 1, slack), spawn(reset_limit, slack + 1)];
+    let members = ServiceProcesses { marker: Some(marker), ..ServiceProcesses::default() };
+    assert!(members.is_gone(), "a user who copies the marker must not delay a stop");
+    ServiceProcesses::kill([&members].into_iter(), &mut None);
+    assert!(own.iter_mut().all(|child| !child.wait().unwrap().success()));
+    for mut other in others {
+        assert!(other.try_wait().unwrap().is_none());
+        other.kill().unwrap();
+        other.wait().unwrap();
+    }
+}
+
+#[test]
 fn requests_after_the_end_of_the_role_do_not_postpone_the_kill() {
     let (_daemon, renewals) = UnixDatagram::pair().unwrap();
     let (fence, _thread) = ServiceFence::start(renewals, NewestGeneration::default()).unwrap();
@@ -163,7 +219,7 @@ fn requests_after_the_end_of_the_role_do_not_postpone_the_kill() {
     let (until, news) = (boot_now() + SHORT_LEASE, ClusterInfo::default());
     fence.apply_role_request(&RootRequest::Alone { generation, until, news }).unwrap();
     let mut service = Command::new("sleep").arg("20").process_group(0).spawn().unwrap();
-    let members = ServiceProcesses::Started { leader: Some(service.id()), mark: "unused".to_owned() };
+    let members = without_cgroup(Some(service.id()), "unused");
     fence.register_service("worker", FenceTarget { members, permits: Vec::new() }).unwrap();
     // This ends minority writes without a grace period.
     fence.apply_role_request(&RootRequest::Standby { generation, news: None }).unwrap();
@@ -230,10 +286,7 @@ async fn assert_hanging_unit_is_killed(name: &str, group: &Path) {
 
 fn spawn_marked_process(mark: &str) -> (Child, FenceTarget) {
     let child = Command::new("sleep").arg("1000").env(MARKER_VARIABLE, mark).stdin(Stdio::null()).spawn().unwrap();
-    (
-        child,
-        FenceTarget { members: ServiceProcesses::Started { leader: None, mark: mark.to_owned() }, permits: Vec::new() },
-    )
+    (child, FenceTarget { members: without_cgroup(None, mark), permits: Vec::new() })
 }
 
 #[test]

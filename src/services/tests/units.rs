@@ -110,6 +110,20 @@ async fn alias_oneshot_and_timer_units_follow_the_role() {
 }
 
 #[tokio::test]
+async fn running_unit_that_has_to_wait_for_its_start_is_stopped() {
+    let (folder, machine) = start_root_with_units(&["open.service"], "").await;
+    machine.activate(1, TEST_TIMEOUT * 3).await;
+    machine.wait_for_status(|status| is_in_state(status, "open", ServiceState::Failed)).await;
+    fs::write(folder.path().join("up/queue.service"), "").unwrap();
+    let declared = machine.folder.path().join("declared.toml");
+    let queue = "[[service]]\nname = 'queue'\nunit = 'queue.service'\nruns = 'active'\nafter = ['open']\n";
+    fs::write(&declared, fs::read_to_string(&declared).unwrap() + queue).unwrap();
+    machine.link.request(RootRequest::Reload {}).await.unwrap();
+    machine.wait_for_status(|status| is_in_state(status, "queue", ServiceState::Waiting)).await;
+    assert!(!folder.path().join("up/queue.service").exists(), "it runs without the fence");
+}
+
+#[tokio::test]
 async fn failures_are_detected_while_a_unit_stays_activating_or_populated() {
     let everywhere = "[[service]]\nname = \"everywhere\"\nunit = \"everywhere.service\"\nruns = \"everywhere\"\n";
     let (folder, machine) =
