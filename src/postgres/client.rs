@@ -3,7 +3,8 @@
 
 use std::collections::BTreeSet;
 use std::future::Future;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use tokio::time::timeout;
@@ -134,14 +135,34 @@ async fn drive_query<T>(
     answer: impl Future<Output = Result<T, tokio_postgres::Error>>,
 ) -> Result<T, PgError> {
     let work = async {
-        tokio::select! {
+        let mut answer = pin!(answer);
+        let ended = tokio::select! {
             biased;
-            answer = answer => answer.map_err(|source| PgError::Query { what, source }),
-            ended = connection => Err(match ended {
-                Err(source) => PgError::Connect { what, source },
-                Ok(()) => PgError::UnexpectedResult { what, detail: "the connection was closed".to_owned() },
-            }),
+            answer = &mut answer => return answer.map_err(|source| PgError::Query { what, source }),
+            ended = connection => ended,
+        };
+        // The connection may have received the whole response just before its end.
+        match (answer.poll(&mut Context::from_waker(Waker::noop())), ended) {
+            (Poll::Ready(Ok(answer)), _) => Ok(answer),
+            (_, Err(source)) => Err(PgError::Connect { what, source }),
+            (_, Ok(())) => Err(PgError::UnexpectedResult { what, detail: "the connection was closed".to_owned() }),
         }
     };
     timeout(limit, work).await.map_err(|_| PgError::Timeout { what, limit })?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn response_that_arrives_with_the_end_of_the_connection_counts() {
+        let (sender, response) = tokio::sync::oneshot::channel();
+        let mut connection: ConnectionDriver = Box::pin(async move {
+            sender.send(7).unwrap();
+            Ok(())
+        });
+        let answer = async { Ok(response.await.unwrap()) };
+        assert_eq!(drive_query(&mut connection, "write", Duration::from_secs(20), answer).await.unwrap(), 7);
+    }
 }

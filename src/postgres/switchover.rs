@@ -16,6 +16,9 @@ use crate::{PgError, Postgres, client_socket};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of sessions that [`finish_replay`] may need. A revocation can terminate a new backend, which looks like a
+/// starting WAL receiver, and a recovery conflict can terminate any.
+const REPLAY_ATTEMPTS: u32 = 5;
 /// The silence after which a standby counts as stalled. Standbys report every second.
 const STALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The silence after which a consumer counts as stalled. Consumers usually report every 10 s, and PostgreSQL asks
@@ -199,7 +202,22 @@ pub async fn close_idle_sessions(postgres: &Postgres, limit: Duration) -> Result
 /// # Errors
 /// Fails if PostgreSQL does not respond.
 pub async fn finish_replay(postgres: &Postgres, limit: Duration) -> Result<u32, PgError> {
-    let (mut session, deadline) = (postgres.new_session(QUERY_TIMEOUT).await?, Instant::now() + limit);
+    let (deadline, mut terminated, mut attempts) = (Instant::now() + limit, 0, 1);
+    loop {
+        match terminate_replay_blockers(postgres, deadline, &mut terminated).await {
+            Err(_) if attempts < REPLAY_ATTEMPTS && Instant::now() < deadline => attempts += 1,
+            result => return result.map(|()| terminated),
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn terminate_replay_blockers(
+    postgres: &Postgres,
+    deadline: Instant,
+    terminated: &mut u32,
+) -> Result<(), PgError> {
+    let mut session = postgres.new_session(QUERY_TIMEOUT).await?;
     let what = "replay its WAL";
     let received = session.value(what, "select coalesce(pg_last_wal_receive_lsn(), '0/0')", QUERY_TIMEOUT).await?;
     let is_replaying = format!(
@@ -208,10 +226,9 @@ pub async fn finish_replay(postgres: &Postgres, limit: Duration) -> Result<u32, 
              and wait_event in ('RecoveryWalStream', 'RecoveryRetrieveRetryInterval')) \
          else false end"
     );
-    let mut terminated = 0;
     while Instant::now() < deadline && session.value(what, &is_replaying, QUERY_TIMEOUT).await? == "t" {
-        terminated += count(&mut session, what, TERMINATE_REPLAY_BLOCKERS_QUERY).await?;
+        *terminated += count(&mut session, what, TERMINATE_REPLAY_BLOCKERS_QUERY).await?;
         sleep(POLL_INTERVAL).await;
     }
-    Ok(terminated)
+    Ok(())
 }

@@ -143,7 +143,7 @@ pub(crate) async fn end_conflicts_after_revocations(database: Arc<LocalDatabase>
         database.revocations.notified().await;
         // Without a backlog, a new connection would only compete with the promotion for the CPU.
         let observation = database.last_observation();
-        if observation.live_facts().is_some_and(|live| live.in_recovery && live.replay_lsn < live.receive_lsn) {
+        if observation.live_facts().is_none_or(|live| live.in_recovery && live.replay_lsn < live.receive_lsn) {
             finish_replay(&database).await;
         }
     }
