@@ -140,7 +140,7 @@ pub(crate) async fn take_over_as_source(
             // The process was restarted while this node was already the source.
             position::end_takeover(&mut state);
             position::number_top_directory(&mut state);
-            state.status.role = DirectoryRole::Source;
+            (state.status.role, state.status.equal) = (DirectoryRole::Source, true);
             drop(state);
             mirror.notify_change();
             return;

@@ -175,10 +175,19 @@ async fn takeover_that_waits_for_a_scan_says_so() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn source_hears_from_a_replica_that_waits_for_its_scan() {
-    let cluster = MirrorTestCluster::new(2).await;
-    fs::create_dir_all(cluster.dir("n1")).unwrap();
+    let mut cluster = MirrorTestCluster::new(2).await;
+    cluster.set_active_node("n1", 1);
+    cluster.wait_until_source("n1").await;
+    fs::write(cluster.dir("n1").join("first"), "x").unwrap();
+    cluster.wait_until_in_sync("n1", "n2").await;
+    // A restarted source resumes its role at once, whereas a takeover may wait for the scan.
+    cluster.kill("n1").await;
     let huge = fs::File::create(cluster.dir("n1").join("huge")).unwrap();
     huge.set_len(1 << 38).unwrap();
+    cluster.start("n1").await;
+    // The replica's pending request to the former process may end only with its timeout.
+    cluster.kill("n2").await;
+    cluster.start("n2").await;
     cluster.set_active_node("n1", 1);
     let has_heard = || {
         let Ok((mirror, _)) = cluster.processes["n1"].0.mirror("tree") else { return false };
@@ -187,7 +196,10 @@ async fn source_hears_from_a_replica_that_waits_for_its_scan() {
     };
     cluster.wait_until("the replica reports why it waits", has_heard).await;
     huge.set_len(0).unwrap();
+    // A large file that stays open is checked again only much later.
+    drop(huge);
     cluster.wait_until_in_sync("n1", "n2").await;
+    assert!(cluster.status("n1").equal, "as it was before the restart");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
