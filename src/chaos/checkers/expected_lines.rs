@@ -34,6 +34,10 @@ const EXPECTED_ERRORS: &[(ScheduleStepKind, &str)] = &[
     (ScheduleStepKind::DiskReadonly, RAFT_HEARTBEAT_ERROR),
 ];
 
+/// A fragment of the warnings about an object that `target lose` has deleted. No repair brings it back, so a healthy
+/// cluster may still find the loss.
+const LOST_OBJECT_WARNING: &str = "is missing or damaged in the target";
+
 /// Fragments of warnings that no fault explains. They report a change, real or supposed, to something that only hasup
 /// may change.
 const FORBIDDEN_WARNINGS: &[&str] =
@@ -62,8 +66,10 @@ pub fn expected_lines(
             let is_finding = match level {
                 "ERROR" => !is_explained(line),
                 "WARN" => {
+                    let reports_lost_object =
+                        played.contains(&ScheduleStepKind::TargetLose) && line.contains(LOST_OBJECT_WARNING);
                     FORBIDDEN_WARNINGS.iter().any(|text| line.contains(text))
-                        || parse_timestamp(at).is_some_and(|at| is_well(node, at))
+                        || !reports_lost_object && parse_timestamp(at).is_some_and(|at| is_well(node, at))
                 }
                 _ => false,
             };
@@ -120,5 +126,9 @@ mod tests {
         assert!(verdict_for(lost, &[ScheduleStepKind::Crash]).ok);
         let late = lost.replace(":09.999999Z", ":10.000001Z");
         assert_eq!(verdict_for(&late, &[ScheduleStepKind::Crash]).findings, [format!("n1: {late}")]);
+        assert!(!verdict_for(&late, &[ScheduleStepKind::TargetLose]).ok);
+        let loss = late.replace("n2 is not heard", "a file of backup 1F is missing or damaged in the target");
+        assert!(verdict_for(&loss, &[ScheduleStepKind::TargetLose]).ok);
+        assert!(!verdict_for(&loss, &[ScheduleStepKind::TargetFull]).ok);
     }
 }
