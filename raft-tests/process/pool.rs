@@ -19,6 +19,14 @@ const OFFICE: &str = "127.1.1.5";
 const LAB: &str = "127.1.2.5";
 const POOL_PORT: u16 = 6434;
 
+fn is_pgbouncer(pid: i32) -> bool {
+    std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"pgbouncer\n")
+}
+
+fn is_listening(node: &TestNode) -> bool {
+    std::net::TcpStream::connect((node.host.as_str(), POOL_PORT)).is_ok()
+}
+
 /// Logs in to a port of `node` from the address `source`, and runs a query. `options` override the defaults of the login.
 fn log_in(source: &str, node: &TestNode, port: u16, options: &str) -> Result<(), String> {
     let password = std::fs::read_to_string(node.data_dir().join("postgres/app.password")).unwrap();
@@ -87,15 +95,14 @@ fn pooled_session_survives_a_switchover() {
     assert!(!late.env_remove("PGPASSFILE").env_remove("PGPASSWORD").output().unwrap().status.success());
 
     // A frozen PgBouncer cannot reload, although its last status says that it runs.
-    let is_pool = |pid: &i32| std::fs::read(format!("/proc/{pid}/comm")).is_ok_and(|name| name == b"pgbouncer\n");
-    let pool = one.processes().into_iter().find(is_pool).unwrap();
+    let pool = one.processes().into_iter().find(|pid| is_pgbouncer(*pid)).unwrap();
     send_signal([pool], Signal::SIGSTOP);
     let changed = one.hasup(&["postgres", "access", "add", "host postgres nobody all reject"]);
     send_signal([pool], Signal::SIGCONT);
     assert!(changed.out.contains("The pool on n246"), "{changed:?}");
 
     assert_eq!([&one, &two].map(|node| node.json(&["pool", "disable"])["changed"].clone()), [true, false]);
-    assert!(std::net::TcpStream::connect((two.host.as_str(), 6434)).is_err());
+    assert!(!is_listening(&two));
     drop(input);
     psql.wait().unwrap();
 }
@@ -147,18 +154,44 @@ fn pool_on_the_network_admits_the_same_clients_as_postgres() {
         }
         assert!(rules.iter().all(|rule| access("remove", rule).code == Some(0)), "{rules:?}");
     }
+    // The pool has an idle server connection of the former role with this name.
+    let as_guest = || log_in(OFFICE, &two, POOL_PORT, "user=guest password=guest");
+    as_guest().unwrap();
+    one.sql("alter role guest rename to former; create role guest login password 'guest'");
+    wait_until(Duration::from_secs(20), || {
+        as_guest()?;
+        let sessions = one.sql("select count(*) from pg_stat_activity where usename = 'former'");
+        require!(sessions == "0", "{sessions} sessions of the former role")
+    });
     let users = std::fs::read_to_string(two.data_dir().join("pool/users.txt")).unwrap();
     let lookup = format!("user=hasup_pool password={}", users.split('"').nth(3).unwrap());
     for options in ["sslmode=disable", "password=wrong", "user=postgres", "user=pgbouncer dbname=pgbouncer", &lookup] {
         assert!(log_in(OFFICE, &two, POOL_PORT, options).is_err(), "{options}");
     }
 
+    // A daemon that returns in time keeps its PgBouncer.
+    let pools = |node: &TestNode| node.processes().into_iter().filter(|pid| is_pgbouncer(*pid)).collect::<Vec<_>>();
+    let before = pools(&two);
+    two.kill_daemon();
+    two.run();
+    wait_until(Duration::from_secs(40), || {
+        let is_watchdog = |pid: &&i32| {
+            std::fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|it| it.contains("pool-watchdog"))
+        };
+        let (watchdogs, status) = (two.processes().iter().filter(is_watchdog).count(), two.json(&["pool", "status"]));
+        let are_running = status["nodes"].as_array().unwrap().iter().all(|node| node["state"] == "running");
+        require!(watchdogs == 1 && are_running, "{watchdogs} watchdogs: {status}")
+    });
+    assert_eq!(pools(&two), before);
+
     // PgBouncer outlives its daemon, and must not keep admitting clients by outdated rules.
     two.kill_daemon();
     log_in(LAB, &two, POOL_PORT, "").unwrap();
     assert!(access("add", "host all all 127.1.2.0/24 reject").out.contains("may still use the former rules"));
     let is_refused = |source| require!(log_in(source, &two, POOL_PORT, "").is_err(), "{source} is admitted");
-    wait_until(Duration::from_secs(20), || is_refused(LAB));
+    wait_until(Duration::from_secs(15), || is_refused(LAB));
+    // Then it stops, as libpq would try no other pool after such a refusal.
+    wait_until(Duration::from_secs(40), || require!(!is_listening(&two), "the pool listens"));
     two.run();
     wait_until(Duration::from_secs(30), || log_in(OFFICE, &two, POOL_PORT, ""));
     assert!(log_in(LAB, &two, POOL_PORT, "").is_err());
@@ -277,4 +310,44 @@ fn pool_whose_supervisor_stalls_does_not_confirm_new_access_rules() {
     std::fs::remove_file(marker).unwrap();
     drop(writer);
     assert!(changed.out.contains("The pool on n248"), "{changed:?}");
+}
+
+/// libpq tries the next pool of its list if one does not listen, but not if one fails the login.
+#[test]
+#[ignore = "full"]
+fn pool_on_the_network_closes_before_it_would_fail_logins_for_lack_of_a_primary() {
+    if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned())) {
+        return skip("pool_on_the_network_closes_before_it_would_fail_logins_for_lack_of_a_primary", &why);
+    }
+    let _slot = acquire_test_slot();
+    let [one, mut two, mut three] =
+        form_cluster(TestNode::three_in_subnet(154), &["--options", "check_ttl_multiplier=4"]);
+    one.json(&["pool", "enable", "--network", "--force"]);
+    [&mut two, &mut three].into_iter().for_each(TestNode::kill);
+    wait_until(Duration::from_secs(60), || {
+        let error = log_in(OFFICE, &one, POOL_PORT, "connect_timeout=2").err().unwrap_or_default();
+        assert!(!error.contains("login has been failing"), "{error}");
+        require!(!is_listening(&one), "the pool listens: {error}")
+    });
+    wait_for_check(&one, "a warning about the pool", |check| check.out.contains("no route to a primary"));
+    // Its replica cannot show that there is nothing to acknowledge.
+    one.hasup(&["recover", "--acknowledge"]).assert_fails(1, &["no quorum"]);
+
+    [&mut two, &mut three].into_iter().for_each(TestNode::run);
+    wait_until(Duration::from_secs(60), || log_in(OFFICE, &one, POOL_PORT, ""));
+    wait_for_check(&one, "no such warning", |check| !check.out.contains("the pool on"));
+
+    one.json(&["pool", "enable", "--network", "--force", "--set", "max_client_conn=10"]);
+    let dsn = one.json(&["dsn", "--pool"]);
+    let mut psql = Command::new("psql");
+    psql.args(["-Xw", "-d", dsn["uri"].as_str().unwrap()]).env_remove("PGPASSFILE").env_remove("PGPASSWORD");
+    let mut clients = Vec::new();
+    // Concurrent logins can refuse each other and leave a place free, so clients keep arriving.
+    wait_until(Duration::from_secs(90), || {
+        clients.push(psql.stdin(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap());
+        let check = one.hasup(&["check"]);
+        require!(check.out.contains("max_client_conn"), "{check:?}")
+    });
+    clients.into_iter().for_each(|mut client| drop(client.wait()));
+    assert!(one.hasup(&["pool", "enable"]).out.contains("not given again: --network, --set max_client_conn."));
 }

@@ -442,6 +442,34 @@ class Debian12(EveryVersion, PoolCluster):
     def test_ten_switchovers_under_pgbench_cause_no_error(self):
         self.switch_over_under_pgbench(rounds=10)
 
+    def test_client_with_an_outdated_password_is_reported_although_switchovers_interrupt_its_wait(self):
+        self.sql("create role stale login password 'one'")
+        self.sql("create database moving")
+        wait_for("a login", lambda: login_error(self.standby, "stale", "one", "moving") is None, 20)
+        client = connect(self.standby, "stale", "one", "moving")
+        value(client, "select 1")
+        self.sql("alter role stale password 'two'")
+        self.sql("select pg_terminate_backend(pid, 5000) from pg_stat_activity where usename = 'stale'")
+        with ThreadPoolExecutor() as threads:
+            query = threads.submit(value, client, "select 1")
+
+            def is_noticed():
+                return query.done() or "clients of the role stale" in str(pool_warnings(self.standby))
+
+            noticed = threads.submit(wait_for, "a warning or a disconnect", is_noticed, 45)
+            targets = [self.active, self.other]
+            while not noticed.done():
+                time.sleep(5)
+                # An open transaction makes the pause last for several rounds of supervision.
+                value(self.app(self.standby), "begin")
+                targets.reverse()
+                targets[0].run(f"hasup switchover --to {targets[0].name}")
+            self.assertIsInstance(query.exception(30), psycopg2.Error)
+        noticed.result()
+        self.settle()
+        wait_for("no warning", lambda: not pool_warnings(self.active))
+        self.sql("drop database moving with (force)")
+
     def test_every_planned_move_causes_no_error(self):
         def reboot():
             boots = self.active.boots

@@ -140,7 +140,9 @@ impl PoolStatus {
             0 => "",
             _ => ", with problems",
         };
-        let reach = if self.network { " on the network" } else { "" };
+        let is_session_mode = self.settings.get("pool_mode").is_some_and(|mode| mode == "session");
+        let reach = [(self.network, " on the network"), (is_session_mode, " in session mode")];
+        let reach: String = reach.into_iter().filter_map(|(is_so, words)| is_so.then_some(words)).collect();
         match self.size {
             _ if !self.enabled => "Pool: disabled".to_owned(),
             0 => format!("Pool: port {}{reach}{health}", self.port),

@@ -130,7 +130,7 @@ async fn dispatch_command(cli: &Cli, out: output::responses::OutputWriter) -> Re
             hasup_base::sys::current_exe::set_process_name();
             hasup_pool::watchdog::run(directory)
                 .await
-                .map_err(|error| anyhow::Error::new(error).context("resume the pool"))?;
+                .map_err(|error| anyhow::Error::new(error).context("resume or stop the pool"))?;
             Ok(ExitCode::SUCCESS)
         }
         Command::Check => commands::check::run(cli, out).await,

@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use crate::POOL_ROLE;
-use crate::login::auth_query;
+use crate::login::{auth_query, required_rules_version_sql};
 use crate::program::Version;
 use crate::settings::{CustomSettings, IGNORED_PARAMETERS, MAX_CLIENTS, MAX_PREPARED, POOL_MODE};
 use crate::sizing::LOGIN_CONNECTIONS;
@@ -18,17 +18,18 @@ pub const USERS_FILE: &str = "users.txt";
 pub const RULES_FILE: &str = "hba.conf";
 /// hasup's values for settings that an operator may choose. The keepalives are those of its PostgreSQL, and end the
 /// transaction of a client whose machine has died.
-const DEFAULTS: [(&str, &str); 9] = [
+const DEFAULTS: [(&str, &str); 8] = [
     ("log_connections", "0"),
     ("log_disconnections", "0"),
     ("log_stats", "0"),
-    (MAX_CLIENTS, "10000"),
     (MAX_PREPARED, "200"),
     ("server_idle_timeout", "60"),
     ("tcp_keepcnt", "3"),
     ("tcp_keepidle", "10"),
     ("tcp_keepintvl", "3"),
 ];
+
+const DEFAULT_MAX_CLIENTS: u64 = 10_000;
 
 /// The inputs of one node's `pgbouncer.ini`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -66,6 +67,12 @@ impl PoolConfig {
         !running.contains(&self.listen_settings()) || !running.contains(&self.mode_setting())
     }
 
+    /// Returns the number of connections from which PgBouncer refuses further ones.
+    pub fn client_limit(&self) -> u64 {
+        let chosen = self.custom.permitted().find(|(name, _)| *name == MAX_CLIENTS);
+        chosen.and_then(|(_, count)| count.parse().ok()).unwrap_or(DEFAULT_MAX_CLIENTS).min(self.clients_max)
+    }
+
     /// Returns the settings that PgBouncer reads only at its start, as they appear in the file.
     fn listen_settings(&self) -> String {
         let addresses: Vec<String> = self.listen.iter().map(ToString::to_string).collect();
@@ -86,8 +93,7 @@ impl PoolConfig {
         // JDBC always sends this parameter.
         let ignored = settings.remove(IGNORED_PARAMETERS).map(|names| format!(",{names}")).unwrap_or_default();
         settings.insert(IGNORED_PARAMETERS, format!("extra_float_digits{ignored}"));
-        let clients = settings.get(MAX_CLIENTS).and_then(|count| count.parse().ok()).unwrap_or(u64::MAX);
-        settings.insert(MAX_CLIENTS, clients.min(self.clients_max).to_string());
+        settings.insert(MAX_CLIENTS, self.client_limit().to_string());
         settings.iter().flat_map(|(name, value)| [name, " = ", value, "\n"]).collect()
     }
 
@@ -98,7 +104,8 @@ impl PoolConfig {
         //
         // The access rules require TLS of clients on other machines.
         //
-        // PgBouncer keeps each database name that a client has sent until `autodb_idle_timeout`.
+        // PgBouncer keeps each database name that a client has sent until `autodb_idle_timeout`. That must outlast a
+        // login, which may take 60 s.
         //
         // The relay holds a connection for up to 30 s during a failover, which `server_connect_timeout` must outlast.
         // `server_login_retry` only keeps a login that PostgreSQL refuses from being repeated in a busy loop.
@@ -124,7 +131,7 @@ impl PoolConfig {
              client_tls_key_file = {key}\n\
              server_tls_sslmode = verify-ca\n\
              server_tls_ca_file = {ca}\n\
-             autodb_idle_timeout = 60\n\
+             autodb_idle_timeout = 120\n\
              server_connect_timeout = 35\n\
              server_login_retry = 0.05\n\
              {adjustable}",
@@ -144,6 +151,11 @@ impl PoolConfig {
             ca = self.ca_file.display(),
         )
     }
+}
+
+/// Returns whether the rendered configuration `text` serves other machines. Only then does it check the rules' version.
+pub(crate) fn is_on_network(text: &str) -> bool {
+    text.contains(&required_rules_version_sql())
 }
 
 /// Renders the file that holds the password of [`POOL_ROLE`].

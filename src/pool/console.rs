@@ -23,6 +23,8 @@ use crate::{POOL_ROLE, PoolError};
 /// Timeout for a console command, which normally takes under a millisecond. A hung PgBouncer delays a switchover by
 /// this long.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for running transactions to finish. The shutdown of PostgreSQL breaks those that take longer.
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for `RELOAD`, which also reads the certificates.
 const RELOAD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the probe's login, and for its query.
@@ -306,6 +308,22 @@ async fn connect_to_socket(directory: &Path) -> Result<UnixStream, PoolError> {
         }
     }
     Err(PoolError::NotRunning)
+}
+
+/// Returns whether a PgBouncer may be running in `directory`.
+pub(crate) async fn is_running(directory: &Path) -> bool {
+    !matches!(connect_to_socket(directory).await, Err(PoolError::NotRunning))
+}
+
+/// Lets the running transactions finish, so that no client is left with an unknown outcome, and then kills PgBouncer.
+///
+/// # Errors
+/// Fails if it is still there afterwards.
+pub async fn drain_and_kill(directory: &Path) -> Result<(), PoolError> {
+    if let Ok(console) = Console::open(directory).await {
+        let _may_be_paused_already = console.pause(DRAIN_TIMEOUT).await;
+    }
+    kill(directory).await
 }
 
 /// Kills the PgBouncer that runs in `directory`, even a hung one, and waits until its sockets are closed.

@@ -129,7 +129,7 @@ fn check(name: &str, value: &str) -> Result<(&'static str, String), SettingError
         // PgBouncer would read a leading zero as octal.
         Kind::Number(min, max) => (
             value.parse::<u32>().ok().filter(|number| (min..=max).contains(number)).map(|number| number.to_string()),
-            format!("a whole number from {min} to {max}"),
+            format!("a whole number from {min} to {max}, without a unit"),
         ),
         Kind::Mode => {
             (["transaction", "session"].contains(&value).then(|| value.to_owned()), "transaction or session".to_owned())

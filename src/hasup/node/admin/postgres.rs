@@ -232,7 +232,7 @@ impl PostgresAdmin {
         match access::validate(&self.database.postgres, &wanted.access, SQL_TIMEOUT).await {
             Ok(()) => {}
             Err(PgError::Refused(why)) => {
-                let text = format!("PostgreSQL refuses the access row. Nothing was changed. {why}");
+                let text = format!("PostgreSQL refuses the access rule. Nothing was changed. {why}");
                 return Err(ApiError::new(ErrorCode::BadRequest, text));
             }
             Err(error) => return Err(validation_unavailable_error(&error)),
@@ -245,9 +245,9 @@ impl PostgresAdmin {
         let refused = |report: &SharedReport| report.refused.get(HBA_RULES_KEY).cloned();
         let taken = reports.iter().filter(|(_, report)| refused(report).is_none()).map(|(node, _)| node);
         let mut told = match nodes_without_report(&state, &reports).as_slice() {
-            [] => format!("The access rows are in effect on {}", join_with_and(node_names(&state, taken))),
+            [] => format!("The access rules are in effect on {}", join_with_and(node_names(&state, taken))),
             absent => {
-                format!("The access rows are changed. {} will take them later: no answer yet", join_with_and(absent))
+                format!("The access rules are changed. {} will take them later: no answer yet", join_with_and(absent))
             }
         };
         for (node, report) in &reports {
@@ -255,6 +255,7 @@ impl PostgresAdmin {
                 told += &format!("\n{}", rejected_setting_message(&member_name(*node, &state), HBA_RULES_KEY, &why));
             }
         }
+        told.extend(pool::requests::advise_on_rejections(&state, &state.postgres.access));
         let late = pool::requests::apply_access_rules(&self.pool).await;
         if !late.is_empty() {
             told += &format!(

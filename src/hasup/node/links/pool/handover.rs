@@ -8,10 +8,11 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::{Generation, NodeId};
+use hasup_pool::console::DRAIN_TIMEOUT;
 use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 
-use super::pause::{DRAIN_TIMEOUT, PauseControl};
+use super::pause::PauseControl;
 use super::peer::{self, PoolPeerRequest};
 use super::records::PoolSettings;
 use crate::node::cluster::{Cluster, member_name};

@@ -2,12 +2,11 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
 
 use hasup_base::sys::current_exe;
 use hasup_base::types::Generation;
 use hasup_pool::PoolError;
-use hasup_pool::console::Console;
+use hasup_pool::console::{Console, DRAIN_TIMEOUT};
 use hasup_pool::watchdog::{PAUSE_DURATION_MAX, Watchdog};
 use tokio::sync::{Mutex, watch};
 use tokio::time::sleep;
@@ -15,9 +14,6 @@ use tokio::time::sleep;
 use super::pool_directory;
 use crate::node::cluster::Cluster;
 use crate::node::links::relay::LocalRelayPorts;
-
-/// Timeout for running transactions to finish. The shutdown of PostgreSQL breaks those that take longer.
-pub(super) const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A requested pause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -34,8 +34,10 @@ pub(super) const SHARE_TIMEOUT: Duration = Duration::from_secs(3);
 const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of consecutive failures that are reported. One alone is normal if a database is being dropped.
 const FAILURES_TO_REPORT: u32 = 3;
+/// Lists what a server connection keeps from its login. PgBouncer knows a role only by its name, which can pass to another.
 const SESSION_DEFAULTS_SQL: &str = "\
     select setting::text from pg_catalog.pg_db_role_setting setting \
+    union all select pg_catalog.concat(oid, ' ', rolname) from pg_catalog.pg_roles where rolcanlogin \
     union all select pg_catalog.current_setting(name) from pg_catalog.unnest(array['DateStyle', 'IntervalStyle', \
     'TimeZone', 'default_transaction_read_only', 'standard_conforming_strings']) name order by 1";
 const PREPARE_FAILURE: &str = "logins through the pool may fail, because hasup cannot prepare them";

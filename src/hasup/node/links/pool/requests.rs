@@ -109,6 +109,20 @@ fn describe_enabled(settings: &PoolSettings, size: u32, versions: &[(String, Ver
     lines.join("\n")
 }
 
+/// Returns a line that names the flags of the `former` settings that were not given again, if there are any.
+fn describe_dropped_flags(former: &PoolSettings, settings: &PoolSettings) -> Option<String> {
+    let flags = [
+        ("--network", former.is_on_network && !settings.is_on_network),
+        ("--port", former.port != DEFAULT_POOL_PORT && settings.port == DEFAULT_POOL_PORT),
+        ("--size", former.size.is_some() && settings.size.is_none()),
+    ];
+    let flags = flags.into_iter().filter(|(_, is_dropped)| *is_dropped).map(|(flag, _)| flag.to_owned());
+    let unset = former.custom.as_map().keys().filter(|name| !settings.custom.as_map().contains_key(*name));
+    let dropped: Vec<String> = flags.chain(unset.map(|name| format!("--set {name}"))).collect();
+    (!dropped.is_empty())
+        .then(|| format!("\nNo longer in effect, as they were not given again: {}.", dropped.join(", ")))
+}
+
 async fn enable(pool: &ConnectionPool, body: PoolEnableBody) -> ApiResult {
     let settings = parse_settings(&body)?;
     pool.cluster.store.read().await?;
@@ -177,6 +191,7 @@ async fn enable(pool: &ConnectionPool, body: PoolEnableBody) -> ApiResult {
         wait_until_current(pool, &nodes).await?;
     }
     let mut text = describe_enabled(&settings, settings.effective_size(capacity, &state), &versions);
+    text.extend(former.and_then(|former| describe_dropped_flags(&former, &settings)));
     text.extend(unreachable_notes(&nodes, "starts"));
     Ok(ActionResponse::outcome(is_changed, text))
 }
@@ -213,6 +228,13 @@ pub(crate) fn refuse_unenforceable(state: &ReplicatedState, rules: &[String]) ->
         ))),
         None => Ok(()),
     }
+}
+
+/// Returns a line of advice if the access `rules` may keep the pool from logging in for the clients that it admits.
+pub(crate) fn advise_on_rejections(state: &ReplicatedState, rules: &[String]) -> Option<&'static str> {
+    let is_on_network = PoolSettings::of(state).is_some_and(|settings| settings.is_on_network);
+    (is_on_network && rules.iter().any(|rule| rule.split_whitespace().any(|word| word == "reject")))
+        .then_some("\nA client of the pool needs rules that admit both its own address and those of the nodes")
 }
 
 async fn disable(pool: &ConnectionPool) -> ApiResult {

@@ -16,8 +16,9 @@ use hasup_ha::record::MemberKind;
 use hasup_pool::PoolError;
 use hasup_pool::access::ClientRules;
 use hasup_pool::config::{CONFIG_FILE, PoolConfig, RULES_FILE, USERS_FILE, render_users};
-use hasup_pool::console::{self, Console, ServerConnection, Usage};
+use hasup_pool::console::{self, Console, DRAIN_TIMEOUT, ServerConnection, Usage, drain_and_kill};
 use hasup_pool::program::{Program, Version, enabled_system_units, find_program};
+use hasup_pool::watchdog::UNATTENDED_TIMEOUT;
 use hasup_postgres::config::access;
 use hasup_postgres::config::settings::LOCALHOST;
 use hasup_store::tables::ReplicatedState;
@@ -26,7 +27,7 @@ use tokio::net::lookup_host;
 use tokio::sync::{Notify, OnceCell, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::pause::{ConsoleState, DRAIN_TIMEOUT, PauseControl};
+use super::pause::{ConsoleState, PauseControl};
 use super::read_only::ReadOnlyWatch;
 use super::records::{PoolReports, PoolRules, PoolSettings};
 use super::{derive_password, pool_directory};
@@ -47,10 +48,14 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(15);
 const STALLED_LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same for clients that have logged in. A test query must have succeeded meanwhile, to rule out a failover.
 const STALLED_ROLE_TIMEOUT: Duration = Duration::from_secs(2 * PROBE_INTERVAL.as_secs());
+/// The time that a role may take to reconnect after an outage, once the test query has succeeded.
+const ROLE_RECONNECT_TIME: Duration = Duration::from_secs(2);
 /// The number of databases whose stalled clients are disconnected in one round. A switchover's pause waits for that.
 const DISCONNECTIONS_MAX: usize = 16;
 /// The time after an outage in which stalled logins are attributed to it. By then they are refused or reported by role.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(STALLED_ROLE_TIMEOUT.as_secs() + PROBE_INTERVAL.as_secs());
+/// The number of client connections that [`Usage`] may leave out: those of the admin console and the test query.
+const OWN_CLIENTS: u64 = 3;
 /// The wait for a server connection from which the pool counts as exhausted. PgBouncer ends that wait after two minutes.
 const EXHAUSTED_WAIT: Duration = Duration::from_secs(10);
 /// Timeout for a new PgBouncer to open its admin console. That takes seconds on an overloaded machine.
@@ -91,6 +96,11 @@ pub(super) enum PoolProblem {
     #[error("a test query through the pool fails. See {}", .0.display())]
     Probe(PathBuf, #[source] PoolError),
     #[error(
+        "it refuses new clients at its limit of {0}, and libpq then tries no other pool. Raise it with `hasup pool enable \
+         --set max_client_conn=…`, or give the clients the nodes in different orders"
+    )]
+    Full(u64),
+    #[error(
         "logins to the database {0} wait, because other clients keep all its connections busy. Choose a larger size \
          with `hasup pool enable --size`"
     )]
@@ -124,6 +134,9 @@ pub(super) enum PoolProblem {
     Record(hasup_store::tables::UnreadableRecord),
 }
 
+/// A time for each database and role.
+type StallTimes = BTreeMap<(String, Option<String>), Instant>;
+
 /// The supervising task's memory between rounds.
 #[derive(Default)]
 struct Supervision {
@@ -133,10 +146,14 @@ struct Supervision {
     failing_since: Option<Instant>,
     /// The time of the latest round without a route to a primary.
     lacked_primary_at: Option<Instant>,
+    /// The time since which every round has been without that route.
+    unrouted_since: Option<Instant>,
     unresponsive_since: Option<Instant>,
     usage: Usage,
     /// The time since which the clients of each database and role have been waiting for a server connection.
-    stalled_since: BTreeMap<(String, Option<String>), Instant>,
+    stalled_since: StallTimes,
+    /// The same, but not reset by a failover or a pause.
+    first_stalled_at: StallTimes,
     read_only: ReadOnlyWatch,
 }
 
@@ -269,7 +286,7 @@ impl PoolSupervisor {
                 }
                 (None, Some(settings)) => self.supervise(settings, &mut supervision).await,
                 (None, None) => {
-                    (supervision.console, supervision.probed_at) = (None, None);
+                    (supervision.console, supervision.probed_at, supervision.unrouted_since) = (None, None, None);
                     self.remove().await
                 }
             };
@@ -367,6 +384,9 @@ impl PoolSupervisor {
         let probed_at = known.probed_at.take();
         let stalled_since = std::mem::take(&mut known.stalled_since);
         let is_running = self.observe(known).await?;
+        if !is_running || known.usage.waiting == 0 {
+            known.first_stalled_at.clear();
+        }
         let running = known.console.as_ref().map(|(_, version)| *version);
         // A newer PgBouncer that was installed meanwhile replaces one that may not listen on the network.
         let version = match running.filter(|version| !settings.is_too_old_for_network(*version)) {
@@ -375,9 +395,26 @@ impl PoolSupervisor {
         };
         let is_on_network = settings.is_on_network && !settings.is_too_old_for_network(version);
         let (listen, _) = self.addresses(is_on_network).await?;
+        known.unrouted_since = (!self.ports.has_primary()).then(|| known.unrouted_since.unwrap_or_else(Instant::now));
+        let must_stay_closed = |since: Instant| !is_running || since.elapsed() >= UNATTENDED_TIMEOUT;
+        if is_on_network && known.unrouted_since.is_some_and(must_stay_closed) {
+            known.lacked_primary_at = Some(Instant::now());
+            if known.console.take().is_some() {
+                tracing::warn!(
+                    "stopping the pool until there is a route to a primary, so that its clients try another"
+                );
+                self.stop().await?;
+            }
+            return self.check_surroundings(upstream).and(Err(PoolProblem::NoPrimary));
+        }
         // During a pause, nothing is changed, and a test query would wait.
         let Ok(mut shared) = self.pause.console.try_lock() else {
             known.probed_at = probed_at;
+            // A pause does not end a wait that was too long already.
+            let mut overdue = known.first_stalled_at.iter().filter(|(_, at)| at.elapsed() >= STALLED_ROLE_TIMEOUT);
+            if let Some(role) = overdue.find_map(|((_, role), _)| role.clone()) {
+                return Err(PoolProblem::RoleWaits(role, self.log.clone()));
+            }
             return self.check_surroundings(upstream);
         };
         let state = self.cluster.store.state();
@@ -414,6 +451,9 @@ impl PoolSupervisor {
                 Err(_) if known.lacked_primary_at.is_some_and(|at| at.elapsed() < PROBLEM_REPORT_DELAY) => {
                     return Err(PoolProblem::NoPrimary);
                 }
+                Err(_) if known.usage.clients + OWN_CLIENTS >= config.client_limit() => {
+                    return Err(PoolProblem::Full(config.client_limit()));
+                }
                 Err(error) => return Err(PoolProblem::Probe(self.log.clone(), error)),
             }
         }
@@ -427,7 +467,14 @@ impl PoolSupervisor {
         if let (true, Some((console, _)), Ok(_no_pause)) =
             (is_usable, &mut known.console, self.pause.console.try_lock())
         {
-            review_stalled_logins(console, &self.log, &stalled_since, &mut known.stalled_since).await?;
+            review_stalled_logins(
+                console,
+                &self.log,
+                &stalled_since,
+                &mut known.stalled_since,
+                &mut known.first_stalled_at,
+            )
+            .await?;
             if let Some((database, _)) = console.longest_wait().await?.filter(|(_, wait)| *wait >= EXHAUSTED_WAIT) {
                 return Err(PoolProblem::Exhausted(database));
             }
@@ -603,16 +650,20 @@ impl PoolSupervisor {
 
 /// Disconnects the clients whose server connections PostgreSQL refuses, typically for a misspelled database or a changed
 /// password, and which PgBouncer would keep waiting for minutes. That affects the whole database, so if other roles use
-/// it, the wait is reported instead. The caller must know that PostgreSQL accepts logins.
+/// it, the wait is reported instead. So is a long wait that an outage has interrupted, and may have caused. The caller
+/// must know that PostgreSQL accepts logins.
 async fn review_stalled_logins(
     console: &mut Console,
     log: &Path,
-    before: &BTreeMap<(String, Option<String>), Instant>,
-    now: &mut BTreeMap<(String, Option<String>), Instant>,
+    before: &StallTimes,
+    now: &mut StallTimes,
+    first: &mut StallTimes,
 ) -> Result<(), PoolProblem> {
     let (mut result, mut disconnections) = (Ok(()), 0..DISCONNECTIONS_MAX);
-    for stalled in console.stalled_logins().await? {
+    let (all_stalled, first_before) = (console.stalled_logins().await?, std::mem::take(first));
+    for stalled in all_stalled {
         let key = (stalled.database.clone(), stalled.role.clone());
+        let first_at = first_before.get(&key).copied().unwrap_or_else(Instant::now);
         let since = before.get(&key).copied().unwrap_or_else(Instant::now);
         if since.elapsed() >= if stalled.role.is_some() { STALLED_ROLE_TIMEOUT } else { STALLED_LOGIN_TIMEOUT } {
             if !stalled.is_in_use {
@@ -627,18 +678,16 @@ async fn review_stalled_logins(
                 Some(role) => PoolProblem::RoleWaits(role, log.to_owned()),
                 None => PoolProblem::LoginsWait(stalled.database),
             });
+        } else if let Some(role) = stalled.role
+            && first_at.elapsed() >= STALLED_ROLE_TIMEOUT
+            && since.elapsed() >= ROLE_RECONNECT_TIME
+        {
+            result = Err(PoolProblem::RoleWaits(role, log.to_owned()));
         }
+        first.insert(key.clone(), first_at);
         now.insert(key, since);
     }
     result
-}
-
-/// Lets the running transactions finish, so that no client is left with an unknown outcome, and then kills PgBouncer.
-async fn drain_and_kill(directory: &Path) -> Result<(), PoolError> {
-    if let Ok(console) = Console::open(directory).await {
-        let _may_be_paused_already = console.pause(DRAIN_TIMEOUT).await;
-    }
-    console::kill(directory).await
 }
 
 /// Resolves PostgreSQL's listen addresses, apart from `localhost`, for which the pool follows `local.listen`.
