@@ -11,11 +11,13 @@ hasup:
     hasup_postgres_settings:
       max_connections: 200
     hasup_access_rules:
+      # For the pool, the rules must admit the nodes as well as the application's machines.
       - hostssl app app 10.0.0.0/24 scram-sha-256
       - host app app all reject
     hasup_backup_target: /mnt/backups/shop
     hasup_recovery_key_file: ~/shop-recovery.key
     hasup_pool: true
+    # Debian 12's PgBouncer also needs --force; `hasup manual pool` explains the risk.
     hasup_pool_flags: [--network]
     hasup_receivers:
       - name: chat

@@ -1,4 +1,4 @@
-# Three Consul servers on one machine. `hasup manual containers` has the commands.
+# Three Consul servers on one machine. `hasup manual install` has the commands.
 name: hasup
 
 x-server: &server

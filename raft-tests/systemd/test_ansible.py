@@ -137,9 +137,9 @@ class Site:
         assert done.returncode == 0, done.stdout[-5000:]
         return done.stdout
 
-    def assert_unchanged(self, flags=""):
+    def assert_unchanged(self, flags="", hosts=3):
         output = self.play(flags)
-        assert re.findall(r" changed=(\d+)", output) == ["0"] * 3, output
+        assert re.findall(r" changed=(\d+)", output) == ["0"] * hosts, output
 
     def assert_refused(self, reason, flags="", **options):
         done = self.network.client.run(self.command(flags, **options), check=False, timeout=1500)
@@ -260,6 +260,7 @@ class Playbook(unittest.TestCase):
                 "hasup_receivers": [{"name": "chat", "arguments": ["webhook"], "secret": f"{url}/{SECRET}"}],
                 "hasup_updates": True,
             }
+            db1.run("install -d -o postgres -m 700 /srv/share/backups")
             self.play_without_leaks(site)
             self.assertEqual(requested[:3], [f"/{SECRET}"] * 3)
             self.assertEqual(key_file.read_text().split(), [db3.output("hasup backup key")])
@@ -287,6 +288,7 @@ class Playbook(unittest.TestCase):
             db1.power_off()
             for program in programs:
                 program.wait_for_write_on(active_host(hosts))
+            site.assert_unchanged("--limit '!db1'", hosts=2)
 
             db1.wipe()
             site.prepare(db1)
@@ -337,6 +339,9 @@ class Playbook(unittest.TestCase):
             serial = site.directory / "serial.yml"
             serial.write_text((EXAMPLE / "site.yml").read_text() + "  serial: 1\n")
 
+            site.assert_refused("no variable hasup_access_rule.", "-e hasup_access_rule=x")
+            site.assert_refused("in quotes", """-e '{"hasup_app_password": 1}'""")
+            site.assert_refused("as one string", """-e '{"hasup_postgres_settings": {"search_path": ["a", "b"]}}'""")
             db3.run("systemctl stop ssh")
             site.assert_refused("db3 cannot be inspected")
             site.assert_refused("db3 is unknown", "--limit db1,db2")

@@ -151,6 +151,16 @@ class Image(unittest.TestCase):
         for container in self.compose_up(services, 11):
             self.assertEqual(container.run("kv", "get", "greeting"), "hello")
 
+    def test_single_server_keeps_its_keys_in_a_container_with_another_generated_host_name(self):
+        first, second = Container(self, "3f2a9c1b7d10", 1), Container(self, "9be01c44aa27", 2)
+        second.volume = first.volume
+        server = ["agent", "-server", "-bootstrap-expect=1"]
+        first.start(server)
+        first.wait_for("a write", lambda: first.run("kv", "put", "greeting", "hello"))
+        self.assertEqual(first.stop(), 0)
+        second.start(server)
+        self.assertEqual(second.wait_for("a read", lambda: second.run("kv", "get", "greeting")), "hello")
+
     def test_default_command_serves_other_machines(self):
         agent, client = Container(self, "dev", 1), Container(self, "client", 2)
         agent.start(self.image["Cmd"])

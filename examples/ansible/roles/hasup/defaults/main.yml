@@ -33,10 +33,12 @@ hasup_access_rules: null
 # The password of the role app. Without it, hasup generates one.
 hasup_app_password: null
 
-# A directory that all nodes mount, s3://… or sftp://…; false disables backups.
+# A directory that all nodes mount and postgres owns, s3://… or sftp://…; false disables backups.
 hasup_backup_target: null
-# Flags of `hasup backup enable`.
-hasup_backup_flags: [--encrypt]
+# Whether the backups are encrypted. This cannot be changed for a target that has backups.
+hasup_backup_encrypt: true
+# Further flags of `hasup backup enable`.
+hasup_backup_flags: []
 # The contents of S3's credentials file, or the private key for SFTP.
 hasup_backup_credentials: null
 # Required for backups: the file that receives the recovery key, on the machine that runs Ansible. Former keys stay in it.

@@ -161,13 +161,16 @@ def set_access_rules(*rules: str) -> Any:
     connection is treated either as before or as afterwards.
     """
 
+    def normalize(rule: str) -> str:
+        return " ".join(re.findall(r'''(?:"[^"]*"|\S)+''', rule))
+
     def current() -> list[str]:
-        return [" ".join(rule.split()) for rule in hasup("postgres", "list")["access"]]
+        return [normalize(rule) for rule in hasup("postgres", "list")["access"]]
 
     def change(*words: str) -> None:
         hasup("postgres", "access", *words)
 
-    wanted = [" ".join(rule.split()) for rule in rules]
+    wanted = [normalize(rule) for rule in rules]
     if len(set(wanted)) < len(wanted):
         raise Failure("hasup_access_rules has a rule twice. No rule was changed. Remove one of the two")
     if current() == wanted:

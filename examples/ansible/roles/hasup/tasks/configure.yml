@@ -25,6 +25,7 @@
       ansible.builtin.command: hasup --json postgres restart
       register: hasup_result
       changed_when: hasup_result.rc == 0 and (hasup_result.stdout | from_json).changed
+      when: hasup_is_whole_group
 
 - name: Set the access rules
   ansible.builtin.command:
@@ -78,15 +79,6 @@
       diff: false
       no_log: true
 
-    - name: Create the directory for the backups
-      ansible.builtin.file:
-        path: "{{ hasup_backup_target }}"
-        state: directory
-        owner: "{{ hasup_user }}"
-        group: "{{ hasup_user }}"
-        mode: "0700"
-      when: hasup_backup_target is match('/')
-
     - name: Enable backups to the target
       ansible.builtin.import_tasks: secret.yml
       vars:
@@ -94,6 +86,7 @@
         hasup_credentials_flag: "{{ '--ssh-key-file' if hasup_backup_target is match('sftp:') else '--credentials-file' }}"
         hasup_arguments: >-
           {{ ['backup', 'enable', hasup_backup_target] + hasup_backup_flags
+             + (['--encrypt'] if hasup_backup_encrypt | bool and '--encrypt' not in hasup_backup_flags else [])
              + ([hasup_credentials_flag, '/dev/stdin'] if hasup_backup_credentials else []) }}
         hasup_input: "{{ hasup_backup_credentials | default('', true) }}"
 

@@ -4,13 +4,11 @@
   any_errors_fatal: true
   block:
     - name: Check the variables
-      ansible.builtin.assert:
-        that:
-          - inventory_hostname in hasup_hosts
-          - hasup_package is string
-          - hasup_hosts_to_replace | difference(hasup_hosts) | length == 0
-          - hasup_backup_target is not string or hasup_recovery_key_file is string
-        quiet: true
+      ansible.builtin.fail:
+        msg: "{{ hasup_mistake | trim }} Nothing was changed."
+      when: hasup_mistake | trim | length > 0
+      vars:
+        hasup_mistake: "{{ lookup('ansible.builtin.template', 'mistake.j2') | default('', true) }}"
 
     - name: Survey the hosts
       ansible.builtin.import_tasks: survey.yml

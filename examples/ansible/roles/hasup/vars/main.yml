@@ -7,7 +7,8 @@ hasup_user: "{{ hasup_node_settings.user | default('postgres') }}"
 # outlast an interrupted run.
 hasup_restart_marker: /run/hasup-ansible.restart
 hasup_reload_marker: /run/hasup-ansible.reload
-hasup_option_words: "{{ hasup_options.items() | map('join', '=') | map('replace', '=True', '=true') | map('replace', '=False', '=false') | list }}"
+hasup_option_words: >-
+  {{ hasup_options.items() | map('join', '=') | map('regex_replace', '=True$', '=true') | map('regex_replace', '=False$', '=false') | list }}
 
 hasup_hosts: "{{ groups[hasup_group] }}"
 hasup_is_whole_group: "{{ hasup_hosts | difference(ansible_play_batch) | length == 0 }}"
@@ -23,3 +24,6 @@ hasup_delegate: >-
 hasup_is_lost: >-
   {{ hasup_node.state in ['empty', 'unclear']
      and hasup_node_name in hasup_quorum | map(attribute='value.members') | flatten }}
+# The variables that the tasks set. Any other with the role's prefix is a misspelling.
+hasup_runtime_variables:
+  [hasup_contact, hasup_health, hasup_mistake, hasup_nodes, hasup_pending, hasup_result, hasup_root_key, hasup_status, hasup_survey, hasup_token]
