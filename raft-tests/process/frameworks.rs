@@ -156,7 +156,8 @@ fn frameworks_write_again_after_a_power_loss() {
     let _slot = acquire_test_slot();
     let mut nodes = form_cluster(TestNode::three_in_subnet(141), &TOLERANT_LEASE);
     nodes[0].sql_in("app", "create table t (server text); alter table t owner to app");
-    let source = nodes[0].folder.path().join("Client.java").display().to_string();
+    // The first node's end also kills every process whose command line names its directory.
+    let source = nodes[1].folder.path().join("Client.java").display().to_string();
     fs::write(&source, JAVA).unwrap();
     let java = ["java", "-cp", JDBC_DRIVER, &source];
     let clients = [
@@ -192,7 +193,8 @@ fn pooled_frameworks_see_no_error_in_switchovers_and_write_again_after_a_power_l
     let mut nodes = form_cluster(TestNode::three_in_subnet(153), &["--options", "check_ttl_multiplier=4"]);
     nodes[0].sql_in("app", "create table t (server text); alter table t owner to app");
     nodes[0].json(&["pool", "enable", "--network", "--force"]);
-    let source = nodes[0].folder.path().join("Client.java").display().to_string();
+    // The first node's end also kills every process whose command line names its directory.
+    let source = nodes[1].folder.path().join("Client.java").display().to_string();
     fs::write(&source, JAVA).unwrap();
     // By default, Django logs in for each request.
     let django = DJANGO.replace("    except", "        django.db.connection.close()\n    except");

@@ -290,6 +290,10 @@ fn minority_services_and_addresses_start_and_stop_with_minority_writes() {
 
     // The node reaches no other member, but shares a network segment with all of them.
     one.json(&["options", "set", "minority_budget=6s"]);
+    // It is a standby for a moment before it finds that its database has to be rewound.
+    one.wait_for_status("replication", |status| {
+        is_healthy_cluster(status) && status["postgres"]["is_streaming"] == true
+    });
     one.json(&["switchover", "--to", &one.name]);
     one.wait_for_status("all that follows the role", |status| {
         has_resource_states(status, [running, running], "here") && is_healthy_cluster(status)

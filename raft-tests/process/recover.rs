@@ -68,6 +68,19 @@ fn assert_lost_quorum_is_one_problem(node: &TestNode) {
     );
 }
 
+/// Checks that the commands on `node` name its lost quorum, instead of reassuring or giving advice that needs one.
+fn assert_commands_name_the_lost_quorum(node: &TestNode, active: &str, standby: &str) {
+    let cause = format!("{} has no quorum", node.name);
+    for command in ["services", "backup status", "notify list", "pool status", "dsn", "updates", "options", "token"] {
+        let shown = node.hasup(&command.split(' ').collect::<Vec<_>>());
+        assert!(shown.code == Some(0) && shown.err.contains(&cause), "{command}: {shown:?}");
+    }
+    for words in [&["switchover"][..], &["nodes", "replace", active], &["nodes", "rebuild", standby]] {
+        node.hasup(words).assert_fails(3, &["Nothing was done", &cause]);
+    }
+    node.hasup(&["password", "--generate"]).assert_fails(4, &[active, &cause]);
+}
+
 /// If nothing can be lost, excluded nodes rejoin without an operator and without a base backup.
 #[test]
 #[ignore = "full"]
@@ -86,11 +99,13 @@ fn excluded_nodes_without_extra_data_rejoin_automatically() {
     one.kill();
     last.wait_for_status("a minority", |status| status["cluster"]["majority"] == false);
     assert_lost_quorum_is_one_problem(&last);
+    assert_commands_name_the_lost_quorum(&last, &one.name, &two.name);
     last.json(&["recover", "--off", "n236,n237"]);
     last.sql("insert into kept values (1002)");
     wait_for_check(&last, "a warning", |check| {
         check.code == Some(1) && check.out.contains("Only one node has the data")
     });
+    assert_eq!(last.hasup(&["options"]).err, "");
 
     let files = |node: &TestNode| {
         std::fs::read_dir(node.data_dir()).unwrap().flatten().map(|entry| entry.file_name()).collect::<Vec<_>>()

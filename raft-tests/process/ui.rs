@@ -424,8 +424,13 @@ fn phone_shows_the_name_the_connection_strings_the_pool_and_the_receivers() {
     browser.wait_for_text("#pool [data-label=State]", "running");
     let strings = browser.texts(".dsn");
     assert_eq!(strings.len(), 3);
-    for uri in strings {
-        let login = Command::new("psql").args(["-XAtw", "-c", "select current_user", &uri]).output().unwrap();
+    assert!(!strings[0].contains("sslrootcert") && !strings[0].contains("passfile"), "{}", strings[0]);
+    for (number, uri) in strings.into_iter().enumerate() {
+        let mut psql = Command::new("psql");
+        // The first string is for other machines, which have copies of these files.
+        let copies = [("PGSSLROOTCERT", "tls/ca.crt"), ("PGPASSFILE", "postgres/app.pgpass")];
+        psql.envs(copies.into_iter().filter(|_| number == 0).map(|(name, file)| (name, node.data_dir().join(file))));
+        let login = psql.args(["-XAtw", "-c", "select current_user", &uri]).output().unwrap();
         assert_eq!(login.stdout, b"app\n", "{uri}: {}", String::from_utf8_lossy(&login.stderr));
     }
     assert_fits();

@@ -26,6 +26,16 @@ class Automation(unittest.TestCase):
         changes = [json.loads(host.output(f"hasup --json {command}"))["changed"] for _ in range(2)]
         self.assertEqual(changes, [True, False], command)
 
+    def assert_missing_disk_is_a_failure(self, host):
+        host.run("systemctl stop hasup hasup-guard; mv /var/lib/hasup /var/lib/away")
+        self.assertNotEqual(host.run("timeout 20 systemctl start hasup", check=False).returncode, 0)
+        self.assertNotEqual(host.run("systemctl is-active hasup", check=False).returncode, 0)
+        for command in ("leave", "destroy"):
+            self.assertNotEqual(host.run(f"hasup {command} --yes --if-needed", check=False).returncode, 0, command)
+        host.run("systemctl stop hasup hasup-guard; rm -r /var/lib/hasup; mv /var/lib/away /var/lib/hasup")
+        host.run("systemctl start hasup")
+        wait_for("the node", lambda: host.status()["state"] == "standby")
+
     def test_units_that_start_before_the_node_exists_do_no_harm(self):
         with Network() as net:
             db1, db2 = net.boot("db1"), net.boot("db2")
@@ -40,6 +50,7 @@ class Automation(unittest.TestCase):
             for host in (db1, db2):
                 self.assertEqual(host.output("stat -c %U /etc/hasup"), "root")
             self.assertEqual(db1.run(f"hasup {start} --api-port 7500", check=False).returncode, 3)
+            self.assert_missing_disk_is_a_failure(db2)
             self.run_twice(db1, "updates enable")
             db1.run("rm /etc/hasup/updates/apt.conf")
             self.run_twice(db1, "updates enable")

@@ -322,6 +322,22 @@ class Updates(unittest.TestCase):
             wait_until_free(hosts)
             self.assertEqual([verb for _, verb in lock_history(hosts[0])], ["takes", "releases"] * 6)
 
+    def test_nodes_that_rejoin_still_take_the_lock(self):
+        with Network() as net:
+            hosts = net.cluster(LONG_LEASE)
+            on_all(hosts, prepare)
+            survivor = active_host(hosts)
+            lost = [host for host in hosts if host is not survivor]
+            for host in lost:
+                host.power_off()
+            wait_for("the loss of quorum", lambda: not survivor.status()["cluster"]["majority"])
+            survivor.run(f"hasup recover --off {','.join(host.name for host in lost)}")
+            for host in lost:
+                host.power_on()
+            wait_until_healthy(hosts, 240)
+            wait_for("all nodes to take the lock", lambda: len(updates(survivor)["enabled"]) == len(hosts))
+            self.assertNotIn("update lock", check(survivor))
+
     def test_reboot_of_one_node_two_nodes_and_a_witness(self):
         with Network() as net:
             db1, db2, witness = hosts = [net.boot(name) for name in ("db1", "db2", "witness")]

@@ -159,8 +159,8 @@ impl From<UnconfirmedRead> for ApiError {
     fn from(_: UnconfirmedRead) -> Self {
         Self::new(
             ErrorCode::NoMajority,
-            "No Raft leader confirmed that this node is up to date. Nothing was read. Try again, or read this node's \
-             own copy with `--stale`",
+            "No Raft leader confirmed that this node is up to date. Nothing was read. Try again; keys can also be \
+             read from this node's own copy, with `--stale`",
         )
     }
 }

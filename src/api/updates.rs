@@ -13,6 +13,8 @@ use crate::status::format_unix_time;
 
 /// The file that the hook leaves if hasup failed in the last upgrade job. The daemon may not have heard of that job.
 pub const JOB_FAILURE_FILE: &str = "/run/hasup-updates.failed";
+/// The systemd drop-in that makes a machine's upgrade job take the update lock. The package's `postrm` knows this path.
+pub const DROP_IN: &str = "/etc/systemd/system/apt-daily-upgrade.service.d/hasup-updates.conf";
 
 /// A request about the update lock. Each one can be repeated safely.
 #[derive(Debug, Clone, PartialEq, Eq)]

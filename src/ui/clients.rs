@@ -48,10 +48,10 @@ fn failure(response: Result<ApiResponse, ApiError>) -> Markup {
 
 fn connection_strings(dsn: &Dsn, node: &str) -> Markup {
     let strings = [
-        ("From any machine".to_owned(), Some(&dsn.uri)),
-        ("From any machine, through the pool".to_owned(), dsn.network_pool_uri.as_ref()),
-        (format!("On {node}"), dsn.local_uri.as_ref()),
-        (format!("On {node}, through the pool"), dsn.pool_uri.as_ref()),
+        ("From any machine".to_owned(), Some(without_node_files(&dsn.uri))),
+        ("From any machine, through the pool".to_owned(), dsn.network_pool_uri.as_deref().map(without_node_files)),
+        (format!("On {node}"), dsn.local_uri.clone()),
+        (format!("On {node}, through the pool"), dsn.pool_uri.clone()),
     ];
     let files = [("Password", &dsn.password_file), ("CA certificate", &dsn.ca_file)];
     let files = files.into_iter().filter_map(|(label, path)| Some((label, html! { code.plain { (path.as_ref()?) } })));
@@ -59,9 +59,15 @@ fn connection_strings(dsn: &Dsn, node: &str) -> Markup {
         @if let Some(warning) = &dsn.warning { (banner(Tone::Warning, "Clients may not connect.", prose(warning))) }
         (facts(files))
         @for (label, uri) in strings { @if let Some(uri) = uri { h3 { (label) } pre.dsn { (uri) } } }
-        p.muted { (prose("The strings are for libpq, and name files on the nodes. `hasup dsn --portable --for DRIVER` \
-            prints one for your driver on another machine.")) }
+        p.muted { (prose("Other machines need the password, and the CA certificate as `~/.postgresql/root.crt`. The \
+            strings are for libpq; `hasup dsn --portable --for DRIVER` prints one for your driver.")) }
     }
+}
+
+/// Returns `uri` without the paths that exist only on the nodes, so that libpq uses the files in the user's home.
+fn without_node_files(uri: &str) -> String {
+    let is_path = |parameter: &&str| parameter.starts_with("sslrootcert=") || parameter.starts_with("passfile=");
+    uri.split('&').filter(|parameter| !is_path(parameter)).collect::<Vec<_>>().join("&")
 }
 
 fn pools(pool: &PoolStatus) -> Markup {

@@ -3,5 +3,6 @@
 pub(crate) mod diff;
 pub(crate) mod drivers;
 pub(crate) mod progress;
+pub(crate) mod quorum;
 pub(crate) mod responses;
 pub(crate) mod steps;

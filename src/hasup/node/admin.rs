@@ -116,6 +116,22 @@ fn needs_database(request: &NodeRequest) -> bool {
     )
 }
 
+/// Returns whether `request` moves a role or a member. Such a request is checked against the local replica and the
+/// peers' heartbeats, so the advice in its refusal assumes a quorum.
+fn changes_roles_or_members(request: &NodeRequest) -> bool {
+    matches!(
+        request,
+        NodeRequest::Switchover { .. }
+            | NodeRequest::SwitchoverPlan { .. }
+            | NodeRequest::Promote { force: false, .. }
+            | NodeRequest::ModeSet { .. }
+            | NodeRequest::NodesRemove { .. }
+            | NodeRequest::NodesRebuild { .. }
+            | NodeRequest::NodesReplace { .. }
+            | NodeRequest::Leave
+    )
+}
+
 /// Passes each API request to the part of the node that handles it.
 pub(crate) struct ApiRequestDispatcher {
     cluster: Arc<Cluster>,
@@ -203,11 +219,31 @@ impl ApiRequestDispatcher {
         }
     }
 
-    fn no_quorum_error(&self) -> ApiError {
+    /// Returns whether this node is a member, and its status names a missing quorum as the cause of blocked writes.
+    fn lacks_quorum(&self) -> bool {
+        let reason = self.cluster.role.writes_blocked.lock().as_ref().map(|blocked| blocked.reason);
+        reason.is_some_and(|reason| reason.is_isolated() && !reason.is_outside_cluster())
+    }
+
+    fn no_quorum_advice(&self) -> String {
         let name = self.cluster.local_node.name.as_str();
         let why = self.cluster.membership.own_removal_message(name, &self.cluster.store.state());
-        let why = why.unwrap_or_else(|| format!("{name} has no quorum. `hasup status` says what to do"));
-        ApiError::new(ErrorCode::NoMajority, format!("Nothing was done. {why}"))
+        why.unwrap_or_else(|| format!("{name} has no quorum. `hasup status` says what to do"))
+    }
+
+    fn no_quorum_error(&self) -> ApiError {
+        ApiError::new(ErrorCode::NoMajority, format!("Nothing was done. {}", self.no_quorum_advice()))
+    }
+
+    /// Names the missing quorum in the error of a change, and keeps its code. `replaces_refusal` says whether a
+    /// refusal's own advice cannot work without a quorum.
+    fn explain_missing_quorum(&self, error: ApiError, replaces_refusal: bool) -> ApiError {
+        let message = match error.code {
+            ErrorCode::Refused if replaces_refusal => self.no_quorum_error().message,
+            ErrorCode::Unknown | ErrorCode::Unavailable => format!("{}. {}", error.message, self.no_quorum_advice()),
+            _ => return error,
+        };
+        ApiError { message, ..error }
     }
 
     /// Handles an API request. For a change that this node's status shows, delays the response until the status
@@ -226,10 +262,16 @@ impl ApiRequestDispatcher {
                 "The request did not finish in time. It may or may not have been carried out. Look at `hasup status`";
             ApiError::new(ErrorCode::Unknown, message)
         };
+        // If the quorum is lost only during the request, a refusal may describe steps that were taken.
+        let replaces_refusal = changes_roles_or_members(&request) && self.lacks_quorum();
         let answer = timeout_at(limit, self.dispatch_api_request(request)).await.unwrap_or_else(|_| Err(late()));
         // That error advises a flag which only the commands for keys have.
         let answer =
             answer.map_err(|error| if error == UnconfirmedRead.into() { self.no_quorum_error() } else { error });
+        let answer = match answer {
+            Err(error) if is_shown && self.lacks_quorum() => Err(self.explain_missing_quorum(error, replaces_refusal)),
+            answer => answer,
+        };
         if is_shown && answer.is_ok() {
             // The request has succeeded even if the status is not updated in time.
             let _late = timeout(STATUS_UPDATE_TIMEOUT, self.wait_for_status_update()).await;
@@ -384,6 +426,8 @@ impl ApiRequestDispatcher {
                 ServerGroup::new(&self.cluster, &self.switchovers, &self.consul).retire().await
             }
             NodeRequest::RecoverAcknowledge => {
+                // An outdated replica may not know of the recovery.
+                self.cluster.store.read().await?;
                 Ok(match self.overruler.confirm_overruled_machines_off().await?.as_slice() {
                     [] => {
                         ActionResponse::unchanged("No overruled recovery waits for a confirmation. Nothing was changed")

@@ -22,6 +22,7 @@ use crate::cli::CliError;
 use crate::cli::args::Cli;
 use crate::cli::host::local;
 use crate::cli::output::progress::ProgressLine;
+use crate::cli::output::quorum::check_quorum;
 use crate::cli::output::responses::{OutputWriter, format_lines, format_table, print_escaped_to_stderr};
 use crate::http::client::ApiClient;
 
@@ -151,14 +152,18 @@ pub(crate) async fn run(cli: &Cli, flags: &BackupFlags, out: OutputWriter) -> Re
         Some(BackupCommand::Verify { no_wait }) => (BackupRequest::Verify, !no_wait),
     };
     let is_test = request == BackupRequest::Verify;
-    match client.request(&NodeRequest::Backup(request)).await? {
+    let is_read = request.is_read_only();
+    let response = client.request(&NodeRequest::Backup(request)).await?;
+    let has_quorum = !is_read || check_quorum(&client).await?;
+    match &response {
+        ApiResponse::BackupStatus(status) => out.print(&response, &format_status(status, has_quorum)),
         ApiResponse::BackupRequested(BackupRequested { request: Some(number), .. }) if waits && is_test => {
-            backup_verify::wait_for_test(&client, number, out).await
+            backup_verify::wait_for_test(&client, *number, out).await
         }
         ApiResponse::BackupRequested(BackupRequested { request: Some(number), .. }) if waits => {
-            wait_for_backup(&client, number, true, out).await
+            wait_for_backup(&client, *number, true, out).await
         }
-        response => out.print(&response, &format_response(&response)),
+        _ => out.print(&response, &format_response(&response)),
     }
 }
 
@@ -260,16 +265,14 @@ pub(crate) fn format_summary(status: &BackupStatus) -> String {
 }
 
 /// Formats the output of `hasup backup status`.
-pub(crate) fn format_status(status: &BackupStatus) -> String {
+pub(crate) fn format_status(status: &BackupStatus, has_quorum: bool) -> String {
     let warnings = format_lines("  ", &status.warnings);
     let warnings = if warnings.is_empty() { warnings } else { format!("\nwarnings:\n{warnings}") };
     let Some(target) = &status.target else {
         return format!("This cluster has no backups. Start them with `hasup backup enable TARGET`\n{warnings}");
     };
-    let mut lines = vec![("target", target.clone())];
-    lines.extend(
-        status.encrypted_with.iter().map(|id| ("encrypted", format!("with the recovery key that ends in {id}"))),
-    );
+    let encryption = status.encrypted_with.as_ref().map(|id| format!("with the recovery key that ends in {id}"));
+    let mut lines = vec![("target", target.clone()), ("encrypted", encryption.unwrap_or_else(|| "no".to_owned()))];
     lines.push(("schedule", if status.enabled { status.schedule.clone() } else { "disabled".to_owned() }));
     lines.push((
         "last backup",
@@ -282,6 +285,9 @@ pub(crate) fn format_status(status: &BackupStatus) -> String {
         },
     ));
     match &status.running {
+        _ if status.enabled && !has_quorum => {
+            lines.push(("next backup", "unknown: nothing is backed up without a quorum".to_owned()));
+        }
         Some(running) => {
             let progress = running.progress.as_ref().map(|progress| format!(": {}", progress.text)).unwrap_or_default();
             lines.push(("running", format!("{} backup on {}{progress}", running.kind, running.node)));

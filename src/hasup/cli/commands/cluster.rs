@@ -20,6 +20,7 @@ use crate::cli::CliError;
 use crate::cli::args::{AccessCommand, CaCommand, Cli, Command, NodesCommand, OptionsCommand, PostgresCommand};
 use crate::cli::host::local;
 use crate::cli::host::local_status::{self, StatusWithNotice};
+use crate::cli::output::quorum::{check_quorum, warn_without_quorum};
 use crate::cli::output::responses::{self, OutputWriter, format_table};
 
 pub(crate) async fn run(cli: &Cli, out: OutputWriter) -> Result<ExitCode, CliError> {
@@ -38,6 +39,7 @@ pub(crate) async fn run(cli: &Cli, out: OutputWriter) -> Result<ExitCode, CliErr
         Command::Services { command: Some(command) } => services::run(command, out).await?,
         Command::Services { command: None } => {
             let StatusWithNotice { status, notice, .. } = local_status::fetch_status(cli).await?;
+            warn_without_quorum(&status)?;
             out.print(&status.services, &responses::format_services(&status, notice.as_deref()))?;
         }
         Command::Nodes { command: None | Some(NodesCommand::List) } => {
@@ -73,6 +75,10 @@ pub(crate) async fn run(cli: &Cli, out: OutputWriter) -> Result<ExitCode, CliErr
                 }
             }
             let mut answer = client.request(&request).await?;
+            // `hasup why` explains a missing quorum itself.
+            if request.is_read_only() && !matches!(request, NodeRequest::Why { .. }) {
+                check_quorum(&client).await?;
+            }
             if let ApiResponse::Token(token) = &mut answer {
                 token.join_token =
                     declared::append_root_token_part_if_supported(cli, &client, &token.join_token).await?;
@@ -268,9 +274,9 @@ fn nodes_set_request(node: &str, changes: &[String]) -> Result<NodeRequest, CliE
 pub(crate) fn format_response(answer: &ApiResponse) -> String {
     match answer {
         ApiResponse::Done(done) => done.message.clone(),
-        ApiResponse::Receivers(list) => notify::format_list(list),
+        ApiResponse::Receivers(list) => notify::format_list(list, true),
         ApiResponse::NotifyTest(report) => notify::format_test(report),
-        ApiResponse::BackupStatus(status) => backup::format_status(status),
+        ApiResponse::BackupStatus(status) => backup::format_status(status, true),
         ApiResponse::Pool(status) => super::pool::format_status(status),
         ApiResponse::BackupList(list) => backup::format_list(list),
         ApiResponse::CopyPlan(planned) => planned.plan.backup.label.clone(),

@@ -43,9 +43,9 @@ use crate::cli::output::responses::{OutputWriter, print_escaped_to_stderr};
 use crate::http::client::{ApiClient, ApiTarget};
 
 /// Default directory of root's service declarations.
-const DEFAULT_DECLARED_DIR: &str = "/etc/hasup";
+pub(crate) const DEFAULT_DECLARED_DIR: &str = "/etc/hasup";
 /// Name of the key file next to the declarations. Only root on the cluster's machines knows this key.
-pub(super) const ROOT_KEY_FILE: &str = "root.key";
+pub(crate) const ROOT_KEY_FILE: &str = "root.key";
 /// The first release whose `join` accepts root's part of a join token.
 const ROOT_PART_MIN_VERSION: [u32; 3] = [0, 5, 0];
 /// The first release that accepts a checksum after root's part of a join token.

@@ -23,6 +23,7 @@ use crate::cli::output::drivers::{
     ConnectionUri, Driver, adapt_to_pool, disable_prepared_statements, driver_setup_note, format_dsn_for_driver,
     timeout_note,
 };
+use crate::cli::output::quorum::{has_quorum, warn_without_quorum};
 use crate::cli::output::responses::OutputWriter;
 
 /// The flags of `hasup dsn` that select the form of the connection string.
@@ -40,15 +41,38 @@ pub(crate) struct DsnOptions {
     pub(crate) portable: bool,
 }
 
+/// The JSON of `hasup dsn`.
+#[derive(serde::Serialize)]
+struct DsnWithNotes<'a> {
+    #[serde(flatten)]
+    dsn: &'a Dsn,
+    /// The settings that the client needs in addition to the connection string.
+    #[serde(skip_serializing_if = "<[String]>::is_empty")]
+    notes: &'a [String],
+}
+
 /// Runs `hasup dsn`. Prints only the connection string on standard output, so that scripts can capture it. Explanations
 /// go to standard error if both streams are terminals, and what the program must set always does.
 pub(crate) async fn run(cli: &Cli, wanted: DsnOptions, out: OutputWriter) -> Result<ExitCode, CliError> {
     let DsnOptions { local, pool, driver, no_address, portable } = wanted;
-    let ApiResponse::Dsn(mut dsn) = local::client(cli)?.request(&NodeRequest::Dsn).await? else {
+    let client = local::client(cli)?;
+    let ApiResponse::Dsn(mut dsn) = client.request(&NodeRequest::Dsn).await? else {
         return Err(ApiError::new(ErrorCode::Internal, "The node sent an unexpected response").into());
     };
     let network_pool = dsn.network_pool_uri.clone().filter(|_| pool && !local);
     let is_local = local || pool && network_pool.is_none();
+    let status = client.status().await?;
+    let knows_active_node = has_quorum(&status) && status.active.is_some();
+    let wants_address = !no_address && !is_local && (!pool || driver.is_some_and(Driver::is_single_host));
+    let declared = status.addresses.iter().find(|address| address.role == "active" && !address.fixed);
+    let omission = declared.filter(|_| wants_address && dsn.address.is_none() && !knows_active_node).map(|address| {
+        format!(
+            "the virtual IP address {} is left out, as {} knows of no active node that holds it. Run this again when \
+             `hasup status` shows one",
+            address.ip, status.me
+        )
+    });
+    dsn.warning = dsn.warning.take().into_iter().chain(omission.clone()).reduce(|one, other| format!("{one}; {other}"));
     if pool {
         let refusal = "this node has no connection pool. `hasup pool enable` starts one on every node";
         dsn.local_uri = Some(dsn.pool_uri.take().ok_or_else(|| CliError::Refused(refusal.to_owned()))?);
@@ -90,8 +114,14 @@ pub(crate) async fn run(cli: &Cli, wanted: DsnOptions, out: OutputWriter) -> Res
             (Some(address), _) => Some(uri.with_single_host(address)),
             (None, local) => local.map(parse_uri).transpose()?,
         };
+        if let Some(omission) = omission.filter(|_| driver.is_single_host() && one.is_none()) {
+            return Err(CliError::Refused(format!("this driver supports only one host, and {omission}")));
+        }
         dsn.uri = format_dsn_for_driver(driver, &uri, one.as_ref())?;
         notes.extend(timeout_note(driver, one.as_ref().filter(|_| driver.is_single_host()).unwrap_or(&uri)));
+        if driver == Driver::Rails && dsn.database.is_empty() {
+            notes.push("replace DATABASE with the database's name, and append &username= with the role's".to_owned());
+        }
         if pool {
             let (settings, carries_prepared) = inspect_pool(cli, is_local).await?;
             if !settings.is_session_mode() {
@@ -110,7 +140,9 @@ pub(crate) async fn run(cli: &Cli, wanted: DsnOptions, out: OutputWriter) -> Res
     if is_local {
         dsn.local_uri = None;
     }
-    out.print(&dsn, &dsn.uri)?;
+    out.print(&DsnWithNotes { dsn: &dsn, notes: &notes }, &dsn.uri)?;
+    // Only now, as a program reads an error's JSON from standard error.
+    warn_without_quorum(&status)?;
     let is_read_by_a_person = std::io::stdout().is_terminal() && std::io::stderr().is_terminal();
     let told = if is_read_by_a_person && !out.is_json() { told } else { String::new() };
     let warning = dsn.warning.filter(|_| !out.is_json()).map(|warning| format!("warning: {warning}\n"));

@@ -10,6 +10,7 @@ use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::request::NodeRequest;
 use hasup_api::response::ApiResponse;
 use hasup_api::status::Status;
+use hasup_api::writes_blocked::WritesBlockedReason;
 use hasup_base::config::{Address, NodeConfig};
 use hasup_base::sys::unprivileged;
 use hasup_ha::options;
@@ -26,12 +27,14 @@ use crate::cli::CliError;
 use crate::cli::args::{Cli, Command, NodeFlags};
 use crate::cli::host::local::LocalSettings;
 use crate::cli::host::{local_status, systemd};
-use crate::cli::output::responses::OutputWriter;
+use crate::cli::output::responses::{OutputWriter, print_escaped_to_stderr};
 use crate::daemon::{self, InitRequest};
 use crate::http::client::{ApiClient, ApiTarget};
 
 /// Timeout for the node to be ready. It outlasts a failover, and does not count the time of a base backup.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The wait after which the command says what it is waiting for.
+const WAIT_NOTICE_DELAY: Duration = Duration::from_secs(3);
 
 /// Returns whether an earlier `start` or `join` has created this machine's node. An interrupted one is continued.
 pub(super) fn is_present(cli: &Cli, node: &NodeFlags) -> Result<bool, CliError> {
@@ -64,7 +67,7 @@ pub(crate) async fn confirm(cli: &Cli, out: OutputWriter) -> Result<(), CliError
         return Err(CliError::Refused(already_initialized_message(&config.data_dir, Err(diagnosis))));
     };
     if !begin.no_wait {
-        status = wait_until_ready(&client, status).await?;
+        status = wait_until_ready(&client, status, out).await?;
     }
     if status.not_a_member.is_some() {
         return Err(CliError::Refused(already_initialized_message(&config.data_dir, Ok(status))));
@@ -148,8 +151,10 @@ async fn require_same_cluster(config: &NodeConfig, status: &Status, members: &[S
 }
 
 /// Waits as the first `start` or `join` did, which may have been interrupted. Returns the last status.
-async fn wait_until_ready(client: &ApiClient, mut status: Status) -> Result<Status, CliError> {
+async fn wait_until_ready(client: &ApiClient, mut status: Status, out: OutputWriter) -> Result<Status, CliError> {
     let mut since = Instant::now();
+    // With `--json`, a program reads the error from standard error.
+    let mut owes_notice = !out.is_json();
     loop {
         let has_role = if status.state == NodeState::Active { status.active_ready } else { status.active.is_some() };
         let is_ready = has_role && has_joined(&status, since.elapsed() > UNREACHABLE_GRACE_PERIOD);
@@ -161,12 +166,36 @@ async fn wait_until_ready(client: &ApiClient, mut status: Status) -> Result<Stat
             since = Instant::now();
         } else if since.elapsed() > READY_TIMEOUT {
             let text = format!(
-                "{} exists, but it or its cluster is not ready. Nothing was changed. `hasup status` shows why",
-                status.me
+                "{} exists, but is not ready: {}. Nothing was changed. `hasup status` shows more",
+                status.me,
+                describe_delay(&status, has_role)
             );
             return Err(ApiError::new(ErrorCode::Unavailable, text).into());
+        } else if since.elapsed() > WAIT_NOTICE_DELAY && std::mem::take(&mut owes_notice) {
+            let (name, delay) = (&status.me, describe_delay(&status, has_role));
+            let limit = READY_TIMEOUT.as_secs();
+            print_escaped_to_stderr(&format!("{name} is not ready yet: {delay}. Waiting for up to {limit} s"))?;
         }
         sleep(STATUS_POLL_INTERVAL).await;
         status = client.status().await?;
     }
+}
+
+fn describe_delay(status: &Status, has_role: bool) -> String {
+    if status.writes_blocked.as_ref().is_some_and(|blocked| blocked.reason == WritesBlockedReason::NoQuorum) {
+        return "it has no quorum".to_owned();
+    }
+    if let Some(reason) = status.waiting_on.first() {
+        return format!("it is waiting for {reason}");
+    }
+    let reason = match status.state {
+        _ if !has_role => "no node is active and accepts writes",
+        _ if status.postgres.rejects_clients => "its PostgreSQL rejects clients",
+        NodeState::Standby if status.cluster.no_database => "it does not vote yet",
+        NodeState::Standby if !status.postgres.is_streaming => "it does not stream from the primary",
+        NodeState::Standby if status.postgres.warnings.is_none() => "its collations were not compared yet",
+        NodeState::Standby | NodeState::Active | NodeState::Witness => "it does not vote yet",
+        state => return format!("its state is {state}"),
+    };
+    reason.to_owned()
 }

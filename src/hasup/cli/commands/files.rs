@@ -30,6 +30,7 @@ use crate::cli::args::{Cli, FilesCommand};
 use crate::cli::host::local;
 use crate::cli::output::diff::escape_invisible;
 use crate::cli::output::progress::ProgressLine;
+use crate::cli::output::quorum::check_quorum;
 use crate::cli::output::responses::{OutputWriter, format_table};
 use crate::http::client::{ApiClient, ApiTarget};
 
@@ -43,7 +44,9 @@ const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) async fn run(cli: &Cli, command: Option<&FilesCommand>, out: OutputWriter) -> Result<(), CliError> {
     match command {
         None | Some(FilesCommand::Status) => {
-            let answer = local::client(cli)?.request(&NodeRequest::Files).await?;
+            let client = local::client(cli)?;
+            let answer = client.request(&NodeRequest::Files).await?;
+            check_quorum(&client).await?;
             let text = if let ApiResponse::Files(info) = &answer { status_text(info) } else { String::new() };
             out.print(&answer, &text)
         }

@@ -24,6 +24,7 @@ use crate::cli::CliError;
 use crate::cli::args::Cli;
 use crate::cli::host::local;
 use crate::cli::host::prompt::prompt_secret_line;
+use crate::cli::output::quorum::check_quorum;
 use crate::cli::output::responses::{OutputWriter, format_lines, format_table};
 
 const SMTP_PORT: u16 = 25;
@@ -197,7 +198,11 @@ pub(crate) async fn run(cli: &Cli, flags: &NotifyFlags, out: OutputWriter) -> Re
         Some(NotifyCommand::Test { name }) => NotifyRequest::Test(NotifyTestBody { name: name.clone() }),
     };
     let response = client.request(&NodeRequest::Notify(request)).await?;
-    out.print(&response, &format_response(&response))?;
+    let text = match &response {
+        ApiResponse::Receivers(list) => format_list(list, check_quorum(&client).await?),
+        other => format_response(other),
+    };
+    out.print(&response, &text)?;
     match response {
         ApiResponse::NotifyTest(report) if report.results.iter().any(|result| result.failure.is_some()) => {
             Err(anyhow!("not every node delivered its test. Any of them may have to send notifications").into())
@@ -298,17 +303,23 @@ fn read_certificates(path: &Path) -> Result<String, CliError> {
 }
 
 /// Formats the receivers as a table, followed by their failures and the open problems.
-pub(super) fn format_list(list: &ReceiverList) -> String {
+pub(super) fn format_list(list: &ReceiverList, has_quorum: bool) -> String {
     if list.receivers.is_empty() {
         return "No receivers. Add one with `hasup notify add`".to_owned();
     }
     let row = |it: &ReceiverInfo| {
         let state = match (&it.failure, list.on_hold) {
             (_, true) => "on hold",
+            _ if !has_quorum => "unknown",
             (Some(_), false) => "failing",
             (None, false) => "no failure",
         };
-        let never = if it.kind == "heartbeat" { format!("every {} s", it.period_seconds) } else { "-".to_owned() };
+        // Heartbeats stop without a quorum.
+        let never = if it.kind == "heartbeat" && has_quorum {
+            format!("every {} s", it.period_seconds)
+        } else {
+            "-".to_owned()
+        };
         let last = it.delivered_at.map_or(never, format_unix_time);
         vec![it.name.clone(), it.kind.clone(), it.destination.clone(), state.to_owned(), it.queued.to_string(), last]
     };

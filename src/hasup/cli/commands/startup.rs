@@ -157,8 +157,8 @@ pub fn prepare_daemon(cli: &Cli) -> Result<Option<Daemon>, CliError> {
             let begin = InitRequest::load(&config.data_dir).context("read how this node starts")?;
             if begin == InitRequest::Run && !daemon::is_member(&config.data_dir) {
                 let text = format!(
-                    "there is no hasup node in {}. Nothing was started. Run `hasup start` to create a cluster, or \
-                     `hasup join` to join one",
+                    "there is no hasup node in {}. Nothing was started. If the node's disk is not mounted, mount it. \
+                     Otherwise run `hasup start` to create a cluster, or `hasup join` to join one",
                     config.data_dir.display()
                 );
                 return Err(CliError::Refused(text));

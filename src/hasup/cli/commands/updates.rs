@@ -23,6 +23,7 @@ use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::host::local::{self, LocalSettings};
 use crate::cli::host::prompt::{is_interactive, prompt_yes_no};
 use crate::cli::host::{apt, systemd};
+use crate::cli::output::quorum::warn_without_quorum;
 use crate::cli::output::responses::{OutputWriter, format_lines, print_escaped_to_stderr};
 use crate::http::client::ApiClient;
 
@@ -80,7 +81,9 @@ pub(crate) async fn run(cli: &Cli, flags: &UpdatesFlags, out: OutputWriter) -> R
     let mut has_hook_changed = false;
     let mut response = match &flags.command {
         None | Some(UpdatesCommand::Status) => {
-            let updates = local::client(cli)?.status().await?.updates.unwrap_or_default();
+            let status = local::client(cli)?.status().await?;
+            warn_without_quorum(&status)?;
+            let updates = status.updates.unwrap_or_default();
             out.print(&updates, &format_status(&updates))?;
             return Ok(ExitCode::SUCCESS);
         }

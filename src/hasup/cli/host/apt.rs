@@ -13,16 +13,15 @@ use std::process::{Command, ExitStatus, Stdio};
 use std::time::SystemTime;
 
 use anyhow::{Context, bail};
-use hasup_api::updates::JOB_FAILURE_FILE;
+use hasup_api::updates::{DROP_IN, JOB_FAILURE_FILE};
 use hasup_base::sys::fs::{ensure_dir, remove_durably, write_durably};
 use hasup_base::sys::{optional, trusted};
 use rustix::process::{Flock, FlockType, fcntl_getlk};
 
 /// Debian's program that installs the upgrades.
 pub(crate) const UNATTENDED_UPGRADE: &str = "/usr/bin/unattended-upgrade";
-/// The directory of the script and the job's apt configuration. The package's `postrm` knows this path and the next.
+/// The directory of the script and the job's apt configuration. The package's `postrm` knows this path.
 const HOOK_DIR: &str = "/etc/hasup/updates";
-const DROP_IN: &str = "/etc/systemd/system/apt-daily-upgrade.service.d/hasup-updates.conf";
 /// Runs a Python program of apt, the second argument, with the settings of the file in the first argument. `APT_CONFIG`
 /// cannot override the machine's settings, because python-apt reads those again when it opens its cache.
 const WITH_OVERRIDES: &str = "\

@@ -4,11 +4,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use hasup_base::config::ConfigSources;
 use hasup_base::sys::optional;
 use sd_notify::NotifyState;
 
 use super::local::{NODE_FILE, data_dir, is_generated_node_file, read_config_sources_without_saved_flags};
 use crate::cli::args::{GlobalFlags, NodeFlags};
+use crate::cli::commands::declared::{DEFAULT_DECLARED_DIR, ROOT_KEY_FILE};
 use crate::cli::output::responses::print_escaped_to_stderr;
 use crate::daemon::{self, InitRequest};
 
@@ -27,7 +29,7 @@ pub(crate) fn wait_for_node(reach: &GlobalFlags, node: &NodeFlags) {
     // The caller reports settings that cannot be read.
     let Ok(sources) = read_config_sources_without_saved_flags(reach, node) else { return };
     // The absence of a node that this machine had is a failure.
-    if sources.files.iter().any(|file| file.name == NODE_FILE && is_generated_node_file(&file.text)) {
+    if had_node(&sources) {
         return;
     }
     let data_dir = data_dir(&sources);
@@ -47,8 +49,25 @@ pub(crate) fn wait_for_node(reach: &GlobalFlags, node: &NodeFlags) {
 /// Returns whether this machine is set up for a node, so that an empty data directory may be a disk that is not mounted.
 pub(crate) fn expects_node(reach: &GlobalFlags) -> bool {
     let Ok(sources) = read_config_sources_without_saved_flags(reach, &NodeFlags::default()) else { return true };
-    let is_enabled = || !matches!(optional::exists(ENABLED_UNIT_LINK), Ok(false));
-    sources.files.iter().any(|file| file.name == NODE_FILE && (is_generated_node_file(&file.text) || is_enabled()))
+    node_file(&sources).is_some_and(|text| is_generated_node_file(text) || may_exist(ENABLED_UNIT_LINK))
+}
+
+/// Returns whether a node was created on this machine, and not destroyed since.
+///
+/// An operator's node file and an enabled unit may both precede the node, but `start` and `join` create root's key.
+/// `destroy` keeps that key, and disables the unit.
+fn had_node(sources: &ConfigSources) -> bool {
+    let root_key = Path::new(DEFAULT_DECLARED_DIR).join(ROOT_KEY_FILE);
+    node_file(sources)
+        .is_some_and(|text| is_generated_node_file(text) || may_exist(ENABLED_UNIT_LINK) && may_exist(root_key))
+}
+
+fn node_file(sources: &ConfigSources) -> Option<&str> {
+    sources.files.iter().find(|file| file.name == NODE_FILE).map(|file| file.text.as_str())
+}
+
+fn may_exist(path: impl AsRef<Path>) -> bool {
+    !matches!(optional::exists(path), Ok(false))
 }
 
 fn has_no_node(data_dir: &Path) -> bool {

@@ -82,8 +82,10 @@ impl LocalSettings {
     /// Returns the runtime directory of `hasup root`, which holds its sockets, or `None` if that path depends on the
     /// untrusted persisted flags.
     pub(crate) fn services_dir(&self) -> Option<PathBuf> {
-        let named =
-            Self::from_sources(ConfigSources { remembered: None, ..self.sources.clone() }).ok()?.config.services_dir;
+        // The machine may offer no usable name or address, and the path depends on neither.
+        let facts = MachineDefaults { host_name: "node".to_owned(), address: Some(Ipv4Addr::LOCALHOST.into()) };
+        let sources = ConfigSources { remembered: None, ..self.sources.clone() };
+        let named = config::load_config(&sources, &facts).ok()?.config.services_dir;
         (named == self.config.services_dir).then_some(named)
     }
 
@@ -197,7 +199,10 @@ fn read_layer(path: &Path, is_named: bool) -> Result<Option<ConfigFileText>, Cli
         Err(error) if !is_named && error.kind() == ErrorKind::NotFound => Ok(None),
         Err(error) if !is_named && error.kind() == ErrorKind::PermissionDenied => {
             let group = Group::from_gid(getegid()).ok().flatten().map_or_else(|| getegid().to_string(), |it| it.name);
-            let hint = config_access::hint(path, &group);
+            // Changing that group would take the file from the daemon.
+            let is_shared = path.metadata().is_ok_and(|found| found.gid() != 0 && found.mode() & 0o040 != 0);
+            let hint =
+                if is_shared { "Add it to the file's group".to_owned() } else { config_access::hint(path, &group) };
             Err(unreadable_settings_error(path, &error, &format!("Use sudo, or let this user read the file. {hint}")))
         }
         Err(error) => {

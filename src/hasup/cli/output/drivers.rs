@@ -122,6 +122,20 @@ impl ConnectionUri {
         Self { hosts: Vec::new(), parameters: [&lists[..], &self.parameters].concat(), ..self.clone() }
     }
 
+    /// Returns a copy of the URI in which TCP gives up a dead host before `connect_timeout` expires.
+    ///
+    /// Ruby's driver tries the next host after a TCP error, but none after its own timeout. Older kernels check
+    /// `tcp_user_timeout` only when they repeat the SYN, at intervals that double.
+    fn with_connect_timeout_after_tcp_timeout(&self) -> Self {
+        let mut uri = self.clone();
+        if let Some(tcp_timeout_ms) = self.get("tcp_user_timeout").and_then(|value| value.parse::<u64>().ok()) {
+            for (_, value) in uri.parameters.iter_mut().filter(|(name, _)| name == "connect_timeout") {
+                *value = value.parse().unwrap_or(0).max(2 * tcp_timeout_ms.div_ceil(1000) + 1).to_string();
+            }
+        }
+        uri
+    }
+
     /// Returns whether the client must notice a dead server itself. The local port does that for programs on its node.
     fn needs_timeouts(&self) -> bool {
         self.get("tcp_user_timeout").is_some()
@@ -217,9 +231,12 @@ pub(crate) fn format_dsn_for_driver(
         Driver::Rails => {
             // Before 7.1, Rails overwrites the parameter `host` with the URL's own, unless the URL has no `//`.
             let user = Some(("username".to_owned(), uri.user.clone())).filter(|(_, user)| !user.is_empty());
+            let uri = uri.with_connect_timeout_after_tcp_timeout();
             let parameters = user.into_iter().chain(uri.with_hosts_as_params().parameters);
             let query: Vec<String> = parameters.map(|(name, value)| format!("{name}={value}")).collect();
-            format!("postgresql:{}?{}", uri.database, query.join("&"))
+            // Rails cannot parse this form without a database, which an adopted cluster does not name.
+            let database = if uri.database.is_empty() { "DATABASE" } else { &uri.database };
+            format!("postgresql:{database}?{}", query.join("&"))
         }
         Driver::Env => format_libpq_env(uri),
     })
@@ -230,8 +247,10 @@ fn format_jdbc_url(uri: &ConnectionUri) -> String {
     let known = [("connect_timeout", "connectTimeout"), ("sslmode", "sslmode"), ("sslrootcert", "sslrootcert")];
     let rest: String = known.iter().filter_map(|(name, own)| Some(format!("&{own}={}", uri.get(name)?))).collect();
     let timeout = if uri.needs_timeouts() { format!("&socketTimeout={JDBC_SOCKET_TIMEOUT}") } else { String::new() };
+    // A pool always leads to the primary, and the driver would take a read-only role's session for one on a standby.
+    let target = if uri.get("target_session_attrs").is_some() { "targetServerType=primary&" } else { "" };
     let (hosts, database) = (uri.hosts.join(","), &uri.database);
-    format!("jdbc:postgresql://{hosts}/{database}?{user}targetServerType=primary&tcpKeepAlive=true{rest}{timeout}")
+    format!("jdbc:postgresql://{hosts}/{database}?{user}{target}tcpKeepAlive=true{rest}{timeout}")
 }
 
 /// Returns what a program must know or set, so that `driver` notices a machine that has lost power. Returns `None` if
@@ -256,10 +275,13 @@ pub(crate) fn timeout_note(driver: Driver, uri: &ConnectionUri) -> Option<String
     Some(format!("this string cannot carry a timeout for a dead server, so a query could wait for minutes: {setting}"))
 }
 
-/// Adds to `text` what `driver` needs with any pool in transaction mode, or returns an instruction for the program.
+/// Adds to `text` what `driver` needs with any pool in transaction mode, and returns any instruction for its user.
 pub(crate) fn adapt_to_pool(driver: Driver, text: &mut String) -> Option<&'static str> {
     if driver == Driver::Rails {
         text.push_str("&advisory_locks=false");
+        return Some(
+            "before PgBouncer 1.20, Rails reads intervals as nil until you run ALTER ROLE … SET intervalstyle = iso_8601",
+        );
     }
     (driver == Driver::Django).then_some("through the pool, the database's settings need DISABLE_SERVER_SIDE_CURSORS")
 }
@@ -349,7 +371,10 @@ mod tests {
             assert_ne!(text.contains("tcp_user_timeout"), timeout_note(driver, &uri).is_some(), "{driver:?}");
             assert_eq!(timeout_note(driver, &local), None);
         }
-        assert!(!format_jdbc_url(&local).contains("socketTimeout"));
+        assert_eq!(
+            format_jdbc_url(&local),
+            "jdbc:postgresql://127.0.0.1:6432/app?user=app&tcpKeepAlive=true&connectTimeout=35"
+        );
     }
 
     #[test]
@@ -365,7 +390,11 @@ mod tests {
         );
         let lists = "host=10.0.0.1,fd00::2&port=5432,5433&target_session_attrs=read-write&";
         assert!(told(Driver::Django, None).starts_with(&format!("postgresql://app@/app?{lists}")));
-        assert!(told(Driver::Rails, None).starts_with(&format!("postgresql:app?username=app&{lists}")));
+        assert!(
+            told(Driver::Rails, None).starts_with(&format!("postgresql:app?username=app&{lists}connect_timeout=7&"))
+        );
+        let adopted = ConnectionUri::parse("postgresql://10.0.0.1:5432/?sslmode=verify-ca").unwrap();
+        assert!(format_dsn_for_driver(Driver::Rails, &adopted, None).unwrap().starts_with("postgresql:DATABASE?host="));
         let in_rust = told(Driver::TokioPostgres, None);
         assert!(in_rust.contains("tcp_user_timeout=3&"), "{in_rust}");
         assert_eq!(in_rust.parse::<tokio_postgres::Config>().unwrap().get_hosts().len(), 2);

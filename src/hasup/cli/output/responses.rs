@@ -173,7 +173,7 @@ fn service_row(service: &ServiceStatus, lacks: Option<&str>) -> Vec<String> {
 fn address_row(address: &AddressStatus, lacks: Option<&str>) -> Vec<String> {
     let state = match address.state {
         AddressState::Absent => {
-            lacks.map_or_else(|| "elsewhere".to_owned(), |why| format!("elsewhere, could not move here: {why}"))
+            lacks.map_or_else(|| "not here".to_owned(), |why| format!("not here, could not move here: {why}"))
         }
         AddressState::Taking => "being taken".to_owned(),
         AddressState::Here => "here".to_owned(),

@@ -5,6 +5,7 @@ use hasup_api::response::ActionResponse;
 use hasup_base::types::NodeId;
 use hasup_ha::operations::membership::assignment_depends_on;
 use hasup_ha::record::{EventKind, OperatorGoals};
+use hasup_ha::state::NodeState;
 use hasup_store::tables::{Command, ReplicatedState};
 
 use crate::node::cluster::errors::{ApiResult, refusal_error};
@@ -34,11 +35,13 @@ pub(super) async fn cancel_member_change(cluster: &Cluster, name: &str) -> ApiRe
         let cancelled: Vec<&str> =
             cancelled.into_iter().filter_map(|(kind, was_waiting)| was_waiting.then_some(kind)).collect();
         if cancelled.is_empty() {
+            let report = cluster.current_heartbeat_report(id);
+            let may_be_copying = report.is_some_and(|it| it.state == NodeState::Joining);
             return Err(refusal_error(format!(
                 "No removal, rebuild or replacement of {name} is waiting. Nothing was changed. A base backup that has \
                  begun cannot be cancelled"
             ))
-            .with_already_holds(true));
+            .with_already_holds(!may_be_copying));
         }
         let step = format!("{} of {name} is cancelled", cancelled.join(" and "));
         let fact = format!("an operator cancelled it on {}", cluster.local_node.name);

@@ -23,7 +23,7 @@ use crate::node::cluster::operations::{
     supports_operations,
 };
 use crate::node::cluster::pause::require_not_paused;
-use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT, member_name};
+use crate::node::cluster::{Cluster, STORE_WRITE_TIMEOUT, member_name, with_member_names};
 use crate::node::database::LocalDatabase;
 use crate::node::database::cluster_settings::{ClusterSettingsSync, join_with_and};
 use crate::node::database::guard_link::GuardLink;
@@ -347,7 +347,7 @@ impl RollingRestarter {
             match self.cluster.network.peers.call(node, MemberProtocol::Bulk, request, STANDBY_RESTART_TIMEOUT).await {
                 Ok(PeerResponse::PostgresRestarted) => Ok(()),
                 Ok(other) => Err(other.error_message()),
-                Err(error) => Err(format_error_chain(&error)),
+                Err(error) => Err(with_member_names(&self.cluster.store.state(), || format_error_chain(&error))),
             }
         };
         restarted.map_err(|why| {

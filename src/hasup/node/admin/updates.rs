@@ -11,9 +11,10 @@ use std::time::Duration;
 use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::response::{ActionResponse, ApiResponse};
 use hasup_api::status::Status;
-use hasup_api::updates::{UpdateLockProgress, UpdatePurpose, UpdatesRequest};
+use hasup_api::updates::{DROP_IN, UpdateLockProgress, UpdatePurpose, UpdatesRequest};
 use hasup_base::sys::clock::{boot_id, boot_now, wall_now};
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
+use hasup_base::sys::optional;
 use hasup_base::types::{BootId, BootTime, NodeId};
 use hasup_ha::operations::Operation;
 use hasup_ha::operations::update::{Obstacle, Requester, UpdateRecord, UpdateStep, WorkReport};
@@ -241,12 +242,31 @@ impl UpdateCoordinator {
     /// removed node. Runs until the node stops.
     pub(crate) async fn release_lock_when_healthy(self: Arc<Self>) {
         let mut healthy_since = None;
+        // Only a hook from before this start counts. `hasup updates enable` records a later one itself.
+        let mut has_unrecorded_hook = has_hook().await;
         loop {
             sleep_at_least(RELEASE_CHECK_INTERVAL).await;
+            if has_unrecorded_hook {
+                match self.record_hook().await {
+                    Ok(()) => has_unrecorded_hook = false,
+                    Err(error) => tracing::debug!(%error, "could not record the hook for updates, retrying"),
+                }
+            }
             if let Err(error) = self.maintain_record(&mut healthy_since).await {
                 tracing::debug!(%error, "could not maintain the update lock, retrying");
             }
         }
+    }
+
+    /// Records that this machine's upgrades take the lock. A node that rejoins keeps its hook, but has a new id.
+    async fn record_hook(&self) -> Result<(), ApiError> {
+        self.member_status()?;
+        // Without a record, this cluster never used the lock, and the hook belongs to another node of the machine.
+        let Some(record) = self.cluster.store.read().await?.record::<UpdateRecord>()? else { return Ok(()) };
+        if !has_hook().await {
+            return Ok(());
+        }
+        self.change(&record, None, |record| record.enabled.extend([self.cluster.local_node.me])).await
     }
 
     async fn maintain_record(&self, healthy_since: &mut Option<BootTime>) -> Result<(), ApiError> {
@@ -280,6 +300,11 @@ impl UpdateCoordinator {
         let event = self.event(EventKind::MemberChanged, fact, format!("{} releases the update lock", status.me));
         self.change(&record, Some(event), |record| drop(record.lock.take_if(|held| held == lock))).await
     }
+}
+
+/// Returns whether this machine is known to have the hook of `hasup updates enable`.
+async fn has_hook() -> bool {
+    matches!(tokio::task::spawn_blocking(|| optional::exists(DROP_IN)).await, Ok(Ok(true)))
 }
 
 /// Returns the reason in the store why the node `me` cannot be updated now.

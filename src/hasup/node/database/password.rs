@@ -32,8 +32,8 @@ use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
 use super::LocalDatabase;
-use crate::node::cluster::Cluster;
 use crate::node::cluster::errors::format_error_chain;
+use crate::node::cluster::{Cluster, with_member_names};
 
 /// The name of the application's role and of its database.
 pub(crate) const APPLICATION_ROLE: &str = "app";
@@ -314,7 +314,8 @@ impl AppPasswordSync {
                     return Err(refused(format!("The active node did not change it: {}", other.error_message())));
                 }
                 Err(error) => {
-                    let text = format!("The active node did not answer ({error}). {UNKNOWN_OUTCOME_ADVICE}");
+                    let cause = with_member_names(&self.cluster.store.state(), || error.to_string());
+                    let text = format!("The active node did not answer ({cause}). {UNKNOWN_OUTCOME_ADVICE}");
                     return Err(ApiError::new(ErrorCode::Unknown, text));
                 }
             }

@@ -27,7 +27,7 @@ use parking_lot::Mutex;
 
 use super::declared_health::DeclaredItemHealthMonitor;
 use crate::node::cluster::errors::refusal_error;
-use crate::node::cluster::{Cluster, find_member, member_name};
+use crate::node::cluster::{Cluster, find_member, member_name, with_member_names};
 use crate::node::database::cluster_settings::join_with_and;
 
 /// The name of the file in which root declares services, addresses, hooks and mirrored directories.
@@ -140,7 +140,11 @@ impl DeclaredTomlComparer {
 
     /// Returns the `declared.toml` of the node `from`, or of the active node by default.
     pub(crate) async fn fetch_declarations(&self, from: Option<&str>) -> Result<ApiResponse, ApiError> {
-        let state = self.cluster.store.state();
+        let mut state = self.cluster.store.state();
+        if from.is_none() && state.assignment.as_ref().is_some_and(|it| it.value.node == self.cluster.local_node.me) {
+            // A node that is cut off does not know that another one has taken over.
+            state = self.cluster.store.read().await?;
+        }
         let active = || state.assignment.as_ref().and_then(|record| state.members.get(&record.value.node));
         let member: &Member = match from {
             Some(name) => find_member(&state, name)?,
@@ -169,6 +173,7 @@ impl DeclaredTomlComparer {
                 Ok(PeerResponse::Declared { text: Some(text), .. }) => text,
                 Ok(other) => return Err(untold(&other.error_message())),
                 Err(error) => {
+                    let error = with_member_names(&self.cluster.store.state(), || error.to_string());
                     let text = format!(
                         "{name} did not send its {DECLARED_FILE_NAME} ({error}). Nothing was changed. Try again"
                     );

@@ -214,7 +214,7 @@ pub(crate) async fn rejoin_recovered_cluster(
             ),
             (None, None) => {
                 let error = refusal_error(format!(
-                    "{name} belongs to the cluster that goes on, so there is nothing to join again. Nothing was done. `hasup status` shows how it is"
+                    "{name} is a member of the current cluster, so it need not rejoin. Nothing was done. `hasup status` shows its state"
                 ));
                 // A node that has just started may not have learned of a recovery yet.
                 return Err(error.with_already_holds(cluster.store.read().await.is_ok()));
