@@ -1,6 +1,8 @@
 //! Tests that snapshots cross between a real Consul and hasup in both directions, with Consul's own command.
 
 use std::fs::{self, File};
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::time::Duration;
@@ -228,4 +230,40 @@ fn check_and_restore_report_what_would_be_lost() {
     assert_eq!(hasup.status(ROOT, "GET kv/kept"), 404);
     let accepted = hasup.run(hasup_binary(), ROOT, &["consul", "snapshot", "restore", "-accept-loss", &file]);
     assert!(accepted.status.success() && hasup.status(ROOT, "GET kv/kept") == 200, "{accepted:?}");
+}
+
+/// Consul's agents sometimes lose the connection to a server while they forward a snapshot.
+#[test]
+fn check_repeats_a_failed_or_truncated_download_of_the_snapshot() {
+    let _slot = acquire_test_slot();
+    let server = Server::start(hasup_binary());
+    let saved = server.run(hasup_binary(), ROOT, &["consul", "snapshot", "save", "saved.snap"]);
+    assert!(saved.status.success(), "{saved:?}");
+    let file = fs::read(server.folder.path().join("saved.snap")).unwrap();
+    let check_data = |responses: Vec<(u16, Vec<u8>)>| {
+        let words = ["migrate", "consul", "--check", "--config-dir", ".", "--http-addr", &serve_in_turn(responses)];
+        let report = String::from_utf8(server.run(hasup_binary(), ROOT, &words).stdout).unwrap();
+        report.lines().find(|line| line.split_whitespace().nth(1) == Some("data")).unwrap().to_owned()
+    };
+    let reset = (500, b"connection reset by peer".to_vec());
+    let finding = check_data(vec![reset.clone(), (200, file[..file.len() / 2].to_vec()), (200, file)]);
+    assert!(finding.starts_with("OK"), "{finding}");
+    let finding = check_data(vec![reset; 100]);
+    assert!(finding.starts_with("UNKNOWN") && finding.contains("connection reset by peer"), "{finding}");
+}
+
+/// Starts an HTTP server that sends each status and body once, and returns its address.
+fn serve_in_turn(responses: Vec<(u16, Vec<u8>)>) -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    std::thread::spawn(move || {
+        for (status, body) in responses {
+            let (mut stream, _) = listener.accept().unwrap();
+            BufReader::new(&stream).lines().map(Result::unwrap).find(String::is_empty).unwrap();
+            write!(stream, "HTTP/1.1 {status} \r\nConnection: close\r\nContent-Length: {}\r\n\r\n", body.len())
+                .unwrap();
+            stream.write_all(&body).unwrap();
+        }
+    });
+    address
 }

@@ -6,12 +6,13 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use hasup_consul::snapshot::{SnapshotError, inspect_snapshot};
+use hasup_consul::snapshot::{SnapshotError, SnapshotReport, inspect_snapshot};
 use hasup_consul::{AclMode, has_node_token};
 use hasup_consul_cli::{AgentReadError, AgentReader};
 use hasup_consul_config::inspect_config;
 use serde::de::DeserializeOwned;
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
 use super::findings::{AgentFiles, Level, Observations, SnapshotFailure, evaluate};
 use super::formation::FormationSettings;
@@ -24,6 +25,10 @@ const DEFAULT_CONFIG_DIR: &str = "/etc/consul.d";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for downloading the snapshot, which may have hundreds of megabytes.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
+/// A Consul server sometimes resets the connection on which it sends a snapshot. The agent that forwards the snapshot then
+/// responds with an error, or with a truncated file.
+const SNAPSHOT_ATTEMPTS: u32 = 5;
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The flags that locate a Consul agent and its configuration.
 #[derive(Debug, Args)]
@@ -63,18 +68,29 @@ pub(super) async fn run(flags: &CheckFlags, out: OutputWriter) -> Result<ExitCod
 
 async fn observe(flags: &CheckFlags) -> Observations {
     let reader = AgentReader::new(flags.http_addr.as_deref());
-    let snapshot = match fetch(&reader, "snapshot", SNAPSHOT_TIMEOUT).await.map(|file| inspect_snapshot(&file[..])) {
-        Ok(Ok(report)) => Ok(report),
-        Ok(Err(SnapshotError::TooLarge)) => Err(SnapshotFailure::TooLarge),
-        Ok(Err(error)) => Err(SnapshotFailure::Unreadable(error.to_string())),
-        Err(AgentReadError(why)) => Err(SnapshotFailure::Unreadable(why)),
-    };
+    let snapshot = fetch_snapshot(&reader).await;
     Observations {
         files: inspect_files(flags).await,
         agent: fetch_json(&reader, "agent/self").await,
         members: fetch_json(&reader, "agent/members").await,
         datacenters: fetch_json(&reader, "catalog/datacenters").await,
         snapshot,
+    }
+}
+
+async fn fetch_snapshot(reader: &Result<AgentReader, AgentReadError>) -> Result<SnapshotReport, SnapshotFailure> {
+    let (started_at, mut retries) = (Instant::now(), 1..SNAPSHOT_ATTEMPTS);
+    loop {
+        let why = match fetch(reader, "snapshot", SNAPSHOT_TIMEOUT).await.map(|file| inspect_snapshot(&file[..])) {
+            Ok(Ok(report)) => return Ok(report),
+            Ok(Err(SnapshotError::TooLarge)) => return Err(SnapshotFailure::TooLarge),
+            Ok(Err(error)) => error.to_string(),
+            Err(AgentReadError(why)) => why,
+        };
+        if retries.next().is_none() || started_at.elapsed() >= SNAPSHOT_TIMEOUT {
+            return Err(SnapshotFailure::Unreadable(why));
+        }
+        sleep(SNAPSHOT_RETRY_DELAY).await;
     }
 }
 

@@ -278,7 +278,9 @@ fn check_node_names(observed: &Observations) -> TopicResult {
 
 fn snapshot_report(observed: &Observations) -> Result<&SnapshotReport, String> {
     observed.snapshot.as_ref().map_err(|failure| match failure {
-        SnapshotFailure::Unreadable(why) => format!("no snapshot was taken, which needs a management token: {why}"),
+        SnapshotFailure::Unreadable(why) => format!(
+            "no snapshot was taken: {why}. With ACLs, that needs a management token. Otherwise try on the leader"
+        ),
         SnapshotFailure::TooLarge => "the snapshot is too large".to_owned(),
     })
 }
