@@ -120,6 +120,15 @@ fn pool_warns_until_its_clients_can_log_in_again() {
 
 #[test]
 #[ignore = "full"]
+fn only_voter_reports_that_it_may_be_cut_off() {
+    if let Some(why) = skip_reason() {
+        return skip("only_voter_reports_that_it_may_be_cut_off", &why);
+    }
+    assert_run(&["--schedule", schedule_path("only_voter_is_cut").to_str().unwrap()], crate::is_ok_apart_from_timing);
+}
+
+#[test]
+#[ignore = "full"]
 fn fence_of_a_thawed_node_does_not_stall_the_machine() {
     if let Some(why) = skip_reason() {
         return skip("fence_of_a_thawed_node_does_not_stall_the_machine", &why);

@@ -21,6 +21,10 @@ pub(super) fn member_warnings(
     others: impl Fn(NodeId) -> Vec<String>,
 ) -> Vec<Problem> {
     let mut warnings = Vec::new();
+    // The only voter keeps its quorum when it is cut off.
+    let is_alone = majority && nodes.iter().all(|node| node.name == me || !node.is_reachable);
+    let alone =
+        if is_alone { format!(". {me} reaches no other node, and may itself be cut off") } else { String::new() };
     for node in nodes.iter().filter(|node| !node.is_reachable) {
         let kept = node.kept_log_bytes.filter(|bytes| *bytes > 0);
         let kept = kept
@@ -60,7 +64,7 @@ pub(super) fn member_warnings(
         };
         let spare = if node.is_spare { "it is a spare, so no vote and no write needs it; " } else { "" };
         let from = if others.is_empty() { String::new() } else { format!(" from {me}") };
-        let message = format!("{} is unreachable{from}: {spare}{cure}{kept}", node.name);
+        let message = format!("{} is unreachable{from}: {spare}{cure}{alone}{kept}", node.name);
         warnings.push(Problem::new(ProblemCode::NodeUnreachable, message).on_node(&node.name));
     }
     // A replacement node is a member alongside the lost one for a while.
