@@ -64,6 +64,23 @@ class LoginSessions(unittest.TestCase):
     def test_processes_end_without_cgroups_and_logind_on_debian_13(self):
         self.check_as_in_a_container("trixie")
 
+    def test_unit_cannot_raise_its_limit_if_hasup_cannot_read_the_timer_slack(self):
+        with Network("bookworm") as network:
+            host = network.boot("db1")
+            host.install_hasup()
+            host.write("/etc/systemd/system/legacy.service", "[Service]\nExecStart=/usr/bin/sleep 1008\n")
+            host.write("/etc/hasup/declared.toml", declare(1008, 'unit = "legacy.service"'))
+            host.run(f"systemctl daemon-reload; hasup start --no-postgres --host-ip {host.address}")
+
+            def runs(may_raise_limits):
+                facts = host.output("systemctl show -p SubState -p CapabilityBoundingSet legacy")
+                return "=running" in facts and "cap_chown" in facts and ("cap_sys_resource" in facts) == may_raise_limits
+
+            wait_for("the unit with all capabilities", lambda: runs(may_raise_limits=True))
+            host.write("/etc/systemd/system/hasup-root.service.d/nice.conf", "[Service]\nCapabilityBoundingSet=~CAP_SYS_NICE\n")
+            host.run("systemctl daemon-reload; systemctl restart hasup-root")
+            wait_for("the unit without that capability", lambda: runs(may_raise_limits=False))
+
     def check_with_logind(self, suite):
         with Network(suite) as network:
             host = network.boot("db1")

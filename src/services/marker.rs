@@ -29,7 +29,10 @@ impl Marker {
 
     /// Returns the settings of a systemd service that apply this marker.
     pub(crate) fn unit_settings(self) -> String {
-        format!("LimitLOCKS={}\nTimerSlackNSec={}\n", self.0, self.timer_slack_ns())
+        // A unit gets its capabilities from systemd, so it may have some that this process lacks.
+        let restriction =
+            if has_capability(CapabilitySet::SYS_NICE) { "" } else { "CapabilityBoundingSet=~CAP_SYS_RESOURCE\n" };
+        format!("LimitLOCKS={}\nTimerSlackNSec={}\n{restriction}", self.0, self.timer_slack_ns())
     }
 }
 
@@ -50,8 +53,11 @@ pub(crate) fn has_any(pid: u32, markers: &[Marker]) -> io::Result<bool> {
 
 /// Returns whether a child of this process could reset its limit, although this process cannot read its timer slack.
 pub(crate) fn can_be_lost() -> bool {
-    let held = capabilities(None).map_or(CapabilitySet::empty(), |sets| sets.effective);
-    held.contains(CapabilitySet::SYS_RESOURCE) && !held.contains(CapabilitySet::SYS_NICE)
+    has_capability(CapabilitySet::SYS_RESOURCE) && !has_capability(CapabilitySet::SYS_NICE)
+}
+
+fn has_capability(capability: CapabilitySet) -> bool {
+    capabilities(None).is_ok_and(|sets| sets.effective.contains(capability))
 }
 
 /// Gives the current start of each name a timer slack of its own. Cheap to clone.
