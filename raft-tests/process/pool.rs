@@ -230,14 +230,26 @@ fn read_only_leak_is_reported_and_session_mode_prevents_it() {
 #[test]
 #[ignore = "full"]
 fn check_warns_while_clients_wait_for_an_exhausted_pool() {
-    let name = "check_warns_while_clients_wait_for_an_exhausted_pool";
+    assert_exhaustion_is_reported("check_warns_while_clients_wait_for_an_exhausted_pool", 212, false);
+}
+
+#[test]
+#[ignore = "full"]
+fn check_warns_of_an_exhausted_pool_whose_clients_time_out_early() {
+    assert_exhaustion_is_reported("check_warns_of_an_exhausted_pool_whose_clients_time_out_early", 211, true);
+}
+
+fn assert_exhaustion_is_reported(name: &str, host: u8, has_short_timeout: bool) {
     if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned())) {
         return skip(name, &why);
     }
     let _slot = acquire_test_slot();
-    let mut node = TestNode::new(212);
+    let mut node = TestNode::new(host);
     node.start(&["--options", "check_ttl_multiplier=4"]);
-    node.wait_for_status("the pool", |_| node.hasup(&["pool", "enable", "--size", "2"]).code == Some(0));
+    let timeout = if has_short_timeout { "query_wait_timeout=3" } else { "query_wait_timeout=120" };
+    node.wait_for_status("the pool", |_| {
+        node.hasup(&["pool", "enable", "--size", "2", "--set", timeout]).code == Some(0)
+    });
     let dsn = node.json(&["dsn", "--pool"]);
     let connect = |statements: &str| {
         let mut psql = Command::new("psql");
@@ -262,11 +274,11 @@ fn check_warns_while_clients_wait_for_an_exhausted_pool() {
         let check = node.hasup(&["check"]);
         require!(check.code == Some(1) && check.out.contains("connections to the database app"), "{check:?}")
     });
-    assert!(waiting.try_wait().unwrap().is_none(), "the client is still waiting");
+    assert!(has_short_timeout || waiting.try_wait().unwrap().is_none(), "the client is still waiting");
     for leak in leaks {
         leak.wait_with_output().unwrap();
     }
-    assert_eq!(waiting.wait_with_output().unwrap().stdout, b"2\n");
+    assert!(waiting.wait_with_output().unwrap().stdout == b"2\n" || has_short_timeout);
     wait_for_check(&node, "no warning", |check| check.code == Some(0));
 }
 

@@ -1,6 +1,6 @@
 //! Connections to a running PgBouncer: its admin console, and a probe that logs in like a client.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -15,6 +15,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage};
 
+use crate::exhaustion::BusyPool;
 use crate::login::PROBE_QUERY;
 use crate::program::Version;
 use crate::sizing::LOGIN_CONNECTIONS;
@@ -52,6 +53,10 @@ fn text<'a>(row: &'a Row, column: &str) -> &'a str {
 
 fn server_count(pool: &Row) -> u64 {
     ["sv_active", "sv_idle", "sv_used", "sv_tested"].iter().map(|column| number(pool, column)).sum()
+}
+
+fn longest_wait(pool: &Row) -> Duration {
+    Duration::from_secs(number(pool, "maxwait"))
 }
 
 /// A connection in PostgreSQL's protocol. It is driven only while a query runs, so it needs no task.
@@ -106,6 +111,8 @@ pub struct StalledLogins {
     pub role: Option<String>,
     /// The database's name, as the clients gave it.
     pub database: String,
+    /// The longest wait of a client that has logged in.
+    pub wait: Duration,
     /// Whether other roles use the database. If not, PostgreSQL probably refuses the database or the role.
     pub is_in_use: bool,
 }
@@ -229,15 +236,23 @@ impl Console {
         self.run("RECONNECT").await.map(drop)
     }
 
-    /// Returns the database in which a client has waited longest although its pool has server connections, and that time.
-    pub async fn longest_wait(&mut self) -> Result<Option<(String, Duration)>, PoolError> {
-        let pools = self.pools().await?;
-        let busy = pools.iter().filter(|pool| number(pool, "cl_waiting") > 0 && server_count(pool) > 0);
-        let longest = busy.max_by_key(|pool| number(pool, "maxwait"));
-        Ok(longest.map(|pool| (text(pool, "database").to_owned(), Duration::from_secs(number(pool, "maxwait")))))
+    /// Returns the pools that have server connections, but no idle one, by database and role.
+    pub async fn busy_pools(&mut self) -> Result<BTreeMap<(String, String), BusyPool>, PoolError> {
+        let key = |row: &Row| (text(row, "database").to_owned(), text(row, "user").to_owned());
+        let mut busy = BTreeMap::new();
+        for pool in self.pools().await?.iter().filter(|pool| server_count(pool) > 0 && number(pool, "sv_idle") == 0) {
+            let longest_wait = (number(pool, "cl_waiting") > 0).then(|| longest_wait(pool));
+            busy.insert(key(pool), BusyPool { longest_wait, holders: BTreeSet::new() });
+        }
+        for server in self.run("SHOW SERVERS").await?.iter().filter(|server| text(server, "state") == "active") {
+            if let Some(pool) = busy.get_mut(&key(server)) {
+                pool.holders.insert((number(server, "remote_pid"), text(server, "link").to_owned()));
+            }
+        }
+        Ok(busy)
     }
 
-    /// Returns the databases in which logins are stalled at this moment. PgBouncer does not report for how long.
+    /// Returns the databases in which logins are stalled at this moment.
     pub async fn stalled_logins(&mut self) -> Result<Vec<StalledLogins>, PoolError> {
         let pools = self.pools().await?;
         let is_stalled = |pool: &&Row| number(pool, "cl_waiting") > 0 && server_count(pool) == 0;
@@ -251,7 +266,7 @@ impl Console {
             let (database, user) = (text(pool, "database"), text(pool, "user"));
             let is_in_use = users.get(database).is_some_and(|users| users.iter().any(|other| *other != user));
             let role = (user != POOL_ROLE).then(|| user.to_owned());
-            StalledLogins { role, database: database.to_owned(), is_in_use }
+            StalledLogins { role, database: database.to_owned(), wait: longest_wait(pool), is_in_use }
         };
         Ok(pools.iter().filter(is_stalled).map(describe).collect())
     }

@@ -15,6 +15,7 @@
 pub mod access;
 pub mod config;
 pub mod console;
+pub mod exhaustion;
 pub mod login;
 pub mod program;
 pub mod settings;

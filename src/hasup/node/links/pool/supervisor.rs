@@ -17,6 +17,7 @@ use hasup_pool::PoolError;
 use hasup_pool::access::ClientRules;
 use hasup_pool::config::{CONFIG_FILE, PoolConfig, RULES_FILE, USERS_FILE, render_users};
 use hasup_pool::console::{self, Console, DRAIN_TIMEOUT, ServerConnection, Usage, drain_and_kill};
+use hasup_pool::exhaustion::ExhaustionWatch;
 use hasup_pool::program::{Program, Version, enabled_system_units, find_program};
 use hasup_pool::watchdog::UNATTENDED_TIMEOUT;
 use hasup_postgres::config::access;
@@ -56,8 +57,6 @@ const DISCONNECTIONS_MAX: usize = 16;
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(STALLED_ROLE_TIMEOUT.as_secs() + PROBE_INTERVAL.as_secs());
 /// The number of client connections that [`Usage`] may leave out: those of the admin console and the test query.
 const OWN_CLIENTS: u64 = 3;
-/// The wait for a server connection from which the pool counts as exhausted. PgBouncer ends that wait after two minutes.
-const EXHAUSTED_WAIT: Duration = Duration::from_secs(10);
 /// Timeout for a new PgBouncer to open its admin console. That takes seconds on an overloaded machine.
 const START_TIMEOUT: Duration = HANG_TIMEOUT;
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
@@ -154,6 +153,7 @@ struct Supervision {
     stalled_since: StallTimes,
     /// The same, but not reset by a failover or a pause.
     first_stalled_at: StallTimes,
+    exhaustion: ExhaustionWatch,
     read_only: ReadOnlyWatch,
 }
 
@@ -463,7 +463,7 @@ impl PoolSupervisor {
             known.lacked_primary_at = Some(Instant::now());
             return self.check_surroundings(upstream).and(Err(PoolProblem::NoPrimary));
         }
-        let is_usable = known.probed_at.is_some() && known.usage.waiting > 0;
+        let is_usable = known.probed_at.is_some() && (known.usage.waiting > 0 || known.exhaustion.has_shortage());
         if let (true, Some((console, _)), Ok(_no_pause)) =
             (is_usable, &mut known.console, self.pause.console.try_lock())
         {
@@ -475,7 +475,7 @@ impl PoolSupervisor {
                 &mut known.first_stalled_at,
             )
             .await?;
-            if let Some((database, _)) = console.longest_wait().await?.filter(|(_, wait)| *wait >= EXHAUSTED_WAIT) {
+            if let Some(database) = known.exhaustion.observe(Instant::now(), console.busy_pools().await?) {
                 return Err(PoolProblem::Exhausted(database));
             }
         }
@@ -663,7 +663,9 @@ async fn review_stalled_logins(
     let (all_stalled, first_before) = (console.stalled_logins().await?, std::mem::take(first));
     for stalled in all_stalled {
         let key = (stalled.database.clone(), stalled.role.clone());
-        let first_at = first_before.get(&key).copied().unwrap_or_else(Instant::now);
+        // The wait may have begun during a pause or an outage, when no round looks for it.
+        let began_at = Instant::now().checked_sub(stalled.wait);
+        let first_at = first_before.get(&key).copied().or(began_at).unwrap_or_else(Instant::now);
         let since = before.get(&key).copied().unwrap_or_else(Instant::now);
         if since.elapsed() >= if stalled.role.is_some() { STALLED_ROLE_TIMEOUT } else { STALLED_LOGIN_TIMEOUT } {
             if !stalled.is_in_use {
