@@ -14,7 +14,7 @@ pub const REPORT_DELAY: Duration = Duration::from_secs(18);
 /// The time within which the absence of a node must be notified: 1 s until `hasup check` reports it, 10 s for which it
 /// must last, 1 s of grouping, and a margin for an election and a repeated delivery.
 const NOTIFICATION_DELAY: Duration = Duration::from_secs(25);
-/// The time that a client may need from its last failed request to an acknowledgement, while the cluster already works.
+/// The time that a client may need from its last failed request to its next write, while the cluster already works.
 const RECONNECT_TIME: Duration = Duration::from_secs(5);
 
 /// One run of `hasup check` on a node.
@@ -64,22 +64,27 @@ pub struct Notification {
 
 /// Returns the periods up to `end` in which a journal has no acknowledged row for longer than [`REPORT_DELAY`]. The
 /// times in which the clients were `suspended` do not count. If writes resume, a period ends when its last failed request
-/// was sent, because no later request shows that the cluster still did not work.
+/// was sent, because no later request shows that the cluster still did not work. The wait of the successful write is then
+/// a period of its own: it may have a new cause, which the nodes need time to detect.
 #[must_use]
 pub fn write_outages(journal: &Journal, end: BootTime, suspended: &[Interval]) -> Vec<Interval> {
     let mut working: Vec<Interval> = journal.acknowledged().map(|row| (row.span.answered, row.span.answered)).collect();
     working.extend(suspended.iter().copied().chain([(end, end)]));
     working.sort();
-    let last_failure = |resumed: BootTime| {
-        journal.acknowledged().find(|row| row.span.answered == resumed)?;
+    let last_failure_and_retry = |resumed: BootTime| {
+        let retried = journal.acknowledged().find(|row| row.span.answered == resumed)?.span.sent;
         let rows = journal.rows.iter().filter(|row| row.outcome != WriteOutcome::Ok).map(|row| row.span.sent);
         let probes = journal.probes.iter().filter(|it| it.result != Writability::Writable).map(|it| it.span.sent);
-        rows.chain(probes).filter(|sent| *sent < resumed && resumed.since(*sent) <= RECONNECT_TIME).max()
+        let failed = rows.chain(probes).filter(|sent| *sent < resumed && *sent + RECONNECT_TIME >= retried).max()?;
+        Some((failed, retried))
     };
     let (mut outages, mut last) = (Vec::new(), None::<BootTime>);
     for (from, until) in working {
-        let began = last.filter(|last| from.since(*last) > REPORT_DELAY);
-        outages.extend(began.map(|began| (began, last_failure(from).unwrap_or(from))));
+        if let Some(began) = last.filter(|last| from.since(*last) > REPORT_DELAY) {
+            let (failed, retried) = last_failure_and_retry(from).unwrap_or((from, from));
+            outages.push((began, failed));
+            outages.extend((from.since(retried) > REPORT_DELAY).then(|| (retried.max(began), from)));
+        }
         last = last.max(Some(until));
     }
     outages
@@ -209,6 +214,18 @@ mod tests {
         };
         assert_eq!(outages(37), [(second(1), second(37))]);
         assert_eq!(outages(20), [(second(1), second(40))]);
+    }
+
+    #[test]
+    fn write_that_waits_after_a_successful_login_is_timed_on_its_own() {
+        let outages = |answered: u64| {
+            let [first, failed, sent, last] = [1, 30, 31, answered].map(|at| second(at).0);
+            let rows = format!("row {first} {first} a n1 1 ok\nrow {sent} {last} b n1 1 ok\n");
+            let journal = Journal::parse(&format!("{rows}look {failed} {failed} n1 refused\n")).unwrap();
+            write_outages(&journal, second(answered + 1), &[])
+        };
+        assert_eq!(outages(40), [(second(1), second(30))]);
+        assert_eq!(outages(60), [(second(1), second(30)), (second(31), second(60))]);
     }
 
     #[test]
