@@ -290,16 +290,22 @@ fn check_warns_after_an_outage_until_the_pool_works_again() {
     }
     let _slot = acquire_test_slot();
     let [one, mut two, mut three] = start_cluster(213, &["--options", "check_ttl_multiplier=3"]);
-    one.json(&["pool", "enable"]);
+    one.json(&["pool", "enable", "--size", "1"]);
     let dsn = one.json(&["dsn", "--pool"]);
+    let query = |sql: &str| {
+        let mut psql = Command::new("psql");
+        psql.args(["-XAtwc", sql, "-d", dsn["uri"].as_str().unwrap()]).stdout(Stdio::piped());
+        psql.env_remove("PGPASSFILE").env_remove("PGPASSWORD").spawn().unwrap()
+    };
     [&mut two, &mut three].into_iter().for_each(TestNode::kill);
     wait_for_check(&one, "a warning about the pool", |check| check.out.contains("the pool on n213"));
 
+    let mut queued = [(); 8].map(|()| query("select pg_sleep(1)"));
     [&mut two, &mut three].into_iter().for_each(TestNode::run);
     wait_for_check(&one, "no such warning", |check| !check.out.contains("the pool on n213"));
-    let mut query = Command::new("psql");
-    query.args(["-XAtwc", "select pg_is_in_recovery()", "-d", dsn["uri"].as_str().unwrap()]);
-    assert_eq!(query.env_remove("PGPASSFILE").env_remove("PGPASSWORD").output().unwrap().stdout, b"f\n");
+    let unfinished = queued.iter_mut().map(|psql| psql.try_wait().unwrap()).filter(Option::is_none).count();
+    assert!(unfinished <= 1, "{unfinished} clients still wait for one server connection");
+    assert_eq!(query("select pg_is_in_recovery()").wait_with_output().unwrap().stdout, b"f\n");
 }
 
 #[test]

@@ -53,7 +53,7 @@ const STALLED_ROLE_TIMEOUT: Duration = Duration::from_secs(2 * PROBE_INTERVAL.as
 const ROLE_RECONNECT_TIME: Duration = Duration::from_secs(2);
 /// The number of databases whose stalled clients are disconnected in one round. A switchover's pause waits for that.
 const DISCONNECTIONS_MAX: usize = 16;
-/// The time after an outage in which stalled logins are attributed to it. By then they are refused or reported by role.
+/// The time after an outage in which waiting clients are attributed to it. By then they are refused or reported.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(STALLED_ROLE_TIMEOUT.as_secs() + PROBE_INTERVAL.as_secs());
 /// The number of client connections that [`Usage`] may leave out: those of the admin console and the test query.
 const OWN_CLIENTS: u64 = 3;
@@ -149,6 +149,8 @@ struct Supervision {
     unrouted_since: Option<Instant>,
     unresponsive_since: Option<Instant>,
     usage: Usage,
+    /// The time of the latest round in which a client was waiting.
+    had_queue_at: Option<Instant>,
     /// The time since which the clients of each database and role have been waiting for a server connection.
     stalled_since: StallTimes,
     /// The same, but not reset by a failover or a pause.
@@ -162,9 +164,14 @@ impl Supervision {
         self.failing_since.is_some_and(|since| since.elapsed() >= PROBLEM_REPORT_DELAY)
     }
 
-    /// Returns whether the pool has reported an outage that has only just ended.
+    /// Returns whether clients still queue after a reported outage that has only just ended.
     fn is_reconnecting(&self) -> bool {
-        self.has_lasting_problem() && self.lacked_primary_at.is_some_and(|at| at.elapsed() < RECONNECT_TIMEOUT)
+        // A round can miss a client that is between two attempts.
+        let has_queue =
+            self.usage.waiting > 0 || self.had_queue_at.is_some_and(|at| at.elapsed() < PROBLEM_REPORT_DELAY);
+        has_queue
+            && self.has_lasting_problem()
+            && self.lacked_primary_at.is_some_and(|at| at.elapsed() < RECONNECT_TIMEOUT)
     }
 }
 
@@ -386,6 +393,8 @@ impl PoolSupervisor {
         let is_running = self.observe(known).await?;
         if !is_running || known.usage.waiting == 0 {
             known.first_stalled_at.clear();
+        } else {
+            known.had_queue_at = Some(Instant::now());
         }
         let running = known.console.as_ref().map(|(_, version)| *version);
         // A newer PgBouncer that was installed meanwhile replaces one that may not listen on the network.
@@ -415,7 +424,8 @@ impl PoolSupervisor {
             if let Some(role) = overdue.find_map(|((_, role), _)| role.clone()) {
                 return Err(PoolProblem::RoleWaits(role, self.log.clone()));
             }
-            return self.check_surroundings(upstream);
+            self.check_surroundings(upstream)?;
+            return if known.is_reconnecting() { Err(PoolProblem::NoPrimary) } else { Ok(()) };
         };
         let state = self.cluster.store.state();
         let reports = PoolReports::of(&state);
@@ -479,8 +489,9 @@ impl PoolSupervisor {
                 return Err(PoolProblem::Exhausted(database));
             }
         }
-        // The test query has its own server connection. One that was opened during the outage can still hang.
-        if known.is_reconnecting() && !(stalled_since.is_empty() && known.stalled_since.is_empty()) {
+        // The test query has its own server connection. Other clients can wait for one that was opened during the
+        // outage and hangs, or behind the logins that have piled up.
+        if known.is_reconnecting() {
             return self.check_surroundings(upstream).and(Err(PoolProblem::NoPrimary));
         }
         if let Some((console, _)) = known.console.as_mut().filter(|_| !settings.custom.is_session_mode())
