@@ -238,7 +238,8 @@ fn start_failing_s3(dir: &Path, name: &str) -> u16 {
         for (count, stream) in (1..).zip(listener.incoming().flatten()) {
             let mut tls = rustls::StreamOwned::new(rustls::ServerConnection::new(Arc::clone(&config)).unwrap(), stream);
             let mut request = [0; 8192];
-            let Ok(length) = tls.read(&mut request) else { continue };
+            // A client that times out may close the connection without a request.
+            let Ok(length @ 1..) = tls.read(&mut request) else { continue };
             let request = String::from_utf8_lossy(&request[..length]);
             let (status, code) = request.split(['/', '?']).nth(1).unwrap().split_once('-').unwrap();
             let (status, code) =
