@@ -24,7 +24,7 @@ use super::disk::proves_absence;
 use super::entry::{is_temp_file_name, join_path, split_path};
 use super::events::{AddWatchResult, FileEvent, FileEventKind, InotifyWatches};
 use super::index_compaction;
-use super::mirror::{IndexUpdate, Mirror, TIMESTAMP_GRANULARITY};
+use super::mirror::{IndexUpdate, Mirror, MirrorState, TIMESTAMP_GRANULARITY};
 use super::mounts::MountWatch;
 use super::mutation::{MirrorMutation, is_mutation_active};
 use super::position;
@@ -155,6 +155,7 @@ impl WatcherHandle {
             new_dirs: Vec::new(),
             new_dirs_since: None,
             walk_queue: Vec::new(),
+            postponed_in_first_scan: Vec::new(),
             lost_since: Some(Instant::now()),
             deletions,
             replaced: BTreeSet::new(),
@@ -292,6 +293,8 @@ struct DirectoryWatcher {
     new_dirs_since: Option<Instant>,
     /// The directories that the current full scan has yet to visit.
     walk_queue: Vec<Vec<u8>>,
+    /// The paths that the first scan found but could not index at once, as when the feature level changed meanwhile.
+    postponed_in_first_scan: Vec<Vec<u8>>,
     /// The time since which changes may have happened without an event.
     lost_since: Option<Instant>,
     deletions: DeletionTracker,
@@ -649,9 +652,15 @@ impl DirectoryWatcher {
     }
 
     /// Records the end of the first scan, once it has also covered the directories that the index did not list.
-    fn end_first_scan(&self) {
-        let is_over = self.last_walk.is_some() && self.new_dirs.is_empty();
-        if is_over && !std::mem::replace(&mut self.mirror.state().is_scanned, true) {
+    fn end_first_scan(&mut self) {
+        if self.last_walk.is_none() || !self.new_dirs.is_empty() {
+            return;
+        }
+        // From now on, replicas take a path that the index lacks for deleted.
+        for path in std::mem::take(&mut self.postponed_in_first_scan) {
+            self.check_path(path, ChangeHint::default());
+        }
+        if self.new_dirs.is_empty() && !std::mem::replace(&mut self.mirror.state().is_scanned, true) {
             self.mirror.notify_change();
         }
     }
@@ -841,6 +850,10 @@ impl DirectoryWatcher {
                     path.clone(),
                     ChangeHint { is_new_folder: is_folder && !is_known_folder, ..ChangeHint::written() },
                 );
+                let is_left_out = |state: &MirrorState| !state.is_scanned && state.tree.fingerprint(&path).is_none();
+                if self.due.contains_key(&path) && is_left_out(&self.mirror.state()) {
+                    self.postponed_in_first_scan.push(path.clone());
+                }
             }
             if is_known_folder {
                 inside.push(path);

@@ -134,3 +134,21 @@ async fn setgid_bit_matches_source_across_changes_and_restarts() {
     set_mode(&cluster.dir("n2").join("before"), 0o755);
     wait_for_mode_on_all_nodes(&cluster, "before", 0o755).await;
 }
+
+/// A new source raises the level during its first scan. Its replicas would remove a file that this scan leaves out.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn first_scan_includes_the_file_that_is_being_read_when_the_level_changes() {
+    let cluster = MirrorTestCluster::new(2).await;
+    let large = cluster.dir("n2").join("large");
+    fs::File::create(&large).unwrap().set_len(256 << 20).unwrap();
+    cluster.configure_node("n2", "n1", 1);
+    let find_mirror = || cluster.processes["n2"].0.mirror("tree").ok().map(|(mirror, _)| mirror);
+    cluster.wait_until("the directory is open", || find_mirror().is_some()).await;
+    let mirror = find_mirror().unwrap();
+    let is_large = |descriptor: fs::DirEntry| fs::read_link(descriptor.path()).is_ok_and(|path| path == large);
+    let is_being_read = || fs::read_dir("/proc/self/fd").unwrap().flatten().any(is_large);
+    cluster.wait_until("the scan reaches the file", || is_being_read() || mirror.state().is_scanned).await;
+    mirror.disk.set_level(1);
+    mirror.wait_for_first_scan().await;
+    assert_eq!(mirror.status().files, 1);
+}
