@@ -64,10 +64,10 @@ pub struct Notification {
 
 /// Returns the periods up to `end` in which a journal has no acknowledged row for longer than [`REPORT_DELAY`]. The
 /// times in which the clients were `suspended` do not count. If writes resume, a period ends when its last failed request
-/// was sent, because no later request shows that the cluster still did not work. The wait of the successful write is then
-/// a period of its own: it may have a new cause, which the nodes need time to detect.
+/// was sent, because no later request shows that the cluster still did not work. If the successful write waits, the
+/// period continues, unless one of the `faults` began meanwhile: the nodes need time to detect that new cause.
 #[must_use]
-pub fn write_outages(journal: &Journal, end: BootTime, suspended: &[Interval]) -> Vec<Interval> {
+pub fn write_outages(journal: &Journal, end: BootTime, suspended: &[Interval], faults: &[BootTime]) -> Vec<Interval> {
     let mut working: Vec<Interval> = journal.acknowledged().map(|row| (row.span.answered, row.span.answered)).collect();
     working.extend(suspended.iter().copied().chain([(end, end)]));
     working.sort();
@@ -76,7 +76,8 @@ pub fn write_outages(journal: &Journal, end: BootTime, suspended: &[Interval]) -
         let rows = journal.rows.iter().filter(|row| row.outcome != WriteOutcome::Ok).map(|row| row.span.sent);
         let probes = journal.probes.iter().filter(|it| it.result != Writability::Writable).map(|it| it.span.sent);
         let failed = rows.chain(probes).filter(|sent| *sent < resumed && *sent + RECONNECT_TIME >= retried).max()?;
-        Some((failed, retried))
+        let has_new_cause = faults.iter().any(|at| *at < resumed && *at + RECONNECT_TIME >= retried);
+        (has_new_cause || resumed.since(failed) <= RECONNECT_TIME).then_some((failed, retried))
     };
     let (mut outages, mut last) = (Vec::new(), None::<BootTime>);
     for (from, until) in working {
@@ -200,7 +201,7 @@ mod tests {
     #[test]
     fn write_outages_include_the_last_and_exclude_suspensions() {
         let journal = writes(&[(1, "n1"), (5, "n1"), (40, "n1"), (100, "n1")]);
-        let outages = write_outages(&journal, second(130), &[(second(41), second(95))]);
+        let outages = write_outages(&journal, second(130), &[(second(41), second(95))], &[]);
         assert_eq!(outages, [(second(5), second(40)), (second(100), second(130))]);
     }
 
@@ -210,22 +211,23 @@ mod tests {
             let [first, failed, last] = [1, failed, 40].map(|at| second(at).0);
             let rows = format!("row {first} {first} a n1 1 ok\nrow {last} {last} b n1 1 ok\n");
             let journal = Journal::parse(&format!("{rows}look {failed} {failed} n1 refused\n")).unwrap();
-            write_outages(&journal, second(41), &[])
+            write_outages(&journal, second(41), &[], &[])
         };
         assert_eq!(outages(37), [(second(1), second(37))]);
         assert_eq!(outages(20), [(second(1), second(40))]);
     }
 
     #[test]
-    fn write_that_waits_after_a_successful_login_is_timed_on_its_own() {
-        let outages = |answered: u64| {
+    fn write_that_waits_after_a_successful_login_is_timed_on_its_own_only_after_a_new_fault() {
+        let outages = |answered: u64, fault: u64| {
             let [first, failed, sent, last] = [1, 30, 31, answered].map(|at| second(at).0);
             let rows = format!("row {first} {first} a n1 1 ok\nrow {sent} {last} b n1 1 ok\n");
             let journal = Journal::parse(&format!("{rows}look {failed} {failed} n1 refused\n")).unwrap();
-            write_outages(&journal, second(answered + 1), &[])
+            write_outages(&journal, second(answered + 1), &[], &[second(fault)])
         };
-        assert_eq!(outages(40), [(second(1), second(30))]);
-        assert_eq!(outages(60), [(second(1), second(30)), (second(31), second(60))]);
+        assert_eq!([outages(40, 1), outages(40, 41)], [[(second(1), second(40))]; 2]);
+        assert_eq!(outages(40, 30), [(second(1), second(30))]);
+        assert_eq!(outages(60, 30), [(second(1), second(30)), (second(31), second(60))]);
     }
 
     #[test]

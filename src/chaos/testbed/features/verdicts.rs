@@ -169,6 +169,8 @@ fn outages(testbed: &Testbed, journal: &Journal, pools: &BTreeMap<String, Journa
     let suspended: Vec<Interval> = testbed.applied_steps.iter().filter(suspends).map(|it| extent(it, end)).collect();
     let is_member = |step: &&AppliedStep| testbed.supervisor(&step.on).is_ok();
     let absences = testbed.applied_steps.iter().filter(is_member).filter_map(|step| absence(step, end));
+    let faults = testbed.applied_steps.iter().filter(|it| !it.step.fault.kind().undoes_fault());
+    let faults: Vec<BootTime> = faults.flat_map(|it| [it.at, it.since]).collect();
     let writers = pools.iter().map(|(node, journal)| (journal, "its pool acknowledged no write", Some(node)));
     let writers = writers.chain([(journal, "no node acknowledged a write", None)]);
     let gaps = writers.flat_map(|(journal, description, reporter)| {
@@ -181,7 +183,7 @@ fn outages(testbed: &Testbed, journal: &Journal, pools: &BTreeMap<String, Journa
         };
         let without_daemon = reporter.into_iter().flat_map(|node| times_without_daemon(testbed, node, end));
         let excused: Vec<Interval> = without_daemon.chain(suspended.iter().copied()).collect();
-        write_outages(journal, end, &excused).into_iter().map(outage)
+        write_outages(journal, end, &excused, &faults).into_iter().map(outage)
     });
     absences.chain(gaps).collect()
 }
