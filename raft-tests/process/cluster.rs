@@ -12,7 +12,7 @@ use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::Value;
 
-use crate::node::{TOLERANT_LEASE, TestNode, hostport, poll_delay, read_tree, run_hasup, wait_for_check};
+use crate::node::{TOLERANT_LEASE, TestNode, find_active, hostport, poll_delay, read_tree, run_hasup, wait_for_check};
 
 fn json_str(value: &Value) -> &str {
     value.as_str().unwrap_or_else(|| panic!("{value} is no text"))
@@ -505,4 +505,25 @@ fn cluster_grows_to_three_nodes_and_shrinks_by_command() {
     assert!(told["cluster"]["warnings"][0].as_str().unwrap().starts_with("hasup is not running on"), "{told}");
     assert!(second.log().contains("the active role was handed over"), "{}", second.log());
     stays.wait_for_status("another one active", |status| status["active"] == "n61" || status["active"] == "n63");
+}
+
+#[test]
+#[ignore = "full"]
+fn check_is_ok_only_once_the_third_node_allows_a_failover() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("check_is_ok_only_once_the_third_node_allows_a_failover", &why);
+    }
+    let _slot = acquire_test_slot();
+    let [mut one, mut two, mut three] = [207, 208, 209].map(TestNode::new);
+    let started = one.start(&["--options", "check_ttl_multiplier=3"]);
+    let token = json_str(&started["join_token"]);
+    two.join(&one, token);
+    wait_for_check(&one, "a warning about two nodes", |check| check.out.contains("an even number"));
+    std::thread::scope(|scope| {
+        scope.spawn(|| three.join(&one, token));
+        wait_for_check(&one, "no warning", |check| check.code == Some(0));
+        assert_eq!(one.sql("select count(*) from pg_stat_replication where sync_state <> 'async'").trim(), "2");
+    });
+    one.kill();
+    find_active(&[two, three]);
 }

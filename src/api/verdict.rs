@@ -41,7 +41,7 @@ fn explains(cause: &Problem, effect: &Problem) -> bool {
     use ProblemCode::{
         BackupOverdue, CheckFailing, CommitsWaiting, DatabaseForeign, DatabaseMissing, FailoverLimit,
         FilesNotReplicated, NoActiveNode, NoQuorum, NodeUnreachable, PoolFailed, PostgresFailed, StandbyNotStreaming,
-        TimelinesUnknown, UpdatePostponed, WalArchiveBehind, WritesBlocked,
+        TimelinesUnknown, TooFewVoters, UpdatePostponed, WalArchiveBehind, WritesBlocked,
     };
     let is_same_node = cause.subject.node == effect.subject.node;
     match (cause.code, effect.code) {
@@ -50,7 +50,8 @@ fn explains(cause: &Problem, effect: &Problem) -> bool {
             NodeUnreachable | NoActiveNode | CommitsWaiting | CheckFailing | StandbyNotStreaming | FilesNotReplicated
             | WalArchiveBehind | BackupOverdue | UpdatePostponed,
         )
-        | (WritesBlocked, NoActiveNode | CommitsWaiting | FailoverLimit) => true,
+        | (WritesBlocked, NoActiveNode | CommitsWaiting | FailoverLimit)
+        | (StandbyNotStreaming, TooFewVoters) => true,
         (NodeUnreachable, PoolFailed)
         | (PostgresFailed | DatabaseMissing | DatabaseForeign | TimelinesUnknown, StandbyNotStreaming) => is_same_node,
         _ => false,

@@ -96,7 +96,24 @@ pub(super) fn member_warnings(
         let message = format!("{} is being removed", node.name);
         warnings.push(Problem::new(ProblemCode::NodeBeingRemoved, message).on_node(&node.name));
     }
+    // The warnings above already say that the cluster is not whole, and why.
+    if warnings.is_empty() {
+        warnings.extend(too_few_voters_warning(state));
+    }
     warnings
+}
+
+/// Returns the warning that the cluster has enough members to survive a failure, but that too few of them vote so far.
+fn too_few_voters_warning(state: &ReplicatedState) -> Option<Problem> {
+    let voters = state.assignment.as_ref()?.value.voter_sets.last()?;
+    (state.members.len() >= 3 && voters.len() < 3).then(|| {
+        let others = state.members.values().filter(|member| !voters.contains(&member.id));
+        let message = format!(
+            "{} cannot vote yet, so one failure can stop the cluster. If this lasts, run `hasup status` there",
+            join_with_and(others.map(|member| member.name.as_str()))
+        );
+        Problem::new(ProblemCode::TooFewVoters, message)
+    })
 }
 
 /// Returns the warning that a recovery has left too few members for a failover, until nodes have joined or an operator
