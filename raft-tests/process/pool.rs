@@ -239,6 +239,42 @@ fn check_warns_of_an_exhausted_pool_whose_clients_time_out_early() {
     assert_exhaustion_is_reported("check_warns_of_an_exhausted_pool_whose_clients_time_out_early", 211, true);
 }
 
+#[test]
+#[ignore = "full"]
+fn check_warns_while_some_clients_are_served_and_others_time_out() {
+    if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned())) {
+        return skip("check_warns_while_some_clients_are_served_and_others_time_out", &why);
+    }
+    let _slot = acquire_test_slot();
+    let mut node = TestNode::new(210);
+    node.start(&["--options", "check_ttl_multiplier=4"]);
+    node.wait_for_status("the pool", |_| {
+        node.hasup(&["pool", "enable", "--size", "2", "--set", "query_wait_timeout=3"]).code == Some(0)
+    });
+    let dsn = node.json(&["dsn", "--pool"]);
+    let connect = || {
+        let mut psql = Command::new("psql");
+        psql.args(["-XAtqw", "-d", dsn["uri"].as_str().unwrap(), "-c", "select pg_sleep(4)"]);
+        psql.env_remove("PGPASSFILE").env_remove("PGPASSWORD").stdout(Stdio::null()).spawn().unwrap()
+    };
+    let (mut clients, mut successes) = ([(); 8].map(|()| connect()), Vec::new());
+    wait_until(Duration::from_secs(60), || {
+        for client in &mut clients {
+            if let Some(exit) = client.try_wait().unwrap() {
+                successes.push(exit.success());
+                *client = connect();
+            }
+        }
+        let check = node.hasup(&["check"]);
+        require!(check.code == Some(1) && check.out.contains("connections to the database app"), "{check:?}")
+    });
+    assert!(successes.contains(&true) && successes.contains(&false), "{successes:?}");
+    for mut client in clients {
+        client.wait().unwrap();
+    }
+    wait_for_check(&node, "no warning", |check| check.code == Some(0));
+}
+
 fn assert_exhaustion_is_reported(name: &str, host: u8, has_short_timeout: bool) {
     if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned())) {
         return skip(name, &why);

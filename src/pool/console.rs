@@ -56,7 +56,7 @@ fn server_count(pool: &Row) -> u64 {
 }
 
 fn longest_wait(pool: &Row) -> Duration {
-    Duration::from_secs(number(pool, "maxwait"))
+    Duration::from_secs(number(pool, "maxwait")) + Duration::from_micros(number(pool, "maxwait_us"))
 }
 
 /// A connection in PostgreSQL's protocol. It is driven only while a query runs, so it needs no task.

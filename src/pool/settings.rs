@@ -4,6 +4,7 @@
 //! administration, and PgBouncer applies each on a reload.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
@@ -13,6 +14,7 @@ pub(crate) const POOL_MODE: &str = "pool_mode";
 pub(crate) const IGNORED_PARAMETERS: &str = "ignore_startup_parameters";
 pub(crate) const MAX_CLIENTS: &str = "max_client_conn";
 pub(crate) const MAX_PREPARED: &str = "max_prepared_statements";
+const WAIT_TIMEOUT: &str = "query_wait_timeout";
 const NUMBER: Kind = Kind::Number(0, 10_000_000);
 const SWITCH: Kind = Kind::Number(0, 1);
 /// The longest list of startup parameters, in bytes.
@@ -41,7 +43,7 @@ const PERMITTED: [(&str, Kind); 20] = [
     (MAX_PREPARED, NUMBER),
     (POOL_MODE, Kind::Mode),
     ("query_timeout", NUMBER),
-    ("query_wait_timeout", NUMBER),
+    (WAIT_TIMEOUT, NUMBER),
     ("server_idle_timeout", NUMBER),
     ("server_lifetime", NUMBER),
     ("server_reset_query_always", SWITCH),
@@ -103,6 +105,11 @@ impl CustomSettings {
     /// Returns whether each client keeps its server connection until it disconnects.
     pub fn is_session_mode(&self) -> bool {
         self.0.get(POOL_MODE).is_some_and(|mode| mode == "session")
+    }
+
+    /// Returns the timeout of a wait for a server connection, if the operator has chosen one.
+    pub fn wait_timeout(&self) -> Option<Duration> {
+        self.0.get(WAIT_TIMEOUT)?.parse().ok().filter(|seconds| *seconds > 0).map(Duration::from_secs)
     }
 
     /// Returns whether the pool carries the protocol's named prepared statements, if it runs `version`.

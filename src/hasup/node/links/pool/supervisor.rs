@@ -485,7 +485,8 @@ impl PoolSupervisor {
                 &mut known.first_stalled_at,
             )
             .await?;
-            if let Some(database) = known.exhaustion.observe(Instant::now(), console.busy_pools().await?) {
+            let busy = console.busy_pools().await?;
+            if let Some(database) = known.exhaustion.observe(Instant::now(), busy, settings.custom.wait_timeout()) {
                 return Err(PoolProblem::Exhausted(database));
             }
         }
