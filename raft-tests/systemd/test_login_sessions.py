@@ -81,6 +81,22 @@ class LoginSessions(unittest.TestCase):
             host.run("systemctl daemon-reload; systemctl restart hasup-root")
             wait_for("the unit without that capability", lambda: runs(may_raise_limits=False))
 
+            # The test machine may lack CAP_SYS_RESOURCE, so hasup-root is shown a systemd that has it.
+            host.run("sed 's/^CapBnd:.*/CapBnd: 1ffffffffff/' /proc/1/status > /run/status")
+            host.write("/etc/systemd/system/hasup-root.service.d/status.conf", "[Service]\nBindReadOnlyPaths=/run/status:/proc/1/status\n")
+
+            def restart_with(setting):
+                host.run("systemctl stop hasup-root")
+                host.write("/etc/systemd/system/legacy.service.d/own.conf", f"[Service]\n{setting}\n")
+                host.run("systemctl daemon-reload; systemctl start hasup-root")
+
+            for setting in ["ExecStartPre=-+/usr/bin/true", "PermissionsStartOnly=true"]:
+                restart_with(setting)
+                wait_for("the refusal", lambda: "needs CAP_SYS_NICE" in host.output("hasup services || true"))
+                self.assertNotIn("running", host.output("systemctl show -p SubState legacy"))
+                restart_with("ExecStartPre=!/usr/bin/true")
+                wait_for("the unit with the advised prefix", lambda: runs(may_raise_limits=False))
+
     def check_with_logind(self, suite):
         with Network(suite) as network:
             host = network.boot("db1")

@@ -56,6 +56,16 @@ pub(crate) fn can_be_lost() -> bool {
     has_capability(CapabilitySet::SYS_RESOURCE) && !has_capability(CapabilitySet::SYS_NICE)
 }
 
+/// Returns the same for a command that systemd runs with all of its own capabilities.
+pub(crate) fn can_be_lost_by_privileged_command() -> bool {
+    let of_systemd = || {
+        let status = fs::read_to_string("/proc/1/status").ok()?;
+        let bits = status.lines().find_map(|line| line.strip_prefix("CapBnd:"))?;
+        u64::from_str_radix(bits.trim(), 16).ok().map(CapabilitySet::from_bits_retain)
+    };
+    !has_capability(CapabilitySet::SYS_NICE) && of_systemd().is_none_or(|set| set.contains(CapabilitySet::SYS_RESOURCE))
+}
+
 fn has_capability(capability: CapabilitySet) -> bool {
     capabilities(None).is_ok_and(|sets| sets.effective.contains(capability))
 }

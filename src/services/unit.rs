@@ -12,7 +12,7 @@ use tokio::time::{sleep, timeout};
 
 use super::command::{HostContext, ProcessTracker};
 use super::login_sessions::{self, LABEL_VARIABLE};
-use super::marker::{Marker, MarkerAllocator};
+use super::marker::{self, Marker, MarkerAllocator};
 use super::process_group::{ServiceProcesses, is_alive, systemd_cgroup_mount};
 use super::sandbox::LIFTING_DROP_IN;
 use super::supervision::{UnitMonitor, UnitProcessLiveness, UnitStateProperties, UnitVerdict};
@@ -160,6 +160,35 @@ impl ManagedUnit {
         programs.map(Path::new).try_for_each(trusted::check)
     }
 
+    /// Rejects a unit whose processes could lose their marker, because systemd exempts a command from the drop-in's
+    /// restriction.
+    async fn check_marker_is_kept(&self) -> Result<(), String> {
+        if !self.is_owned || !marker::can_be_lost_by_privileged_command() {
+            return Ok(());
+        }
+        let name = self.triggered.as_ref().unwrap_or(&self.name);
+        let with_flags = EXEC_PROPERTIES.map(|property| format!("{property}Ex"));
+        let asked = with_flags.each_ref().map(String::as_str);
+        let is_privileged = |field: &str| {
+            field.strip_prefix("flags=").is_some_and(|flags| flags.split(' ').any(|flag| flag == "privileged"))
+        };
+        let facts = self.systemd.show_multi_valued_properties(name, &asked).await?;
+        // `systemctl show` omits this deprecated setting.
+        let files = self.systemd.query(&["cat", "--", name]).await?;
+        let mut settings = files.lines().filter_map(|line| line.split_once('='));
+        let is_start_only =
+            settings.rfind(|(key, _)| key.trim() == "PermissionsStartOnly").is_some_and(|(_, value)| {
+                !["0", "no", "n", "false", "f", "off"].contains(&value.trim().to_ascii_lowercase().as_str())
+            });
+        if is_start_only || facts.iter().any(|(_, value)| value.split(" ; ").any(is_privileged)) {
+            return Err(format!(
+                "{name} uses the prefix `+` or PermissionsStartOnly, so hasup-root needs CAP_SYS_NICE to stop all its \
+                 processes. Give it that capability, or use the prefix `!` instead"
+            ));
+        }
+        Ok(())
+    }
+
     /// Writes the drop-in that keeps anything but hasup from starting the unit `name`. Returns whether the file
     /// changed.
     fn write_drop_in(&self, name: &str) -> Result<bool, String> {
@@ -227,6 +256,7 @@ impl ManagedUnit {
     ) -> Result<ServiceStartOutcome, String> {
         self.restarts_itself = false;
         self.resolve_name_and_install_drop_in().await?;
+        self.check_marker_is_kept().await?;
         if let Some(last_runs) = last_runs.filter(|_| self.triggered.is_some())
             && let Err(error) = advance_timer_stamp(&self.systemd.timers, &self.name, last_runs)
         {
