@@ -55,6 +55,7 @@ mod peers;
 mod plan;
 mod position;
 mod process;
+mod removals;
 mod replica;
 mod source;
 mod state_paths;
@@ -63,6 +64,7 @@ mod takeover;
 #[cfg(test)]
 mod tests;
 mod tree;
+mod unindexed;
 mod watch;
 mod write;
 

@@ -27,6 +27,7 @@ use super::position::{self, PositionState};
 use super::state_paths::MirrorStatePaths;
 use super::sync_state::SyncTracker;
 use super::tree::{DirectoryIndex, StatFingerprint};
+use super::unindexed::UnindexedPaths;
 use crate::tree::pages;
 
 /// The maximum granularity of the kernel's file timestamps. A file changed more recently than this can change again
@@ -88,6 +89,7 @@ pub(crate) struct MirrorState {
     pub(crate) claims: PositionState,
     /// Whether the first full scan of the mirrored directory since this process started has finished.
     pub(crate) is_scanned: bool,
+    pub(crate) unindexed: UnindexedPaths,
     /// Whether the directory had no index when this process started.
     pub(crate) is_new: bool,
     /// The paths that are excluded because root owns them.
@@ -133,6 +135,8 @@ pub(crate) enum IndexUpdate {
     Busy,
     /// Fetched files are being written into the directory. Check it again afterwards.
     Later,
+    /// The path cannot be read. The index keeps what it had.
+    Unreadable,
 }
 
 impl Mirror {
@@ -175,6 +179,7 @@ impl Mirror {
             proceed_epoch: None,
             claims: PositionState::default(),
             is_scanned: false,
+            unindexed: UnindexedPaths::default(),
             refused: BTreeSet::new(),
             kept: BTreeSet::new(),
             linked: Vec::new(),
@@ -354,7 +359,7 @@ impl Mirror {
         match self.disk.inspect(path, known.as_ref().zip(seen), may_differ, same) {
             Err(error) => {
                 self.state().set_path_error(path, format!("cannot be read ({error})"));
-                IndexUpdate::Done
+                IndexUpdate::Unreadable
             }
             Ok(PathInspection::Unchanged) => IndexUpdate::Done,
             Ok(found @ (PathInspection::Missing | PathInspection::Unsupported)) => {
@@ -430,6 +435,12 @@ impl Mirror {
         self.disk.remove_temp_file(path)
     }
 
+    /// Records that the index lacks `path` or what is below it, although it may exist on disk.
+    pub(crate) fn record_unindexed(&self, path: &[u8]) {
+        let inode = self.disk.fingerprint(path).map(|seen| seen.inode);
+        self.state().unindexed.insert(path, inode);
+    }
+
     /// Returns whether `path` is known to have vanished from the disk.
     pub(crate) fn is_gone(&self, path: &[u8]) -> bool {
         matches!(self.disk.try_fingerprint(path), Ok(None))
@@ -450,7 +461,11 @@ impl Mirror {
             let taken = self.index_path(&folder, false);
             if !has_folder(&self.state()) {
                 // The contents of an excluded directory are excluded too.
-                return if taken == IndexUpdate::Done { IndexUpdate::Done } else { IndexUpdate::Again };
+                return if matches!(taken, IndexUpdate::Done | IndexUpdate::Unreadable) {
+                    taken
+                } else {
+                    IndexUpdate::Again
+                };
             }
         }
         let mut state = self.state();
@@ -535,6 +550,10 @@ impl Mirror {
     /// Removes the vanished `paths` and everything below them from the index, and returns the removed ones. A path
     /// whose index entry matches the disk stays, since it may have been fetched in the meantime.
     pub(crate) fn remove_vanished(&self, mut paths: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
+        {
+            let MirrorState { tree, unindexed, .. } = &mut *self.state();
+            unindexed.record_former_names(paths.iter().filter_map(|path| Some((path, tree.fingerprint(path)?.inode))));
+        }
         let mut count = 0;
         paths.retain(|path| {
             let mut state = self.state();
@@ -625,7 +644,7 @@ impl Mirror {
 }
 
 /// Returns the ancestors of `path`, starting with the mirrored directory itself.
-fn ancestors(path: &[u8]) -> impl Iterator<Item = &[u8]> {
+pub(crate) fn ancestors(path: &[u8]) -> impl Iterator<Item = &[u8]> {
     let ends = path.iter().enumerate().filter(|(_, byte)| **byte == SLASH).map(|(end, _)| end);
     let top = (!path.is_empty()).then_some(0);
     top.into_iter().chain(ends).map(|end| &path[..end])

@@ -23,6 +23,7 @@ use super::peer_protocol::{FEATURE_LEVEL, FileRange, MirrorRequestKind, MirrorRe
 use super::peers::{DownloadThrottle, MirrorPeerClient, MirrorPeerRefusal};
 use super::plan::{PagePlan, ReconcileRule, plan_page};
 use super::position;
+use super::removals::PendingRemovals;
 use super::tree::DiffPage;
 use super::write::{ReplicaWriteOutcome, ReplicaWriter, TempFileSet, WrittenFile, remove_temp_files};
 use crate::tree::pages;
@@ -120,10 +121,22 @@ impl Fetcher {
         }
     }
 
-    /// Fetches and applies a page of differing entries.
-    pub(crate) async fn apply_page(&self, page: DiffPage, rule: ReconcileRule) -> ReplicaWriteOutcome {
-        let fetched = self.fetch_page(page, Vec::new(), rule, None).await;
-        self.commit_fetched(fetched).await
+    /// Fetches and applies a page of differing entries, except for its `removals`.
+    pub(crate) async fn apply_page(
+        &self,
+        page: DiffPage,
+        rule: ReconcileRule,
+        removals: &mut PendingRemovals,
+    ) -> ReplicaWriteOutcome {
+        let fetched = self.fetch_page(page, Vec::new(), rule, removals, None).await;
+        let outcome = self.commit_fetched(fetched, PendingRemovals::default()).await;
+        removals.forget_fetched(&self.mirror().state().tree);
+        outcome
+    }
+
+    /// Applies the safe `removals` of a comparison whose last page has been applied.
+    pub(crate) async fn apply_removals(&self, removals: PendingRemovals) -> ReplicaWriteOutcome {
+        self.commit_fetched(FetchedBatch::default(), removals).await
     }
 
     /// Fetches the entries of a page into temporary files next to their destinations. If `large` is given, large files
@@ -133,6 +146,7 @@ impl Fetcher {
         page: DiffPage,
         contents: Vec<(u32, RawBytes)>,
         rule: ReconcileRule,
+        removals: &mut PendingRemovals,
         mut large: Option<&mut Vec<MirrorEntry>>,
     ) -> FetchedBatch {
         let mirror = self.mirror();
@@ -141,6 +155,7 @@ impl Fetcher {
         };
         let mut contents: BTreeMap<Vec<u8>, RawBytes> =
             contents.into_iter().filter_map(|(place, part)| Some((path(place)?, part))).collect();
+        removals.record_page(&page);
         let planned = {
             let state = mirror.state();
             plan_page(&state.tree, &state.line, page, rule, |item| {
@@ -155,6 +170,7 @@ impl Fetcher {
         let refused = planned.refused;
         let writes = WriterGuard::acquire(mirror);
         let PagePlan { folders, without_download: quick, fetch, remove, .. } = planned;
+        removals.record_plan(remove, &fetch);
         let mut outcome = self.spawn_write(ReplicaWriteOutcome::default(), move |writer, outcome| {
             writer.create_dirs(folders, outcome);
             writer.apply_without_download(quick, outcome);
@@ -195,19 +211,22 @@ impl Fetcher {
         let has_later = !later.is_empty() || written.iter().map(|parts| parts.files().len()).sum::<usize>() < wanted;
         outcome.has_failed |= has_later;
         outcome.refused = refused;
-        FetchedBatch { outcome, written, links, remove, writes: vec![writes] }
+        FetchedBatch { outcome, written, links, writes: vec![writes] }
     }
 
-    /// Makes the fetched files durable and moves them into place.
-    async fn commit_fetched(&self, fetched: FetchedBatch) -> ReplicaWriteOutcome {
-        let FetchedBatch { outcome, written, links, remove, writes } = fetched;
-        if writes.is_empty() {
+    /// Makes the fetched files durable and moves them into place. Then applies those `removals` that are safe.
+    async fn commit_fetched(&self, fetched: FetchedBatch, removals: PendingRemovals) -> ReplicaWriteOutcome {
+        let FetchedBatch { outcome, written, links, writes } = fetched;
+        if writes.is_empty() && removals.is_empty() {
             return outcome;
         }
         let mut finished = self.spawn_write(outcome, move |writer, outcome| {
             writer.commit(written.into_iter().flat_map(TempFileSet::into_files).collect(), outcome);
             writer.create_hard_links(links, outcome);
-            writer.remove(remove, outcome);
+            if !removals.is_empty() {
+                let paths = removals.into_safe_paths(&writer.mirror.state().tree);
+                writer.remove(paths, outcome);
+            }
             writer.finish(outcome);
         });
         let outcome = join_write_task(&mut finished).await;
@@ -341,7 +360,6 @@ struct FetchedBatch {
     outcome: ReplicaWriteOutcome,
     written: Vec<TempFileSet>,
     links: Vec<MirrorEntry>,
-    remove: Vec<Vec<u8>>,
     writes: Vec<WriterGuard>,
 }
 
@@ -350,7 +368,6 @@ impl FetchedBatch {
         self.outcome.merge(more.outcome);
         self.written.extend(more.written);
         self.links.extend(more.links);
-        self.remove.extend(more.remove);
         self.writes.extend(more.writes);
     }
 
@@ -407,6 +424,7 @@ pub(crate) async fn replicate_from_source(taker: Fetcher, generation: u64) {
         retry: RETRY_DELAY_MIN,
         is_behind: false,
         refused: None,
+        last_listing: None,
         unsaid,
         taker,
         generation,
@@ -449,8 +467,11 @@ struct ReplicaLoop {
     retry: Duration,
     /// Whether fetching or writing an entry has failed, so that the comparison is repeated after the retry delay.
     is_behind: bool,
-    /// The lowest version among the entries rejected in this round. The replica's position stays below this version.
+    /// The lowest version that this round has rejected or postponed. The replica's position stays below it.
     refused: Option<ChangeVersion>,
+    /// The source's newest version at the start of the previous comparison, and the local paths that it lacked. `None`
+    /// if that comparison did not get all pages.
+    last_listing: Option<(ChangeVersion, BTreeSet<Vec<u8>>)>,
 }
 
 impl ReplicaLoop {
@@ -547,6 +568,7 @@ impl ReplicaLoop {
         }
         let mark = first.line.membership;
         if first.line.takeover_rank() != former_rank {
+            self.last_listing = None;
             // After a power loss, this node must still know the source for which it confirms files. The index reports
             // its own write errors.
             let here = Arc::clone(&mirror);
@@ -559,19 +581,22 @@ impl ReplicaLoop {
         self.update_lag(files, bytes);
         self.refused = None;
         let (mut has_failed, mut next, mut fetched) = (false, Some(first), FetchedBatch::default());
+        let (mut removals, mut lacks_pages, mut has_changed) = (PendingRemovals::default(), false, false);
         while let Some(found) = next {
+            has_changed |= found.newest != newest;
             let DiffResponse { page, contents, .. } = found;
             let (full, from) = (page.full.clone(), page.next);
-            has_failed |= self.fetch_page_into_batch(&mut fetched, page, contents).await;
+            has_failed |= self.fetch_page_into_batch(&mut fetched, &mut removals, page, contents).await;
             let mut closer = (!full.is_empty()).then_some(0);
             while let Some(at) = closer {
                 let question = pages::per_range_diff_query(&mirror.state().tree, &full, at);
                 match self.request_next_page(question).await {
-                    Some(DiffResponse { page, contents, .. }) => {
+                    Some(DiffResponse { page, contents, newest: now, .. }) => {
+                        has_changed |= now != newest;
                         closer = page.next;
-                        has_failed |= self.fetch_page_into_batch(&mut fetched, page, contents).await;
+                        has_failed |= self.fetch_page_into_batch(&mut fetched, &mut removals, page, contents).await;
                     }
-                    None => (closer, has_failed) = (None, true),
+                    None => (closer, lacks_pages) = (None, true),
                 }
             }
             next = match from {
@@ -587,12 +612,24 @@ impl ReplicaLoop {
                         is_unsure: None,
                     };
                     let found = self.taker.request_diff(what).await.ok();
-                    has_failed |= found.is_none();
+                    lacks_pages |= found.is_none();
                     found
                 }
             };
         }
-        has_failed |= self.commit_and_report(fetched).await;
+        has_failed |= lacks_pages || removals.has_unproven();
+        let listing = (!lacks_pages).then(|| (newest, removals.paths().clone()));
+        match std::mem::replace(&mut self.last_listing, listing) {
+            _ if lacks_pages => removals = PendingRemovals::default(),
+            _ if !has_changed => {}
+            // A file may have been renamed from a later page to an earlier one, where the next comparison finds it.
+            Some((version, absent)) => {
+                let first_postponed = removals.postpone_all_but(&absent).then(|| version.next());
+                self.refused = self.refused.into_iter().chain(first_postponed).min();
+            }
+            None => has_failed |= removals.postpone_all_but(&BTreeSet::new()),
+        }
+        has_failed |= self.commit_and_report(fetched, removals).await;
         self.start_large_fetches();
         // The next request returns at the next change, or when it is time to retry.
         let has_news = std::mem::replace(&mut self.known, newest) != newest;
@@ -673,28 +710,25 @@ impl ReplicaLoop {
     async fn fetch_page_into_batch(
         &mut self,
         fetched: &mut FetchedBatch,
+        removals: &mut PendingRemovals,
         page: DiffPage,
         contents: Vec<(u32, RawBytes)>,
     ) -> bool {
         let mut large = Vec::new();
-        fetched.add(self.taker.fetch_page(page, contents, ReconcileRule::Follow, Some(&mut large)).await);
+        fetched.add(self.taker.fetch_page(page, contents, ReconcileRule::Follow, removals, Some(&mut large)).await);
         self.waiting.retain(|old| !large.iter().any(|new| new.path == old.path));
         self.waiting.extend(large.into_iter().filter(|item| self.in_flight.get(&item.path) != Some(&item.version)));
-        if !self.waiting.is_empty() {
-            // A moved file is built from its old copy, so keep that until the next comparison.
-            let wanted: BTreeSet<_> = self.waiting.iter().filter_map(MirrorEntry::hash).collect();
-            let state = self.taker.mirror().state();
-            let is_wanted = |path: &Vec<u8>| {
-                state.tree.get(path).and_then(|item| item.hash()).is_some_and(|hash| wanted.contains(&hash))
-            };
-            fetched.remove.retain(|path| !is_wanted(path));
+        if !fetched.is_full() {
+            return false;
         }
-        fetched.is_full() && self.commit_and_report(std::mem::take(fetched)).await
+        let has_failed = self.commit_and_report(std::mem::take(fetched), PendingRemovals::default()).await;
+        removals.forget_fetched(&self.taker.mirror().state().tree);
+        has_failed
     }
 
     /// Commits the fetched batch and immediately reports its versions to the source. Returns whether anything failed.
-    async fn commit_and_report(&mut self, fetched: FetchedBatch) -> bool {
-        let outcome = self.taker.commit_fetched(fetched).await;
+    async fn commit_and_report(&mut self, fetched: FetchedBatch, removals: PendingRemovals) -> bool {
+        let outcome = self.taker.commit_fetched(fetched, removals).await;
         self.refused = self.refused.into_iter().chain(outcome.refused).min();
         if !outcome.versions.is_empty() {
             self.unsaid.enqueue(outcome.versions);

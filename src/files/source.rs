@@ -182,7 +182,7 @@ fn build_diff_response(state: &MirrorState, question: &DiffQuery) -> MirrorRespo
         files,
         bytes,
         total: pages::total_checksum(&state.tree),
-        page: pages::build_diff_page(&state.tree, question),
+        page: pages::DiffPage { unproven: state.unindexed.unproven(), ..pages::build_diff_page(&state.tree, question) },
         contents: Vec::new(),
         unseen_ms: state.pending_since.filter(|_| state.is_unsure).map(|since| millis(since.elapsed())),
         kept: state.kept(),

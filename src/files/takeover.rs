@@ -31,6 +31,7 @@ use super::peer_protocol::MirrorRequestKind;
 use super::peers::{DownloadThrottle, MirrorPeerClient, MirrorPeerRefusal};
 use super::plan::ReconcileRule;
 use super::position;
+use super::removals::PendingRemovals;
 use super::replica::Fetcher;
 use super::watch::WatcherHandle;
 use super::write::{ReplicaWriteOutcome, ReplicaWriter};
@@ -371,6 +372,7 @@ async fn merge_from_node(merge: &NodeMerge) -> Result<MergedNode, MergeError> {
     mirror.state().claims.limit = None;
     let (mut next, mut level, mut was_source) = (Some(0), 0, false);
     let (mut is_complete, mut position) = (true, ChangeVersion(u64::MAX));
+    let mut pages_applied = AppliedPages::default();
     while let Some(from) = next {
         let question = pages::diff_query(&mirror.state().tree, from);
         let found = taker.request_diff(MirrorRequestKind::Newer { question }).await.map_err(why)?;
@@ -389,7 +391,7 @@ async fn merge_from_node(merge: &NodeMerge) -> Result<MergedNode, MergeError> {
             merge.watch.stop_holding_deletions().await;
             // The page answers a question about the entries as they were.
             mirror.state().claims.limit = None;
-            next = Some(0);
+            (next, pages_applied) = (Some(0), AppliedPages::default());
             continue;
         }
         let is_current = found.line.takeover_rank() == mirror.state().line.takeover_rank();
@@ -399,16 +401,17 @@ async fn merge_from_node(merge: &NodeMerge) -> Result<MergedNode, MergeError> {
         level = level.max(found.line.level);
         is_complete &= membership.is_some_and(|number| found.line.has_files_before_membership(number));
         let (full, after) = (found.page.full.clone(), found.page.next);
-        position = position.min(apply_page(taker, found.page, rule).await?);
+        position = position.min(pages_applied.apply(taker, found.page, rule).await);
         let mut closer = (!full.is_empty()).then_some(0);
         while let Some(at) = closer {
             let question = pages::per_range_diff_query(&mirror.state().tree, &full, at);
             let found = taker.request_diff(MirrorRequestKind::Newer { question }).await.map_err(why)?;
             closer = found.page.next;
-            position = position.min(apply_page(taker, found.page, rule).await?);
+            position = position.min(pages_applied.apply(taker, found.page, rule).await);
         }
         next = after;
     }
+    pages_applied.finish(taker).await?;
     let rank = {
         // This node now has every change that the other one has.
         let mut state = mirror.state();
@@ -442,15 +445,26 @@ fn to_merge_error(refusal: MirrorPeerRefusal, line: &VersionLineage, node: &Node
     }
 }
 
-/// Applies a page. Returns the version below which no entry of the page was rejected.
-async fn apply_page(
-    taker: &Fetcher,
-    page: super::tree::DiffPage,
-    rule: ReconcileRule,
-) -> Result<ChangeVersion, MergeError> {
-    let outcome = taker.apply_page(page, rule).await;
-    let accepted = outcome.refused.map_or(ChangeVersion(u64::MAX), ChangeVersion::previous);
-    if outcome.has_failed { Err(MergeError::Incomplete) } else { Ok(accepted) }
+/// What remains to be done after the pages of one merge. A failed page does not end the merge, because its removals may
+/// free the space that was lacking.
+#[derive(Default)]
+struct AppliedPages {
+    removals: PendingRemovals,
+    has_failed: bool,
+}
+
+impl AppliedPages {
+    /// Applies a page. Returns the version below which no entry of the page was rejected.
+    async fn apply(&mut self, taker: &Fetcher, page: pages::DiffPage, rule: ReconcileRule) -> ChangeVersion {
+        let outcome = taker.apply_page(page, rule, &mut self.removals).await;
+        self.has_failed |= outcome.has_failed;
+        outcome.refused.map_or(ChangeVersion(u64::MAX), ChangeVersion::previous)
+    }
+
+    async fn finish(self, taker: &Fetcher) -> Result<(), MergeError> {
+        let outcome = taker.apply_removals(self.removals).await;
+        if self.has_failed || outcome.has_failed { Err(MergeError::Incomplete) } else { Ok(()) }
+    }
 }
 
 /// Waits until no other node's files are being merged. The wait counts as progress, however long it takes, since the

@@ -24,7 +24,7 @@ use super::disk::proves_absence;
 use super::entry::{is_temp_file_name, join_path, split_path};
 use super::events::{AddWatchResult, FileEvent, FileEventKind, InotifyWatches};
 use super::index_compaction;
-use super::mirror::{IndexUpdate, Mirror, MirrorState, TIMESTAMP_GRANULARITY};
+use super::mirror::{IndexUpdate, Mirror, TIMESTAMP_GRANULARITY};
 use super::mounts::MountWatch;
 use super::mutation::{MirrorMutation, is_mutation_active};
 use super::position;
@@ -155,7 +155,6 @@ impl WatcherHandle {
             new_dirs: Vec::new(),
             new_dirs_since: None,
             walk_queue: Vec::new(),
-            postponed_in_first_scan: Vec::new(),
             lost_since: Some(Instant::now()),
             deletions,
             replaced: BTreeSet::new(),
@@ -293,8 +292,6 @@ struct DirectoryWatcher {
     new_dirs_since: Option<Instant>,
     /// The directories that the current full scan has yet to visit.
     walk_queue: Vec<Vec<u8>>,
-    /// The paths that the first scan found but could not index at once, as when the feature level changed meanwhile.
-    postponed_in_first_scan: Vec<Vec<u8>>,
     /// The time since which changes may have happened without an event.
     lost_since: Option<Instant>,
     deletions: DeletionTracker,
@@ -647,20 +644,26 @@ impl DirectoryWatcher {
         }
         if self.new_dirs.is_empty() {
             self.new_dirs_since = None;
+            if self.walk_queue.is_empty() {
+                self.mirror.state().unindexed.forget_resolved();
+            }
         }
         self.end_first_scan();
     }
 
     /// Records the end of the first scan, once it has also covered the directories that the index did not list.
     fn end_first_scan(&mut self) {
-        if self.last_walk.is_none() || !self.new_dirs.is_empty() {
+        if self.last_walk.is_none() || !self.new_dirs.is_empty() || self.mirror.state().is_scanned {
             return;
         }
-        // From now on, replicas take a path that the index lacks for deleted.
-        for path in std::mem::take(&mut self.postponed_in_first_scan) {
+        // A takeover fetches only what the index has, so retry the paths that were postponed.
+        let mut postponed = self.mirror.state().unindexed.paths();
+        postponed.retain(|path| self.due.contains_key(path));
+        for path in postponed {
             self.check_path(path, ChangeHint::default());
         }
-        if self.new_dirs.is_empty() && !std::mem::replace(&mut self.mirror.state().is_scanned, true) {
+        if self.new_dirs.is_empty() {
+            self.mirror.state().is_scanned = true;
             self.mirror.notify_change();
         }
     }
@@ -680,6 +683,7 @@ impl DirectoryWatcher {
         };
         let before = self.mirror.state().tree.fingerprint(&path);
         let taken = self.mirror.index_moved_path(&path, may_differ, from.as_deref());
+        self.track_unindexed(&path, &taken);
         self.replaced.remove(&path);
         if taken != IndexUpdate::Gone {
             self.deletions.record_reappeared(&path);
@@ -711,7 +715,7 @@ impl DirectoryWatcher {
             self.new_dirs.push(path.clone());
         }
         match taken {
-            IndexUpdate::Done | IndexUpdate::NewDirectory => {}
+            IndexUpdate::Done | IndexUpdate::NewDirectory | IndexUpdate::Unreadable => {}
             IndexUpdate::Again => self.schedule_check(path, TIMESTAMP_GRANULARITY * 2, ChangeHint::written()),
             IndexUpdate::Busy => {
                 self.schedule_check(path.clone(), self.written_file_delay(&path), ChangeHint::written())
@@ -728,6 +732,23 @@ impl DirectoryWatcher {
                 self.indexed_children(b"").into_iter().for_each(|path| self.record_vanished(path));
             }
             IndexUpdate::Gone => self.record_vanished(path),
+        }
+    }
+
+    /// Records whether the index lacks `path` after a check whose result was `update`.
+    fn track_unindexed(&self, path: &[u8], update: &IndexUpdate) {
+        let mut state = self.mirror.state();
+        let is_left_out = match update {
+            IndexUpdate::Unreadable => true,
+            // Otherwise the path is new, and no other node has it.
+            IndexUpdate::Again | IndexUpdate::Busy => !state.is_scanned || state.unindexed.covers(path),
+            _ => false,
+        };
+        if is_left_out && state.tree.fingerprint(path).is_none() {
+            drop(state);
+            self.mirror.record_unindexed(path);
+        } else if *update == IndexUpdate::Gone || !self.unlistable.contains(path) {
+            state.unindexed.resolve(path);
         }
     }
 
@@ -795,6 +816,10 @@ impl DirectoryWatcher {
 
     fn end_walk(&mut self, began: Instant) {
         self.deletions.retain_missing(|path| self.mirror.is_gone(path));
+        let unindexed = self.mirror.state().unindexed.paths();
+        for path in unindexed.iter().filter(|path| self.mirror.is_gone(path)) {
+            self.mirror.state().unindexed.resolve(path);
+        }
         let now = Instant::now();
         let took = now.duration_since(began);
         let interval = match self.is_all_watched {
@@ -820,6 +845,10 @@ impl DirectoryWatcher {
                 if !proves_absence(&error) {
                     self.mirror.state().set_path_error(folder, format!("cannot be listed ({error})"));
                     self.unlistable.insert(folder.to_vec());
+                    // No node can have anything below a path that is too long.
+                    if error.kind() != std::io::ErrorKind::InvalidFilename {
+                        self.mirror.record_unindexed(folder);
+                    }
                 }
                 // Find out what the path is now.
                 self.schedule_check(folder.to_vec(), Duration::ZERO, ChangeHint::default());
@@ -827,7 +856,9 @@ impl DirectoryWatcher {
             }
         };
         if self.unlistable.remove(folder) {
-            self.mirror.state().clear_path_error(folder);
+            let mut state = self.mirror.state();
+            state.clear_path_error(folder);
+            state.unindexed.resolve(folder);
         }
         let known: BTreeMap<Vec<u8>, _> = {
             let state = self.mirror.state();
@@ -850,10 +881,6 @@ impl DirectoryWatcher {
                     path.clone(),
                     ChangeHint { is_new_folder: is_folder && !is_known_folder, ..ChangeHint::written() },
                 );
-                let is_left_out = |state: &MirrorState| !state.is_scanned && state.tree.fingerprint(&path).is_none();
-                if self.due.contains_key(&path) && is_left_out(&self.mirror.state()) {
-                    self.postponed_in_first_scan.push(path.clone());
-                }
             }
             if is_known_folder {
                 inside.push(path);
@@ -920,6 +947,11 @@ impl DirectoryWatcher {
             }
             state.tree.non_dir_count()
         };
+        // A vanished file may have been renamed. Replicas must learn of its new name first.
+        let has_earlier_work = |at| !self.new_dirs.is_empty() || self.due.values().any(|due| due.at < at);
+        if self.deletions.next_evaluation_at().is_some_and(has_earlier_work) {
+            return;
+        }
         match self.deletions.evaluate(leaves, Instant::now()) {
             None => return,
             Some(DeletionVerdict::Delete(paths)) => {

@@ -1,11 +1,38 @@
 //! Something that cannot be read is not treated as absent. A link to itself serves as the fault, as it stops root too.
 
 use std::fs;
+use std::io::Read;
 use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
 
 use super::super::aside::list_or_delete_aside_files;
 use super::super::index::IndexFile;
 use super::aside::open_test_mirror;
+
+/// A write lease on a regular file, as Samba takes it. Not even root can open the file without blocking.
+pub(super) struct WriteLease(Child);
+
+impl WriteLease {
+    pub(super) fn acquire(path: &Path) -> Self {
+        // 1024 is `F_SETLEASE`, which fails while another process has the file open.
+        let script = r#"use Fcntl; $SIG{IO} = "IGNORE"; open(my $file, "+<", $ARGV[0]) or die $!;
+            until (fcntl($file, 1024, F_WRLCK)) { $!{EAGAIN} or die $! }
+            syswrite(STDOUT, "x"); <STDIN>"#;
+        let mut command = Command::new("perl");
+        command.args(["-e", script]).arg(path).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut lease = Self(command.spawn().unwrap());
+        lease.0.stdout.as_mut().unwrap().read_exact(&mut [0]).unwrap();
+        lease
+    }
+}
+
+impl Drop for WriteLease {
+    fn drop(&mut self) {
+        // This closes the holder's input, which ends it.
+        self.0.wait().unwrap();
+    }
+}
 
 #[test]
 fn unreadable_index_is_not_replaced_by_an_empty_one() {

@@ -8,6 +8,7 @@ use hasup_base::role::RoleKind;
 
 use super::super::control_protocol::{DirectoryRole, LocalMirrorRequest, LocalMirrorResponse};
 use super::cluster::MirrorTestCluster;
+use super::unreadable::WriteLease;
 
 macro_rules! in_both_modes {
     ($($name:ident),* $(,)?) => {$(
@@ -36,6 +37,10 @@ in_both_modes!(
     fetching_a_lost_file_keeps_a_confirmed_deletion,
     source_that_lost_the_end_of_its_index_does_not_prove_a_deletion,
     resumed_source_that_lost_the_end_of_its_index_deletes_nothing,
+    file_that_a_restarted_source_cannot_read_stays,
+    renamed_file_stays_until_it_is_fetched,
+    renamed_file_stays_until_the_source_can_read_it,
+    renamed_directory_stays_until_the_source_has_scanned_it,
     ordinary_changes_after_a_failover_preserve_nothing,
 );
 
@@ -253,12 +258,12 @@ async fn fetching_a_lost_file_keeps_a_confirmed_deletion(membership: Option<u64>
 
 /// Lets n2 replicate new files in `folder`, and then n1 lose power before their index records reach its disk. Returns
 /// the files' paths.
-async fn lose_end_of_index(cluster: &mut MirrorTestCluster, folder: &str) -> Vec<String> {
+async fn lose_end_of_index(cluster: &mut MirrorTestCluster, folder: &str, count: usize) -> Vec<String> {
     cluster.kill("n3").await;
     let index = cluster.folder.path().join("n1/state/known/tree");
     let durable = fs::metadata(&index).unwrap().len();
     fs::create_dir_all(cluster.dir("n1").join(folder)).unwrap();
-    let names: Vec<String> = (0..3000).map(|number| format!("{folder}new{number}")).collect();
+    let names: Vec<String> = (0..count).map(|number| format!("{folder}new{number}")).collect();
     names.iter().for_each(|name| fs::write(cluster.dir("n1").join(name), name).unwrap());
     cluster.wait_until_in_sync("n1", "n2").await;
     cluster.kill("n1").await;
@@ -270,7 +275,7 @@ async fn lose_end_of_index(cluster: &mut MirrorTestCluster, folder: &str) -> Vec
 async fn source_that_lost_the_end_of_its_index_does_not_prove_a_deletion(membership: Option<u64>) {
     for folder in ["", "a/b/c/"] {
         let mut cluster = replicated(3, membership, ["a", "b"]).await;
-        let names = lose_end_of_index(&mut cluster, folder).await;
+        let names = lose_end_of_index(&mut cluster, folder, 3000).await;
         cluster.configure_node("n2", "n2", 2);
         cluster.start("n1").await;
         cluster.configure_node("n1", "n2", 2);
@@ -283,7 +288,7 @@ async fn source_that_lost_the_end_of_its_index_does_not_prove_a_deletion(members
 async fn resumed_source_that_lost_the_end_of_its_index_deletes_nothing(membership: Option<u64>) {
     for folder in ["", "a/b/c/"] {
         let mut cluster = replicated(3, membership, ["a", "b"]).await;
-        let names = lose_end_of_index(&mut cluster, folder).await;
+        let names = lose_end_of_index(&mut cluster, folder, 3000).await;
         let identify = |cluster: &MirrorTestCluster, name: &str| {
             fs::metadata(cluster.dir("n2").join(name)).ok().map(|file| (file.ino(), file.created().ok()))
         };
@@ -297,6 +302,119 @@ async fn resumed_source_that_lost_the_end_of_its_index_deletes_nothing(membershi
         let replaced = names.iter().zip(before).filter(|(name, before)| identify(&cluster, name) != *before);
         assert_eq!(replaced.count(), 0, "files in {folder:?} were deleted and fetched again");
     }
+}
+
+fn is_indexed(cluster: &MirrorTestCluster, node: &str, path: &str) -> bool {
+    cluster.processes[node].0.mirror("tree").unwrap().0.state().tree.version(path.as_bytes()).is_some()
+}
+
+/// Waits until n2 has finished a whole comparison with n1.
+async fn wait_for_comparison(cluster: &MirrorTestCluster) {
+    for name in ["first marker", "second marker"] {
+        fs::write(cluster.dir("n1").join(name), name).unwrap();
+        cluster.wait_until("n2 has the marker", || read(cluster, "n2", name).is_some()).await;
+    }
+}
+
+async fn file_that_a_restarted_source_cannot_read_stays(membership: Option<u64>) {
+    for (source, generation) in [("n1", 1), ("n2", 2)] {
+        let mut cluster = replicated(3, membership, ["a", "b"]).await;
+        let names = lose_end_of_index(&mut cluster, "", 3).await;
+        let _lease = WriteLease::acquire(&cluster.dir("n1").join(&names[0]));
+        cluster.kill("n2").await;
+        cluster.start("n2").await;
+        cluster.start("n1").await;
+        activate(&cluster, source, generation).await;
+        if source == "n1" {
+            wait_for_comparison(&cluster).await;
+            assert!(!cluster.status("n2").equal);
+        }
+        assert_eq!(read(&cluster, "n2", &names[0]).as_ref(), Some(&names[0]), "with {source} as the source");
+    }
+}
+
+/// Returns a cluster in which n1 and n2 have the file `old/file`.
+async fn replicated_in_directory(membership: Option<u64>, content: &str) -> MirrorTestCluster {
+    let cluster = replicated(3, membership, ["a", "b"]).await;
+    fs::create_dir(cluster.dir("n1").join("old")).unwrap();
+    fs::write(cluster.dir("n1").join("old/file"), content).unwrap();
+    cluster.wait_until_in_sync("n1", "n2").await;
+    cluster
+}
+
+async fn rename_directory(cluster: &MirrorTestCluster) {
+    fs::rename(cluster.dir("n1").join("old"), cluster.dir("n1").join("new")).unwrap();
+    cluster.wait_until("n1 has deleted the old name", || !is_indexed(cluster, "n1", "old")).await;
+}
+
+/// The source lists the new name, and fails before it has sent the contents.
+async fn renamed_file_stays_until_it_is_fetched(membership: Option<u64>) {
+    for content in ["small".to_owned(), large("x")] {
+        let mut cluster = replicated_in_directory(membership, &content).await;
+        cluster.kill("n2").await;
+        cluster.kill("n3").await;
+        rename_directory(&cluster).await;
+        let _lease = WriteLease::acquire(&cluster.dir("n1").join("new/file"));
+        cluster.start("n2").await;
+        cluster.start("n3").await;
+        cluster.set_active_node("n1", 1);
+        wait_for_comparison(&cluster).await;
+        cluster.kill("n1").await;
+        activate(&cluster, "n2", 2).await;
+        let found = read(&cluster, "n2", "old/file").or_else(|| read(&cluster, "n2", "new/file"));
+        assert!(found.as_ref() == Some(&content), "the file of {} bytes is lost", content.len());
+    }
+}
+
+async fn renamed_file_stays_until_the_source_can_read_it(membership: Option<u64>) {
+    let cluster = replicated_in_directory(membership, "content").await;
+    let lease = WriteLease::acquire(&cluster.dir("n1").join("old/file"));
+    rename_directory(&cluster).await;
+    fs::remove_file(cluster.dir("n1").join("deleted")).unwrap();
+    cluster.wait_until("other deletions go on", || read(&cluster, "n2", "deleted").is_none()).await;
+    wait_for_comparison(&cluster).await;
+    assert_eq!(read(&cluster, "n2", "old/file").as_deref(), Some("content"));
+    drop(lease);
+    cluster.wait_until_in_sync("n1", "n2").await;
+}
+
+async fn renamed_directory_stays_until_the_source_has_scanned_it(membership: Option<u64>) {
+    let cluster = replicated_in_directory(membership, "content").await;
+    // Each level takes longer to scan than a small deletion is delayed.
+    let staged = cluster.folder.path().join("staged");
+    fs::create_dir_all(staged.join("a/b/c/d")).unwrap();
+    for level in ["a", "a/b", "a/b/c"] {
+        fs::File::create(staged.join(level).join("slow")).unwrap().set_len(256 << 20).unwrap();
+    }
+    ["n2", "n3"].iter().for_each(|node| cluster.partition(node));
+    fs::rename(&staged, cluster.dir("n1").join("new")).unwrap();
+    fs::rename(cluster.dir("n1").join("old"), cluster.dir("n1").join("new/a/b/c/d/moved")).unwrap();
+    cluster.wait_until("n1 has deleted the old name", || !is_indexed(&cluster, "n1", "old")).await;
+    assert!(is_indexed(&cluster, "n1", "new/a/b/c/d/moved/file"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn file_that_is_renamed_between_two_pages_always_has_a_name() {
+    let mut cluster = replicated(2, None, ["a", "b"]).await;
+    let (source, replica) = (cluster.dir("n1"), cluster.dir("n2"));
+    let names: Vec<_> = (0..16).map(|number| (format!("old{number}"), format!("new{number}"))).collect();
+    names.iter().for_each(|(old, _)| fs::write(source.join(old), old.repeat(10_000)).unwrap());
+    cluster.wait_until_in_sync("n1", "n2").await;
+    cluster.kill("n2").await;
+    fs::create_dir(source.join("many")).unwrap();
+    (0..5500).for_each(|number| fs::write(source.join(format!("many/{number}")), [1; 100]).unwrap());
+    cluster.wait_until("n1 has two pages of new files", || cluster.status("n1").files == 5519).await;
+    cluster.bytes_per_second = Some(500_000);
+    cluster.start("n2").await;
+    cluster.set_active_node("n1", 1);
+    cluster.wait_until("n2 has the first page", || replica.join("many").exists()).await;
+    names.iter().for_each(|(old, new)| fs::rename(source.join(old), source.join(new)).unwrap());
+    let is_moved = |(old, new): &&(String, String)| {
+        let is_removed = !replica.join(old).exists();
+        assert!(!is_removed || replica.join(new).exists(), "{old} is gone before {new} is here");
+        is_removed
+    };
+    cluster.wait_until("n2 has only the new names", || names.iter().filter(is_moved).count() == names.len()).await;
 }
 
 async fn ordinary_changes_after_a_failover_preserve_nothing(membership: Option<u64>) {

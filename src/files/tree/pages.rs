@@ -7,6 +7,7 @@ use std::ops::Bound;
 use serde::{Deserialize, Serialize};
 
 use super::super::entry::{MirrorEntry, TreeChecksum, Xattr};
+use super::super::peer_protocol::RawBytes;
 use super::{DirectoryIndex, FAN_OUT, RANGE_COUNT, ROOT_PATH_ID, path_id};
 
 /// The number of entries above which a differing range group is compared range by range instead of being sent whole.
@@ -39,6 +40,9 @@ pub(crate) struct DiffPage {
     pub(crate) full: Vec<u8>,
     /// The range at which to continue, if there are more pages.
     pub(crate) next: Option<u32>,
+    /// The paths at and below which the page proves no deletion, because the responding node could not index them.
+    #[serde(default)]
+    pub(crate) unproven: Vec<RawBytes>,
 }
 
 /// Returns the checksum of the whole index. Two indexes with the same checksum are identical.
