@@ -57,6 +57,13 @@ fn agents_report_a_quorum_that_cannot_commit() {
     run_on("agents_report_a_quorum_that_cannot_commit", Ok(hasup_binary().to_owned()), &args, &[]);
 }
 
+#[test]
+#[ignore = "full"]
+fn step_that_is_passed_over_does_not_end_a_pause() {
+    let args = ["--schedule", "step_on_a_frozen_holder_is_passed_over.chaos"];
+    run_on("step_that_is_passed_over_does_not_end_a_pause", Ok(hasup_binary().to_owned()), &args, &[]);
+}
+
 /// The seed reloads the leader's configuration, and then cuts the power of both followers.
 #[test]
 fn agents_survive_a_fixed_seed() {

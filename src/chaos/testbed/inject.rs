@@ -69,6 +69,26 @@ pub(super) async fn apply_step(
     others: &[String],
     power_cut: Option<&PowerCut>,
 ) -> anyhow::Result<()> {
+    let were_open: Vec<bool> = testbed.applied_steps.iter().map(|applied| applied.is_open).collect();
+    let result = apply_and_record_step(testbed, step, name, others, power_cut).await;
+    if result.is_err() && !testbed.down.contains(name) {
+        // The faults that the step was to end are still in effect. Only held connections end with their measurement.
+        for (applied, was_open) in testbed.applied_steps.iter_mut().zip(were_open) {
+            if was_open && !applied.is_open && applied.step.fault.kind() != ScheduleStepKind::Connections {
+                (applied.is_open, applied.until) = (true, None);
+            }
+        }
+    }
+    result
+}
+
+async fn apply_and_record_step(
+    testbed: &mut Testbed,
+    step: &ScheduleStep,
+    name: &str,
+    others: &[String],
+    power_cut: Option<&PowerCut>,
+) -> anyhow::Result<()> {
     match &step.fault {
         ChaosFault::Kill(_) if testbed.consul.is_some() => {}
         ChaosFault::Kill(part) => wait_for_host_process_to_start(testbed, name, Some(*part)).await?,
