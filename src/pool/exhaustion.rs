@@ -13,7 +13,7 @@ const EXHAUSTED_WAIT: Duration = Duration::from_secs(10);
 /// The time for which a wait close to `query_wait_timeout` is remembered. A client that retries is back by then.
 const TIMEOUT_MEMORY: Duration = Duration::from_secs(15);
 /// The interval between samples, and so the time by which the last sample of a wait can precede its end.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+pub const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A sample of the server connections of one database and role, none of which is idle.
 #[derive(Debug, Clone, PartialEq, Eq)]

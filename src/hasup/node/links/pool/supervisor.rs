@@ -17,7 +17,7 @@ use hasup_pool::PoolError;
 use hasup_pool::access::ClientRules;
 use hasup_pool::config::{CONFIG_FILE, PoolConfig, RULES_FILE, USERS_FILE, render_users};
 use hasup_pool::console::{self, Console, DRAIN_TIMEOUT, ServerConnection, Usage, drain_and_kill};
-use hasup_pool::exhaustion::ExhaustionWatch;
+use hasup_pool::exhaustion::{ExhaustionWatch, SAMPLE_INTERVAL};
 use hasup_pool::program::{Program, Version, enabled_system_units, find_program};
 use hasup_pool::watchdog::UNATTENDED_TIMEOUT;
 use hasup_postgres::config::access;
@@ -38,7 +38,6 @@ use crate::node::database::LocalDatabase;
 use crate::node::links::dsn::ca_file_for_clients;
 use crate::node::links::relay::{LocalRelayPorts, PGBOUNCER_PORT};
 
-const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between test queries while they succeed. Otherwise there is one in each round.
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// The time for which a problem must last to be reported. A failover or a restart of the relay takes less.
@@ -307,7 +306,7 @@ impl PoolSupervisor {
                 () = changed => {}
                 () = self.wake.notified() => {}
                 () = self.ports.wait_for_primary(), if lacks_primary => {}
-                () = sleep(ROUND_INTERVAL), if !is_idle => {}
+                () = sleep(SAMPLE_INTERVAL), if !is_idle => {}
             }
         }
     }
