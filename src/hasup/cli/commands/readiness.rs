@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::problem::ProblemCode;
 use hasup_api::request::NodeRequest;
 use hasup_api::response::ApiResponse;
 use hasup_api::status::{NodeStatus, RaftRole, Status};
@@ -168,7 +169,9 @@ pub(super) fn has_joined(status: &Status, one_is_gone: bool) -> bool {
         }
         _ => false,
     };
-    let is_voter = matches!(me.raft, RaftRole::Leader | RaftRole::Follower);
+    // Raft has the new voters a moment before the lease stops depending on the old ones.
+    let is_changing = !one_is_gone && status.problems.iter().any(|problem| problem.code == ProblemCode::TooFewVoters);
+    let is_voter = matches!(me.raft, RaftRole::Leader | RaftRole::Follower) && !is_changing;
     // A witness has no database to wait for, and gets here before it has heard from any peer.
     let hears_all = status.nodes.iter().all(|node| node.is_reachable);
     let may_stay_learner =
@@ -191,6 +194,8 @@ mod tests {
         assert!(!has_joined(&status, false), "its collations were not compared yet");
         status.postgres.warnings = Some(Vec::new());
         assert!(has_joined(&status, false));
+        status.problems.push(hasup_api::problem::Problem::new(ProblemCode::TooFewVoters, "n2 cannot vote yet"));
+        assert!(!has_joined(&status, false), "a failover still needs the former voter");
         status.nodes[1].raft = RaftRole::Learner;
         assert!(has_joined(&status, true), "votes are shared out once n3 is back, or removed");
         assert!(!has_joined(&status, false), "the third of three becomes a voter");

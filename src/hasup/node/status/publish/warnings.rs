@@ -105,7 +105,8 @@ pub(super) fn member_warnings(
 
 /// Returns the warning that the cluster has enough members to survive a failure, but that too few of them vote so far.
 fn too_few_voters_warning(state: &ReplicatedState) -> Option<Problem> {
-    let voters = state.assignment.as_ref()?.value.voter_sets.last()?;
+    // While the voters change, a lease needs a majority of both the old and the new ones.
+    let voters = state.assignment.as_ref()?.value.voter_sets.iter().min_by_key(|voters| voters.len())?;
     (state.members.len() >= 3 && voters.len() < 3).then(|| {
         let others = state.members.values().filter(|member| !voters.contains(&member.id));
         let message = format!(
@@ -160,10 +161,40 @@ pub(crate) fn missing_software_warnings(state: &ReplicatedState, pulse: &Heartbe
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use hasup_api::problem::messages_of;
+    use hasup_base::types::{DataIncarnation, Generation, NodeId, Timeline, WalPosition};
+    use hasup_ha::record::{Assignment, AssignmentReason};
+    use hasup_store::tables::Versioned;
 
     use super::*;
+    use crate::node::cluster::tests::member;
     use crate::node::status::publish::tests::standby_status;
+
+    #[test]
+    fn too_few_voters_lasts_while_the_former_voter_is_needed() {
+        let warns = |sets: &[&[u64]]| {
+            let mut state = ReplicatedState::new();
+            (1..=3).for_each(|id| _ = state.members.insert(NodeId(id), Arc::new(member(id, false))));
+            let assignment = Assignment {
+                generation: Generation(1),
+                node: NodeId(1),
+                timeline: Timeline(1),
+                incarnation: DataIncarnation(1),
+                promoted: Generation(1),
+                start: WalPosition::default(),
+                why: AssignmentReason::VotersChanged,
+                voter_sets: sets.iter().map(|set| set.iter().copied().map(NodeId).collect()).collect(),
+                commit_sets: Vec::new(),
+                opened: true,
+                since_opened: Vec::new(),
+            };
+            state.assignment = Some(Versioned { value: Arc::new(assignment), index: 1 });
+            too_few_voters_warning(&state).is_some()
+        };
+        assert_eq!([warns(&[&[1]]), warns(&[&[1], &[1, 2, 3]]), warns(&[&[1, 2, 3]])], [true, true, false]);
+    }
 
     #[test]
     fn removal_is_not_suggested_for_a_node_that_others_reach() {
