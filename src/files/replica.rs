@@ -618,13 +618,16 @@ impl ReplicaLoop {
             };
         }
         has_failed |= lacks_pages || removals.has_unproven();
-        let listing = (!lacks_pages).then(|| (newest, removals.paths().clone()));
+        // A file that is being fetched may be deleted already, and appear here only after this comparison.
+        let fetching = self.in_flight.keys().chain(self.waiting.iter().map(|item| &item.path));
+        let listing = (!lacks_pages).then(|| (newest, removals.paths().iter().chain(fetching).cloned().collect()));
+        let mut first_postponed = None;
         match std::mem::replace(&mut self.last_listing, listing) {
             _ if lacks_pages => removals = PendingRemovals::default(),
             _ if !has_changed => {}
             // A file may have been renamed from a later page to an earlier one, where the next comparison finds it.
             Some((version, absent)) => {
-                let first_postponed = removals.postpone_all_but(&absent).then(|| version.next());
+                first_postponed = removals.postpone_all_but(&absent).then(|| version.next());
                 self.refused = self.refused.into_iter().chain(first_postponed).min();
             }
             None => has_failed |= removals.postpone_all_but(&BTreeSet::new()),
@@ -647,10 +650,11 @@ impl ReplicaLoop {
                 let before = (state.line.position, state.line.membership);
                 let has_reached_mark =
                     state.line.membership.is_some() && mark.is_some_and(|mark| compared >= mark.since);
+                let has_all_up_to_mark = first_postponed.zip(mark).is_none_or(|(first, mark)| first > mark.since);
                 if state.claims.limit.is_some() {
                     // Fetch at once what has changed locally in the meantime.
                     self.known = ChangeVersion::default();
-                } else if unfetched.is_none() || has_reached_mark {
+                } else if unfetched.is_none() && has_all_up_to_mark || has_reached_mark {
                     position::record_complete(&mut state, mark);
                 }
                 state.claims.compared = position::limited(&state, compared);

@@ -173,8 +173,11 @@ pub(crate) async fn serve_mirror_peer_request(
 fn build_diff_response(state: &MirrorState, question: &DiffQuery) -> MirrorResponse {
     let (files, bytes) = state.tree.files();
     let mut line = state.line.clone();
+    let mut page = pages::build_diff_page(&state.tree, question);
     if line.is_own {
         line.position = position::position_as_former_source(state);
+        // A replica's position proves its deletions, whatever it can read.
+        page.unproven = state.unindexed.unproven();
     }
     MirrorResponse::Differs {
         line,
@@ -182,7 +185,7 @@ fn build_diff_response(state: &MirrorState, question: &DiffQuery) -> MirrorRespo
         files,
         bytes,
         total: pages::total_checksum(&state.tree),
-        page: pages::DiffPage { unproven: state.unindexed.unproven(), ..pages::build_diff_page(&state.tree, question) },
+        page,
         contents: Vec::new(),
         unseen_ms: state.pending_since.filter(|_| state.is_unsure).map(|since| millis(since.elapsed())),
         kept: state.kept(),

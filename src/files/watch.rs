@@ -817,7 +817,14 @@ impl DirectoryWatcher {
     fn end_walk(&mut self, began: Instant) {
         self.deletions.retain_missing(|path| self.mirror.is_gone(path));
         let unindexed = self.mirror.state().unindexed.paths();
-        for path in unindexed.iter().filter(|path| self.mirror.is_gone(path)) {
+        // A wait for confirmation indexes paths too.
+        let is_resolved = |path: &&Vec<u8>| {
+            let is_indexed = self.mirror.state().tree.fingerprint(path).is_some() && !self.unlistable.contains(*path);
+            is_indexed
+                || self.mirror.is_gone(path)
+                || self.mirror.is_path_or_ancestor_excluded(path, self.mirror.disk.is_dir(path))
+        };
+        for path in unindexed.iter().filter(is_resolved) {
             self.mirror.state().unindexed.resolve(path);
         }
         let now = Instant::now();

@@ -38,6 +38,7 @@ in_both_modes!(
     source_that_lost_the_end_of_its_index_does_not_prove_a_deletion,
     resumed_source_that_lost_the_end_of_its_index_deletes_nothing,
     file_that_a_restarted_source_cannot_read_stays,
+    unreadable_file_on_a_replica_does_not_undo_a_deletion,
     renamed_file_stays_until_it_is_fetched,
     renamed_file_stays_until_the_source_can_read_it,
     renamed_directory_stays_until_the_source_has_scanned_it,
@@ -331,6 +332,23 @@ async fn file_that_a_restarted_source_cannot_read_stays(membership: Option<u64>)
         }
         assert_eq!(read(&cluster, "n2", &names[0]).as_ref(), Some(&names[0]), "with {source} as the source");
     }
+}
+
+async fn unreadable_file_on_a_replica_does_not_undo_a_deletion(membership: Option<u64>) {
+    let mut cluster = replicated(3, membership, ["a", "b"]).await;
+    cluster.kill("n3").await;
+    fs::remove_file(cluster.dir("n1").join("deleted")).unwrap();
+    confirm(&cluster, "n1").await;
+    cluster.kill("n1").await;
+    let staged = cluster.folder.path().join("staged");
+    fs::write(&staged, "local").unwrap();
+    let _lease = WriteLease::acquire(&staged);
+    fs::rename(&staged, cluster.dir("n2").join("deleted")).unwrap();
+    let (mirror, _) = cluster.processes["n2"].0.mirror("tree").unwrap();
+    cluster.wait_until("n2 has found the file", || mirror.state().unindexed.covers(b"deleted")).await;
+    cluster.start("n3").await;
+    activate(&cluster, "n3", 2).await;
+    assert_eq!(read(&cluster, "n3", "deleted"), None);
 }
 
 /// Returns a cluster in which n1 and n2 have the file `old/file`.
