@@ -89,6 +89,7 @@ pub(crate) struct MirrorState {
     pub(crate) claims: PositionState,
     /// Whether the first full scan of the mirrored directory since this process started has finished.
     pub(crate) is_scanned: bool,
+    /// The paths that exist on disk but could not be indexed, which replicas must not delete.
     pub(crate) unindexed: UnindexedPaths,
     /// Whether the directory had no index when this process started.
     pub(crate) is_new: bool,

@@ -445,8 +445,8 @@ fn to_merge_error(refusal: MirrorPeerRefusal, line: &VersionLineage, node: &Node
     }
 }
 
-/// What remains to be done after the pages of one merge. A failed page does not end the merge, because its removals may
-/// free the space that was lacking.
+/// The pending removals of one merge, and whether a page has failed. The merge continues after a failed page, because
+/// its removals may free disk space for the next attempt.
 #[derive(Default)]
 struct AppliedPages {
     removals: PendingRemovals,

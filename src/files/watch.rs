@@ -740,7 +740,7 @@ impl DirectoryWatcher {
         let mut state = self.mirror.state();
         let is_left_out = match update {
             IndexUpdate::Unreadable => true,
-            // Otherwise the path is new, and no other node has it.
+            // After the first scan, a postponed path counts as new unless it or a parent was already unindexed.
             IndexUpdate::Again | IndexUpdate::Busy => !state.is_scanned || state.unindexed.covers(path),
             _ => false,
         };
@@ -817,7 +817,7 @@ impl DirectoryWatcher {
     fn end_walk(&mut self, began: Instant) {
         self.deletions.retain_missing(|path| self.mirror.is_gone(path));
         let unindexed = self.mirror.state().unindexed.paths();
-        // A wait for confirmation indexes paths too.
+        // A request to confirm a file indexes it without the watcher.
         let is_resolved = |path: &&Vec<u8>| {
             let is_indexed = self.mirror.state().tree.fingerprint(path).is_some() && !self.unlistable.contains(*path);
             is_indexed
