@@ -46,6 +46,29 @@ fn commits_do_not_wait_for_a_standby_that_is_being_rebuilt() {
     assert_eq!((script.assignment.0.node, &script.assignment.0.commit_sets[..]), (NodeId(2), &[sync_set(&[1], 1)][..]));
 }
 
+/// An operator orders a rebuild of node 2. Node 3 is lost before commits have come to rely on it alone.
+#[test]
+fn ordered_rebuild_does_not_block_commits_if_the_other_standby_is_lost() {
+    let mut script = Script::new("", 3);
+    script.goals.rebuilding.insert(data_member(2, 1));
+    run_rounds(&mut script, 1, 1, &[1, 2]);
+    assert_eq!(script.assignment.0.commit_sets, [sync_set(&[2, 3], 1), sync_set(&[3], 1)]);
+    script.node(1).postgres.standbys.remove(&data_member(3, 1));
+    run_rounds(&mut script, 3, 1, &[1, 2]);
+    assert_eq!(script.assignment.0.commit_sets.last(), Some(&sync_set(&[2, 3], 1)));
+    assert!(!script.plans[&2].steps.iter().any(|step| matches!(step, Step::CopyDatabase { .. })));
+
+    script.assignment.0.commit_sets = vec![sync_set(&[2, 3], 1)];
+    script.node(1).postgres.standbys.insert(data_member(3, 1), Lsn(100));
+    run_rounds(&mut script, 2, 1, &[1, 2, 3]);
+    assert_eq!(script.assignment.0.commit_sets.last(), Some(&sync_set(&[3], 1)), "the rebuild continues");
+
+    script.assignment.0.commit_sets = vec![sync_set(&[3], 1)];
+    script.node(1).postgres.standbys.remove(&data_member(3, 1));
+    run_rounds(&mut script, 3, 1, &[1, 2]);
+    assert_eq!(script.assignment.0.commit_sets, [sync_set(&[3], 1)], "node 2 may have begun its base backup");
+}
+
 /// A third node died before it became a voter, so the leader may never have received its heartbeats.
 #[test]
 fn node_that_died_before_becoming_a_voter_does_not_block_two_nodes() {

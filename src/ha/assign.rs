@@ -388,7 +388,15 @@ impl LeaderPlanner<'_> {
     /// streaming members and the newest set does not, because its members were rebuilt or lost.
     fn start_sync_set_change(&self, active: &ActiveNodeReport) -> Option<LeaderPlan> {
         let newest = self.a.commit_sets.last().cloned().unwrap_or_else(SyncStandbySet::none);
-        let wanted = self.desired_sync_set(active, &newest);
+        // An operator's rebuild waits until commits do not depend on the node (L19).
+        let rebuilding = &self.view.goals.rebuilding;
+        let mut wanted = self.desired_sync_set(active, &newest, rebuilding);
+        if !has_enough_streaming_members(&wanted, active) {
+            // The other standbys were lost meanwhile, so commits need the node again. A node that has left every set may
+            // have begun its rebuild.
+            let has_left = |member: &&DataMember| self.a.commit_sets.iter().all(|set| !set.members.contains(member));
+            wanted = self.desired_sync_set(active, &newest, &rebuilding.iter().filter(has_left).copied().collect());
+        }
         if wanted == newest {
             return None;
         }
@@ -418,8 +426,14 @@ impl LeaderPlanner<'_> {
         Some(self.plan_with_reason(order, &fact, "L18", &step))
     }
 
-    /// Returns the desired synchronous standby set. A standby joins it once it is streaming and has caught up.
-    fn desired_sync_set(&self, active: &ActiveNodeReport, current: &SyncStandbySet) -> SyncStandbySet {
+    /// Returns the desired synchronous standby set, without the `excluded` members. A standby joins it once it is
+    /// streaming and has caught up.
+    fn desired_sync_set(
+        &self,
+        active: &ActiveNodeReport,
+        current: &SyncStandbySet,
+        excluded: &BTreeSet<DataMember>,
+    ) -> SyncStandbySet {
         let votes = |node: NodeId| self.a.voter_sets.iter().any(|voters| voters.contains(&node));
         // An unreachable non-voter may have been lost before it held any data, and the leader may never have heard from
         // it.
@@ -440,12 +454,10 @@ impl LeaderPlanner<'_> {
             let data = self.report_of(member.node).and_then(|report| report.data);
             data.is_some_and(|data| data.is_intact && data.incarnation == member.incarnation)
         };
-        // An operator has requested a rebuild, which waits until commits do not depend on the node (L19).
-        let is_let_go = |member: &DataMember| self.view.goals.rebuilding.contains(member);
         let streaming: BTreeSet<DataMember> = active
             .streaming
             .iter()
-            .filter(|member| is_member(member.node) && !is_let_go(member))
+            .filter(|member| is_member(member.node) && !excluded.contains(member))
             .filter(answers_for_itself)
             .copied()
             .collect();
@@ -468,7 +480,7 @@ impl LeaderPlanner<'_> {
             let is_given_up = self.report_of(member.node).is_some_and(|report| report.state == NodeState::Rejoining)
                 && current.members.iter().filter(|other| other != member && streaming.contains(other)).count()
                     >= current.required_member_count();
-            is_member(member.node) && !is_replaced && !is_lost && !is_given_up && !is_let_go(member)
+            is_member(member.node) && !is_replaced && !is_lost && !is_given_up && !excluded.contains(member)
         };
         let mut members: BTreeSet<DataMember> = current.members.iter().filter(stays).copied().collect();
         members.extend(streaming);
