@@ -13,7 +13,7 @@ use raft_tests::http::HttpRequest;
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
 use serde_json::Value;
 
-use crate::node::{TestNode, find_active, is_healthy_cluster, start_cluster};
+use crate::node::{TestNode, find_active, is_healthy_cluster, problem_with_code, start_cluster};
 
 /// A test scenario in which writes are blocked: how to cause it, and how to follow hasup's advice.
 struct BlockedScenario {
@@ -451,6 +451,28 @@ fn run_scenarios(first_node: u8, is_slow: bool) {
         writer.wait_for_status("a status without a diagnosis", |status| status["writes_blocked"].is_null());
         assert_eq!(writer.sql("select count(*) from kept"), "100");
     }
+}
+
+#[test]
+#[ignore = "full"]
+fn restarted_daemon_reports_at_once_that_commits_wait() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("restarted_daemon_reports_at_once_that_commits_wait", &why);
+    }
+    let _place = acquire_test_slot();
+    let mut nodes = start_cluster(166, &["--options", &OPTIONS.join(",")]);
+    nodes[0].sql("create table attempts (n int)");
+    nodes[1..].iter().for_each(break_postgres);
+    wait_until_blocked(&nodes[1], "no_synchronous_standby");
+    nodes[1].kill();
+    start(&mut nodes[1]);
+    let status = nodes[1].wait_for_status("contact with both other nodes", |status| {
+        let is_reachable = |node: &TestNode| member(status, node)["is_reachable"] == true;
+        member(status, &nodes[0])["state"] == "active" && nodes.iter().all(is_reachable)
+    });
+    assert!(!accepts_a_write(&nodes[0]));
+    assert_eq!(status["writes_blocked"]["reason"], "no_synchronous_standby", "{status}");
+    assert!(problem_with_code(&status, "standby_not_streaming").is_some(), "{status}");
 }
 
 #[test]

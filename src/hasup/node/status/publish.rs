@@ -3,6 +3,7 @@
 mod failover_readiness;
 mod failure_cost;
 mod frequent_failovers;
+mod streaming;
 mod updates;
 mod warnings;
 
@@ -36,6 +37,7 @@ use hasup_store::tables::agent_cluster::is_retired;
 
 use self::failure_cost::{describe_failure_cost, tolerated_failures, waiting_commits_message};
 use self::frequent_failovers::{frequent_failover_warning, is_failover_waiting_for_operator};
+use self::streaming::{StreamingTracker, not_streaming_warning};
 use self::warnings::{excluded_nodes_warning, member_warnings, missing_software_warnings, pause_warning};
 use super::checks::{HealthCheckLastPassTimes, HealthChecks};
 use super::operations::running_operations;
@@ -69,53 +71,9 @@ use crate::node::recovery::lost_rotation::lost_rotation_warning;
 use crate::node::recovery::overrule::overruled_epoch_warnings;
 use crate::node::recovery::store_repair::StoreRepair;
 
-/// The time without streaming after which a standby is reported. A restart, a change of source or a rewind takes less.
-const NOT_STREAMING_WARNING_DELAY: Duration = Duration::from_secs(10);
-
 /// The first entry of `warnings` on a node without a quorum. Its problem has the diagnosis of blocked writes instead.
 const MINORITY_WARNING: &str =
     "MINORITY: this node cannot reach a majority of the voters, so it can change nothing in the cluster";
-
-/// Measures how long each standby has not been streaming, so that a short interruption causes no warning.
-#[derive(Debug, Default)]
-struct NotStreamingTimer {
-    /// Since when each standby has not been streaming, according to the active node.
-    since: BTreeMap<NodeId, BootTime>,
-}
-
-impl NotStreamingTimer {
-    /// Returns a warning for each standby in `idle` that has not been streaming for long.
-    fn not_streaming_warnings(&mut self, now: BootTime, idle: &[&NodeStatus], has_database: bool) -> Vec<Problem> {
-        self.since.retain(|node, _| idle.iter().any(|known| known.id == *node));
-        let mut problems = Vec::new();
-        for node in idle {
-            let since = *self.since.entry(node.id).or_insert(now);
-            if now.since(since) >= NOT_STREAMING_WARNING_DELAY {
-                let (name, state) = (&node.name, node.state_name());
-                let place = match node.postgres_failure {
-                    Some(_) => String::new(),
-                    None => format!(". `hasup status` on {name} shows why"),
-                };
-                let message = match has_database {
-                    true => format!(
-                        "{name} ({state}) does not stream from the active node. Until it does, it does not protect \
-                         commits and cannot take over{place}"
-                    ),
-                    false => {
-                        format!("{name} ({state}) has no contact with the active node, so it receives no files{place}")
-                    }
-                };
-                problems.push(Problem::new(ProblemCode::StandbyNotStreaming, message).on_node(name));
-            }
-        }
-        problems
-    }
-
-    /// Returns whether a standby has not been streaming for longer than a restart would explain.
-    fn is_persistently_not_streaming(&self, node: NodeId, now: BootTime) -> bool {
-        self.since.get(&node).is_some_and(|since| now.since(*since) >= NOT_STREAMING_WARNING_DELAY)
-    }
-}
 
 /// Builds the node's status from the parts of the node, and keeps what it needs from earlier rounds.
 pub(crate) struct StatusPublisher {
@@ -142,7 +100,7 @@ pub(crate) struct StatusPublisher {
     role_changes: u64,
     promoted: Option<Generation>,
     was_removed: bool,
-    not_streaming: NotStreamingTimer,
+    streaming: StreamingTracker,
     checks: HealthCheckLastPassTimes,
     blocked: writes_blocked::WritesBlockedDetector,
     takeover: TakeoverTimer,
@@ -186,7 +144,7 @@ impl StatusPublisher {
             role_changes: 0,
             promoted: None,
             was_removed: false,
-            not_streaming: NotStreamingTimer::default(),
+            streaming: StreamingTracker::default(),
             checks: HealthCheckLastPassTimes::default(),
             blocked: writes_blocked::WritesBlockedDetector::default(),
             takeover: TakeoverTimer::default(),
@@ -312,10 +270,10 @@ impl StatusPublisher {
         problems.extend(excluded_nodes_warning(state, &excluded));
         problems.extend(cluster.paused.as_ref().map(|pause| pause_warning(pause, view.has_database())));
         problems.extend(restored_cluster::warnings(state));
-        problems.extend(self.not_streaming.not_streaming_warnings(view.now, &idle, view.has_database()));
-        let mut lastingly =
-            idle.iter().filter(|node| self.not_streaming.is_persistently_not_streaming(node.id, view.now));
-        let told = record.zip(streaming).filter(|_| cluster.majority && lastingly.next().is_some());
+        self.streaming.observe(view.now, streaming.iter().flat_map(|standbys| standbys.iter().copied().chain(of_whom)));
+        let overdue: Vec<_> = idle.iter().filter(|node| !self.streaming.has_streamed_recently(node.id)).collect();
+        problems.extend(overdue.iter().map(|node| not_streaming_warning(node, view.has_database())));
+        let told = record.zip(streaming).filter(|_| cluster.majority && !overdue.is_empty());
         if let Some(waits) = told.and_then(|(record, streaming)| waiting_commits_message(record, &nodes, &streaming)) {
             (cluster.writes_wait, cluster.failure_cost) = (true, waits);
         }
@@ -859,11 +817,7 @@ pub(crate) mod tests {
         let mut node = standby_status(3);
         let messages =
             |node: &NodeStatus| messages_of(&machine_problems(node, [NodeCondition::SettingsRefused].iter()));
-        let mut timer = NotStreamingTimer::default();
-        let mut idle = |node: &NodeStatus| {
-            timer.not_streaming_warnings(BootTime(0), &[node], true);
-            timer.not_streaming_warnings(BootTime(0) + NOT_STREAMING_WARNING_DELAY, &[node], true).remove(0).message
-        };
+        let idle = |node: &NodeStatus| not_streaming_warning(node, true).message;
         assert_eq!(messages(&node), [NodeCondition::SettingsRefused.describe("n3")]);
         assert!(idle(&node).contains("`hasup status` on n3"));
         node.postgres_failure = Some("PostgreSQL does not start".to_owned());

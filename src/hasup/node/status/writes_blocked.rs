@@ -60,11 +60,13 @@ pub(crate) struct BlockedWritesDiagnosisInputs<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct WritesBlockedDetector {
     since: Option<(WritesBlockedReason, BootTime)>,
+    /// The last time at which this node knew the current assignment, and found nothing that blocks writes.
+    unblocked_at: Option<BootTime>,
 }
 
 impl WritesBlockedDetector {
     /// Returns why writes are blocked, or `None` if this node has no evidence that they are. Until a transient reason
-    /// has lasted for the grace period, it is omitted or reported as a failover in progress.
+    /// has lasted for the grace period, it has no drastic advice. It is omitted only if writes were possible that recently.
     pub(crate) fn detect(
         &mut self,
         status: &Status,
@@ -85,6 +87,9 @@ impl WritesBlockedDetector {
         facts: &BlockedWritesDiagnosisInputs<'_>,
     ) -> Option<WritesBlocked> {
         let found = diagnose(status, facts);
+        if found.is_none() && !facts.has_stale_assignment {
+            self.unblocked_at = Some(facts.now);
+        }
         let reason = found.as_ref().map(|found| found.reason);
         let earlier = self.since.filter(|(known, _)| Some(*known) == reason);
         self.since = earlier.or(reason.map(|reason| (reason, facts.now)));
@@ -96,7 +101,9 @@ impl WritesBlockedDetector {
             WritesBlockedReason::NoSynchronousStandby
                 if facts.assignment.is_some_and(|assignment| assignment.opened) =>
             {
-                None
+                let is_new = self.unblocked_at.is_some_and(|at| facts.now.since(at) < GRACE_PERIOD);
+                let next = "Wait a few seconds. If this lasts, `hasup status` names the remedy.".to_owned();
+                found.filter(|_| !is_new).map(|found| WritesBlocked { next, ..found })
             }
             WritesBlockedReason::NoSynchronousStandby
             | WritesBlockedReason::CommitsUnavailable

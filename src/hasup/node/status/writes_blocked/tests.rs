@@ -1,4 +1,4 @@
-//! Tests of the blocked-writes diagnosis with synthetic reports. `raft-tests/process/blocked.rs` follows the advice on
+//! Tests of the blocked-writes diagnosis with synthetic reports. `raft-tests/process/blocked_writes.rs` follows the advice on
 //! real nodes.
 
 use hasup_api::status::{CheckStatus, PauseStatus};
@@ -121,25 +121,28 @@ impl ClusterFixture {
         self
     }
 
-    /// Returns the diagnosis at the start of the state and after the grace period.
+    fn detect(&self, detector: &mut WritesBlockedDetector, now: BootTime) -> Option<WritesBlocked> {
+        let facts = BlockedWritesDiagnosisInputs {
+            is_agent: false,
+            peers_file_wait: None,
+            is_retired: false,
+            now,
+            assignment: self.assignment.as_ref(),
+            reports: self.reports.iter().map(|(node, report)| (*node, report)).collect(),
+            exclusion: self.exclusion,
+            divergence: self.divergence.clone(),
+            has_stale_assignment: false,
+            needs_operator: self.needs_operator,
+            is_stalled: self.is_stalled,
+        };
+        detector.detect(&self.status, &facts)
+    }
+
+    /// Returns the diagnosis when a healthy cluster enters this state, and after the grace period.
     fn diagnoses(&self) -> [Option<WritesBlocked>; 2] {
         let mut detector = WritesBlockedDetector::default();
-        [BootTime(1), BootTime(1) + GRACE_PERIOD].map(|now| {
-            let facts = BlockedWritesDiagnosisInputs {
-                is_agent: false,
-                peers_file_wait: None,
-                is_retired: false,
-                now,
-                assignment: self.assignment.as_ref(),
-                reports: self.reports.iter().map(|(node, report)| (*node, report)).collect(),
-                exclusion: self.exclusion,
-                divergence: self.divergence.clone(),
-                has_stale_assignment: false,
-                needs_operator: self.needs_operator,
-                is_stalled: self.is_stalled,
-            };
-            detector.detect(&self.status, &facts)
-        })
+        Self::healthy().detect(&mut detector, BootTime(1));
+        [BootTime(1), BootTime(1) + GRACE_PERIOD].map(|now| self.detect(&mut detector, now))
     }
 }
 
@@ -260,6 +263,21 @@ fn drastic_advice_waits_until_the_state_has_lasted() {
     let [_, replaying] =
         diagnose_scenario(|it| it.lose_active().change(|it| it.report(3).data.as_mut().unwrap().stated = None));
     assert!(!replaying.unwrap().next.contains("recover"), "a standby that still replays WAL will answer");
+}
+
+#[test]
+fn waiting_commits_are_reported_at_once_unless_writes_were_just_possible() {
+    let earlier_states: [&[Scenario]; 2] = [&[], &[|it| it, |it| it.lose(&[1, 3])]];
+    for earlier in earlier_states {
+        let (mut detector, mut now) = (WritesBlockedDetector::default(), BootTime(1));
+        for state in earlier {
+            state(&mut ClusterFixture::healthy()).detect(&mut detector, now);
+            now = now + GRACE_PERIOD;
+        }
+        let found = ClusterFixture::healthy().stop_streaming().detect(&mut detector, now).unwrap();
+        assert_eq!(found.reason, WritesBlockedReason::NoSynchronousStandby);
+        assert!(!found.next.contains("durability"), "{found:?}");
+    }
 }
 
 #[test]
