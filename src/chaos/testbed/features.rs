@@ -10,6 +10,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use hasup_base::types::BootTime;
 use hasup_chaos_schedule::features::{Feature, FeatureStep, Operation};
 use hasup_chaos_schedule::kinds::ScheduleStepKind;
 use hasup_chaos_schedule::{AddressingMode, ChaosFault, Schedule, ScheduleStep};
@@ -99,6 +100,11 @@ impl FeatureRun {
 
     pub(super) fn gate(&self) -> Option<&Path> {
         self.gate.as_deref()
+    }
+
+    /// Returns the intervals in which an operation ran a second time, because a snapshot contained it.
+    pub(super) fn resumed_operations(&self) -> impl Iterator<Item = (BootTime, BootTime)> {
+        self.snapshots.resumed.iter().map(operations::ResumedOperations::interval)
     }
 
     fn is_in_progress(&self, operation: Operation) -> bool {

@@ -287,7 +287,8 @@ fn check_calm_role(testbed: &Testbed, journal: &Journal, outside: &Journal) -> O
 
 /// Returns the interval in which each fault was being applied or in effect. Applying a command can take time.
 pub(super) fn fault_intervals(testbed: &Testbed) -> Vec<(BootTime, Option<BootTime>)> {
-    testbed.applied_steps.iter().map(|it| (it.at, Some(it.until.unwrap_or(it.since).max(it.since)))).collect()
+    let steps = testbed.applied_steps.iter().map(|it| (it.at, Some(it.until.unwrap_or(it.since).max(it.since))));
+    steps.chain(testbed.features.resumed_operations().map(|(from, until)| (from, Some(until)))).collect()
 }
 
 /// Returns how long the cluster may still be reacting after a fault. A failover takes a lease and a promotion, and

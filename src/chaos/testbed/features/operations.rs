@@ -151,6 +151,36 @@ pub(super) fn order(
     Ok(still_running())
 }
 
+/// The operations that were running when a snapshot was taken, and that continue after the return to it.
+pub(super) struct ResumedOperations {
+    since: BootTime,
+    ended: watch::Receiver<Option<BootTime>>,
+    _task: JoinSet<()>,
+}
+
+impl ResumedOperations {
+    /// Starts waiting for the end of the operations on `nodes`, which have just been put back.
+    pub(super) fn watch(nodes: Vec<Arc<NodeUnderTest>>) -> Self {
+        let (report, ended) = watch::channel(None);
+        let mut task = JoinSet::new();
+        task.spawn(async move {
+            // Until a node is active again, the nodes may not have applied the entry that started an operation.
+            let is_active = |status: &Value| status["writes_blocked"].is_null() && !status["raft_leader"].is_null();
+            while !find_node_with_quorum(&nodes).await.is_some_and(|(_, it)| is_active(&it) && lists_no_operation(&it))
+            {
+                sleep(POLL_INTERVAL).await;
+            }
+            report.send_replace(Some(boot_now()));
+        });
+        Self { since: boot_now(), ended, _task: task }
+    }
+
+    /// Returns when the operations continued, and when they had ended, or else the current time.
+    pub(super) fn interval(&self) -> (BootTime, BootTime) {
+        (self.since, self.ended.borrow().unwrap_or_else(boot_now))
+    }
+}
+
 /// The background task of one `order` step.
 struct Operator {
     node: Arc<NodeUnderTest>,
@@ -233,8 +263,11 @@ async fn find_node_with_quorum(nodes: &[Arc<NodeUnderTest>]) -> Option<(&NodeUnd
 
 /// Returns whether the first node that has a quorum lists no operation.
 async fn is_cluster_idle(nodes: &[Arc<NodeUnderTest>]) -> bool {
-    let found = find_node_with_quorum(nodes).await;
-    found.is_some_and(|(_, status)| commands::texts(&status["operations"], "kind").is_empty())
+    find_node_with_quorum(nodes).await.is_some_and(|(_, status)| lists_no_operation(&status))
+}
+
+fn lists_no_operation(status: &Value) -> bool {
+    commands::texts(&status["operations"], "kind").is_empty()
 }
 
 async fn find_backup_status(nodes: &[Arc<NodeUnderTest>]) -> Option<Value> {

@@ -16,6 +16,7 @@ use tokio::process::{Child, Command};
 use tokio::time::{sleep, timeout};
 
 use super::connection_info;
+use super::operations::ResumedOperations;
 use crate::checkers::AbandonedHistory;
 use crate::checkers::evidence::FaultEvidence;
 use crate::hosts::{disk, faults};
@@ -35,10 +36,13 @@ const WRITER_EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 pub(super) struct Snapshots {
     open: Option<OpenSnapshot>,
     pub(super) abandoned: Vec<AbandonedHistory>,
+    pub(super) resumed: Vec<ResumedOperations>,
 }
 
 struct OpenSnapshot {
     members: Vec<String>,
+    /// Whether an ordered operation had not ended when the snapshot was taken.
+    has_operation: bool,
     writer: Child,
     journal: PathBuf,
 }
@@ -54,6 +58,7 @@ impl Snapshots {
 pub(super) async fn take(testbed: &mut Testbed) -> anyhow::Result<FaultEvidence> {
     ensure!(!testbed.features.snapshots.is_open(), "there is a snapshot already");
     let running = power_off(testbed).await?;
+    let has_operation = testbed.features.operations.iter().any(|operation| operation.ended().is_none());
     process::send_signal(workloads::client_pids(testbed), Signal::SIGSTOP);
     testbed.network.hosts.iter().try_for_each(disk::save_snapshot)?;
     power_on(testbed, &running)?;
@@ -62,7 +67,7 @@ pub(super) async fn take(testbed: &mut Testbed) -> anyhow::Result<FaultEvidence>
     let mut words = connection_info(testbed)?.writer_args(&id, &journal, |_| true);
     words.extend(["--interval-ms".into(), "25".into()]);
     let writer = workloads::spawn(testbed, Command::new(std::env::current_exe().context("find this program")?), words)?;
-    testbed.features.snapshots.open = Some(OpenSnapshot { members: members(testbed), writer, journal });
+    testbed.features.snapshots.open = Some(OpenSnapshot { members: members(testbed), has_operation, writer, journal });
     let observed = format!("{} disks were copied", testbed.network.hosts.len());
     Ok(FaultEvidence::Observed { observed, took_effect: true })
 }
@@ -85,6 +90,9 @@ pub(super) async fn revert(testbed: &mut Testbed) -> anyhow::Result<FaultEvidenc
     let (rows, reverted) = (journal.acknowledged().count(), boot_now());
     testbed.features.snapshots.abandoned.push(AbandonedHistory { journal, reverted });
     power_on(testbed, &running)?;
+    if snapshot.has_operation {
+        testbed.features.snapshots.resumed.push(ResumedOperations::watch(testbed.nodes.clone()));
+    }
     process::send_signal(workloads::client_pids(testbed), Signal::SIGCONT);
     let observed = format!("{} disks were put back, and {rows} rows abandoned", testbed.network.hosts.len());
     Ok(FaultEvidence::Observed { observed, took_effect: rows > 0 })
