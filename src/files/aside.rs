@@ -138,7 +138,23 @@ pub(crate) fn put_aside<'m>(
     Ok(state)
 }
 
-/// Durably copies `path` to `to`, which is on another file system.
+/// Preserves the fetched temporary file `part`, which could not be installed at `path`.
+pub(crate) fn preserve_fetched(writer: &ReplicaWriter, part: &[u8], path: &[u8]) -> io::Result<()> {
+    let mirror = &writer.mirror;
+    let room = mirror.places.prepare_aside_destination(Path::new(OsStr::from_bytes(path)))?;
+    copy_to_aside_dir(writer, part, &room)?;
+    tracing::warn!(
+        "{} of {} was preserved for salvage, because it could not get that name after losing its old one. It is now {}. \
+         Copy it to the active node if it is missing there",
+        display_path(path),
+        mirror.disk.path().display(),
+        display_path(room.as_os_str().as_bytes())
+    );
+    mirror.state().status.aside += 1;
+    Ok(())
+}
+
+/// Durably copies `path` to `to`, which may be on another file system.
 pub(crate) fn copy_to_aside_dir(writer: &ReplicaWriter, path: &[u8], to: &Path) -> io::Result<Vec<CopiedEntry>> {
     let mut copied = Vec::new();
     let done = copy_out(&writer.mirror.disk, path, to, &mut copied);

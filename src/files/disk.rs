@@ -15,9 +15,9 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use rustix::fs::{
-    AtFlags, FileType, Mode, OFlags, RawDir, ResolveFlags, Stat, Timespec, Timestamps, XattrFlags, chownat, fchmod,
-    fgetxattr, flistxattr, fremovexattr, fsetxattr, fstat, fsync, futimens, linkat, mkdirat, openat, openat2,
-    readlinkat, renameat, statat, symlinkat, syncfs, unlinkat, utimensat,
+    AtFlags, FileType, Mode, OFlags, RawDir, ResolveFlags, Stat, StatxFlags, Timespec, Timestamps, XattrFlags, chownat,
+    fchmod, fgetxattr, flistxattr, fremovexattr, fsetxattr, fstat, fsync, futimens, linkat, mkdirat, openat, openat2,
+    readlinkat, renameat, statat, statx, symlinkat, syncfs, unlinkat, utimensat,
 };
 use rustix::io::Errno;
 use tokio::time::Instant;
@@ -271,6 +271,17 @@ impl MirrorDir {
         statat(&place.folder, place.name, AtFlags::SYMLINK_NOFOLLOW).ok()
     }
 
+    /// Returns when the file at `path` was created, in nanoseconds since the Unix epoch, if it has this `inode` and its
+    /// file system records that.
+    pub(crate) fn birth_time(&self, path: &[u8], inode: u64) -> Option<i64> {
+        let place = self.open_parent(path).ok()?;
+        let wanted = StatxFlags::BTIME | StatxFlags::INO;
+        let facts = statx(&place.folder, place.name, AtFlags::SYMLINK_NOFOLLOW, wanted).ok()?;
+        let is_known = StatxFlags::from_bits_retain(facts.stx_mask).contains(wanted) && facts.stx_ino == inode;
+        let born = facts.stx_btime.tv_sec.checked_mul(1_000_000_000)?.checked_add(facts.stx_btime.tv_nsec.into());
+        born.filter(|_| is_known)
+    }
+
     /// Reads the type, metadata and content hash of `path` from disk. `known` is its index entry. Unless `may_differ`
     /// is set, a file with unchanged inode, size and modification time is not hashed again. `same_elsewhere` returns
     /// the hash of a file that is indexed under another name.
@@ -342,6 +353,7 @@ impl MirrorDir {
             _ => return Ok(PathInspection::Unsupported),
         };
         let item = MirrorEntry {
+            origin: ChangeVersion::default(),
             path: path.to_vec(),
             version: ChangeVersion::default(),
             kind,

@@ -71,6 +71,10 @@ pub(crate) struct MirrorEntry {
     /// The modification time in nanoseconds since the Unix epoch.
     pub(crate) modified: i64,
     pub(crate) attributes: Vec<Xattr>,
+    /// The first version of this file or symbolic link under any name, which identifies it across renames and changes.
+    /// 0 for a directory, and up to release 0.21.0. It is not part of the checksum, as that release drops it.
+    #[serde(default)]
+    pub(crate) origin: ChangeVersion,
 }
 
 /// An extended attribute of a file or directory, including POSIX ACLs.
@@ -192,6 +196,22 @@ impl MirrorEntry {
         if let EntryKind::File { hash, .. } = self.kind { Some(hash) } else { None }
     }
 
+    /// Returns the entry's origin, or its version if it has none.
+    pub(crate) fn origin(&self) -> ChangeVersion {
+        if self.origin.is_local() { self.version } else { self.origin }
+    }
+
+    /// Returns whether the entries have neither their origin nor their contents in common.
+    pub(crate) fn is_other_file_than(&self, other: &Self) -> bool {
+        let has_same_contents = self.kind == other.kind || self.hash().is_some() && self.hash() == other.hash();
+        self.origin() != other.origin() && !has_same_contents
+    }
+
+    /// Returns whether a source of release 0.21.0 or earlier has indexed this file, so that it may be any file.
+    pub(crate) fn lacks_origin(&self) -> bool {
+        self.origin.is_local() && self.kind != EntryKind::Folder
+    }
+
     /// Returns the id that all hard links of the file share, or 0 if it has only one link.
     pub(crate) fn hard_link_id(&self) -> u64 {
         if let EntryKind::File { link, .. } = self.kind { link } else { 0 }
@@ -277,6 +297,7 @@ pub(crate) mod tests {
             group: owner("", 1000),
             modified: 5,
             attributes: Vec::new(),
+            origin: ChangeVersion::default(),
         }
     }
 

@@ -15,6 +15,7 @@ use hasup_base::sys::fs::write_durably_with;
 use hasup_base::sys::optional;
 use serde::{Deserialize, Serialize};
 
+use super::departures::Departure;
 use super::entry::{ChangeVersion, MirrorEntry};
 use super::peer_protocol::FEATURE_LEVEL;
 use super::tree::{DirectoryIndex, StatFingerprint};
@@ -89,6 +90,9 @@ pub(crate) struct VersionLineage {
     /// Whether `unverified` is maintained, as it is since 0.16.0. See [`Self::upgrade`].
     #[serde(default)]
     pub(crate) tracks_unverified: bool,
+    /// The source's open departures, as it stores and sends them. In memory, `MirrorState::departures` has them.
+    #[serde(default)]
+    pub(crate) departures: Vec<Departure>,
 }
 
 /// The versions above `after`, up to and including `up_to`.

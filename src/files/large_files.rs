@@ -53,13 +53,17 @@ enum RangeData {
 /// Fetches a large file and moves it into place.
 pub(crate) async fn fetch_and_install_large_file(fetcher: &Fetcher, item: MirrorEntry) -> ReplicaWriteOutcome {
     let mut outcome = ReplicaWriteOutcome::default();
+    let replaced = fetcher.writer.mirror.state().tree.version(&item.path);
     let permit = fetcher.permits.acquire().await;
     let written = fetch_file(fetcher, &item).await;
     // Let the next download start while this file is synced to disk.
     drop(permit);
     let writer = fetcher.writer.clone();
     let finishing = tokio::task::spawn_blocking(move || {
+        let now = writer.mirror.state().tree.version(&item.path);
         match written {
+            // A later comparison has installed another file there in the meantime.
+            Ok(_) if now != replaced && now > Some(item.version) => outcome.has_failed = true,
             Ok(part) => {
                 let path = part.path.clone();
                 writer.commit(vec![WrittenFile { item, part }], &mut outcome);
@@ -73,7 +77,8 @@ pub(crate) async fn fetch_and_install_large_file(fetcher: &Fetcher, item: Mirror
     finishing.await.unwrap_or_else(|_| ReplicaWriteOutcome::failed())
 }
 
-async fn fetch_file(fetcher: &Fetcher, item: &MirrorEntry) -> io::Result<TempFileRef> {
+/// Fetches a large file into a temporary file.
+pub(crate) async fn fetch_file(fetcher: &Fetcher, item: &MirrorEntry) -> io::Result<TempFileRef> {
     let EntryKind::File { size, hash, .. } = item.kind else {
         return Err(io::Error::other("it is not a regular file"));
     };

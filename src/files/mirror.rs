@@ -14,6 +14,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use super::control_protocol::{DirectoryRole, DirectoryStatus, MirroredDirectory};
+use super::departures::{Departure, Departures};
 use super::disk::{MirrorDir, PathInspection};
 use super::entry::{ChangeVersion, EntryKind, MirrorEntry, SLASH, is_temp_file_name, split_path};
 use super::excluded;
@@ -91,6 +92,8 @@ pub(crate) struct MirrorState {
     pub(crate) is_scanned: bool,
     /// The paths that exist on disk but could not be indexed, which replicas must not delete.
     pub(crate) unindexed: UnindexedPaths,
+    /// The files that have left this source's index and may have been renamed, which replicas must keep.
+    pub(crate) departures: Departures,
     /// Whether the directory had no index when this process started.
     pub(crate) is_new: bool,
     /// The paths that are excluded because root owns them.
@@ -171,6 +174,7 @@ impl Mirror {
         let last_status = status.clone();
         let state = MirrorState {
             is_new: line.generation == 0,
+            departures: Departures::restore(std::mem::take(&mut line.departures)),
             tree,
             line,
             notes,
@@ -276,6 +280,7 @@ impl Mirror {
         }
         state.line = VersionLineage::new(cluster);
         state.claims = PositionState::default();
+        state.departures = Departures::default();
         // The other history's versions may be higher, and would hide new changes from `on_change`.
         state.status.changes = 0;
         self.disk.set_level(0);
@@ -442,6 +447,26 @@ impl Mirror {
         self.state().unindexed.insert(path, inode);
     }
 
+    /// Returns whether the index has the file that is at `path` now, in any version.
+    pub(crate) fn is_indexed(&self, path: &[u8]) -> bool {
+        let known = self.state().tree.fingerprint(path);
+        known.is_some_and(|known| self.disk.fingerprint(path).is_none_or(|now| now.inode == known.inode))
+    }
+
+    /// Returns the origin of the file with `inode` that is about to be indexed at `path`, if it was indexed before under
+    /// any name.
+    fn take_origin(&self, state: &mut MirrorState, path: &[u8], inode: u64) -> Option<ChangeVersion> {
+        let departed = state.departures.take(inode).map(|one| (one.version, one.origin, one.changed));
+        let indexed = state.tree.newest_with_inode(inode).map(|(item, seen)| {
+            // A file that is recreated under its name counts as changed.
+            (item.version, item.origin(), if item.path == path { 0 } else { seen.changed })
+        });
+        let (_, origin, changed) = departed.max(indexed)?;
+        // The inode of a deleted file is soon reused.
+        let is_reused = changed != 0 && self.disk.birth_time(path, inode).is_some_and(|born| born > changed);
+        Some(origin).filter(|origin| !is_reused && !origin.is_local())
+    }
+
     /// Returns whether `path` is known to have vanished from the disk.
     pub(crate) fn is_gone(&self, path: &[u8]) -> bool {
         matches!(self.disk.try_fingerprint(path), Ok(None))
@@ -509,8 +534,14 @@ impl Mirror {
         let seen = if is_fresh || !is_still { StatFingerprint { changed: 0, ..now } } else { now };
         let is_folder = item.kind == EntryKind::Folder;
         let is_new_folder = is_folder && known.as_ref().is_none_or(|known| known.kind != EntryKind::Folder);
+        let origin =
+            if state.line.is_own && !is_folder { self.take_origin(&mut state, &item.path, now.inode) } else { None };
+        // A known file that has moved here is a change, even if it equals the previous one.
+        let is_other_file = known.as_ref().zip(origin).is_some_and(|(known, origin)| known.origin() != origin);
         match known {
-            Some(known) if known.equals_ignoring_version(&item) => state.update_fingerprint(&known, seen),
+            Some(known) if known.equals_ignoring_version(&item) && !is_other_file => {
+                state.update_fingerprint(&known, seen)
+            }
             // Writing into the directory has changed its modification time.
             Some(known)
                 if !state.line.is_own
@@ -528,11 +559,17 @@ impl Mirror {
                 // The top directory of a former source may be an empty mount point, whose owner must not spread.
                 let is_change = state.line.is_own && !(item_is_top && state.claims.treats_missing_as_lost);
                 item.version = if is_change { state.next_version() } else { ChangeVersion::default() };
-                position::record_write(&mut state, &item.path, known.map(|known| known.version), now.changed);
+                if !is_folder {
+                    item.origin = origin.unwrap_or(item.version);
+                }
+                position::record_write(&mut state, &item.path, known.as_ref().map(|known| known.version), now.changed);
                 if !state.line.is_own {
                     self.drifted.notify_one();
                 }
                 state.put(&item, seen);
+                if let Some((known, before)) = known.zip(before).filter(|_| is_change) {
+                    state.record_departure(&known, before, before.inode);
+                }
                 drop(state);
                 if !is_folder {
                     self.open_files.changed.notify_one();
@@ -551,10 +588,7 @@ impl Mirror {
     /// Removes the vanished `paths` and everything below them from the index, and returns the removed ones. A path
     /// whose index entry matches the disk stays, since it may have been fetched in the meantime.
     pub(crate) fn remove_vanished(&self, mut paths: Vec<Vec<u8>>) -> Vec<Vec<u8>> {
-        {
-            let MirrorState { tree, unindexed, .. } = &mut *self.state();
-            unindexed.record_former_names(paths.iter().filter_map(|path| Some((path, tree.fingerprint(path)?.inode))));
-        }
+        let unindexed = self.state().unindexed.known_inodes();
         let mut count = 0;
         paths.retain(|path| {
             let mut state = self.state();
@@ -566,6 +600,7 @@ impl Mirror {
             let files_before = state.tree.non_dir_count();
             // A replica recreates the mirrored directory itself if it is gone.
             for path in below.iter().filter(|path| !path.is_empty() || !is_own) {
+                let known = state.tree.get(path).zip(state.tree.fingerprint(path)).filter(|_| is_own);
                 if is_own {
                     let version = state.next_version();
                     state.tree.advance_newest_version(version);
@@ -576,6 +611,12 @@ impl Mirror {
                     self.drifted.notify_one();
                 }
                 state.remove(path);
+                if let Some((known, seen)) = known {
+                    // The file may have moved with a directory that cannot be listed.
+                    let above = ancestors(path).skip(1).filter_map(|path| Some(state.tree.fingerprint(path)?.inode));
+                    let moved_folder = above.take_while(|_| !unindexed.is_empty()).find(|it| unindexed.contains(it));
+                    state.record_departure(&known, seen, moved_folder.unwrap_or(seen.inode));
+                }
                 count += 1;
             }
             if !is_own && !below.is_empty() {
@@ -680,6 +721,22 @@ impl MirrorState {
         self.notes.add(&IndexRecord::Put { item: item.clone(), seen });
     }
 
+    /// Records that the newest change has removed or replaced the entry `known`, if that was the last name of a file.
+    fn record_departure(&mut self, known: &MirrorEntry, seen: StatFingerprint, awaited_inode: u64) {
+        let (origin, version, departed_at) = (known.origin(), known.version, self.tree.newest());
+        if known.kind != EntryKind::Folder && !self.tree.has_file(seen.inode, origin) {
+            let StatFingerprint { inode, changed, .. } = seen;
+            let departure = Departure { origin, version, departed_at, inode, changed, awaited_inode };
+            self.departures.insert(departure, &known.path);
+        }
+    }
+
+    /// Returns the lineage as it is stored and sent.
+    pub(crate) fn line_with_departures(&self) -> VersionLineage {
+        let departures = if self.line.is_own { self.departures.listed() } else { Vec::new() };
+        VersionLineage { departures, ..self.line.clone() }
+    }
+
     pub(crate) fn update_fingerprint(&mut self, item: &MirrorEntry, seen: StatFingerprint) {
         if self.tree.fingerprint(&item.path) != Some(seen) {
             self.tree.set_fingerprint(&item.path, seen);
@@ -759,7 +816,7 @@ impl MirrorState {
     }
 
     pub(crate) fn write_index(&mut self) -> io::Result<()> {
-        self.notes.write(&self.line)
+        self.notes.write(&self.line_with_departures())
     }
 
     pub(crate) fn needs_index_compaction(&self) -> bool {
@@ -767,7 +824,7 @@ impl MirrorState {
     }
 
     pub(crate) fn finish_index_compaction(&mut self, file: std::fs::File) -> io::Result<()> {
-        self.notes.complete_compacted_file(file, &self.line)
+        self.notes.complete_compacted_file(file, &self.line_with_departures())
     }
 
     pub(crate) fn set_path_error(&mut self, path: &[u8], why: String) {

@@ -88,10 +88,17 @@ pub(crate) fn plan_page(
         };
         let is_undone = matches!(rule, ReconcileRule::Merge { theirs } if item.version > theirs)
             && !line.includes_version(item.version);
-        if !is_wanted || is_undone {
+        // Another file has the name here, and this node may never have had this one, which may have been renamed. If
+        // the position stays below it, the other node preserves it.
+        let is_displaced = matches!(rule, ReconcileRule::Merge { .. })
+            && !is_wanted
+            && item.version > line.position
+            && item.kind != EntryKind::Folder
+            && own.as_ref().is_none_or(|own| !own.lacks_origin() && own.is_other_file_than(&item));
+        if !is_wanted && !is_displaced || is_undone {
             continue;
         }
-        if !accepts(&item) {
+        if is_displaced || !accepts(&item) {
             plan.refused = Some(plan.refused.map_or(item.version, |first| first.min(item.version)));
             continue;
         }

@@ -18,6 +18,7 @@ use hasup_base::role::RoleKind;
 use hasup_base::sys::clock::wall_now;
 
 use super::control_protocol::{DirectoryRole, MirrorConfig};
+use super::departures::Departures;
 use super::entry::{ChangeVersion, MirrorEntry};
 use super::index::{MembershipMark, VersionLineage};
 use super::mirror::MirrorState;
@@ -158,6 +159,7 @@ pub(crate) fn position_as_former_source(state: &MirrorState) -> ChangeVersion {
 pub(crate) fn follow_lineage(state: &mut MirrorState, theirs: &VersionLineage) {
     state.line.follow(theirs, state.tree.newest());
     state.claims.compared = ChangeVersion::default();
+    state.departures = Departures::default();
 }
 
 /// Turns the entries that the history has discarded into local changes, so that every other version replaces them.

@@ -13,6 +13,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::chunking::CHUNKING_THRESHOLD;
+use super::displacements::PendingDisplacements;
 use super::entry::{ChangeVersion, EntryKind, MirrorEntry, TreeChecksum};
 use super::feature_level;
 use super::index::VersionLineage;
@@ -23,7 +24,6 @@ use super::peer_protocol::{FEATURE_LEVEL, FileRange, MirrorRequestKind, MirrorRe
 use super::peers::{DownloadThrottle, MirrorPeerClient, MirrorPeerRefusal};
 use super::plan::{PagePlan, ReconcileRule, plan_page};
 use super::position;
-use super::removals::PendingRemovals;
 use super::tree::DiffPage;
 use super::write::{ReplicaWriteOutcome, ReplicaWriter, TempFileSet, WrittenFile, remove_temp_files};
 use crate::tree::pages;
@@ -39,6 +39,11 @@ const CONCURRENT_BATCHES: usize = 4;
 /// The number and total size of fetched files at which they are made durable as one batch.
 const COMMIT_BATCH_FILES: usize = 20_000;
 const COMMIT_BATCH_BYTES: u64 = 256 << 20;
+/// The number of replacements that are fetched at once, about as many as a page has.
+const REPLACEMENTS_PER_FETCH: usize = 4000;
+/// The number of steps, each with a sync, in which one comparison follows a chain of renames. The rest of a longer
+/// chain is installed like a cycle.
+const RENAME_CHAIN_STEPS_MAX: usize = 32;
 /// The number of large files that are fetched concurrently with the small ones, and the limit including those being
 /// made durable.
 const LARGE_FETCHES_MAX: usize = 2;
@@ -121,61 +126,151 @@ impl Fetcher {
         }
     }
 
-    /// Fetches and applies a page of differing entries, except for its `removals`.
+    /// Fetches and applies a page of differing entries, except for the displacements, which are added to `pending`.
     pub(crate) async fn apply_page(
         &self,
-        page: DiffPage,
+        found: DiffResponse,
         rule: ReconcileRule,
-        removals: &mut PendingRemovals,
+        pending: &mut PendingDisplacements,
     ) -> ReplicaWriteOutcome {
-        let fetched = self.fetch_page(page, Vec::new(), rule, removals, None).await;
-        let outcome = self.commit_fetched(fetched, PendingRemovals::default()).await;
-        removals.forget_fetched(&self.mirror().state().tree);
+        let fetched = self.fetch_page(found, rule, pending, &mut LargeFiles::Install).await;
+        self.commit_fetched(fetched, pending).await
+    }
+
+    /// Applies the safe displacements of a takeover's merge whose last page has been applied.
+    pub(crate) async fn apply_merged_displacements(
+        &self,
+        pending: &mut PendingDisplacements,
+        rule: ReconcileRule,
+    ) -> ReplicaWriteOutcome {
+        let mut fetcher = self.clone();
+        if let ReconcileRule::Merge { theirs } = rule {
+            fetcher.writer.proven_up_to = Some(theirs);
+        }
+        fetcher.apply_displacements(FetchedBatch::default(), pending, rule, &mut LargeFiles::Install, drop).await
+    }
+
+    /// Commits `fetched`, the last batch of a comparison, and applies its safe displacements. Each step is durable
+    /// before the next begins, and its versions are passed to `report`.
+    async fn apply_displacements(
+        &self,
+        mut fetched: FetchedBatch,
+        pending: &mut PendingDisplacements,
+        rule: ReconcileRule,
+        large: &mut LargeFiles,
+        report: impl Fn(Vec<ChangeVersion>),
+    ) -> ReplicaWriteOutcome {
+        let mut total = ReplicaWriteOutcome::default();
+        let mut record = |mut outcome: ReplicaWriteOutcome| {
+            report(std::mem::take(&mut outcome.versions));
+            total.merge(outcome);
+        };
+        let mut contents = std::mem::take(&mut fetched.unused_contents);
+        for step in 0..RENAME_CHAIN_STEPS_MAX {
+            let independent = pending.take_independent(&self.mirror().state().tree);
+            if independent.is_empty() && step > 0 {
+                break;
+            }
+            for items in independent.chunks(REPLACEMENTS_PER_FETCH) {
+                if fetched.is_full() {
+                    record(self.commit_fetched(std::mem::take(&mut fetched), pending).await);
+                }
+                fetched.add(self.fetch_planned(self.plan_items(items.to_vec(), rule), &mut contents, large).await);
+            }
+            record(self.commit_fetched(std::mem::take(&mut fetched), pending).await);
+        }
+        let cycles = pending.take_cycles(&self.mirror().state().tree);
+        let in_way = pending.file_in_way_of_directory(&self.mirror().state().tree);
+        if !cycles.is_empty() {
+            let mut outcome = self.apply_cycles(self.plan_items(cycles, rule), &mut contents).await;
+            pending.record_durable(&outcome.versions);
+            // The next comparison continues with what has waited for these.
+            outcome.has_failed |= pending.has_replacements();
+            record(outcome);
+        } else if let Some(path) = in_way {
+            let put_aside = move |writer: &ReplicaWriter, outcome: &mut _| writer.put_aside(&path, outcome);
+            record(self.write_durably(ReplicaWriteOutcome::failed(), put_aside).await);
+        }
+        let removals = pending.take_removals(&self.mirror().state().tree);
+        if !removals.is_empty() {
+            let remove = move |writer: &ReplicaWriter, outcome: &mut _| writer.remove(removals, outcome);
+            record(self.write_durably(ReplicaWriteOutcome::default(), remove).await);
+        }
+        total
+    }
+
+    /// Fetches entries that displace each other, and installs them if all have arrived.
+    async fn apply_cycles(&self, mut plan: PagePlan, contents: &mut InlineContents) -> ReplicaWriteOutcome {
+        let symlinks = std::mem::take(&mut plan.without_download);
+        let FetchedBatch { outcome, written, links, writes, .. } =
+            self.fetch_planned(plan, contents, &mut LargeFiles::Download).await;
+        let mut files = TempFileSet::new(self.mirror());
+        written.into_iter().flat_map(TempFileSet::into_files).for_each(|one| files.push(one));
+        let install = move |writer: &ReplicaWriter, outcome: &mut ReplicaWriteOutcome| {
+            if !outcome.has_failed && writer.commit_cycles(files, links, outcome) {
+                writer.apply_without_download(symlinks, outcome);
+            }
+        };
+        let outcome = self.write_durably(outcome, install).await;
+        drop(writes);
         outcome
     }
 
-    /// Applies the safe `removals` of a comparison whose last page has been applied.
-    pub(crate) async fn apply_removals(&self, removals: PendingRemovals) -> ReplicaWriteOutcome {
-        self.commit_fetched(FetchedBatch::default(), removals).await
+    fn plan(&self, page: DiffPage, rule: ReconcileRule) -> PagePlan {
+        let mirror = self.mirror();
+        let state = mirror.state();
+        plan_page(&state.tree, &state.line, page, rule, |item| {
+            item.is_safe_to_accept(mirror.declared.owned_by_root)
+                && !state.is_retained_root_owned(&item.path)
+                && !mirror.is_path_or_ancestor_excluded(&item.path, item.kind == EntryKind::Folder)
+        })
     }
 
-    /// Fetches the entries of a page into temporary files next to their destinations. If `large` is given, large files
-    /// are appended to it for the caller to fetch.
+    fn plan_items(&self, items: Vec<MirrorEntry>, rule: ReconcileRule) -> PagePlan {
+        self.plan(DiffPage { items, ..DiffPage::default() }, rule)
+    }
+
+    /// Fetches the entries of a page, except for the displacements, which are added to `pending`.
     async fn fetch_page(
         &self,
-        page: DiffPage,
-        contents: Vec<(u32, RawBytes)>,
+        found: DiffResponse,
         rule: ReconcileRule,
-        removals: &mut PendingRemovals,
-        mut large: Option<&mut Vec<MirrorEntry>>,
+        pending: &mut PendingDisplacements,
+        large: &mut LargeFiles,
     ) -> FetchedBatch {
-        let mirror = self.mirror();
+        let DiffResponse { page, contents, line, .. } = found;
         let path = |place: u32| {
             usize::try_from(place).ok().and_then(|place| page.items.get(place)).map(|item| item.path.clone())
         };
-        let mut contents: BTreeMap<Vec<u8>, RawBytes> =
+        let mut contents: InlineContents =
             contents.into_iter().filter_map(|(place, part)| Some((path(place)?, part))).collect();
-        removals.record_page(&page);
-        let planned = {
-            let state = mirror.state();
-            plan_page(&state.tree, &state.line, page, rule, |item| {
-                item.is_safe_to_accept(mirror.declared.owned_by_root)
-                    && !state.is_retained_root_owned(&item.path)
-                    && !mirror.is_path_or_ancestor_excluded(&item.path, item.kind == EntryKind::Folder)
-            })
-        };
-        if planned.is_empty() {
+        pending.record_page(&page, &line.departures);
+        let mut plan = self.plan(page, rule);
+        pending.defer(&self.mirror().state().tree, &mut plan);
+        let fetched = self.fetch_planned(plan, &mut contents, large).await;
+        contents.retain(|path, _| pending.has_replacement_at(path));
+        FetchedBatch { unused_contents: contents, ..fetched }
+    }
+
+    /// Applies the entries of `plan` that need no download, and fetches the others into temporary files next to their
+    /// destinations.
+    async fn fetch_planned(
+        &self,
+        plan: PagePlan,
+        contents: &mut InlineContents,
+        large: &mut LargeFiles,
+    ) -> FetchedBatch {
+        if plan.is_empty() {
             return FetchedBatch::default();
         }
-        let refused = planned.refused;
-        let writes = WriterGuard::acquire(mirror);
-        let PagePlan { folders, without_download: quick, fetch, remove, .. } = planned;
-        removals.record_plan(remove, &fetch);
+        let writes = WriterGuard::acquire(self.mirror());
+        let PagePlan { folders, without_download: quick, fetch, refused, .. } = plan;
         let mut outcome = self.spawn_write(ReplicaWriteOutcome::default(), move |writer, outcome| {
             writer.create_dirs(folders, outcome);
             writer.apply_without_download(quick, outcome);
         });
         let mut outcome = join_write_task(&mut outcome).await;
+        let mut downloaded = TempFileSet::new(self.mirror());
         let (mut small, mut links, mut known) = (Vec::new(), Vec::new(), BTreeMap::new());
         for item in fetch {
             let link = if let EntryKind::File { link, .. } = item.kind { link } else { 0 };
@@ -183,15 +278,18 @@ impl Fetcher {
                 links.push(item);
             } else if item.size() < CHUNKING_THRESHOLD {
                 small.push(item);
-            } else if let Some(large) = &mut large {
-                large.push(item);
             } else {
-                let fetched = large_files::fetch_and_install_large_file(self, item).await;
-                outcome.versions.extend(fetched.versions);
-                outcome.has_failed |= fetched.has_failed;
+                match large {
+                    LargeFiles::Queue(queue) => queue.push(item),
+                    LargeFiles::Install => outcome.merge(large_files::fetch_and_install_large_file(self, item).await),
+                    LargeFiles::Download => match large_files::fetch_file(self, &item).await {
+                        Ok(part) => downloaded.push(WrittenFile { item, part }),
+                        Err(error) => self.writer.record_failure(&mut outcome, &item.path, error),
+                    },
+                }
             }
         }
-        let wanted = small.len();
+        let wanted = small.len() + downloaded.files().len();
         let (here, small): (Vec<MirrorEntry>, Vec<MirrorEntry>) =
             small.into_iter().partition(|item| contents.contains_key(&item.path));
         let here = here.into_iter().filter_map(|item| contents.remove(&item.path).map(|part| (item, part))).collect();
@@ -201,7 +299,7 @@ impl Fetcher {
             .buffer_unordered(CONCURRENT_BATCHES)
             .collect()
             .await;
-        written.push(first);
+        written.extend([first, downloaded]);
         // A large file is fetched separately, so its other hard links come with a later page.
         let (links, later): (Vec<_>, Vec<_>) = links.into_iter().partition(|item| {
             let is_of = |one: &WrittenFile| matches!((&one.item.kind, &item.kind), (EntryKind::File { link, .. }, EntryKind::File { link: own, .. }) if link == own);
@@ -211,27 +309,35 @@ impl Fetcher {
         let has_later = !later.is_empty() || written.iter().map(|parts| parts.files().len()).sum::<usize>() < wanted;
         outcome.has_failed |= has_later;
         outcome.refused = refused;
-        FetchedBatch { outcome, written, links, writes: vec![writes] }
+        FetchedBatch { outcome, written, links, writes: vec![writes], unused_contents: InlineContents::new() }
     }
 
-    /// Makes the fetched files durable and moves them into place. Then applies those `removals` that are safe.
-    async fn commit_fetched(&self, fetched: FetchedBatch, removals: PendingRemovals) -> ReplicaWriteOutcome {
-        let FetchedBatch { outcome, written, links, writes } = fetched;
-        if writes.is_empty() && removals.is_empty() {
+    /// Makes the fetched files durable, moves them into place, and records that in `pending`.
+    async fn commit_fetched(&self, fetched: FetchedBatch, pending: &mut PendingDisplacements) -> ReplicaWriteOutcome {
+        let FetchedBatch { outcome, written, links, writes, .. } = fetched;
+        if writes.is_empty() {
             return outcome;
         }
-        let mut finished = self.spawn_write(outcome, move |writer, outcome| {
+        let install = move |writer: &ReplicaWriter, outcome: &mut _| {
             writer.commit(written.into_iter().flat_map(TempFileSet::into_files).collect(), outcome);
             writer.create_hard_links(links, outcome);
-            if !removals.is_empty() {
-                let paths = removals.into_safe_paths(&writer.mirror.state().tree);
-                writer.remove(paths, outcome);
-            }
+        };
+        let outcome = self.write_durably(outcome, install).await;
+        drop(writes);
+        pending.record_durable(&outcome.versions);
+        outcome
+    }
+
+    async fn write_durably(
+        &self,
+        outcome: ReplicaWriteOutcome,
+        work: impl FnOnce(&ReplicaWriter, &mut ReplicaWriteOutcome) + Send + 'static,
+    ) -> ReplicaWriteOutcome {
+        let mut finished = self.spawn_write(outcome, move |writer, outcome| {
+            work(writer, outcome);
             writer.finish(outcome);
         });
-        let outcome = join_write_task(&mut finished).await;
-        drop(writes);
-        outcome
+        join_write_task(&mut finished).await
     }
 
     fn spawn_write(
@@ -347,10 +453,29 @@ impl UnreportedVersions {
         self.versions.lock().extend(versions);
         self.news.notify_one();
     }
+
+    fn enqueue_if_any(&self, versions: Vec<ChangeVersion>) {
+        if !versions.is_empty() {
+            self.enqueue(versions);
+        }
+    }
 }
 
 async fn join_write_task(work: &mut tokio::task::JoinHandle<ReplicaWriteOutcome>) -> ReplicaWriteOutcome {
     work.await.unwrap_or_else(|_| ReplicaWriteOutcome::failed())
+}
+
+/// The contents of small files that came with a page, by path.
+type InlineContents = BTreeMap<Vec<u8>, RawBytes>;
+
+/// What a fetch does with large files.
+enum LargeFiles {
+    /// They are collected, for the caller to fetch concurrently.
+    Queue(Vec<MirrorEntry>),
+    /// Each is fetched and installed at once.
+    Install,
+    /// They are fetched into temporary files, like the small ones.
+    Download,
 }
 
 /// Fetched entries of one or more pages that are not yet in place. They are batched, because syncing many files takes
@@ -361,6 +486,8 @@ struct FetchedBatch {
     written: Vec<TempFileSet>,
     links: Vec<MirrorEntry>,
     writes: Vec<WriterGuard>,
+    /// The contents of the replacements that were deferred.
+    unused_contents: InlineContents,
 }
 
 impl FetchedBatch {
@@ -369,6 +496,7 @@ impl FetchedBatch {
         self.written.extend(more.written);
         self.links.extend(more.links);
         self.writes.extend(more.writes);
+        self.unused_contents.extend(more.unused_contents);
     }
 
     fn is_full(&self) -> bool {
@@ -421,6 +549,8 @@ pub(crate) async fn replicate_from_source(taker: Fetcher, generation: u64) {
         in_flight: BTreeMap::new(),
         waiting: Vec::new(),
         kept: 0,
+        has_unreadable: false,
+        has_deferred: false,
         retry: RETRY_DELAY_MIN,
         is_behind: false,
         refused: None,
@@ -460,17 +590,21 @@ struct ReplicaLoop {
     known: ChangeVersion,
     large: JoinSet<(Vec<u8>, ReplicaWriteOutcome)>,
     /// The large files that are being fetched.
-    in_flight: BTreeMap<Vec<u8>, ChangeVersion>,
+    in_flight: BTreeMap<Vec<u8>, MirrorEntry>,
     waiting: Vec<MirrorEntry>,
     /// The number of entries on the source that have stopped being mirrored.
     kept: u64,
+    /// Whether the source has paths that it cannot read.
+    has_unreadable: bool,
+    /// Whether the last comparison has left displacements, which may wait for a large file.
+    has_deferred: bool,
     retry: Duration,
     /// Whether fetching or writing an entry has failed, so that the comparison is repeated after the retry delay.
     is_behind: bool,
     /// The lowest version that this round has rejected or postponed. The replica's position stays below it.
     refused: Option<ChangeVersion>,
-    /// The source's newest version at the start of the previous comparison, and the local paths that it lacked. `None`
-    /// if that comparison did not get all pages.
+    /// The source's newest version at the start of the previous comparison, and the displacements that it left.
+    /// `None` if that comparison did not get all pages.
     last_listing: Option<(ChangeVersion, BTreeSet<Vec<u8>>)>,
 }
 
@@ -575,26 +709,28 @@ impl ReplicaLoop {
             let _ = tokio::task::spawn_blocking(move || index_compaction::sync_index(&here)).await;
         }
         let (newest, files, bytes, level) = (first.newest, first.files, first.bytes, first.line.level);
-        let is_whole = first.kept == 0 && first.held == 0;
+        self.has_unreadable = !first.page.unproven.is_empty();
+        let is_whole = first.kept == 0 && first.held == 0 && !self.has_unreadable;
         mirror.state().sync_tracker.record_report(first.total, first.unseen, is_whole, Instant::now());
         self.kept = first.kept;
         self.update_lag(files, bytes);
         self.refused = None;
         let (mut has_failed, mut next, mut fetched) = (false, Some(first), FetchedBatch::default());
-        let (mut removals, mut lacks_pages, mut has_changed) = (PendingRemovals::default(), false, false);
+        let (mut pending, mut lacks_pages, mut has_changed) = (PendingDisplacements::default(), false, false);
+        // These may be in the index already, but are not known to be durable.
+        self.in_flight.values().for_each(|item| pending.record_missing(item));
         while let Some(found) = next {
             has_changed |= found.newest != newest;
-            let DiffResponse { page, contents, .. } = found;
-            let (full, from) = (page.full.clone(), page.next);
-            has_failed |= self.fetch_page_into_batch(&mut fetched, &mut removals, page, contents).await;
+            let (full, from) = (found.page.full.clone(), found.page.next);
+            has_failed |= self.fetch_page_into_batch(&mut fetched, &mut pending, found).await;
             let mut closer = (!full.is_empty()).then_some(0);
             while let Some(at) = closer {
                 let question = pages::per_range_diff_query(&mirror.state().tree, &full, at);
                 match self.request_next_page(question).await {
-                    Some(DiffResponse { page, contents, newest: now, .. }) => {
-                        has_changed |= now != newest;
-                        closer = page.next;
-                        has_failed |= self.fetch_page_into_batch(&mut fetched, &mut removals, page, contents).await;
+                    Some(found) => {
+                        has_changed |= found.newest != newest;
+                        closer = found.page.next;
+                        has_failed |= self.fetch_page_into_batch(&mut fetched, &mut pending, found).await;
                     }
                     None => (closer, lacks_pages) = (None, true),
                 }
@@ -617,28 +753,35 @@ impl ReplicaLoop {
                 }
             };
         }
-        has_failed |= lacks_pages || removals.has_unproven();
+        has_failed |= lacks_pages || pending.has_unproven();
+        let mut first_postponed = None;
+        match self.last_listing.take() {
+            _ if !has_changed && !lacks_pages => {}
+            // A file may have been renamed from a later page to an earlier one, where the next comparison finds it.
+            Some((version, left)) if !lacks_pages => {
+                first_postponed = pending.postpone_all_but(&left).then(|| version.next());
+            }
+            _ => has_failed |= pending.postpone_all_but(&BTreeSet::new()),
+        }
+        let (mut large, unsaid) = (LargeFiles::Queue(Vec::new()), Arc::clone(&self.unsaid));
+        let report = move |versions| unsaid.enqueue_if_any(versions);
+        let outcome =
+            self.taker.apply_displacements(fetched, &mut pending, ReconcileRule::Follow, &mut large, report).await;
+        has_failed |= outcome.has_failed;
+        self.queue_large_files(large);
+        let unclaimed = pending.first_unclaimed(mirror.state().line.position);
+        let first_postponed = first_postponed.into_iter().chain(unclaimed).min();
+        self.refused = [self.refused, outcome.refused, first_postponed].into_iter().flatten().min();
+        self.has_deferred = pending.paths().next().is_some();
         // A file that is being fetched may be deleted already, and appear here only after this comparison.
         let fetching = self.in_flight.keys().chain(self.waiting.iter().map(|item| &item.path));
-        let listing = (!lacks_pages).then(|| (newest, removals.paths().iter().chain(fetching).cloned().collect()));
-        let mut first_postponed = None;
-        match std::mem::replace(&mut self.last_listing, listing) {
-            _ if lacks_pages => removals = PendingRemovals::default(),
-            _ if !has_changed => {}
-            // A file may have been renamed from a later page to an earlier one, where the next comparison finds it.
-            Some((version, absent)) => {
-                first_postponed = removals.postpone_all_but(&absent).then(|| version.next());
-                self.refused = self.refused.into_iter().chain(first_postponed).min();
-            }
-            None => has_failed |= removals.postpone_all_but(&BTreeSet::new()),
-        }
-        has_failed |= self.commit_and_report(fetched, removals).await;
+        self.last_listing = (!lacks_pages).then(|| (newest, pending.paths().chain(fetching).cloned().collect()));
         self.start_large_fetches();
         // The next request returns at the next change, or when it is time to retry.
         let has_news = std::mem::replace(&mut self.known, newest) != newest;
         self.is_behind = has_failed;
         self.retry = if has_failed && !has_news { (self.retry * 2).min(RETRY_DELAY_MAX) } else { RETRY_DELAY_MIN };
-        let unfetched = self.in_flight.values().copied().chain(self.waiting.iter().map(|item| item.version)).min();
+        let unfetched = self.in_flight.values().chain(&self.waiting).map(|item| item.version).min();
         if !has_failed {
             if unfetched.is_none() {
                 self.taker.remove_partial_files().await;
@@ -661,7 +804,7 @@ impl ReplicaLoop {
                 // While a file is being fetched, its absence here must not prove that an earlier version was deleted.
                 if unfetched.is_none() {
                     state.line.position = state.claims.compared;
-                    state.line.unverified = None;
+                    state.line.unverified = state.line.unverified.filter(|_| self.has_deferred);
                 }
                 before != (state.line.position, state.line.membership)
             };
@@ -686,6 +829,9 @@ impl ReplicaLoop {
         };
         let under_way = (self.in_flight.len() + self.waiting.len()) as u64;
         let kept = match self.kept {
+            0 if self.has_unreadable => {
+                Some("the active node cannot read some files, so they may be missing here. `hasup files` there names them".to_owned())
+            }
             0 => None,
             1 => Some("a file belongs to root on the active node now, so it stays here as it last was. `hasup files` there names it".to_owned()),
             count => Some(format!(
@@ -714,30 +860,30 @@ impl ReplicaLoop {
     async fn fetch_page_into_batch(
         &mut self,
         fetched: &mut FetchedBatch,
-        removals: &mut PendingRemovals,
-        page: DiffPage,
-        contents: Vec<(u32, RawBytes)>,
+        pending: &mut PendingDisplacements,
+        found: DiffResponse,
     ) -> bool {
-        let mut large = Vec::new();
-        fetched.add(self.taker.fetch_page(page, contents, ReconcileRule::Follow, removals, Some(&mut large)).await);
-        self.waiting.retain(|old| !large.iter().any(|new| new.path == old.path));
-        self.waiting.extend(large.into_iter().filter(|item| self.in_flight.get(&item.path) != Some(&item.version)));
+        if !self.waiting.is_empty() {
+            // The page has the current entries of these paths.
+            let listed: BTreeSet<_> = found.page.items.iter().map(|item| &item.path).collect();
+            self.waiting.retain(|old| !listed.contains(&old.path));
+        }
+        let mut large = LargeFiles::Queue(Vec::new());
+        fetched.add(self.taker.fetch_page(found, ReconcileRule::Follow, pending, &mut large).await);
+        self.queue_large_files(large);
         if !fetched.is_full() {
             return false;
         }
-        let has_failed = self.commit_and_report(std::mem::take(fetched), PendingRemovals::default()).await;
-        removals.forget_fetched(&self.taker.mirror().state().tree);
-        has_failed
+        let outcome = self.taker.commit_fetched(std::mem::take(fetched), pending).await;
+        self.refused = self.refused.into_iter().chain(outcome.refused).min();
+        self.unsaid.enqueue_if_any(outcome.versions);
+        outcome.has_failed
     }
 
-    /// Commits the fetched batch and immediately reports its versions to the source. Returns whether anything failed.
-    async fn commit_and_report(&mut self, fetched: FetchedBatch, removals: PendingRemovals) -> bool {
-        let outcome = self.taker.commit_fetched(fetched, removals).await;
-        self.refused = self.refused.into_iter().chain(outcome.refused).min();
-        if !outcome.versions.is_empty() {
-            self.unsaid.enqueue(outcome.versions);
+    fn queue_large_files(&mut self, large: LargeFiles) {
+        if let LargeFiles::Queue(items) = large {
+            self.waiting.extend(items.into_iter().filter(|item| self.in_flight.get(&item.path) != Some(item)));
         }
-        outcome.has_failed
     }
 
     fn start_large_fetches(&mut self) {
@@ -747,7 +893,7 @@ impl ReplicaLoop {
                 // An older version is being fetched. Its completion triggers the next comparison.
                 continue;
             }
-            self.in_flight.insert(item.path.clone(), item.version);
+            self.in_flight.insert(item.path.clone(), item.clone());
             let taker = self.taker.clone();
             self.large.spawn(async move {
                 let _writes = WriterGuard::acquire(taker.mirror());
@@ -767,8 +913,8 @@ impl ReplicaLoop {
         self.start_large_fetches();
         if outcome.has_failed {
             self.is_behind = true;
-        } else if self.in_flight.is_empty() {
-            // A final comparison shows whether the replica is in sync.
+        } else if self.in_flight.is_empty() || self.has_deferred {
+            // A comparison applies what has waited for the file, and shows whether the replica is in sync.
             self.known = ChangeVersion::default();
         }
     }

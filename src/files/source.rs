@@ -172,12 +172,12 @@ pub(crate) async fn serve_mirror_peer_request(
 
 fn build_diff_response(state: &MirrorState, question: &DiffQuery) -> MirrorResponse {
     let (files, bytes) = state.tree.files();
-    let mut line = state.line.clone();
+    let mut line = state.line_with_departures();
     let mut page = pages::build_diff_page(&state.tree, question);
     if line.is_own {
         line.position = position::position_as_former_source(state);
         // A replica's position proves its deletions, whatever it can read.
-        page.unproven = state.unindexed.unproven();
+        page.unproven = state.unindexed.unproven(&state.departures.former_paths(&state.unindexed.known_inodes()));
     }
     MirrorResponse::Differs {
         line,
@@ -312,7 +312,8 @@ pub(crate) fn node_statuses(mirror: &Mirror, others: &[NodeName]) -> Vec<Directo
         let copies = mirror.last_copies.lock().clone().into_iter();
         return std::iter::once(own).chain(copies.map(|one| DirectoryStatus { equal: false, ..one })).collect();
     };
-    let is_settled = state.pending_since.is_none() && state.status.held == 0 && state.kept() == 0;
+    let is_settled =
+        state.pending_since.is_none() && state.status.held == 0 && state.kept() == 0 && state.unindexed.is_empty();
     let copies = state.copies.values().map(|copied| {
         let silent = copied.at.elapsed();
         if silent < REPLICA_TIMEOUT {

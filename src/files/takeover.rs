@@ -23,7 +23,8 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use super::control_protocol::{DirectoryRole, MirrorConfig};
-use super::entry::ChangeVersion;
+use super::displacements::PendingDisplacements;
+use super::entry::{ChangeVersion, EntryKind};
 use super::index::{MembershipMark, VersionLineage};
 use super::index_compaction;
 use super::mirror::{Mirror, MirrorState};
@@ -31,8 +32,7 @@ use super::peer_protocol::MirrorRequestKind;
 use super::peers::{DownloadThrottle, MirrorPeerClient, MirrorPeerRefusal};
 use super::plan::ReconcileRule;
 use super::position;
-use super::removals::PendingRemovals;
-use super::replica::Fetcher;
+use super::replica::{DiffResponse, Fetcher};
 use super::watch::WatcherHandle;
 use super::write::{ReplicaWriteOutcome, ReplicaWriter};
 use crate::tree::pages;
@@ -401,17 +401,17 @@ async fn merge_from_node(merge: &NodeMerge) -> Result<MergedNode, MergeError> {
         level = level.max(found.line.level);
         is_complete &= membership.is_some_and(|number| found.line.has_files_before_membership(number));
         let (full, after) = (found.page.full.clone(), found.page.next);
-        position = position.min(pages_applied.apply(taker, found.page, rule).await);
+        position = position.min(pages_applied.apply(taker, found, rule).await);
         let mut closer = (!full.is_empty()).then_some(0);
         while let Some(at) = closer {
             let question = pages::per_range_diff_query(&mirror.state().tree, &full, at);
             let found = taker.request_diff(MirrorRequestKind::Newer { question }).await.map_err(why)?;
             closer = found.page.next;
-            position = position.min(pages_applied.apply(taker, found.page, rule).await);
+            position = position.min(pages_applied.apply(taker, found, rule).await);
         }
         next = after;
     }
-    pages_applied.finish(taker).await?;
+    position = position.min(pages_applied.finish(taker).await?);
     let rank = {
         // This node now has every change that the other one has.
         let mut state = mirror.state();
@@ -445,25 +445,34 @@ fn to_merge_error(refusal: MirrorPeerRefusal, line: &VersionLineage, node: &Node
     }
 }
 
-/// The pending removals of one merge, and whether a page has failed. The merge continues after a failed page, because
-/// its removals may free disk space for the next attempt.
+/// The pending displacements of one merge, and whether a page has failed. The merge continues after a failed page,
+/// because its removals may free disk space for the next attempt.
 #[derive(Default)]
 struct AppliedPages {
-    removals: PendingRemovals,
+    pending: PendingDisplacements,
+    /// The rule for the first page, which proves the least.
+    rule: Option<ReconcileRule>,
     has_failed: bool,
 }
 
 impl AppliedPages {
     /// Applies a page. Returns the version below which no entry of the page was rejected.
-    async fn apply(&mut self, taker: &Fetcher, page: pages::DiffPage, rule: ReconcileRule) -> ChangeVersion {
-        let outcome = taker.apply_page(page, rule, &mut self.removals).await;
+    async fn apply(&mut self, taker: &Fetcher, found: DiffResponse, rule: ReconcileRule) -> ChangeVersion {
+        self.rule.get_or_insert(rule);
+        let outcome = taker.apply_page(found, rule, &mut self.pending).await;
         self.has_failed |= outcome.has_failed;
         outcome.refused.map_or(ChangeVersion(u64::MAX), ChangeVersion::previous)
     }
 
-    async fn finish(self, taker: &Fetcher) -> Result<(), MergeError> {
-        let outcome = taker.apply_removals(self.removals).await;
-        if self.has_failed || outcome.has_failed { Err(MergeError::Incomplete) } else { Ok(()) }
+    /// Applies the displacements. Returns the version below which none had to be left out.
+    async fn finish(mut self, taker: &Fetcher) -> Result<ChangeVersion, MergeError> {
+        let Some(rule) = self.rule else { return Ok(ChangeVersion(u64::MAX)) };
+        let outcome = taker.apply_merged_displacements(&mut self.pending, rule).await;
+        if self.has_failed || outcome.has_failed {
+            return Err(MergeError::Incomplete);
+        }
+        let unclaimed = self.pending.first_unclaimed(taker.writer.mirror.state().line.position);
+        Ok(unclaimed.into_iter().chain(outcome.refused).min().map_or(ChangeVersion(u64::MAX), ChangeVersion::previous))
     }
 }
 
@@ -534,6 +543,9 @@ pub(crate) fn become_source(
         let Some(mut item) = state.tree.get(&path).filter(|item| item.version.is_local()) else { continue };
         let seen = state.tree.fingerprint(&path).unwrap_or_default();
         item.version = state.next_version();
+        if item.kind != EntryKind::Folder {
+            item.origin = item.origin();
+        }
         state.put(&item, seen);
     }
     state.status.role = DirectoryRole::Source;

@@ -13,6 +13,7 @@ mod interrupted_replication;
 mod mounts;
 mod operations;
 mod random_work;
+mod renames;
 mod takeover;
 mod unreadable;
 mod unreported;

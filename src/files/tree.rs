@@ -40,6 +40,7 @@ struct IndexEntry {
     folder: u64,
     name: Box<[u8]>,
     version: ChangeVersion,
+    origin: ChangeVersion,
     hash: [u8; 32],
     size: u64,
     modified: i64,
@@ -97,8 +98,8 @@ pub(crate) struct DirectoryIndex {
     links: BTreeMap<u64, BTreeSet<u64>>,
     /// The link id of each inode. May contain stale inodes.
     inodes: BTreeMap<u64, u64>,
-    /// The inodes and path ids of files with a single link, built on first use. May contain stale entries.
-    single_link_paths: Option<BTreeSet<(u64, u64)>>,
+    /// The inode and path id of each file and symbolic link.
+    names: BTreeSet<(u64, u64)>,
     newest: ChangeVersion,
     folders: u64,
     files: u64,
@@ -194,6 +195,7 @@ impl DirectoryIndex {
         MirrorEntry {
             path,
             version: entry.version,
+            origin: entry.origin,
             kind: match entry.shape {
                 EntryType::File => {
                     EntryKind::File { size: entry.size, hash: entry.hash, link: more.map_or(0, |more| more.link) }
@@ -236,6 +238,7 @@ impl DirectoryIndex {
             folder,
             name: name.into(),
             version: item.version,
+            origin: item.origin,
             hash,
             size,
             modified: item.modified,
@@ -258,8 +261,8 @@ impl DirectoryIndex {
             self.links.entry(link).or_default().insert(number);
             self.inodes.insert(seen.inode, link);
         }
-        if let Some(alone) = self.single_link_paths.as_mut().filter(|_| shape == EntryType::File && link == 0) {
-            alone.insert((seen.inode, number));
+        if shape != EntryType::Folder {
+            self.names.insert((seen.inode, number));
         }
         if number != ROOT_PATH_ID {
             self.children.entry(folder).or_default().insert(number);
@@ -272,10 +275,10 @@ impl DirectoryIndex {
     pub(crate) fn set_fingerprint(&mut self, path: &[u8], seen: StatFingerprint) {
         let number = path_id(path);
         if let Some(entry) = self.entries.get_mut(&number) {
-            entry.seen = seen;
-            if let Some(alone) = self.single_link_paths.as_mut().filter(|_| entry.is_single_link_file()) {
-                alone.insert((seen.inode, number));
+            if self.names.remove(&(entry.seen.inode, number)) {
+                self.names.insert((seen.inode, number));
             }
+            entry.seen = seen;
         }
     }
 
@@ -300,6 +303,7 @@ impl DirectoryIndex {
             self.files -= 1;
             self.bytes -= entry.size;
         }
+        self.names.remove(&(entry.seen.inode, number));
         remove_from_set(&mut self.children, entry.folder, number);
         if let Some(more) = entry.more.filter(|more| more.link != 0) {
             remove_from_set(&mut self.links, more.link, number);
@@ -316,7 +320,8 @@ impl DirectoryIndex {
         let all: Vec<(MirrorEntry, StatFingerprint)> = self.all().collect();
         *self = Self::new();
         for (item, seen) in all {
-            self.put(&MirrorEntry { version: ChangeVersion::default(), ..item }, seen);
+            let local = ChangeVersion::default();
+            self.put(&MirrorEntry { version: local, origin: local, ..item }, seen);
         }
     }
 
@@ -442,24 +447,26 @@ impl DirectoryIndex {
         self.links.get(link)?.iter().any(is_it).then_some(*link)
     }
 
-    /// Returns the paths that are indexed as single-link files with this inode, including a moved file's old path while
-    /// that is still indexed. The first call scans all entries.
-    pub(crate) fn single_link_paths(&mut self, inode: u64) -> Vec<Vec<u8>> {
-        if self.single_link_paths.is_none() {
-            let files = self.entries.iter().filter(|(_, entry)| entry.is_single_link_file());
-            self.single_link_paths = Some(files.map(|(number, entry)| (entry.seen.inode, *number)).collect());
-        }
-        let numbers = self.single_link_paths.iter().flat_map(|alone| alone.range((inode, 0)..=(inode, u64::MAX)));
-        let found = numbers.filter_map(|(_, number)| self.entries.get(number));
-        found
-            .filter(|entry| entry.is_single_link_file() && entry.seen.inode == inode)
-            .map(|entry| self.path(entry))
-            .collect()
+    fn entries_with_inode(&self, inode: u64) -> impl Iterator<Item = &IndexEntry> {
+        self.names.range((inode, 0)..=(inode, u64::MAX)).filter_map(|(_, number)| self.entries.get(number))
     }
 
-    /// Frees the inode lookup table for single-link files.
-    pub(crate) fn clear_single_link_cache(&mut self) {
-        self.single_link_paths = None;
+    /// Returns the paths that are indexed as single-link files with this inode, including a moved file's old path while
+    /// that is still indexed.
+    pub(crate) fn single_link_paths(&self, inode: u64) -> Vec<Vec<u8>> {
+        let alone = self.entries_with_inode(inode).filter(|entry| entry.is_single_link_file());
+        alone.map(|entry| self.path(entry)).collect()
+    }
+
+    /// Returns the newest file or symbolic link that is indexed with this inode, and its fingerprint.
+    pub(crate) fn newest_with_inode(&self, inode: u64) -> Option<(MirrorEntry, StatFingerprint)> {
+        let entry = self.entries_with_inode(inode).max_by_key(|entry| entry.version)?;
+        Some((self.to_mirror_entry(entry, self.path(entry)), entry.seen))
+    }
+
+    /// Returns whether a file with this inode and origin is indexed under any name.
+    pub(crate) fn has_file(&self, inode: u64, origin: ChangeVersion) -> bool {
+        self.entries_with_inode(inode).any(|entry| entry.origin == origin || entry.version == origin)
     }
 
     /// Returns, for each of `hashes` that occurs in the index, the path of one file with that content hash. Scans all

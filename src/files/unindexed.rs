@@ -14,16 +14,16 @@ const LISTED_BYTES_MAX: usize = 32 << 10;
 pub(crate) struct UnindexedPaths {
     /// The inode of each path, if it could be read.
     inodes: BTreeMap<Vec<u8>, Option<u64>>,
-    /// The removed index entries that had one of those inodes, and so were probably renamed.
-    former_names: BTreeMap<Vec<u8>, u64>,
     /// The paths that were read in the meantime. They stay listed until all that is below them has been scanned.
     resolved: BTreeSet<Vec<u8>>,
+    /// Whether a path was added or forgotten since the last call of `take_has_changed`.
+    has_changed: bool,
 }
 
 impl UnindexedPaths {
     pub(crate) fn insert(&mut self, path: &[u8], inode: Option<u64>) {
         self.resolved.remove(path);
-        self.inodes.insert(path.to_vec(), inode);
+        self.has_changed |= self.inodes.insert(path.to_vec(), inode).is_none();
     }
 
     /// Records that `path` is now indexed or gone.
@@ -34,23 +34,20 @@ impl UnindexedPaths {
     }
 
     pub(crate) fn forget_resolved(&mut self) {
-        if !self.resolved.is_empty() {
-            std::mem::take(&mut self.resolved).iter().for_each(|path| _ = self.inodes.remove(path));
-            let inodes = self.known_inodes();
-            self.former_names.retain(|_, inode| inodes.contains(inode));
+        for path in std::mem::take(&mut self.resolved) {
+            self.has_changed |= self.inodes.remove(&path).is_some();
         }
     }
 
-    /// Records which of the `vanished` entries, each given with its inode, have moved to an unindexed path.
-    pub(crate) fn record_former_names<'p>(&mut self, vanished: impl Iterator<Item = (&'p Vec<u8>, u64)>) {
-        let inodes = self.known_inodes();
-        if !inodes.is_empty() {
-            let moved = vanished.filter(|(_, inode)| inodes.contains(inode));
-            self.former_names.extend(moved.map(|(path, inode)| (path.clone(), inode)));
-        }
+    pub(crate) fn take_has_changed(&mut self) -> bool {
+        std::mem::take(&mut self.has_changed)
     }
 
-    fn known_inodes(&self) -> BTreeSet<u64> {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.inodes.is_empty()
+    }
+
+    pub(crate) fn known_inodes(&self) -> BTreeSet<u64> {
         self.inodes.values().flatten().copied().collect()
     }
 
@@ -63,12 +60,28 @@ impl UnindexedPaths {
         self.inodes.keys().cloned().collect()
     }
 
-    /// Returns the paths at and below which other nodes must delete nothing.
-    pub(crate) fn unproven(&self) -> Vec<RawBytes> {
-        let paths = || self.inodes.keys().chain(self.former_names.keys());
+    /// Returns the paths at and below which other nodes must delete nothing, including the `former_paths` of files that
+    /// have moved to an unindexed one.
+    pub(crate) fn unproven(&self, former_paths: &[RawBytes]) -> Vec<RawBytes> {
+        let paths = || self.inodes.keys().chain(former_paths.iter().map(|path| &path.0));
         match paths().try_fold(LISTED_BYTES_MAX, |left, path| left.checked_sub(path.len())) {
             Some(_) => paths().cloned().map(RawBytes).collect(),
             None => vec![RawBytes(Vec::new())],
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn too_many_paths_leave_the_whole_directory_unproven() {
+        let mut unindexed = UnindexedPaths::default();
+        (0..32).for_each(|fill| unindexed.insert(&[b'A' + fill; LISTED_BYTES_MAX / 32], None));
+        assert_eq!(unindexed.unproven(&[]).len(), 32);
+        assert_eq!(unindexed.unproven(&[RawBytes(b"x".to_vec())]), [RawBytes(Vec::new())]);
+        unindexed.insert(b"x", None);
+        assert_eq!(unindexed.unproven(&[]), [RawBytes(Vec::new())]);
     }
 }

@@ -4,7 +4,7 @@
 //! Each directory has one watcher thread, which also reads and hashes the changed files.
 
 use std::collections::btree_map::Entry;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use super::accounts;
 use super::chunking::CHUNKING_THRESHOLD;
 use super::deletion::{DeletionTracker, DeletionVerdict};
 use super::disk::proves_absence;
-use super::entry::{is_temp_file_name, join_path, split_path};
+use super::entry::{ChangeVersion, is_temp_file_name, join_path, split_path};
 use super::events::{AddWatchResult, FileEvent, FileEventKind, InotifyWatches};
 use super::index_compaction;
 use super::mirror::{IndexUpdate, Mirror, TIMESTAMP_GRANULARITY};
@@ -59,6 +59,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 const WORK_TIME_SLICE: Duration = Duration::from_millis(30);
 /// The time after which replicas are informed of unprocessed changes. Most changes are processed sooner.
 const PENDING_REPORT_DELAY: Duration = Duration::from_millis(100);
+/// While new names keep appearing, a departure is closed after all of them have been checked this many times over. A
+/// file that is renamed again before its check is found by the next pass.
+const DEPARTURE_PASSES: usize = 3;
 
 /// The condition under which a scan request runs a full scan of the mirrored directory, instead of only processing
 /// pending events.
@@ -159,6 +162,7 @@ impl WatcherHandle {
             deletions,
             replaced: BTreeSet::new(),
             unlistable: BTreeSet::new(),
+            passes: VecDeque::new(),
             waits_for_judgement: false,
             walk_at: Instant::now(),
             walk_began: None,
@@ -235,6 +239,8 @@ struct ChangeHint {
     content: ContentHint,
     /// Whether a different directory is at the path now, so that its contents must be scanned.
     is_new_folder: bool,
+    /// Whether the path may be the new name of a known file.
+    is_new_name: bool,
 }
 
 /// The state of a file's contents according to the inotify events.
@@ -254,7 +260,7 @@ enum ContentHint {
 
 impl ChangeHint {
     fn written() -> Self {
-        Self { content: ContentHint::Written, is_new_folder: false }
+        Self { content: ContentHint::Written, ..Self::default() }
     }
 
     fn merge(&mut self, later: Self) {
@@ -265,6 +271,7 @@ impl ChangeHint {
             (_, now) => now,
         };
         self.is_new_folder |= later.is_new_folder;
+        self.is_new_name |= later.is_new_name;
     }
 
     /// Returns whether the index has the hash of the file that was last at this path.
@@ -300,6 +307,8 @@ struct DirectoryWatcher {
     replaced: BTreeSet<Vec<u8>>,
     /// The directories whose last listing failed.
     unlistable: BTreeSet<Vec<u8>>,
+    /// The start of each recent pass over the new names, and the newest version at that time.
+    passes: VecDeque<(Instant, ChangeVersion)>,
     /// Whether a check of the mirrored directory itself was postponed because of a pending deletion.
     waits_for_judgement: bool,
     walk_at: Instant,
@@ -325,6 +334,7 @@ impl DirectoryWatcher {
             self.process_due_checks(until);
             self.walk(until);
             self.evaluate_deletions();
+            self.close_departures();
             self.advance_scans();
             if self.deletions.held() != self.mirror.state().status.held {
                 // Some held files have reappeared.
@@ -335,9 +345,6 @@ impl DirectoryWatcher {
             index_compaction::flush_index(&self.mirror);
             if self.walk_queue.is_empty() && self.new_dirs.is_empty() {
                 self.mirror.disk.close_cached_dirs();
-                if self.due.is_empty() {
-                    self.mirror.state().tree.clear_single_link_cache();
-                }
             }
         }
     }
@@ -395,7 +402,7 @@ impl DirectoryWatcher {
             if !path.is_empty() && self.mirror.check_and_record_excluded(&path, is_folder) {
                 continue;
             }
-            let new = |content| ChangeHint { content, is_new_folder: is_folder };
+            let new = |content| ChangeHint { content, is_new_folder: is_folder, is_new_name: true };
             let (after, look) = match what {
                 FileEventKind::Created if is_folder => (TIMESTAMP_GRANULARITY, new(ContentHint::Same)),
                 // The writer is probably about to close the file.
@@ -411,7 +418,7 @@ impl DirectoryWatcher {
                     (TIMESTAMP_GRANULARITY, ChangeHint::default())
                 }
                 FileEventKind::Removed => {
-                    (TIMESTAMP_GRANULARITY, ChangeHint { content: ContentHint::Removed, is_new_folder: false })
+                    (TIMESTAMP_GRANULARITY, ChangeHint { content: ContentHint::Removed, ..ChangeHint::default() })
                 }
                 FileEventKind::MetadataChanged => (TIMESTAMP_GRANULARITY, ChangeHint::default()),
                 FileEventKind::Written => (self.written_file_delay(&path), ChangeHint::written()),
@@ -471,6 +478,7 @@ impl DirectoryWatcher {
                     let accepted = self.deletions.accept();
                     let files = accepted.values().filter(|is_file| **is_file).count();
                     self.remove_vanished(accepted.into_keys().collect());
+                    self.close_departures();
                     let _ = answer.send(files as u64);
                     self.publish_held_deletions();
                 }
@@ -589,6 +597,7 @@ impl DirectoryWatcher {
             self.read_events();
         }
         self.evaluate_deletions();
+        self.close_departures();
         self.publish_pending_changes();
     }
 
@@ -663,6 +672,7 @@ impl DirectoryWatcher {
             self.check_path(path, ChangeHint::default());
         }
         if self.new_dirs.is_empty() {
+            self.close_departures();
             self.mirror.state().is_scanned = true;
             self.mirror.notify_change();
         }
@@ -716,7 +726,11 @@ impl DirectoryWatcher {
         }
         match taken {
             IndexUpdate::Done | IndexUpdate::NewDirectory | IndexUpdate::Unreadable => {}
-            IndexUpdate::Again => self.schedule_check(path, TIMESTAMP_GRANULARITY * 2, ChangeHint::written()),
+            IndexUpdate::Again => {
+                let is_new_name = !self.mirror.is_indexed(&path);
+                let look = ChangeHint { is_new_name, ..ChangeHint::written() };
+                self.schedule_check(path, TIMESTAMP_GRANULARITY * 2, look);
+            }
             IndexUpdate::Busy => {
                 self.schedule_check(path.clone(), self.written_file_delay(&path), ChangeHint::written())
             }
@@ -737,18 +751,18 @@ impl DirectoryWatcher {
 
     /// Records whether the index lacks `path` after a check whose result was `update`.
     fn track_unindexed(&self, path: &[u8], update: &IndexUpdate) {
-        let mut state = self.mirror.state();
+        let state = self.mirror.state();
         let is_left_out = match update {
             IndexUpdate::Unreadable => true,
             // After the first scan, a postponed path counts as new unless it or a parent was already unindexed.
             IndexUpdate::Again | IndexUpdate::Busy => !state.is_scanned || state.unindexed.covers(path),
             _ => false,
         };
-        if is_left_out && state.tree.fingerprint(path).is_none() {
-            drop(state);
+        drop(state);
+        if is_left_out && !self.mirror.is_indexed(path) {
             self.mirror.record_unindexed(path);
         } else if *update == IndexUpdate::Gone || !self.unlistable.contains(path) {
-            state.unindexed.resolve(path);
+            self.mirror.state().unindexed.resolve(path);
         }
     }
 
@@ -819,7 +833,7 @@ impl DirectoryWatcher {
         let unindexed = self.mirror.state().unindexed.paths();
         // A request to confirm a file indexes it without the watcher.
         let is_resolved = |path: &&Vec<u8>| {
-            let is_indexed = self.mirror.state().tree.fingerprint(path).is_some() && !self.unlistable.contains(*path);
+            let is_indexed = self.mirror.is_indexed(path) && !self.unlistable.contains(*path);
             is_indexed
                 || self.mirror.is_gone(path)
                 || self.mirror.is_path_or_ancestor_excluded(path, self.mirror.disk.is_dir(path))
@@ -971,6 +985,46 @@ impl DirectoryWatcher {
             ),
         }
         self.publish_held_deletions();
+    }
+
+    /// Returns the version up to which every departed file that has a new name has been checked under that name.
+    fn checked_version(&mut self) -> Option<ChangeVersion> {
+        let newest = self.mirror.state().tree.newest();
+        // The events of the renames up to that version may still be queued.
+        self.read_events();
+        let now = Instant::now();
+        let awaits_walk = self.lost_since.is_some() && (self.walk_began.is_some() || self.walk_at <= now);
+        if awaits_walk || !self.new_dirs.is_empty() {
+            return None;
+        }
+        let Some(oldest) = self.due.values().filter(|due| due.look.is_new_name).map(|due| due.since).min() else {
+            self.passes.clear();
+            return Some(newest);
+        };
+        if self.passes.back().is_none_or(|(began, _)| oldest > *began) {
+            self.passes.push_back((now, newest));
+        }
+        if self.passes.len() > DEPARTURE_PASSES { self.passes.pop_front().map(|(_, version)| version) } else { None }
+    }
+
+    /// Closes the departures of the files that have no new name. Replicas learn of that, and of changes of the unindexed
+    /// paths, through a new version.
+    fn close_departures(&mut self) {
+        let has_departures = !self.mirror.state().departures.is_empty();
+        let checked = if has_departures { self.checked_version() } else { None };
+        let mut state = self.mirror.state();
+        let mut has_changed = state.unindexed.take_has_changed();
+        if let Some(version) = checked {
+            let mut unindexed = state.unindexed.known_inodes();
+            unindexed.extend(self.replaced.iter().filter_map(|path| Some(self.mirror.disk.fingerprint(path)?.inode)));
+            has_changed |= state.departures.close_up_to(version, &unindexed);
+        }
+        if has_changed && state.is_source() {
+            let version = state.next_version();
+            state.tree.advance_newest_version(version);
+            drop(state);
+            self.mirror.notify_change();
+        }
     }
 
     /// Publishes the time of the oldest unprocessed change in the shared state. No replica counts as equal until it is

@@ -14,6 +14,7 @@ use tokio::runtime::Handle;
 
 use super::aside;
 use super::disk::MirrorDir;
+use super::displacements::displaces;
 use super::entry::{ChangeVersion, EntryKind, MirrorEntry, split_path, temp_file_path};
 use super::index_compaction;
 use super::mirror::{Mirror, MirrorState};
@@ -30,6 +31,9 @@ pub(crate) struct ReplicaWriter {
     pub(crate) mirror: Arc<Mirror>,
     /// The role-change counter at the time that this writer was created.
     epoch: u64,
+    /// In a takeover, the position of the other node. It may lack the new name of a file that a later change has
+    /// displaced, so such a file is put aside.
+    pub(crate) proven_up_to: Option<ChangeVersion>,
 }
 
 /// A fully written temporary file, with the entry that it is about to become.
@@ -145,7 +149,7 @@ pub(crate) fn has_errno(error: &io::Error, any: &[Errno]) -> bool {
 impl ReplicaWriter {
     pub(crate) fn new(mirror: &Arc<Mirror>) -> Self {
         let epoch = mirror.state().epoch;
-        Self { mirror: Arc::clone(mirror), epoch }
+        Self { mirror: Arc::clone(mirror), epoch, proven_up_to: None }
     }
 
     pub(crate) fn check_role_unchanged(&self, state: &MirrorState) -> io::Result<()> {
@@ -188,6 +192,9 @@ impl ReplicaWriter {
         let make = || if item.path.is_empty() { disk.create_root() } else { disk.create_dir(&item.path) };
         let mut state = self.mirror.state();
         self.check_role_unchanged(&state)?;
+        if self.is_unproven_displacement(&state, item) {
+            state = aside::put_aside(self, state, &item.path)?;
+        }
         state.mark_parent_mtime_stale(&item.path);
         match make() {
             Err(error) if has_errno(&error, &[Errno::NOTDIR]) => {
@@ -306,15 +313,24 @@ impl ReplicaWriter {
         }
     }
 
+    fn sync_temp_files(&self, written: &[WrittenFile]) -> io::Result<()> {
+        let disk = &self.mirror.disk;
+        match written.len() {
+            0..=INDIVIDUAL_SYNC_MAX => written.iter().try_for_each(|one| disk.sync(&one.part.path)),
+            _ => disk.sync_all(written.iter().map(|one| one.part.path.as_slice())),
+        }
+    }
+
     /// Makes the written temporary files durable and renames them into place.
     pub(crate) fn commit(&self, written: Vec<WrittenFile>, outcome: &mut ReplicaWriteOutcome) {
-        let disk = &self.mirror.disk;
-        let synced = match written.len() {
-            0 => return,
-            1..=INDIVIDUAL_SYNC_MAX => written.iter().try_for_each(|one| disk.sync(&one.part.path)),
-            _ => disk.sync_all(written.iter().map(|one| one.part.path.as_slice())),
-        };
+        let synced = self.sync_temp_files(&written);
         for one in written {
+            if self.has_other_hard_link(&one.item) {
+                // Another name of the file was fetched separately. The next process removes a file that remains.
+                let _ = self.mirror.remove_temp_file(&one.part.path);
+                self.create_hard_links(vec![one.item], outcome);
+                continue;
+            }
             let synced = synced.as_ref().map_err(|error| io::Error::new(error.kind(), error.to_string()));
             match self.install_or_remove(synced.copied(), &one) {
                 Ok(()) => self.record_success(outcome, &one.item),
@@ -323,27 +339,73 @@ impl ReplicaWriter {
         }
     }
 
+    /// Installs files and hard `links` that displace each other. Nothing is installed unless all are ready. After the
+    /// first, a temporary file may be the only copy, so one that cannot be installed is put aside. Returns whether the
+    /// first was installed.
+    pub(crate) fn commit_cycles(
+        &self,
+        mut written: TempFileSet,
+        links: Vec<MirrorEntry>,
+        outcome: &mut ReplicaWriteOutcome,
+    ) -> bool {
+        // The other names of a file that is already here may all be displaced.
+        let (old_links, new_links): (Vec<_>, Vec<_>) = links.into_iter().partition(|it| self.has_other_hard_link(it));
+        let linked = old_links.into_iter().try_for_each(|item| self.write_temp_link(item).map(|it| written.push(it)));
+        if let Err(error) = linked.and_then(|()| self.sync_temp_files(written.files())) {
+            tracing::debug!(%error, "could not prepare files that have swapped their names; retrying");
+            outcome.has_failed = true;
+            return false;
+        }
+        for (number, one) in written.files().iter().enumerate() {
+            let Err(error) = self.install(one) else {
+                self.record_success(outcome, &one.item);
+                continue;
+            };
+            self.record_failure(outcome, &one.item.path, error);
+            if number == 0 {
+                return false;
+            }
+            if let Err(error) = aside::preserve_fetched(self, &one.part.path, &one.item.path) {
+                self.record_failure(outcome, &one.item.path, error);
+            }
+            // The next process removes any that remain.
+            let _ = self.mirror.remove_temp_file(&one.part.path);
+        }
+        drop(written.into_files());
+        self.create_hard_links(new_links, outcome);
+        true
+    }
+
     /// Creates further hard links to files that are already here.
     pub(crate) fn create_hard_links(&self, items: Vec<MirrorEntry>, outcome: &mut ReplicaWriteOutcome) {
         for item in items {
-            let linked =
-                self.unchanged_hard_link(&item).ok_or_else(|| io::Error::other("the file itself could not be fetched"));
-            let placed = linked.and_then(|from| {
-                let path = Self::new_temp_path(&item);
-                let inode = self.mirror.state().tree.fingerprint(&from).map_or(0, |seen| seen.inode);
-                let made = self.create_temp_file_with(&path, |disk, path| {
-                    disk.link(&from, path)?;
-                    // The other link may still have the metadata from before its owner, mode or time changed.
-                    disk.apply_metadata(path, &item).map(drop)
-                });
-                self.install_or_remove(made, &WrittenFile { item: item.clone(), part: TempFileRef { path, inode } })
-            });
-            match placed {
+            match self.write_temp_link(item.clone()).and_then(|one| self.install_or_remove(Ok(()), &one)) {
                 Ok(()) => self.record_success(outcome, &item),
-                Err(error) => self.record_failure(outcome, &item.path, error),
+                Err(error) => {
+                    self.record_failure(outcome, &item.path, error);
+                    self.refresh_link_fingerprints(&mut self.mirror.state(), item.hard_link_id());
+                }
             }
-            self.refresh_link_fingerprints(&mut self.mirror.state(), item.hard_link_id());
         }
+    }
+
+    /// Creates a temporary hard link to the file of `item`, which is already here under another name.
+    fn write_temp_link(&self, item: MirrorEntry) -> io::Result<WrittenFile> {
+        let from = self.unchanged_hard_link(&item);
+        let from = from.ok_or_else(|| io::Error::other("the file itself could not be fetched"))?;
+        let path = Self::new_temp_path(&item);
+        let inode = self.mirror.state().tree.fingerprint(&from).map_or(0, |seen| seen.inode);
+        let made = self.create_temp_file_with(&path, |disk, path| {
+            disk.link(&from, path)?;
+            // The other link may still have the metadata from before its owner, mode or time changed.
+            disk.apply_metadata(path, &item).map(drop)
+        });
+        if made.is_err() {
+            // Report the original error.
+            let _ = self.mirror.remove_temp_file(&path);
+        }
+        self.refresh_link_fingerprints(&mut self.mirror.state(), item.hard_link_id());
+        made.map(|()| WrittenFile { item, part: TempFileRef { path, inode } })
     }
 
     /// Refreshes the fingerprints of all hard links of a file. Adding, removing or updating one changes the inode
@@ -384,7 +446,8 @@ impl ReplicaWriter {
         let mut state = self.mirror.state();
         self.check_role_unchanged(&state)?;
         let there = self.mirror.disk.try_fingerprint(&item.path)?;
-        if there.is_some() && !self.may_replace(&state, &item.path, there, Some(&item.kind)) {
+        let may_replace = self.may_replace(&state, &item.path, there, Some(&item.kind));
+        if there.is_some() && (!may_replace || self.is_unproven_displacement(&state, item)) {
             state = aside::put_aside(self, state, &item.path)?;
             if self.mirror.disk.try_fingerprint(&item.path)?.is_some() {
                 return Err(io::Error::other("it is being changed here"));
@@ -409,7 +472,23 @@ impl ReplicaWriter {
         let before = hard_link_id_at(&state, &item.path);
         state.put(item, seen);
         self.refresh_link_fingerprints(&mut state, before);
+        self.refresh_link_fingerprints(&mut state, item.hard_link_id());
         Ok(())
+    }
+
+    fn is_unproven_displacement(&self, state: &MirrorState, item: &MirrorEntry) -> bool {
+        self.proven_up_to.is_some_and(|position| item.version > position)
+            && !item.lacks_origin()
+            && displaces(&state.tree, item)
+    }
+
+    /// Moves `path` to the `aside` directory.
+    pub(crate) fn put_aside(&self, path: &[u8], outcome: &mut ReplicaWriteOutcome) {
+        let state = self.mirror.state();
+        let moved = self.check_role_unchanged(&state).and_then(|()| aside::put_aside(self, state, path).map(drop));
+        if let Err(error) = moved {
+            self.record_failure(outcome, path, error);
+        }
     }
 
     /// Returns whether the entry at `path` can be replaced without loss, because other nodes have it or it equals the

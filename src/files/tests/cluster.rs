@@ -42,6 +42,8 @@ struct FakeNetwork {
     older: Mutex<Vec<String>>,
     /// The nodes whose daemons claim that no directory is declared there.
     denied: Mutex<BTreeSet<String>>,
+    /// The number of requests that a node still receives before it is partitioned.
+    requests_left: Mutex<BTreeMap<String, u64>>,
 }
 
 struct FakeDaemon {
@@ -51,6 +53,12 @@ struct FakeDaemon {
 
 impl MuxHandler for FakeDaemon {
     async fn handle(&self, node: String, question: Vec<u8>) -> Result<Vec<u8>, String> {
+        if let Some(left) = self.wires.requests_left.lock().get_mut(&node) {
+            match left.checked_sub(1) {
+                Some(fewer) => *left = fewer,
+                None => _ = self.wires.trunks.lock().remove(&node),
+            }
+        }
         let (is_there, trunk) = {
             let wires = self.wires.trunks.lock();
             (wires.contains_key(&self.from), wires.get(&node).cloned())
@@ -165,6 +173,15 @@ impl MirrorTestCluster {
 
     pub(super) fn partition(&self, name: &str) {
         self.wires.trunks.lock().remove(name);
+    }
+
+    /// Partitions a node for good once it has received `requests` more requests.
+    pub(super) fn partition_after(&self, name: &str, requests: u64) {
+        self.wires.requests_left.lock().insert(name.to_owned(), requests);
+    }
+
+    pub(super) fn is_partitioned(&self, name: &str) -> bool {
+        !self.wires.trunks.lock().contains_key(name)
     }
 
     /// Sets whether a node's daemon claims that no directory is declared there.

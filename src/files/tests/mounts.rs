@@ -64,6 +64,7 @@ fn confirmed_files_are_durable_on_every_nested_file_system() {
             group: FileOwner::default(),
             modified: 7,
             attributes: Vec::new(),
+            origin: ChangeVersion::default(),
         };
         let part = writer.write_small_temp_file(&item, &content).unwrap();
         written.push(WrittenFile { item, part });

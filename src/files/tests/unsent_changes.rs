@@ -46,11 +46,11 @@ in_both_modes!(
 );
 
 /// Returns contents that are fetched separately from small files, and slowly by a throttled replica.
-fn large(fill: &str) -> String {
+pub(super) fn large(fill: &str) -> String {
     (0..400_000).map(|number| format!("{fill}{number}\n")).collect()
 }
 
-fn read(cluster: &MirrorTestCluster, node: &str, name: &str) -> Option<String> {
+pub(super) fn read(cluster: &MirrorTestCluster, node: &str, name: &str) -> Option<String> {
     fs::read_to_string(cluster.dir(node).join(name)).ok()
 }
 
@@ -59,7 +59,7 @@ fn preserved(cluster: &MirrorTestCluster, node: &str, name: &str) -> Option<Stri
     times.flatten().find_map(|time| fs::read_to_string(time.path().join(name)).ok())
 }
 
-async fn confirm(cluster: &MirrorTestCluster, node: &str) {
+pub(super) async fn confirm(cluster: &MirrorTestCluster, node: &str) {
     for _ in 0..10 {
         if matches!(cluster.wait_for_replication(node, "").await, LocalMirrorResponse::Safe(_)) {
             return;
@@ -68,13 +68,13 @@ async fn confirm(cluster: &MirrorTestCluster, node: &str) {
     panic!("the files of {node} are not confirmed");
 }
 
-async fn activate(cluster: &MirrorTestCluster, node: &str, generation: u64) {
+pub(super) async fn activate(cluster: &MirrorTestCluster, node: &str, generation: u64) {
     cluster.set_active_node(node, generation);
     cluster.wait_until_source(node).await;
 }
 
 /// Returns a cluster in which all nodes have the files `changed` and `deleted` from n1.
-async fn replicated(nodes: usize, membership: Option<u64>, contents: [&str; 2]) -> MirrorTestCluster {
+pub(super) async fn replicated(nodes: usize, membership: Option<u64>, contents: [&str; 2]) -> MirrorTestCluster {
     let mut cluster = MirrorTestCluster::new(nodes).await;
     cluster.membership = membership;
     activate(&cluster, "n1", 1).await;
@@ -305,12 +305,12 @@ async fn resumed_source_that_lost_the_end_of_its_index_deletes_nothing(membershi
     }
 }
 
-fn is_indexed(cluster: &MirrorTestCluster, node: &str, path: &str) -> bool {
+pub(super) fn is_indexed(cluster: &MirrorTestCluster, node: &str, path: &str) -> bool {
     cluster.processes[node].0.mirror("tree").unwrap().0.state().tree.version(path.as_bytes()).is_some()
 }
 
 /// Waits until n2 has finished a whole comparison with n1.
-async fn wait_for_comparison(cluster: &MirrorTestCluster) {
+pub(super) async fn wait_for_comparison(cluster: &MirrorTestCluster) {
     for name in ["first marker", "second marker"] {
         fs::write(cluster.dir("n1").join(name), name).unwrap();
         cluster.wait_until("n2 has the marker", || read(cluster, "n2", name).is_some()).await;
