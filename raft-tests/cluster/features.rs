@@ -138,16 +138,6 @@ fn restart_in_a_snapshot_may_move_the_role_again() {
 
 #[test]
 #[ignore = "full"]
-fn rebuild_does_not_block_writes_while_the_other_standby_is_down() {
-    if let Some(why) = skip_reason() {
-        return skip("rebuild_does_not_block_writes_while_the_other_standby_is_down", &why);
-    }
-    let schedule = schedule_path("rebuild_loses_the_other_standby");
-    assert_run(&["--schedule", schedule.to_str().unwrap()], crate::is_ok_apart_from_timing);
-}
-
-#[test]
-#[ignore = "full"]
 fn fence_of_a_thawed_node_does_not_stall_the_machine() {
     if let Some(why) = skip_reason() {
         return skip("fence_of_a_thawed_node_does_not_stall_the_machine", &why);

@@ -468,7 +468,8 @@ fn restarted_daemon_reports_at_once_that_commits_wait() {
     start(&mut nodes[1]);
     let status = nodes[1].wait_for_status("contact with both other nodes", |status| {
         let is_reachable = |node: &TestNode| member(status, node)["is_reachable"] == true;
-        member(status, &nodes[0])["state"] == "active" && nodes.iter().all(is_reachable)
+        let is_own = status["me"] == nodes[1].name.as_str();
+        is_own && member(status, &nodes[0])["state"] == "active" && nodes.iter().all(is_reachable)
     });
     assert!(!accepts_a_write(&nodes[0]));
     assert_eq!(status["writes_blocked"]["reason"], "no_synchronous_standby", "{status}");

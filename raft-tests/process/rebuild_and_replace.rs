@@ -7,6 +7,8 @@ use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use hasup_chaos::process::send_signal;
+use nix::sys::signal::Signal;
 use raft_tests::http::HttpRequest;
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use serde_json::Value;
@@ -85,6 +87,33 @@ fn rebuild_removes_undetected_corruption_without_stalling_writes() {
     one.wait_for_status("one is gone", |status| status["nodes"][2]["is_reachable"] == false);
     one.hasup(&["nodes", "rebuild", "n192"]).assert_fails(3, &["n193 is unreachable", "Nothing was done"]);
     one.hasup(&["nodes", "rebuild", "n193"]).assert_fails(3, &["n193 is unreachable", "`hasup nodes replace n193`"]);
+}
+
+/// The other standby stops acknowledging commits just as a rebuild takes its node out of the synchronous standby set.
+#[test]
+#[ignore = "full"]
+fn rebuild_waits_and_writes_continue_if_the_other_standby_hangs() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("rebuild_waits_and_writes_continue_if_the_other_standby_hangs", &why);
+    }
+    let _place = acquire_test_slot();
+    let [one, two, three] = start_cluster(191, &TOLERANT_LEASE);
+    wait_for_check(&one, "a healthy cluster", |ended| ended.code == Some(0));
+    let receiver: i32 = three.sql("select pid from pg_stat_wal_receiver").parse().unwrap();
+    send_signal([receiver], Signal::SIGSTOP);
+    one.sql("create table written (row int)");
+    let mut rebuild = one.command(&["nodes", "rebuild", "n192"]).spawn().unwrap();
+    let awaits_two = |status: &Value| status["postgres"]["synchronous_standby_names"].to_string().contains("n2_i");
+    one.wait_for_status("commits that wait for the third node alone", |status| !awaits_two(status));
+    one.wait_for_status("commits that wait for the second node again", awaits_two);
+    one.sql("insert into written values (1)");
+
+    send_signal([receiver], Signal::SIGCONT);
+    two.wait_for_status("the rebuild", |status| {
+        is_healthy_cluster(status) && one.hasup(&["history"]).out.contains("the database of n192 was copied")
+    });
+    rebuild.wait().unwrap();
+    assert_eq!(two.sql("select count(*) from written"), "1");
 }
 
 /// The command that `hasup nodes replace` prints lets another machine replace a lost one, with the same name and
