@@ -9,7 +9,7 @@ use super::peer_protocol::RawBytes;
 /// The maximum total length of the paths on a page. Beyond it, the page proves no deletion at all.
 const LISTED_BYTES_MAX: usize = 32 << 10;
 
-/// The files that the index lacks, and the directories whose contents it may lack.
+/// The files that the index lacks in their current state, and the directories whose contents it may lack.
 #[derive(Debug, Default)]
 pub(crate) struct UnindexedPaths {
     /// The inode of each path, if it could be read.

@@ -24,7 +24,7 @@ use super::disk::proves_absence;
 use super::entry::{ChangeVersion, is_temp_file_name, join_path, split_path};
 use super::events::{AddWatchResult, FileEvent, FileEventKind, InotifyWatches};
 use super::index_compaction;
-use super::mirror::{IndexUpdate, Mirror, TIMESTAMP_GRANULARITY};
+use super::mirror::{IndexUpdate, Mirror, MirrorState, TIMESTAMP_GRANULARITY};
 use super::mounts::MountWatch;
 use super::mutation::{MirrorMutation, is_mutation_active};
 use super::position;
@@ -749,17 +749,18 @@ impl DirectoryWatcher {
         }
     }
 
-    /// Records whether the index lacks `path` after a check whose result was `update`.
+    /// Records whether the index lacks `path`, or a change of it, after a check whose result was `update`.
     fn track_unindexed(&self, path: &[u8], update: &IndexUpdate) {
-        let state = self.mirror.state();
         let is_left_out = match update {
-            IndexUpdate::Unreadable => true,
+            IndexUpdate::Unreadable => !self.mirror.matches_index(path),
             // After the first scan, a postponed path counts as new unless it or a parent was already unindexed.
-            IndexUpdate::Again | IndexUpdate::Busy => !state.is_scanned || state.unindexed.covers(path),
+            IndexUpdate::Again | IndexUpdate::Busy => {
+                let is_new = |state: &MirrorState| state.is_scanned && !state.unindexed.covers(path);
+                !self.mirror.is_indexed(path) && !is_new(&self.mirror.state())
+            }
             _ => false,
         };
-        drop(state);
-        if is_left_out && !self.mirror.is_indexed(path) {
+        if is_left_out {
             self.mirror.record_unindexed(path);
         } else if *update == IndexUpdate::Gone || !self.unlistable.contains(path) {
             self.mirror.state().unindexed.resolve(path);
@@ -833,7 +834,7 @@ impl DirectoryWatcher {
         let unindexed = self.mirror.state().unindexed.paths();
         // A request to confirm a file indexes it without the watcher.
         let is_resolved = |path: &&Vec<u8>| {
-            let is_indexed = self.mirror.is_indexed(path) && !self.unlistable.contains(*path);
+            let is_indexed = self.mirror.matches_index(path) && !self.unlistable.contains(*path);
             is_indexed
                 || self.mirror.is_gone(path)
                 || self.mirror.is_path_or_ancestor_excluded(path, self.mirror.disk.is_dir(path))

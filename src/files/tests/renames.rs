@@ -164,8 +164,11 @@ async fn unreadable_renamed_file_stays_after_the_source_restarts() {
         let lease = WriteLease::acquire(&cluster.dir("n1").join("log"));
         assert!(run(&cluster.dir("n1"), commands) && run(&cluster.dir("n1"), "rm deleted"));
         cluster.wait_until("other deletions go on", || read(&cluster, "n2", "deleted").is_none()).await;
-        cluster.kill("n1").await;
-        cluster.start("n1").await;
+        // The replica restarts too, as its pending request to the killed source would have to time out.
+        for node in ["n1", "n2"] {
+            cluster.kill(node).await;
+            cluster.start(node).await;
+        }
         cluster.set_active_node("n1", 1);
         wait_for_comparison(&cluster).await;
         assert_eq!(read(&cluster, "n2", "log").as_ref(), Some(&confirmed[0]), "{commands}");
@@ -266,6 +269,19 @@ async fn replica_is_not_equal_while_the_source_cannot_read_a_file() {
     fs::write(&staged, "unreadable").unwrap();
     let lease = WriteLease::acquire(&staged);
     fs::rename(&staged, cluster.dir("n1").join("new")).unwrap();
+    wait_for_comparison(&cluster).await;
+    cluster.wait_until("n2 says why", || cluster.status("n2").trouble.is_some_and(|why| why.contains("read"))).await;
+    assert!(!cluster.status("n2").equal);
+    drop(lease);
+    cluster.wait_until_in_sync("n1", "n2").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replica_is_not_equal_while_the_source_cannot_read_a_changed_file() {
+    let cluster = replicated(2, None, ["first"; 2]).await;
+    let lease = WriteLease::acquire(&cluster.dir("n1").join("changed"));
+    super::set_mode(&cluster.dir("n1").join("changed"), 0o600);
+    cluster.request("n1", &LocalMirrorRequest::Scan).await;
     wait_for_comparison(&cluster).await;
     cluster.wait_until("n2 says why", || cluster.status("n2").trouble.is_some_and(|why| why.contains("read"))).await;
     assert!(!cluster.status("n2").equal);
