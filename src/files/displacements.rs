@@ -13,6 +13,10 @@ use super::mirror::ancestors;
 use super::plan::PagePlan;
 use super::tree::{DiffPage, DirectoryIndex};
 
+/// The number of passes in which blocked replacements are sorted out. Each may find only one more, and the index is
+/// locked meanwhile.
+const CLOSURE_PASSES_MAX: usize = 32;
+
 /// Returns whether installing `item` would destroy a replicated file in `tree`, other than an earlier version of it.
 pub(crate) fn displaces(tree: &DirectoryIndex, item: &MirrorEntry) -> bool {
     tree.get(&item.path).is_some_and(|own| match own.kind {
@@ -48,9 +52,10 @@ impl AwaitedFiles {
     }
 
     fn has_file_at(&self, tree: &DirectoryIndex, path: &[u8]) -> bool {
-        let file = tree.get(path).as_ref().and_then(FileIdentity::of);
-        file.is_some_and(|file| {
-            self.origins.contains(&file.origin) || file.hash.is_some_and(|hash| self.hashes.contains(&hash))
+        let Some(item) = tree.get(path) else { return false };
+        FileIdentity::of(&item).is_some_and(|file| {
+            let has_origin = self.origins.contains(&file.origin) || self.origins.contains(&item.version);
+            has_origin || file.hash.is_some_and(|hash| self.hashes.contains(&hash))
         })
     }
 
@@ -125,10 +130,9 @@ impl PendingDisplacements {
         self.replacements.contains_key(path)
     }
 
-    /// Leaves the paths that are not among `earlier` to the next comparison. Returns whether there were any.
-    pub(crate) fn postpone_all_but(&mut self, earlier: &BTreeSet<Vec<u8>>) -> bool {
+    /// Leaves the paths that are not among `earlier` to the next comparison.
+    pub(crate) fn postpone_all_but(&mut self, earlier: &BTreeSet<Vec<u8>>) {
         self.postponed = self.paths().filter(|path| !earlier.contains(*path)).cloned().collect();
-        !self.postponed.is_empty()
     }
 
     /// Returns whether a path stays because the other node could not index it.
@@ -147,7 +151,8 @@ impl PendingDisplacements {
     /// Returns the awaited files, if the entries with the versions `assumed_here` were durable.
     fn awaited(&self, assumed_here: &BTreeSet<ChangeVersion>) -> AwaitedFiles {
         let mut awaited = AwaitedFiles::default();
-        awaited.origins.extend(self.departures.values().map(|one| one.origin));
+        // If either node has received the file with release 0.21.0, they agree only on its version.
+        awaited.origins.extend(self.departures.values().flat_map(|one| [one.origin, one.version]));
         let missing = self.missing.iter().filter(|(version, _)| !assumed_here.contains(version));
         missing.for_each(|(_, file)| awaited.insert(*file));
         awaited
@@ -186,14 +191,15 @@ impl PendingDisplacements {
         cycles.into_iter().find(is_in_way).map(|item| item.path.clone())
     }
 
-    /// Returns the largest subset of `items`, which are sorted by path, that waits for nothing outside itself.
+    /// Returns the largest subset of `items`, which are sorted by path, that waits for nothing outside itself. Returns
+    /// none while a long chain of renames is blocked at its end.
     fn closed_set<'i>(&self, tree: &DirectoryIndex, mut items: Vec<&'i MirrorEntry>) -> Vec<&'i MirrorEntry> {
         if items.is_empty() {
             return items;
         }
         let mut awaited = self.awaited(&items.iter().map(|item| item.version).collect());
         let mut blocked = BTreeSet::new();
-        loop {
+        for _ in 0..CLOSURE_PASSES_MAX {
             let before = items.len();
             items.retain(|item| {
                 let is_blocked = self.is_undecided(&item.path)
@@ -209,6 +215,7 @@ impl PendingDisplacements {
                 return items;
             }
         }
+        Vec::new()
     }
 
     /// Takes the paths that can be removed from `tree` now, deepest first.
@@ -290,6 +297,14 @@ mod tests {
         let (tree, mut pending) = compare(&[("a", 2), ("b", 1)], &[]);
         assert!(pending.take_independent(&tree).is_empty());
         assert_eq!(paths(pending.take_cycles(&tree)), ["a", "b"]);
+    }
+
+    #[test]
+    fn departed_file_without_its_origin_is_recognized_by_its_version() {
+        let [origin, version, departed_at] = [9, 2, 10].map(ChangeVersion);
+        let departure = Departure { origin, version, departed_at, inode: 7, changed: 0, awaited_inode: 7 };
+        let (tree, mut pending) = compare(&[], &[departure]);
+        assert_eq!(pending.take_removals(&tree), [b"a"]);
     }
 
     #[test]

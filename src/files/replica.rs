@@ -757,11 +757,16 @@ impl ReplicaLoop {
         let mut first_postponed = None;
         match self.last_listing.take() {
             _ if !has_changed && !lacks_pages => {}
-            // A file may have been renamed from a later page to an earlier one, where the next comparison finds it.
+            // A file may have been renamed from a later page to an earlier one, where the next comparison finds it. That
+            // may also be a file that this node never had, so its position waits even if no path does.
             Some((version, left)) if !lacks_pages => {
-                first_postponed = pending.postpone_all_but(&left).then(|| version.next());
+                pending.postpone_all_but(&left);
+                first_postponed = Some(version.next());
             }
-            _ => has_failed |= pending.postpone_all_but(&BTreeSet::new()),
+            _ => {
+                pending.postpone_all_but(&BTreeSet::new());
+                has_failed = true;
+            }
         }
         let (mut large, unsaid) = (LargeFiles::Queue(Vec::new()), Arc::clone(&self.unsaid));
         let report = move |versions| unsaid.enqueue_if_any(versions);
@@ -775,7 +780,8 @@ impl ReplicaLoop {
         self.has_deferred = pending.paths().next().is_some();
         // A file that is being fetched may be deleted already, and appear here only after this comparison.
         let fetching = self.in_flight.keys().chain(self.waiting.iter().map(|item| &item.path));
-        self.last_listing = (!lacks_pages).then(|| (newest, pending.paths().chain(fetching).cloned().collect()));
+        let new_paths: Vec<_> = fetching.filter(|path| !mirror.state().tree.contains(path)).collect();
+        self.last_listing = (!lacks_pages).then(|| (newest, pending.paths().chain(new_paths).cloned().collect()));
         self.start_large_fetches();
         // The next request returns at the next change, or when it is time to retry.
         let has_news = std::mem::replace(&mut self.known, newest) != newest;
