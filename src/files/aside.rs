@@ -138,7 +138,7 @@ pub(crate) fn put_aside<'m>(
     Ok(state)
 }
 
-/// Preserves the fetched temporary file `part`, which could not be installed at `path`.
+/// Moves the fetched temporary file `part`, which was not installed at `path`, to the `aside` directory.
 pub(crate) fn preserve_fetched(writer: &ReplicaWriter, part: &[u8], path: &[u8]) -> io::Result<()> {
     let mirror = &writer.mirror;
     let room = mirror.places.prepare_aside_destination(Path::new(OsStr::from_bytes(path)))?;
@@ -151,7 +151,7 @@ pub(crate) fn preserve_fetched(writer: &ReplicaWriter, part: &[u8], path: &[u8])
         display_path(room.as_os_str().as_bytes())
     );
     mirror.state().status.aside += 1;
-    Ok(())
+    mirror.remove_temp_file(part)
 }
 
 /// Durably copies `path` to `to`, which may be on another file system.

@@ -44,6 +44,10 @@ impl Departures {
         self.open.is_empty()
     }
 
+    pub(crate) fn has_any_after(&self, version: ChangeVersion) -> bool {
+        self.open.values().any(|(one, _)| one.departed_at > version)
+    }
+
     pub(crate) fn insert(&mut self, departure: Departure, path: &[u8]) {
         self.open.insert(departure.inode, (departure, Some(path.to_vec())));
     }

@@ -16,6 +16,8 @@ const ACL_XATTR_NAMES: [&[u8]; 2] = [b"system.posix_acl_access", b"system.posix_
 pub(crate) const SLASH: u8 = b'/';
 /// The prefix and suffix of temporary files that are being written. They are never mirrored.
 const TEMP_FILE_AFFIXES: (&[u8], &[u8]) = (b".hasup.", b".part");
+/// The start of the name of a temporary file that may be the only copy of its contents. See [`swapped_file_path`].
+const SWAPPED_FILE_PREFIX: &[u8] = b".hasup.swapped.";
 
 /// The version that the active node assigns to a change of one path: its generation in the high bits, and a counter.
 /// Later versions compare greater.
@@ -245,6 +247,23 @@ pub(crate) fn is_temp_file_name(name: &[u8]) -> bool {
 pub(crate) fn temp_file_path(path: &[u8], number: u64) -> Vec<u8> {
     let (folder, _) = split_path(path);
     join_path(folder, &[TEMP_FILE_AFFIXES.0, format!("{number:016x}").as_bytes(), TEMP_FILE_AFFIXES.1].concat())
+}
+
+/// Returns the path at which a fetched file waits for its name `path` during a swap. It is a temporary file, but is
+/// preserved if it stays behind. The path contains the end of a long name only.
+pub(crate) fn swapped_file_path(path: &[u8], number: u64) -> Vec<u8> {
+    let ((folder, name), number) = (split_path(path), format!("{number:x}."));
+    let room = NAME_MAX - SWAPPED_FILE_PREFIX.len() - number.len() - TEMP_FILE_AFFIXES.1.len();
+    let name = &name[name.len().saturating_sub(room)..];
+    join_path(folder, &[SWAPPED_FILE_PREFIX, number.as_bytes(), name, TEMP_FILE_AFFIXES.1].concat())
+}
+
+/// Returns the path that a file at a [`swapped_file_path`] was to get, or `None` for any other `path`.
+pub(crate) fn destination_of_swapped_file(path: &[u8]) -> Option<Vec<u8>> {
+    let (folder, name) = split_path(path);
+    let numbered = name.strip_prefix(SWAPPED_FILE_PREFIX)?.strip_suffix(TEMP_FILE_AFFIXES.1)?;
+    let name = numbered.splitn(2, |byte| *byte == b'.').nth(1)?;
+    Some(join_path(folder, name)).filter(|path| is_valid_relative_path(path))
 }
 
 /// Splits a path into its parent directory and file name.

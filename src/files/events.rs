@@ -88,6 +88,10 @@ impl InotifyWatches {
 
     /// Adds an inotify watch for a directory, so that later changes in it are reported.
     pub(crate) fn watch(&mut self, disk: &MirrorDir, folder: &[u8]) -> AddWatchResult {
+        // A test cannot lower the kernel's limit for its own threads.
+        if cfg!(test) && folder == b"unwatched" {
+            return AddWatchResult::TooMany;
+        }
         let Ok((path, _open)) = disk.inotify_path(folder) else { return AddWatchResult::Gone };
         match inotify::add_watch(&self.inotify, &path, WATCH_FLAGS) {
             Ok(number) => {

@@ -18,10 +18,11 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
 use super::accounts;
+use super::aside;
 use super::chunking::CHUNKING_THRESHOLD;
 use super::deletion::{DeletionTracker, DeletionVerdict};
 use super::disk::proves_absence;
-use super::entry::{ChangeVersion, is_temp_file_name, join_path, split_path};
+use super::entry::{ChangeVersion, destination_of_swapped_file, is_temp_file_name, join_path, split_path};
 use super::events::{AddWatchResult, FileEvent, FileEventKind, InotifyWatches};
 use super::index_compaction;
 use super::mirror::{IndexUpdate, Mirror, MirrorState, TIMESTAMP_GRANULARITY};
@@ -29,6 +30,7 @@ use super::mounts::MountWatch;
 use super::mutation::{MirrorMutation, is_mutation_active};
 use super::position;
 use super::tree::StatFingerprint;
+use super::write::ReplicaWriter;
 
 /// The delay before a file that is being written is indexed again. It grows by one second for each
 /// `SLOW_BYTES_PER_SECOND` of file size.
@@ -62,6 +64,8 @@ const PENDING_REPORT_DELAY: Duration = Duration::from_millis(100);
 /// While new names keep appearing, a departure is closed after all of them have been checked this many times over. A
 /// file that is renamed again before its check is found by the next pass.
 const DEPARTURE_PASSES: usize = 3;
+/// The pause before a scan that searches unwatched directories for departed files, as a multiple of a scan's duration.
+const SEARCH_COST_FACTOR: u32 = 2;
 
 /// The condition under which a scan request runs a full scan of the mirrored directory, instead of only processing
 /// pending events.
@@ -78,6 +82,8 @@ pub(crate) enum ScanDepth {
 /// A requested scan whose caller waits for its completion.
 struct RequestedScan {
     stage: ScanStage,
+    /// Whether a second full scan has been started, to search for the files that the first one has missed.
+    is_repeated: bool,
     done: oneshot::Sender<()>,
 }
 
@@ -163,6 +169,8 @@ impl WatcherHandle {
             replaced: BTreeSet::new(),
             unlistable: BTreeSet::new(),
             passes: VecDeque::new(),
+            walk_version: ChangeVersion::default(),
+            searched_version: None,
             waits_for_judgement: false,
             walk_at: Instant::now(),
             walk_began: None,
@@ -309,6 +317,11 @@ struct DirectoryWatcher {
     unlistable: BTreeSet<Vec<u8>>,
     /// The start of each recent pass over the new names, and the newest version at that time.
     passes: VecDeque<(Instant, ChangeVersion)>,
+    /// The newest version at the start of the latest full scan.
+    walk_version: ChangeVersion,
+    /// While a directory lacks a watch, only a scan finds a file that was moved there. This is then the version up to
+    /// which a complete scan has followed every departure.
+    searched_version: Option<ChangeVersion>,
     /// Whether a check of the mirrored directory itself was postponed because of a pending deletion.
     waits_for_judgement: bool,
     walk_at: Instant,
@@ -531,7 +544,7 @@ impl DirectoryWatcher {
                 ScanStage::Walk(now)
             }
         };
-        self.scans.push(RequestedScan { stage, done });
+        self.scans.push(RequestedScan { stage, is_repeated: false, done });
     }
 
     fn start_check_stage(&mut self) -> ScanStage {
@@ -542,7 +555,7 @@ impl DirectoryWatcher {
 
     /// Advances each requested scan as far as possible, and responds to those that are complete.
     fn advance_scans(&mut self) {
-        for RequestedScan { mut stage, done } in std::mem::take(&mut self.scans) {
+        for RequestedScan { mut stage, is_repeated, done } in std::mem::take(&mut self.scans) {
             if done.is_closed() {
                 continue;
             }
@@ -568,12 +581,18 @@ impl DirectoryWatcher {
                         // A deletion schedules a check of its directory, which may be a file by now.
                         self.catch_up();
                     }
+                    if !is_repeated && self.awaits_search() {
+                        self.walk_at = Instant::now();
+                        let stage = ScanStage::Walk(self.walk_at);
+                        self.scans.push(RequestedScan { stage, is_repeated: true, done });
+                        continue;
+                    }
                     self.publish_pending_changes();
                     // The caller may have gone.
                     let _ = done.send(());
                 }
                 ScanStage::Walk(_) | ScanStage::CheckPaths(_) | ScanStage::EvaluateDeletions(_) => {
-                    self.scans.push(RequestedScan { stage, done })
+                    self.scans.push(RequestedScan { stage, is_repeated, done })
                 }
             }
         }
@@ -804,6 +823,7 @@ impl DirectoryWatcher {
         let now = Instant::now();
         if now >= self.walk_at && self.walk_queue.is_empty() {
             self.walk_began = Some(now);
+            self.walk_version = self.mirror.state().tree.newest();
             self.walk_at = now + WALK_INTERVAL_MAX;
             self.is_all_watched = true;
             if self.lost_since.is_some() || now >= self.recheck_at {
@@ -852,6 +872,7 @@ impl DirectoryWatcher {
         let is_over = self.lost_since.is_none_or(|lost| lost <= began);
         self.walk_at = if is_over { now + interval } else { now };
         self.lost_since = if self.is_all_watched { self.lost_since.filter(|_| !is_over) } else { Some(began) };
+        self.searched_version = (!self.is_all_watched).then_some(self.walk_version);
         self.last_walk = Some((began, now));
         self.mirror.state().status.compared_at_ms = u64::try_from(hasup_base::sys::clock::wall_now().as_millis()).ok();
         self.end_first_scan();
@@ -919,13 +940,20 @@ impl DirectoryWatcher {
     }
 
     /// Removes a stale temporary file. A replica keeps a large one for a week so that it can resume it, and other
-    /// writers may still be using theirs.
+    /// writers may still be using theirs. One that an interrupted swap has left is preserved.
     fn remove_stale_temp_file(&self, path: &[u8], changed: i64) {
         const WEEK: i64 = 7 * 86_400 * 1_000_000_000;
         if !is_temp_file_name(split_path(path).1) {
             return;
         }
         let now = i64::try_from(hasup_base::sys::clock::wall_now().as_nanos()).unwrap_or(i64::MAX);
+        if let Some(destination) = destination_of_swapped_file(path) {
+            if changed < self.began_at || self.mirror.writers.load(Ordering::Acquire) == 0 {
+                // A failure is retried at the next scan.
+                let _ = aside::preserve_fetched(&ReplicaWriter::new(&self.mirror), path, &destination);
+            }
+            return;
+        }
         let size = self.mirror.disk.open(path).and_then(|file| file.metadata()).map_or(0, |facts| facts.len());
         let is_large = size >= CHUNKING_THRESHOLD;
         let is_old = if is_large { now.saturating_sub(changed) > WEEK } else { changed < self.began_at };
@@ -949,6 +977,7 @@ impl DirectoryWatcher {
             AddWatchResult::Refused => {}
         }
         self.is_all_watched = false;
+        self.searched_version.get_or_insert_default();
         self.walk_at = self.walk_at.min(Instant::now() + UNWATCHED_WALK_INTERVAL);
     }
 
@@ -1008,11 +1037,20 @@ impl DirectoryWatcher {
         if self.passes.len() > DEPARTURE_PASSES { self.passes.pop_front().map(|(_, version)| version) } else { None }
     }
 
+    /// Returns whether a departure stays open until a full scan has searched the unwatched directories.
+    fn awaits_search(&self) -> bool {
+        self.searched_version.is_some_and(|version| self.mirror.state().departures.has_any_after(version))
+    }
+
     /// Closes the departures of the files that have no new name. Replicas learn of that, and of changes of the unindexed
     /// paths, through a new version.
     fn close_departures(&mut self) {
         let has_departures = !self.mirror.state().departures.is_empty();
         let checked = if has_departures { self.checked_version() } else { None };
+        let checked = checked.map(|version| self.searched_version.map_or(version, |searched| searched.min(version)));
+        if let Some((began, ended)) = self.last_walk.filter(|_| self.walk_began.is_none() && self.awaits_search()) {
+            self.walk_at = self.walk_at.min(ended + (ended - began).max(WORK_TIME_SLICE) * SEARCH_COST_FACTOR);
+        }
         let mut state = self.mirror.state();
         let mut has_changed = state.unindexed.take_has_changed();
         if let Some(version) = checked {

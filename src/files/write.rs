@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 use super::aside;
 use super::disk::MirrorDir;
 use super::displacements::displaces;
-use super::entry::{ChangeVersion, EntryKind, MirrorEntry, split_path, temp_file_path};
+use super::entry::{ChangeVersion, EntryKind, MirrorEntry, split_path, swapped_file_path, temp_file_path};
 use super::index_compaction;
 use super::mirror::{Mirror, MirrorState};
 use super::tree::StatFingerprint;
@@ -265,9 +265,12 @@ impl ReplicaWriter {
 
     /// Returns a unique temporary path in the directory of `item`.
     fn new_temp_path(item: &MirrorEntry) -> Vec<u8> {
+        temp_file_path(&item.path, Self::new_temp_number())
+    }
+
+    fn new_temp_number() -> u64 {
         static NEXT: AtomicU64 = AtomicU64::new(0);
-        let number = u64::from(std::process::id()) << 32 | NEXT.fetch_add(1, Ordering::Relaxed) & 0xffff_ffff;
-        temp_file_path(&item.path, number)
+        u64::from(std::process::id()) << 32 | NEXT.fetch_add(1, Ordering::Relaxed) & 0xffff_ffff
     }
 
     /// Calls `begin` to create the temporary file `part`, unless the node's role has changed.
@@ -351,7 +354,7 @@ impl ReplicaWriter {
         // The other names of a file that is already here may all be displaced.
         let (old_links, new_links): (Vec<_>, Vec<_>) = links.into_iter().partition(|it| self.has_other_hard_link(it));
         let linked = old_links.into_iter().try_for_each(|item| self.write_temp_link(item).map(|it| written.push(it)));
-        if let Err(error) = linked.and_then(|()| self.sync_temp_files(written.files())) {
+        if let Err(error) = linked.and_then(|()| self.mark_as_swapped(&mut written.files)) {
             tracing::debug!(%error, "could not prepare files that have swapped their names; retrying");
             outcome.has_failed = true;
             return false;
@@ -368,12 +371,23 @@ impl ReplicaWriter {
             if let Err(error) = aside::preserve_fetched(self, &one.part.path, &one.item.path) {
                 self.record_failure(outcome, &one.item.path, error);
             }
-            // The next process removes any that remain.
-            let _ = self.mirror.remove_temp_file(&one.part.path);
         }
         drop(written.into_files());
         self.create_hard_links(new_links, outcome);
         true
+    }
+
+    /// Makes the `written` files durable under names that keep a later process from removing them.
+    fn mark_as_swapped(&self, written: &mut [WrittenFile]) -> io::Result<()> {
+        self.sync_temp_files(written)?;
+        for WrittenFile { item, part } in written.iter_mut() {
+            let path = swapped_file_path(&item.path, Self::new_temp_number());
+            self.create_temp_file_with(&path, |disk, path| disk.rename(&part.path, path, false))?;
+            part.path = path;
+            self.refresh_link_fingerprints(&mut self.mirror.state(), item.hard_link_id());
+        }
+        let folders: BTreeSet<_> = written.iter().map(|one| split_path(&one.part.path).0).collect();
+        folders.into_iter().try_for_each(|folder| self.mirror.disk.sync(folder))
     }
 
     /// Creates further hard links to files that are already here.

@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep};
 
 use super::super::chunking::CHUNKING_THRESHOLD;
 use super::super::control_protocol::LocalMirrorRequest;
-use super::super::entry::is_temp_file_name;
+use super::super::entry::{is_temp_file_name, swapped_file_path};
+use super::super::tree::path_id;
 use super::super::watch::ScanDepth;
 use super::cluster::MirrorTestCluster;
 use super::unreadable::WriteLease;
@@ -176,6 +177,65 @@ async fn unreadable_renamed_file_stays_after_the_source_restarts() {
         cluster.request("n1", &LocalMirrorRequest::Scan).await;
         cluster.wait_until_in_sync("n1", "n2").await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn file_that_moves_into_an_unwatched_directory_survives() {
+    let (mut cluster, confirmed) = cluster_with_files(|| false).await;
+    let top = cluster.dir("n1");
+    assert!(run(&top, "mkdir unwatched"));
+    cluster.request("n1", &LocalMirrorRequest::Scan).await;
+    wait_for_comparison(&cluster).await;
+    assert!(run(&top, "mv log unwatched/log"));
+    cluster.wait_until("n2 removes the old name", || read(&cluster, "n2", "log").is_none()).await;
+    assert_eq!(lost(&confirmed, &[cluster.dir("n2")]), [""; 0]);
+
+    // A switchover must not leave a replacement waiting for the next scan.
+    cluster.kill("n2").await;
+    cluster.kill("n3").await;
+    assert!(run(&top, "new unwatched/t; mv unwatched/t unwatched/log; rm log.1"));
+    let (mirror, watcher) = cluster.processes["n1"].0.mirror("tree").unwrap();
+    watcher.scan(ScanDepth::Handover).await;
+    assert!(!is_indexed(&cluster, "n1", "log.1") && mirror.state().departures.is_empty());
+}
+
+/// A position proves that a file which the replica lacks was deleted, and the next source would then delete it too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn replica_that_misses_a_file_between_two_pages_does_not_claim_it() {
+    let mut cluster = replicated(2, None, ["first"; 2]).await;
+    let (source, replica) = (cluster.dir("n1"), cluster.dir("n2"));
+    let names = || (0..100).map(|number| format!("name{number}"));
+    let old = names().max_by_key(|name| path_id(name.as_bytes())).unwrap();
+    let new = names().min_by_key(|name| path_id(name.as_bytes())).unwrap();
+    cluster.kill("n2").await;
+    fs::write(source.join(&old), first_contents(&old, true)).unwrap();
+    fs::create_dir(source.join("many")).unwrap();
+    (0..5500).for_each(|number| fs::write(source.join(format!("many/{number}")), [1; 100]).unwrap());
+    cluster.wait_until("n1 has two pages of new files", || cluster.status("n1").files == 5504).await;
+    let version = cluster.processes["n1"].0.mirror("tree").unwrap().0.state().tree.version(old.as_bytes()).unwrap();
+    cluster.bytes_per_second = Some(500_000);
+    cluster.start("n2").await;
+    cluster.set_active_node("n1", 1);
+    cluster.wait_until("n2 has the first page", || replica.join("many").exists()).await;
+    fs::rename(source.join(&old), source.join(&new)).unwrap();
+    let position = || cluster.processes["n2"].0.mirror("tree").unwrap().0.state().line.position;
+    cluster.wait_until("n2 claims the file", || position() >= version).await;
+    assert!(replica.join(&old).exists() || replica.join(&new).exists());
+}
+
+/// The replica is killed after the first of the two renames of a swap, and the source fails too.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn file_of_an_interrupted_swap_is_preserved() {
+    let (mut cluster, confirmed) = cluster_with_files(|| false).await;
+    cluster.kill("n1").await;
+    cluster.kill("n2").await;
+    let (top, staged) = (cluster.dir("n2"), swapped_file_path(b"log.1", 7));
+    fs::rename(top.join("log"), top.join(std::str::from_utf8(&staged).unwrap())).unwrap();
+    fs::copy(top.join("log.1"), top.join("log")).unwrap();
+    cluster.start("n2").await;
+    cluster.set_active_node("n1", 1);
+    cluster.wait_until("the file is preserved", || lost(&confirmed[..1], &aside_dirs(&cluster)).is_empty()).await;
+    assert!(contents_below(&aside_dirs(&cluster)[0]).keys().all(|path| path.ends_with("log.1")));
 }
 
 /// A deleted file's inode is usually reused at once, which must not be mistaken for a rename.
