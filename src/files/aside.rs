@@ -143,6 +143,13 @@ pub(crate) fn preserve_fetched(writer: &ReplicaWriter, part: &[u8], path: &[u8])
     let mirror = &writer.mirror;
     let room = mirror.places.prepare_aside_destination(Path::new(OsStr::from_bytes(path)))?;
     copy_to_aside_dir(writer, part, &room)?;
+    if let Err(error) = mirror.remove_temp_file(part)
+        && matches!(mirror.disk.try_fingerprint(part), Ok(Some(_)))
+    {
+        // Each further attempt would add a copy.
+        let _ = fs::remove_file(&room);
+        return Err(error);
+    }
     tracing::warn!(
         "{} of {} was preserved for salvage, because it could not get that name after losing its old one. It is now {}. \
          Copy it to the active node if it is missing there",
@@ -151,7 +158,7 @@ pub(crate) fn preserve_fetched(writer: &ReplicaWriter, part: &[u8], path: &[u8])
         display_path(room.as_os_str().as_bytes())
     );
     mirror.state().status.aside += 1;
-    mirror.remove_temp_file(part)
+    Ok(())
 }
 
 /// Durably copies `path` to `to`, which may be on another file system.

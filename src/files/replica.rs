@@ -603,8 +603,8 @@ struct ReplicaLoop {
     is_behind: bool,
     /// The lowest version that this round has rejected or postponed. The replica's position stays below it.
     refused: Option<ChangeVersion>,
-    /// The source's newest version at the start of the previous comparison, and the displacements that it left.
-    /// `None` if that comparison did not get all pages.
+    /// The version up to which the previous comparison has applied the source's changes, and the displacements that it
+    /// left. `None` if that comparison did not get all pages.
     last_listing: Option<(ChangeVersion, BTreeSet<Vec<u8>>)>,
 }
 
@@ -781,7 +781,8 @@ impl ReplicaLoop {
         // A file that is being fetched may be deleted already, and appear here only after this comparison.
         let fetching = self.in_flight.keys().chain(self.waiting.iter().map(|item| &item.path));
         let new_paths: Vec<_> = fetching.filter(|path| !mirror.state().tree.contains(path)).collect();
-        self.last_listing = (!lacks_pages).then(|| (newest, pending.paths().chain(new_paths).cloned().collect()));
+        let listed = if has_failed { mirror.state().line.position } else { newest };
+        self.last_listing = (!lacks_pages).then(|| (listed, pending.paths().chain(new_paths).cloned().collect()));
         self.start_large_fetches();
         // The next request returns at the next change, or when it is time to retry.
         let has_news = std::mem::replace(&mut self.known, newest) != newest;
