@@ -13,7 +13,7 @@ use raft_tests::http::HttpRequest;
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
 use serde_json::Value;
 
-use crate::node::{TestNode, find_active, is_healthy_cluster, problem_with_code, start_cluster};
+use crate::node::{TestNode, find_active, is_healthy_cluster, problem_with_code, start_cluster, wait_for_check};
 
 /// A test scenario in which writes are blocked: how to cause it, and how to follow hasup's advice.
 struct BlockedScenario {
@@ -474,6 +474,27 @@ fn restarted_daemon_reports_at_once_that_commits_wait() {
     assert!(!accepts_a_write(&nodes[0]));
     assert_eq!(status["writes_blocked"]["reason"], "no_synchronous_standby", "{status}");
     assert!(problem_with_code(&status, "standby_not_streaming").is_some(), "{status}");
+}
+
+#[test]
+#[ignore = "full"]
+fn every_node_reports_a_hung_primary_before_the_role_moves() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("every_node_reports_a_hung_primary_before_the_role_moves", &why);
+    }
+    let _place = acquire_test_slot();
+    let nodes = start_cluster(166, &["--options", "check_ttl_multiplier=1,write_stall_limit=1h"]);
+    nodes[0].sql("create table attempts (n int)");
+    nodes.iter().for_each(|node| drop(wait_for_check(node, "a healthy cluster", |ended| ended.code == Some(0))));
+    signal_postgres(&nodes[0], Signal::SIGSTOP);
+    wait_until_blocked(&nodes[0], "primary_stalled");
+    for node in &nodes[1..] {
+        wait_for_check(node, "the stall", |ended| ended.code != Some(0) && ended.out.contains("completes no write"));
+    }
+    assert!(!accepts_a_write(&nodes[0]));
+    signal_postgres(&nodes[0], Signal::SIGCONT);
+    nodes.iter().for_each(|node| drop(wait_for_check(node, "the end of the stall", |ended| ended.code == Some(0))));
+    assert!(accepts_a_write(&nodes[0]));
 }
 
 #[test]

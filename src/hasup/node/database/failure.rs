@@ -1,6 +1,7 @@
 //! Failures that keep the local PostgreSQL from running or replicating. Every node reports a failure that persists.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hasup_base::sys::clock::boot_now;
@@ -11,6 +12,9 @@ use super::tracker::PostgresStateTracker;
 
 /// The delay before a PostgreSQL failure is reported. A restart or a retried base backup has resolved it by then.
 const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(5);
+/// The time for which a primary must have stalled before that is reported. With the intervals of the write probe and of
+/// the other nodes' polls, every node knows within 16 s.
+const STALL_REPORT_DELAY: Duration = Duration::from_secs(8);
 /// The uptime after which a responding PostgreSQL counts as started successfully.
 const STABLE_UPTIME: Duration = Duration::from_secs(3);
 
@@ -39,11 +43,20 @@ pub(crate) struct PostgresFailureTracker {
     tracker: Arc<PostgresStateTracker>,
     /// The most recent failure of the local PostgreSQL, or `None` once it is resolved.
     current: Mutex<Option<PostgresFailure>>,
+    is_stalled: AtomicBool,
 }
 
 impl PostgresFailureTracker {
     pub(super) fn new(tracker: Arc<PostgresStateTracker>) -> Self {
-        Self { tracker, current: Mutex::default() }
+        Self { tracker, current: Mutex::default(), is_stalled: AtomicBool::new(false) }
+    }
+
+    /// Records for how long the primary has not responded or written. Returns whether that is reported. The role moves
+    /// only after `write_stall_limit`, and only if a standby can take it.
+    pub(crate) fn record_stall(&self, stalled_for: Duration, write_stall_limit: Duration) -> bool {
+        let is_stalled = stalled_for > write_stall_limit.min(STALL_REPORT_DELAY);
+        self.is_stalled.store(is_stalled, Ordering::Relaxed);
+        is_stalled
     }
 
     /// Records a failure of PostgreSQL. Returns `true` if there was none before or its reason was different.
@@ -65,9 +78,14 @@ impl PostgresFailureTracker {
         self.current.lock().is_some()
     }
 
-    /// Returns why the local PostgreSQL does not run or replicate, if the failure has persisted. Clears a failure that
-    /// is resolved.
+    /// Returns why the local PostgreSQL does not run, write or replicate, if the failure has persisted. Clears a failure
+    /// that is resolved.
     pub(crate) fn check_lasting_postgres_failure(&self) -> Option<String> {
+        if self.is_stalled.load(Ordering::Relaxed) {
+            return Some(
+                "PostgreSQL completes no write, so clients wait. Check the disk and the load there".to_owned(),
+            );
+        }
         let known = self.current.lock().clone()?;
         if self.has_recovered_from(known.kind) {
             self.clear_failure(known.kind);

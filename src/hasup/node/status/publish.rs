@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use hasup_api::problem::{Problem, ProblemCode, ProblemSeverity, messages_of};
 use hasup_api::status::{
-    ClusterStatus, MemberLinks, NodeProblemStatus, NodeStatus, PostgresStatus, RaftRole, SoftwareVersions, Status,
-    duration_millis,
+    CONSENSUS_CHECK, ClusterStatus, MemberLinks, NodeProblemStatus, NodeStatus, PostgresStatus, RaftRole,
+    SoftwareVersions, Status, duration_millis,
 };
 use hasup_api::verdict::list_problems;
 use hasup_base::sys::clock::{boot_now, wall_now};
@@ -37,7 +37,7 @@ use hasup_store::tables::agent_cluster::is_retired;
 
 use self::failure_cost::{describe_failure_cost, tolerated_failures, waiting_commits_message};
 use self::frequent_failovers::{frequent_failover_warning, is_failover_waiting_for_operator};
-use self::streaming::{StreamingTracker, not_streaming_warning};
+use self::streaming::{RESTART_TIME, StreamingTracker, not_streaming_warning};
 use self::warnings::{excluded_nodes_warning, member_warnings, missing_software_warnings, pause_warning};
 use super::checks::{HealthCheckLastPassTimes, HealthChecks};
 use super::operations::running_operations;
@@ -97,6 +97,7 @@ pub(crate) struct StatusPublisher {
     auto_rejoin_blocker: Arc<AutoRejoinBlocker>,
     health_checks: HealthChecks,
     pub(crate) record_monitor: Arc<RecordMonitor>,
+    started_at: BootTime,
     role_changes: u64,
     promoted: Option<Generation>,
     was_removed: bool,
@@ -141,6 +142,7 @@ impl StatusPublisher {
             auto_rejoin_blocker: Arc::clone(&recovery.auto_rejoin_blocker),
             health_checks,
             record_monitor: Arc::default(),
+            started_at: boot_now(),
             role_changes: 0,
             promoted: None,
             was_removed: false,
@@ -246,6 +248,7 @@ impl StatusPublisher {
             own.checks = self.checks.evaluate(&self.health_checks, view, &leadership, &state.options);
         }
         let me = self.cluster.local_node.name.to_string();
+        let is_stalled = self.database.failures.record_stall(view.postgres.stalled_for, view.timing.write_stall_limit);
         let mut declared = self.declared_health.declared_health_summary(state);
         let node_problems = self.collect_node_problems(&mut nodes, view, plan, std::mem::take(&mut declared.troubles));
         let findings = self.cluster.consensus.audit_findings().borrow().clone();
@@ -273,7 +276,8 @@ impl StatusPublisher {
         self.streaming.observe(view.now, streaming.iter().flat_map(|standbys| standbys.iter().copied().chain(of_whom)));
         let overdue: Vec<_> = idle.iter().filter(|node| !self.streaming.has_streamed_recently(node.id)).collect();
         problems.extend(overdue.iter().map(|node| not_streaming_warning(node, view.has_database())));
-        let told = record.zip(streaming).filter(|_| cluster.majority && !overdue.is_empty());
+        let told =
+            record.zip(streaming).filter(|_| cluster.majority && !overdue.is_empty() && !has_stale_sync_sets(view));
         if let Some(waits) = told.and_then(|(record, streaming)| waiting_commits_message(record, &nodes, &streaming)) {
             (cluster.writes_wait, cluster.failure_cost) = (true, waits);
         }
@@ -435,9 +439,15 @@ impl StatusPublisher {
             operations,
             ca_pem: state.trust.as_ref().map(|trust| trust.value.ca_certificates.concat()).unwrap_or_default(),
         };
-        let facts = writes_blocked_inputs(&self.cluster, state, view, plan, critical_divergence.map(|it| it.message));
+        let divergence = critical_divergence.map(|it| it.message);
+        let facts = writes_blocked_inputs(&self.cluster, state, view, plan, divergence, is_stalled);
         status.writes_blocked = self.blocked.detect(&status, &facts);
         status.problems = list_problems(&status, problems);
+        if view.now.since(self.started_at) < RESTART_TIME && of_whom != Some(view.me) {
+            // A standby that is still starting is a warning, because it does not stream, and not yet critical.
+            let is_health_check = |it: &Problem| it.subject.name.as_deref() != Some(CONSENSUS_CHECK);
+            status.problems.retain(|it| it.code != ProblemCode::CheckFailing || !is_health_check(it));
+        }
         self.date_problems(&mut status.problems);
         status
     }
@@ -450,6 +460,7 @@ fn writes_blocked_inputs<'a>(
     view: &'a NodeView,
     plan: &'a NodePlan,
     divergence: Option<String>,
+    is_stalled: bool,
 ) -> writes_blocked::BlockedWritesDiagnosisInputs<'a> {
     let heard = view.heartbeats.peers.iter().filter(|(_, peer)| peer.is_recently_reachable(view.now));
     let reports = heard.map(|(node, peer)| (*node, &peer.report)).chain([(view.me, &plan.lease_intent.report)]);
@@ -466,9 +477,9 @@ fn writes_blocked_inputs<'a>(
         reports: reports.collect(),
         exclusion,
         divergence,
-        has_stale_assignment: has_stale_assignment(view),
+        has_stale_assignment: has_stale_assignment(view) || has_stale_sync_sets(view),
         needs_operator: is_failover_waiting_for_operator(cluster, state, view, plan),
-        is_stalled: view.postgres.stalled_for > view.timing.write_stall_limit,
+        is_stalled,
         is_agent: cluster.local_node.is_agent,
         peers_file_wait: cluster.role.peers_file_wait.lock().clone(),
         is_retired: is_retired(state),
@@ -732,6 +743,13 @@ pub(crate) fn has_stale_assignment(view: &NodeView) -> bool {
     own.is_some_and(|own| {
         view.heartbeats.peers.values().any(|peer| has_newer_assignment(peer, own, view.now, &view.timing))
     })
+}
+
+/// Returns whether the active node reports a later assignment of the same generation, with other synchronous standbys.
+fn has_stale_sync_sets(view: &NodeView) -> bool {
+    let Some(own) = &view.record else { return false };
+    let peer = view.heartbeats.peers.get(&own.assignment.node).filter(|peer| peer.is_fresh(view.now, &view.timing));
+    peer.and_then(|peer| peer.report.active.as_ref()).is_some_and(|active| active.record > own.index)
 }
 
 /// Returns the nodes that report that their Raft has stopped.

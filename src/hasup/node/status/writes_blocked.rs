@@ -46,7 +46,7 @@ pub(crate) struct BlockedWritesDiagnosisInputs<'a> {
     pub(crate) has_stale_assignment: bool,
     /// Whether the next failover waits for `hasup promote`.
     pub(crate) needs_operator: bool,
-    /// Whether this node's PostgreSQL has taken no write for `write_stall_limit`.
+    /// Whether this node's PostgreSQL has completed no write for some seconds.
     pub(crate) is_stalled: bool,
     /// Whether the node is a server of `hasup agent`, which has no unit named `hasup`.
     pub(crate) is_agent: bool,
@@ -60,7 +60,7 @@ pub(crate) struct BlockedWritesDiagnosisInputs<'a> {
 #[derive(Debug, Default)]
 pub(crate) struct WritesBlockedDetector {
     since: Option<(WritesBlockedReason, BootTime)>,
-    /// The last time at which this node knew the current assignment, and found nothing that blocks writes.
+    /// The last time at which this node knew the current assignment and its primary, and found nothing that blocks writes.
     unblocked_at: Option<BootTime>,
 }
 
@@ -87,7 +87,7 @@ impl WritesBlockedDetector {
         facts: &BlockedWritesDiagnosisInputs<'_>,
     ) -> Option<WritesBlocked> {
         let found = diagnose(status, facts);
-        if found.is_none() && !facts.has_stale_assignment {
+        if found.is_none() && !facts.has_stale_assignment && has_serving_primary(status, facts) {
             self.unblocked_at = Some(facts.now);
         }
         let reason = found.as_ref().map(|found| found.reason);
@@ -111,6 +111,14 @@ impl WritesBlockedDetector {
             _ => found,
         }
     }
+}
+
+/// Returns whether the assigned node is reachable and reports its standbys, so that the lack of a diagnosis is evidence.
+fn has_serving_primary(status: &Status, facts: &BlockedWritesDiagnosisInputs<'_>) -> bool {
+    let is_primary = |node: &NodeStatus| {
+        facts.reports.get(&node.id).and_then(|report| report.active.as_ref()).is_some_and(|active| active.is_primary)
+    };
+    status.nodes.iter().any(|node| node.state == Some(NodeState::Active) && is_primary(node))
 }
 
 fn diagnose(status: &Status, facts: &BlockedWritesDiagnosisInputs<'_>) -> Option<WritesBlocked> {

@@ -8,12 +8,12 @@ use hasup_api::status::NodeStatus;
 use hasup_base::types::{BootTime, NodeId};
 
 /// The time without streaming after which a standby is reported. A restart, a change of source or a rewind takes less.
-const WARNING_DELAY: Duration = Duration::from_secs(10);
+pub(super) const RESTART_TIME: Duration = Duration::from_secs(10);
 
 /// The members that were recently active or streaming.
 ///
 /// The delay counts from the last such observation, and not from the first one of a fault. A daemon that has just started,
-/// or a standby that was unreachable, would otherwise hide an old fault for another [`WARNING_DELAY`].
+/// or a standby that was unreachable, would otherwise hide an old fault for another [`RESTART_TIME`].
 #[derive(Debug, Default)]
 pub(super) struct StreamingTracker {
     last_seen: BTreeMap<NodeId, BootTime>,
@@ -23,7 +23,7 @@ impl StreamingTracker {
     /// Records the nodes that are active or streaming `now`.
     pub(super) fn observe(&mut self, now: BootTime, working: impl IntoIterator<Item = NodeId>) {
         self.last_seen.extend(working.into_iter().map(|node| (node, now)));
-        self.last_seen.retain(|_, at| now.since(*at) < WARNING_DELAY);
+        self.last_seen.retain(|_, at| now.since(*at) < RESTART_TIME);
     }
 
     /// Returns whether `node` was active or streaming so recently that a restart would explain an interruption.
@@ -61,7 +61,7 @@ mod tests {
             [2, 3].map(|node| tracker.has_streamed_recently(NodeId(node)))
         };
         assert_eq!(excused(start, &[1, 3]), [false, true]);
-        assert_eq!(excused(start + WARNING_DELAY / 2, &[1, 2]), [true, true]);
-        assert_eq!(excused(start + WARNING_DELAY, &[]), [true, false]);
+        assert_eq!(excused(start + RESTART_TIME / 2, &[1, 2]), [true, true]);
+        assert_eq!(excused(start + RESTART_TIME, &[]), [true, false]);
     }
 }

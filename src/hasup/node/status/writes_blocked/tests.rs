@@ -267,12 +267,16 @@ fn drastic_advice_waits_until_the_state_has_lasted() {
 
 #[test]
 fn waiting_commits_are_reported_at_once_unless_writes_were_just_possible() {
-    let earlier_states: [&[Scenario]; 2] = [&[], &[|it| it, |it| it.lose(&[1, 3])]];
+    let earlier_states: [&[Scenario]; 3] = [
+        &[],
+        &[|it| it, |it| it.lose(&[1, 3])],
+        &[|it| it, |it| it.lose(&[1]).change(|it| it.report(3).hears = [NodeId(1)].into())],
+    ];
     for earlier in earlier_states {
         let (mut detector, mut now) = (WritesBlockedDetector::default(), BootTime(1));
         for state in earlier {
-            state(&mut ClusterFixture::healthy()).detect(&mut detector, now);
             now = now + GRACE_PERIOD;
+            state(&mut ClusterFixture::healthy()).detect(&mut detector, now);
         }
         let found = ClusterFixture::healthy().stop_streaming().detect(&mut detector, now).unwrap();
         assert_eq!(found.reason, WritesBlockedReason::NoSynchronousStandby);
