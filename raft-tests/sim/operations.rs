@@ -135,8 +135,8 @@ fn overlapping_operations_keep_every_invariant_and_end() {
 }
 
 #[test]
-fn operations_without_admission_are_detected_by_blocked_commits() {
-    let pair = OperationKind::Update as u64 * OperationKind::ALL.len() as u64 + OperationKind::Rebuild as u64;
-    let blocked = |round| run_seed(round * PAIRS + pair, true, false).0.violation.filter(|it| it.rule == "gap");
-    assert!(find_lowest_seed(500, blocked).is_some());
+fn operations_without_admission_are_detected_as_stuck() {
+    let pair = OperationKind::Rebuild as u64 * OperationKind::ALL.len() as u64 + OperationKind::Rebuild as u64;
+    let stuck = |round| run_seed(round * PAIRS + pair, true, false).0.violation.filter(|it| it.rule == "stuck");
+    assert!(find_lowest_seed(500, stuck).is_some());
 }
