@@ -121,7 +121,8 @@ fn start_until_it_responds(agent: &mut TestAgent, program: &Path) {
     let panics = |agent: &TestAgent| agent.log().matches("panic: runtime error").count();
     let mut seen = panics(agent);
     agent.start_program(program);
-    wait_for_true("a response", TIMEOUT, || {
+    // A client agent that requests its certificate before the servers have set up their CA retries within a minute.
+    wait_for_true("a response", 2 * TIMEOUT, || {
         if panics(agent) > seen {
             seen += 1;
             agent.kill();
