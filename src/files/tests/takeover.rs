@@ -322,7 +322,9 @@ async fn files_that_a_former_source_has_lost_are_fetched_and_not_deleted() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn source_that_resumes_undoes_a_deletion_that_nobody_accepted() {
     let cluster = cluster_without_database(&["a", "b"]).await;
-    ["a", "b"].iter().for_each(|name| fs::remove_file(cluster.dir("n1").join(name)).unwrap());
+    // Two separate deletions could be evaluated one by one.
+    fs::rename(cluster.dir("n1"), cluster.folder.path().join("away")).unwrap();
+    fs::create_dir(cluster.dir("n1")).unwrap();
     cluster.wait_until("the deletion is held", || cluster.status("n1").held == 2).await;
     cluster.set_active_node("n1", 2);
     let mirror = cluster.processes["n1"].0.mirror("tree").unwrap().0;
