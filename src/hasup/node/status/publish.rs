@@ -276,8 +276,7 @@ impl StatusPublisher {
         self.streaming.observe(view.now, streaming.iter().flat_map(|standbys| standbys.iter().copied().chain(of_whom)));
         let overdue: Vec<_> = idle.iter().filter(|node| !self.streaming.has_streamed_recently(node.id)).collect();
         problems.extend(overdue.iter().map(|node| not_streaming_warning(node, view.has_database())));
-        let told =
-            record.zip(streaming).filter(|_| cluster.majority && !overdue.is_empty() && !has_stale_sync_sets(view));
+        let told = record.zip(streaming).filter(|_| cluster.majority && !overdue.is_empty());
         if let Some(waits) = told.and_then(|(record, streaming)| waiting_commits_message(record, &nodes, &streaming)) {
             (cluster.writes_wait, cluster.failure_cost) = (true, waits);
         }
@@ -477,7 +476,7 @@ fn writes_blocked_inputs<'a>(
         reports: reports.collect(),
         exclusion,
         divergence,
-        has_stale_assignment: has_stale_assignment(view) || has_stale_sync_sets(view),
+        has_stale_assignment: has_stale_assignment(view),
         needs_operator: is_failover_waiting_for_operator(cluster, state, view, plan),
         is_stalled,
         is_agent: cluster.local_node.is_agent,
@@ -743,13 +742,6 @@ pub(crate) fn has_stale_assignment(view: &NodeView) -> bool {
     own.is_some_and(|own| {
         view.heartbeats.peers.values().any(|peer| has_newer_assignment(peer, own, view.now, &view.timing))
     })
-}
-
-/// Returns whether the active node reports a later assignment of the same generation, with other synchronous standbys.
-fn has_stale_sync_sets(view: &NodeView) -> bool {
-    let Some(own) = &view.record else { return false };
-    let peer = view.heartbeats.peers.get(&own.assignment.node).filter(|peer| peer.is_fresh(view.now, &view.timing));
-    peer.and_then(|peer| peer.report.active.as_ref()).is_some_and(|active| active.record > own.index)
 }
 
 /// Returns the nodes that report that their Raft has stopped.
