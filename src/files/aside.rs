@@ -147,7 +147,7 @@ pub(crate) fn preserve_fetched(writer: &ReplicaWriter, part: &[u8], path: &[u8])
         && matches!(mirror.disk.try_fingerprint(part), Ok(Some(_)))
     {
         // Each further attempt would add a copy.
-        let _ = fs::remove_file(&room);
+        let _ = fs::remove_dir_all(&room).or_else(|_| fs::remove_file(&room));
         return Err(error);
     }
     tracing::warn!(

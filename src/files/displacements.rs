@@ -25,7 +25,7 @@ pub(crate) fn displaces(tree: &DirectoryIndex, item: &MirrorEntry) -> bool {
     })
 }
 
-/// What identifies a file under any name. The hash also recognizes a copy, and a rename by a source of release 0.21.0.
+/// The identity of a file under any name. The hash also recognizes a copy, and a rename by a source of release 0.21.0.
 #[derive(Debug, Clone, Copy)]
 struct FileIdentity {
     origin: ChangeVersion,

@@ -468,7 +468,7 @@ async fn join_write_task(work: &mut tokio::task::JoinHandle<ReplicaWriteOutcome>
 /// The contents of small files that came with a page, by path.
 type InlineContents = BTreeMap<Vec<u8>, RawBytes>;
 
-/// What a fetch does with large files.
+/// The handling of large files during a fetch.
 enum LargeFiles {
     /// They are collected, for the caller to fetch concurrently.
     Queue(Vec<MirrorEntry>),

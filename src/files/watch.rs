@@ -949,8 +949,12 @@ impl DirectoryWatcher {
         let now = i64::try_from(hasup_base::sys::clock::wall_now().as_nanos()).unwrap_or(i64::MAX);
         if let Some(destination) = destination_of_swapped_file(path) {
             if changed < self.began_at || self.mirror.writers.load(Ordering::Acquire) == 0 {
-                // A failure is retried at the next scan.
-                let _ = aside::preserve_fetched(&ReplicaWriter::new(&self.mirror), path, &destination);
+                let preserved = aside::preserve_fetched(&ReplicaWriter::new(&self.mirror), path, &destination);
+                let mut state = self.mirror.state();
+                state.clear_path_error(path);
+                if let Err(error) = preserved {
+                    state.set_path_error(path, format!("cannot be preserved for salvage ({error}); retrying"));
+                }
             }
             return;
         }

@@ -32,7 +32,7 @@ pub(crate) struct ReplicaWriter {
     /// The role-change counter at the time that this writer was created.
     epoch: u64,
     /// In a takeover, the position of the other node. It may lack the new name of a file that a later change has
-    /// displaced, so such a file is put aside.
+    /// displaced, so such a file is preserved for salvage.
     pub(crate) proven_up_to: Option<ChangeVersion>,
 }
 
@@ -343,7 +343,7 @@ impl ReplicaWriter {
     }
 
     /// Installs files and hard `links` that displace each other. Nothing is installed unless all are ready. After the
-    /// first, a temporary file may be the only copy, so one that cannot be installed is put aside. Returns whether the
+    /// first, a temporary file may be the only copy, so one that cannot be installed is preserved. Returns whether the
     /// first was installed.
     pub(crate) fn commit_cycles(
         &self,

@@ -297,7 +297,7 @@ async fn file_that_moves_into_a_directory_of_its_name_is_preserved() {
     cluster.wait_until_in_sync("n1", "n2").await;
 }
 
-/// Only n3 has the old log, and only n2 the new one. They have the same name, so one must be put aside.
+/// Only n3 has the old log, and only n2 the new one. They have the same name, so one must be preserved.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rotated_log_that_a_lagging_replica_never_had_is_preserved() {
     for (next, other) in [("n2", "n3"), ("n3", "n2")] {
