@@ -238,6 +238,27 @@ async fn file_of_an_interrupted_swap_is_preserved() {
     assert!(contents_below(&aside_dirs(&cluster)[0]).keys().all(|path| path.ends_with("log.1")));
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn swapped_file_that_cannot_be_preserved_stays_and_is_reported() {
+    let (mut cluster, confirmed) = cluster_with_files(|| false).await;
+    cluster.kill("n2").await;
+    let top = cluster.dir("n2");
+    let staged = top.join(std::str::from_utf8(&swapped_file_path(b"log.1", 7)).unwrap());
+    fs::copy(top.join("log"), &staged).unwrap();
+    let obstacle = &aside_dirs(&cluster)[0];
+    fs::write(obstacle, "not a directory").unwrap();
+    cluster.start("n2").await;
+    cluster.set_active_node("n1", 1);
+    let is_reported = || cluster.status("n2").trouble.is_some_and(|why| why.contains("cannot be preserved"));
+    cluster.wait_until("n2 reports the failure", is_reported).await;
+    assert!(staged.exists());
+
+    fs::remove_file(obstacle).unwrap();
+    cluster.request("n2", &LocalMirrorRequest::Scan).await;
+    cluster.wait_until("the report ends", || !is_reported() && !staged.exists()).await;
+    assert_eq!(lost(&confirmed[..1], &aside_dirs(&cluster)), [""; 0]);
+}
+
 /// A deleted file's inode is usually reused at once, which must not be mistaken for a rename.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn file_that_cannot_be_fetched_delays_no_unrelated_change() {
