@@ -17,7 +17,7 @@ pub enum WritesBlockedReason {
     EpochConflict,
     /// This node is a clone of a machine that is still a member.
     Cloned,
-    /// The cluster has had no active node so far, or this node has not received the assignment.
+    /// The cluster has had no active node so far, or this node has not received the latest assignment.
     Starting,
     /// This node's replicated state differs from that of other members.
     StoreDiverged,

@@ -120,7 +120,7 @@ problem_codes! {
     AddressUnrecorded = "address_unrecorded", "run `hasup nodes moved` on every node";
     /// An unknown machine has a virtual address of the cluster.
     AddressHeldElsewhere = "address_held_elsewhere", "open the ports to it, or remove the address there";
-    /// PostgreSQL does not start or replicate.
+    /// PostgreSQL does not start, write or replicate.
     PostgresFailed = "postgres_failed", "correct the error in the message";
     /// A standby does not stream from the active node.
     StandbyNotStreaming = "standby_not_streaming", "run `hasup status` there";

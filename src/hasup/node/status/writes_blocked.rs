@@ -12,7 +12,7 @@ use hasup_base::types::{BootTime, NodeId};
 use hasup_files::{DirectoryRole, DirectoryStatus};
 use hasup_ha::heartbeat::NodeReport;
 use hasup_ha::quorum::{PositionReport, covers_every_commit, majority_of};
-use hasup_ha::record::{Assignment, MemberKind};
+use hasup_ha::record::{Assignment, Durability, MemberKind};
 use hasup_ha::state::NodeState;
 
 use crate::node::database::cluster_settings::join_with_and;
@@ -151,8 +151,11 @@ fn diagnose_member(status: &Status, facts: &BlockedWritesDiagnosisInputs<'_>) ->
         let next = "Wait a few seconds. If this lasts, `hasup logs` shows what the start is waiting for.";
         return Some(writes_blocked_by(WritesBlockedReason::Starting, &cause, next));
     };
-    if facts.has_stale_assignment || status.nodes.iter().any(|node| node.state == Some(NodeState::ActiveMinority)) {
+    if status.nodes.iter().any(|node| node.state == Some(NodeState::ActiveMinority)) {
         return None;
+    }
+    if facts.has_stale_assignment {
+        return diagnose_stale_assignment(status, facts, assignment);
     }
     let active = status.nodes.iter().find(|node| node.id == assignment.node)?;
     let is_serving_elsewhere = active.name != status.me && active.state == Some(NodeState::Active);
@@ -179,6 +182,32 @@ fn diagnose_member(status: &Status, facts: &BlockedWritesDiagnosisInputs<'_>) ->
         return None;
     }
     Some(diagnosis.without_active_node())
+}
+
+/// Diagnoses from heartbeats alone, because the assignment may name a former active node and former standbys.
+fn diagnose_stale_assignment(
+    status: &Status,
+    facts: &BlockedWritesDiagnosisInputs<'_>,
+    assignment: &Assignment,
+) -> Option<WritesBlocked> {
+    let needs_standbys = status.cluster.durability != Durability::OneNode;
+    let can_commit = |node: &NodeStatus| {
+        let active = facts.reports.get(&node.id).and_then(|report| report.active.as_ref());
+        node.state == Some(NodeState::Active)
+            && active.is_some_and(|active| active.settled.is_some() || !needs_standbys)
+    };
+    if status.nodes.iter().any(can_commit) {
+        return None;
+    }
+    if !status.cluster.majority {
+        return Some(diagnose_no_quorum(status, facts, assignment));
+    }
+    let cause = format!(
+        "{} is still reading the latest changes of the cluster, and reaches no active node that is ready",
+        status.me
+    );
+    let next = "Wait a few seconds. If this lasts, `hasup status` on another node names the remedy.";
+    Some(writes_blocked_by(WritesBlockedReason::Starting, &cause, next))
 }
 
 /// In a cluster without a database, reports a mirrored directory for which the services on `active` wait.

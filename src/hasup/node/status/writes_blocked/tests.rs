@@ -20,6 +20,7 @@ struct ClusterFixture {
     reports: BTreeMap<NodeId, NodeReport>,
     exclusion: ExclusionCause,
     divergence: Option<String>,
+    has_stale_assignment: bool,
     needs_operator: bool,
     is_stalled: bool,
 }
@@ -59,6 +60,7 @@ impl ClusterFixture {
             reports,
             exclusion: ExclusionCause::Removed,
             divergence: None,
+            has_stale_assignment: false,
             needs_operator: false,
             is_stalled: false,
         };
@@ -131,7 +133,7 @@ impl ClusterFixture {
             reports: self.reports.iter().map(|(node, report)| (*node, report)).collect(),
             exclusion: self.exclusion,
             divergence: self.divergence.clone(),
-            has_stale_assignment: false,
+            has_stale_assignment: self.has_stale_assignment,
             needs_operator: self.needs_operator,
             is_stalled: self.is_stalled,
         };
@@ -282,6 +284,30 @@ fn waiting_commits_are_reported_at_once_unless_writes_were_just_possible() {
         assert_eq!(found.reason, WritesBlockedReason::NoSynchronousStandby);
         assert!(!found.next.contains("durability"), "{found:?}");
     }
+}
+
+#[test]
+fn node_with_a_stale_assignment_reports_blocked_writes_unless_an_active_node_can_commit() {
+    let mut cluster = ClusterFixture::healthy();
+    cluster.has_stale_assignment = true;
+    let reasons = |cluster: &ClusterFixture| cluster.diagnoses().map(|found| found.map(|found| found.reason));
+    let former = cluster.report(1).active.take();
+    cluster.lose(&[1]);
+    assert_eq!(reasons(&cluster), [Some(WritesBlockedReason::Starting); 2], "no node is active");
+    cluster.status.cluster.majority = false;
+    assert_eq!(reasons(&cluster), [Some(WritesBlockedReason::NoQuorum); 2]);
+    cluster.status.cluster.majority = true;
+
+    cluster.node(3).state = Some(NodeState::Active);
+    cluster.report(3).active = former;
+    assert_eq!(reasons(&cluster), [Some(WritesBlockedReason::Starting); 2], "commits on n3 wait");
+    cluster.status.cluster.durability = Durability::OneNode;
+    assert_eq!(reasons(&cluster), [None, None], "commits need no standby");
+    cluster.status.cluster.durability = Durability::TwoNodes;
+
+    let members = [DataMember { node: NodeId(2), incarnation: DataIncarnation(1) }].into();
+    cluster.report(3).active.as_mut().unwrap().settled = Some(SyncStandbySet { members, k: 1 });
+    assert_eq!(reasons(&cluster), [None, None]);
 }
 
 #[test]
