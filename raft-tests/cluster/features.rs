@@ -138,6 +138,18 @@ fn restart_in_a_snapshot_may_move_the_role_again() {
 
 #[test]
 #[ignore = "full"]
+fn check_on_a_frozen_node_names_its_pool() {
+    if let Some(why) = skip_reason() {
+        return skip("check_on_a_frozen_node_names_its_pool", &why);
+    }
+    assert_run(
+        &["--schedule", schedule_path("node_with_a_pool_is_frozen").to_str().unwrap()],
+        crate::is_ok_apart_from_timing,
+    );
+}
+
+#[test]
+#[ignore = "full"]
 fn fence_of_a_thawed_node_does_not_stall_the_machine() {
     if let Some(why) = skip_reason() {
         return skip("fence_of_a_thawed_node_does_not_stall_the_machine", &why);

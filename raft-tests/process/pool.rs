@@ -346,6 +346,33 @@ fn check_warns_after_an_outage_until_the_pool_works_again() {
 
 #[test]
 #[ignore = "full"]
+fn check_warns_of_the_local_pool_while_the_daemon_is_frozen_or_dead() {
+    if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned())) {
+        return skip("check_warns_of_the_local_pool_while_the_daemon_is_frozen_or_dead", &why);
+    }
+    let _slot = acquire_test_slot();
+    let [one, _two, mut three] = form_cluster(TestNode::three_in_subnet(155), &["--options", "check_ttl_multiplier=4"]);
+    let warns_of_pool = |node: &TestNode| {
+        let check = node.hasup(&["check"]);
+        assert!(check.code != Some(0) && check.out.contains("This answer is from"), "{check:?}");
+        check.out.contains("the pool on n3 may refuse")
+    };
+    one.json(&["pool", "enable"]);
+    wait_for_check(&three, "no warning", |check| check.code == Some(0));
+    three.signal_daemon(Signal::SIGSTOP);
+    assert!(warns_of_pool(&three), "the daemon is frozen");
+    three.kill_daemon();
+    assert!(warns_of_pool(&three), "the daemon is dead");
+
+    three.run();
+    wait_for_check(&three, "no warning", |check| check.code == Some(0));
+    one.json(&["pool", "disable"]);
+    three.kill_daemon();
+    assert!(!warns_of_pool(&three), "there is no pool");
+}
+
+#[test]
+#[ignore = "full"]
 fn pool_whose_supervisor_stalls_does_not_confirm_new_access_rules() {
     if let Some(why) = postgres_skip_reason() {
         return skip("pool_whose_supervisor_stalls_does_not_confirm_new_access_rules", &why);

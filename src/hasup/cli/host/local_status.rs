@@ -20,6 +20,7 @@ use crate::daemon::identity::SavedNodeIdentity;
 use crate::daemon::init_request::InitRequest;
 use crate::daemon::last_exit::{DaemonExitReason, LastExit};
 use crate::http::client::ApiTarget;
+use crate::node::links::pool::pool_directory;
 
 /// Message for a machine without a node, shown if no other member responds either.
 pub(crate) const NO_NODE_MESSAGE: &str =
@@ -101,7 +102,14 @@ pub(crate) async fn diagnose_unresponsive_node_if_present(
     if !has_local_node(&config, socket) {
         return None;
     }
-    Some(diagnose_unresponsive_node(&config, socket, others).await)
+    let mut found = diagnose_unresponsive_node(&config, socket, others).await;
+    // Another member knows nothing about this node's pool, so its status omits that.
+    let has_pool = || unprivileged::run_unprivileged(|| pool_directory(&config.data_dir).is_dir());
+    if others.is_some() && !found.is_access_denied && !found.has_left && has_pool() {
+        let name = &config.node_name;
+        found.message = format!("{}. Without hasup, the pool on {name} may refuse or delay clients", found.message);
+    }
+    Some(found)
 }
 
 /// Explains why the node of `config` does not respond on `socket`. `others` is the status from a member that responded
