@@ -104,8 +104,9 @@ pub(crate) async fn diagnose_unresponsive_node_if_present(
     }
     let mut found = diagnose_unresponsive_node(&config, socket, others).await;
     // Another member knows nothing about this node's pool, so its status omits that.
-    let has_pool = || unprivileged::run_unprivileged(|| pool_directory(&config.data_dir).is_dir());
-    if others.is_some() && !found.is_access_denied && !found.has_left && has_pool() {
+    let may_have_pool =
+        || unprivileged::run_unprivileged(|| optional::exists(pool_directory(&config.data_dir)).unwrap_or(true));
+    if others.is_some() && !found.is_access_denied && !found.has_left && may_have_pool() {
         let name = &config.node_name;
         found.message = format!("{}. Without hasup, the pool on {name} may refuse or delay clients", found.message);
     }
