@@ -10,10 +10,13 @@ use hasup_chaos::process;
 use hasup_chaos_schedule::NodeProcess;
 use nix::sys::signal::Signal;
 use raft_tests::http::HttpRequest;
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
+use raft_tests::program::{acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip, uses_ipv6};
 use serde_json::Value;
 
-use crate::node::{TestNode, find_active, is_healthy_cluster, problem_with_code, start_cluster, wait_for_check};
+use crate::network::TestNetwork;
+use crate::node::{
+    TestNode, find_active, form_cluster, is_healthy_cluster, problem_with_code, start_cluster, wait_for_check,
+};
 
 /// A test scenario in which writes are blocked: how to cause it, and how to follow hasup's advice.
 struct BlockedScenario {
@@ -474,6 +477,48 @@ fn restarted_daemon_reports_at_once_that_commits_wait() {
     assert!(!accepts_a_write(&nodes[0]));
     assert_eq!(status["writes_blocked"]["reason"], "no_synchronous_standby", "{status}");
     assert!(problem_with_code(&status, "standby_not_streaming").is_some(), "{status}");
+}
+
+#[test]
+#[ignore = "full"]
+fn node_with_a_stale_assignment_reports_whether_commits_wait() {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
+        return skip("node_with_a_stale_assignment_reports_whether_commits_wait", &why);
+    }
+    let _place = acquire_test_slot();
+    let network = TestNetwork::new(122);
+    let nodes = [1, 2, 3].map(|number| {
+        let mut node = TestNode::new(number);
+        network.attach(&mut node, number.into());
+        node
+    });
+    let [one, two, stale] = form_cluster(nodes, &["--options", "check_ttl_multiplier=2,durability=one_node"]);
+    one.sql("create table attempts (n int)");
+    // Heartbeats still arrive over UDP, but neither Raft entries nor WAL do.
+    network.run_on_machine(
+        3,
+        "nft 'add table inet no_tcp; table inet no_tcp { chain incoming { type filter hook input priority 0; \
+         iifname eth0 meta l4proto tcp drop; }; }'",
+    );
+    one.json(&["options", "set", "durability=two_nodes"]);
+    one.json(&["switchover", "n2"]);
+    let wait_until_unblocked = || {
+        stale.wait_for_status("a primary that commits", |status| {
+            member(status, &two)["state"] == "active" && status["writes_blocked"].is_null() && accepts_a_write(&two)
+        })
+    };
+    let status = wait_until_unblocked();
+    assert!(status["active"] == "n1" && status["cluster"]["durability"] == "one_node", "{status}");
+
+    break_postgres(&one);
+    let status = wait_until_blocked(&stale, "starting");
+    assert!(!accepts_a_write(&two));
+    let advice = find_advised_command(status["writes_blocked"]["next"].as_str().unwrap(), "status");
+    wait_until_blocked(&two, "no_synchronous_standby");
+    assert!(two.hasup(&advice).out.contains("wait for a synchronous standby"));
+
+    repair_postgres(&one);
+    wait_until_unblocked();
 }
 
 #[test]

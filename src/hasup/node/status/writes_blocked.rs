@@ -12,7 +12,7 @@ use hasup_base::types::{BootTime, NodeId};
 use hasup_files::{DirectoryRole, DirectoryStatus};
 use hasup_ha::heartbeat::NodeReport;
 use hasup_ha::quorum::{PositionReport, covers_every_commit, majority_of};
-use hasup_ha::record::{Assignment, Durability, MemberKind};
+use hasup_ha::record::{Assignment, MemberKind};
 use hasup_ha::state::NodeState;
 
 use crate::node::database::cluster_settings::join_with_and;
@@ -76,7 +76,7 @@ impl WritesBlockedDetector {
         if facts.is_agent {
             found.next = found.next.replace(" (`systemctl start hasup`)", "");
         } else if status.cluster.no_database {
-            found.summary = found.summary.replacen("Writes are", "Services are", 1);
+            found.summary = found.summary.replacen("Writes", "Services", 1);
         }
         Some(found)
     }
@@ -184,34 +184,41 @@ fn diagnose_member(status: &Status, facts: &BlockedWritesDiagnosisInputs<'_>) ->
     Some(diagnosis.without_active_node())
 }
 
-/// Diagnoses from heartbeats alone, because the assignment may name a former active node and former standbys.
+/// Diagnoses from the reports of other nodes, because the assignment may name a former active node and former standbys,
+/// and the option `durability` may have changed.
 fn diagnose_stale_assignment(
     status: &Status,
     facts: &BlockedWritesDiagnosisInputs<'_>,
     assignment: &Assignment,
 ) -> Option<WritesBlocked> {
-    let needs_standbys = status.cluster.durability != Durability::OneNode;
-    let can_commit = |node: &NodeStatus| {
-        let active = facts.reports.get(&node.id).and_then(|report| report.active.as_ref());
-        node.state == Some(NodeState::Active)
-            && active.is_some_and(|active| active.settled.is_some() || !needs_standbys)
-    };
-    if status.nodes.iter().any(can_commit) {
-        return None;
+    let active_nodes = status.nodes.iter().filter(|node| node.state == Some(NodeState::Active));
+    let reported = active_nodes.filter_map(|node| Some((node, facts.reports.get(&node.id)?.active.as_ref()?)));
+    if let Some((active, report)) = reported.max_by_key(|(_, report)| report.generation) {
+        let stall = QuorumDiagnosis { status, facts, assignment, active }.stalled_primary();
+        let found = stall.filter(|_| report.is_primary).or_else(|| diagnose_missing_files(status, &active.name));
+        if found.is_some() || report.settled.is_some() {
+            return found;
+        }
     }
     if !status.cluster.majority {
         return Some(diagnose_no_quorum(status, facts, assignment));
     }
-    let cause = format!(
-        "{} is still reading the latest changes of the cluster, and reaches no active node that is ready",
-        status.me
-    );
-    let next = "Wait a few seconds. If this lasts, `hasup status` on another node names the remedy.";
-    Some(writes_blocked_by(WritesBlockedReason::Starting, &cause, next))
+    Some(WritesBlocked {
+        reason: WritesBlockedReason::Starting,
+        summary: format!(
+            "Writes may be blocked: {} is still reading the latest changes of the cluster, and reaches no active node \
+             that is known to be ready.",
+            status.me
+        ),
+        next: "Wait a few seconds. If this lasts, `hasup status` on another node names the remedy.".to_owned(),
+    })
 }
 
 /// In a cluster without a database, reports a mirrored directory for which the services on `active` wait.
 fn diagnose_missing_files(status: &Status, active: &str) -> Option<WritesBlocked> {
+    if !status.cluster.no_database {
+        return None;
+    }
     let of_active = status.mirrored.iter().filter(|one| one.node == active && active != status.me);
     let mut directories = status.files.iter().filter(|_| active == status.me).chain(of_active);
     let blocks = |one: &&DirectoryStatus| {

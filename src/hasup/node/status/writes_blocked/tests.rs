@@ -5,7 +5,7 @@ use hasup_api::status::{CheckStatus, PauseStatus};
 use hasup_base::types::{DataIncarnation, Generation, Lsn, Timeline, WalPosition};
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::heartbeat::{ActiveNodeReport, DataReport, FinalWalPosition};
-use hasup_ha::record::{AssignmentReason, DataMember, SyncStandbySet};
+use hasup_ha::record::{AssignmentReason, DataMember, Durability, SyncStandbySet};
 
 use super::*;
 use crate::node::status::publish::tests::standby_status;
@@ -302,12 +302,22 @@ fn node_with_a_stale_assignment_reports_blocked_writes_unless_an_active_node_can
     cluster.report(3).active = former;
     assert_eq!(reasons(&cluster), [Some(WritesBlockedReason::Starting); 2], "commits on n3 wait");
     cluster.status.cluster.durability = Durability::OneNode;
-    assert_eq!(reasons(&cluster), [None, None], "commits need no standby");
-    cluster.status.cluster.durability = Durability::TwoNodes;
+    assert_eq!(reasons(&cluster), [Some(WritesBlockedReason::Starting); 2], "the option may be outdated");
 
     let members = [DataMember { node: NodeId(2), incarnation: DataIncarnation(1) }].into();
     cluster.report(3).active.as_mut().unwrap().settled = Some(SyncStandbySet { members, k: 1 });
     assert_eq!(reasons(&cluster), [None, None]);
+
+    cluster.report(3).troubles = [NodeCondition::DiskFull].into();
+    assert_eq!(reasons(&cluster), [Some(WritesBlockedReason::PrimaryStalled); 2]);
+    cluster.report(3).troubles.clear();
+
+    let (node, trouble) = ("n3".to_owned(), Some("n1 has newer files".to_owned()));
+    cluster.status.mirrored =
+        vec![DirectoryStatus { node, role: DirectoryRole::Waiting, trouble, ..Default::default() }];
+    assert_eq!(reasons(&cluster), [None, None], "PostgreSQL does not wait for files");
+    cluster.status.cluster.no_database = true;
+    assert_eq!(reasons(&cluster), [Some(WritesBlockedReason::FilesUnavailable); 2]);
 }
 
 #[test]
