@@ -1,9 +1,12 @@
 //! Tests `hasup chaos run --consul`: hasup's agents pass, Consul itself passes, and the checkers detect the known
 //! defects of release 0.15.0. The schedules are in `consul_schedules`, because the simulator does not model agents.
 
+use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use raft_tests::program::{
     earlier_release, hasup_binary, lock_timing_tests, namespace_skip_reason, skip, tool_bin_dir,
 };
@@ -62,6 +65,40 @@ fn agents_report_a_quorum_that_cannot_commit() {
 fn step_that_is_passed_over_does_not_end_a_pause() {
     let args = ["--schedule", "step_on_a_frozen_holder_is_passed_over.chaos"];
     run_on("step_that_is_passed_over_does_not_end_a_pause", Ok(hasup_binary().to_owned()), &args, &[]);
+}
+
+#[test]
+#[ignore = "full"]
+fn interrupted_run_reports_the_steps_that_took_effect() {
+    if let Some(why) = namespace_skip_reason() {
+        return skip("interrupted_run_reports_the_steps_that_took_effect", &why);
+    }
+    let _alone = lock_timing_tests();
+    let dir = tempfile::Builder::new().prefix("hasup-").tempdir_in("/tmp").unwrap();
+    let (schedule, output) = (dir.path().join("schedule"), dir.path().join("output"));
+    std::fs::write(&schedule, "consul\nat 1s crash n2\nat 3s boot n2\nat 8s cut n3\nat 10s cut n1\nend 300s\n")
+        .unwrap();
+    let report_dir = tempfile::Builder::new().prefix("hasup-").tempdir_in("/tmp").unwrap();
+    let mut run = Command::new(hasup_binary())
+        .args(["chaos", "run", "--consul", "--json", "--schedule"])
+        .arg(schedule)
+        .arg("--report")
+        .arg(report_dir.path())
+        .stdout(std::fs::File::create(&output).unwrap())
+        .stderr(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let mut progress = BufReader::new(run.stderr.take().unwrap()).lines().map(Result::unwrap);
+    let is_cut = progress.by_ref().inspect(|line| println!("{line}")).any(|line| line.contains("cut n1"));
+    kill(Pid::from_raw(run.id().cast_signed()), Signal::SIGINT).unwrap();
+    progress.for_each(|line| println!("{line}"));
+    assert!(!run.wait().unwrap().success() && is_cut);
+
+    let report: Value = serde_json::from_slice(&std::fs::read(output).unwrap()).unwrap();
+    assert_eq!(report["error"], "interrupted");
+    let [_, boot, cut, ..] = report["faults"].as_array().unwrap().as_slice() else { panic!("{report}") };
+    assert_eq!(boot["bit"], true, "{boot}");
+    assert!(cut["until_ms"].is_null(), "{cut}");
 }
 
 /// The seed reloads the leader's configuration, and then cuts the power of both followers.

@@ -347,8 +347,7 @@ impl Testbed {
         if let Some(outside) = outside {
             self.application_verdict = Some(outside.stop().await?);
         }
-        // Boots and joins may have needed until now, so their measurements end only here.
-        inject::take_final_measurements_of_all_faults(self)
+        Ok(())
     }
 
     /// Applies each step of the schedule when it is due, and heals all faults at the schedule's end.

@@ -28,7 +28,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use self::observer::Observer;
 use super::cluster_setup::write_for_node;
-use super::{Testbed, inject, workloads};
+use super::{Testbed, workloads};
 use crate::capabilities::node_user;
 use crate::checkers::consul::{DELIVERY_TIMEOUT, track_lost_locks};
 use crate::clients::consul::api::{AgentApi, AgentError, KeyEntry};
@@ -126,7 +126,7 @@ pub(super) async fn run_schedule(
         testbed.recovered = Some(Err(format!("{seconds} s after the recovery, nobody was granted the lost {lock}")));
     }
     sleep_until(deliveries_due).await;
-    inject::take_final_measurements_of_all_faults(testbed)
+    Ok(())
 }
 
 fn cluster(testbed: &Testbed) -> anyhow::Result<&AgentCluster> {

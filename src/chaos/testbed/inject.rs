@@ -434,10 +434,16 @@ fn heal_partitions_from(testbed: &mut Testbed, name: &str) -> anyhow::Result<()>
     })
 }
 
-/// Takes the final measurements of all faults that have not had theirs yet. The faults are not undone.
+/// Takes the final measurements of all faults that have not had theirs yet. Those that an aborted run has left in effect
+/// are not undone, and get no end time.
 pub(super) fn take_final_measurements_of_all_faults(testbed: &mut Testbed) -> anyhow::Result<()> {
     let names: Vec<String> = testbed.nodes.iter().map(|node| node.name.clone()).collect();
-    names.iter().try_for_each(|name| take_final_fault_measurements(testbed, name, |_| true))
+    let ends: Vec<_> = testbed.applied_steps.iter().map(|applied| applied.until).collect();
+    let result = names.iter().try_for_each(|name| take_final_fault_measurements(testbed, name, |_| true));
+    for (applied, until) in testbed.applied_steps.iter_mut().zip(ends) {
+        applied.until = until;
+    }
+    result
 }
 
 /// Takes the final measurements of the host's faults whose kind `ends` accepts, and records their end. Undoing them is

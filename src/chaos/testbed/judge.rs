@@ -15,7 +15,7 @@ use tokio::time::timeout;
 
 use super::files;
 use super::workloads;
-use super::{AppliedStep, Testbed, features};
+use super::{AppliedStep, Testbed, features, inject};
 use crate::checkers::evidence::FaultEvidence;
 use crate::checkers::{
     InjectedFault, RowKeys, Thaw, UncheckedRoleMove, Verdict, address_follows, append_order, calm_role, declared_first,
@@ -55,6 +55,8 @@ pub(crate) async fn evaluate(
     result: anyhow::Result<()>,
     schedule: &Schedule,
 ) -> (RunReport, RunTimeline) {
+    // Boots and joins may have needed until now, so their measurements end only here.
+    let result = result.and(inject::take_final_measurements_of_all_faults(testbed));
     if schedule.consul {
         return super::consul::judge::evaluate(testbed, result, schedule).await;
     }
