@@ -34,7 +34,7 @@ const SLOW_PROBE_BLOCKS: u32 = 8;
 /// How long a probe write must block for the disk to count as hung.
 pub(super) const HANG_THRESHOLD: Duration = Duration::from_millis(500);
 /// Interval at which a full disk is refilled, in case space was freed.
-const REFILL_INTERVAL: Duration = Duration::from_millis(10);
+pub(super) const REFILL_INTERVAL: Duration = Duration::from_millis(10);
 /// The file system's allocation unit, in bytes.
 const BLOCK_SIZE: u64 = 4096;
 const FILLER_FILE: &str = "filling";

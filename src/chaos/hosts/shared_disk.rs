@@ -4,13 +4,15 @@ use std::fs::{self, File};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use super::disk::{DiskFiller, DiskProbe, HANG_THRESHOLD, start_probe_write_to};
+use super::disk::{DiskFiller, DiskProbe, DiskProbeOutcome, HANG_THRESHOLD, REFILL_INTERVAL, start_probe_write_to};
 use super::{HostError, OPERATION_TIMEOUT, VirtualNetwork, run};
 
 /// The path at which each host sees the shared disk.
 pub const SHARED_DIR: &str = "/run/shared";
 /// Size of the sparse image. Compressed WAL and backups of a day's run fit into it.
 const IMAGE_SIZE: u64 = 4 << 30;
+/// The most writes that are tried on a disk that has just been filled.
+const MAX_FILL_PROBES: usize = 5;
 
 /// The disk that all hosts share, and its current fault. It is unmounted when the hosts disappear.
 #[derive(Debug)]
@@ -62,13 +64,21 @@ impl SharedDisk {
         Ok(std::mem::replace(&mut self.is_frozen, is_frozen))
     }
 
-    /// Fills the disk, and keeps it full until it is repaired.
+    /// Fills the disk, and keeps it full until it is repaired. Returns the outcome of a write to it.
     ///
     /// # Errors
-    /// [`HostError::File`] if the filler file cannot be created.
-    pub fn fill(&mut self) -> Result<(), HostError> {
+    /// [`HostError`] if the filler file cannot be created, or the write cannot be started.
+    pub fn fill(&mut self) -> Result<DiskProbe, HostError> {
         self.filler = Some(DiskFiller::start(&self.filler_path())?);
-        Ok(())
+        // Space that a node frees is available until the next refill.
+        for _ in 1..MAX_FILL_PROBES {
+            let probe = self.probe()?;
+            if probe.answer != DiskProbeOutcome::Done {
+                return Ok(probe);
+            }
+            std::thread::sleep(REFILL_INTERVAL);
+        }
+        self.probe()
     }
 
     /// Unblocks writes, and frees the space that [`fill`](Self::fill) took.

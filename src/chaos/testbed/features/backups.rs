@@ -19,7 +19,7 @@ use super::commands;
 use crate::checkers::RestoreOutcome;
 use crate::checkers::evidence::{FaultEvidence, describe_disk_probe};
 use crate::hosts::shared_disk::{SHARED_DIR, SharedDisk};
-use crate::hosts::{DiskProbeOutcome, VirtualNetwork};
+use crate::hosts::{DiskProbe, DiskProbeOutcome, VirtualNetwork};
 use crate::node::NodeUnderTest;
 use crate::node_files;
 use crate::whole_millis;
@@ -57,8 +57,7 @@ impl BackupTarget {
 
     pub(super) fn fill(&mut self) -> anyhow::Result<FaultEvidence> {
         self.disk.repair()?;
-        self.disk.fill()?;
-        self.probe(DiskProbeOutcome::Full)
+        Ok(Self::evidence(self.disk.fill()?, DiskProbeOutcome::Full))
     }
 
     pub(super) fn repair(&mut self) -> anyhow::Result<FaultEvidence> {
@@ -67,9 +66,12 @@ impl BackupTarget {
     }
 
     fn probe(&self, expected: DiskProbeOutcome) -> anyhow::Result<FaultEvidence> {
-        let probe = self.disk.probe()?;
+        Ok(Self::evidence(self.disk.probe()?, expected))
+    }
+
+    fn evidence(probe: DiskProbe, expected: DiskProbeOutcome) -> FaultEvidence {
         let observed = format!("a write to the target {}", describe_disk_probe(&probe));
-        Ok(FaultEvidence::Observed { observed, took_effect: probe.answer == expected })
+        FaultEvidence::Observed { observed, took_effect: probe.answer == expected }
     }
 
     /// Deletes an object of this kind. The step's time `at` decides which one.
