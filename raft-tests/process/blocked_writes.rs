@@ -4,7 +4,7 @@
 use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 use std::process::Command;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hasup_chaos::process;
 use hasup_chaos_schedule::NodeProcess;
@@ -13,7 +13,7 @@ use raft_tests::http::HttpRequest;
 use raft_tests::program::{acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip, uses_ipv6};
 use serde_json::Value;
 
-use crate::network::TestNetwork;
+use crate::network::{TestNetwork, UdpFirewall};
 use crate::node::{
     TestNode, find_active, form_cluster, is_healthy_cluster, problem_with_code, start_cluster, wait_for_check,
 };
@@ -219,9 +219,17 @@ const SCENARIOS: &[BlockedScenario] = &[
         },
         follow_advice: |nodes, asked, words| {
             run_as_printed(nodes, asked, words);
+            // This node learns of the recovery over TCP, and of the survivor's address only during the command.
+            let firewall = UdpFirewall::block([&nodes[1]]);
             start(&mut nodes[1]);
             wait_until_blocked(&nodes[1], "excluded_by_recovery");
-            run_as_printed(nodes, 1, words);
+            std::thread::scope(|scope| {
+                scope.spawn(|| {
+                    std::thread::sleep(Duration::from_millis(500));
+                    drop(firewall);
+                });
+                run_as_printed(nodes, 1, words);
+            });
         },
     },
     BlockedScenario {

@@ -136,3 +136,26 @@ fn run_shell(script: &str) {
     let done = Command::new("sh").args(["-ec", script]).output().unwrap();
     assert!(done.status.success(), "{script}: {done:?}");
 }
+
+/// An nftables rule that drops UDP datagrams to the peer ports of test nodes. It is removed on drop.
+pub(crate) struct UdpFirewall(String);
+
+impl UdpFirewall {
+    pub(crate) fn block<const N: usize>(nodes: [&TestNode; N]) -> Self {
+        let ports = nodes.map(|node| node.peer_address().rsplit_once(':').unwrap().1.to_owned()).join(", ");
+        let table = format!("hasup_test_{}", std::process::id());
+        let drops = format!("chain drops {{ type filter hook input priority 0; udp dport {{ {ports} }} drop; }}");
+        nft(&format!("table inet {table} {{ {drops}\n}}"));
+        Self(table)
+    }
+}
+
+impl Drop for UdpFirewall {
+    fn drop(&mut self) {
+        nft(&format!("delete table inet {}", self.0));
+    }
+}
+
+fn nft(rules: &str) {
+    assert!(Command::new("nft").arg(rules).status().unwrap().success(), "{rules}");
+}

@@ -10,34 +10,12 @@ use hasup_api::status::format_unix_time;
 use hasup_base::sys::clock::wall_now;
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 
+use crate::network::UdpFirewall;
 use crate::node::{TestNode, poll_delay, start_cluster};
 
 /// Returns the PostgreSQL server log of `node`.
 fn server_log(node: &TestNode) -> String {
     fs::read_to_string(node.data_dir().join("postgres/postgres.log")).unwrap_or_default()
-}
-
-/// An nftables rule that drops UDP datagrams to the peer ports of test nodes. It is removed on drop.
-struct UdpFirewall(String);
-
-impl UdpFirewall {
-    fn block(nodes: [&TestNode; 2]) -> Self {
-        let ports = nodes.map(|node| node.peer_address().rsplit_once(':').unwrap().1.to_owned()).join(", ");
-        let table = format!("hasup_test_{}", std::process::id());
-        let drops = format!("chain drops {{ type filter hook input priority 0; udp dport {{ {ports} }} drop; }}");
-        nft(&format!("table inet {table} {{ {drops}\n}}"));
-        Self(table)
-    }
-}
-
-impl Drop for UdpFirewall {
-    fn drop(&mut self) {
-        nft(&format!("delete table inet {}", self.0));
-    }
-}
-
-fn nft(rules: &str) {
-    assert!(Command::new("nft").arg(rules).status().unwrap().success(), "{rules}");
 }
 
 /// Writes to `node` repeatedly for longer than a lease, and asserts that no write fails.

@@ -53,6 +53,8 @@ use crate::node::links::dsn::bracket_ipv6_host;
 const EPOCH_NOTICE_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for sending the epoch notice to one excluded node, including the connection and the response.
 const EPOCH_NOTICE_TIMEOUT: Duration = Duration::from_secs(2);
+/// The longest time between two epoch notices to an excluded node.
+pub(super) const MAX_EPOCH_NOTICE_GAP: Duration = EPOCH_NOTICE_INTERVAL.saturating_add(EPOCH_NOTICE_TIMEOUT);
 /// The interval for checking whether the declared addresses have changed.
 const ADDRESS_PERSIST_INTERVAL: Duration = Duration::from_secs(10);
 /// The interval at which a newly started daemon checks whether it reaches all members.

@@ -26,9 +26,10 @@ use hasup_store::tables::exclusion;
 use serde::{Deserialize, Serialize};
 use subtle::ConstantTimeEq;
 use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep};
 
 use super::auto_rejoin::AutoRejoinBlocker;
-use super::epoch::{check_may_rejoin, superseded_epoch_message};
+use super::epoch::{MAX_EPOCH_NOTICE_GAP, check_may_rejoin, superseded_epoch_message};
 use super::lost_rotation::KnownRotations;
 use crate::node::cluster::ca::create_join_token;
 use crate::node::cluster::errors::refusal_error;
@@ -40,6 +41,8 @@ use crate::node::database::LocalDatabase;
 const REJOIN_TOKEN_TTL: Duration = Duration::from_secs(3600);
 /// Timeout for a member to create the join token and respond.
 const REJOIN_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The interval for checking whether a new address of the recovered node has become known.
+const ADDRESS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The key derivation contexts of [`PeerRequest::SealedReturn`] and of its response. They must not change.
 const PROOF_CONTEXT: &str = "hasup 2026 proof of an excluded node";
 const TOKEN_CONTEXT: &str = "hasup 2026 join token for an excluded node";
@@ -184,6 +187,50 @@ async fn request_rejoin_token(cluster: &Cluster, member: &Member) -> Result<Peer
     }
 }
 
+/// The permission of a member of the recovered cluster to rejoin.
+struct RejoinOffer<'a> {
+    member: &'a Member,
+    token: String,
+    /// The size of the recovered cluster's database.
+    bytes: u64,
+}
+
+/// Requests a join token from each of `members` until one grants it.
+async fn request_rejoin_offer<'a>(cluster: &Cluster, members: &[&'a Member]) -> Result<RejoinOffer<'a>, ApiError> {
+    let mut why = Vec::new();
+    for member in members {
+        match request_rejoin_token(cluster, member).await {
+            Ok(PeerResponse::MayReturn { token, bytes }) => return Ok(RejoinOffer { member, token, bytes }),
+            Ok(other) => why.push(format!("{}: {}", member.name, other.error_message())),
+            Err(error) => why.push(with_member_names(&cluster.store.state(), || error.to_string())),
+        }
+    }
+    let name = cluster.local_node.name.as_str();
+    let (data, items) =
+        (cluster.wording("database", "files and keys"), cluster.wording("it may hold rows", "there may be some"));
+    Err(refusal_error(format!(
+        "No node of the recovered cluster can be reached ({}). Nothing was done. Open the peer port (UDP and TCP) \
+         to the recovered node, or run `hasup nodes moved NODE=ADDRESS` here if it has a new address, and try again. \
+         Or copy the {data} of {name} elsewhere, as {items} that the \
+         cluster lacks, and then {}",
+        why.join("; "),
+        join_as_new_advice(cluster.local_node.is_agent)
+    )))
+}
+
+/// Requests a join token from `members`, and retries if the next epoch notice comes from a new address.
+///
+/// Only a notice over UDP reveals that the recovered node has moved, and one over TCP may arrive first.
+async fn obtain_rejoin_offer<'a>(cluster: &Cluster, members: &[&'a Member]) -> Result<RejoinOffer<'a>, ApiError> {
+    let addresses = || members.iter().map(|member| rejoin_addresses(cluster, member)).collect::<Vec<_>>();
+    let (tried, deadline) = (addresses(), Instant::now() + MAX_EPOCH_NOTICE_GAP);
+    let offer = request_rejoin_offer(cluster, members).await;
+    while offer.is_err() && addresses() == tried && Instant::now() < deadline {
+        sleep(ADDRESS_POLL_INTERVAL).await;
+    }
+    if offer.is_err() && addresses() != tried { request_rejoin_offer(cluster, members).await } else { offer }
+}
+
 /// Persists a plan to rejoin the recovered cluster, and restarts the daemon to execute it. `former` says what
 /// happens to the existing database. Only members for which `among` is true are contacted.
 pub(crate) async fn rejoin_recovered_cluster(
@@ -238,84 +285,61 @@ pub(crate) async fn rejoin_recovered_cluster(
         )));
     }
     let state = cluster.store.state();
-    let mut why = Vec::new();
     // If this node was itself recovered, the surviving node is among those that it excluded.
     let known = state.members.values().map(AsRef::as_ref).chain(exclusion::excluded_members(&state));
     let known: Vec<&Member> = known.filter(|member| member.id != cluster.local_node.me && among(member.id)).collect();
-    for member in known {
-        let (token, bytes) = match request_rejoin_token(cluster, member).await {
-            Ok(PeerResponse::MayReturn { token, bytes }) => (token, bytes),
-            Ok(other) => {
-                why.push(format!("{}: {}", member.name, other.error_message()));
-                continue;
-            }
-            Err(error) => {
-                why.push(with_member_names(&state, || error.to_string()));
-                continue;
-            }
-        };
-        let free = if salvages_database {
-            free_bytes(&place).map_err(|error| refusal_error(format!("{error}. Nothing was done")))?
-        } else {
-            u64::MAX
-        };
-        if free < bytes + DISK_HEADROOM_BYTES {
-            return Err(refusal_error(format!(
-                "The database has {} MB, and {} MB are free beside the one that is here. Nothing was done. Free some space, or delete the \
+    let RejoinOffer { member, token, bytes } = obtain_rejoin_offer(cluster, &known).await?;
+    let free = if salvages_database {
+        free_bytes(&place).map_err(|error| refusal_error(format!("{error}. Nothing was done")))?
+    } else {
+        u64::MAX
+    };
+    if free < bytes + DISK_HEADROOM_BYTES {
+        return Err(refusal_error(format!(
+            "The database has {} MB, and {} MB are free beside the one that is here. Nothing was done. Free some space, or delete the \
                      database of {name} with `hasup rejoin --drop`",
-                bytes >> 20,
-                free >> 20
-            )));
-        }
-        let life = own.number() + 1;
-        // This is set even if no database was found, so that one that appears before the restart is not deleted.
-        let aside = (former == FormerDatabaseAction::Salvage)
-            .then(|| place.with_file_name(format!("{FORMER_PGDATA_PREFIX}{life}")));
-        if let Some(taken) = &aside
-            && exists(taken)?
-        {
-            return Err(refusal_error(format!(
-                "{} is there already, and the database of {name} would be put there. Nothing was done. Move it away",
-                taken.display()
-            )));
-        }
-        let keys = match salvages_keys {
-            true => Some(super::store_repair::salvage_keys(cluster).await.map_err(|error| {
-                refusal_error(format!(
-                    "The keys of {name} cannot be preserved for salvage ({error}). Nothing was done. Free some space, \
-                     or do without them: `hasup rejoin --drop`"
-                ))
-            })?),
-            false => None,
-        };
-        let order = PendingRejoin {
-            targets: rejoin_addresses(cluster, member),
-            token: Secret::new(token),
-            aside: aside.clone(),
-            keeps_data: former == FormerDatabaseAction::Keep,
-        };
-        let data_dir = &cluster.local_node.data_dir;
-        let rotation = state.record::<RotatedSecret>()?;
-        rotation
-            .map_or(Ok(()), |record| KnownRotations::save(&record, &cluster.secret.keyring(), data_dir))
-            .and_then(|()| order.save(data_dir))
-            .map_err(|error| refusal_error(format!("{error}. Nothing was done")))?;
-        tracing::warn!(to = %member.name, "this node joins the cluster that went on without it; restarting hasup for that");
-        cluster.signals.restart_requested.notify_one();
-        return Ok(ApiResponse::Rejoining(RejoinResponse {
-            node: name.to_owned(),
-            member: member.name.to_string(),
-            aside: aside.filter(|_| salvages_database).or(keys),
-        }));
+            bytes >> 20,
+            free >> 20
+        )));
     }
-    let (data, items) =
-        (cluster.wording("database", "files and keys"), cluster.wording("it may hold rows", "there may be some"));
-    Err(refusal_error(format!(
-        "No node of the recovered cluster can be reached ({}). Nothing was done. Open the peer port (UDP and TCP) \
-         to the recovered node, or run `hasup nodes moved NODE=ADDRESS` here if it has a new address, and try again. \
-         Or copy the {data} of {name} elsewhere, as {items} that the \
-         cluster lacks, and then {}",
-        why.join("; "),
-        join_as_new_advice(cluster.local_node.is_agent)
-    )))
+    let life = own.number() + 1;
+    // This is set even if no database was found, so that one that appears before the restart is not deleted.
+    let aside = (former == FormerDatabaseAction::Salvage)
+        .then(|| place.with_file_name(format!("{FORMER_PGDATA_PREFIX}{life}")));
+    if let Some(taken) = &aside
+        && exists(taken)?
+    {
+        return Err(refusal_error(format!(
+            "{} is there already, and the database of {name} would be put there. Nothing was done. Move it away",
+            taken.display()
+        )));
+    }
+    let keys = match salvages_keys {
+        true => Some(super::store_repair::salvage_keys(cluster).await.map_err(|error| {
+            refusal_error(format!(
+                "The keys of {name} cannot be preserved for salvage ({error}). Nothing was done. Free some space, \
+                     or do without them: `hasup rejoin --drop`"
+            ))
+        })?),
+        false => None,
+    };
+    let order = PendingRejoin {
+        targets: rejoin_addresses(cluster, member),
+        token: Secret::new(token),
+        aside: aside.clone(),
+        keeps_data: former == FormerDatabaseAction::Keep,
+    };
+    let data_dir = &cluster.local_node.data_dir;
+    let rotation = state.record::<RotatedSecret>()?;
+    rotation
+        .map_or(Ok(()), |record| KnownRotations::save(&record, &cluster.secret.keyring(), data_dir))
+        .and_then(|()| order.save(data_dir))
+        .map_err(|error| refusal_error(format!("{error}. Nothing was done")))?;
+    tracing::warn!(to = %member.name, "this node joins the cluster that went on without it; restarting hasup for that");
+    cluster.signals.restart_requested.notify_one();
+    Ok(ApiResponse::Rejoining(RejoinResponse {
+        node: name.to_owned(),
+        member: member.name.to_string(),
+        aside: aside.filter(|_| salvages_database).or(keys),
+    }))
 }
