@@ -144,7 +144,9 @@ fn excluded_nodes_rejoin_a_survivor_that_has_another_address_secret_and_ca() {
     let mut nodes = form_cluster(TestNode::three_in_subnet(136), &TOLERANT_LEASE);
     let [survivor, two, three] = &mut nodes;
     two.stop();
-    three.stop();
+    // A Raft leader can stop with an unreplicated entry, which prevents an automatic rejoin. A later commit supersedes it.
+    wait_until(TIMEOUT, || require!(survivor.hasup(&["token", "create"]).code == Some(0), "nothing can be committed"));
+    three.kill();
     survivor.wait_for_status("a minority", |status| status["cluster"]["majority"] == false);
     survivor.json(&["recover", "--off", "n2,n3"]);
     survivor.json(&ROTATE);
