@@ -391,7 +391,10 @@ fn back_up_one_node(number: u8, target: &TestTarget) {
     let segment = original.sql("select pg_walfile_name(pg_switch_wal())");
     wait_until(TIMEOUT, || {
         let catalog = fs::metadata(Path::new(&target.path).join("database.json")).unwrap().modified().unwrap();
-        let archived = target.files(&format!("*/{segment}-*")).pop().map(|path| path.metadata().unwrap());
+        // pgBackRest writes a segment under a temporary name first.
+        let files = target.files(&format!("*/{segment}-*"));
+        let complete = files.iter().find(|path| path.extension().is_none_or(|extension| extension != "tmp"));
+        let archived = complete.map(|path| path.metadata().unwrap());
         require!(archived.is_some_and(|it| it.modified().unwrap() < catalog), "{segment} is not archived")
     });
     original.stop();
