@@ -143,7 +143,7 @@ pub(crate) struct UdpFirewall(String);
 impl UdpFirewall {
     pub(crate) fn block<const N: usize>(nodes: [&TestNode; N]) -> Self {
         let ports = nodes.map(|node| node.peer_address().rsplit_once(':').unwrap().1.to_owned()).join(", ");
-        let table = format!("hasup_test_{}", std::process::id());
+        let table = format!("hasup_test_{}_{}", std::process::id(), nodes[0].ports[0]);
         let drops = format!("chain drops {{ type filter hook input priority 0; udp dport {{ {ports} }} drop; }}");
         nft(&format!("table inet {table} {{ {drops}\n}}"));
         Self(table)
@@ -156,6 +156,6 @@ impl Drop for UdpFirewall {
     }
 }
 
-fn nft(rules: &str) {
+pub(crate) fn nft(rules: &str) {
     assert!(Command::new("nft").arg(rules).status().unwrap().success(), "{rules}");
 }

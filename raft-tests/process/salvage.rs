@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use serde_json::Value;
 
+use crate::network::nft;
 use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster, poll_delay, start_cluster};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -27,10 +28,6 @@ impl Drop for PostgresFirewall {
     fn drop(&mut self) {
         nft(&format!("delete table inet {}", self.0));
     }
-}
-
-fn nft(rules: &str) {
-    assert!(Command::new("nft").arg(rules).status().unwrap().success(), "{rules}");
 }
 
 /// Returns the rows of all test tables as text.
