@@ -112,9 +112,16 @@ fn servers_without_a_quorum_and_their_client_agent_report_no_leader() {
         require!(alive == [1, 1, 2, 2], "{alive:?} members are alive")
     });
     wait_for_true("one known server", TIMEOUT, || known_servers() == "1");
-    assert_eq!(statuses(), ["passing", "passing", "critical"]);
+    // Alias checks are evaluated in the background, and keep their status in the first seconds after a start.
+    let wait_for_statuses = |expected: [&str; 3]| {
+        wait_until(TIMEOUT, || {
+            let statuses = statuses();
+            require!(statuses == expected, "the checks are {statuses:?}")
+        });
+    };
+    wait_for_statuses(["passing", "passing", "critical"]);
     agents[0].call("PUT agent/check/fail/own", "");
-    assert_eq!(statuses(), ["critical"; 3]);
+    wait_for_statuses(["critical"; 3]);
 
     cluster.heal(&[0, 1]);
     assert_blocking_queries_fail(&hosts[3..], || cluster.cut_off(&[3]));
