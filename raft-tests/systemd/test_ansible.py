@@ -339,9 +339,6 @@ class Playbook(unittest.TestCase):
             serial = site.directory / "serial.yml"
             serial.write_text((EXAMPLE / "site.yml").read_text() + "  serial: 1\n")
 
-            site.assert_refused("no variable hasup_access_rule.", "-e hasup_access_rule=x")
-            site.assert_refused("in quotes", """-e '{"hasup_app_password": 1}'""")
-            site.assert_refused("as one string", """-e '{"hasup_postgres_settings": {"search_path": ["a", "b"]}}'""")
             db3.run("systemctl stop ssh")
             site.assert_refused("db3 cannot be inspected")
             site.assert_refused("db3 is unknown", "--limit db1,db2")

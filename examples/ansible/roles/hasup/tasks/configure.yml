@@ -51,7 +51,7 @@
   when: hasup_pool is not none
 
 - name: Enable backups
-  when: hasup_backup_target is string
+  when: hasup_backup_target not in [none, false]
   block:
     # This comes first, so that no backup depends on a key that only the nodes have.
     - name: Read the recovery key

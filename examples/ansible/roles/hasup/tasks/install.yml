@@ -12,7 +12,7 @@
     name: >-
       {{ hasup_postgres_packages + ['dbus']
          + (['pgbouncer'] if hasup_pool | default(false, true) | bool else [])
-         + (['pgbackrest'] if hasup_backup_target is string else [])
+         + (['pgbackrest'] if hasup_backup_target not in [none, false] else [])
          + (['openssh-client'] if hasup_backup_target | string is match('sftp:') else [])
          + (['unattended-upgrades'] if hasup_updates | default(false, true) | bool else []) }}
     cache_valid_time: 86400

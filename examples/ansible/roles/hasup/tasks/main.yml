@@ -6,9 +6,9 @@
     - name: Check the variables
       ansible.builtin.fail:
         msg: "{{ hasup_mistake | trim }} Nothing was changed."
-      when: hasup_mistake | trim | length > 0
+      when: hasup_mistake | trim != 'ok'
       vars:
-        hasup_mistake: "{{ lookup('ansible.builtin.template', 'mistake.j2') | default('', true) }}"
+        hasup_mistake: "{{ lookup('ansible.builtin.template', 'mistake.j2') }}"
 
     - name: Survey the hosts
       ansible.builtin.import_tasks: survey.yml

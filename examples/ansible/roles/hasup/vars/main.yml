@@ -10,7 +10,7 @@ hasup_reload_marker: /run/hasup-ansible.reload
 hasup_option_words: >-
   {{ hasup_options.items() | map('join', '=') | map('regex_replace', '=True$', '=true') | map('regex_replace', '=False$', '=false') | list }}
 
-hasup_hosts: "{{ groups[hasup_group] }}"
+hasup_hosts: "{{ groups[hasup_group] | default([]) }}"
 hasup_is_whole_group: "{{ hasup_hosts | difference(ansible_play_batch) | length == 0 }}"
 hasup_hosts_to_replace: "{{ hasup_replace.split(',') | select | list if hasup_replace is string else hasup_replace }}"
 
@@ -27,3 +27,23 @@ hasup_is_lost: >-
 # The variables that the tasks set. Any other with the role's prefix is a misspelling.
 hasup_runtime_variables:
   [hasup_contact, hasup_health, hasup_mistake, hasup_nodes, hasup_pending, hasup_result, hasup_root_key, hasup_status, hasup_survey, hasup_token]
+# The types that templates/types.j2 accepts.
+hasup_variable_types:
+  hasup_postgres_packages: [list]
+  hasup_replace: [list, text]
+  hasup_timeout: [number]
+  hasup_node_settings: [mapping]
+  hasup_declarations: [text, "null"]
+  hasup_updates: [boolean, "null"]
+  hasup_options: [mapping]
+  hasup_postgres_settings: [mapping]
+  hasup_access_rules: [list, "null"]
+  hasup_app_password: [text, "null"]
+  hasup_backup_target: [text, "false", "null"]
+  hasup_backup_encrypt: [boolean]
+  hasup_backup_flags: [list]
+  hasup_backup_credentials: [text, "null"]
+  hasup_recovery_key_file: [text, "null"]
+  hasup_pool: [boolean, "null"]
+  hasup_pool_flags: [list]
+  hasup_receivers: [list]
