@@ -32,9 +32,14 @@ class Automation(unittest.TestCase):
         self.assertNotEqual(host.run("systemctl is-active hasup", check=False).returncode, 0)
         for command in ("leave", "destroy"):
             self.assertNotEqual(host.run(f"hasup {command} --yes --if-needed", check=False).returncode, 0, command)
-        host.run("systemctl stop hasup hasup-guard; rm -r /var/lib/hasup; mv /var/lib/away /var/lib/hasup")
-        host.run("systemctl start hasup")
-        wait_for("the node", lambda: host.status()["state"] == "standby")
+        for command in ("hasup start", "systemctl stop hasup; hasup start --if-needed"):
+            refused = host.run(f"{command} 2>&1", check=False)
+            self.assertEqual(refused.returncode, 3, refused.stdout)
+            self.assertIn("mount it", refused.stdout)
+        self.assertEqual(host.output("ls -A /var/lib/hasup"), "")
+        # The guard is still running.
+        host.run("mv -T /var/lib/away /var/lib/hasup; systemctl start hasup")
+        wait_for("a healthy node", lambda: host.status()["state"] == "standby" and host.run("pg_isready -p 5440"))
 
     def test_units_that_start_before_the_node_exists_do_no_harm(self):
         with Network() as net:

@@ -27,13 +27,14 @@ use super::readiness::{STATUS_POLL_INTERVAL, wait_for_node_and_print_next_steps}
 use super::start_from::{self, RestoreSource};
 use crate::cli::CliError;
 use crate::cli::args::{Cli, Command, GlobalFlags, NodeFlags, RootFlags, StartupFlags};
+use crate::cli::host::idle_unit::{self, IfNodeIsLost};
 use crate::cli::host::local::{
     LocalSettings, NODE_FILE, SAVED_FLAGS_FILE, create_node_dirs, is_orphaned_node_file, look_up_daemon_ids_if_root,
     prepend_generated_file_marker, record_start_refusal, remove_orphaned_node_file,
 };
 use crate::cli::host::local_status::{self, LocalNodeDiagnosis};
 use crate::cli::host::prompt::join_token;
-use crate::cli::host::{idle_unit, settings_check, systemd};
+use crate::cli::host::{settings_check, systemd};
 use crate::cli::output::responses::OutputWriter;
 use crate::daemon::init_request::{self, InitFailure, InitFailureKind};
 use crate::daemon::{self, InitRequest};
@@ -148,7 +149,7 @@ pub fn prepare_daemon(cli: &Cli) -> Result<Option<Daemon>, CliError> {
             arrange_service_pull(&cli.reach, daemon, vouched).map(Some)
         }
         Command::Run { node, .. } => {
-            idle_unit::wait_for_node(&cli.reach, node);
+            idle_unit::wait_for_node(&cli.reach, node, IfNodeIsLost::Return);
             let local = LocalSettings::load(&cli.reach, node)
                 .inspect_err(|error| record_start_refusal(&cli.reach, node, error))?;
             let notes = local.describe_overridden_file_settings();
@@ -167,7 +168,7 @@ pub fn prepare_daemon(cli: &Cli) -> Result<Option<Daemon>, CliError> {
             Ok(Some(Daemon::Node { config, begin, announce: None, notes, declared, helper: None }))
         }
         Command::Guard { node } => {
-            idle_unit::wait_for_node(&cli.reach, node);
+            idle_unit::wait_for_node(&cli.reach, node, IfNodeIsLost::Wait);
             let local = LocalSettings::load(&cli.reach, node)?;
             create_node_dirs(&local, look_up_daemon_ids_if_root(&local.config)?)?;
             let config = local.config;
@@ -246,6 +247,9 @@ fn prepare_start_or_join(
     let is_restore = matches!(&cli.command, Command::Start { restore, .. } if restore.from.is_some());
     if has_flags.is_some() {
         start_from::refuse_mixed_attempts(&config.data_dir, &begin_before, is_restore)?;
+    }
+    if !is_join && has_flags != Some(true) && begin_before == InitRequest::Run {
+        idle_unit::refuse_start_on_missing_disk(&local.sources, &config.data_dir, flags.if_needed)?;
     }
     // An earlier attempt may have been killed at any point.
     if has_flags == Some(false)

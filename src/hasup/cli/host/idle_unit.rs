@@ -9,6 +9,8 @@ use hasup_base::sys::optional;
 use sd_notify::NotifyState;
 
 use super::local::{NODE_FILE, data_dir, is_generated_node_file, read_config_sources_without_saved_flags};
+use super::systemd;
+use crate::cli::CliError;
 use crate::cli::args::{GlobalFlags, NodeFlags};
 use crate::cli::commands::declared::{DEFAULT_DECLARED_DIR, ROOT_KEY_FILE};
 use crate::cli::output::responses::print_escaped_to_stderr;
@@ -18,25 +20,35 @@ use crate::daemon::{self, InitRequest};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const ENABLED_UNIT_LINK: &str = "/etc/systemd/system/multi-user.target.wants/hasup.service";
 
+/// What a unit does on a machine that had a node, but whose data directory holds none.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum IfNodeIsLost {
+    /// The caller reports the failure.
+    Return,
+    /// The unit waits, as mounting the disk would hide the files that it creates.
+    Wait,
+}
+
 /// If this is the main process of a systemd unit, blocks until the data directory holds a node. Writes no file.
 ///
 /// Exiting would make systemd restart the unit ten times a second. A condition in the unit would skip a node whose disk
 /// is mounted late.
-pub(crate) fn wait_for_node(reach: &GlobalFlags, node: &NodeFlags) {
+pub(crate) fn wait_for_node(reach: &GlobalFlags, node: &NodeFlags, if_lost: IfNodeIsLost) {
     if std::env::var("SYSTEMD_EXEC_PID").ok() != Some(std::process::id().to_string()) {
         return;
     }
     // The caller reports settings that cannot be read.
     let Ok(sources) = read_config_sources_without_saved_flags(reach, node) else { return };
-    // The absence of a node that this machine had is a failure.
-    if had_node(&sources) {
+    let is_lost = had_node(&sources);
+    if is_lost && if_lost == IfNodeIsLost::Return {
         return;
     }
     let data_dir = data_dir(&sources);
     if !has_no_node(&data_dir) {
         return;
     }
-    let status = format!("there is no hasup node in {}. Waiting for `hasup start` or `hasup join`", data_dir.display());
+    let awaited = if is_lost { "its disk to be mounted" } else { "`hasup start` or `hasup join`" };
+    let status = format!("there is no hasup node in {}. Waiting for {awaited}", data_dir.display());
     let _unlogged = print_escaped_to_stderr(&status);
     let _unsupervised = sd_notify::notify(&[NotifyState::Ready, NotifyState::Status(&status)]);
     while has_no_node(&data_dir) {
@@ -50,6 +62,25 @@ pub(crate) fn wait_for_node(reach: &GlobalFlags, node: &NodeFlags) {
 pub(crate) fn expects_node(reach: &GlobalFlags) -> bool {
     let Ok(sources) = read_config_sources_without_saved_flags(reach, &NodeFlags::default()) else { return true };
     node_file(&sources).is_some_and(|text| is_generated_node_file(text) || may_exist(ENABLED_UNIT_LINK))
+}
+
+/// Refuses to create a cluster in the empty `data_dir` of a machine whose units are enabled for an earlier node. An
+/// operator who has stopped them and omits `--if-needed` means to start over.
+pub(crate) fn refuse_start_on_missing_disk(
+    sources: &ConfigSources,
+    data_dir: &Path,
+    if_needed: bool,
+) -> Result<(), CliError> {
+    let is_lost = had_node(sources) && may_exist(ENABLED_UNIT_LINK) && systemd::manages_data_dir(data_dir)?;
+    if !is_lost || !if_needed && !systemd::is_started(systemd::DAEMON_UNIT)? {
+        return Ok(());
+    }
+    Err(CliError::Refused(format!(
+        "this machine had a node, but {} holds none. No new cluster was started. If the node's disk is not mounted, \
+         mount it. If its data is lost, see `hasup manual recovery`. To start a new cluster anyway, first run \
+         `systemctl disable --now hasup hasup-guard hasup-root`",
+        data_dir.display()
+    )))
 }
 
 /// Returns whether a node was created on this machine, and not destroyed since.

@@ -28,7 +28,7 @@ use crate::cli::CliError;
 use crate::daemon::init_request;
 
 /// Name of the daemon's systemd unit.
-const DAEMON_UNIT: &str = "hasup.service";
+pub(super) const DAEMON_UNIT: &str = "hasup.service";
 /// Name of the guard's systemd unit.
 const GUARD_UNIT: &str = "hasup-guard.service";
 /// Overrides the guard's unit on a node without a database. Starting the packaged one would make systemd give the
@@ -269,11 +269,16 @@ pub(crate) fn start(config: &NodeConfig, owner: Option<(Uid, Gid)>) -> Result<()
 /// `hasup root` is stopped only `with_root`.
 pub(crate) fn stop_idle_units(with_root: bool) -> Result<(), CliError> {
     for unit in [DAEMON_UNIT, GUARD_UNIT].into_iter().chain(with_root.then_some(ROOT_UNIT)) {
-        if matches!(unit_property(unit, "ActiveState")?.as_deref(), Some("active" | "activating")) {
+        if is_started(unit)? {
             systemctl(&["stop", unit])?;
         }
     }
     Ok(())
+}
+
+/// Returns whether `unit` runs, or systemd is starting or restarting it.
+pub(crate) fn is_started(unit: &str) -> Result<bool, CliError> {
+    Ok(matches!(unit_property(unit, "ActiveState")?.as_deref(), Some("active" | "activating")))
 }
 
 /// Returns whether `path` is an empty directory that systemd creates for the packaged units, and belongs to their user.
