@@ -470,6 +470,28 @@ class Debian12(EveryVersion, PoolCluster):
         wait_for("no warning", lambda: not pool_warnings(self.active))
         self.sql("drop database moving with (force)")
 
+    def test_warning_about_a_waiting_role_outlasts_a_switchover(self):
+        self.sql("create role waiter login password 'one'")
+        wait_for("a login", lambda: login_error(self.standby, "waiter", "one") is None, 20)
+        # With another role in the database, the client is reported instead of disconnected.
+        client, other = connect(self.standby, "waiter", "one"), self.app(self.standby)
+        self.assertEqual([value(client, "select 1"), value(other, "select 1")], [1, 1])
+        self.sql("alter role waiter password 'two'")
+        self.sql("select pg_terminate_backend(pid, 5000) from pg_stat_activity where usename = 'waiter'")
+        with ThreadPoolExecutor() as threads:
+            query = threads.submit(value, client, "select 1")
+            wait_for("the warning", lambda: "role waiter" in str(pool_warnings(self.standby)), 45)
+            self.other.run(f"hasup switchover --to {self.other.name}")
+            warnings = []
+            for _ in range(16):
+                warnings.append(pool_warnings(self.standby))
+                time.sleep(0.5)
+            self.assertFalse(query.done())
+            wait_for("the query", lambda: login_error(self.standby, "waiter", "two") is None and query.done())
+        self.assertNotIn([], warnings)
+        self.settle()
+        wait_for("no warning", lambda: not pool_warnings(self.active))
+
     def test_every_planned_move_causes_no_error(self):
         def reboot():
             boots = self.active.boots
@@ -701,6 +723,35 @@ class Removal(PoolCluster):
 
 
 class OtherMachines(unittest.TestCase):
+    def test_pool_that_cannot_reach_postgres_closes_before_it_would_fail_logins(self):
+        with Network() as net:
+            hosts = net.cluster(START_FLAGS)
+            for host in hosts:
+                host.install("pgbouncer")
+                host.run("systemctl disable --now pgbouncer")
+            active = active_host(hosts)
+            standby = next(host for host in hosts if host is not active)
+            password = active.output("cat /var/lib/hasup/postgres/app.password")
+            active.run("hasup pool enable --network --force")
+            for verdict in ("drop", "reject with tcp reset"):
+                chain = f"chain out {{ type filter hook output priority 0; ip daddr {active.address} tcp dport 5432 {verdict}; }}"
+                standby.run("nft -f -", input=f"table ip cut {{\n{chain}\n}}\n")
+                errors = []
+
+                def is_closed():
+                    with self.assertRaises(psycopg2.OperationalError) as raised:
+                        psycopg2.connect(host=standby.address, port=6434, user="app", password=password, connect_timeout=2)
+                    errors.append(str(raised.exception))
+                    return "Connection refused" in errors[-1]
+
+                wait_for("a closed pool", is_closed, 60)
+                self.assertNotIn("login has been failing", str(errors))
+                wait_for("the warning", lambda: "cannot connect to PostgreSQL" in str(pool_warnings(active)))
+                self.assertTrue(is_admitted(f"{standby.address},{active.address}", 6434, "app", password))
+                standby.run("nft delete table ip cut")
+                wait_for("a login", lambda: is_admitted(standby.address, 6434, "app", password))
+                wait_for("no warning", lambda: not pool_warnings(active))
+
     def test_rules_apply_at_every_address_also_after_the_virtual_one_moves(self):
         virtual = f"{SUBNET}.100"
         with Network("trixie") as net:

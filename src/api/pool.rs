@@ -94,6 +94,14 @@ pub struct NodePoolStatus {
     pub problem: Option<String>,
 }
 
+impl NodePoolStatus {
+    /// Returns the state for people. A pool that has lost its route to a primary is starting, with that problem.
+    #[must_use]
+    pub fn state_label(&self) -> &'static str {
+        if self.state == PoolState::Starting && self.problem.is_some() { "waiting" } else { self.state.name() }
+    }
+}
+
 /// The states of a node's pool.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case")]

@@ -86,7 +86,7 @@ fn pools(pool: &PoolStatus) -> Markup {
         let count = |count: u64| if node.version.is_some() { text(count) } else { dash() };
         [
             text(&node.name),
-            badge(tone, node.state.name()),
+            badge(tone, node.state_label()),
             node.version.as_ref().map_or_else(dash, text),
             count(node.clients),
             count(node.waiting),

@@ -1,7 +1,7 @@
 //! `hasup pool`: enables, disables and shows the connection pool.
 
 use clap::{ArgGroup, Args, Subcommand, value_parser};
-use hasup_api::pool::{NodePoolStatus, PoolEnableBody, PoolRequest, PoolState, PoolStatus};
+use hasup_api::pool::{NodePoolStatus, PoolEnableBody, PoolRequest, PoolStatus};
 use hasup_api::request::NodeRequest;
 use hasup_base::types::escape;
 
@@ -76,9 +76,7 @@ pub(crate) fn format_status(status: &PoolStatus) -> String {
     if status.enabled {
         let row = |node: &NodePoolStatus| {
             let count = |count: u64| if node.version.is_some() { count.to_string() } else { "-".to_owned() };
-            // The API reports a pool that has lost its route to a primary as starting, with that problem.
-            let is_waiting = node.state == PoolState::Starting && node.problem.is_some();
-            let (name, state) = (node.name.clone(), if is_waiting { "waiting" } else { node.state.name() }.to_owned());
+            let (name, state) = (node.name.clone(), node.state_label().to_owned());
             let version = node.version.clone().unwrap_or_else(|| "-".to_owned());
             vec![name, state, version, count(node.clients), count(node.waiting), count(node.servers)]
         };

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use hasup_base::config::{Address, Host, LocalPortsConfig};
 use hasup_base::role::RoleSince;
 use hasup_base::sys::clock::boot_now;
@@ -16,6 +17,7 @@ use hasup_ha::state::NodeState;
 use hasup_ha::timing::ProtocolTiming;
 use hasup_postgres::PostgresCondition;
 use hasup_relay::{RelayInstructions, RelayPort, RelayReport, RelaySpawnConfig, UpstreamServer};
+use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
@@ -107,6 +109,24 @@ impl LocalRelayPorts {
     /// Returns whether the relay has a route to a node that accepts writes.
     pub(crate) fn has_primary(&self) -> bool {
         self.orders.borrow().active.is_some()
+    }
+
+    /// Returns the primary to which the relay has a route, if none of its addresses accepts a connection `within` that
+    /// time.
+    pub(crate) async fn unreachable_primary(&self, within: Duration) -> Option<UpstreamServer> {
+        let mut orders = self.orders.subscribe();
+        loop {
+            let primary = orders.borrow().active.clone()?;
+            let connect = |address: SocketAddr| async move {
+                matches!(timeout(within, TcpStream::connect(address)).await, Ok(Ok(_)))
+            };
+            let attempts: FuturesUnordered<_> = primary.addresses.clone().into_iter().map(connect).collect();
+            let has_changed = async { drop(orders.wait_for(|orders| orders.active.as_ref() != Some(&primary)).await) };
+            tokio::select! {
+                is_reachable = attempts.any(std::future::ready) => return (!is_reachable).then(|| primary.clone()),
+                () = has_changed => {}
+            }
+        }
     }
 
     /// Waits until the relay has a route to a primary.

@@ -59,7 +59,7 @@ impl PoolSettings {
             format!(
                 "could open {needed} connections for {} databases on {nodes} nodes, but max_connections leaves them \
                  {available}, so PostgreSQL may refuse clients. Raise it with `hasup postgres set`, or choose a size \
-                 with `hasup pool enable --size`, adding --force if not all databases are busy at once",
+                 with `hasup pool enable --size` and your other flags, adding --force if not all databases are busy at once",
                 capacity.databases
             )
         })

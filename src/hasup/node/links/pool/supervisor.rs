@@ -22,6 +22,7 @@ use hasup_pool::program::{Program, Version, enabled_system_units, find_program};
 use hasup_pool::watchdog::UNATTENDED_TIMEOUT;
 use hasup_postgres::config::access;
 use hasup_postgres::config::settings::LOCALHOST;
+use hasup_relay::UpstreamServer;
 use hasup_store::tables::ReplicatedState;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::lookup_host;
@@ -42,6 +43,10 @@ use crate::node::links::relay::{LocalRelayPorts, PGBOUNCER_PORT};
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 /// The time for which a problem must last to be reported. A failover or a restart of the relay takes less.
 const PROBLEM_REPORT_DELAY: Duration = Duration::from_secs(3);
+/// Timeout for a test connection to the primary's port.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The time after the first failed test connection at which a pool on the network stops. The fault began earlier.
+const UNREACHABLE_TIMEOUT: Duration = UNATTENDED_TIMEOUT.saturating_sub(PROBE_INTERVAL).saturating_sub(CONNECT_TIMEOUT);
 /// The time without a response after which PgBouncer is killed and started again.
 const HANG_TIMEOUT: Duration = Duration::from_secs(15);
 /// The time after which logins that wait for a server connection are refused or reported.
@@ -84,23 +89,29 @@ pub(super) enum PoolProblem {
     #[error("the local port {0}, through which the pool connects, is not open. `hasup status` there shows why")]
     LocalPortClosed(SocketAddr),
     #[error(
-        "cannot listen on {0}: {1}. Choose a port that hasup and others do not use, with `hasup pool enable --port`"
+        "cannot listen on {0}: {1}. Choose a port that hasup and others do not use: repeat `hasup pool enable` with your \
+         other flags and --port"
     )]
     Port(SocketAddr, std::io::Error),
     #[error("PgBouncer does not start. See {}", .0.display())]
     Start(PathBuf),
     #[error("it has had no route to a primary, and has not reconnected yet. `hasup status` shows why")]
     NoPrimary,
+    #[error(
+        "it cannot connect to PostgreSQL on the active node, and is stopped so that its clients try another pool. Check \
+         the network and the firewalls between the two nodes"
+    )]
+    PrimaryUnreachable,
     #[error("a test query through the pool fails. See {}", .0.display())]
     Probe(PathBuf, #[source] PoolError),
     #[error(
-        "it refuses new clients at its limit of {0}, and libpq then tries no other pool. Raise it with `hasup pool enable \
-         --set max_client_conn=…`, or give the clients the nodes in different orders"
+        "it refuses new clients at its limit of {0}, and libpq then tries no other pool. Repeat `hasup pool enable` \
+         with your other flags and a higher --set max_client_conn=…, or give the clients the nodes in different orders"
     )]
     Full(u64),
     #[error(
-        "logins to the database {0} wait, because other clients keep all its connections busy. Choose a larger size \
-         with `hasup pool enable --size`"
+        "logins to the database {0} wait, because other clients keep all its connections busy. Repeat \
+         `hasup pool enable` with your other flags and a larger --size"
     )]
     LoginsWait(String),
     #[error(
@@ -110,7 +121,8 @@ pub(super) enum PoolProblem {
     RoleWaits(String, PathBuf),
     #[error(
         "all server connections to the database {0} are in use, and clients wait for one until they fail. Look for long \
-         or idle transactions in pg_stat_activity, or choose a larger size with `hasup pool enable --size`"
+         or idle transactions in pg_stat_activity, or repeat `hasup pool enable` with your other flags and a larger \
+         --size"
     )]
     Exhausted(String),
     #[error(
@@ -121,7 +133,7 @@ pub(super) enum PoolProblem {
     ReadOnly(ServerConnection),
     #[error(
         "it is closed to other machines, because one cancel request can crash PgBouncer {0}. Install 1.21 or newer, or \
-         add --force to `hasup pool enable --network`"
+         repeat `hasup pool enable` with your other flags and --force"
     )]
     TooOldForNetwork(Version),
     #[error("cannot resolve {0} of `postgres.listen`: {1}")]
@@ -146,6 +158,8 @@ struct Supervision {
     lacked_primary_at: Option<Instant>,
     /// The time since which every round has been without that route.
     unrouted_since: Option<Instant>,
+    /// The primary that accepts no test connection, and the time of the first failure.
+    unreachable_since: Option<(UpstreamServer, Instant)>,
     unresponsive_since: Option<Instant>,
     usage: Usage,
     /// The time of the latest round in which a client was waiting.
@@ -154,6 +168,8 @@ struct Supervision {
     stalled_since: StallTimes,
     /// The same, but not reset by a failover or a pause.
     first_stalled_at: StallTimes,
+    /// The role whose waiting clients have been reported.
+    reported_role: Option<String>,
     exhaustion: ExhaustionWatch,
     read_only: ReadOnlyWatch,
 }
@@ -161,6 +177,20 @@ struct Supervision {
 impl Supervision {
     fn has_lasting_problem(&self) -> bool {
         self.failing_since.is_some_and(|since| since.elapsed() >= PROBLEM_REPORT_DELAY)
+    }
+
+    /// Keeps up the warning about a role until its clients are seen to wait no longer. A switchover does not help them.
+    fn keep_role_warning(&mut self, result: Result<(), PoolProblem>, log: &Path) -> Result<(), PoolProblem> {
+        if let Err(PoolProblem::RoleWaits(role, _)) = &result
+            && self.has_lasting_problem()
+        {
+            self.reported_role = Some(role.clone());
+        }
+        if !self.first_stalled_at.keys().any(|(_, role)| *role == self.reported_role) {
+            self.reported_role = None;
+        }
+        result?;
+        self.reported_role.clone().map_or(Ok(()), |role| Err(PoolProblem::RoleWaits(role, log.to_owned())))
     }
 
     /// Returns whether clients still queue after a reported outage that has only just ended.
@@ -290,7 +320,10 @@ impl PoolSupervisor {
                     (supervision.console, supervision.probed_at) = (None, None);
                     self.stop().await.map_err(PoolProblem::from).and(Err(PoolProblem::Record(error)))
                 }
-                (None, Some(settings)) => self.supervise(settings, &mut supervision).await,
+                (None, Some(settings)) => {
+                    let result = self.supervise(settings, &mut supervision).await;
+                    supervision.keep_role_warning(result, &self.log)
+                }
                 (None, None) => {
                     (supervision.console, supervision.probed_at, supervision.unrouted_since) = (None, None, None);
                     self.remove().await
@@ -403,9 +436,22 @@ impl PoolSupervisor {
         };
         let is_on_network = settings.is_on_network && !settings.is_too_old_for_network(version);
         let (listen, _) = self.addresses(is_on_network).await?;
+        let unreachable = match is_on_network && (probed_at.is_none() || !is_running) {
+            true => self.ports.unreachable_primary(CONNECT_TIMEOUT).await,
+            false => None,
+        };
+        let before = known.unreachable_since.take().filter(|(primary, _)| Some(primary) == unreachable.as_ref());
+        known.unreachable_since = before.or_else(|| Some((unreachable?, Instant::now())));
         known.unrouted_since = (!self.ports.has_primary()).then(|| known.unrouted_since.unwrap_or_else(Instant::now));
-        let must_stay_closed = |since: Instant| !is_running || since.elapsed() >= UNATTENDED_TIMEOUT;
-        if is_on_network && known.unrouted_since.is_some_and(must_stay_closed) {
+        let outage = match (known.unrouted_since, &known.unreachable_since) {
+            (Some(since), _) => Some((since + UNATTENDED_TIMEOUT, PoolProblem::NoPrimary)),
+            (None, Some((_, since))) => Some((*since + UNREACHABLE_TIMEOUT, PoolProblem::PrimaryUnreachable)),
+            (None, None) => None,
+        };
+        if let Some((deadline, problem)) = outage
+            && is_on_network
+            && (!is_running || deadline <= Instant::now())
+        {
             known.lacked_primary_at = Some(Instant::now());
             if known.console.take().is_some() {
                 tracing::warn!(
@@ -413,7 +459,7 @@ impl PoolSupervisor {
                 );
                 self.stop().await?;
             }
-            return self.check_surroundings(upstream).and(Err(PoolProblem::NoPrimary));
+            return self.check_surroundings(upstream).and(Err(problem));
         }
         // During a pause, nothing is changed, and a test query would wait.
         let Ok(mut shared) = self.pause.console.try_lock() else {
