@@ -26,20 +26,21 @@ class Automation(unittest.TestCase):
         changes = [json.loads(host.output(f"hasup --json {command}"))["changed"] for _ in range(2)]
         self.assertEqual(changes, [True, False], command)
 
-    def assert_missing_disk_is_a_failure(self, host):
+    def assert_missing_disk_is_a_failure(self, host, other, port):
         host.run("systemctl stop hasup hasup-guard; mv /var/lib/hasup /var/lib/away")
         self.assertNotEqual(host.run("timeout 20 systemctl start hasup", check=False).returncode, 0)
         self.assertNotEqual(host.run("systemctl is-active hasup", check=False).returncode, 0)
         for command in ("leave", "destroy"):
             self.assertNotEqual(host.run(f"hasup {command} --yes --if-needed", check=False).returncode, 0, command)
-        for command in ("hasup start", "systemctl stop hasup; hasup start --if-needed"):
+        self.assertIn("mount it", host.run("hasup status", check=False).stderr)
+        for command in ("hasup start", f"hasup join {other.address}", "systemctl stop hasup; hasup start --if-needed"):
             refused = host.run(f"{command} 2>&1", check=False)
             self.assertEqual(refused.returncode, 3, refused.stdout)
             self.assertIn("mount it", refused.stdout)
         self.assertEqual(host.output("ls -A /var/lib/hasup"), "")
         # The guard is still running.
         host.run("mv -T /var/lib/away /var/lib/hasup; systemctl start hasup")
-        wait_for("a healthy node", lambda: host.status()["state"] == "standby" and host.run("pg_isready -p 5440"))
+        wait_for("a healthy node", lambda: host.status()["state"] in ("standby", "active") and host.run(f"pg_isready -p {port}"))
 
     def test_units_that_start_before_the_node_exists_do_no_harm(self):
         with Network() as net:
@@ -55,7 +56,11 @@ class Automation(unittest.TestCase):
             for host in (db1, db2):
                 self.assertEqual(host.output("stat -c %U /etc/hasup"), "root")
             self.assertEqual(db1.run(f"hasup {start} --api-port 7500", check=False).returncode, 3)
-            self.assert_missing_disk_is_a_failure(db2)
+            # The node file of db1 is generated, and that of db2 is the operator's.
+            self.assert_missing_disk_is_a_failure(db1, db2, 5432)
+            wait_for("the active role", lambda: db1.run("hasup switchover --to db1"))
+            self.assert_missing_disk_is_a_failure(db2, db1, 5440)
+            wait_for("the active role", lambda: db1.run("hasup switchover --to db1"))
             self.run_twice(db1, "updates enable")
             db1.run("rm /etc/hasup/updates/apt.conf")
             self.run_twice(db1, "updates enable")

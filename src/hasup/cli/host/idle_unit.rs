@@ -1,19 +1,21 @@
 //! A machine without a node: whether it should have one, and the wait of a systemd unit that is started before
 //! `hasup start` or `hasup join`.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hasup_base::config::ConfigSources;
+use hasup_base::config::{ConfigFileText, ConfigSources};
+use hasup_base::sys::input::read_text;
 use hasup_base::sys::optional;
 use sd_notify::NotifyState;
 
 use super::local::{NODE_FILE, data_dir, is_generated_node_file, read_config_sources_without_saved_flags};
 use super::systemd;
 use crate::cli::CliError;
-use crate::cli::args::{GlobalFlags, NodeFlags};
+use crate::cli::args::{GlobalFlags, NodeFlags, StartupFlags};
 use crate::cli::commands::declared::{DEFAULT_DECLARED_DIR, ROOT_KEY_FILE};
 use crate::cli::output::responses::print_escaped_to_stderr;
+use crate::daemon::init_request::SAVED_FLAGS_FILE;
 use crate::daemon::{self, InitRequest};
 
 /// The interval of the checks for a node. It is far below the unit's `WatchdogSec`.
@@ -64,23 +66,44 @@ pub(crate) fn expects_node(reach: &GlobalFlags) -> bool {
     node_file(&sources).is_some_and(|text| is_generated_node_file(text) || may_exist(ENABLED_UNIT_LINK))
 }
 
-/// Refuses to create a cluster in the empty `data_dir` of a machine whose units are enabled for an earlier node. An
-/// operator who has stopped them and omits `--if-needed` means to start over.
-pub(crate) fn refuse_start_on_missing_disk(
-    sources: &ConfigSources,
-    data_dir: &Path,
-    if_needed: bool,
-) -> Result<(), CliError> {
-    let is_lost = had_node(sources) && may_exist(ENABLED_UNIT_LINK) && systemd::manages_data_dir(data_dir)?;
-    if !is_lost || !if_needed && !systemd::is_started(systemd::DAEMON_UNIT)? {
-        return Ok(());
-    }
-    Err(CliError::Refused(format!(
-        "this machine had a node, but {} holds none. No new cluster was started. If the node's disk is not mounted, \
-         mount it. If its data is lost, see `hasup manual recovery`. To start a new cluster anyway, first run \
-         `systemctl disable --now hasup hasup-guard hasup-root`",
+/// Returns the units' data directory, if they are enabled for a node of which it holds nothing.
+pub(crate) fn missing_data_dir() -> Option<PathBuf> {
+    // Flags and the environment do not apply to the units.
+    let file = ConfigFileText { name: NODE_FILE.to_owned(), text: read_text(Path::new(NODE_FILE)).ok()? };
+    let sources = ConfigSources { files: vec![file], ..ConfigSources::default() };
+    let data_dir = data_dir(&sources);
+    // A failed `start` or `join` leaves its flags.
+    let is_empty =
+        || daemon::is_vacant(&data_dir) || has_no_node(&data_dir) && !may_exist(data_dir.join(SAVED_FLAGS_FILE));
+    (had_node(&sources) && may_exist(ENABLED_UNIT_LINK) && is_empty()).then_some(data_dir)
+}
+
+/// Explains a [`missing_data_dir`].
+pub(crate) fn describe_missing_node(data_dir: &Path) -> String {
+    format!(
+        "This machine had a hasup node, but {} holds none. If its disk is not mounted, mount it. If its data is lost, see \
+         `hasup manual recovery`",
         data_dir.display()
-    )))
+    )
+}
+
+/// Refuses a new node in `data_dir` that would take the place of one whose disk may not be mounted. An operator who has
+/// stopped the unit means to start over, whereas automation may run `start --if-needed` at any time.
+pub(crate) fn refuse_new_node_on_missing_disk(
+    data_dir: &Path,
+    flags: &StartupFlags,
+    is_join: bool,
+) -> Result<(), CliError> {
+    let is_replaced = |missing: &PathBuf| systemd::is_available() && (!flags.foreground || missing == data_dir);
+    let Some(missing) = missing_data_dir().filter(is_replaced) else { return Ok(()) };
+    if flags.if_needed && !is_join || systemd::is_started(systemd::DAEMON_UNIT)? {
+        return Err(CliError::Refused(format!(
+            "{}. Nothing was changed. To create a new node anyway, first run `systemctl disable --now hasup hasup-guard \
+             hasup-root`",
+            describe_missing_node(&missing)
+        )));
+    }
+    Ok(())
 }
 
 /// Returns whether a node was created on this machine, and not destroyed since.

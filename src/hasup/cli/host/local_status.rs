@@ -11,7 +11,7 @@ use hasup_base::config::NodeConfig;
 use hasup_base::sys::{optional, unprivileged};
 
 use super::local::{self, LocalSettings};
-use super::systemd;
+use super::{idle_unit, systemd};
 use crate::cli::CliError;
 use crate::cli::args::{Cli, NodeFlags};
 use crate::cli::output::responses::format_unix_time;
@@ -99,6 +99,10 @@ pub(crate) async fn diagnose_unresponsive_node_if_present(
 ) -> Option<LocalNodeDiagnosis> {
     let socket = socket?;
     let config = LocalSettings::load(&cli.reach, &NodeFlags::default()).ok()?.config;
+    if idle_unit::missing_data_dir().is_some_and(|missing| missing == config.data_dir) {
+        let message = idle_unit::describe_missing_node(&config.data_dir);
+        return Some(LocalNodeDiagnosis { message, is_access_denied: false, has_left: false });
+    }
     if !has_local_node(&config, socket) {
         return None;
     }
