@@ -22,7 +22,7 @@ use crate::daemon::{self, InitRequest};
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const ENABLED_UNIT_LINK: &str = "/etc/systemd/system/multi-user.target.wants/hasup.service";
 
-/// What a unit does on a machine that had a node, but whose data directory holds none.
+/// The behavior of a systemd unit when the data of this machine's node is missing.
 #[derive(Clone, Copy, PartialEq)]
 pub(crate) enum IfNodeIsLost {
     /// The caller reports the failure.
@@ -66,7 +66,7 @@ pub(crate) fn expects_node(reach: &GlobalFlags) -> bool {
     node_file(&sources).is_some_and(|text| is_generated_node_file(text) || may_exist(ENABLED_UNIT_LINK))
 }
 
-/// Returns the units' data directory, if they are enabled for a node of which it holds nothing.
+/// Returns the configured data directory, if the systemd units are enabled for a node whose data is missing.
 pub(crate) fn missing_data_dir() -> Option<PathBuf> {
     // Flags and the environment do not apply to the units.
     let file = ConfigFileText { name: NODE_FILE.to_owned(), text: read_text(Path::new(NODE_FILE)).ok()? };

@@ -1,5 +1,5 @@
 ---
-# The role leaves alone what is null or empty by default until you set it, and all that is not listed here.
+# A variable with a null or empty default has no effect until you set it. The role leaves alone what is not listed here.
 
 # The inventory group with all machines of the cluster. A new cluster starts on its first host.
 hasup_group: hasup
