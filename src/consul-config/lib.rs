@@ -383,13 +383,13 @@ mod tests {
     fn client_library_test_config_is_accepted() {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("config.json");
-        let text = r#"{"node_name":"node-1","bootstrap":true,"server":true,"data_dir":"/tmp/x","disable_update_check":true,
+        let text = r#"{"node_name":"node-1","bootstrap":true,"server":true,"data_dir":"/nonexistent","disable_update_check":true,
             "bind_addr":"127.0.0.1","addresses":{},"ports":{"dns":1,"http":28500,"https":-1,"serf_lan":3,"server":6},
             "performance":{"raft_multiplier":1},"session_ttl_min":"5s","log_level":"debug"}"#;
         fs::write(&file, format!("\u{feff}{text}")).unwrap();
         let agent = agent(&["-config-file", file.to_str().unwrap()]).unwrap();
         assert_eq!((agent.options.http, agent.options.server_port), (vec!["127.0.0.1:28500".to_owned()], 6));
-        assert_eq!(agent.options.data_dir, Some(PathBuf::from("/tmp/x")));
+        assert_eq!(agent.options.data_dir, Some(PathBuf::from("/nonexistent")));
         assert_eq!(agent.options.raft_multiplier, Some(1));
     }
 
@@ -423,8 +423,16 @@ mod tests {
     #[test]
     fn flags_extend_the_lists_and_replace_the_values_of_files() {
         let text = r#"datacenter = "a" retry_join = ["one"] node_meta { x = "1" } bind_addr = "10.1.0.5""#;
-        let words =
-            ["-datacenter=b", "-retry-join=two", "-join", "three", "-node-meta=y:2", "-data-dir=/d", "-hcl", text];
+        let words = [
+            "-datacenter=b",
+            "-retry-join=two",
+            "-join",
+            "three",
+            "-node-meta=y:2",
+            "-data-dir=/nonexistent",
+            "-hcl",
+            text,
+        ];
         let options = agent(&words).unwrap().options;
         assert_eq!((options.datacenter.as_str(), options.meta.len()), ("b", 2));
         assert_eq!(options.role.cluster().unwrap().retry_join, ["one:8301", "two:8301", "three:8301"]);
@@ -432,7 +440,7 @@ mod tests {
 
     #[test]
     fn only_the_standalone_agent_starts_with_an_unknown_key() {
-        let words = ["-data-dir=/d", "-bind=10.1.0.5", "-server", "-hcl", "retry_jion = [\"a\"]"];
+        let words = ["-data-dir=/nonexistent", "-bind=10.1.0.5", "-server", "-hcl", "retry_jion = [\"a\"]"];
         assert_eq!(agent(&words).unwrap().warnings[0], "invalid config key retry_jion in -hcl");
         let refusal = agent(&[&words[..], &["-bootstrap-expect=3"]].concat()).unwrap_err();
         assert!(refusal.starts_with("invalid config key retry_jion in -hcl"), "{refusal}");
@@ -440,7 +448,7 @@ mod tests {
 
     #[test]
     fn a_typical_server_names_its_settings_without_effect() {
-        let text = r#"server = true bootstrap_expect = 3.0 data_dir = "/d" bind_addr = "{{ GetPrivateIP }}"
+        let text = r#"server = true bootstrap_expect = 3.0 data_dir = "/nonexistent" bind_addr = "{{ GetPrivateIP }}"
             client_addr = "0.0.0.0" connect { enabled = true } ui_config { enabled = true } log_file = "/var/log/"
             auto_encrypt { allow_tls = true } ports { grpc_tls = 8503 } limits { kv_max_value_size = 1048576 }
             autopilot { min_quorum = 3 server_stabilization_time = "1.5s" } retry_join_wan = []
@@ -452,12 +460,15 @@ mod tests {
         assert_eq!((ignored.join(" ").as_str(), warnings.len()), ("retry_join_wan", 2));
         let autopilot = Value::from(options.role.cluster().unwrap().autopilot.clone());
         assert_eq!(autopilot, serde_json::json!({ "MinQuorum": 3, "ServerStabilizationTime": "1500ms" }));
-        assert_eq!((options.bind.as_str(), options.acl.token_file), ("192.168.1.5", Some("/d/acl-tokens.json".into())));
+        assert_eq!(
+            (options.bind.as_str(), options.acl.token_file),
+            ("192.168.1.5", Some("/nonexistent/acl-tokens.json".into()))
+        );
     }
 
     #[test]
     fn each_setting_is_treated_as_the_table_says() {
-        let server = "server = true bootstrap_expect = 3 data_dir = \"/d\" bind_addr = \"10.1.0.5\"";
+        let server = "server = true bootstrap_expect = 3 data_dir = \"/nonexistent\" bind_addr = \"10.1.0.5\"";
         let with = |key: &str, value: &str| {
             let text =
                 key.replace('*', "x").rsplit('.').fold(value.to_owned(), |inner, key| format!("{{\"{key}\":{inner}}}"));
@@ -518,9 +529,9 @@ mod tests {
         for (words, told) in [
             (vec!["-dev", "-bootstrap-expect=3"], "for a cluster"),
             (vec!["-dev", "-retry-join-wan", "10.0.0.1"], "WAN federation"),
-            (vec!["-bootstrap-expect=3", "-data-dir=/d"], "'server = true'"),
+            (vec!["-bootstrap-expect=3", "-data-dir=/nonexistent"], "'server = true'"),
             (vec![], "-dev"),
-            (vec!["-data-dir=/d", "-bind=10.1.0.5", "-encrypt=short"], "consul keygen"),
+            (vec!["-data-dir=/nonexistent", "-bind=10.1.0.5", "-encrypt=short"], "consul keygen"),
             (vec!["-dev", "-nonsense"], "-help"),
             (vec!["-dev", "-http-port", "http"], "whole number"),
             (vec!["-dev", "-bind", "odd addr"], "10.0.0.1"),
