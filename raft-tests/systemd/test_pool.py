@@ -752,6 +752,29 @@ class OtherMachines(unittest.TestCase):
                 wait_for("a login", lambda: is_admitted(standby.address, 6434, "app", password))
                 wait_for("no warning", lambda: not pool_warnings(active))
 
+    def test_rules_that_admit_a_client_but_not_the_node_are_reported(self):
+        for release in ("bookworm", "trixie"):
+            with self.subTest(release), Network(release) as net:
+                host = net.boot("db1")
+                host.install("pgbouncer")
+                host.run("systemctl disable --now pgbouncer")
+                host.install_hasup()
+                host.run(f"hasup start --host-ip {host.address} && hasup pool enable --network --force")
+                host.sql("create role guest login password 'secret'; create role banned login password 'secret'")
+                host.run("hasup postgres access add host all banned all reject")
+                self.assertIn("pg_hba.conf", login_error(host, "banned", "secret"))
+                for rules in ([f"{host.address}/32 reject"], [f"{Client.address}/32 md5", "all reject"]):
+                    for rule in rules:
+                        host.run(f"hasup postgres access add host app guest {rule}")
+                    self.assertTrue(is_admitted(host.address, 5432, "guest", "secret"))
+                    self.assertFalse(is_admitted(host.address, 6434, "guest", "secret"))
+                    wait_for("a warning", lambda: "role guest" in host.run("hasup check", check=False).stdout, 20)
+                    self.assertIn(f"address {host.address}", str(pool_warnings(host)))
+                    for rule in rules:
+                        host.run(f"hasup postgres access remove 'host app guest {rule}'")
+                    wait_for("a login", lambda: is_admitted(host.address, 6434, "guest", "secret"), 20)
+                    wait_for("no warning", lambda: not pool_warnings(host), 20)
+
     def test_rules_apply_at_every_address_also_after_the_virtual_one_moves(self):
         virtual = f"{SUBNET}.100"
         with Network("trixie") as net:

@@ -6,6 +6,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::POOL_ROLE;
@@ -64,6 +65,38 @@ impl ClientRules {
         lines.extend(ALL_NETWORKS.map(|network| format!("host all {} {network} reject", RESERVED_ROLES.join(","))));
         lines.iter().chain(&self.lines).flat_map(|line| [line, "\n"]).collect()
     }
+
+    /// Returns whether the rules admit `role` to `database` from some address, but not from `address`.
+    pub(crate) fn admits_only_others(&self, role: &str, database: &str, address: IpAddr) -> bool {
+        let (mut rejected, mut admits_others) = (Vec::<IpNet>::new(), false);
+        for (network, is_admitted) in self.lines.iter().filter_map(|line| match_line(line, role, database)) {
+            if !is_admitted {
+                rejected.push(network);
+            } else if network.contains(&address) && !rejected.iter().any(|earlier| earlier.contains(&address)) {
+                return false;
+            } else if network.prefix_len() > 0 || network.contains(&address) {
+                // The default rule also admits the other address family, which a rule for 0.0.0.0/0 is not meant to spare.
+                admits_others |= !rejected.iter().any(|earlier| earlier.contains(&network));
+            }
+        }
+        admits_others
+    }
+}
+
+/// If a translated line applies to `role` and `database`, returns its network and whether it admits them.
+fn match_line(line: &str, role: &str, database: &str) -> Option<(IpNet, bool)> {
+    let mut fields = Fields(line.strip_prefix("hostssl")?);
+    let mut lists = |name: &str| {
+        let matches = |token: &Token| match token.is_quoted {
+            true => token.text == name,
+            false => token.text == ALL || token.text == "sameuser" && role == database,
+        };
+        fields.list().is_ok_and(|tokens| tokens.iter().any(matches))
+    };
+    if !(lists(database) && lists(role)) {
+        return None;
+    }
+    Some((fields.word().ok()?.text.parse().ok()?, fields.word().ok()?.text != "reject"))
 }
 
 /// Returns a rule up to its first option, as that may be a password.
@@ -302,6 +335,25 @@ mod tests {
             ("include more.conf", "all all *", Syntax),
         ] {
             assert_eq!(translate(rule), (format!("{expected} reject"), Some(obstacle)), "{rule}");
+        }
+    }
+
+    #[test]
+    fn rules_that_admit_clients_but_not_the_node_are_recognized() {
+        for (rules, expected) in [
+            ("", false),
+            ("host app app 10.0.0.1/32 reject", true),
+            ("host sameuser a,app 10.0.0.0/8 reject", true),
+            ("host app app 10.0.0.2/32 reject", false),
+            ("host shop app 10.0.0.1/32 reject\nhost app \"all\" 10.0.0.1/32 reject", false),
+            ("host all app all reject", false),
+            ("host all app 0.0.0.0/0 reject", false),
+            ("host app app 10.1.0.0/16 md5\nhost app app all reject", true),
+            ("host app app fd00::/64 md5\nhost app app all reject", true),
+            ("host app app 10.1.0.0/16 md5\nhost all all 10.0.0.0/24 md5\nhost app app all reject", false),
+        ] {
+            let translated = ClientRules::translate(&format!("{rules}\nhostssl all all all md5"));
+            assert_eq!(translated.admits_only_others("app", "app", [10, 0, 0, 1].into()), expected, "{rules}");
         }
     }
 

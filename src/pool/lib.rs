@@ -18,6 +18,7 @@ pub mod console;
 pub mod exhaustion;
 pub mod login;
 pub mod program;
+pub mod rejections;
 pub mod settings;
 pub mod sizing;
 pub mod watchdog;

@@ -19,6 +19,7 @@ use hasup_pool::config::{CONFIG_FILE, PoolConfig, RULES_FILE, USERS_FILE, render
 use hasup_pool::console::{self, Console, DRAIN_TIMEOUT, ServerConnection, Usage, drain_and_kill};
 use hasup_pool::exhaustion::{ExhaustionWatch, SAMPLE_INTERVAL};
 use hasup_pool::program::{Program, Version, enabled_system_units, find_program};
+use hasup_pool::rejections::{Rejection, RejectionWatch};
 use hasup_pool::watchdog::UNATTENDED_TIMEOUT;
 use hasup_postgres::config::access;
 use hasup_postgres::config::settings::LOCALHOST;
@@ -120,6 +121,12 @@ pub(super) enum PoolProblem {
     )]
     RoleWaits(String, PathBuf),
     #[error(
+        "logins of the role {} to the database {} fail, because the access rules do not admit them from this node's \
+         address {}. Admit every node before any rule that rejects it, or have that role connect without the pool. \
+         `hasup postgres access list` shows the rules", .0.role, .0.database, .0.address
+    )]
+    NodeRejected(Rejection),
+    #[error(
         "all server connections to the database {0} are in use, and clients wait for one until they fail. Look for long \
          or idle transactions in pg_stat_activity, or repeat `hasup pool enable` with your other flags and a larger \
          --size"
@@ -172,6 +179,7 @@ struct Supervision {
     reported_role: Option<String>,
     exhaustion: ExhaustionWatch,
     read_only: ReadOnlyWatch,
+    rejections: RejectionWatch,
 }
 
 impl Supervision {
@@ -322,7 +330,12 @@ impl PoolSupervisor {
                 }
                 (None, Some(settings)) => {
                     let result = self.supervise(settings, &mut supervision).await;
-                    supervision.keep_role_warning(result, &self.log)
+                    let admission = self.check_node_is_admitted(&mut supervision);
+                    match supervision.keep_role_warning(result, &self.log) {
+                        // A rejection is the more precise reason for a role's wait.
+                        result @ Err(PoolProblem::RoleWaits(..)) => admission.and(result),
+                        result => result.and(admission),
+                    }
                 }
                 (None, None) => {
                     (supervision.console, supervision.probed_at, supervision.unrouted_since) = (None, None, None);
@@ -378,6 +391,7 @@ impl PoolSupervisor {
                 | PoolProblem::LoginsWait(_)
                 | PoolProblem::Exhausted(_)
                 | PoolProblem::ReadOnly(_)
+                | PoolProblem::NodeRejected(_)
                 | PoolProblem::TooOldForNetwork(_)
                 | PoolProblem::RoleWaits(..),
             ) if known.probed_at.is_some() => PoolState::Running,
@@ -549,6 +563,14 @@ impl PoolSupervisor {
             return Err(PoolProblem::TooOldForNetwork(version));
         }
         self.check_surroundings(upstream)
+    }
+
+    /// Checks that PostgreSQL has not rejected this node for a role that the pool admits. The test query cannot show
+    /// that, as its role has its own rules.
+    fn check_node_is_admitted(&self, known: &mut Supervision) -> Result<(), PoolProblem> {
+        let found = known.rejections.check(&self.log, &PoolRules::of(&self.cluster.store.state()), Instant::now());
+        let rejection = found.map_err(PoolError::io(format!("read {}", self.log.display())))?;
+        rejection.map_or(Ok(()), |rejection| Err(PoolProblem::NodeRejected(rejection)))
     }
 
     fn check_surroundings(&self, upstream: SocketAddr) -> Result<(), PoolProblem> {

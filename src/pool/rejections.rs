@@ -1,0 +1,129 @@
+//! Finds the logins that the pool admits by the client's address, but PostgreSQL rejects by the node's.
+//!
+//! The rules alone cannot tell, as a role may be meant to connect without the pool. The admin console does not show
+//! failed logins, so they are read from PgBouncer's log.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom};
+use std::net::IpAddr;
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use crate::access::ClientRules;
+
+/// The time for which a rejection is reported, unless the rules change.
+const REPORT_TIME: Duration = Duration::from_secs(300);
+/// The number of bytes at the end of the log that one call reads.
+const READ_BYTES_MAX: u64 = 256 << 10;
+/// PgBouncer's prefixes for a role's first server connection, and for a later one.
+const LOG_PREFIXES: [&str; 2] = ["WARNING server login failed: FATAL ", "ERROR S: login failed: FATAL: "];
+/// PostgreSQL's messages. hasup sets `lc_messages`, so they are never translated.
+const REASONS: [&str; 2] = ["pg_hba.conf rejects connection for host \"", "no pg_hba.conf entry for host \""];
+
+/// A server connection that PostgreSQL's access rules have rejected.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rejection {
+    pub role: String,
+    pub database: String,
+    /// The node's address, as PostgreSQL saw it.
+    pub address: IpAddr,
+}
+
+impl Rejection {
+    /// Parses a line of the log from its start, as any client can put text into the rest of other lines.
+    fn parse(line: &str) -> Option<Self> {
+        let (_, entry) = line.split_once("] ").filter(|_| line.starts_with(|c: char| c.is_ascii_digit()))?;
+        let message = LOG_PREFIXES.iter().find_map(|prefix| entry.strip_prefix(prefix))?;
+        let (address, rest) =
+            REASONS.iter().find_map(|reason| message.strip_prefix(reason))?.split_once("\", user \"")?;
+        let (role, rest) = rest.split_once("\", database \"")?;
+        let (database, _) = rest.rsplit_once('"')?;
+        Some(Self { role: role.to_owned(), database: database.to_owned(), address: address.parse().ok()? })
+    }
+}
+
+/// The recent rejections in PgBouncer's log.
+#[derive(Debug, Default)]
+pub struct RejectionWatch {
+    /// The length of the log at the previous call. The first call skips the existing lines.
+    offset: Option<u64>,
+    last_seen: BTreeMap<Rejection, Instant>,
+}
+
+impl RejectionWatch {
+    /// Reads the new lines of `log`, and returns a recent rejection that still affects clients which `rules` admit.
+    ///
+    /// # Errors
+    /// Fails if the log exists and cannot be read.
+    pub fn check(&mut self, log: &Path, rules: &ClientRules, now: Instant) -> io::Result<Option<Rejection>> {
+        let text = self.read_new_text(log)?;
+        self.last_seen.extend(text.lines().filter_map(Rejection::parse).map(|rejection| (rejection, now)));
+        self.last_seen.retain(|Rejection { role, database, address }, seen_at| {
+            now < *seen_at + REPORT_TIME && rules.admits_only_others(role, database, *address)
+        });
+        Ok(self.last_seen.keys().next().cloned())
+    }
+
+    fn read_new_text(&mut self, log: &Path) -> io::Result<String> {
+        let mut file = match File::open(log) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(String::new()),
+            opened => opened?,
+        };
+        let end = file.metadata()?.len();
+        let previous = self.offset.replace(end).unwrap_or(end);
+        // A shorter log has been rotated.
+        let start = end.saturating_sub(READ_BYTES_MAX).max(if previous > end { 0 } else { previous });
+        let mut bytes = Vec::new();
+        file.seek(SeekFrom::Start(start))?;
+        file.take(end - start).read_to_end(&mut bytes)?;
+        // The limit may have cut the first line.
+        let skipped = if start > previous { bytes.iter().take_while(|byte| **byte != b'\n').count() } else { 0 };
+        Ok(String::from_utf8_lossy(&bytes[skipped..]).into_owned())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LINE: &str = "2026-01-02 00:13:11.925 UTC [24019] WARNING server login failed: FATAL pg_hba.conf rejects \
+                        connection for host \"10.0.0.1\", user \"app\", database \"shop\", SSL encryption\n";
+
+    fn rejection() -> Rejection {
+        Rejection { role: "app".to_owned(), database: "shop".to_owned(), address: [10, 0, 0, 1].into() }
+    }
+
+    #[test]
+    fn only_rejections_by_postgres_are_parsed() {
+        for (prefix, reason) in LOG_PREFIXES.iter().zip(REASONS) {
+            let line = LINE.replace(LOG_PREFIXES[0], prefix).replace(REASONS[0], reason);
+            assert_eq!(Rejection::parse(&line), Some(rejection()), "{line}");
+        }
+        for start in 0..LINE.len() {
+            for quoting in ["\t", "1 [1] LOG C-0x1: shop/", "1 [1] WARNING server login failed: FATAL database \""] {
+                assert_eq!(Rejection::parse(&format!("{quoting}{}", &LINE[start..])), None);
+            }
+            assert!(Rejection::parse(&LINE[..start]).is_none_or(|found| found == rejection()));
+        }
+    }
+
+    #[test]
+    #[expect(clippy::disallowed_methods, reason = "the log need not be durable")]
+    fn rejection_is_reported_until_it_is_old_or_the_rules_agree() {
+        let (log, now) = (tempfile::NamedTempFile::new().unwrap(), Instant::now());
+        let mut watch = RejectionWatch::default();
+        let mut check = |lines: usize, network: &str, at: Instant| {
+            std::fs::write(&log, LINE.repeat(lines)).unwrap();
+            watch.check(log.path(), &ClientRules::translate(&format!("host all all {network} md5")), at).unwrap()
+        };
+        assert_eq!(check(1, "10.1.0.0/16", now), None, "the line may be of any age");
+        assert_eq!(check(5000, "10.1.0.0/16", now), Some(rejection()));
+        assert_eq!(check(5000, "10.1.0.0/16", now + REPORT_TIME / 2), Some(rejection()));
+        assert_eq!(check(5000, "10.1.0.0/16", now + REPORT_TIME), None);
+        assert_eq!(check(1, "10.1.0.0/16", now), Some(rejection()), "after a rotation");
+        assert_eq!(check(2, "10.0.0.0/8", now), None);
+    }
+}
