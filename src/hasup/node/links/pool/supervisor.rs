@@ -122,8 +122,8 @@ pub(super) enum PoolProblem {
     RoleWaits(String, PathBuf),
     #[error(
         "logins of the role {} to the database {} fail, because the access rules do not admit them from this node's \
-         address {}. Admit every node before any rule that rejects it, or have that role connect without the pool. \
-         `hasup postgres access list` shows the rules", .0.role, .0.database, .0.address
+         address {}. Admit every node with `hasup postgres access add --at 1 RULE`, or have that role connect without \
+         the pool", .0.role, .0.database, .0.address
     )]
     NodeRejected(Rejection),
     #[error(
