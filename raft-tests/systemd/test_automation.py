@@ -42,6 +42,38 @@ class Automation(unittest.TestCase):
         host.run("mv -T /var/lib/away /var/lib/hasup; systemctl start hasup")
         wait_for("a healthy node", lambda: host.status()["state"] in ("standby", "active") and host.run(f"pg_isready -p {port}"))
 
+    def test_failed_mount_leads_to_no_second_cluster(self):
+        with Network() as net:
+            host = net.boot("db1")
+            host.install_hasup()
+            host.run("mkdir -p /disk /var/lib/hasup; echo '/disk /var/lib/hasup none bind,nofail' >>/etc/fstab")
+
+            def assert_is_refused():
+                for command in ("start", "start --if-needed", f"join {host.address}"):
+                    refused = host.run(f"timeout 20 hasup {command} --host-ip {host.address} 2>&1", check=False)
+                    self.assertEqual(refused.returncode, 3, refused.stdout)
+                    self.assertIn("mount it", refused.stdout)
+                self.assertEqual(host.output("ls -A /var/lib/hasup"), "")
+
+            with self.subTest("before the first start"):
+                host.run("systemctl daemon-reload")
+                assert_is_refused()
+            host.run(f"mount /var/lib/hasup && hasup start --host-ip {host.address}")
+            host.sql("create table kept as select 1")
+            with self.subTest("with stopped units"):
+                host.run("systemctl stop 'hasup*' var-lib-hasup.mount")
+                assert_is_refused()
+            with self.subTest("after a mount has failed at boot"):
+                host.run("echo '/missing.img /var/lib/hasup ext4 nofail' >/etc/fstab; sync")
+                host.power_off()
+                host.power_on()
+                assert_is_refused()
+            with self.subTest("after the line has been removed"):
+                host.run(": >/etc/fstab; systemctl daemon-reload")
+                assert_is_refused()
+            host.run("mount --bind /disk /var/lib/hasup; systemctl start hasup")
+            wait_for("the database", lambda: host.sql("table kept") == "1")
+
     def test_units_that_start_before_the_node_exists_do_no_harm(self):
         with Network() as net:
             db1, db2 = net.boot("db1"), net.boot("db2")

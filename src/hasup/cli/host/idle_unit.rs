@@ -81,22 +81,33 @@ pub(crate) fn missing_data_dir() -> Option<PathBuf> {
 /// Explains a [`missing_data_dir`].
 pub(crate) fn describe_missing_node(data_dir: &Path) -> String {
     format!(
-        "This machine had a hasup node, but {} holds none. If its disk is not mounted, mount it. If its data is lost, see \
-         `hasup manual recovery`",
+        "This machine had a hasup node, but {} holds none. If its disk is not mounted, mount it and run \
+         `systemctl start hasup`. If its data is lost, see `hasup manual recovery`",
         data_dir.display()
     )
 }
 
 /// Refuses a new node in `data_dir` that would take the place of one whose disk may not be mounted. An operator who has
-/// stopped the unit means to start over, whereas automation may run `start --if-needed` at any time.
+/// stopped the unit means to start over, unless systemd knows of such a disk. Automation may run `start --if-needed` at
+/// any time.
 pub(crate) fn refuse_new_node_on_missing_disk(
     data_dir: &Path,
     flags: &StartupFlags,
     is_join: bool,
 ) -> Result<(), CliError> {
     let is_replaced = |missing: &PathBuf| systemd::is_available() && (!flags.foreground || missing == data_dir);
-    let Some(missing) = missing_data_dir().filter(is_replaced) else { return Ok(()) };
-    if flags.if_needed && !is_join || systemd::is_started(systemd::DAEMON_UNIT)? {
+    let missing = missing_data_dir().filter(is_replaced);
+    for directory in missing.as_deref().into_iter().chain((!flags.foreground).then_some(data_dir)) {
+        if let Some(point) = systemd::find_missing_mount(directory)? {
+            return Err(CliError::Refused(format!(
+                "the disk for {point} is not mounted. Nothing was changed. First mount it, and if it holds a node, run \
+                 `systemctl start hasup`. If the disk is gone, remove its mount unit or its line in /etc/fstab, and run \
+                 `systemctl daemon-reload`"
+            )));
+        }
+    }
+    let Some(missing) = missing else { return Ok(()) };
+    if flags.if_needed && !is_join || !systemd::was_daemon_stopped()? {
         return Err(CliError::Refused(format!(
             "{}. Nothing was changed. To create a new node anyway, first run `systemctl disable --now hasup hasup-guard \
              hasup-root`",

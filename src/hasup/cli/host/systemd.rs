@@ -277,8 +277,30 @@ pub(crate) fn stop_idle_units(with_root: bool) -> Result<(), CliError> {
 }
 
 /// Returns whether `unit` runs, or systemd is starting or restarting it.
-pub(crate) fn is_started(unit: &str) -> Result<bool, CliError> {
+fn is_started(unit: &str) -> Result<bool, CliError> {
     Ok(matches!(unit_property(unit, "ActiveState")?.as_deref(), Some("active" | "activating")))
+}
+
+/// Returns whether the daemon's unit has run since the boot, and is stopped now. A unit whose dependency has failed is
+/// inactive too, but has never run.
+pub(crate) fn was_daemon_stopped() -> Result<bool, CliError> {
+    let has_run = unit_property(DAEMON_UNIT, "InactiveExitTimestampMonotonic")?.is_some_and(|time| time != "0");
+    Ok(has_run && !is_started(DAEMON_UNIT)?)
+}
+
+/// Returns the mount point at or above `path` that is in `/etc/fstab` or has a mount unit, but is not mounted.
+pub(crate) fn find_missing_mount(path: &Path) -> Result<Option<String>, CliError> {
+    let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    // systemctl takes a path for the name of its mount unit.
+    for point in path.ancestors().filter_map(Path::to_str).filter(|point| point.starts_with('/')) {
+        let shown = systemctl_output(&["show", "--property=FragmentPath,LoadState,ActiveState", point])
+            .context("ask systemd about the mounts")?;
+        let has = |start: &str| shown.lines().any(|line| line.starts_with(start));
+        if has("FragmentPath=/") && has("LoadState=loaded") && !has("ActiveState=active") {
+            return Ok(Some(point.to_owned()));
+        }
+    }
+    Ok(None)
 }
 
 /// Returns whether `path` is an empty directory that systemd creates for the packaged units, and belongs to their user.
