@@ -48,16 +48,18 @@ class Automation(unittest.TestCase):
             host.install_hasup()
             host.run("mkdir -p /disk /var/lib/hasup; echo '/disk /var/lib/hasup none bind,nofail' >>/etc/fstab")
 
-            def assert_is_refused():
+            def assert_is_refused(flags=""):
                 for command in ("start", "start --if-needed", f"join {host.address}"):
-                    refused = host.run(f"timeout 20 hasup {command} --host-ip {host.address} 2>&1", check=False)
+                    refused = host.run(f"timeout 20 hasup {command} --host-ip {host.address} {flags} 2>&1", check=False)
                     self.assertEqual(refused.returncode, 3, refused.stdout)
                     self.assertIn("mount it", refused.stdout)
                 self.assertEqual(host.output("ls -A /var/lib/hasup"), "")
 
             with self.subTest("before the first start"):
-                host.run("systemctl daemon-reload")
+                host.run("systemctl daemon-reload; ln -s /var/lib/hasup/data /link")
                 assert_is_refused()
+                assert_is_refused("--data-dir /link/node")
+                assert_is_refused("--data-dir /srv/node --postgres-data-dir /var/lib/hasup/database")
             host.run(f"mount /var/lib/hasup && hasup start --host-ip {host.address}")
             host.sql("create table kept as select 1")
             with self.subTest("with stopped units"):

@@ -248,7 +248,7 @@ fn prepare_start_or_join(
     if has_flags.is_some() {
         start_from::refuse_mixed_attempts(&config.data_dir, &begin_before, is_restore)?;
     }
-    idle_unit::refuse_new_node_on_missing_disk(&config.data_dir, flags, is_join)?;
+    idle_unit::refuse_new_node_on_missing_disk(config, flags, is_join)?;
     // An earlier attempt may have been killed at any point.
     if has_flags == Some(false)
         && begin_before == InitRequest::Run

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hasup_base::config::{ConfigFileText, ConfigSources};
+use hasup_base::config::{ConfigFileText, ConfigSources, NodeConfig};
 use hasup_base::sys::input::read_text;
 use hasup_base::sys::optional;
 use sd_notify::NotifyState;
@@ -87,17 +87,19 @@ pub(crate) fn describe_missing_node(data_dir: &Path) -> String {
     )
 }
 
-/// Refuses a new node in `data_dir` that would take the place of one whose disk may not be mounted. An operator who has
+/// Refuses a new node that would take the place of one whose disk may not be mounted. An operator who has
 /// stopped the unit means to start over, unless systemd knows of such a disk. Automation may run `start --if-needed` at
 /// any time.
 pub(crate) fn refuse_new_node_on_missing_disk(
-    data_dir: &Path,
+    config: &NodeConfig,
     flags: &StartupFlags,
     is_join: bool,
 ) -> Result<(), CliError> {
-    let is_replaced = |missing: &PathBuf| systemd::is_available() && (!flags.foreground || missing == data_dir);
+    let is_replaced = |missing: &PathBuf| systemd::is_available() && (!flags.foreground || *missing == config.data_dir);
     let missing = missing_data_dir().filter(is_replaced);
-    for directory in missing.as_deref().into_iter().chain((!flags.foreground).then_some(data_dir)) {
+    let database = Some(&config.postgres.data_dir).filter(|_| config.has_database && !config.is_witness);
+    let new = [&config.data_dir].into_iter().chain(database).filter(|_| !flags.foreground);
+    for directory in missing.iter().chain(new) {
         if let Some(point) = systemd::find_missing_mount(directory)? {
             return Err(CliError::Refused(format!(
                 "the disk for {point} is not mounted. Nothing was changed. First mount it, and if it holds a node, run \

@@ -290,7 +290,10 @@ pub(crate) fn was_daemon_stopped() -> Result<bool, CliError> {
 
 /// Returns the mount point at or above `path` that is in `/etc/fstab` or has a mount unit, but is not mounted.
 pub(crate) fn find_missing_mount(path: &Path) -> Result<Option<String>, CliError> {
-    let path = path.canonicalize().unwrap_or_else(|_| path.to_owned());
+    // Unlike `canonicalize`, this also follows the links to a directory that does not exist.
+    let resolved = Program::new("realpath").args(["-m", "--"]).arg(path).output().context("run realpath")?;
+    let text = String::from_utf8_lossy(&resolved.stdout);
+    let path = text.strip_suffix('\n').map_or(path, Path::new);
     // systemctl takes a path for the name of its mount unit.
     for point in path.ancestors().filter_map(Path::to_str).filter(|point| point.starts_with('/')) {
         let shown = systemctl_output(&["show", "--property=FragmentPath,LoadState,ActiveState", point])
