@@ -39,10 +39,10 @@ pub fn address_follows(blows: &[InjectedFault<'_>], end: BootTime, all: &Journal
         let is_next = |met: &&AddressResponse| met.span.sent >= blow.at && Some(met.generation) > before;
         let took = all.address_responses.iter().find(is_next).map(|met| met.span.answered.since(blow.at));
         // The address stays if the faulty node still accepts all writes, as after a pause shorter than the lease.
-        let mut later_rows =
-            outside.acknowledged().filter(|row| (blow.at..=blow.at + limit).contains(&row.span.sent)).peekable();
-        let has_kept_role =
-            blow.until.is_some() && later_rows.peek().is_some() && later_rows.all(|row| row.node == blow.host);
+        // A fault takes a moment to apply, so only a write after its end shows that.
+        let later_rows = || outside.acknowledged().filter(|row| (blow.at..=blow.at + limit).contains(&row.span.sent));
+        let has_kept_role = blow.until.is_some_and(|until| later_rows().any(|row| row.span.answered >= until))
+            && later_rows().all(|row| row.node == blow.host);
         if !has_kept_role && blow.at + limit <= end && took.is_none_or(|took| took > limit) {
             let told =
                 took.map_or_else(|| "never led".to_owned(), |took| format!("led after {} ms", fractional_millis(took)));
@@ -64,12 +64,15 @@ mod tests {
     /// Returns the findings for a journal in which n1 responds until it crashes at 10 s, followed by the responses in
     /// `after`.
     fn findings_for(after: &[(&str, u64, u64)]) -> Vec<String> {
-        findings_if_next_writer_is("n2", after)
+        findings_with_rows(&[("n2", 12_400)], after)
     }
 
-    fn findings_if_next_writer_is(next: &str, after: &[(&str, u64, u64)]) -> Vec<String> {
+    fn findings_with_rows(rows: &[(&str, u64)], after: &[(&str, u64, u64)]) -> Vec<String> {
         let line = |kind: &str, ms: u64, rest: String| format!("{kind} {0} {0} {rest}\n", ms * 1_000_000);
-        let mut text = line("row", 9_990, "k1 n1 1 ok".into()) + &line("row", 12_400, format!("k2 {next} 2 ok"));
+        let mut text = line("row", 9_990, "k1 n1 1 ok".into());
+        for (node, ms) in rows {
+            text += &line("row", *ms, format!("k{ms} {node} 2 ok"));
+        }
         for (node, generation, ms) in [("n1", 1, 9_000), ("n1", 1, 9_900)].iter().chain(after) {
             text += &line("met", *ms, format!("{node} {generation}"));
         }
@@ -96,7 +99,13 @@ mod tests {
 
     #[test]
     fn address_may_stay_if_the_role_does() {
-        assert_eq!(findings_if_next_writer_is("n1", &[("n1", 1, 12_500)]), [""; 0]);
+        assert_eq!(findings_with_rows(&[("n1", 12_400)], &[("n1", 1, 12_500)]), [""; 0]);
+    }
+
+    #[test]
+    fn write_just_before_the_fault_takes_effect_excuses_no_late_move() {
+        let findings = findings_with_rows(&[("n1", 10_010), ("n2", 20_000)], &[("n2", 2, 20_100)]);
+        assert!(findings.len() == 1 && findings[0].contains("led after 10100 ms"), "{findings:?}");
     }
 
     #[test]
