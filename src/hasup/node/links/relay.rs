@@ -106,6 +106,13 @@ impl LocalRelayPorts {
         report.as_ref().is_ok_and(|report| report.open.iter().any(|open| loopback_address(open) == Some(address)))
     }
 
+    /// Returns whether `address` is [open](Self::is_open) now, or reported so `within` that time.
+    pub(crate) async fn wait_until_open(&self, address: SocketAddr, within: Duration) -> bool {
+        let mut report = self.report.clone();
+        let opened = async { while !self.is_open(address) && report.changed().await.is_ok() {} };
+        timeout(within, opened).await.is_ok() && self.is_open(address)
+    }
+
     /// Returns whether the relay has a route to a node that accepts writes.
     pub(crate) fn has_primary(&self) -> bool {
         self.orders.borrow().active.is_some()

@@ -67,6 +67,8 @@ const START_TIMEOUT: Duration = HANG_TIMEOUT;
 const START_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Timeout for the round that a request for the status waits for.
 pub(super) const FRESH_STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Timeout for the relay to report a port that it has just opened, as after `hasup start`.
+const RELAY_REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for resolving a name in `postgres.listen`.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The file with a hash of everything that the running PgBouncer has loaded, so that a new daemon need not reload it.
@@ -288,7 +290,8 @@ impl PoolSupervisor {
         let version = Program::find().await?.version;
         let (mut listen, upstream) = self.addresses(is_on_network).await?;
         check_system_units(upstream)?;
-        if !self.ports.is_open(upstream) && TcpListener::bind(upstream).is_err() {
+        let is_taken = !self.ports.is_open(upstream) && TcpListener::bind(upstream).is_err();
+        if is_taken && !self.ports.wait_until_open(upstream, RELAY_REPORT_TIMEOUT).await {
             return Err(PoolProblem::LocalPortClosed(upstream));
         }
         if let Some(current) = PoolSettings::of(&self.cluster.store.state()).filter(|current| current.port == port) {
