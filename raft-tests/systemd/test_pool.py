@@ -770,6 +770,8 @@ class OtherMachines(unittest.TestCase):
                     self.assertFalse(is_admitted(host.address, 6434, "guest", "secret"))
                     wait_for("a warning", lambda: "role guest" in host.run("hasup check", check=False).stdout, 20)
                     self.assertIn(f"address {host.address}", str(pool_warnings(host)))
+                    host.run("systemctl kill --kill-who=main --signal=KILL hasup; sleep 3")
+                    wait_for("the warning after a restart", lambda: f"address {host.address}" in str(pool_warnings(host)), 20)
                     for rule in rules:
                         host.run(f"hasup postgres access remove 'host app guest {rule}'")
                     wait_for("a login", lambda: is_admitted(host.address, 6434, "guest", "secret"), 20)

@@ -10,6 +10,9 @@ use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
+use jiff::Timestamp;
+use jiff::civil::DateTime;
+use jiff::tz::TimeZone;
 use tokio::time::Instant;
 
 use crate::access::ClientRules;
@@ -45,12 +48,20 @@ impl Rejection {
     }
 }
 
+/// Returns the age of a line of the log. PgBouncer writes the machine's local time.
+fn age_of(line: &str) -> Option<Duration> {
+    let (time, zone) = line.split_once(" [")?.0.rsplit_once(' ')?;
+    let zone = if zone == "UTC" { TimeZone::UTC } else { TimeZone::system() };
+    let written_at = zone.to_ambiguous_timestamp(time.parse::<DateTime>().ok()?).later().ok()?;
+    Timestamp::now().duration_since(written_at).try_into().ok()
+}
+
 /// The recent rejections in PgBouncer's log.
 #[derive(Debug, Default)]
 pub struct RejectionWatch {
-    /// The length of the log at the previous call. The first call skips the existing lines.
+    /// The length of the log at the previous call.
     offset: Option<u64>,
-    last_seen: BTreeMap<Rejection, Instant>,
+    reported_until: BTreeMap<Rejection, Instant>,
 }
 
 impl RejectionWatch {
@@ -59,12 +70,18 @@ impl RejectionWatch {
     /// # Errors
     /// Fails if the log exists and cannot be read.
     pub fn check(&mut self, log: &Path, rules: &ClientRules, now: Instant) -> io::Result<Option<Rejection>> {
-        let text = self.read_new_text(log)?;
-        self.last_seen.extend(text.lines().filter_map(Rejection::parse).map(|rejection| (rejection, now)));
-        self.last_seen.retain(|Rejection { role, database, address }, seen_at| {
-            now < *seen_at + REPORT_TIME && rules.admits_only_others(role, database, *address)
+        // The first call reads the lines from before the daemon's start. One of unknown age counts as new.
+        let is_first = self.offset.is_none();
+        for line in self.read_new_text(log)?.lines() {
+            if let Some(rejection) = Rejection::parse(line) {
+                let age = is_first.then(|| age_of(line)).flatten().unwrap_or_default();
+                self.reported_until.insert(rejection, now + REPORT_TIME.saturating_sub(age));
+            }
+        }
+        self.reported_until.retain(|Rejection { role, database, address }, until| {
+            now < *until && rules.admits_only_others(role, database, *address)
         });
-        Ok(self.last_seen.keys().next().cloned())
+        Ok(self.reported_until.keys().next().cloned())
     }
 
     fn read_new_text(&mut self, log: &Path) -> io::Result<String> {
@@ -73,7 +90,7 @@ impl RejectionWatch {
             opened => opened?,
         };
         let end = file.metadata()?.len();
-        let previous = self.offset.replace(end).unwrap_or(end);
+        let previous = self.offset.replace(end).unwrap_or(0);
         // A shorter log has been rotated.
         let start = end.saturating_sub(READ_BYTES_MAX).max(if previous > end { 0 } else { previous });
         let mut bytes = Vec::new();
@@ -119,7 +136,7 @@ mod tests {
             std::fs::write(&log, LINE.repeat(lines)).unwrap();
             watch.check(log.path(), &ClientRules::translate(&format!("host all all {network} md5")), at).unwrap()
         };
-        assert_eq!(check(1, "10.1.0.0/16", now), None, "the line may be of any age");
+        assert_eq!(check(1, "10.1.0.0/16", now), None, "the line is old");
         assert_eq!(check(5000, "10.1.0.0/16", now), Some(rejection()));
         assert_eq!(check(5000, "10.1.0.0/16", now + REPORT_TIME / 2), Some(rejection()));
         assert_eq!(check(5000, "10.1.0.0/16", now + REPORT_TIME), None);
