@@ -65,6 +65,14 @@ class Automation(unittest.TestCase):
             with self.subTest("with stopped units"):
                 host.run("systemctl stop 'hasup*' var-lib-hasup.mount")
                 assert_is_refused()
+            for program in ("systemctl", "realpath"):
+                with self.subTest(f"if {program} fails"):
+                    host.run(f"mkdir /{program}")
+                    host.write(f"/{program}/{program}", "#!/bin/sh\necho Out of order >&2; exit 1\n", "755")
+                    failed = host.run(f"PATH=/{program}:$PATH timeout 20 hasup start --data-dir /link/node", check=False)
+                    self.assertEqual(failed.returncode, 1, failed.stderr)
+                    self.assertIn("Out of order", failed.stderr)
+                    self.assertEqual(host.output("ls -A /var/lib/hasup"), "")
             with self.subTest("after a mount has failed at boot"):
                 host.run("echo '/missing.img /var/lib/hasup ext4 nofail' >/etc/fstab; sync")
                 host.power_off()
@@ -73,8 +81,17 @@ class Automation(unittest.TestCase):
             with self.subTest("after the line has been removed"):
                 host.run(": >/etc/fstab; systemctl daemon-reload")
                 assert_is_refused()
+            with self.subTest("after systemd has given up on the unit"):
+                host.run("mkdir /run/systemd/system/hasup.service.d")
+                host.write("/run/systemd/system/hasup.service.d/once.conf", "[Service]\nRestart=no\n")
+                host.run("systemctl daemon-reload; ! systemctl start hasup && systemctl is-failed hasup")
+                assert_is_refused()
             host.run("mount --bind /disk /var/lib/hasup; systemctl start hasup")
             wait_for("the database", lambda: host.sql("table kept") == "1")
+            with self.subTest("an operator can still stop the units and start over"):
+                host.run("systemctl stop hasup hasup-guard && find /var/lib/hasup -mindepth 1 -delete")
+                host.run(f"hasup start --host-ip {host.address}")
+                self.assertEqual(host.sql("select to_regclass('kept') is null"), "t")
 
     def test_units_that_start_before_the_node_exists_do_no_harm(self):
         with Network() as net:

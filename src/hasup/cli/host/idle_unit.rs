@@ -95,7 +95,11 @@ pub(crate) fn refuse_new_node_on_missing_disk(
     flags: &StartupFlags,
     is_join: bool,
 ) -> Result<(), CliError> {
-    let is_replaced = |missing: &PathBuf| systemd::is_available() && (!flags.foreground || *missing == config.data_dir);
+    // Only root may start the units, and other users may be unable to reach systemd.
+    if !systemd::is_available() || !flags.foreground && !nix::unistd::geteuid().is_root() {
+        return Ok(());
+    }
+    let is_replaced = |missing: &PathBuf| !flags.foreground || *missing == config.data_dir;
     let missing = missing_data_dir().filter(is_replaced);
     let database = Some(&config.postgres.data_dir).filter(|_| config.has_database && !config.is_witness);
     let new = [&config.data_dir].into_iter().chain(database).filter(|_| !flags.foreground);

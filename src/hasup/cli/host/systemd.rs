@@ -14,7 +14,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command as Program, Stdio};
+use std::process::{Command as Program, Output, Stdio};
 
 use anyhow::Context;
 use hasup_base::config::NodeConfig;
@@ -281,25 +281,26 @@ fn is_started(unit: &str) -> Result<bool, CliError> {
     Ok(matches!(unit_property(unit, "ActiveState")?.as_deref(), Some("active" | "activating")))
 }
 
-/// Returns whether the daemon's unit has run since the boot, and is stopped now. A unit whose dependency has failed is
-/// inactive too, but has never run.
+/// Returns whether the daemon's unit has run since the boot, and was then stopped. A unit whose dependency has failed is
+/// inactive too, but has never run. One that waits for its restart has a job.
 pub(crate) fn was_daemon_stopped() -> Result<bool, CliError> {
-    let has_run = unit_property(DAEMON_UNIT, "InactiveExitTimestampMonotonic")?.is_some_and(|time| time != "0");
-    Ok(has_run && !is_started(DAEMON_UNIT)?)
+    let unit = unit_properties(DAEMON_UNIT, "InactiveExitTimestampMonotonic,ActiveState,Job")?;
+    Ok(unit.get("InactiveExitTimestampMonotonic").is_some_and(|time| time != "0")
+        && unit.get("ActiveState").is_some_and(|state| state == "inactive")
+        && !unit.contains_key("Job"))
 }
 
 /// Returns the mount point at or above `path` that is in `/etc/fstab` or has a mount unit, but is not mounted.
 pub(crate) fn find_missing_mount(path: &Path) -> Result<Option<String>, CliError> {
     // Unlike `canonicalize`, this also follows the links to a directory that does not exist.
     let resolved = Program::new("realpath").args(["-m", "--"]).arg(path).output().context("run realpath")?;
-    let text = String::from_utf8_lossy(&resolved.stdout);
+    let text = successful_output("realpath", &resolved)?;
     let path = text.strip_suffix('\n').map_or(path, Path::new);
     // systemctl takes a path for the name of its mount unit.
     for point in path.ancestors().filter_map(Path::to_str).filter(|point| point.starts_with('/')) {
-        let shown = systemctl_output(&["show", "--property=FragmentPath,LoadState,ActiveState", point])
-            .context("ask systemd about the mounts")?;
-        let has = |start: &str| shown.lines().any(|line| line.starts_with(start));
-        if has("FragmentPath=/") && has("LoadState=loaded") && !has("ActiveState=active") {
+        let unit = unit_properties(point, "FragmentPath,LoadState,ActiveState")?;
+        let has = |name: &str, value: &str| unit.get(name).is_some_and(|found| found == value);
+        if unit.contains_key("FragmentPath") && has("LoadState", "loaded") && !has("ActiveState", "active") {
             return Ok(Some(point.to_owned()));
         }
     }
@@ -478,7 +479,10 @@ fn mask_postgres() -> Result<(), CliError> {
     ])?;
     let instances = list_unit_names(&["list-units", "--all", "--type=service", "--plain", POSTGRES_UNITS])?;
     for unit in known.into_iter().chain(instances) {
-        if masked.contains(&unit) || unit_property(&unit, "UnitFileState")?.as_deref() == Some("masked") {
+        // A template has no properties, and is listed only if it is not masked.
+        let is_template = unit.ends_with("@.service");
+        if masked.contains(&unit) || !is_template && unit_property(&unit, "UnitFileState")?.as_deref() == Some("masked")
+        {
             continue;
         }
         masked.push(unit.clone());
@@ -575,14 +579,29 @@ fn list_unit_names(words: &[&str]) -> Result<Vec<String>, CliError> {
 
 /// Returns a property of a systemd unit, or `None` if it is unset or the unit does not exist.
 fn unit_property(unit: &str, name: &str) -> Result<Option<String>, CliError> {
-    let text = systemctl_output(&["show", unit, "--property", name]).context("ask systemd")?;
-    let values: BTreeMap<&str, &str> = text.lines().filter_map(|line| line.split_once('=')).collect();
-    Ok(values.get(name).filter(|value| !value.is_empty()).map(|value| (*value).to_owned()))
+    Ok(unit_properties(unit, name)?.remove(name))
 }
 
-fn systemctl_output(words: &[&str]) -> io::Result<String> {
+/// Returns those of the comma-separated properties of a systemd unit that are set.
+fn unit_properties(unit: &str, names: &str) -> Result<BTreeMap<String, String>, CliError> {
+    let text = systemctl_output(&["show", unit, "--property", names]).context("ask systemd")?;
+    let set = text.lines().filter_map(|line| line.split_once('=')).filter(|(_, value)| !value.is_empty());
+    Ok(set.map(|(name, value)| (name.to_owned(), value.to_owned())).collect())
+}
+
+fn systemctl_output(words: &[&str]) -> anyhow::Result<String> {
     let output =
         Program::new("systemctl").args(["--no-legend", "--no-pager"]).args(words).stdin(Stdio::null()).output()?;
+    // This listing fails without a message if nothing matches.
+    if words.starts_with(&["list-unit-files"]) && output.status.code() == Some(1) && output.stderr.is_empty() {
+        return Ok(String::new());
+    }
+    successful_output(&format!("systemctl {}", words.join(" ")), &output)
+}
+
+fn successful_output(command: &str, output: &Output) -> anyhow::Result<String> {
+    let reason = String::from_utf8_lossy(&output.stderr);
+    anyhow::ensure!(output.status.success(), "`{command}` failed ({}): {}", output.status, reason.trim());
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
