@@ -89,10 +89,16 @@ class Run:
 
     def stop(self) -> None:
         """Ends the job's process group, and gives it time to remove its hosts first."""
-        for kind in (signal.SIGINT, signal.SIGKILL):
-            with contextlib.suppress(ProcessLookupError, subprocess.TimeoutExpired):
-                os.killpg(self.process.pid, kind)
-                self.process.wait(STOP_TIMEOUT_SECONDS)
+        deadline = time.monotonic() + (STOP_TIMEOUT_SECONDS if self.process.poll() is None else 0)
+        with contextlib.suppress(ProcessLookupError, subprocess.TimeoutExpired):
+            os.killpg(self.process.pid, signal.SIGINT)
+            # A Rust test exits at once, while the chaos harness that it has started is still cleaning up.
+            while time.monotonic() < deadline:
+                time.sleep(0.05)
+                self.process.poll()
+                os.killpg(self.process.pid, 0)
+            os.killpg(self.process.pid, signal.SIGKILL)
+            self.process.wait(STOP_TIMEOUT_SECONDS)
 
     def poll(self) -> list[Result]:
         """Returns the job's results, or none while it runs."""

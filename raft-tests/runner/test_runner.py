@@ -1,11 +1,13 @@
 """Tests that the runner never counts a test that failed, hung, was skipped or did not run as passed."""
 
+import sys
 import tempfile
+import time
 import unittest
 from pathlib import Path
 
 from jobs import Harness, Job, Lane, Result, Status, fail_unlisted_skip, read_results
-from scheduler import Scheduler
+from scheduler import Run, Scheduler
 
 PASSED, FAILED, SKIPPED = Status
 ONE_PASSED = "test result: ok. 1 passed; 0 failed; 0 ignored\n"
@@ -58,3 +60,14 @@ class Scheduling(unittest.TestCase):
             results = {result.test: result.status for _, result in Scheduler(jobs, Path(name)).run()}
         self.assertEqual(results, {"alone": PASSED, "user": PASSED, "hung": FAILED, "build": PASSED, "found": FAILED})
         self.assertEqual(list(results)[-1], "alone")
+
+    def test_child_of_a_stopped_job_has_time_to_clean_up(self):
+        child = "import time\ntry:\n open('ready', 'w'); time.sleep(600)\nfinally:\n time.sleep(1); open('clean', 'w')"
+        parent = f"import os, signal, time\nsignal.signal(2, signal.default_int_handler)\nif os.fork(): time.sleep(600)\n{child}"
+        with tempfile.TemporaryDirectory() as name:
+            directory = Path(name)
+            run = Run(Job(["job"], "standard", [sys.executable, "-c", parent], directory=directory), [], directory)
+            while not (directory / "ready").exists() and run.process.poll() is None:
+                time.sleep(0.05)
+            run.stop()
+            self.assertTrue((directory / "clean").exists())
