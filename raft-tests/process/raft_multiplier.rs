@@ -31,7 +31,10 @@ fn raft_multiplier_applies_without_a_restart_or_a_failover() {
     let cluster = |node: &TestNode, field: &str| node.json(&["status"])["cluster"][field].clone();
     let (generation, fast_limit) =
         (cluster(&nodes[active], "generation"), cluster(&nodes[active], "failover_limit_ms"));
-    for multiplier in [10, 1] {
+    nodes[active].json(&["options", "set", "consul_raft_multiplier=10"]);
+    // The followers now start election timers that would run for over 9 s.
+    std::thread::sleep(Duration::from_secs(2));
+    for multiplier in [1, 10] {
         let leader = wait_for_leader(&nodes, active, |leader| leader != active);
         nodes[active].json(&["options", "set", &format!("consul_raft_multiplier={multiplier}")]);
         for node in &nodes {

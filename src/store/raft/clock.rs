@@ -5,9 +5,14 @@
 //! Raft's safety does not depend on this clock, as reads are confirmed by a majority and not by a lease.
 
 use std::ops::{Add, AddAssign, Sub, SubAssign};
+use std::pin::{Pin, pin};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use openraft::Instant as _;
 use parking_lot::RwLock;
+use pin_project_lite::pin_project;
+use tokio::task::coop;
 use tokio::time::Instant;
 
 /// The pace of Raft's clock since its last change. Until the first change, Raft's clock is tokio's.
@@ -34,7 +39,7 @@ impl Pace {
     }
 }
 
-/// Multiplies Raft's timeouts in this process by `multiplier` from now on. A sleep in progress keeps its length.
+/// Multiplies Raft's timeouts in this process by `multiplier` from now on, including those in progress.
 pub fn set_timeout_multiplier(multiplier: u32) {
     let mut pace = PACE.write();
     if pace.map_or(1, |pace| pace.multiplier) != multiplier {
@@ -52,12 +57,17 @@ pub(super) fn to_real(span: Duration) -> Duration {
 pub struct RaftInstant(Instant);
 
 impl RaftInstant {
-    /// Returns the real time at which Raft's clock reaches this instant, at its present pace.
-    pub(super) fn to_real(self) -> Instant {
-        match *PACE.read() {
-            None => self.0,
-            Some(pace) => pace.real_start + self.0.saturating_duration_since(pace.raft_start) * pace.multiplier,
-        }
+    /// Returns the instant that is `span` from now, or in the far future if that cannot be represented.
+    pub(super) fn after(span: Duration) -> Self {
+        Self::now() + span.min(Duration::from_secs(u32::MAX.into()))
+    }
+
+    /// Returns the real time at which Raft's clock would reach this instant at a multiplier of 1.
+    fn earliest_real_time(self) -> Instant {
+        PACE.read().map_or(self.0, |pace| {
+            let now = Instant::now();
+            now + (self.0 - pace.raft_time(now))
+        })
     }
 }
 
@@ -114,6 +124,78 @@ impl Sub for RaftInstant {
     }
 }
 
+pin_project! {
+    /// A sleep on Raft's clock. The pace may change meanwhile, so it wakes at the earliest time that it could end, and
+    /// reads the clock again.
+    #[derive(Debug)]
+    pub struct RaftSleep {
+        deadline: RaftInstant,
+        #[pin]
+        timer: tokio::time::Sleep,
+    }
+}
+
+impl RaftSleep {
+    pub(super) fn until(deadline: RaftInstant) -> Self {
+        Self { deadline, timer: tokio::time::sleep_until(deadline.earliest_real_time()) }
+    }
+}
+
+impl Future for RaftSleep {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        let mut this = self.project();
+        loop {
+            ready!(this.timer.as_mut().poll(context));
+            if RaftInstant::now() >= *this.deadline {
+                return Poll::Ready(());
+            }
+            this.timer.as_mut().reset(this.deadline.earliest_real_time());
+        }
+    }
+}
+
+/// The error of a [`RaftTimeout`].
+#[derive(Debug, thiserror::Error)]
+#[error("deadline has elapsed")]
+pub struct Elapsed;
+
+pin_project! {
+    /// A future with a deadline on Raft's clock.
+    #[derive(Debug)]
+    pub struct RaftTimeout<F> {
+        #[pin]
+        future: F,
+        #[pin]
+        sleep: RaftSleep,
+    }
+}
+
+impl<F> RaftTimeout<F> {
+    pub(super) fn at(deadline: RaftInstant, future: F) -> Self {
+        Self { future, sleep: RaftSleep::until(deadline) }
+    }
+}
+
+impl<F: Future> Future for RaftTimeout<F> {
+    type Output = Result<F::Output, Elapsed>;
+
+    fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let (this, had_budget) = (self.project(), coop::has_budget_remaining());
+        if let Poll::Ready(output) = this.future.poll(context) {
+            return Poll::Ready(Ok(output));
+        }
+        // A future that always uses up the task's budget must still time out.
+        let slept = if had_budget && !coop::has_budget_remaining() {
+            pin!(coop::unconstrained(this.sleep)).poll(context)
+        } else {
+            this.sleep.poll(context)
+        };
+        slept.map(|()| Err(Elapsed))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -125,5 +207,18 @@ mod tests {
         let fast = Pace::following(Some(slow), start + second * 30, 1);
         let read = |pace: Pace, seconds| (pace.raft_time(start + second * seconds) - start).as_secs();
         assert_eq!([read(slow, 0), read(slow, 30), read(fast, 30), read(fast, 32)], [0, 3, 3, 5]);
+    }
+
+    #[tokio::test]
+    async fn busy_future_times_out() {
+        let (span, began) = (Duration::from_millis(20), Instant::now());
+        let busy = async {
+            while began.elapsed() < Duration::from_secs(30) {
+                coop::consume_budget().await;
+            }
+        };
+        assert!(RaftTimeout::at(RaftInstant::after(span), busy).await.is_err());
+        assert!(began.elapsed() >= span);
+        assert_eq!(RaftTimeout::at(RaftInstant::after(Duration::MAX), async { 1 }).await.unwrap(), 1);
     }
 }

@@ -9,7 +9,7 @@ use openraft::{AsyncRuntime, OptionalSend};
 #[cfg(feature = "mutations")]
 pub use seeded::seed;
 
-use super::clock::{RaftInstant, to_real};
+use super::clock::{Elapsed, RaftInstant, RaftSleep, RaftTimeout};
 
 #[cfg(feature = "mutations")]
 mod ordered_watch;
@@ -31,10 +31,10 @@ pub struct Runtime(TokioRuntime);
 impl AsyncRuntime for Runtime {
     type JoinError = <TokioRuntime as AsyncRuntime>::JoinError;
     type JoinHandle<T: OptionalSend + 'static> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
-    type Sleep = tokio::time::Sleep;
+    type Sleep = RaftSleep;
     type Instant = RaftInstant;
-    type TimeoutError = tokio::time::error::Elapsed;
-    type Timeout<R, T: Future<Output = R> + OptionalSend> = tokio::time::Timeout<T>;
+    type TimeoutError = Elapsed;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = RaftTimeout<T>;
     #[cfg(feature = "mutations")]
     type ThreadLocalRng = rand::rngs::SmallRng;
     #[cfg(not(feature = "mutations"))]
@@ -56,19 +56,19 @@ impl AsyncRuntime for Runtime {
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
-        tokio::time::sleep(to_real(duration))
+        RaftSleep::until(RaftInstant::after(duration))
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        tokio::time::sleep_until(deadline.to_real())
+        RaftSleep::until(deadline)
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-        tokio::time::timeout(to_real(duration), future)
+        RaftTimeout::at(RaftInstant::after(duration), future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
-        tokio::time::timeout_at(deadline.to_real(), future)
+        RaftTimeout::at(deadline, future)
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {
