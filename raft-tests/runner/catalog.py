@@ -24,7 +24,8 @@ MAIN_BUILD = CARGO_BUILD + "--bins --tests --workspace --exclude sim-tests --exc
 SIMULATOR_BUILD = CARGO_BUILD + "--tests -p sim-tests -p storage-tests".split()
 # A background job may get no CPU time until the other jobs have ended.
 BACKGROUND_TIMEOUT_SECONDS = 80 * 60
-PART_TIMEOUT_SECONDS = 40 * 60
+# The mutation test of the checkers builds hasup, and then runs for over half an hour.
+PART_TIMEOUT_SECONDS = 60 * 60
 
 # Tests outside the suite `cluster` that follow a schedule or measure durations.
 TIMED = (
