@@ -777,6 +777,28 @@ class OtherMachines(unittest.TestCase):
                     wait_for("a login", lambda: is_admitted(host.address, 6434, "guest", "secret"), 20)
                     wait_for("no warning", lambda: not pool_warnings(host), 20)
 
+    def test_standby_reports_its_rejection_after_a_restart_in_any_time_zone(self):
+        with Network("trixie") as net:
+            hosts = net.cluster(START_FLAGS)
+            first = active_host(hosts)
+            standbys = [host for host in hosts if host is not first]
+            for host in hosts:
+                host.install("pgbouncer", "tzdata")
+                host.run("systemctl disable --now pgbouncer")
+            # If they were read as UTC, times in these zones would be hours old. The second has no abbreviation.
+            for host, zone in zip(standbys, ("America/New_York", "America/Sao_Paulo")):
+                host.run(f"ln -sf /usr/share/zoneinfo/{zone} /etc/localtime")
+            first.sql("create role guest login password 'secret'")
+            first.run("hasup pool enable --network")
+            for host in standbys:
+                first.run(f"hasup postgres access add host app guest {host.address}/32 reject")
+                self.assertFalse(is_admitted(host.address, 6434, "guest", "secret"))
+                self.assertNotIn(" UTC ", host.output("grep 'login failed' /var/lib/hasup/pool.log"))
+                host.run("systemctl restart hasup")
+                # A node reports its own pool from memory, and not from the store.
+                wait_for("the warning", lambda: f"address {host.address}" in str(pool_warnings(host)), 30)
+                wait_for("the shared warning", lambda: f"address {host.address}" in str(pool_warnings(first)), 20)
+
     def test_rules_apply_at_every_address_also_after_the_virtual_one_moves(self):
         virtual = f"{SUBNET}.100"
         with Network("trixie") as net:
