@@ -1,9 +1,11 @@
 //! Test helpers that run third-party clients.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use raft_tests::wait::wait_until_every;
@@ -53,6 +55,13 @@ pub(crate) fn poll_until_timeout<T>(timeout: Duration, what: &str, mut find: imp
     wait_until_every(Duration::from_millis(100), timeout, || find().ok_or_else(|| format!("still waiting for {what}")))
 }
 
+/// Returns a free port that no earlier call has returned. The kernel may offer a port again until a server binds it.
 pub(crate) fn free_port() -> u16 {
-    TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port()
+    static RETURNED: Mutex<BTreeSet<u16>> = Mutex::new(BTreeSet::new());
+    loop {
+        let port = TcpListener::bind(("127.0.0.1", 0)).unwrap().local_addr().unwrap().port();
+        if RETURNED.lock().unwrap().insert(port) {
+            return port;
+        }
+    }
 }

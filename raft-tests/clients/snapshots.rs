@@ -25,6 +25,15 @@ struct Server {
     folder: TempDir,
 }
 
+impl Drop for Server {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let log = fs::read_to_string(self.folder.path().join("log")).unwrap_or_else(|error| error.to_string());
+            eprintln!("log of the server at {}:\n{log}", self.address);
+        }
+    }
+}
+
 impl Server {
     fn start(program: &Path) -> Self {
         let (folder, port) = (tempfile::tempdir().unwrap(), free_port());
