@@ -794,10 +794,21 @@ class OtherMachines(unittest.TestCase):
                 first.run(f"hasup postgres access add host app guest {host.address}/32 reject")
                 self.assertFalse(is_admitted(host.address, 6434, "guest", "secret"))
                 self.assertNotIn(" UTC ", host.output("grep 'login failed' /var/lib/hasup/pool.log"))
+                wait_for("the warning", lambda: f"address {host.address}" in str(pool_warnings(first)), 20)
                 host.run("systemctl restart hasup")
-                # A node reports its own pool from memory, and not from the store.
-                wait_for("the warning", lambda: f"address {host.address}" in str(pool_warnings(host)), 30)
-                wait_for("the shared warning", lambda: f"address {host.address}" in str(pool_warnings(first)), 20)
+                # This outlasts the time for which a restarted daemon repeats its stored warning.
+                deadline = time.monotonic() + 25
+                while time.monotonic() < deadline:
+                    for observer in (first, host):
+                        self.assertIn(f"the pool on {host.name} has a problem", str(pool_warnings(observer)))
+                    time.sleep(0.3)
+                self.assertIn(f"address {host.address}", str(pool_warnings(host)))
+                # A problem that ends while the daemon is down is not reported forever.
+                host.run("systemctl stop hasup; rm /var/lib/hasup/pool.log")
+                first.run(f"hasup postgres access remove 'host app guest {host.address}/32 reject'")
+                host.run("systemctl start hasup")
+                wait_for("no warning", lambda: not pool_warnings(first))
+                self.assertTrue(is_admitted(host.address, 6434, "guest", "secret"))
 
     def test_rules_apply_at_every_address_also_after_the_virtual_one_moves(self):
         virtual = f"{SUBNET}.100"
