@@ -804,11 +804,38 @@ class OtherMachines(unittest.TestCase):
                     time.sleep(0.3)
                 self.assertIn(f"address {host.address}", str(pool_warnings(host)))
                 # A problem that ends while the daemon is down is not reported forever.
-                host.run("systemctl stop hasup; rm /var/lib/hasup/pool.log")
+                host.run("systemctl stop hasup")
                 first.run(f"hasup postgres access remove 'host app guest {host.address}/32 reject'")
                 host.run("systemctl start hasup")
                 wait_for("no warning", lambda: not pool_warnings(first))
                 self.assertTrue(is_admitted(host.address, 6434, "guest", "secret"))
+
+    def test_read_only_connection_behind_another_is_reported_after_a_restart(self):
+        with Network("bookworm") as net:
+            host = net.boot("db1")
+            host.install("pgbouncer")
+            host.run("systemctl disable --now pgbouncer")
+            host.install_hasup()
+            host.run(f"hasup start --host-ip {host.address}")
+            # A role that is created later would make the pool replace its server connections.
+            host.sql("create role guest login password 'secret'")
+            host.run("hasup pool enable --network --force")
+            holder, leaker = connect(host, "guest", "secret"), connect(host, "guest", "secret")
+            self.addCleanup(holder.close)
+            self.addCleanup(leaker.close)
+            value(holder, "begin")
+            pid = value(leaker, "select pg_backend_pid(), set_config('default_transaction_read_only', 'on', false)")
+            advice = f"select pg_terminate_backend({pid})"
+            wait_for("the warning", lambda: advice in str(pool_warnings(host)), 20)
+            # From now on, every sample gets the holder's server connection.
+            value(holder, "commit")
+            host.run("systemctl restart hasup; sleep 30")
+            self.assertIn(advice, str(pool_warnings(host)))
+            value(holder, "begin")
+            self.assertEqual(value(leaker, "show transaction_read_only"), "on")
+            host.sql(advice)
+            wait_for("no warning", lambda: not pool_warnings(host), 20)
+            self.assertEqual(value(leaker, "show transaction_read_only"), "off")
 
     def test_rules_apply_at_every_address_also_after_the_virtual_one_moves(self):
         virtual = f"{SUBNET}.100"

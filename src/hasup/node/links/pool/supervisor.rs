@@ -54,7 +54,7 @@ const HANG_TIMEOUT: Duration = Duration::from_secs(15);
 const STALLED_LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The same for clients that have logged in. A test query must have succeeded meanwhile, to rule out a failover.
 const STALLED_ROLE_TIMEOUT: Duration = Duration::from_secs(2 * PROBE_INTERVAL.as_secs());
-/// The time for which a restarted daemon keeps its stored problem. It is enough to detect any problem again.
+/// The time that a restarted daemon has to detect its stored problem again, once there is a route to a primary.
 const INHERITED_PROBLEM_TIME: Duration = Duration::from_secs(20);
 /// The time that a role may take to reconnect after an outage, once the test query has succeeded.
 const ROLE_RECONNECT_TIME: Duration = Duration::from_secs(2);
@@ -165,8 +165,8 @@ struct Supervision {
     /// The time of the latest successful test query, unless one has failed since.
     probed_at: Option<Instant>,
     failing_since: Option<Instant>,
-    /// The time until which the problem from before the daemon's start is reported, unless a new one replaces it.
-    inherited_until: Option<Instant>,
+    /// The problem from before the daemon's start, until it expires or a new one replaces it.
+    inherited: Option<(String, Instant)>,
     /// The time of the latest round without a route to a primary.
     lacked_primary_at: Option<Instant>,
     /// The time since which every round has been without that route.
@@ -318,7 +318,7 @@ impl PoolSupervisor {
     /// Applies the settings in rounds. Runs until the node stops.
     pub(super) async fn run(self: Arc<Self>) {
         let (mut records, mut supervision) = (self.cluster.store.records(), Supervision::default());
-        supervision.inherited_until = Some(Instant::now() + INHERITED_PROBLEM_TIME);
+        supervision.inherited = self.status().problem.map(|text| (text, Instant::now() + INHERITED_PROBLEM_TIME));
         loop {
             let (began_at, state) = (Instant::now(), self.cluster.store.state());
             let indexes = |state: &ReplicatedState| {
@@ -408,11 +408,13 @@ impl PoolSupervisor {
             Ok(()) | Err(_) => PoolState::Starting,
         };
         let problem = result.err().filter(|_| is_lasting);
-        known.inherited_until.take_if(|until| *until <= began_at || problem.is_some() || !is_enabled);
-        let text = match known.inherited_until {
-            Some(_) => before.problem.clone(),
-            None => problem.as_ref().map(ToString::to_string),
-        };
+        known.inherited = known.inherited.take().and_then(|(text, until)| match problem {
+            // Most problems cannot be detected without a primary.
+            Some(PoolProblem::NoPrimary) => Some((text, began_at + INHERITED_PROBLEM_TIME)),
+            None if is_enabled && began_at < until => Some((text, until)),
+            _ => None,
+        });
+        let text = problem.as_ref().map(ToString::to_string).or_else(|| Some(known.inherited.clone()?.0));
         if let Some(problem) = problem.filter(|_| text != before.problem) {
             tracing::warn!(problem = format_error_chain(&problem), "the pool has a problem");
         }
