@@ -771,11 +771,13 @@ class OtherMachines(unittest.TestCase):
                     wait_for("a warning", lambda: "role guest" in host.run("hasup check", check=False).stdout, 20)
                     self.assertIn(f"address {host.address}", str(pool_warnings(host)))
                     host.run("systemctl kill --kill-who=main --signal=KILL hasup; sleep 3")
+                    wait_for("PostgreSQL", lambda: is_admitted(host.address, 5432, "guest", "secret"))
                     wait_for("the warning after a restart", lambda: f"address {host.address}" in str(pool_warnings(host)), 20)
                     for rule in rules:
                         host.run(f"hasup postgres access remove 'host app guest {rule}'")
                     wait_for("a login", lambda: is_admitted(host.address, 6434, "guest", "secret"), 20)
-                    wait_for("no warning", lambda: not pool_warnings(host), 20)
+                    # A restarted daemon may keep its stored warning for 20 s.
+                    wait_for("no warning", lambda: not pool_warnings(host), 40)
 
     def test_standby_reports_its_rejection_after_a_restart_in_any_time_zone(self):
         with Network("trixie") as net:
