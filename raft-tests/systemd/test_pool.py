@@ -812,7 +812,7 @@ class OtherMachines(unittest.TestCase):
                 wait_for("no warning", lambda: not pool_warnings(first))
                 self.assertTrue(is_admitted(host.address, 6434, "guest", "secret"))
 
-    def test_read_only_connection_behind_another_is_reported_after_a_restart(self):
+    def test_read_only_connection_behind_another_does_not_outlast_its_warning(self):
         with Network("bookworm") as net:
             host = net.boot("db1")
             host.install("pgbouncer")
@@ -831,13 +831,16 @@ class OtherMachines(unittest.TestCase):
             wait_for("the warning", lambda: advice in str(pool_warnings(host)), 20)
             # From now on, every sample gets the holder's server connection.
             value(holder, "commit")
-            host.run("systemctl restart hasup; sleep 30")
-            self.assertIn(advice, str(pool_warnings(host)))
+            host.run("systemctl restart hasup")
+            wait_for("no warning", lambda: pool_state(host) == "running" and not pool_warnings(host), 40)
+            self.assertEqual(host.sql(f"select count(*) from pg_stat_activity where pid = {pid}"), "0")
             value(holder, "begin")
-            self.assertEqual(value(leaker, "show transaction_read_only"), "on")
-            host.sql(advice)
-            wait_for("no warning", lambda: not pool_warnings(host), 20)
-            self.assertEqual(value(leaker, "show transaction_read_only"), "off")
+            self.assertEqual([value(it, "show transaction_read_only") for it in (holder, leaker)], ["off", "off"])
+            # Without a read-only connection, a restart replaces none.
+            pid = value(leaker, "select pg_backend_pid()")
+            host.run("systemctl restart hasup")
+            wait_for("the pool", lambda: pool_state(host) == "running", 20)
+            self.assertEqual(value(leaker, "select pg_backend_pid()"), pid)
 
     def test_rules_apply_at_every_address_also_after_the_virtual_one_moves(self):
         virtual = f"{SUBNET}.100"

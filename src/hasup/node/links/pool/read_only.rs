@@ -4,7 +4,7 @@
 //! Only the session itself shows its settings, so the daemon borrows a server connection like a client. It gets the one
 //! that the next client would get.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
@@ -16,8 +16,8 @@ use tokio::time::Instant;
 
 /// The shortest interval between two samples of one role and database.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
-/// Lists the processes of the read-only connections, which outlive the daemon and may not be sampled again.
-const PIDS_FILE: &str = "read-only.pids";
+/// The empty file that exists while no connection is known to be read-only. It can be removed even on a full disk.
+const ALL_WRITABLE_FILE: &str = "all-writable";
 
 /// The samples of one PgBouncer's server connections.
 #[derive(Default)]
@@ -26,11 +26,21 @@ pub(super) struct ReadOnlyWatch {
     sampled: BTreeMap<(String, String), (Instant, String)>,
     /// The connections that were read-only when they were last sampled, and are still open.
     found: Vec<ServerConnection>,
-    /// The contents of [`PIDS_FILE`], once it has been read.
-    saved: Option<BTreeSet<u64>>,
+    /// Whether this daemon has dealt with the connections from before its start.
+    has_taken_over: bool,
 }
 
 impl ReadOnlyWatch {
+    /// Returns whether an earlier daemon may have known a read-only connection. No sample finds one that stays behind
+    /// another, so the caller must replace them all, and then call [`take_over`](Self::take_over).
+    pub(super) fn may_have_missed_one(&self, directory: &Path) -> bool {
+        !self.has_taken_over && !optional::exists(directory.join(ALL_WRITABLE_FILE)).unwrap_or(false)
+    }
+
+    pub(super) fn take_over(&mut self) {
+        self.has_taken_over = true;
+    }
+
     /// Takes at most one sample, and returns a connection that is known to be read-only.
     pub(super) async fn check(
         &mut self,
@@ -38,13 +48,6 @@ impl ReadOnlyWatch {
         directory: &Path,
     ) -> Result<Option<&ServerConnection>, PoolError> {
         let servers = console.servers().await?;
-        let file = directory.join(PIDS_FILE);
-        if self.saved.is_none() {
-            let text = optional::read_to_string(&file).map_err(PoolError::io(format!("read {}", file.display())))?;
-            let pids: BTreeSet<u64> = text.unwrap_or_default().lines().filter_map(|line| line.parse().ok()).collect();
-            self.found = servers.iter().filter(|server| pids.contains(&server.pid)).cloned().collect();
-            self.saved = Some(pids);
-        }
         let last_requests = last_request_times(&servers);
         self.sampled.retain(|pair, _| last_requests.contains_key(pair));
         self.found.retain(|found| servers.iter().any(|server| server.pid == found.pid));
@@ -70,19 +73,17 @@ impl ReadOnlyWatch {
             let request = last_request_times(&servers).remove(&pair).unwrap_or_default();
             self.sampled.insert(pair, (Instant::now(), request));
         }
-        self.save(&file);
+        if let Err(error) = self.update_marker(&directory.join(ALL_WRITABLE_FILE)) {
+            tracing::debug!(%error, "could not record whether the pool has read-only connections, retrying");
+        }
         Ok(self.found.first())
     }
 
-    /// Updates `file` if it is outdated. A failure must not hide the finding, and the next call tries again.
-    fn save(&mut self, file: &Path) {
-        let pids: BTreeSet<u64> = self.found.iter().map(|server| server.pid).collect();
-        if self.saved.as_ref() != Some(&pids) {
-            let lines: Vec<String> = pids.iter().map(u64::to_string).collect();
-            match write_volatile(file, lines.join("\n").as_bytes()) {
-                Ok(()) => self.saved = Some(pids),
-                Err(error) => tracing::debug!(%error, "could not save the pool's read-only connections"),
-            }
+    fn update_marker(&self, file: &Path) -> std::io::Result<()> {
+        match (self.found.is_empty(), optional::exists(file)?) {
+            (true, false) => write_volatile(file, b""),
+            (false, true) => std::fs::remove_file(file),
+            (true, true) | (false, false) => Ok(()),
         }
     }
 }

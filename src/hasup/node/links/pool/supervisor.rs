@@ -679,10 +679,12 @@ impl PoolSupervisor {
                 }
             }
         }
-        if !is_started && read(LOADED_FILE) != loaded.as_str() {
+        let must_reconnect = !config.custom.is_session_mode() && known.read_only.may_have_missed_one(&self.directory);
+        if !is_started && (read(LOADED_FILE) != loaded.as_str() || must_reconnect) {
             shared.is_resumed = false;
             console.reload().await?;
         }
+        known.read_only.take_over();
         if is_started || !shared.is_resumed || shared.size != Some(config.size) {
             if shared.size.is_some_and(|size| size != config.size) {
                 tracing::info!(size = config.size, "the size of the pool changes");
