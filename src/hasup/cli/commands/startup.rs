@@ -207,7 +207,10 @@ fn prepare_start_or_join(
     }
     let local = LocalSettings::load_for_start_or_join(&cli.reach, node)?;
     let config = &local.config;
-    let begin_before = InitRequest::load(&config.data_dir).context("read how this node was started")?;
+    let begin_before = InitRequest::load(&config.data_dir).context(match nix::unistd::geteuid().is_root() {
+        true => "read how this node was started",
+        false => "read how this node was started (this may need sudo)",
+    })?;
     let has_flags = match unprivileged::run_unprivileged(|| optional::exists(config.data_dir.join(SAVED_FLAGS_FILE))) {
         Ok(has_flags) => Some(has_flags),
         // The directory is handed over to hasup's user below, and has nothing to inspect.

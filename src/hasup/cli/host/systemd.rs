@@ -409,9 +409,10 @@ pub(crate) fn manages_data_dir(data_dir: &Path) -> anyhow::Result<bool> {
     Ok(data_dir_from_node_file_text(&text.unwrap_or_default()) == data_dir)
 }
 
-/// Returns whether the daemon's systemd unit exists. It is removed when the node is destroyed or leaves its cluster.
+/// Returns whether the daemon's systemd unit may exist. It is removed when the node is destroyed or leaves its cluster.
+/// A failed query does not show that, and using the unit then reports the failure.
 pub(crate) fn has_unit() -> bool {
-    is_available() && unit_property(DAEMON_UNIT, "FragmentPath").is_ok_and(|path| path.is_some())
+    is_available() && !matches!(unit_property(DAEMON_UNIT, "FragmentPath"), Ok(None))
 }
 
 /// Makes systemd read its units again.
