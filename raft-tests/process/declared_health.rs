@@ -17,7 +17,7 @@ use raft_tests::program::{
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 
-use crate::node::{CommandOutput, TestNode, is_healthy_cluster, start_cluster};
+use crate::node::{CommandOutput, TestNode, assert_reported_across_restart, is_healthy_cluster, start_cluster};
 use crate::services::RootProcess;
 
 /// Timeout for `hasup check` to show the expected result. A failed service is still reported for a minute after it has
@@ -171,7 +171,7 @@ fn fetch_metrics(node: &TestNode) -> String {
 
 fn break_and_repair_declarations() {
     sh("ip link set lo up");
-    let nodes = start_cluster(111, &[]);
+    let mut nodes = start_cluster(111, &[]);
     let _units = UnitCleanup(nodes.each_ref().map(unit_name));
     let said = |row: &DeclaredFault| row.message.replace("{}", &nodes[row.node].name);
     for (number, node) in nodes.iter().enumerate() {
@@ -201,8 +201,8 @@ fn break_and_repair_declarations() {
             && ended.out.starts_with(&format!("HASUP CRITICAL: {}", all[0]))
             && all.iter().all(|said| ended.out.contains(said))
     });
-    let line =
-        |is_ok: u8| format!("hasup_declared_ok{{node=\"{}\",kind=\"service\",name=\"worker\"}} {is_ok}", nodes[0].name);
+    let first = nodes[0].name.clone();
+    let line = |is_ok: u8| format!("hasup_declared_ok{{node=\"{first}\",kind=\"service\",name=\"worker\"}} {is_ok}");
     assert!(fetch_metrics(&nodes[2]).contains(&line(0)), "{}", fetch_metrics(&nodes[2]));
     // No other node could run the required service, so a switchover needs `--force`.
     for to in [&["switchover"][..], &["switchover", &nodes[1].name]] {
@@ -233,6 +233,10 @@ fn break_and_repair_declarations() {
     roots[2].kill();
     let gone = format!("hasup-root does not run on {}", nodes[2].name);
     wait_for_check_on_all(&nodes, "no process for it", |ended| ended.code == Some(1) && ended.out.contains(&gone));
+    // A new daemon cannot ask that process what is declared, and reads the file.
+    let declared_dir = nodes[2].folder.path().to_owned();
+    nodes[2].environment.push(("HASUP_DECLARED_DIR", declared_dir));
+    assert_reported_across_restart(&mut nodes, 2, &gone, Duration::from_secs(22));
     roots[2] = RootProcess::start(&nodes[2]);
     wait_for_check_on_all(&nodes, "the process is back", is_well);
 

@@ -14,7 +14,10 @@ use raft_tests::program::{acquire_test_slot, newest_postgres_bin_dir, postgres_s
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 
-use crate::node::{TOLERANT_LEASE, TestNode, find_active, is_healthy_cluster, poll_delay, postgres_bin_dir};
+use crate::node::{
+    TOLERANT_LEASE, TestNode, assert_reported_across_restart, find_active, is_healthy_cluster, poll_delay,
+    postgres_bin_dir,
+};
 
 /// Timeout for a consumer to catch up. A consumer may wait ten seconds before it reconnects.
 const CONSUMER_TIMEOUT: Duration = Duration::from_secs(90);
@@ -315,6 +318,15 @@ fn logical_consumer_survives_switchover_on_any_postgresql_version() {
         status["cluster"]["warnings"].to_string().contains("logical replication slot changes")
     });
     assert!(told["cluster"]["warnings"].to_string().contains("must resynchronize"), "{told}");
+    // No query shows the loss, and yet its warning outlasts the daemon and the active role.
+    nodes[now].run();
+    nodes[next].wait_for_status("a whole cluster", is_healthy_cluster);
+    assert_reported_across_restart(&mut nodes, next, "logical replication slot changes", Duration::from_secs(8));
+    nodes[next].wait_for_status("a whole cluster", is_healthy_cluster);
+    nodes[find_active(&nodes)].json(&["switchover"]);
+    let next = find_active(&nodes);
+    assert_reported_across_restart(&mut nodes, next, "logical replication slot changes", Duration::from_secs(8));
+    let next = find_active(&nodes);
     // The advice for an operator who does not need the slot any more.
     let dismissal = "select pg_create_physical_replication_slot('changes')";
     assert!(told["cluster"]["warnings"].to_string().contains(dismissal), "{told}");

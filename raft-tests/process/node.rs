@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
+use hasup_base::sys::clock::wall_now;
 use hasup_chaos::process;
 use nix::sys::signal::Signal;
 use raft_tests::program::{NEEDS_IPV4, hasup_binary, postgres_skip_reason, uses_ipv6};
@@ -556,6 +557,35 @@ pub(crate) fn wait_for_check(node: &TestNode, what: &str, is_so: impl Fn(&Comman
         }
         Err(format!("{what}: {ended:?}"))
     })
+}
+
+/// Kills and starts the daemon of `nodes[restarted]`, and asserts that each running node lists a problem with `text` in
+/// every status, until it has detected that problem again and for `duration` at least.
+#[track_caller]
+pub(crate) fn assert_reported_across_restart(nodes: &mut [TestNode], restarted: usize, text: &str, duration: Duration) {
+    let problem_in = |status: &Value| {
+        status["problems"].as_array()?.iter().find(|problem| problem["message"].to_string().contains(text)).cloned()
+    };
+    // A daemon saves its problems once a second.
+    let is_saved = |problem: Value| problem["since"].as_u64().is_some_and(|since| since + 3 <= wall_now().as_secs());
+    for node in nodes.iter().filter(|node| node.daemon.is_some()) {
+        node.wait_for_status(text, |status| problem_in(status).is_some_and(is_saved));
+    }
+    nodes[restarted].kill_daemon();
+    nodes[restarted].run();
+    let name = nodes[restarted].name.as_str();
+    nodes[restarted].wait_for_status("the new daemon", |status| status["me"] == name && status["nodes"][0].is_object());
+    let started_at = Instant::now();
+    wait_until(duration + START_TIMEOUT, || {
+        let mut is_confirmed = true;
+        for node in nodes.iter().filter(|node| node.daemon.is_some()) {
+            let status = node.json(&["status"]);
+            let problem = problem_in(&status);
+            assert!(problem.is_some(), "{} forgot `{text}` after {:?}: {status}", node.name, started_at.elapsed());
+            is_confirmed &= problem.is_some_and(|it| !it["message"].to_string().contains("not yet checked again"));
+        }
+        require!(is_confirmed && started_at.elapsed() >= duration, "`{text}` was not detected again")
+    });
 }
 
 /// Starts a healthy three-node cluster at 127.0.0.`number` and the next two addresses, passing `more` to `hasup start`.

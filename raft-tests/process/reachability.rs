@@ -1,11 +1,13 @@
 //! Test that standbys which clients could not reach after a failover are reported in advance.
 
+use std::time::Duration;
+
 use hasup_chaos::process;
 use hasup_chaos_schedule::NodeProcess;
 use nix::sys::signal::Signal;
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 
-use crate::node::{TestNode, hostport, wait_for_check};
+use crate::node::{TestNode, assert_reported_across_restart, hostport, wait_for_check};
 
 #[test]
 #[ignore = "full"]
@@ -40,6 +42,10 @@ fn standbys_that_clients_cannot_connect_to_are_reported() {
     wait_for_check(&one, "the report that n123 accepts no connections", |ended| {
         ended.code == Some(2) && is_told(&ended.out)
     });
+    // A new daemon has no connection from before the fault.
+    let mut nodes = [one, two, three];
+    assert_reported_across_restart(&mut nodes, 2, "n123's PostgreSQL accepts no new", Duration::from_secs(30));
     process::send_signal(postmaster, Signal::SIGCONT);
-    wait_for_check(&one, "that to be over", |ended| ended.code == Some(1) && !is_told(&ended.out));
+    assert_reported_across_restart(&mut nodes, 1, "n122's PostgreSQL cannot be reached", Duration::from_secs(10));
+    wait_for_check(&nodes[0], "that to be over", |ended| ended.code == Some(1) && !is_told(&ended.out));
 }

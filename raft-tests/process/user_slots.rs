@@ -12,7 +12,10 @@ use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use raft_tests::require;
 use raft_tests::wait::wait_until;
 
-use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster, poll_delay, postgres_bin_dir, start_cluster};
+use crate::node::{
+    TOLERANT_LEASE, TestNode, assert_reported_across_restart, is_healthy_cluster, poll_delay, postgres_bin_dir,
+    start_cluster,
+};
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -104,7 +107,7 @@ fn wal_receiver_continues_after_switchover_and_failover() {
     let folder = nodes[0].folder.path().join("received");
     fs::create_dir(&folder).unwrap();
     assert!(PgReceivewal::command(&nodes).arg("--create-slot").status().unwrap().success());
-    let _receiver = PgReceivewal::start(&nodes, &folder);
+    let receiver = PgReceivewal::start(&nodes, &folder);
     wait_for_streaming(&nodes[0], &folder);
     let write = "insert into kept select repeat('x', 1000) from generate_series(1, 12000)";
     nodes[0].sql(write);
@@ -132,6 +135,10 @@ fn wal_receiver_continues_after_switchover_and_failover() {
         told.map(str::to_owned)
     };
     let status = nodes[0].wait_for_status("what to do with the receiver", |status| says(status).is_some());
+    // A receiver that has given up leaves no further trace in the server log.
+    drop(receiver);
+    let active = nodes.iter().position(|node| status["active"] == node.name.as_str()).unwrap();
+    assert_reported_across_restart(&mut nodes, active, "slot barman cannot continue", Duration::from_secs(5));
     let told = says(&status).unwrap();
     let word = |behind: &str| told.split_once(behind).unwrap().1.split([' ', ',']).next().unwrap().to_owned();
     let (timeline, from) = (word("names begin with "), word(", from "));
@@ -141,7 +148,7 @@ fn wal_receiver_continues_after_switchover_and_failover() {
             fs::remove_file(folder.join(file)).unwrap();
         }
     }
-    let active = nodes.iter().find(|node| status["active"] == node.name.as_str()).unwrap();
+    let (active, _receiver) = (&nodes[active], PgReceivewal::start(&nodes, &folder));
     wait_for_streaming(active, &folder);
     active.sql(write);
     assert_no_segment_gap(&folder);

@@ -341,6 +341,11 @@ impl HeartbeatState {
         }
     }
 
+    /// Returns the boot and the incarnation of the daemon that sent the newest heartbeat of `node`.
+    pub fn daemon_of(&self, node: NodeId) -> Option<(BootId, DaemonIncarnation)> {
+        self.peers.get(&node)?.newest.map(|(boot, incarnation, _)| (boot, incarnation))
+    }
+
     /// Replaces the protocol's timing after a change of the cluster options.
     pub fn set_timing(&mut self, timing: ProtocolTiming) {
         self.timing = timing;

@@ -1,6 +1,7 @@
 //! Pins the formats of the files in the data directory and of the payloads that daemons exchange.
 
 use format_pins::{FormatPins, assert_literals_unchanged};
+use hasup_api::problem::Problem;
 use hasup_api::recovery::AuthenticatedEpochNotice;
 use hasup_api::salvage::SalvageEntryInfo;
 use hasup_backup::schedule::BackupPolicy;
@@ -36,6 +37,7 @@ use crate::node::database::history::{ForkPoint, RebuildSource};
 use crate::node::database::manual_promotion::ForeignTimeline;
 use crate::node::database::password::ForwardedAdminRequest;
 use crate::node::database::restored_copy::{PreparedCopy, SwitchJournal};
+use crate::node::database::slot_incidents::SlotIncidents;
 use crate::node::database::source::PersistedSource;
 use crate::node::database::user_slots::UserSlotsReport;
 use crate::node::links::interrupted_jobs::InterruptionMark;
@@ -139,6 +141,8 @@ fn formats_are_unchanged() {
         .json::<Orders>("orders of operations")
         .json::<KnownRotations>("known rotations")
         .json::<RevivedSecret>("revived secret")
+        .json::<SlotIncidents>("slot incidents")
+        .json::<Problem>("saved problem")
         .assert_unchanged();
 }
 

@@ -396,7 +396,7 @@ impl Node {
         let warm_up = Arc::clone(&executor.warm_up);
         let health_checks = HealthChecks::new(&cluster, &database, &links, &machine);
         let publisher = StatusPublisher::new(&cluster, &database, &links, &backup, &recovery, health_checks);
-        let record_monitor = Arc::clone(&publisher.record_monitor);
+        let (record_monitor, problem_writer) = (Arc::clone(&publisher.record_monitor), publisher.problem_writer());
         let control_loop =
             ControlLoop::new(&cluster, &database, &links, &recovery, &machine, executor, (publisher, published));
         let held_role = control_loop.held_role_recorder();
@@ -477,6 +477,7 @@ impl Node {
             "records",
             record_monitor.run(Arc::clone(&cluster), &[status::records::check::<notify::queue::SharedQueue>]),
         );
+        tasks.spawn("problem file", problem_writer);
         tasks.spawn("disk", Arc::clone(&machine).monitor_disks());
         tasks.spawn("held role", held_role.persist_held_role());
         tasks.spawn("tcp heartbeats", cluster::tcp_heartbeat::run_tcp_heartbeats(Arc::clone(&cluster)));

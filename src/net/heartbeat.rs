@@ -265,6 +265,11 @@ impl HeartbeatService {
         self.shared.core.lock().view()
     }
 
+    /// Returns the boot and the incarnation of the daemon that sent the newest heartbeat of `node`.
+    pub fn daemon_of(&self, node: NodeId) -> Option<(BootId, DaemonIncarnation)> {
+        self.shared.core.lock().daemon_of(node)
+    }
+
     /// Returns when this node's promise to grant the lease to no other node expires.
     pub fn promise_end(&self) -> BootTime {
         self.shared.core.lock().promise_end()

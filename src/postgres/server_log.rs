@@ -7,12 +7,14 @@ use std::path::PathBuf;
 
 use hasup_base::sys::rotate::rotate;
 use hasup_base::types::{Lsn, Timeline};
+use serde::{Deserialize, Serialize};
 
 /// Maximum number of bytes of the server log that are read at once. The rest is read by the next call.
 const MAX_READ_BYTES: u64 = 1 << 20;
 
 /// The reason why PostgreSQL refused to stream WAL to a receiver that uses a replication slot.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum WalStreamRefusal {
     /// The receiver has WAL on `timeline` that is not in this server's history: the part after `fork`, or all of it.
     Ahead {

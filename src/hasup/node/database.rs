@@ -32,6 +32,7 @@ pub(crate) mod restored_copy;
 mod role;
 mod server_log;
 mod settings;
+pub(crate) mod slot_incidents;
 pub(crate) mod slots;
 pub(crate) mod source;
 mod startup;

@@ -22,8 +22,8 @@ use crate::node::recovery::rejoin::PendingRejoin;
 
 /// The files, other than the database, that hold a node's state in its old cluster. The identity is moved last, so all
 /// other files are wherever the identity is.
-const OLD_STATE_FILES: [&str; 6] =
-    ["promises", "held_role", "left-behind.json", "members.json", "raft", "identity.json"];
+const OLD_STATE_FILES: [&str; 7] =
+    ["promises", "held_role", "left-behind.json", "members.json", "problems.json", "raft", "identity.json"];
 
 /// Returns the directory that holds the node's old state until the cluster has accepted it again.
 fn old_state_dir(data_dir: &Path) -> PathBuf {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use hasup_api::progress::ProgressStatus;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
-use hasup_base::types::{Lsn, NodeId};
+use hasup_base::types::{BootTime, Lsn, NodeId};
 use hasup_postgres::basebackup::BaseBackupProgress as CopyProgress;
 use hasup_postgres::slots::WalRetentionTarget;
 use hasup_postgres::{
@@ -31,6 +31,8 @@ const RECOVERY_PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of consecutive connection timeouts after which PostgreSQL counts as refusing new connections. A busy
 /// machine may delay a single one.
 const MAX_CONNECTION_TIMEOUTS: u32 = 2;
+/// The time without any response after which PostgreSQL counts as refusing new connections: two timeouts of a query.
+const MAX_UNRESPONSIVE_TIME: Duration = Duration::from_secs(MAX_CONNECTION_TIMEOUTS as u64 * SQL_TIMEOUT.as_secs());
 
 /// A base backup that was interrupted and can be resumed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,6 +58,8 @@ pub(crate) struct PostgresMeasurements {
     retained_wal: Mutex<Option<BTreeMap<NodeId, u64>>>,
     /// The number of consecutive new connections that timed out.
     connection_timeouts: AtomicU32,
+    /// The time since which PostgreSQL has been unresponsive at every connection count.
+    unresponsive_since: Mutex<Option<BootTime>>,
 }
 
 impl PostgresMeasurements {
@@ -69,6 +73,7 @@ impl PostgresMeasurements {
             connections: Mutex::default(),
             retained_wal: Mutex::default(),
             connection_timeouts: AtomicU32::new(0),
+            unresponsive_since: Mutex::default(),
         }
     }
 
@@ -164,6 +169,8 @@ impl PostgresMeasurements {
                 },
             };
             *self.connections.lock() = counted;
+            let since = self.unresponsive_since.lock().unwrap_or_else(boot_now);
+            *self.unresponsive_since.lock() = (counted.is_none() && self.is_unresponsive()).then_some(since);
             let are_exhausted =
                 |counted: Option<ConnectionUsage>| counted.is_some_and(|counted| counted.are_exhausted());
             match (are_exhausted(known), are_exhausted(counted), counted) {
@@ -218,6 +225,16 @@ impl PostgresMeasurements {
     pub(crate) fn refuses_new_connections(&self) -> bool {
         let is_live = self.tracker.last_observation().live_facts().is_some();
         is_live && self.connection_timeouts.load(Ordering::Relaxed) >= MAX_CONNECTION_TIMEOUTS
+    }
+
+    /// Returns whether PostgreSQL runs, but hasup has had no working connection for some time.
+    pub(crate) fn stays_unresponsive(&self) -> bool {
+        let since = *self.unresponsive_since.lock();
+        self.is_unresponsive() && since.is_some_and(|since| boot_now().since(since) >= MAX_UNRESPONSIVE_TIME)
+    }
+
+    fn is_unresponsive(&self) -> bool {
+        matches!(self.tracker.last_observation().facts, PostgresCondition::Unresponsive { .. })
     }
 }
 

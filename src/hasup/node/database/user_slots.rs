@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use hasup_api::problem::{Problem, ProblemCode};
 use hasup_base::codec;
-use hasup_base::sys::clock::boot_now;
+use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::types::{BootTime, NodeId, WalPosition};
 use hasup_ha::record::{AssignmentReason, ResignReason};
@@ -25,10 +25,12 @@ use hasup_postgres::slots::{logical_handover, logical_sync};
 use hasup_postgres::wal::position::segment_name;
 use hasup_postgres::{PgError, PostgresCondition, slots};
 use hasup_store::tables::ReplicatedState;
+use hasup_store::tables::releases::all_members_run_at_least;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
+use super::slot_incidents::{LostSlot, SLOT_INCIDENTS_RELEASE, SlotIncidents};
 use super::{LocalDatabase, SHORT_QUERY_TIMEOUT};
 use crate::node::cluster::errors::format_error_chain;
 use crate::node::cluster::{Cluster, member_name};
@@ -52,6 +54,8 @@ const MISSING_SLOT_REPORT_TTL: Duration = Duration::from_secs(15);
 /// The time for which the active node warns about a replication slot that was lost in a change of the active node,
 /// unless a slot with its name is created.
 const MISSING_SLOT_WARNING_DURATION: Duration = Duration::from_secs(24 * 3600);
+/// The time for which a report of the slots waits for the store. A standby waits [`SHORT_QUERY_TIMEOUT`] for the report.
+const INCIDENT_WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Synchronizes user replication slots between this node's PostgreSQL and the active node's.
 pub(crate) struct UserSlotSync {
@@ -246,19 +250,10 @@ impl UserSlotSync {
             let _alone = self.ownership_lock.lock();
             slots::user::share(postgres.layout(), &here)?
         };
-        let stands = |name: &str| here.slots.iter().any(|slot| slot.name == name && !slot.is_used);
-        let refused = self.database.server_log.refused_receivers(stands);
         let copies = here.is_logical && logical_sync::is_supported(postgres);
         self.syncs_logical_slots.store(copies, Ordering::Relaxed);
-        let lacking = {
-            let mut lacking = self.missing.lock();
-            lacking.retain(|name, (at, _)| {
-                // A slot that was dropped during the query is still in its result.
-                let is_back = *at < asked_at && here.slots.iter().any(|slot| slot.name == *name);
-                boot_now().since(*at) < MISSING_SLOT_WARNING_DURATION && !is_back
-            });
-            lacking.iter().map(|(name, (_, is_logical))| (name.clone(), *is_logical)).collect()
-        };
+        let SlotIncidents { lost, refused } = self.update_incidents(&here, asked_at).await;
+        let lacking = lost.into_iter().map(|(name, lost)| (name, lost.is_logical)).collect();
         let mut warnings = slot_warnings(&here, &refused, &lacking);
         if copies {
             warnings.extend(self.enable_logical_slot_failover(&here).await);
@@ -266,6 +261,37 @@ impl UserSlotSync {
         let streams = if copies { here.streams() } else { BTreeSet::new() };
         let (warned_slots, told) = warnings.into_iter().unzip();
         Ok(UserSlotsReport { slots, told, streams, warned_slots })
+    }
+
+    /// Returns the incidents that still apply to the slots `here`, which were listed after `asked_at`, and stores them.
+    async fn update_incidents(&self, here: &LocalUserSlots, asked_at: BootTime) -> SlotIncidents {
+        let exists = |name: &str| here.slots.iter().any(|slot| slot.name == name);
+        let is_idle = |name: &str| here.slots.iter().any(|slot| slot.name == name && !slot.is_used);
+        let (state, now) = (self.cluster.store.state(), wall_now());
+        // The status reports an unreadable record.
+        let stored = state.record::<SlotIncidents>().ok().map(Option::unwrap_or_default);
+        let mut incidents = stored.clone().unwrap_or_default();
+        incidents.lost.retain(|name, lost| now.as_secs() < lost.reported_until && !exists(name));
+        incidents.refused.retain(|name, _| is_idle(name));
+        incidents.refused.extend(self.database.server_log.refused_receivers(is_idle));
+        self.missing.lock().retain(|name, (at, is_logical)| {
+            // A slot that was dropped during the query is still in its result.
+            let is_back = *at < asked_at && exists(name);
+            let remaining = MISSING_SLOT_WARNING_DURATION.checked_sub(boot_now().since(*at)).filter(|_| !is_back);
+            if let Some(remaining) = remaining {
+                let lost = LostSlot { reported_until: (now + remaining).as_secs(), is_logical: *is_logical };
+                incidents.lost.entry(name.clone()).or_insert(lost);
+            }
+            remaining.is_some()
+        });
+        if stored.is_some_and(|stored| stored != incidents) && all_members_run_at_least(&state, SLOT_INCIDENTS_RELEASE)
+        {
+            let write = self.cluster.update_record(|_| Ok(Some(incidents.clone())), None);
+            if !matches!(timeout(INCIDENT_WRITE_TIMEOUT, write).await, Ok(Ok(()))) {
+                tracing::debug!("could not store the warnings about replication slots, retrying");
+            }
+        }
+        incidents
     }
 
     /// Enables `failover` on this active node's logical slots so that PostgreSQL synchronizes them to the standbys.

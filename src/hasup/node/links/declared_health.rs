@@ -361,14 +361,7 @@ impl DeclaredHealthSummary {
         let DeclaredResourceStatus { kind, name, fault, .. } = thing;
         let lasts = |fault: &DeclaredFault| Duration::from_millis(fault.for_ms) + later >= FAULT_REPORT_DELAY;
         let is_told = fault.as_ref().is_some_and(lasts);
-        let kinds = [
-            (DeclarationKind::Service, ProblemCode::DeclaredService),
-            (DeclarationKind::Address, ProblemCode::DeclaredAddress),
-            (DeclarationKind::Hook, ProblemCode::DeclaredHook),
-            (DeclarationKind::Files, ProblemCode::DeclaredFiles),
-        ];
-        let known = kinds.into_iter().find(|(known, _)| known.as_str() == kind);
-        let code = known.map_or(ProblemCode::DeclarationsInvalid, |(_, code)| code);
+        let code = fault_code(&kind);
         self.items.push(DeclaredItemStatus { node: name_of_node.clone(), kind, name: name.clone(), is_ok: !is_told });
         let Some(DeclaredFault { text, is_critical, .. }) = fault else { return };
         if is_told {
@@ -402,6 +395,25 @@ impl DeclaredHealthSummary {
             }
         }
     }
+}
+
+/// Returns the code for a fault of a declared item of this `kind`.
+fn fault_code(kind: &str) -> ProblemCode {
+    let kinds = [
+        (DeclarationKind::Service, ProblemCode::DeclaredService),
+        (DeclarationKind::Address, ProblemCode::DeclaredAddress),
+        (DeclarationKind::Hook, ProblemCode::DeclaredHook),
+        (DeclarationKind::Files, ProblemCode::DeclaredFiles),
+    ];
+    let known = kinds.into_iter().find(|(known, _)| known.as_str() == kind);
+    known.map_or(ProblemCode::DeclarationsInvalid, |(_, code)| code)
+}
+
+/// Returns whether `problem` reports a fault of `item`.
+pub(crate) fn is_fault_of(problem: &Problem, item: &DeclaredItemStatus) -> bool {
+    problem.code == fault_code(&item.kind)
+        && problem.is_about(&item.node)
+        && problem.subject.name.as_ref() == Some(&item.name)
 }
 
 /// Describes a mirrored directory of `wanted` that `items` lacks, or anything of it if `items` declares nothing.

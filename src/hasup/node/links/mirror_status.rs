@@ -62,6 +62,15 @@ impl MirrorStatusCache {
         self.state.lock().stale_replica_warnings(boot_now(), wall_now())
     }
 
+    /// Returns whether `problem` says that a directory has no up-to-date replica, although it had one recently.
+    pub(crate) fn disproves(&self, problem: &Problem) -> bool {
+        let (now, state) = (boot_now(), self.state.lock());
+        let replicas = state.files.iter().filter(|one| problem.subject.name.as_ref() == Some(&one.name));
+        let mut in_sync_at = replicas.filter_map(|one| replica_in_sync_at(one, now));
+        problem.code == ProblemCode::FilesNotReplicated
+            && in_sync_at.any(|at| now.since(at) < STALE_REPLICA_WARNING_DELAY)
+    }
+
     /// Periodically refreshes the cached status of the mirrored directories. Runs until the node stops.
     pub(crate) async fn monitor_mirrored_directories(self: Arc<Self>) {
         loop {

@@ -230,12 +230,16 @@ impl MachineMonitor {
     /// Returns the problems of this node's machine: Raft, disks, clock and PostgreSQL.
     pub(crate) fn machine_conditions(&self) -> BTreeSet<NodeCondition> {
         let raft = raft_failure_condition(self.cluster.raft_failure().as_deref());
-        let members = &self.cluster.store.state().members;
-        let is_off = self.cluster.network.tls.invalid_by_clock().iter().any(|node| members.contains_key(node));
+        let state = self.cluster.store.state();
+        let is_off = self.cluster.network.tls.invalid_by_clock().iter().any(|node| state.members.contains_key(node));
         let is_unreached =
             self.reachability.is_unreachable.load(Ordering::Relaxed).then_some(NodeCondition::PostgresUnreached);
         let is_off = is_off.then_some(NodeCondition::ClocksDiffer);
-        let is_shut = self.database.measurements.refuses_new_connections().then_some(NodeCondition::PostgresShut);
+        // An unresponsive primary is reported as stalled, but a standby may keep streaming.
+        let is_standby = state.assignment.as_ref().is_some_and(|it| it.value.node != self.cluster.local_node.me);
+        let measurements = &self.database.measurements;
+        let is_shut = measurements.refuses_new_connections() || is_standby && measurements.stays_unresponsive();
+        let is_shut = is_shut.then_some(NodeCondition::PostgresShut);
         let is_refused = self.database.settings.has_rejected_settings().then_some(NodeCondition::SettingsRefused);
         let lacks_parts = self.database.requirements.has_missing_requirements().then_some(NodeCondition::PartsMissing);
         let of_postgres = is_unreached.into_iter().chain(is_shut).chain(is_refused).chain(lacks_parts);

@@ -3,6 +3,7 @@
 mod failover_readiness;
 mod failure_cost;
 mod frequent_failovers;
+mod restarts;
 mod streaming;
 mod updates;
 mod warnings;
@@ -37,6 +38,7 @@ use hasup_store::tables::agent_cluster::is_retired;
 
 use self::failure_cost::{describe_failure_cost, tolerated_failures, waiting_commits_message};
 use self::frequent_failovers::{frequent_failover_warning, is_failover_waiting_for_operator};
+use self::restarts::{ProblemFile, RestartTracker, Round};
 use self::streaming::{RESTART_TIME, StreamingTracker, not_streaming_warning};
 use self::warnings::{excluded_nodes_warning, member_warnings, missing_software_warnings, pause_warning};
 use super::checks::{HealthCheckLastPassTimes, HealthChecks};
@@ -58,7 +60,7 @@ use crate::node::database::password::AppPasswordSync;
 use crate::node::database::user_slots::UserSlotSync;
 use crate::node::links::consul::ConsulPorts;
 use crate::node::links::declared::DeclaredTomlComparer;
-use crate::node::links::declared_health::DeclaredItemHealthMonitor;
+use crate::node::links::declared_health::{DeclaredItemHealthMonitor, is_fault_of};
 use crate::node::links::dsn::outdated_dsn_note;
 use crate::node::links::mirror_status::MirrorStatusCache;
 use crate::node::links::pool::ConnectionPool;
@@ -105,6 +107,8 @@ pub(crate) struct StatusPublisher {
     checks: HealthCheckLastPassTimes,
     blocked: writes_blocked::WritesBlockedDetector,
     takeover: TakeoverTimer,
+    restarts: RestartTracker,
+    problem_file: ProblemFile,
     /// The Unix time at which each current problem was first seen, by its key.
     problems_since: BTreeMap<String, u64>,
     /// The latest generation for which all role-dependent services have started. It stays set if a service fails later,
@@ -121,6 +125,7 @@ impl StatusPublisher {
         recovery: &RecoveryParts,
         health_checks: HealthChecks,
     ) -> Self {
+        let (problem_file, saved) = ProblemFile::open(&cluster.local_node.data_dir);
         Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(&database.local),
@@ -150,9 +155,37 @@ impl StatusPublisher {
             checks: HealthCheckLastPassTimes::default(),
             blocked: writes_blocked::WritesBlockedDetector::default(),
             takeover: TakeoverTimer::default(),
+            restarts: RestartTracker::new(cluster.local_node.name.as_str(), saved, boot_now()),
+            problem_file,
             problems_since: BTreeMap::new(),
             ready: None,
         }
+    }
+
+    /// Returns the task that saves the current problems for this node's next daemon.
+    pub(crate) fn problem_writer(&self) -> impl Future<Output = ()> + use<> {
+        self.problem_file.writer()
+    }
+
+    /// Returns the problems that `problems` lacks only because a daemon has restarted.
+    fn problems_hidden_by_restarts(
+        &mut self,
+        problems: &[Problem],
+        nodes: &[NodeStatus],
+        view: &NodeView,
+    ) -> Vec<Problem> {
+        let daemon_of = |node: &NodeStatus| self.cluster.heartbeats.daemon_of(node.id).filter(|_| node.is_reachable);
+        let peers = nodes.iter().filter(|node| node.id != view.me).map(|node| (node.name.as_str(), daemon_of(node)));
+        let has_postgres = view.has_database() && view.kind == MemberKind::Data;
+        let awaits_postgres = has_postgres && self.database.warnings.cached_server_warnings().is_none();
+        self.restarts.dismiss(|problem| self.mirror_status.disproves(problem));
+        let (hidden, known) =
+            self.restarts.observe(&Round { now: view.now, problems, peers: peers.collect(), awaits_postgres });
+        // The parts of a stopping daemon no longer observe anything.
+        if !self.cluster.is_shutting_down() {
+            self.problem_file.replace(known);
+        }
+        hidden
     }
 
     /// Returns the notice that this node was removed, if its own store or the members say so. Logs it once.
@@ -361,6 +394,18 @@ impl StatusPublisher {
         problems.extend(self.local_postgres_problems());
         problems.extend(missing_software_warnings(state, &view.heartbeats, view.now));
         problems.extend(self.user_slots.warnings());
+        let hidden = self.problems_hidden_by_restarts(&problems, &nodes, view);
+        for item in &mut declared.items {
+            item.is_ok &= !hidden.iter().any(|problem| is_fault_of(problem, item));
+        }
+        for node in &mut nodes {
+            // A system update must wait for such a node, as it did before the restart.
+            let critical = hidden.iter().filter(|problem| problem.is_critical() && problem.is_about(&node.name));
+            node.troubles.extend(critical.map(trouble_status));
+        }
+        // As for an unreachable node, nothing is known about these problems now.
+        let warnings = hidden.into_iter().map(|problem| Problem { severity: ProblemSeverity::Warning, ..problem });
+        problems.extend(warnings.filter(|_| not_a_member.is_none()));
         cluster.warnings = problems.iter().filter(|it| it.caused_by.is_none()).map(|it| it.message.clone()).collect();
         if !cluster.majority && not_a_member.is_none() {
             cluster.warnings.insert(minority_at, MINORITY_WARNING.to_owned());

@@ -26,6 +26,7 @@ use crate::node::cluster::ca::RetiredCasRecord;
 use crate::node::cluster::operations::InPlaceRestore;
 use crate::node::cluster::operations::Orders;
 use crate::node::cluster::receivers::{DeliveryFailures, Receivers};
+use crate::node::database::slot_incidents::SlotIncidents;
 use crate::node::links::pool::records::{PoolReports, PoolRules, PoolSettings};
 use crate::node::recovery::lost_rotation::RevivedSecret;
 
@@ -61,6 +62,7 @@ const CHECKS: &[RecordCheck] = &[
     check::<RevivedSecret>,
     check::<RollingRestart>,
     check::<RotatedSecret>,
+    check::<SlotIncidents>,
     check::<UpdateRecord>,
 ];
 
