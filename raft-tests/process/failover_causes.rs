@@ -208,6 +208,10 @@ fn why_names_each_kind_of_network_partition() {
     }
     // A single broken link causes no failover.
     for (first, second) in [(0, 1), (0, 2), (1, 2)] {
+        // A node that has just returned is a standby before it has the assignment, and until then grants no lease.
+        for node in &hosts.nodes {
+            node.wait_for_status("redundancy", |status| status["cluster"]["losses_survived"] == 1);
+        }
         let at = hosts.wait_until_healthy();
         for way in ["in", "out"] {
             hosts.network.drop_packets(first + 1, way, Some(second + 1));
