@@ -180,7 +180,7 @@ class Alerts(unittest.TestCase):
                     self.assertIn(label, found[0]["metric"], target["expr"])
 
     def break_machines(self, db1, db2, db3):
-        edit = "echo '{}' >/etc/hasup/declared.toml; systemctl reload hasup-root"
+        edit = "printf %s '{}' >/etc/hasup/declared.toml; systemctl reload hasup-root"
         different = DECLARED.replace("sleep 1", "sleep 2")
         self.fault_by_commands(db3, edit.format(different), edit.format(DECLARED), "OtherWarning")
         short, long = (REISSUE_CERTIFICATE.format(days=days) for days in (10, 90))
@@ -270,9 +270,15 @@ class Alerts(unittest.TestCase):
             wait()
             db1.sql("alter role app reset synchronous_commit")
         with self.fault("ConnectionsExhausted") as wait, contextlib.ExitStack() as sessions:
-            with self.assertRaisesRegex(psycopg2.OperationalError, "connection slots"):
-                while True:
-                    sessions.callback(psycopg2.connect(dsn).close)
+
+            def is_reported():
+                # A connection that hasup holds for a moment is free again afterwards.
+                with self.assertRaisesRegex(psycopg2.OperationalError, "connection slots"):
+                    while True:
+                        sessions.callback(psycopg2.connect(dsn).close)
+                return "ConnectionsExhausted" in self.prometheus.firing()
+
+            wait_for("the alert", is_reported, 150)
             wait()
 
     def break_pool_and_notifications(self, solo):
