@@ -2,12 +2,48 @@
 
 use std::fs;
 use std::io::Write;
+use std::os::unix::fs::{PermissionsExt, symlink};
 
 use hasup_base::types::Timeline;
 use hasup_postgres::config::{rejected_settings, required_settings};
-use hasup_postgres::{SyncStandbyNamesSetting, WriteProbeResult, observe, tablespaces};
+use hasup_postgres::{PostgresPrograms, SyncStandbyNamesSetting, WriteProbeResult, observe, tablespaces};
 
-use crate::fixture::{TEST_TIMEOUT, TestCluster, eventually, should_run};
+use crate::fixture::{TEST_TIMEOUT, TestCluster, TestNode, eventually, member_names, should_run};
+
+/// Prepares starts until one has the argument `raised`. The first may lack it on a slow machine, and a daemon retries.
+async fn wait_until_a_start_raises(node: &TestNode, raised: &str) {
+    eventually(raised, async || {
+        let spec = required_settings::prepare_start(&node.postgres, None, &member_names()).await.unwrap();
+        if spec.args.iter().any(|arg| arg == raised) { Ok(()) } else { Err(format!("{:?}", spec.args)) }
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "full"]
+async fn setting_is_raised_even_if_its_check_is_too_slow_for_one_start() {
+    if !should_run() {
+        return;
+    }
+    let cluster = TestCluster::new();
+    let (real, slow) = (PostgresPrograms::find(None, None).unwrap().bin_dir, cluster.folder.path().join("bin"));
+    fs::create_dir(&slow).unwrap();
+    for name in fs::read_dir(&real).unwrap().map(|entry| entry.unwrap().file_name()).filter(|name| name != "postgres") {
+        symlink(real.join(&name), slow.join(&name)).unwrap();
+    }
+    let script = format!("#!/bin/sh\n[ \"$1\" != -C ] || sleep 1\nexec {}/postgres \"$@\"\n", real.display());
+    fs::write(slow.join("postgres"), script).unwrap();
+    fs::set_permissions(slow.join("postgres"), fs::Permissions::from_mode(0o755)).unwrap();
+    let mut node = cluster.node_with_programs(1, Some(&slow)).await;
+    node.set_parameter("max_connections", "60");
+    let mut node = cluster.make_primary(node).await;
+    node.stop().await;
+
+    node.set_parameter("max_connections", "20");
+    wait_until_a_start_raises(&node, "max_connections=60").await;
+    node.start(None).await;
+    assert_eq!(node.sql("show max_connections").await, "60");
+}
 
 /// A connection limit below initdb's default applies from the first start. A standby never starts with less than its
 /// primary had, wherever the value is set, and one whose replay paused for a higher value resumes after a restart.
@@ -29,6 +65,7 @@ async fn setting_below_the_required_minimum_does_not_prevent_a_start() {
     second.set_parameter("max_connections", "30");
     second.set_parameter("max_locks_per_transaction", "20");
     second.copy_from(&first).await;
+    wait_until_a_start_raises(&second, "max_locks_per_transaction=32").await;
     second.start(Some(&second.follow(&first, 1))).await;
     second.wait_until_streaming(1).await;
     assert_eq!(second.sql("show max_locks_per_transaction").await, "32");
@@ -50,6 +87,7 @@ async fn setting_below_the_required_minimum_does_not_prevent_a_start() {
     .await;
     second.sql("alter system set max_connections = 10").await;
     second.stop().await;
+    wait_until_a_start_raises(&second, "max_connections=60").await;
     second.start(Some(&second.follow(&first, 2))).await;
     second.wait_until_streaming(2).await;
     first.sql("create table t (id int)").await;
@@ -59,6 +97,7 @@ async fn setting_below_the_required_minimum_does_not_prevent_a_start() {
     // The former primary does not start with a lower value either.
     first.stop().await;
     first.set_parameter("max_connections", "20");
+    wait_until_a_start_raises(&first, "max_connections=60").await;
     first.start(None).await;
     assert_eq!(first.sql("show max_connections").await, "60");
 }

@@ -57,6 +57,8 @@ pub struct Postgres {
     pub(crate) access: AccessState,
     /// The cached result of checking, at the latest start, which settings are lower than the data requires.
     pub(crate) settings_check: Mutex<Option<SettingsCheckCache>>,
+    /// The task that fills `settings_check`, if any.
+    pub(crate) running_settings_check: tokio::sync::Mutex<tokio::task::JoinSet<Result<(), PgError>>>,
     /// Whether a reload found no postmaster since the files for the last start were written.
     is_reload_missed: AtomicBool,
 }
@@ -104,6 +106,7 @@ impl Postgres {
             servers_ca_file_lock: Mutex::new(()),
             access: AccessState::default(),
             settings_check: Mutex::new(None),
+            running_settings_check: tokio::sync::Mutex::default(),
             is_reload_missed: AtomicBool::new(false),
         }
     }

@@ -40,7 +40,7 @@ pub(crate) const RECOVERY_REQUIRED_SETTINGS: [(&str, &str); 5] = [
 const RESERVED_CONNECTION_SETTINGS: [&str; 2] = ["superuser_reserved_connections", "reserved_connections"];
 /// Timeout for reading one setting with `postgres -C`.
 const READ_SETTING_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for checking the required settings before a start. The node makes no decisions meanwhile.
+/// The time for which a start waits for the check of the required settings. The node makes no decisions meanwhile.
 const PRESTART_CHECK_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The cached result of checking the required settings at the latest start. The check takes as much CPU time as a
@@ -99,8 +99,7 @@ pub async fn prepare_start(
     let written = tokio::task::spawn_blocking(move || shared.write_startup_files(follow.as_ref(), &members)).await;
     let mut spec = written
         .map_err(|error| PgError::Refused(format!("could not write PostgreSQL's start settings: {error}")))??;
-    let looked = timeout(PRESTART_CHECK_TIMEOUT, too_low_at_start(postgres, &spec)).await;
-    match looked.unwrap_or_else(|_| Err(PgError::Refused("PostgreSQL did not answer in time".to_owned()))) {
+    match too_low_at_start(postgres, &spec).await {
         Ok(lacking) => {
             for (name, set, demanded) in lacking {
                 tracing::warn!(
@@ -118,22 +117,36 @@ pub async fn prepare_start(
     Ok(spec)
 }
 
-async fn too_low_at_start(postgres: &Postgres, spec: &PostgresStartSpec) -> Result<Vec<TooLowSetting>, PgError> {
-    let files = config_files_hash(postgres.layout());
-    // Only a result without shortfalls is reused, since WAL received meanwhile may require less.
-    let is_enough =
-        |before: &SettingsCheckCache| before.has_served && before.config_hash == files && before.too_low.is_empty();
-    let before = postgres.settings_check.lock().take().filter(is_enough);
-    let lacking = match before {
-        Some(before) => before.too_low,
-        None => {
-            let (data, set) = tokio::try_join!(postgres.control_data(), read_required_settings(postgres, &spec.args))?;
-            find_too_low(&set, &data.required)
+/// Returns the settings that the start `spec` must raise. A check that is too slow continues in the background, so that
+/// the next start can use its result if this one fails.
+async fn too_low_at_start(postgres: &Arc<Postgres>, spec: &PostgresStartSpec) -> Result<Vec<TooLowSetting>, PgError> {
+    let config_hash = config_files_hash(postgres.layout());
+    let before = postgres.settings_check.lock().take().filter(|before| before.config_hash == config_hash);
+    // After a successful start, only a result without shortfalls still holds: WAL received since may require less.
+    if let Some(before) = before.filter(|before| !before.has_served || before.too_low.is_empty()) {
+        let is_enough = before.has_served;
+        *postgres.settings_check.lock() = Some(SettingsCheckCache { has_served: false, ..before });
+        if is_enough {
+            return Ok(Vec::new());
         }
-    };
-    *postgres.settings_check.lock() =
-        Some(SettingsCheckCache { config_hash: files, too_low: lacking.clone(), has_served: false });
-    Ok(lacking)
+    }
+    let mut running = postgres.running_settings_check.lock().await;
+    running.try_join_next();
+    if running.is_empty() {
+        let (postgres, args) = (Arc::clone(postgres), spec.args.clone());
+        running.spawn(async move {
+            let (data, set) = tokio::try_join!(postgres.control_data(), read_required_settings(&postgres, &args))?;
+            let too_low = find_too_low(&set, &data.required);
+            *postgres.settings_check.lock() = Some(SettingsCheckCache { config_hash, too_low, has_served: false });
+            Ok(())
+        });
+    }
+    if let Ok(Some(Ok(Err(error)))) = timeout(PRESTART_CHECK_TIMEOUT, running.join_next()).await {
+        return Err(error);
+    }
+    let cache = postgres.settings_check.lock();
+    let latest = cache.as_ref().filter(|latest| latest.config_hash == config_hash);
+    latest.map(|it| it.too_low.clone()).ok_or_else(|| PgError::Refused("PostgreSQL did not answer in time".to_owned()))
 }
 
 /// Records that PostgreSQL responded after the latest start, so that a start with the same configuration can skip
