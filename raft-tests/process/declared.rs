@@ -3,11 +3,12 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
+use std::time::{Duration, Instant};
 
 use raft_tests::program::{NEEDS_IPV4, postgres_skip_reason, skip, uses_ipv6};
 use serde_json::Value;
 
-use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster, read_tree, wait_for_check};
+use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster, poll_delay, read_tree, wait_for_check};
 use crate::services::RootProcess;
 
 const READER_SERVICE: &str =
@@ -82,6 +83,14 @@ fn declarations_are_copied_on_join_and_by_config_pull() {
     one.wait_for_status("word of both", |status| reports_different_declarations(status, &others));
     let checked = wait_for_check(&two, "the difference", |ended| ended.out.contains(&others));
     assert!(checked.code == Some(1) && checked.out.contains("hasup config pull"), "{checked:?}");
+    // An edit that leaves the files different must not interrupt the warning, which is renewed every five seconds.
+    fs::write(two.folder.path().join("declared.toml"), format!("# edited\n{READER_SERVICE}")).unwrap();
+    let edited_at = Instant::now();
+    while edited_at.elapsed() < Duration::from_secs(7) {
+        let status = one.json(&["status"]);
+        assert!(reports_different_declarations(&status, &others), "{status}");
+        poll_delay();
+    }
     one.hasup(&["config", "pull"]).assert_fails(3, &["is the active node"]);
     for node in [&two, &three] {
         assert_eq!(node.json(&["config", "pull", "--yes"])["changed"], true);

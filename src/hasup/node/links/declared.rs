@@ -40,6 +40,9 @@ const FIRST_RELEASE_WITH_DECLARATIONS: [u32; 3] = [0, 5, 0];
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 const PEER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The hash of each node's `declared.toml` in one poll.
+type Hashes = BTreeMap<NodeId, [u8; 32]>;
+
 /// Reads this node's `declared.toml`, and compares it with those of the other nodes.
 pub(crate) struct DeclaredTomlComparer {
     cluster: Arc<Cluster>,
@@ -47,8 +50,8 @@ pub(crate) struct DeclaredTomlComparer {
     declared_health: Arc<DeclaredItemHealthMonitor>,
     /// The path of this node's `declared.toml`, if known.
     file: Option<PathBuf>,
-    /// The hash of each node's `declared.toml`, if it was the same in the last two polls.
-    hashes: Mutex<BTreeMap<NodeId, [u8; 32]>>,
+    /// The results of the last two polls, the older one first.
+    polls: Mutex<[Hashes; 2]>,
 }
 
 impl DeclaredTomlComparer {
@@ -63,7 +66,7 @@ impl DeclaredTomlComparer {
             root: root.clone(),
             declared_health: Arc::clone(declared_health),
             file: folder.map(|folder| folder.join(DECLARED_FILE_NAME)),
-            hashes: Mutex::default(),
+            polls: Mutex::default(),
         }
     }
 
@@ -97,12 +100,12 @@ impl DeclaredTomlComparer {
     /// Returns a warning that names the nodes whose declarations differ from the active node's.
     pub(crate) fn declarations_mismatch_warning(&self, state: &ReplicatedState) -> Option<String> {
         let active = state.assignment.as_ref()?.value.node;
-        format_mismatch_warning(active, &self.hashes.lock(), |node| member_name(node, state))
+        format_mismatch_warning(active, &self.polls.lock(), |node| member_name(node, state))
     }
 
     /// Periodically compares the declarations of all nodes. Runs until the node stops.
     pub(crate) async fn poll_declaration_hashes(self: Arc<Self>) {
-        let mut before: BTreeMap<NodeId, [u8; 32]> = BTreeMap::new();
+        let mut before = Hashes::new();
         loop {
             let state = self.cluster.store.state();
             // Skip the releases that do not know the request.
@@ -125,15 +128,17 @@ impl DeclaredTomlComparer {
                             .await
                         {
                             Ok(PeerResponse::Declared { hash, .. }) => Some((member.id, hash)),
-                            Ok(_) | Err(_) => None,
+                            Ok(_) => None,
+                            // One failed request must not end the warning about a node that counts as reachable.
+                            Err(_) => {
+                                self.cluster.current_heartbeat_report(member.id)?;
+                                Some((member.id, *before.get(&member.id)?))
+                            }
                         }
                     },
                 );
-            let found: BTreeMap<NodeId, [u8; 32]> = join_all(asked).await.into_iter().flatten().collect();
-            // Ignore a file that has just changed: it may be about to change on the others too, as when a node joins.
-            let lasting = found.iter().filter(|(node, hash)| before.get(node) == Some(*hash));
-            *self.hashes.lock() = lasting.map(|(node, hash)| (*node, *hash)).collect();
-            before = found;
+            let found: Hashes = join_all(asked).await.into_iter().flatten().collect();
+            *self.polls.lock() = [std::mem::replace(&mut before, found.clone()), found];
             sleep_at_least(COMPARE_INTERVAL).await;
         }
     }
@@ -207,13 +212,13 @@ fn read_declared_file(file: &Path) -> Result<String, String> {
     hasup_base::types::text::decode(&bytes).map_err(|error| format!("in {}, {error}", file.display()))
 }
 
-fn format_mismatch_warning(
-    active: NodeId,
-    hashes: &BTreeMap<NodeId, [u8; 32]>,
-    name: impl Fn(NodeId) -> String,
-) -> Option<String> {
-    let wanted = hashes.get(&active)?;
-    let others: Vec<String> = hashes.iter().filter(|(_, hash)| *hash != wanted).map(|(node, _)| name(*node)).collect();
+/// Returns the warning about the nodes that differed from `active` in both `polls`. A difference in only one may be an
+/// edit that is on its way to all nodes, as when a node joins.
+fn format_mismatch_warning(active: NodeId, polls: &[Hashes; 2], name: impl Fn(NodeId) -> String) -> Option<String> {
+    let differs =
+        |poll: &Hashes, node| poll.get(&node).zip(poll.get(&active)).is_some_and(|(own, wanted)| own != wanted);
+    let others = polls[1].keys().copied().filter(|node| polls.iter().all(|poll| differs(poll, *node)));
+    let others: Vec<String> = others.map(&name).collect();
     if others.is_empty() {
         return None;
     }
@@ -231,11 +236,22 @@ mod tests {
 
     use super::*;
 
+    fn warning_after(polls: [&[(u64, u8)]; 2]) -> Option<String> {
+        let polls = polls.map(|found| found.iter().map(|(node, hash)| (NodeId(*node), [*hash; 32])).collect());
+        format_mismatch_warning(NodeId(2), &polls, |node| format!("db{}", node.0))
+    }
+
+    #[test]
+    fn edit_ends_the_warning_only_if_the_files_are_then_equal() {
+        assert!(warning_after([&[(1, 8), (2, 7)], &[(1, 9), (2, 7)]]).is_some());
+        assert!(warning_after([&[(1, 8), (2, 7)], &[(1, 8), (2, 6)]]).is_some());
+        assert_eq!(warning_after([&[(1, 8), (2, 7)], &[(1, 7), (2, 7)]]), None);
+        assert_eq!(warning_after([&[(1, 7), (2, 7)], &[(1, 8), (2, 7)]]), None, "the difference has not lasted");
+    }
+
     #[test]
     fn warning_names_nodes_that_differ_from_the_active_node_but_not_unreachable_ones() {
-        let name = |node: NodeId| format!("db{}", node.0);
-        let hashes = |found: &[(u64, u8)]| found.iter().map(|(node, hash)| (NodeId(*node), [*hash; 32])).collect();
-        let told = |found: &[(u64, u8)]| format_mismatch_warning(NodeId(2), &hashes(found), name);
+        let told = |found: &[(u64, u8)]| warning_after([found, found]);
         assert_eq!(told(&[(1, 7), (2, 7), (3, 7)]), None);
         assert_eq!(told(&[(1, 8), (3, 7)]), None, "the active node's hash is unknown");
         assert_eq!(told(&[(2, 7)]), None);
