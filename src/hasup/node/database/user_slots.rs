@@ -32,7 +32,7 @@ use tokio::time::{sleep, timeout};
 
 use super::slot_incidents::{LostSlot, SLOT_INCIDENTS_RELEASE, SlotIncidents};
 use super::{LocalDatabase, SHORT_QUERY_TIMEOUT};
-use crate::node::cluster::errors::format_error_chain;
+use crate::node::cluster::errors::{format_error_chain, refusal_error};
 use crate::node::cluster::{Cluster, member_name};
 
 /// Interval between synchronizations of user slots. Standbys synchronize once more before a switchover.
@@ -268,25 +268,34 @@ impl UserSlotSync {
         let exists = |name: &str| here.slots.iter().any(|slot| slot.name == name);
         let is_idle = |name: &str| here.slots.iter().any(|slot| slot.name == name && !slot.is_used);
         let (state, now) = (self.cluster.store.state(), wall_now());
-        // The status reports an unreadable record.
-        let stored = state.record::<SlotIncidents>().ok().map(Option::unwrap_or_default);
-        let mut incidents = stored.clone().unwrap_or_default();
-        incidents.lost.retain(|name, lost| now.as_secs() < lost.reported_until && !exists(name));
-        incidents.refused.retain(|name, _| is_idle(name));
-        incidents.refused.extend(self.database.server_log.refused_receivers(is_idle));
+        let refused = self.database.server_log.refused_receivers(is_idle);
+        let mut seen = SlotIncidents { lost: BTreeMap::new(), refused };
         self.missing.lock().retain(|name, (at, is_logical)| {
             // A slot that was dropped during the query is still in its result.
             let is_back = *at < asked_at && exists(name);
             let remaining = MISSING_SLOT_WARNING_DURATION.checked_sub(boot_now().since(*at)).filter(|_| !is_back);
             if let Some(remaining) = remaining {
                 let lost = LostSlot { reported_until: (now + remaining).as_secs(), is_logical: *is_logical };
-                incidents.lost.entry(name.clone()).or_insert(lost);
+                seen.lost.insert(name.clone(), lost);
             }
             remaining.is_some()
         });
+        let merged =
+            |stored: Option<SlotIncidents>| stored.unwrap_or_default().merged(&seen, &here.slots, now.as_secs());
+        // The status reports an unreadable record.
+        let stored = state.record::<SlotIncidents>().ok().map(Option::unwrap_or_default);
+        let incidents = merged(stored.clone());
         if stored.is_some_and(|stored| stored != incidents) && all_members_run_at_least(&state, SLOT_INCIDENTS_RELEASE)
         {
-            let write = self.cluster.update_record(|_| Ok(Some(incidents.clone())), None);
+            let change = |current| {
+                // The slots of a former active node prove nothing about the incidents of its successor.
+                let active = self.cluster.store.state().assignment.as_ref().map(|record| record.value.node);
+                if active != Some(self.cluster.local_node.me) {
+                    return Err(refusal_error("This node is no longer active"));
+                }
+                Ok(Some(merged(current)))
+            };
+            let write = self.cluster.update_record(change, None);
             if !matches!(timeout(INCIDENT_WRITE_TIMEOUT, write).await, Ok(Ok(()))) {
                 tracing::debug!("could not store the warnings about replication slots, retrying");
             }
