@@ -1,10 +1,11 @@
 //! Test that exhausted PostgreSQL connection slots are reported and cause no failover.
 
 use std::process::{Child, Command, Stdio};
+use std::time::Duration;
 
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 
-use crate::node::{TestNode, wait_for_check};
+use crate::node::{TestNode, assert_reported_across_restart, wait_for_check};
 
 /// Open local superuser sessions, which may also use the reserved connection slots. The clients are killed on drop.
 struct SuperuserSessions(Vec<Child>);
@@ -68,6 +69,12 @@ fn exhausted_connections_are_reported_and_cause_no_failover() {
     let status = node.json(&["status"]);
     assert_eq!((&status["cluster"]["generation"], &status["active_ready"]), (&generation, &true.into()), "{status}");
     assert_eq!(status["postgres"]["connections"]["for_clients"], 8, "{status}");
+
+    let (nodes, text) = (std::slice::from_mut(&mut node), "PostgreSQL has no connection left");
+    assert_reported_across_restart(nodes, 0, text, Duration::from_secs(8));
+    let generation =
+        node.wait_for_status("the active node", |status| status["active_ready"] == true)["cluster"]["generation"]
+            .clone();
 
     // A backend notices that its client has died only when it has output to send.
     node.sql("select count(pg_terminate_backend(pid)) from pg_stat_activity where query like 'select pg_sleep%'");

@@ -16,7 +16,10 @@ use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::Value;
 
-use crate::node::{CommandOutput, TOLERANT_LEASE, TestNode, is_healthy_cluster, start_cluster, wait_for_check};
+use crate::node::{
+    CommandOutput, TOLERANT_LEASE, TestNode, assert_reported_across_restart, is_healthy_cluster, start_cluster,
+    wait_for_check,
+};
 use crate::services::RootProcess;
 
 /// Declares a mirrored directory with an `on_change` command, and a service that records the directory's contents when
@@ -264,6 +267,8 @@ fn replica_metrics_match_the_actual_files() {
     assert!(told.out.contains(&nodes[1].name) && told.out.contains(&nodes[2].name), "{told:?}");
     assert!(told.out.contains("No space left on device"), "{told:?}");
     wait_for_check(&nodes[2], "the copy knows it, too", |ended| ended.code == Some(1) && ended.out.contains(words));
+    assert_reported_across_restart(&mut nodes, 2, "declared.toml on", Duration::from_secs(17));
+    assert_reported_across_restart(&mut nodes[2..], 0, "no other node has had an equal copy", Duration::from_secs(72));
 
     // One equal replica is enough.
     fs::remove_file(&large).unwrap();

@@ -126,6 +126,10 @@ fn full_disk_is_reported_everywhere_causes_failover_and_recovers_when_freed() {
         });
         assert_eq!((ended.code, ended.out.starts_with("HASUP CRITICAL")), (Some(2), true), "{ended:?}");
     }
+    wait_until(WAIT_TIMEOUT, || {
+        let saved = fs::read_to_string(two.data_dir().join("problems.json")).unwrap_or_default();
+        require!(saved.contains("disk_full"), "the next daemon would not know of the full disk: {}", saved.trim())
+    });
     let (before, began) = (count_warnings_and_errors(&two), Instant::now());
     while began.elapsed() < Duration::from_secs(10) {
         poll_delay();

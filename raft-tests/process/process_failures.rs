@@ -13,7 +13,9 @@ use raft_tests::require;
 use raft_tests::wait::wait_until;
 use serde_json::Value;
 
-use crate::node::{TOLERANT_LEASE, TestNode, problem_with_code, start_cluster, wait_for_check};
+use crate::node::{
+    TOLERANT_LEASE, TestNode, assert_reported_across_restart, problem_with_code, start_cluster, wait_for_check,
+};
 
 /// Sends `signal` at once to all processes of `node` that belong to `parts`.
 fn signal_parts(node: &TestNode, parts: &[NodeProcess], signal: Signal) {
@@ -58,6 +60,9 @@ fn failed_postgresql_is_reported_everywhere_and_failover_limit_waits_for_an_oper
     }
     wait_for_check(&three, "its own word", |ended| ended.code == Some(2) && ended.out.contains("postgres_running"));
     three.wait_for_status("what PostgreSQL ended with", |_| three.log().contains("has invalid permissions"));
+    let mut nodes = [one, two, three];
+    assert_reported_across_restart(&mut nodes, 2, "n103: PostgreSQL has ended", Duration::from_secs(22));
+    let [one, two, three] = nodes;
     fs::set_permissions(&pgdata, Permissions::from_mode(0o700)).unwrap();
     for node in [&one, &two, &three] {
         wait_for_check(node, "a cluster that misses nothing", |ended| ended.code == Some(0));

@@ -188,6 +188,27 @@ fn check_reports_a_disk_that_cannot_be_checked() {
 }
 
 #[test]
+#[ignore = "full"]
+fn damaged_list_of_earlier_problems_is_reported() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("damaged_list_of_earlier_problems_is_reported", &why);
+    }
+    let _place = acquire_test_slot();
+    let mut node = start_node(29);
+    let is_unknown = |status: &Value| status["problems"].to_string().contains("problems_unknown");
+    assert!(!is_unknown(&node.json(&["status"])));
+    node.kill_daemon();
+    fs::write(node.data_dir().join("problems.json"), "[{").unwrap();
+    // The second daemon finds the file repaired, but knows no more than the first.
+    for _ in 0..2 {
+        node.run();
+        node.wait_for_status("the warning", is_unknown);
+        wait_for_check(&node, "the warning", |check| check.out.contains("cannot read its earlier ones"));
+        node.kill_daemon();
+    }
+}
+
+#[test]
 fn backup_fails_if_it_is_unknown_whether_files_are_declared() {
     if let Some(why) = backup_skip_reason() {
         return skip("backup_fails_if_it_is_unknown_whether_files_are_declared", &why);

@@ -94,6 +94,8 @@ problem_codes! {
     LocalNodeDown = "local_node_down", "start hasup, or read its log";
     /// The control loop of this node hangs.
     StatusStale = "status_stale", "read its log";
+    /// hasup has restarted on this node, and cannot tell which problems it had found before.
+    ProblemsUnknown = "problems_unknown", "wait for about a minute; if it recurs, check the disk";
     /// hasup repeatedly gets no CPU time on this node.
     NodeStarved = "node_starved", "check the machine's load, swapping and CPU limits";
     /// One of this node's health checks fails.

@@ -3,6 +3,7 @@
 mod failover_readiness;
 mod failure_cost;
 mod frequent_failovers;
+mod problem_file;
 mod restarts;
 mod streaming;
 mod updates;
@@ -38,7 +39,8 @@ use hasup_store::tables::agent_cluster::is_retired;
 
 use self::failure_cost::{describe_failure_cost, tolerated_failures, waiting_commits_message};
 use self::frequent_failovers::{frequent_failover_warning, is_failover_waiting_for_operator};
-use self::restarts::{ProblemFile, RestartTracker, Round};
+use self::problem_file::ProblemFile;
+use self::restarts::{RestartTracker, Round};
 use self::streaming::{RESTART_TIME, StreamingTracker, not_streaming_warning};
 use self::warnings::{excluded_nodes_warning, member_warnings, missing_software_warnings, pause_warning};
 use super::checks::{HealthCheckLastPassTimes, HealthChecks};
@@ -125,7 +127,7 @@ impl StatusPublisher {
         recovery: &RecoveryParts,
         health_checks: HealthChecks,
     ) -> Self {
-        let (problem_file, saved) = ProblemFile::open(&cluster.local_node.data_dir);
+        let (problem_file, saved) = ProblemFile::open(&cluster.local_node.data_dir, cluster.local_node.name.as_str());
         Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(&database.local),

@@ -5,23 +5,12 @@
 //! restarted, until the problem can have been detected again.
 
 use std::collections::BTreeMap;
-use std::io;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hasup_api::problem::{Problem, ProblemCode};
-use hasup_base::sys::fs::write_durably;
-use hasup_base::sys::optional;
 use hasup_base::types::{BootId, BootTime, DaemonIncarnation};
 use hasup_notify::tracker::headline;
-use tokio::sync::watch;
-use tokio::task::spawn_blocking;
-use tokio::time::sleep;
 
-/// The file in the data directory that passes this node's problems on to its next daemon.
-const FILE_NAME: &str = "problems.json";
-/// The shortest interval between two writes of that file. A message with a counter changes in every round.
-const SAVE_INTERVAL: Duration = Duration::from_secs(1);
 /// The time before a peer's last heartbeat in which its problems count as present. Requests to a stopping daemon fail
 /// earlier than its heartbeats, which removes some problems.
 const SHUTDOWN_TIME: Duration = Duration::from_secs(5);
@@ -71,7 +60,7 @@ fn detection_time(problem: &Problem) -> Option<DetectionTime> {
         PostgresNotListening => after(10, true),
         PostgresNotAccepting => after(25, false),
         PostgresUnreachable => after(50, true),
-        ReplicationSlot => after(70, true),
+        ReplicationSlot | ProblemsUnknown => after(70, true),
         // The pool keeps its own warning, as its status and metric need it too.
         PoolFailed => None,
         NoQuorum
@@ -237,50 +226,12 @@ impl RestartTracker {
 /// Returns `problem` with a message that says why it may be outdated. Its advice is left out, as following outdated
 /// advice can do harm. The headline stays, which is part of some keys.
 fn unconfirmed(problem: &Problem, restarted: &str) -> Problem {
+    if problem.code == ProblemCode::ProblemsUnknown {
+        return problem.clone();
+    }
     let headline = headline(&problem.message);
     let message = format!("{headline} (reported before hasup restarted on {restarted}, and not yet checked again)");
     Problem { message, caused_by: None, ..problem.clone() }
-}
-
-/// The file that passes this node's problems on to its next daemon.
-pub(super) struct ProblemFile {
-    path: PathBuf,
-    wanted: watch::Sender<Vec<Problem>>,
-}
-
-impl ProblemFile {
-    /// Opens the file in `data_dir`, and returns its problems.
-    pub(super) fn open(data_dir: &Path) -> (Self, Vec<Problem>) {
-        let path = data_dir.join(FILE_NAME);
-        let saved = optional::read_json(&path).unwrap_or_else(|error| {
-            tracing::warn!(%error, "cannot read {}; earlier problems are reported only once they are detected again", path.display());
-            None
-        });
-        let saved: Vec<Problem> = saved.unwrap_or_default();
-        (Self { path, wanted: watch::Sender::new(saved.clone()) }, saved)
-    }
-
-    /// Replaces the file's problems in the background.
-    pub(super) fn replace(&self, problems: Vec<Problem>) {
-        self.wanted.send_if_modified(|wanted| std::mem::replace(wanted, problems) != *wanted);
-    }
-
-    /// Returns the task that writes the file. It runs until `self` is dropped.
-    pub(super) fn writer(&self) -> impl Future<Output = ()> + use<> {
-        let (path, mut wanted) = (self.path.clone(), self.wanted.subscribe());
-        async move {
-            while wanted.changed().await.is_ok() {
-                let (path, problems) = (path.clone(), wanted.borrow_and_update().clone());
-                let write = move || write_durably(&path, &serde_json::to_vec(&problems)?, 0o600);
-                if let Err(error) = spawn_blocking(write).await.map_err(io::Error::from).flatten() {
-                    // The status reports the disk.
-                    tracing::debug!(%error, "could not save the current problems, retrying");
-                    wanted.mark_changed();
-                }
-                sleep(SAVE_INTERVAL).await;
-            }
-        }
-    }
 }
 
 #[cfg(test)]
@@ -361,6 +312,13 @@ mod tests {
             [added(1, &saved).len(), added(2, &[]).len(), added(30, &saved).len(), added(31, &[]).len()],
             [0, 1, 0, 0]
         );
+    }
+
+    #[test]
+    fn unknown_problems_are_reported_for_the_longest_detection_time() {
+        let saved = [Problem::new(ProblemCode::ProblemsUnknown, "n1 may have problems. Wait").on_node("n1")];
+        let mut tracker = tracker(&saved);
+        assert_eq!([69, 70].map(|second| tracker.observe(&round(second, &[], None)).0), [saved.to_vec(), vec![]]);
     }
 
     #[test]
