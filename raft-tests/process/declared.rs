@@ -5,10 +5,13 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
-use raft_tests::program::{NEEDS_IPV4, postgres_skip_reason, skip, uses_ipv6};
+use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
 use serde_json::Value;
 
-use crate::node::{TOLERANT_LEASE, TestNode, is_healthy_cluster, poll_delay, read_tree, wait_for_check};
+use crate::node::{
+    TOLERANT_LEASE, TestNode, form_cluster, is_healthy_cluster, poll_delay, problem_with_code, read_tree,
+    wait_for_check,
+};
 use crate::services::RootProcess;
 
 const READER_SERVICE: &str =
@@ -102,4 +105,38 @@ fn declarations_are_copied_on_join_and_by_config_pull() {
     one.wait_for_status("no difference", |status| {
         is_healthy_cluster(status) && !status["cluster"]["warnings"].to_string().contains("declared")
     });
+}
+
+#[test]
+#[ignore = "full"]
+fn declarations_that_cannot_be_compared_are_reported() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("declarations_that_cannot_be_compared_are_reported", &why);
+    }
+    let _place = acquire_test_slot();
+    let nodes = form_cluster([175, 176, 177].map(node_with_own_declarations), &TOLERANT_LEASE);
+    let (file, name) = (nodes[2].folder.path().join("declared.toml"), &nodes[2].name);
+    fs::write(&file, "# Only this node has the file.\n").unwrap();
+    nodes[0].wait_for_status("the difference", |status| reports_different_declarations(status, name));
+
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o600)).unwrap();
+    nodes[0].wait_for_status("the unreadable file", |status| {
+        let problem = problem_with_code(status, "declarations_unchecked");
+        assert!(problem.is_some() || reports_different_declarations(status, name), "{status}");
+        problem.is_some_and(|problem| problem["subject"]["node"] == name.as_str())
+    });
+    for node in &nodes {
+        wait_for_check(node, "the advice", |check| check.code == Some(1) && check.out.contains("`chmod 644 "));
+    }
+
+    fs::set_permissions(&file, fs::Permissions::from_mode(0o644)).unwrap();
+    nodes[0].wait_for_status("the difference again", |status| {
+        let is_different = reports_different_declarations(status, name);
+        assert!(is_different || problem_with_code(status, "declarations_unchecked").is_some(), "{status}");
+        is_different
+    });
+    fs::remove_file(&file).unwrap();
+    for node in &nodes {
+        wait_for_check(node, "equal declarations", |check| check.code == Some(0));
+    }
 }

@@ -1,13 +1,17 @@
-//! Test that standbys which clients could not reach after a failover are reported in advance.
+//! Tests that nodes which clients or peers could not reach after a failover are reported in advance.
 
 use std::time::Duration;
 
 use hasup_chaos::process;
 use hasup_chaos_schedule::NodeProcess;
 use nix::sys::signal::Signal;
-use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
+use raft_tests::program::{acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip};
+use serde_json::Value;
 
-use crate::node::{TestNode, assert_reported_across_restart, hostport, wait_for_check};
+use crate::network::TestNetwork;
+use crate::node::{
+    TOLERANT_LEASE, TestNode, assert_reported_across_restart, form_cluster, hostport, problem_with_code, wait_for_check,
+};
 
 #[test]
 #[ignore = "full"]
@@ -48,4 +52,54 @@ fn standbys_that_clients_cannot_connect_to_are_reported() {
     process::send_signal(postmaster, Signal::SIGCONT);
     assert_reported_across_restart(&mut nodes, 1, "n122's PostgreSQL cannot be reached", Duration::from_secs(10));
     wait_for_check(&nodes[0], "that to be over", |ended| ended.code == Some(1) && !is_told(&ended.out));
+}
+
+/// Returns whether `status` reports a broken link, and promises no failover.
+fn reports_broken_link(status: &Value) -> bool {
+    let cluster = &status["cluster"];
+    let is_degraded = cluster["losses_survived"] == 0 && cluster["failover_limit_ms"].is_null();
+    is_degraded && problem_with_code(status, "link_broken").is_some()
+}
+
+#[test]
+#[ignore = "full"]
+fn broken_links_between_running_nodes_are_reported_on_every_node() {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
+        return skip("broken_links_between_running_nodes_are_reported_on_every_node", &why);
+    }
+    let _place = acquire_test_slot();
+    let network = TestNetwork::new(123);
+    let nodes = [1, 2, 3].map(|number| {
+        let mut node = TestNode::new(number);
+        network.attach(&mut node, number.into());
+        node
+    });
+    let mut nodes = form_cluster(nodes, &TOLERANT_LEASE);
+    let ports = nodes.each_ref().map(|node| node.ports[0].to_string()).join(", ");
+    for (hook, warned, named) in [("input", 0, "n3"), ("output", 2, "n1 and n2")] {
+        let chain = format!("chain tcp_ports {{ type filter hook {hook} priority 0; tcp dport {{ {ports} }} drop; }}");
+        network.run_on_machine(3, &format!("nft 'table inet dropped {{ {chain}; }}'"));
+        for node in &nodes {
+            node.wait_for_status("the broken link", reports_broken_link);
+        }
+        let details = format!("receives the heartbeats of {named}, but cannot connect over TCP");
+        wait_for_check(&nodes[warned], "the details", |check| check.code != Some(0) && check.out.contains(&details));
+        if hook == "input" {
+            assert_reported_across_restart(&mut nodes, 1, "cannot connect", Duration::from_secs(27));
+        }
+        network.pass_packets(3);
+        for node in &nodes {
+            wait_for_check(node, "the repaired link", |check| check.code == Some(0));
+            node.wait_for_status("a promised failover", |status| status["cluster"]["losses_survived"] == 1);
+        }
+    }
+
+    // The active node reaches both standbys, but they could not replace it.
+    network.drop_packets(3, "in", Some(2));
+    nodes[0].wait_for_status("the link between the standbys", reports_broken_link);
+    nodes[0].sql("create table written_meanwhile (n int)");
+    nodes[0].kill();
+    for node in &nodes[1..] {
+        node.wait_for_status("the lost quorum", |status| problem_with_code(status, "no_quorum").is_some());
+    }
 }

@@ -85,6 +85,7 @@ impl Problem {
             NodeCondition::PartsMissing => ProblemCode::SoftwareMissing,
             NodeCondition::ServicesBlocked => ProblemCode::DeclaredService,
             NodeCondition::AccessRulesPending | NodeCondition::ClientsRejected => ProblemCode::ClientsRejected,
+            NodeCondition::LinkBroken => ProblemCode::LinkBroken,
         };
         Self::new(code, message).on_node(name).critical_if(condition.is_critical())
     }

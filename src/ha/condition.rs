@@ -39,6 +39,8 @@ pub enum NodeCondition {
     AccessRulesPending,
     /// PostgreSQL keeps rejecting all clients, because the cluster's access rules are not in force.
     ClientsRejected,
+    /// The node cannot connect to the peer port of a member that runs.
+    LinkBroken,
 }
 
 /// Deserializes node conditions from their variant numbers in a heartbeat. Conditions that only a later release knows
@@ -54,7 +56,7 @@ pub fn deserialize_conditions<'de, D: Deserializer<'de>>(from: D) -> Result<BTre
 
 impl NodeCondition {
     /// All node conditions, in declaration order.
-    pub const ALL: [Self; 15] = [
+    pub const ALL: [Self; 16] = [
         Self::RaftStoppedDiskFull,
         Self::RaftStopped,
         Self::DiskFull,
@@ -70,6 +72,7 @@ impl NodeCondition {
         Self::ServicesBlocked,
         Self::AccessRulesPending,
         Self::ClientsRejected,
+        Self::LinkBroken,
     ];
 
     /// Returns whether the condition has already stopped something that the node needs to do, rather than being a
@@ -83,6 +86,7 @@ impl NodeCondition {
                 | Self::PartsMissing
                 | Self::ServicesBlocked
                 | Self::AccessRulesPending
+                | Self::LinkBroken
         )
     }
 
@@ -134,6 +138,10 @@ impl NodeCondition {
             Self::ClientsRejected => format!(
                 "{name}'s PostgreSQL admits no clients, because the cluster's pg_hba.conf rules are not in force \
                  there. `hasup status` on {name} shows why"
+            ),
+            Self::LinkBroken => format!(
+                "{name} cannot connect to another node that runs, so the next failure of a node may cost the quorum. \
+                 `hasup status` on {name} names that node"
             ),
             Self::SettingsRefused => format!(
                 "{name}'s PostgreSQL does not accept its settings and cannot start with them. `hasup status` on {name} \

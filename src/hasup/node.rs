@@ -481,6 +481,7 @@ impl Node {
         tasks.spawn("disk", Arc::clone(&machine).monitor_disks());
         tasks.spawn("held role", held_role.persist_held_role());
         tasks.spawn("tcp heartbeats", cluster::tcp_heartbeat::run_tcp_heartbeats(Arc::clone(&cluster)));
+        tasks.spawn("link check", cluster::link_check::probe_links(Arc::clone(&cluster)));
         tasks.spawn("own membership", cluster::membership::monitor_own_membership(Arc::clone(&cluster)));
         tasks.spawn("epoch context", recovery.overruler.clone().keep_epoch_context_updated());
         tasks.spawn("overrule epochs", recovery.overruler.clone().run(cluster.signals.rounds.subscribe()));

@@ -118,6 +118,8 @@ problem_codes! {
     NameUnresolved = "name_unresolved", "check it with `getent hosts`";
     /// Heartbeats pass only over TCP.
     UdpBlocked = "udp_blocked", "open the peer port for UDP";
+    /// A node cannot connect to another one that runs.
+    LinkBroken = "link_broken", "open the peer port for TCP between all nodes";
     /// A node's new address is not in the store.
     AddressUnrecorded = "address_unrecorded", "run `hasup nodes moved` on every node";
     /// An unknown machine has a virtual address of the cluster.
@@ -184,6 +186,8 @@ problem_codes! {
     DeclarationsInvalid = "declarations_invalid", "correct it, then run `systemctl reload hasup-root`";
     /// `declared.toml` differs between the nodes.
     DeclarationsDiffer = "declarations_differ", "run `hasup config pull`";
+    /// A node's `declared.toml` cannot be compared with the others.
+    DeclarationsUnchecked = "declarations_unchecked", "follow the message";
     /// A service was stopped manually.
     ServiceStopped = "service_stopped", "run `hasup services start`";
     /// A node has a declared address in its own network configuration.

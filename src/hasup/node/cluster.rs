@@ -12,6 +12,7 @@ pub(crate) mod errors;
 pub mod kv;
 pub(crate) mod leader;
 pub(crate) mod leader_link;
+pub(crate) mod link_check;
 pub(crate) mod lost_raft_log;
 pub(crate) mod membership;
 pub(crate) mod notice;
@@ -66,6 +67,7 @@ use tokio::sync::{Notify, watch};
 
 use self::address_change::DetectedClones;
 use self::address_hints::{AddressHints, LocalEndpoint};
+use self::link_check::BrokenLinks;
 use self::membership::OwnMembership;
 use self::persistent_state::PersistentStateFile;
 use self::resolver::MemberDnsCache;
@@ -145,6 +147,7 @@ impl Cluster {
                 hints,
                 clones: DetectedClones::default(),
                 tcp_heartbeats: TcpHeartbeatPeers::default(),
+                broken_links: BrokenLinks::default(),
             },
             membership,
             role: PublishedNodeState {
@@ -433,6 +436,8 @@ pub(crate) struct PeerNetwork {
     pub(crate) clones: DetectedClones,
     /// The members that respond to heartbeats over TCP but not over UDP.
     pub(crate) tcp_heartbeats: TcpHeartbeatPeers,
+    /// The members that run, but do not respond over TCP.
+    pub(crate) broken_links: BrokenLinks,
 }
 
 /// The notifications that wake the control loop and the leader task.

@@ -13,12 +13,13 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use hasup_api::declared::NodeDeclarations;
 use hasup_api::error::{ApiError, ErrorCode};
+use hasup_api::problem::{Problem, ProblemCode};
 use hasup_api::response::ApiResponse;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::types::NodeId;
 use hasup_ha::record::Member;
 use hasup_net::peer::join::declarations_hash;
-use hasup_net::peer::{PeerRequest, PeerResponse};
+use hasup_net::peer::{PeerRefusal, PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
 use hasup_services::RootClient;
 use hasup_store::tables::ReplicatedState;
@@ -39,6 +40,10 @@ const FIRST_RELEASE_WITH_DECLARATIONS: [u32; 3] = [0, 5, 0];
 /// The interval for comparing the nodes' declarations. Polling is needed because root edits the file by hand.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
 const PEER_RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The number of consecutive polls without a node's hash from which that is reported. Until then its last hash counts.
+const REQUIRED_FAILURES: u32 = 4;
+/// The reason that a node gives if it has no place for `declared.toml`. Peers recognize it, so it must not change.
+const NO_DECLARED_PATH: &str = "it does not know where its services are declared";
 
 /// The hash of each node's `declared.toml` in one poll.
 type Hashes = BTreeMap<NodeId, [u8; 32]>;
@@ -52,6 +57,8 @@ pub(crate) struct DeclaredTomlComparer {
     file: Option<PathBuf>,
     /// The results of the last two polls, the older one first.
     polls: Mutex<[Hashes; 2]>,
+    /// For each reachable node whose hash is missing, the number of such polls in a row and the latest reason.
+    failures: Mutex<BTreeMap<NodeId, (u32, String)>>,
 }
 
 impl DeclaredTomlComparer {
@@ -67,6 +74,7 @@ impl DeclaredTomlComparer {
             declared_health: Arc::clone(declared_health),
             file: folder.map(|folder| folder.join(DECLARED_FILE_NAME)),
             polls: Mutex::default(),
+            failures: Mutex::default(),
         }
     }
 
@@ -76,7 +84,7 @@ impl DeclaredTomlComparer {
     /// Returns a clause that explains why the file cannot be sent.
     pub(crate) async fn read_local_declared_toml(&self) -> Result<String, String> {
         let Some(file) = self.file.clone() else {
-            return Err("it does not know where its services are declared".to_owned());
+            return Err(NO_DECLARED_PATH.to_owned());
         };
         let reading = tokio::task::spawn_blocking(move || read_declared_file(&file));
         reading.await.unwrap_or_else(|_| Err("it is stopping".to_owned()))
@@ -103,44 +111,81 @@ impl DeclaredTomlComparer {
         format_mismatch_warning(active, &self.polls.lock(), |node| member_name(node, state))
     }
 
+    /// Returns a warning for each node whose declarations cannot be compared, unless a broken link explains that.
+    pub(crate) fn unchecked_warnings(&self, state: &ReplicatedState) -> Vec<Problem> {
+        let broken_links = self.cluster.network.broken_links.current();
+        let failures = self.failures.lock();
+        let lasting = failures.iter().filter(|(node, (count, _))| {
+            *count >= REQUIRED_FAILURES && state.members.len() > 1 && !broken_links.contains_key(node)
+        });
+        let warning = |(node, (_, because)): (&NodeId, &(u32, String))| {
+            let name = member_name(*node, state);
+            let message = format!(
+                "{DECLARED_FILE_NAME} on {name} may differ from that on the other nodes, as it cannot be compared: {because}"
+            );
+            Problem::new(ProblemCode::DeclarationsUnchecked, message).on_node(name)
+        };
+        lasting.map(warning).collect()
+    }
+
     /// Periodically compares the declarations of all nodes. Runs until the node stops.
     pub(crate) async fn poll_declaration_hashes(self: Arc<Self>) {
         let mut before = Hashes::new();
         loop {
             let state = self.cluster.store.state();
             // Skip the releases that do not know the request.
-            let asked =
-                state.members.values().filter(|member| member.runs_at_least(FIRST_RELEASE_WITH_DECLARATIONS)).map(
-                    async |member| {
-                        if member.id == self.cluster.local_node.me {
-                            let text = self.read_local_declared_toml().await.ok()?;
-                            if self.root.status().is_none() {
-                                self.declared_health.record_declarations(&text);
-                            }
-                            return Some((member.id, declarations_hash(text.as_bytes())));
-                        }
-                        let request = PeerRequest::Declared { with_text: false };
-                        match self
-                            .cluster
-                            .network
-                            .peers
-                            .call(member.id, MemberProtocol::Bulk, request, PEER_RESPONSE_TIMEOUT)
-                            .await
-                        {
-                            Ok(PeerResponse::Declared { hash, .. }) => Some((member.id, hash)),
-                            Ok(_) => None,
-                            // One failed request must not end the warning about a node that counts as reachable.
-                            Err(_) => {
-                                self.cluster.current_heartbeat_report(member.id)?;
-                                Some((member.id, *before.get(&member.id)?))
-                            }
-                        }
-                    },
-                );
-            let found: Hashes = join_all(asked).await.into_iter().flatten().collect();
+            let members = state.members.values().filter(|member| member.runs_at_least(FIRST_RELEASE_WITH_DECLARATIONS));
+            let results = join_all(members.map(async |member| (member.id, self.fetch_hash(member.id).await))).await;
+            let found = self.record_results(results, &mut before);
             *self.polls.lock() = [std::mem::replace(&mut before, found.clone()), found];
             sleep_at_least(COMPARE_INTERVAL).await;
         }
+    }
+
+    /// Returns the hash of the `declared.toml` of `node`, or a clause that explains why it is missing.
+    async fn fetch_hash(&self, node: NodeId) -> Result<[u8; 32], String> {
+        if node == self.cluster.local_node.me {
+            let text = self.read_local_declared_toml().await?;
+            if self.root.status().is_none() {
+                self.declared_health.record_declarations(&text);
+            }
+            return Ok(declarations_hash(text.as_bytes()));
+        }
+        let request = PeerRequest::Declared { with_text: false };
+        match self.cluster.network.peers.call(node, MemberProtocol::Bulk, request, PEER_RESPONSE_TIMEOUT).await {
+            Ok(PeerResponse::Declared { hash, .. }) => Ok(hash),
+            Ok(PeerResponse::Refused(PeerRefusal::Unable { because })) => Err(because),
+            Ok(other) => Err(other.error_message()),
+            Err(error) => Err(with_member_names(&self.cluster.store.state(), || {
+                format!("{error}. Check the network to its peer port")
+            })),
+        }
+    }
+
+    /// Counts the failures among the `results` of one poll, and returns the hashes to compare with those of the poll
+    /// `before`. The warnings about a failure and about a difference follow each other without a gap.
+    fn record_results(&self, results: Vec<(NodeId, Result<[u8; 32], String>)>, before: &mut Hashes) -> Hashes {
+        let earlier = self.failures.lock().clone();
+        let (mut found, mut failures) = (Hashes::new(), BTreeMap::new());
+        for (node, result) in results {
+            match result {
+                Ok(hash) => {
+                    found.insert(node, hash);
+                    if earlier.get(&node).is_some_and(|(count, _)| *count >= REQUIRED_FAILURES) {
+                        before.insert(node, hash);
+                    }
+                }
+                Err(because) if because == NO_DECLARED_PATH => {}
+                Err(_) if self.cluster.current_heartbeat_report(node).is_none() => {}
+                Err(because) => {
+                    let count = earlier.get(&node).map_or(1, |(count, _)| count.saturating_add(1));
+                    failures.insert(node, (count, because));
+                    found.extend(before.get(&node).filter(|_| count < REQUIRED_FAILURES).map(|hash| (node, *hash)));
+                }
+            }
+        }
+        *self.failures.lock() = failures;
+        found
     }
 
     /// Returns the `declared.toml` of the node `from`, or of the active node by default.

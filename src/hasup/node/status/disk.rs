@@ -227,7 +227,7 @@ impl MachineMonitor {
         }
     }
 
-    /// Returns the problems of this node's machine: Raft, disks, clock and PostgreSQL.
+    /// Returns the problems of this node's machine: Raft, disks, clock, PostgreSQL and links.
     pub(crate) fn machine_conditions(&self) -> BTreeSet<NodeCondition> {
         let raft = raft_failure_condition(self.cluster.raft_failure().as_deref());
         let state = self.cluster.store.state();
@@ -245,12 +245,14 @@ impl MachineMonitor {
         let of_postgres = is_unreached.into_iter().chain(is_shut).chain(is_refused).chain(lacks_parts);
         let of_services =
             self.cluster.role.are_services_blocked.load(Ordering::Relaxed).then_some(NodeCondition::ServicesBlocked);
+        let of_links = (!self.cluster.network.broken_links.current().is_empty()).then_some(NodeCondition::LinkBroken);
         raft.into_iter()
             .chain(*self.disk_condition.borrow())
             .chain(is_off)
             .chain(of_postgres)
             .chain(self.access_rules.condition())
             .chain(of_services)
+            .chain(of_links)
             .collect()
     }
 }

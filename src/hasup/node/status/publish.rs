@@ -51,6 +51,7 @@ use super::writes_blocked::{self, ExclusionCause};
 use crate::node::backup::BackupParts;
 use crate::node::backup::restored_cluster;
 use crate::node::cluster::ca_rotation::ca_rotation_warning;
+use crate::node::cluster::link_check::broken_links_warning;
 use crate::node::cluster::receivers;
 use crate::node::cluster::{Cluster, member_name, pause_status, planned_switchover_info, with_member_names};
 use crate::node::database::LocalDatabase;
@@ -219,7 +220,14 @@ impl StatusPublisher {
         for node in nodes {
             node.postgres_failure = self.declared_health.postgres_failure(node.id);
             let report = latest_report(&self.cluster, view, plan, node.id);
-            let mut problems = machine_problems(node, report.iter().flat_map(|(report, _)| &report.troubles));
+            let is_me = node.id == view.me;
+            // This node has the details of its own links.
+            let conditions = report.iter().flat_map(|(report, _)| &report.troubles);
+            let mut problems =
+                machine_problems(node, conditions.filter(|it| !is_me || **it != NodeCondition::LinkBroken));
+            if is_me {
+                problems.extend(broken_links_warning(&self.cluster, &self.cluster.store.state()));
+            }
             let addresses: Vec<_> = fixed.iter().filter(|(of, _)| *of == node.id).map(|(_, ip)| *ip).collect();
             problems.extend(services::static_address_warnings(&node.name, &addresses));
             problems.extend(declared.remove(&node.id).unwrap_or_default());
@@ -372,6 +380,7 @@ impl StatusPublisher {
             (ProblemCode::DeclarationsDiffer, self.declarations.declarations_mismatch_warning(state)),
             (ProblemCode::WeakCommitSettings, weak.as_deref().and_then(commit_settings::weak_commit_warning)),
         ]));
+        problems.extend(self.declarations.unchecked_warnings(state));
         let (budget, has_database) = (state.options.minority.budget, view.has_database());
         let local = with_codes([
             (ProblemCode::AddressHeldElsewhere, self.startup_probe.virtual_address_held_elsewhere_warning()),
@@ -739,7 +748,13 @@ fn cluster_status(
     });
     let hindrance = record.filter(|_| survived > 0);
     let hindrance = hindrance.and_then(|record| {
-        failover_readiness::failover_blocker(record, nodes, &nodes_with_stopped_raft(view), view.me)
+        failover_readiness::failover_blocker(record, nodes, &nodes_with(view, NodeCondition::is_raft_stopped), view.me)
+            .or_else(|| {
+                failover_readiness::describe_broken_links(
+                    nodes,
+                    &nodes_with(view, |it| it == NodeCondition::LinkBroken),
+                )
+            })
             .or_else(|| failure_cost::describe_unready_standby(record, nodes, view))
     });
     let survived = if hindrance.is_some() { 0 } else { survived };
@@ -767,7 +782,7 @@ fn cluster_status(
                     "The cluster is paused: if the active node is lost, {what} stop until it is back or the pause ends."
                 )
             }
-            _ if is_agent_cluster(state) => failure_cost::describe_failure_cost_of_servers(record, majority, nodes),
+            _ if is_agent_cluster(state) => failure_cost::describe_failure_cost_of_servers(survived, majority, nodes),
             Some(hindrance) => hindrance,
             None if !view.has_database() => {
                 failure_cost::describe_failure_cost_without_database(record, majority, nodes)
@@ -791,11 +806,11 @@ pub(crate) fn has_stale_assignment(view: &NodeView) -> bool {
     })
 }
 
-/// Returns the nodes that report that their Raft has stopped.
-fn nodes_with_stopped_raft(view: &NodeView) -> BTreeSet<NodeId> {
+/// Returns the nodes that report a condition which `matches`.
+fn nodes_with(view: &NodeView, matches: impl Fn(NodeCondition) -> bool) -> BTreeSet<NodeId> {
     let of_peers = view.heartbeats.peers.iter().map(|(node, peer)| (*node, &peer.report.troubles));
     let all = of_peers.chain([(view.me, &view.conditions)]);
-    all.filter(|(_, troubles)| troubles.iter().any(|trouble| trouble.is_raft_stopped())).map(|(node, _)| node).collect()
+    all.filter(|(_, troubles)| troubles.iter().any(|trouble| matches(*trouble))).map(|(node, _)| node).collect()
 }
 
 /// Returns whether a peer reports a newer assignment than `own`. A returning node learns that from heartbeats before it

@@ -1,6 +1,7 @@
 //! Decides from a node's status whether the cluster can spare that node, and whether a node is healthy.
 
 use hasup_api::backup::InPlaceRestoreState;
+use hasup_api::problem::ProblemCode;
 use hasup_api::status::{NodeStatus, Status};
 use hasup_ha::operations::update::Obstacle;
 use hasup_ha::record::MemberKind;
@@ -20,6 +21,10 @@ pub(super) fn cluster_obstacle(status: &Status, needs_own_health: bool) -> Optio
     let mut nodes = status.nodes.iter().filter(|node| needs_own_health || node.name != status.me);
     if let Some(problem) = nodes.find_map(|node| node_problem(status, node)) {
         return Some(Obstacle::problem(problem));
+    }
+    let mut broken_links = status.problems.iter().filter(|problem| problem.code == ProblemCode::LinkBroken);
+    if broken_links.any(|problem| needs_own_health || !problem.is_about(&status.me)) {
+        return Some(Obstacle::problem("not all nodes can connect to each other, as `hasup status` shows"));
     }
     if status.active.is_none() || (status.cluster.writes_wait && needs_own_health) {
         return Some(Obstacle::problem("writes are blocked"));
@@ -66,4 +71,22 @@ pub(super) fn node_problem(status: &Status, node: &NodeStatus) -> Option<String>
     let mut replicas = status.mirrored.iter().filter(|replica| replica.node == *name && !replica.equal);
     let stale = replicas.find(|replica| replica.unknown || replica.incomplete || replica.lag_ms > FILES_LAG_MS_MAX)?;
     Some(format!("the mirrored directory {} is not up to date on {name}", stale.name))
+}
+
+#[cfg(test)]
+mod tests {
+    use hasup_api::problem::Problem;
+
+    use super::*;
+
+    #[test]
+    fn broken_link_postpones_everything_but_the_reboot_of_the_node_that_has_it() {
+        let mut status = Status { active: Some("n2".to_owned()), nodes: Vec::new(), ..Status::starting("n1") };
+        let waits = |status: &Status| [true, false].map(|own_health| cluster_obstacle(status, own_health).is_some());
+        assert_eq!(waits(&status), [false, false]);
+        status.problems.push(Problem::new(ProblemCode::LinkBroken, "").on_node("n1"));
+        assert_eq!(waits(&status), [true, false]);
+        status.problems.push(Problem::new(ProblemCode::LinkBroken, "").on_node("n3"));
+        assert_eq!(waits(&status), [true, true]);
+    }
 }

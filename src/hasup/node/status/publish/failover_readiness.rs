@@ -49,6 +49,19 @@ pub(super) fn failover_blocker(
     None
 }
 
+/// Describes the risk if any reachable node is among `with_broken_link`, which cannot connect to every running member.
+pub(super) fn describe_broken_links(nodes: &[NodeStatus], with_broken_link: &BTreeSet<NodeId>) -> Option<String> {
+    let affected = nodes.iter().filter(|node| node.is_reachable && with_broken_link.contains(&node.id));
+    let names: Vec<&str> = affected.map(|node| node.name.as_str()).collect();
+    (!names.is_empty()).then(|| {
+        format!(
+            "HA is degraded: one more failure may stop writes, because {} cannot connect to every other node. The \
+             warnings say what to do.",
+            names.join(" and ")
+        )
+    })
+}
+
 /// Returns the time that the standby with the most received WAL left would take to replay it. The new active node
 /// needs its own replay, and a standby's, before it accepts writes.
 pub(super) fn replay_time(nodes: &[NodeStatus]) -> Duration {

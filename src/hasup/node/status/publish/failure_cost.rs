@@ -140,13 +140,9 @@ pub(super) fn describe_unready_standby(record: &Assignment, nodes: &[NodeStatus]
     ))
 }
 
-/// Describes what the loss of a server of `hasup agent` would cost.
-pub(super) fn describe_failure_cost_of_servers(
-    record: Option<&Assignment>,
-    majority: bool,
-    nodes: &[NodeStatus],
-) -> String {
-    match record.map_or(0, |record| tolerated_failures_without_database(record, nodes)) {
+/// Describes what the loss of a server of `hasup agent` would cost, if the cluster can lose `survived` servers.
+pub(super) fn describe_failure_cost_of_servers(survived: usize, majority: bool, nodes: &[NodeStatus]) -> String {
+    match survived {
         _ if !majority => "This server cannot reach a majority of the servers. Ask another one.".to_owned(),
         _ if nodes.len() == 1 => {
             "This is the only server. Losing it loses all data that is not in a snapshot.".to_owned()

@@ -67,7 +67,7 @@ impl ProblemFile {
     }
 }
 
-/// Writes `problems` to `path`. After a failure, the file is emptied, so that no daemon takes an old list for current.
+/// Writes `problems` to `path`. A partial write empties the file, so that the next daemon knows its list is lost.
 fn save(path: &Path, problems: &[Problem]) -> io::Result<()> {
     let mut bytes = serde_json::to_vec(problems)?;
     bytes.resize(bytes.len().next_multiple_of(RESERVED_BYTES), b' ');

@@ -41,6 +41,8 @@ fn detection_time(problem: &Problem) -> Option<DetectionTime> {
         DiskReadOnly | DiskUnchecked | AddressStatic => after(8, false),
         NodeCloned | UdpBlocked | DeclarationsDiffer => after(15, false),
         PostgresFailed | DeclaredService | DeclaredAddress | DeclaredHook | DeclarationsInvalid => after(20, false),
+        LinkBroken => after(25, false),
+        DeclarationsUnchecked => after(40, false),
         NameUnresolved | NodeStarved | DeclaredFiles => after(30, false),
         FilesNotReplicated => after(70, false),
         PostgresUnchecked
@@ -122,7 +124,8 @@ fn detection_time(problem: &Problem) -> Option<DetectionTime> {
 
 /// Returns whether a restart of the daemon on `peer` can hide `problem` on this node.
 fn depends_on_peer(problem: &Problem, peer: &str) -> bool {
-    problem.is_about(peer) || matches!(problem.code, ProblemCode::ReplicationSlot | ProblemCode::DeclarationsDiffer)
+    use ProblemCode::{DeclarationsDiffer, LinkBroken, ReplicationSlot};
+    problem.is_about(peer) || matches!(problem.code, ReplicationSlot | DeclarationsDiffer | LinkBroken)
 }
 
 /// The identity of one run of a daemon.

@@ -1,0 +1,145 @@
+//! Finds the members that run, but to whose peer port this node cannot connect.
+//!
+//! Heartbeats travel over UDP, so they do not show whether Raft's TCP connections work. Nor do they fail on a third
+//! node when only the link between two others is cut. Either way, the next failure of a node may cost the quorum.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use hasup_api::problem::{Problem, ProblemCode};
+use hasup_base::sys::clock::boot_now;
+use hasup_base::sys::coalesced_sleep::sleep_at_least;
+use hasup_base::types::NodeId;
+use hasup_net::peer::{NotSentReason, PeerError, PeerRequest};
+use hasup_net::tls::config::MemberProtocol;
+use hasup_store::tables::ReplicatedState;
+use parking_lot::Mutex;
+
+use super::{Cluster, member_name, with_member_names};
+
+/// The interval between the starts of two probes, and the timeout of each.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
+/// The number of consecutive failed probes from which a link counts as broken.
+const REQUIRED_FAILURES: u32 = 5;
+
+/// The result of one probe of a member.
+#[derive(Debug, Clone)]
+enum Probe {
+    Responded,
+    Failed(PeerError),
+    /// No node receives the member's heartbeats, which is reported as such.
+    Absent,
+}
+
+/// The failed probes of a member since its last response.
+#[derive(Debug, Default)]
+struct Failures {
+    count: u32,
+    /// The error of the latest probe, or `None` while the member is absent.
+    latest: Option<PeerError>,
+}
+
+/// The members whose probes fail.
+#[derive(Debug, Default)]
+pub(crate) struct BrokenLinks(Mutex<BTreeMap<NodeId, Failures>>);
+
+impl BrokenLinks {
+    /// Records one probe of each other member. An absence keeps the count, as a member's restart repairs no link.
+    fn record(&self, probes: impl IntoIterator<Item = (NodeId, Probe)>) {
+        let mut failing = self.0.lock();
+        let mut before = std::mem::take(&mut *failing);
+        for (node, probe) in probes {
+            let count = before.remove(&node).unwrap_or_default().count;
+            match probe {
+                Probe::Responded => None,
+                Probe::Failed(error) => {
+                    failing.insert(node, Failures { count: count.saturating_add(1), latest: Some(error) })
+                }
+                Probe::Absent => failing.insert(node, Failures { count, latest: None }),
+            };
+        }
+    }
+
+    /// Returns the members to which this node cannot connect although they run, each with the latest error.
+    pub(crate) fn current(&self) -> BTreeMap<NodeId, PeerError> {
+        let failing = self.0.lock();
+        let lasting = failing.iter().filter(|(_, failures)| failures.count >= REQUIRED_FAILURES);
+        lasting.filter_map(|(node, failures)| Some((*node, failures.latest.clone()?))).collect()
+    }
+}
+
+/// Returns this node's warning about its broken links. It omits the members that are reported as unreachable.
+pub(crate) fn broken_links_warning(cluster: &Cluster, state: &ReplicatedState) -> Option<Problem> {
+    let mut broken = cluster.network.broken_links.current();
+    broken.retain(|node, _| cluster.current_heartbeat_report(*node).is_some());
+    if broken.is_empty() {
+        return None;
+    }
+    let errors: Vec<String> = with_member_names(state, || broken.values().map(describe_failure).collect());
+    let names: Vec<String> = broken.keys().map(|node| member_name(*node, state)).collect();
+    let me = &cluster.local_node.name;
+    let message = format!(
+        "{me} receives the heartbeats of {}, but cannot connect over TCP ({}). The next failure of a node may cost the \
+         quorum. Allow TCP to the peer port in both directions, and check the network's MTU",
+        names.join(" and "),
+        errors.join("; ")
+    );
+    Some(Problem::new(ProblemCode::LinkBroken, message).on_node(me))
+}
+
+fn describe_failure(error: &PeerError) -> String {
+    match error {
+        PeerError::NotSent { target, because } => format!("{}: {because}", target.display_name()),
+        PeerError::Unknown { target, because } => format!("{}: {because}", target.display_name()),
+    }
+}
+
+/// Periodically probes Raft's connection to each member that runs. Runs until the node stops.
+pub(crate) async fn probe_links(cluster: Arc<Cluster>) {
+    loop {
+        let (state, began) = (cluster.store.state(), boot_now());
+        let others = state.members.keys().copied().filter(|node| *node != cluster.local_node.me);
+        let probes = join_all(others.map(async |node| (node, probe(&cluster, &state, node).await))).await;
+        cluster.network.broken_links.record(probes);
+        sleep_at_least(PROBE_INTERVAL.saturating_sub(boot_now().since(began))).await;
+    }
+}
+
+async fn probe(cluster: &Cluster, state: &ReplicatedState, node: NodeId) -> Probe {
+    let peers = state.members.keys().filter(|peer| **peer != cluster.local_node.me);
+    let mut reports = peers.filter_map(|peer| Some((*peer, cluster.current_heartbeat_report(*peer)?)));
+    if !reports.any(|(peer, report)| peer == node || report.hears.contains(&node)) {
+        return Probe::Absent;
+    }
+    match cluster.network.peers.call(node, MemberProtocol::Raft, PeerRequest::Ping, PROBE_INTERVAL).await {
+        Ok(_) | Err(PeerError::NotSent { because: NotSentReason::NotAMember, .. }) => Probe::Responded,
+        Err(error) => Probe::Failed(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn link_is_broken_from_lasting_failures_until_a_response() {
+        let (links, node) = (BrokenLinks::default(), NodeId(2));
+        let is_broken_after = |probe: &Probe| {
+            links.record([(node, probe.clone())]);
+            links.current().contains_key(&node)
+        };
+        let failed = Probe::Failed(PeerError::NotSent { target: node, because: NotSentReason::Deadline });
+        for _ in 0..2 {
+            assert!((1..REQUIRED_FAILURES).all(|_| !is_broken_after(&failed)));
+            assert!(is_broken_after(&failed));
+            assert!(!is_broken_after(&Probe::Absent), "the member is reported as unreachable");
+            assert!(is_broken_after(&failed), "a restart repairs no link");
+            assert!(!is_broken_after(&Probe::Responded));
+        }
+        assert!((0..REQUIRED_FAILURES).any(|_| is_broken_after(&failed)));
+        links.record([]);
+        assert!(links.current().is_empty(), "the member was removed");
+    }
+}
