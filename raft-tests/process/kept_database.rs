@@ -498,6 +498,50 @@ fn without_disk_space_rebuild_waits_for_minority_writes_and_reports_other_losses
     });
 }
 
+/// Returns the process id of the checkpointer of `node`, also while its PostgreSQL accepts no connections.
+fn find_checkpointer(node: &TestNode) -> Option<i32> {
+    let title = |pid: &i32| fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
+    node.processes().into_iter().find(|pid| title(pid).contains(" checkpointer"))
+}
+
+/// Writes may depend on a returning node, so it must not wait for a rewind that cannot succeed.
+#[test]
+#[ignore = "full"]
+fn power_loss_before_a_rewind_leads_to_a_base_backup_without_retries() {
+    let name = "power_loss_before_a_rewind_leads_to_a_base_backup_without_retries";
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
+        return skip(name, &why);
+    }
+    let _place = acquire_test_slot();
+    let mut cluster = PartitionableCluster::start(166, "check_ttl_multiplier=5", |_| {});
+    let first = cluster.wait_for_replay();
+    cluster.network.disconnect(first + 1);
+    assert!(!psql(&cluster.nodes[first], "postgres", b"create table unacknowledged as select 1").status.success());
+    cluster.nodes[first].kill();
+    cluster.wait_for_active(Some(first));
+    cluster.network.reconnect(first + 1);
+
+    let node = &mut cluster.nodes[first];
+    node.run();
+    // The shutdown before the rewind waits for the checkpointer.
+    let checkpointer = wait_for("the checkpointer", TIMEOUT, || find_checkpointer(node));
+    process::send_signal([checkpointer], Signal::SIGSTOP);
+    let pid_file = node.data_dir().join("pgdata/postmaster.pid");
+    wait_for("the shutdown", TIMEOUT, || fs::read_to_string(&pid_file).ok().filter(|text| text.contains("stopping")));
+    node.kill();
+    node.run();
+
+    let active = cluster.wait_for_replay();
+    let history = || cluster.nodes[active].hasup(&["history"]).out;
+    wait_for("the base backup", TIMEOUT, || history().contains("not shut down cleanly").then_some(()));
+    let log = cluster.nodes[first].log();
+    let is_retry = |line: &str| line.contains("retrying") && line.contains("not shut down cleanly");
+    assert!(!log.lines().any(is_retry), "{log}");
+    assert_eq!(cluster.nodes[first].sql("select to_regclass('unacknowledged') is null"), "t");
+    let entry = cluster.salvage_entry(first);
+    assert!(entry["incomplete"][0].is_string(), "{entry}");
+}
+
 #[test]
 #[ignore = "full"]
 fn failover_only_rewinds_and_manual_promotion_preserves_the_database() {

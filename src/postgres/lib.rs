@@ -176,6 +176,9 @@ pub enum PgError {
         /// The LSN at which they diverged.
         fork: Lsn,
     },
+    /// A rewind needs a clean shutdown, which PostgreSQL did not complete.
+    #[error("PostgreSQL was not shut down cleanly, which pg_rewind requires")]
+    UncleanShutdown,
     /// The promotion created a timeline other than the reserved one (L13). The node must resign.
     #[error(
         "the promotion created timeline {made} instead of the reserved {reserved}. This node gives up the active \

@@ -175,11 +175,7 @@ impl Rewind {
         if journal.step == RewindStep::Quarantine {
             let data = ControlData::read(programs, layout).await?;
             if data.state != ControlState::ShutDownInRecovery && data.state != ControlState::ShutDown {
-                return Err(PgError::Refused(
-                    "PostgreSQL was not shut down cleanly as a standby, so it cannot be rewound yet. Nothing was \
-                     changed. It has to start, replay its WAL and stop first"
-                        .to_owned(),
-                ));
+                return Err(PgError::UncleanShutdown);
             }
             if [data.timeline, self.wal_end.timeline].contains(&self.source_timeline) {
                 // `pg_rewind` would report that no rewind is required, and leave the differences.

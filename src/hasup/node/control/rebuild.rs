@@ -193,7 +193,8 @@ impl DatabaseRebuilder {
                 Err(error) => {
                     // A rewind that lost its source midway is repeated from the same source. See the rewind journal.
                     let is_unreached = is_connection_failure(&error);
-                    let may_repeat = !matches!(error, PgError::SameTimeline { .. })
+                    // PostgreSQL does not run during a rebuild, so no retry would find a clean shutdown.
+                    let may_repeat = !matches!(error, PgError::SameTimeline { .. } | PgError::UncleanShutdown)
                         && (is_unreached
                             || rewind::pending_rewind(&layout)
                                 .is_none_or(|journal| journal.step == RewindStep::Quarantine));
