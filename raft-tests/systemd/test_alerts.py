@@ -242,7 +242,8 @@ class Alerts(unittest.TestCase):
         active = active_host([db1, db2, db3])
         active.run("hasup options set minority=active minority_budget=10m")
         expected = ("TwoActiveNodes", "MinorityWrites", f"NodeUnreachable {active.name}", "NoRedundancy")
-        with self.fault(*expected, on_the_way=["ActiveNodeChanged", "WritesBlocked"]) as wait:
+        # The node's own check is critical while its PostgreSQL is stopped for the rewind, which can outlast `for`.
+        with self.fault(*expected, on_the_way=["ActiveNodeChanged", "WritesBlocked", "OtherCritical"]) as wait:
             isolate(active)
             wait()
             active.run("nft delete table ip cut")
