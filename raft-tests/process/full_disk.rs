@@ -90,7 +90,8 @@ fn server_log_is_rotated_while_postgresql_runs() {
     let log = node.data_dir().join("postgres/postgres.log");
     let length = || fs::metadata(&log).unwrap().len();
     let mut more = File::options().append(true).open(&log).unwrap();
-    more.write_all(&vec![b'\n'; 65 << 20]).unwrap();
+    // The daemon reads every line before it rotates the log, so the lines have a usual length.
+    more.write_all(format!("{:127}\n", "filler").repeat((65 << 20) / 128).as_bytes()).unwrap();
     wait_until(WAIT_TIMEOUT, || require!(length() <= 1 << 20, "it is not rotated"));
     assert!(fs::metadata(log.with_extension("log.1")).unwrap().len() > 65 << 20);
     node.sql("do $$ begin raise log 'told after the rotation'; end $$");
