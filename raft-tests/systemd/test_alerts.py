@@ -18,6 +18,8 @@ EXAMPLES = REPOSITORY / "examples/monitoring"
 RULES = (EXAMPLES / "hasup.rules.yml").read_text()
 # raft-tests/clients/alert_rules.yml tests these.
 TESTED_WITH_PROMTOOL = {"BackupWarning", "OtherCritical"}
+# Replaces the `for` of every rule.
+FOR_SECONDS = 6
 DATA_DIR = "/var/lib/hasup"
 DECLARED = """
 [[service]]
@@ -61,7 +63,7 @@ class Prometheus:
             host.write(f"/etc/prometheus/{name}.token", nodes[0].output(f"cat {DATA_DIR}/metrics.token"))
             host.write(f"/etc/prometheus/{name}-ca.crt", nodes[0].output(f"cat {DATA_DIR}/tls/ca.crt"))
         host.write("/etc/prometheus/prometheus.yml", f"{head}scrape_configs:\n{jobs}")
-        rules = re.sub(r"for: \w+", "for: 6s", RULES).replace("[10m]", "[10s]")
+        rules = re.sub(r"for: \w+", f"for: {FOR_SECONDS}s", RULES).replace("[10m]", "[10s]")
         host.write("/etc/prometheus/hasup.rules.yml", rules)
         # A test host cannot provide all of the unit's sandbox.
         host.run("""
@@ -92,6 +94,16 @@ class Prometheus:
 
     def fired_since(self, began):
         return self.alerts(f'last_over_time(ALERTS{{alertstate="firing"}}[{int(time.monotonic() - began)}s])')
+
+    def causes_of_other_critical(self, began, ignored):
+        """Returns the problems since `began` that sufficed to fire OtherCritical, except the `ignored` ones."""
+        problems = f"""
+            (hasup_problem{{severity="critical"}} == 1 unless hasup_problem{{{ignored}}})
+            and on (job, instance) hasup_majority == 1 and on (job) ALERTS{{alertname="HasupOtherCritical"}}
+        """
+        lasting = f"count_over_time(({problems})[{2 * FOR_SECONDS}s:1s]) > {FOR_SECONDS}"
+        samples = self.query(f"last_over_time(({lasting})[{int(time.monotonic() - began)}s:1s])")
+        return [sample["metric"] for sample in samples]
 
 
 class Receiver(BaseHTTPRequestHandler):
@@ -242,11 +254,14 @@ class Alerts(unittest.TestCase):
         active = active_host([db1, db2, db3])
         active.run("hasup options set minority=active minority_budget=10m")
         expected = ("TwoActiveNodes", "MinorityWrites", f"NodeUnreachable {active.name}", "NoRedundancy")
-        # The node's own check is critical while its PostgreSQL is stopped for the rewind, which can outlast `for`.
+        began = time.monotonic()
         with self.fault(*expected, on_the_way=["ActiveNodeChanged", "WritesBlocked", "OtherCritical"]) as wait:
             isolate(active)
             wait()
             active.run("nft delete table ip cut")
+        # The node's own checks are critical while its PostgreSQL is stopped for the rewind, which can outlast `for`.
+        rewind = f'instance="{active.address}:7401", code="check_failing", name=~"postgres_(answers|running)"'
+        self.assertEqual(self.prometheus.causes_of_other_critical(began, ignored=rewind), [])
 
     def break_backups(self, solo):
         backups, archive = (f"$(find /srv/backups -type d -path '*/{name}/*' -prune)" for name in ("backup", "archive"))
