@@ -72,6 +72,17 @@ impl AgentNetwork {
         self.network.run_on_machine(index + 1, &format!("nft '{rules}'"));
     }
 
+    /// Blocks TCP to the server `index`. Its own connections and all heartbeats still work.
+    pub(crate) fn block_incoming_connections(&self, index: usize) {
+        let rules = "table inet dropped { chain in { type filter hook input priority 0; tcp dport 8300 drop; }; }";
+        self.network.run_on_machine(index + 1, &format!("nft '{rules}'"));
+    }
+
+    /// Drops the packets between the agents `one` and `other`, until `one` is healed.
+    pub(crate) fn cut_link(&self, one: usize, other: usize) {
+        ["in", "out"].into_iter().for_each(|way| self.network.drop_packets(one + 1, way, Some(other + 1)));
+    }
+
     /// Starts the server `index` with an empty disk. It drops the incoming packets that match the nftables `filter`.
     pub(crate) fn replace_behind_filter(&mut self, index: usize, filter: &str) {
         let server = &mut self.agents[index];

@@ -151,6 +151,52 @@ fn follower_has_no_leader_although_it_hears_one_that_it_cannot_use() {
     }
 }
 
+/// Waits until Autopilot's health, state and gauges on each of `agents` show this failure `tolerance`, of 0 or 1.
+fn wait_for_tolerance(agents: &[TestAgent], tolerance: u64) {
+    for agent in agents {
+        wait_until(TIMEOUT, || {
+            let state = agent.get("operator/autopilot/state");
+            let status = get(&agent.host, "operator/autopilot/health").status;
+            let found = json!([state["Healthy"], state["FailureTolerance"], status]);
+            let expected = json!([tolerance == 1, tolerance, if tolerance == 1 { 200 } else { 429 }]);
+            require!(found == expected, "{}: {status}, {state}", agent.name)?;
+            let metrics = get(&agent.host, "agent/metrics?format=prometheus").text();
+            let has_value = |gauge: &&str| metrics.contains(&format!("\nconsul_autopilot_{gauge} {tolerance}\n"));
+            require!(["healthy", "failure_tolerance"].iter().all(has_value), "{metrics}")
+        });
+    }
+}
+
+#[test]
+#[ignore = "full"]
+fn autopilot_tolerates_no_failure_while_a_link_between_servers_is_broken() {
+    if let Some(why) = namespace_skip_reason() {
+        return skip("autopilot_tolerates_no_failure_while_a_link_between_servers_is_broken", &why);
+    }
+    let _slot = acquire_test_slot();
+    let mut cluster = AgentNetwork::start(169, 3, [""; 4]);
+    let write = |agent: &TestAgent| request_as(&agent.host, "", "PUT kv/kept", "1").map(|response| response.status);
+    wait_for_tolerance(&cluster.agents[..3], 1);
+
+    // The followers acknowledge the leader's messages, but cannot forward writes to it.
+    let leader = cluster.leader();
+    cluster.block_incoming_connections(leader);
+    wait_for_tolerance(&cluster.agents[..3], 0);
+    assert_eq!(write(&cluster.agents[(leader + 1) % 3]), Some(500));
+    cluster.heal(&[leader]);
+    wait_for_tolerance(&cluster.agents[..3], 1);
+    assert_eq!(write(&cluster.agents[(leader + 1) % 3]), Some(200));
+
+    // Every server accepts writes, but the followers could not elect another leader.
+    let leader = cluster.leader();
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    cluster.cut_link(followers[0], followers[1]);
+    wait_for_tolerance(&cluster.agents[..3], 0);
+    assert_eq!(followers.map(|index| write(&cluster.agents[index])), [Some(200); 2]);
+    cluster.agents[leader].kill();
+    assert_eq!(followers.map(|index| write(&cluster.agents[index])), [Some(500); 2]);
+}
+
 #[test]
 #[ignore = "full"]
 fn session_outlasts_a_loss_of_quorum_that_is_longer_than_its_ttl() {

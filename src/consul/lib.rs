@@ -244,6 +244,9 @@ impl Default for ConsulSettings {
 /// A callback that returns how long each other member has been unreachable from this node.
 pub type UnreachableDurationsCallback = Arc<dyn Fn() -> BTreeMap<NodeId, Duration> + Send + Sync>;
 
+/// Returns whether any server cannot connect to another one that runs.
+pub type BrokenLinkCallback = Box<dyn Fn() -> bool + Send + Sync>;
+
 /// The Consul API of one node. Cheap to clone.
 #[derive(Clone)]
 pub struct Consul {
@@ -254,6 +257,8 @@ struct ConsulInner {
     settings: SettingsHistory,
     store: Store,
     silences: UnreachableDurationsCallback,
+    /// Set only on a member of a cluster.
+    has_broken_link: std::sync::OnceLock<BrokenLinkCallback>,
     clerk: LeaderTaskState,
     agent_deadlines: AgentDeadlines,
     direct_heartbeats: DirectHeartbeats,
@@ -336,6 +341,7 @@ impl Consul {
                 reloads: watch::Sender::new(()),
                 definitions,
                 membership: std::sync::OnceLock::new(),
+                has_broken_link: std::sync::OnceLock::new(),
                 programs,
                 turns,
                 budget: HttpBudget::default(),

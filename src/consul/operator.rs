@@ -161,7 +161,8 @@ pub(crate) struct ServersHealth {
 }
 
 /// Returns the health of the servers. A server is healthy only while it acknowledges the messages of a Raft leader that
-/// has a quorum: one whose Raft has stopped is still alive.
+/// has a quorum: one whose Raft has stopped is still alive. The cluster also needs every link between its servers: the
+/// leader's messages show neither that followers can forward writes, nor that they could elect another leader.
 pub(crate) async fn servers_health(consul: &Consul) -> ServersHealth {
     let progress = leader_tasks::member_progress(consul).await.unwrap_or_default();
     let (state, known) = (consul.store().state(), consul.store().leadership().borrow().clone());
@@ -191,6 +192,9 @@ pub(crate) async fn servers_health(consul: &Consul) -> ServersHealth {
     let mut tolerated = healthy_voters.len().saturating_sub(voters / 2 + 1);
     if let Some(record) = &state.assignment {
         tolerated = tolerated.min(voter_failure_tolerance(record, |node| healthy_voters.contains(&node)));
+    }
+    if consul.inner.has_broken_link.get().is_some_and(|has_broken_link| has_broken_link()) {
+        return ServersHealth { is_healthy: false, failure_tolerance: 0, servers };
     }
     let is_healthy = liveness.leader.is_some() && servers.iter().all(|server| server["Healthy"] == json!(true));
     ServersHealth { is_healthy, failure_tolerance: tolerated, servers }

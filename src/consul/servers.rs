@@ -121,6 +121,11 @@ pub fn set_membership(consul: &Consul, membership: Arc<dyn ServerMembership>) {
     let _ = consul.inner.membership.set(membership);
 }
 
+/// Lets Autopilot's health include the links between the servers. Only the first call has an effect.
+pub fn set_broken_link_callback(consul: &Consul, has_broken_link: crate::BrokenLinkCallback) {
+    let _ = consul.inner.has_broken_link.set(has_broken_link);
+}
+
 /// Gives the result of a server's leave to the client that has requested it.
 pub fn report_leave(consul: &Consul, result: Result<(), String>) {
     consul.inner.leave_result.send_replace(Some(result));

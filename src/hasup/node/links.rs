@@ -37,6 +37,7 @@ use self::removal_guard::RemovalGuard;
 use self::services::RootProcessRoleReporter;
 use self::switchover::SwitchoverCoordinator;
 use super::cluster::Cluster;
+use super::cluster::link_check::has_broken_link;
 use super::database::parts::DatabaseParts;
 
 /// The configuration from which the [`LinkParts`] are built.
@@ -87,6 +88,8 @@ impl LinkParts {
             Arc::clone(&cluster.silences),
             cluster.local_node.data_dir.clone(),
         );
+        let observed = Arc::clone(cluster);
+        hasup_consul::servers::set_broken_link_callback(&consul, Box::new(move || has_broken_link(&observed)));
         let consul_ports = Arc::new(ConsulPorts::new(cluster, &consul, settings.consul));
         let local_ports = Arc::new(local_ports);
         let pool = Arc::new(ConnectionPool::new(cluster, &database.local, &local_ports));

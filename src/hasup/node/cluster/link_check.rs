@@ -12,6 +12,7 @@ use hasup_api::problem::{Problem, ProblemCode};
 use hasup_base::sys::clock::boot_now;
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::types::NodeId;
+use hasup_ha::condition::NodeCondition;
 use hasup_net::peer::{NotSentReason, PeerError, PeerRequest};
 use hasup_net::tls::config::MemberProtocol;
 use hasup_store::tables::ReplicatedState;
@@ -68,6 +69,13 @@ impl BrokenLinks {
         let lasting = failing.iter().filter(|(_, failures)| failures.count >= REQUIRED_FAILURES);
         lasting.filter_map(|(node, failures)| Some((*node, failures.latest.clone()?))).collect()
     }
+}
+
+/// Returns whether this node, or a member whose heartbeats it receives, cannot connect to a member that runs.
+pub(crate) fn has_broken_link(cluster: &Cluster) -> bool {
+    let state = cluster.store.state();
+    let mut reports = state.members.keys().filter_map(|node| cluster.current_heartbeat_report(*node));
+    reports.any(|report| report.troubles.contains(&NodeCondition::LinkBroken))
 }
 
 /// Returns this node's warning about its broken links. It omits the members that are reported as unreachable.
