@@ -6,7 +6,7 @@ use hasup_chaos::process;
 use hasup_chaos_schedule::NodeProcess;
 use nix::sys::signal::Signal;
 use raft_tests::program::{acquire_test_slot, namespace_skip_reason, postgres_skip_reason, skip};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::network::TestNetwork;
 use crate::node::{
@@ -54,6 +54,16 @@ fn standbys_that_clients_cannot_connect_to_are_reported() {
     wait_for_check(&nodes[0], "that to be over", |ended| ended.code == Some(1) && !is_told(&ended.out));
 }
 
+/// Forms a cluster on the first three machines of `network`.
+fn form_cluster_in(network: &TestNetwork) -> [TestNode; 3] {
+    let nodes = [1, 2, 3].map(|number| {
+        let mut node = TestNode::new(number);
+        network.attach(&mut node, number.into());
+        node
+    });
+    form_cluster(nodes, &TOLERANT_LEASE)
+}
+
 /// Returns whether `status` reports a broken link, and promises no failover.
 fn reports_broken_link(status: &Value) -> bool {
     let cluster = &status["cluster"];
@@ -69,12 +79,7 @@ fn broken_links_between_running_nodes_are_reported_on_every_node() {
     }
     let _place = acquire_test_slot();
     let network = TestNetwork::new(123);
-    let nodes = [1, 2, 3].map(|number| {
-        let mut node = TestNode::new(number);
-        network.attach(&mut node, number.into());
-        node
-    });
-    let mut nodes = form_cluster(nodes, &TOLERANT_LEASE);
+    let mut nodes = form_cluster_in(&network);
     let ports = nodes.each_ref().map(|node| node.ports[0].to_string()).join(", ");
     for (hook, warned, named) in [("input", 0, "n3"), ("output", 2, "n1 and n2")] {
         let chain = format!("chain tcp_ports {{ type filter hook {hook} priority 0; tcp dport {{ {ports} }} drop; }}");
@@ -102,4 +107,41 @@ fn broken_links_between_running_nodes_are_reported_on_every_node() {
     for node in &nodes[1..] {
         node.wait_for_status("the lost quorum", |status| problem_with_code(status, "no_quorum").is_some());
     }
+}
+
+#[test]
+#[ignore = "full"]
+fn switchover_avoids_a_standby_whose_peer_port_is_blocked() {
+    if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
+        return skip("switchover_avoids_a_standby_whose_peer_port_is_blocked", &why);
+    }
+    let _place = acquire_test_slot();
+    let network = TestNetwork::new(127);
+    let nodes = form_cluster_in(&network);
+    let leader = nodes[0].wait_for_status("a Raft leader on a standby", |status| {
+        status["raft_leader"].as_str().is_some_and(|leader| leader != nodes[0].name)
+    });
+    let (usable, blocked) = if leader["raft_leader"] == nodes[1].name.as_str() { (1, 2) } else { (2, 1) };
+    // Without a target, the blocked standby would be the first choice.
+    nodes[0].json(&["nodes", "set", &nodes[blocked].name, "priority=200"]);
+    let port = nodes[blocked].ports[0];
+    let chain = format!("chain tcp_ports {{ type filter hook input priority 0; tcp dport {port} drop; }}");
+    network.run_on_machine(blocked + 1, &format!("nft 'table inet dropped {{ {chain}; }}'"));
+    let advice = format!("receives the heartbeats of {}, but cannot connect", nodes[blocked].name);
+    wait_for_check(&nodes[0], "the broken link", |check| check.out.contains(&advice));
+
+    let generation = nodes[0].json(&["status"])["cluster"]["generation"].as_u64().unwrap();
+    for command in ["switchover", "promote"] {
+        let refused = nodes[0].hasup(&[command, &nodes[blocked].name]);
+        refused.assert_fails(3, &["accepts no TCP connection", "Nothing was done"]);
+    }
+    assert_eq!(nodes[0].json(&["status"])["cluster"]["generation"], generation);
+    nodes[0].json(&["switchover"]);
+    let status = nodes[usable].json(&["status"]);
+    assert_eq!(json!([status["active"], status["cluster"]["generation"]]), json!([nodes[usable].name, generation + 1]));
+
+    network.pass_packets(blocked + 1);
+    wait_for_check(&nodes[usable], "the repaired link", |check| check.code == Some(0));
+    nodes[usable].json(&["switchover", &nodes[blocked].name]);
+    nodes[blocked].sql("create table written_afterwards (n int)");
 }

@@ -167,12 +167,15 @@ impl SwitchoverCoordinator {
                 pulse.peers.get(&node).filter(|peer| peer.is_fresh(now, &timing)).map(|peer| peer.report.clone())
             }
         };
+        // A node that accepts no connections gets no Raft log, so it would never learn that it has the role.
+        let broken_links = self.cluster.network.broken_links.current();
+        let is_fit = |node: NodeId| !broken_links.contains_key(&node) && heard(node).is_some_and(|it| it.is_fit);
         // No node is active. The request selects the next one, and after too many resignations it is all that the
         // cluster waits for.
         let is_free = heard(record.node).is_some_and(|report| report.resigned >= record.generation);
         let mut candidates = switchover_candidates(&state, (!is_free).then_some(record.node), target)?;
         if is_free {
-            let unfit = target.filter(|member| !heard(member.id).is_some_and(|report| report.is_fit));
+            let unfit = target.filter(|member| !is_fit(member.id));
             if let Some(Member { name, .. }) = unfit {
                 let other_cause = self.cluster.wording("its PostgreSQL is not running", "hasup is stopping there");
                 return Ok(SwitchoverReadiness::NotYet(format!(
@@ -216,9 +219,7 @@ impl SwitchoverCoordinator {
         candidates.retain(|member| !rejects_clients(member));
         let streaming =
             heard(record.node).and_then(|report| report.active).map(|active| active.streaming).unwrap_or_default();
-        let is_ready = |node: NodeId| {
-            streaming.iter().any(|member| member.node == node) && heard(node).is_some_and(|report| report.is_fit)
-        };
+        let is_ready = |node: NodeId| streaming.iter().any(|member| member.node == node) && is_fit(node);
         let lacks =
             |node: NodeId| heard(node).is_some_and(|report| report.troubles.contains(&NodeCondition::PartsMissing));
         let lacks_nothing = |member: &&Arc<Member>| {
@@ -244,14 +245,17 @@ impl SwitchoverCoordinator {
                 // Wait instead of refusing, so that an operator who has just fixed the problem need not retry.
                 return Ok(SwitchoverReadiness::NotYet(blocked_candidates_message(&hindered)));
             };
+            // The Raft leader knows neither obstacle, so it must not choose.
+            let must_choose = !hindered.is_empty() || candidates.iter().any(|it| broken_links.contains_key(&it.id));
             return Ok(SwitchoverReadiness::Ready {
                 from: record.generation,
                 holder: Some(record.node),
-                to: target.or((!hindered.is_empty()).then_some(*best)).map(|member| member.id),
+                to: target.or(must_choose.then_some(*best)).map(|member| member.id),
             });
         }
         let why_not = |member: &Member| match heard(member.id) {
             None => "is unreachable",
+            Some(_) if broken_links.contains_key(&member.id) => "accepts no TCP connection from this node",
             Some(_) if !streaming.iter().any(|it| it.node == member.id) => {
                 self.cluster.wording("does not stream from the active node", "has no contact with the active node")
             }
@@ -267,6 +271,10 @@ impl SwitchoverCoordinator {
                  done. Ask another node with `--target`"
                     .to_owned()
             }
+            Some(Member { id, name, .. }) if heard(*id).is_some() && broken_links.contains_key(id) => format!(
+                "{name} cannot take over now: it accepts no TCP connection from this node. Nothing was done. Open its \
+                 peer port for TCP, or choose another node"
+            ),
             Some(member) => {
                 format!("{0} cannot take over now: it {1}. {advice} that it {is_ready}", member.name, why_not(member))
             }

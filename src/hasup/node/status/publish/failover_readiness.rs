@@ -9,6 +9,8 @@ use hasup_ha::quorum::majority_of;
 use hasup_ha::record::{Assignment, MemberKind};
 use hasup_ha::state::NodeState;
 
+use crate::node::database::cluster_settings::join_with_and;
+
 /// Returns why no failover would happen although enough nodes are reachable, with the consequences, or `None` if it
 /// would. `without_raft` are the nodes whose Raft has stopped, and `me` is the reporting node.
 pub(super) fn failover_blocker(
@@ -57,7 +59,7 @@ pub(super) fn describe_broken_links(nodes: &[NodeStatus], with_broken_link: &BTr
         format!(
             "HA is degraded: one more failure may stop writes, because {} cannot connect to every other node. The \
              warnings say what to do.",
-            names.join(" and ")
+            join_with_and(&names)
         )
     })
 }
