@@ -131,8 +131,8 @@ fn switchover_avoids_a_standby_whose_peer_port_is_blocked() {
     wait_for_check(&nodes[0], "the broken link", |check| check.out.contains(&advice));
 
     let generation = nodes[0].json(&["status"])["cluster"]["generation"].as_u64().unwrap();
-    for command in ["switchover", "promote"] {
-        let refused = nodes[0].hasup(&[command, &nodes[blocked].name]);
+    for (asked, command) in [(0, "switchover"), (0, "promote"), (blocked, "switchover")] {
+        let refused = nodes[asked].hasup(&[command, &nodes[blocked].name]);
         refused.assert_fails(3, &["accepts no TCP connection", "Nothing was done"]);
     }
     assert_eq!(nodes[0].json(&["status"])["cluster"]["generation"], generation);

@@ -3,7 +3,7 @@
 //! Heartbeats travel over UDP, so they do not show whether Raft's TCP connections work. Nor do they fail on a third
 //! node when only the link between two others is cut. Either way, the next failure of a node may cost the quorum.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -76,6 +76,16 @@ pub(crate) fn has_broken_link(cluster: &Cluster) -> bool {
     let state = cluster.store.state();
     let mut reports = state.members.keys().filter_map(|node| cluster.current_heartbeat_report(*node));
     reports.any(|report| report.troubles.contains(&NodeCondition::LinkBroken))
+}
+
+/// Returns the running members that accept no connections, as far as this node can tell. It is itself such a member if
+/// its own connections work, those of another member do not, and no Raft leader contacts it.
+pub(crate) fn blocked_members(cluster: &Cluster) -> BTreeSet<NodeId> {
+    let mut blocked: BTreeSet<NodeId> = cluster.network.broken_links.current().into_keys().collect();
+    if blocked.is_empty() && cluster.store.leader_contact().leader.is_none() && has_broken_link(cluster) {
+        blocked.insert(cluster.local_node.me);
+    }
+    blocked
 }
 
 /// Returns this node's warning about its broken links. It omits the members that are reported as unreachable.

@@ -22,6 +22,7 @@ use super::declared_health::{DeclaredItemHealthMonitor, SwitchoverRequirement};
 use super::files::{MirrorProcessLink, held_deletion_message};
 use super::mirror_status::MirrorStatusCache;
 use crate::node::cluster::errors::{ApiResult, refusal_error};
+use crate::node::cluster::link_check::blocked_members;
 use crate::node::cluster::operations::updating_node;
 use crate::node::cluster::operations::{conflict_error, start_operation};
 use crate::node::cluster::pause::require_not_paused;
@@ -168,8 +169,8 @@ impl SwitchoverCoordinator {
             }
         };
         // A node that accepts no connections gets no Raft log, so it would never learn that it has the role.
-        let broken_links = self.cluster.network.broken_links.current();
-        let is_fit = |node: NodeId| !broken_links.contains_key(&node) && heard(node).is_some_and(|it| it.is_fit);
+        let blocked = blocked_members(&self.cluster);
+        let is_fit = |node: NodeId| !blocked.contains(&node) && heard(node).is_some_and(|it| it.is_fit);
         // No node is active. The request selects the next one, and after too many resignations it is all that the
         // cluster waits for.
         let is_free = heard(record.node).is_some_and(|report| report.resigned >= record.generation);
@@ -246,7 +247,7 @@ impl SwitchoverCoordinator {
                 return Ok(SwitchoverReadiness::NotYet(blocked_candidates_message(&hindered)));
             };
             // The Raft leader knows neither obstacle, so it must not choose.
-            let must_choose = !hindered.is_empty() || candidates.iter().any(|it| broken_links.contains_key(&it.id));
+            let must_choose = !hindered.is_empty() || candidates.iter().any(|it| blocked.contains(&it.id));
             return Ok(SwitchoverReadiness::Ready {
                 from: record.generation,
                 holder: Some(record.node),
@@ -255,7 +256,7 @@ impl SwitchoverCoordinator {
         }
         let why_not = |member: &Member| match heard(member.id) {
             None => "is unreachable",
-            Some(_) if broken_links.contains_key(&member.id) => "accepts no TCP connection from this node",
+            Some(_) if blocked.contains(&member.id) => "accepts no TCP connection on its peer port",
             Some(_) if !streaming.iter().any(|it| it.node == member.id) => {
                 self.cluster.wording("does not stream from the active node", "has no contact with the active node")
             }
@@ -271,9 +272,9 @@ impl SwitchoverCoordinator {
                  done. Ask another node with `--target`"
                     .to_owned()
             }
-            Some(Member { id, name, .. }) if heard(*id).is_some() && broken_links.contains_key(id) => format!(
-                "{name} cannot take over now: it accepts no TCP connection from this node. Nothing was done. Open its \
-                 peer port for TCP, or choose another node"
+            Some(Member { id, name, .. }) if heard(*id).is_some() && blocked.contains(id) => format!(
+                "{name} cannot take over now: it accepts no TCP connection on its peer port. Nothing was done. Open \
+                 that port to the other nodes, then try again"
             ),
             Some(member) => {
                 format!("{0} cannot take over now: it {1}. {advice} that it {is_ready}", member.name, why_not(member))
