@@ -133,7 +133,7 @@ fn switchover_avoids_a_standby_whose_peer_port_is_blocked() {
     let generation = nodes[0].json(&["status"])["cluster"]["generation"].as_u64().unwrap();
     for (asked, command) in [(0, "switchover"), (0, "promote"), (blocked, "switchover")] {
         let refused = nodes[asked].hasup(&[command, &nodes[blocked].name]);
-        refused.assert_fails(3, &["accepts no TCP connection", "Nothing was done"]);
+        refused.assert_fails(3, &["cannot be reached over TCP", "Nothing was done"]);
     }
     assert_eq!(nodes[0].json(&["status"])["cluster"]["generation"], generation);
     nodes[0].json(&["switchover"]);

@@ -175,7 +175,11 @@ impl SwitchoverCoordinator {
         // cluster waits for.
         let is_free = heard(record.node).is_some_and(|report| report.resigned >= record.generation);
         let mut candidates = switchover_candidates(&state, (!is_free).then_some(record.node), target)?;
+        let blocked_target = target.filter(|member| blocked.contains(&member.id) && heard(member.id).is_some());
         if is_free {
+            if let Some(member) = blocked_target {
+                return Ok(SwitchoverReadiness::NotYet(blocked_port_message(member)));
+            }
             let unfit = target.filter(|member| !is_fit(member.id));
             if let Some(Member { name, .. }) = unfit {
                 let other_cause = self.cluster.wording("its PostgreSQL is not running", "hasup is stopping there");
@@ -256,7 +260,7 @@ impl SwitchoverCoordinator {
         }
         let why_not = |member: &Member| match heard(member.id) {
             None => "is unreachable",
-            Some(_) if blocked.contains(&member.id) => "accepts no TCP connection on its peer port",
+            Some(_) if blocked.contains(&member.id) => "cannot be reached over TCP on its peer port",
             Some(_) if !streaming.iter().any(|it| it.node == member.id) => {
                 self.cluster.wording("does not stream from the active node", "has no contact with the active node")
             }
@@ -272,10 +276,7 @@ impl SwitchoverCoordinator {
                  done. Ask another node with `--target`"
                     .to_owned()
             }
-            Some(Member { id, name, .. }) if heard(*id).is_some() && blocked.contains(id) => format!(
-                "{name} cannot take over now: it accepts no TCP connection on its peer port. Nothing was done. Open \
-                 that port to the other nodes, then try again"
-            ),
+            Some(member) if blocked_target.is_some() => blocked_port_message(member),
             Some(member) => {
                 format!("{0} cannot take over now: it {1}. {advice} that it {is_ready}", member.name, why_not(member))
             }
@@ -380,6 +381,15 @@ pub(crate) fn resolve_switchover_target<'a>(
         )));
     }
     Ok(target)
+}
+
+/// Returns the error message for a target to which connections fail. The fault may be at either end.
+fn blocked_port_message(target: &Member) -> String {
+    format!(
+        "{} cannot take over now: it cannot be reached over TCP on its peer port. Nothing was done. Allow TCP to the \
+         peer port in both directions between all nodes, then try again",
+        target.name
+    )
 }
 
 /// Returns the error message for a switchover that is refused because the active node's declared services could not run
