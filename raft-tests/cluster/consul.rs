@@ -117,14 +117,8 @@ fn agents_pass_every_schedule() {
 #[test]
 #[ignore = "full"]
 fn consul_itself_passes_every_schedule() {
-    // Consul rejects the new address of a server for about a minute. The server then deposes the leader with its higher
-    // term, and Consul often does not recover within the checkers' limits. So only a client agent moves.
-    let operations = include_str!("consul_schedules/operations.chaos");
-    let steps: Vec<&str> = operations.lines().filter(|line| !line.ends_with("readdress standby")).collect();
-    let file = tempfile::Builder::new().suffix(".chaos").tempfile().unwrap();
-    std::fs::write(&file, steps.join("\n")).unwrap();
     let consul = tool_bin_dir("consul").map(|bin| bin.join("consul"));
-    run_all_schedules("consul_itself_passes_every_schedule", &consul, file.path().to_str().unwrap());
+    run_all_schedules("consul_itself_passes_every_schedule", &consul, "operations_for_consul.chaos");
 }
 
 #[test]
