@@ -103,9 +103,12 @@ fn rebuild_waits_and_writes_continue_if_the_other_standby_hangs() {
     send_signal([receiver], Signal::SIGSTOP);
     one.sql("create table written (row int)");
     let mut rebuild = one.command(&["nodes", "rebuild", "n192"]).spawn().unwrap();
-    let awaits_two = |status: &Value| status["postgres"]["synchronous_standby_names"].to_string().contains("n2_i");
-    one.wait_for_status("commits that wait for the third node alone", |status| !awaits_two(status));
-    one.wait_for_status("commits that wait for the second node again", awaits_two);
+    // The set without the second node may last for only 100 ms, so polling the status could miss it.
+    one.wait_for_status("commits that wait for the third node alone, and then for the second node again", |_| {
+        let log = fs::read_to_string(one.data_dir().join("postgres/postgres.log")).unwrap();
+        let after_change = log.split_once(r#"changed to "ANY 1 ("n3_i1")""#).map(|(_, rest)| rest);
+        after_change.is_some_and(|rest| rest.contains(r#"changed to "ANY 1 ("n2_i1","n3_i1")""#))
+    });
     one.sql("insert into written values (1)");
 
     send_signal([receiver], Signal::SIGCONT);
