@@ -232,6 +232,7 @@ fn check_and_restore_report_what_would_be_lost() {
     let (code, report) = check(ROOT);
     let losses = json!({ "intentions": 1, "config entries of kind `service-defaults`": 1 });
     assert_eq!((code, &report["snapshot"]["losses"]), (3, &losses), "{report:#}");
+    assert_eq!(report["snapshot"]["dropped_fields"], json!({}), "{report:#}");
 
     let (hasup, file) = (Server::start(hasup_binary()), old.save(&consul));
     let refused = hasup.run(&consul, ROOT, &["snapshot", "restore", &file]);

@@ -155,7 +155,10 @@ const TOKEN_TIMES: [u64; 2] = [1_766_412_849_753_367_902, 9_000_000_000_000_000_
 fn full_records() -> Vec<Vec<u8>> {
     let [created, expires] = TOKEN_TIMES.map(go_time);
     let times = [("CreateTime", &created[..]), ("ExpirationTime", &expires[..])];
-    let access = access_records().into_iter().map(|(kind, fields)| record_with_bytes(kind, &fields, &times));
+    let access = access_records().into_iter().map(|(kind, fields)| match kind {
+        record_type::TOKEN => record_with_bytes(kind, &fields, &times),
+        _ => record(kind, &fields),
+    });
     let bootstrap = record(record_type::INDEX, &json!({ "Key": "acl-token-bootstrap", "Value": 5 }));
     server_records().into_iter().chain(access).chain([bootstrap]).collect()
 }
@@ -404,6 +407,110 @@ fn fields_of_consul_2_are_named_unless_consul_has_generated_them() {
         in auth method `b` (1), grants by the unknown templated policy `builtin/new` (3), names of tokens (1)";
     assert_eq!(report.losses.to_string(), expected);
     assert_eq!((report.counts.services, report.counts.tokens, report.counts.auth_methods), (3, 2, 2));
+    assert_eq!(dropped_fields(&records), json!({}));
+}
+
+/// Returns the dropped fields of a snapshot with these records, as `--json` prints them.
+fn dropped_fields(records: &[Vec<u8>]) -> Value {
+    json!(inspect_snapshot(&consul_file(records)[..]).unwrap())["dropped_fields"].take()
+}
+
+#[tokio::test]
+async fn unknown_fields_of_every_kind_of_record_are_named_and_need_no_consent() {
+    let mut records = vec![
+        record(record_type::REGISTER, &json!({ "Node": "n1", "New": 1 })),
+        // The node's field is counted once, although Consul repeats it.
+        record(
+            record_type::REGISTER,
+            &json!({ "Node": "n1", "New": 1, "Service": { "ID": "s", "Service": "s", "New": true } }),
+        ),
+        record(record_type::REGISTER, &json!({ "Node": "n1", "New": 1, "Check": { "CheckID": "c", "New": -1 } })),
+        record(record_type::SESSION, &json!({ "ID": SESSION, "Node": "n1", "New": [""] })),
+        record(record_type::KEY, &json!({ "Key": "a", "New": 0.5 })),
+        record(record_type::KEY, &json!({ "Key": "b", "New": { "Inner": "x" } })),
+    ];
+    for (kind, mut fields) in access_records() {
+        fields["New"] = json!("x");
+        records.push(record(kind, &fields));
+    }
+
+    let expected = json!({
+        "nodes with the field `New`": 1, "services with the field `New`": 1, "checks with the field `New`": 1,
+        "sessions with the field `New`": 1, "keys with the field `New`": 2, "ACL tokens with the field `New`": 1,
+        "ACL policies with the field `New`": 1, "ACL roles with the field `New`": 1,
+        "ACL binding rules with the field `New`": 1, "ACL auth methods with the field `New`": 1,
+        "prepared queries with the field `New`": 1, "Autopilot configurations with the field `New`": 1,
+    });
+    assert_eq!(dropped_fields(&records), expected);
+
+    let (consul, _folder) = start_consul().await;
+    let report = import(&consul, &consul_file(&records), Vec::new()).await.unwrap();
+    assert_eq!((report.counts.keys, report.counts.tokens), (2, 1));
+}
+
+#[test]
+fn nested_unknown_fields_are_named_by_their_path_once_per_record() {
+    let service = json!({
+        "ID": "s", "Weights": { "Passing": 1, "Critical": 2 }, "Ports": [{ "Name": "a", "Port": 1, "Protocol": "udp" }],
+        "Proxy": { "Upstreams": [{ "DestinationName": "db", "Retries": 3 }] },
+    });
+    let check = json!({ "CheckID": "c", "Definition": { "HTTP": "http://web", "Proxy": "p" } });
+    let token = json!({
+        "AccessorID": UUID, "Policies": [{ "ID": UUID, "Until": 1 }, { "ID": ROOT, "Until": 2 }],
+        "ServiceIdentities": [{ "ServiceName": "a" }, { "ServiceName": "b", "ReadOnly": true }],
+    });
+    let query = json!({ "ID": UUID, "Service": { "Failover": { "Targets": [{ "Peer": "p", "Partition": "team" }] } } });
+    let records = [
+        record(record_type::REGISTER, &json!({ "Node": "n1" })),
+        record(record_type::REGISTER, &json!({ "Node": "n1", "Service": service })),
+        record(record_type::REGISTER, &json!({ "Node": "n1", "Check": check })),
+        record(record_type::TOKEN, &token),
+        record(record_type::PREPARED_QUERY, &query),
+    ];
+
+    let expected = json!({
+        "services with the field `Weights.Critical`": 1, "services with the field `Ports.Protocol`": 1,
+        "services with the field `Proxy.Upstreams.Retries`": 1, "checks with the field `Definition.Proxy`": 1,
+        "ACL tokens with the field `Policies.Until`": 1, "ACL tokens with the field `ServiceIdentities.ReadOnly`": 1,
+        "prepared queries with the field `Service.Failover.Targets.Partition`": 1,
+    });
+    assert_eq!(dropped_fields(&records), expected);
+}
+
+#[test]
+fn kept_fields_defaults_and_bookkeeping_are_not_named() {
+    let upstream = json!({ "DestinationName": "db", "CentrallyConfigured": true, "MeshGateway": { "Mode": "" } });
+    let service = json!({
+        "ID": "s", "Service": "s", "Meta": { "consul-wan-federation": "1" }, "Namespace": "default",
+        "TaggedAddresses": { "wan": { "Address": "10.0.0.2", "Port": 1 } }, "Locality": { "Region": "r", "Zone": "" },
+        "LocallyRegisteredAsSidecar": true, "Proxy": { "Config": { "any": { "key": 1 } }, "Upstreams": [upstream] },
+    });
+    let check = json!({
+        "Node": "n1", "CheckID": "c", "ServiceID": "s", "ServiceName": "s", "ServiceTags": ["a"], "Interval": "5s",
+        "Definition": { "Interval": 5_000_000_000_u64, "Header": { "Accept": ["a"] }, "TLSSkipVerify": true },
+    });
+    let defaults = json!({ "Key": "k", "A": null, "B": "", "C": 0, "D": false, "E": [], "F": { "G": { "H": 0 } } });
+    let zero_time: &[u8] = b"\x01\0\0\0\0\0\0\0\0\0\0\0\0\xff\xff";
+    let token = json!({ "AccessorID": ROOT, "Type": "management", "Hash": "h", "AuthMethodNamespace": "default" });
+    let mut records = full_records();
+    records.extend([
+        record(record_type::REGISTER, &json!({ "Node": "n1", "Service": service })),
+        record(record_type::REGISTER, &json!({ "Node": "n1", "Check": check })),
+        record_with_bytes(record_type::KEY, &defaults, &[("Expires", zero_time)]),
+        record(record_type::TOKEN, &token),
+    ]);
+    assert_eq!(dropped_fields(&records), json!({}));
+}
+
+#[test]
+fn names_of_unknown_fields_are_bounded_and_safe_to_print() {
+    let key = |field: &str| record(record_type::KEY, &json!({ "Key": "k", field: "secret" }));
+    let expected = json!({ "keys with the field `2JNew`": 1, format!("keys with the field `{}`", "x".repeat(64)): 1 });
+    assert_eq!(dropped_fields(&[key("\x1b[2J\nNew\u{202e}"), key(&"x".repeat(5000))]), expected);
+
+    let many: Vec<_> = (0..150).map(|number| key(&format!("Field{number}"))).collect();
+    let dropped = dropped_fields(&many);
+    assert_eq!((dropped.as_object().unwrap().len(), &dropped["other records"]), (101, &json!(50)));
 }
 
 #[test]
