@@ -6,12 +6,12 @@ use std::fs::File;
 use std::io::Write;
 use std::path::Path;
 
-use hasup_consul::snapshot::ACCEPT_LOSS_PARAMETER;
+use hasup_consul::snapshot::{ACCEPT_LOSS_PARAMETER, inspect_snapshot};
 use serde_json::Value;
 
 use crate::client::{AgentClient, AgentRequest};
 use crate::flags::{Flag, ParsedArgs, bool_flag, number_flag, string_flag};
-use crate::output::{print_escaped, print_raw, string_field};
+use crate::output::{print_error, print_escaped, print_raw, string_field};
 use crate::settings::{go_error_text, go_open_error};
 use crate::{CommandError, CommandResult};
 
@@ -92,10 +92,15 @@ pub(crate) async fn restore(given: &ParsedArgs) -> CommandResult {
     let data = std::fs::read(&name).map_err(|error| {
         CommandError::new(format!("Error opening snapshot file: {}", go_open_error(Path::new(&name), &error)))
     })?;
+    // The response has no body, as in Consul. Whether the file is valid is for the server to decide.
+    let warning = inspect_snapshot(&data[..]).ok().and_then(|report| report.dropped_fields_warning());
     let consent = if given.is_set(ACCEPT_LOSS_PARAMETER) { "true" } else { "" };
     let request = AgentRequest::put("snapshot").with_param_if_set(ACCEPT_LOSS_PARAMETER, consent).body(data);
     let done = AgentClient::new(given)?.send(request).await;
     done.map_err(|error| CommandError::new(format!("Error restoring snapshot: {error}")))?;
+    if let Some(warning) = warning {
+        print_error(format!("Warning: {warning}"));
+    }
     print_escaped("Restored snapshot");
     Ok(0)
 }

@@ -11,6 +11,7 @@ mod access;
 mod archive;
 pub mod backup;
 mod catalog;
+mod dropped_fields;
 mod export;
 mod import;
 mod install;
@@ -86,7 +87,13 @@ pub(crate) async fn import_file(
 ) -> Result<SnapshotReport, SnapshotError> {
     // The operator provides the file, so its tokens are kept for the day when ACLs are enabled.
     let contents = read_with_consent(consul, File::open(path)?, true, accepts_loss).await?;
-    install(consul.store(), contents, RestoreOccasion::Import(extra)).await
+    install(consul.store(), contents, RestoreOccasion::Import(extra)).await.inspect(log_dropped_fields)
+}
+
+fn log_dropped_fields(report: &SnapshotReport) {
+    if let Some(warning) = report.dropped_fields_warning() {
+        tracing::warn!("the snapshot was restored, but {warning}");
+    }
 }
 
 async fn read_with_consent(
@@ -160,7 +167,8 @@ pub(crate) async fn restore(consul: &Consul, mut request: Request) -> Result<Htt
         request.has(ACCEPT_LOSS_PARAMETER) && matches!(request.get(ACCEPT_LOSS_PARAMETER), "" | "true" | "1");
     let contents = read_with_consent(consul, file, includes_acls(consul, &consul.store().state()), accepts_loss).await;
     let report = install(consul.store(), contents.map_err(restore_error)?, RestoreOccasion::Request).await;
-    let SnapshotReport { last_index, counts, losses, .. } = report.map_err(restore_error)?;
+    let SnapshotReport { last_index, counts, losses, .. } =
+        report.inspect(log_dropped_fields).map_err(restore_error)?;
     tracing::info!("a snapshot up to index {last_index} was restored, with {counts}");
     if !losses.is_empty() {
         tracing::warn!("the restored snapshot had data that hasup cannot hold: {losses}");

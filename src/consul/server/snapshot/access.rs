@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 
 use super::archive::record_type;
 use super::catalog::go_nanos;
+use super::dropped_fields::FieldRules;
 use super::msgpack::{GoStruct, go_time};
 use crate::acl::records::{
     AUTH_METHOD, AclAuthMethod, AclBindingRule, AclIdentity, AclPolicy, AclRole, AclTemplateVariables,
@@ -33,6 +34,18 @@ pub(super) struct AccessKind {
     pub(super) read: fn(&GoStruct<'_>, &Value) -> ReadResult,
     /// Returns the fields of Consul's record, given the table and the record's ID and body.
     pub(super) write: fn(&AclTable, &str, &Bytes) -> ConsulFields,
+    pub(super) field_rules: FieldRules,
+}
+
+impl AccessKind {
+    /// Returns the fields of Consul's record that `body` holds. Links are empty, and byte strings are `null`.
+    pub(super) fn kept_fields(&self, id: &str, body: &Bytes) -> Value {
+        let (mut fields, binary) = (self.write)(&AclTable::default(), id, body);
+        for (name, _) in binary {
+            fields[name] = Value::Null;
+        }
+        fields
+    }
 }
 
 /// The ID and the body of a record in the ACL table, or the reason why Consul's record is invalid.
@@ -49,6 +62,7 @@ pub(super) const ACCESS_KINDS: [AccessKind; 7] = [
         is_acl: true,
         read: read_token,
         write: write_token,
+        field_rules: FieldRules::TOKENS,
     },
     AccessKind {
         name: POLICY,
@@ -57,6 +71,7 @@ pub(super) const ACCESS_KINDS: [AccessKind; 7] = [
         is_acl: true,
         read: read_policy,
         write: write_policy,
+        field_rules: FieldRules::POLICIES,
     },
     AccessKind {
         name: ROLE,
@@ -65,6 +80,7 @@ pub(super) const ACCESS_KINDS: [AccessKind; 7] = [
         is_acl: true,
         read: read_role,
         write: write_role,
+        field_rules: FieldRules::ROLES,
     },
     AccessKind {
         name: BINDING_RULE,
@@ -73,6 +89,7 @@ pub(super) const ACCESS_KINDS: [AccessKind; 7] = [
         is_acl: true,
         read: read_binding_rule,
         write: write_binding_rule,
+        field_rules: FieldRules::BINDING_RULES,
     },
     AccessKind {
         name: AUTH_METHOD,
@@ -81,6 +98,7 @@ pub(super) const ACCESS_KINDS: [AccessKind; 7] = [
         is_acl: true,
         read: read_auth_method,
         write: write_auth_method,
+        field_rules: FieldRules::AUTH_METHODS,
     },
     AccessKind {
         name: PREPARED_QUERY,
@@ -89,6 +107,7 @@ pub(super) const ACCESS_KINDS: [AccessKind; 7] = [
         is_acl: false,
         read: read_query,
         write: write_query,
+        field_rules: FieldRules::QUERIES,
     },
     AccessKind {
         name: AUTOPILOT_RECORD,
@@ -97,6 +116,7 @@ pub(super) const ACCESS_KINDS: [AccessKind; 7] = [
         is_acl: false,
         read: read_autopilot,
         write: write_autopilot,
+        field_rules: FieldRules::AUTOPILOT,
     },
 ];
 

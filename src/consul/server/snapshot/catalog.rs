@@ -113,6 +113,12 @@ pub(super) fn read_service(service: &Value) -> Result<ServiceRecord, JsonFieldEr
     let mut service = service.clone();
     let proxy = service.as_object_mut().and_then(|fields| fields.remove("Proxy"));
     let proxy = proxy.map(|proxy| typed_fields(&proxy)).filter(|proxy| !proxy.is_empty());
+    // The parser refuses unknown fields of a port, which a later Consul may add.
+    let ports = service.get_mut("Ports").and_then(Value::as_array_mut).into_iter().flatten();
+    for port in ports.filter_map(Value::as_object_mut) {
+        port.retain(|name, _| ["Name", "Port", "Default"].contains(&name.as_str()));
+    }
+
     let mut record = parse_service_record(JsonFields::from_value(&service)?)?;
     if let Some(default) = record.ports.iter().find(|port| port.default && record.port == 0) {
         record.port = default.port;
@@ -139,6 +145,13 @@ pub(super) fn service_json(id: &str, name: &str, service: &ServiceRecord) -> Val
         "EnableTagOverride": service.enable_tag_override, "Connect": { "Native": service.is_native },
         "Proxy": service.proxy.as_ref().map(typed_fields).unwrap_or_default(),
     })
+}
+
+/// Returns the fields of Consul's record that `service` holds, including metadata that Consul would not restore.
+pub(super) fn kept_service_fields(service: &ServiceRecord) -> Value {
+    let mut fields = service_json("", "", service);
+    fields["Meta"] = json!(service.meta);
+    fields
 }
 
 pub(super) fn read_check(check: JsonFields<'_>) -> Result<CheckRecord, JsonFieldError> {

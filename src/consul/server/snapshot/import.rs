@@ -13,7 +13,10 @@ use serde_json::Value;
 
 use super::access::{ACCESS_KINDS, AccessKind, BOOTSTRAP_INDEX, is_legacy_token};
 use super::archive::{SnapshotItem, record_type, scan_snapshot};
-use super::catalog::{read_check, read_node, read_service, read_session};
+use super::catalog::{
+    check_json, kept_service_fields, node_json, read_check, read_node, read_service, read_session, session_json,
+};
+use super::dropped_fields::FieldRules;
 use super::export::{LOCK_DELAYS_FIELD, OWN_BODY_FIELD};
 use super::msgpack::{GoStruct, leading_string};
 use super::report::{SnapshotError, SnapshotReport};
@@ -111,6 +114,10 @@ impl SnapshotReader {
         self.contents.report.losses.add(what);
     }
 
+    fn count_dropped_fields(&mut self, rules: &FieldRules, raw: &GoStruct<'_>, kept: impl FnOnce() -> Value) {
+        rules.count(raw, kept, &mut self.contents.report.dropped_fields);
+    }
+
     /// Drops the binding rules whose auth method is missing, as a later method of that name would inherit them. Consul
     /// 1.7 saves only one of its methods.
     fn drop_rules_without_method(&mut self) {
@@ -204,8 +211,10 @@ impl SnapshotReader {
             _ if HOUSEKEEPING_TYPES.contains(&(kind & !IGNORABLE_TYPE_FLAG)) => {}
             record_type::REGISTER => self.read_registration(&fields()?)?,
             record_type::SESSION => {
-                if let Some(json) = self.json_if_in_default_namespace(&fields()?) {
+                let raw = fields()?;
+                if let Some(json) = self.json_if_in_default_namespace(&raw) {
                     let (id, session) = read_session(JsonFields::from_value(&json)?)?;
+                    self.count_dropped_fields(&FieldRules::SESSIONS, &raw, || session_json(id, &session));
                     self.add_session(id, session);
                 }
             }
@@ -254,21 +263,27 @@ impl SnapshotReader {
                 self.lose("`local_service_ports` of proxies");
             }
 
-            let record = catalog_record(raw, fields, encode_record(&read_service(service)?))?;
+            let details = read_service(service)?;
+            self.count_dropped_fields(&FieldRules::SERVICES, raw, || kept_service_fields(&details));
+            let record = catalog_record(raw, fields, encode_record(&details))?;
             let service = StoredService { name: fields.string("Service")?.into(), record };
             self.add_service(node, fields.string("ID")?.into(), service);
         } else if json.get("Check").is_some() {
+            let details = read_check(fields)?;
+            self.count_dropped_fields(&FieldRules::CHECKS, raw, || check_json(&details));
             let check = StoredCheck {
                 service: Some(fields.string("ServiceID")?).filter(|id| !id.is_empty()).map(CatalogName::from),
                 health: parse_status(&fields.string("Status")?).unwrap_or(Health::Critical),
-                record: catalog_record(raw, fields, encode_record(&read_check(fields)?))?,
+                record: catalog_record(raw, fields, encode_record(&details))?,
             };
             self.add_check(node, fields.string("CheckID")?.into(), check);
         } else {
             if self.contents.report.datacenter.is_empty() {
                 self.contents.report.datacenter = registration.string("Datacenter")?;
             }
-            self.add_node(node, catalog_record(raw, fields, encode_record(&read_node(fields)?))?);
+            let details = read_node(fields)?;
+            self.count_dropped_fields(&FieldRules::NODES, raw, || node_json("", "", &details));
+            self.add_node(node, catalog_record(raw, fields, encode_record(&details))?);
         }
         Ok(())
     }
@@ -288,6 +303,7 @@ impl SnapshotReader {
             modify_index: raw.number("ModifyIndex"),
             lock_index: raw.number("LockIndex"),
         };
+        self.count_dropped_fields(&FieldRules::KEYS, raw, || Value::Null);
         self.add_key(raw.bytes("Key").into(), entry, holder);
         Ok(())
     }
@@ -318,6 +334,7 @@ impl SnapshotReader {
         }
 
         let (id, body) = (kind.read)(raw, &json)?;
+        self.count_dropped_fields(&kind.field_rules, raw, || kind.kept_fields(&id, &body));
         self.add_access_record(kind, id.into(), catalog_record(raw, JsonFields::from_value(&json)?, body)?);
         Ok(())
     }

@@ -88,6 +88,9 @@ pub(super) fn leading_string(mut bytes: &[u8]) -> Option<&[u8]> {
     bytes.get(..usize::try_from(length.ok()?).ok()?)
 }
 
+/// The names and values of the fields of a Go struct, or the entries of a map.
+pub(super) type GoFields<'a> = [(ValueRef<'a>, ValueRef<'a>)];
+
 /// A decoded Go struct that borrows its strings.
 pub(super) struct GoStruct<'a>(Vec<(ValueRef<'a>, ValueRef<'a>)>);
 
@@ -102,6 +105,18 @@ impl<'a> GoStruct<'a> {
 
     fn field(&self, name: &str) -> Option<&ValueRef<'a>> {
         self.0.iter().find(|(key, _)| string_bytes(key) == Some(name.as_bytes())).map(|(_, value)| value)
+    }
+
+    pub(super) fn fields(&self) -> &GoFields<'a> {
+        &self.0
+    }
+
+    /// Returns the fields of the struct in the field `name`. An absent struct has none.
+    pub(super) fn nested_fields(&self, name: &str) -> &GoFields<'a> {
+        match self.field(name) {
+            Some(ValueRef::Map(fields)) => fields,
+            _ => &[],
+        }
     }
 
     /// Returns the exact bytes of a string field. An absent field is empty.
@@ -134,7 +149,7 @@ impl<'a> GoStruct<'a> {
     }
 }
 
-fn string_bytes<'v>(value: &'v ValueRef<'_>) -> Option<&'v [u8]> {
+pub(super) fn string_bytes<'v>(value: &'v ValueRef<'_>) -> Option<&'v [u8]> {
     match value {
         ValueRef::String(text) => Some(text.as_bytes()),
         ValueRef::Binary(bytes) => Some(bytes),

@@ -7,6 +7,9 @@ use hasup_base::gate::Gate;
 use hasup_store::WriteError;
 use serde::Serialize;
 
+/// The maximum length of a name from the file in a description.
+pub(super) const NAME_BYTES_MAX: usize = 64;
+
 /// The reason why a snapshot was not read or restored. Nothing was changed, unless a [`WriteError`] says otherwise.
 #[derive(Debug, thiserror::Error)]
 pub enum SnapshotError {
@@ -60,7 +63,7 @@ impl SnapshotLosses {
     /// Counts a record whose description includes `name` from the file, which is made safe to print.
     pub(super) fn add_named(&mut self, what: &str, name: &[u8]) {
         let is_plain = |byte: &&u8| byte.is_ascii_alphanumeric() || b"-_./".contains(byte);
-        let name: String = name.iter().filter(is_plain).take(64).copied().map(char::from).collect();
+        let name: String = name.iter().filter(is_plain).take(NAME_BYTES_MAX).copied().map(char::from).collect();
         self.add(&format!("{what} `{name}`"));
     }
 }
@@ -142,4 +145,19 @@ pub struct SnapshotReport {
     pub catalog_bytes: usize,
     /// The records that a restore drops or cannot use. Unless there are none, it needs the operator's consent.
     pub losses: SnapshotLosses,
+    /// The records that a restore installs without a field that hasup does not know. This needs no consent.
+    pub dropped_fields: SnapshotLosses,
+}
+
+impl SnapshotReport {
+    /// Returns the warning that names the dropped fields, or `None` if there are none.
+    pub fn dropped_fields_warning(&self) -> Option<String> {
+        (!self.dropped_fields.is_empty()).then(|| {
+            format!(
+                "hasup drops unknown fields from these records: {}. A restriction in such a field no longer applies, \
+                 so review any ACL records among them",
+                self.dropped_fields
+            )
+        })
+    }
 }

@@ -337,6 +337,7 @@ fn check_data(observed: &Observations) -> TopicResult {
     // A snapshot slightly above the limits is restored, but the tables then refuse new records.
     let is_too_large = report.keys_bytes > limits.keys_bytes || report.catalog_bytes > limits.catalog_bytes;
     let mut findings: Vec<_> = losses.chain(is_too_large.then_some(too_large)).collect();
+    findings.extend(report.dropped_fields_warning().map(|warning| (Level::Note, warning)));
     let level = if findings.is_empty() { Level::Ok } else { Level::Note };
     findings.insert(0, (level, format!("these would move: {}", report.counts)));
     Ok(findings)
@@ -427,6 +428,7 @@ mod tests {
             (|it| it.checks = Err(String::new()), "UNKNOWN health checks"),
             (|it| report(it).counts.mesh_services = 1, "BLOCKER service mesh"),
             (|it| report(it).losses.0 = [("peerings".to_owned(), 1)].into(), "NOTE data, BLOCKER data"),
+            (|it| report(it).dropped_fields.0 = [("keys".to_owned(), 1)].into(), "NOTE data, NOTE data"),
             (|it| report(it).keys_bytes = 513 << 20, "NOTE data, BLOCKER data"),
             (|it| it.snapshot = Err(SnapshotFailure::TooLarge), "UNKNOWN service mesh, BLOCKER data"),
             (|it| it.snapshot = Err(SnapshotFailure::Unreadable(String::new())), "UNKNOWN service mesh, UNKNOWN data"),

@@ -69,6 +69,9 @@ pub(super) async fn run(
         None => capture(directory, &request).await?,
     };
     let report = require_importable(&snapshot, &request)?;
+    if let Some(warning) = report.dropped_fields_warning() {
+        print_escaped_to_stderr(&format!("warning: {warning}"))?;
+    }
     let at_ms = wall_now().as_millis() as u64;
     let staged = StagedImport {
         last_index: report.last_index,
