@@ -155,7 +155,10 @@ impl ContactTracker {
             if hears_leader && self.raft_view().0.is_some() {
                 probe().await;
             }
-            sleep(PROBE_RETRY_DELAY).await;
+            self.observe();
+            if self.confirmation_age().is_none_or(|age| age >= self.interval()) {
+                sleep(PROBE_RETRY_DELAY).await;
+            }
         }
     }
 

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use hasup_base::sys::coalesced_sleep::sleep_at_least;
+use hasup_base::sys::coalesced_sleep::sleep_about;
 use hasup_base::sys::socket_path;
 use hasup_base::types::{BootTime, Generation};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
@@ -18,6 +18,8 @@ use super::protocol::{RootMessage, RootRequest, RootStatus, encode_renewal, rene
 
 /// Delay between attempts to connect to `hasup root`.
 const RECONNECT_DELAY: Duration = Duration::from_millis(200);
+/// The same until `hasup root` has been found once. It is the period at which an idle node wakes up anyway.
+const FIRST_CONNECT_DELAY: Duration = Duration::from_millis(256);
 /// Timeout for a response from `hasup root`, which normally responds immediately.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The idle time after which the daemon checks that `hasup root` still responds, and the time without a response after
@@ -181,7 +183,7 @@ async fn maintain_connection(path: PathBuf, mut asked: mpsc::Receiver<PendingReq
 
         // Many nodes never run `hasup root`, and should not wake up only to look for it.
         let pause =
-            async { if has_connected { sleep(RECONNECT_DELAY).await } else { sleep_at_least(RECONNECT_DELAY).await } };
+            async { if has_connected { sleep(RECONNECT_DELAY).await } else { sleep_about(FIRST_CONNECT_DELAY).await } };
         tokio::select! {
             () = refuse_requests(&mut asked) => return,
             () = pause => {}

@@ -8,6 +8,7 @@ use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::restore_copy::{CopyPlan, CopyPollBody, CopyStartBody, CopyState, RestoreStep, RestoredObject};
 use hasup_backup::catalog::{PlanError, RestoreChoice, RestorePlan, WalPoint};
 use hasup_base::sys::clock::boot_now;
+use hasup_base::sys::coalesced_sleep::sleep_about;
 use hasup_restore::copy::RestoredCopy;
 use hasup_restore::fallback::CopyHost;
 use hasup_restore::load::{LoadRequest, Loaded};
@@ -268,6 +269,6 @@ pub(super) async fn clean_up_continuously(parts: Arc<BackupParts>) {
             // PostgreSQL's failures are reported elsewhere, and the next round tries again.
             let _retried = parts.sql_sessions.drop_abandoned_objects().await;
         }
-        sleep(CLEANUP_INTERVAL).await;
+        sleep_about(CLEANUP_INTERVAL).await;
     }
 }

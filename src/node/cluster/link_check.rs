@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::{join, join_all};
 use hasup_base::sys::clock::boot_now;
+use hasup_base::sys::coalesced_sleep::sleep_about;
 use hasup_base::types::{BootTime, NodeId};
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::links::LinkReports;
@@ -20,7 +21,6 @@ use hasup_net::tls::config::MemberProtocol;
 use hasup_store::leader_contact::contact_timeout;
 use hasup_store::tables::ReplicatedState;
 use parking_lot::Mutex;
-use tokio::time::sleep;
 
 use super::clock_offsets::{proven_offset_ms, wall_ms};
 use super::link_health::{ProbeRound, assess_links, probe_new_connections};
@@ -204,7 +204,7 @@ async fn probe_raft_connections(cluster: &Cluster) {
         if state.members.contains_key(&cluster.local_node.me) && is_conclusive {
             cluster.network.broken_links.last_check.record_at(began);
         }
-        sleep(PROBE_INTERVAL.saturating_sub(boot_now().since(began))).await;
+        sleep_about(PROBE_INTERVAL.saturating_sub(boot_now().since(began))).await;
     }
 }
 

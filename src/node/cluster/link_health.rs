@@ -12,6 +12,7 @@ use futures_util::future::join_all;
 use hasup_api::problem::{Problem, ProblemCode};
 use hasup_base::gate::Gate;
 use hasup_base::sys::clock::boot_now;
+use hasup_base::sys::coalesced_sleep::sleep_about;
 use hasup_base::types::{BootTime, NodeId};
 use hasup_ha::condition::NodeCondition;
 use hasup_net::peer::LinkFindings;
@@ -19,7 +20,7 @@ use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::releases::member_too_old_for;
 use parking_lot::Mutex;
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use super::link_blame::{Direction, LinkMap, connects_to_nobody};
 use super::packet_loss::LossHistory;
@@ -298,7 +299,7 @@ pub(super) async fn probe_new_connections(cluster: &Cluster) {
             cluster.network.link_health.record_connect(member.id, connect_error(&addresses).await);
         });
         join_all(probes).await;
-        sleep(CONNECT_INTERVAL.saturating_sub(boot_now().since(began))).await;
+        sleep_about(CONNECT_INTERVAL.saturating_sub(boot_now().since(began))).await;
     }
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use hasup_base::sys::clock::boot_now;
+use hasup_base::sys::coalesced_sleep::wait_about;
 use hasup_base::sys::fs::write_durably;
 use hasup_base::sys::optional;
 use hasup_base::types::{ClusterEpoch, NodeId};
@@ -21,7 +22,7 @@ use hasup_store::raft::ElectionBlock;
 use hasup_store::tables::{ReplicatedState, exclusion};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 use super::{Cluster, LocalNode, member_name};
 
@@ -219,7 +220,7 @@ async fn ask_unreachable_members(cluster: &Cluster) {
         });
         join_all(asked).await;
         let starts_leaving = states.wait_for(|applied| !is_leaving && applied.state.goals.removing.contains(&own.me));
-        if let Ok(Err(_)) = timeout(interval, starts_leaving).await {
+        if let Some(Err(_)) = wait_about(interval, starts_leaving).await {
             return;
         }
     }

@@ -15,6 +15,7 @@ use futures_util::stream::FuturesUnordered;
 use hasup_api::problem::{Problem, ProblemCode};
 use hasup_base::config::{Address, Host};
 use hasup_base::sys::clock::boot_now;
+use hasup_base::sys::coalesced_sleep::wait_about;
 use hasup_base::types::{BootTime, NodeId};
 use hasup_ha::record::Member;
 use hasup_store::tables::ReplicatedState;
@@ -192,7 +193,7 @@ pub(crate) async fn refresh_member_dns_cache(cluster: Arc<Cluster>) {
 
         let index = state.members_index;
         let changed = states.wait_for(|applied| applied.state.members_index != index);
-        if let Ok(Err(_)) = timeout(LOOKUP_INTERVAL, changed).await.map(|changed| changed.map(drop)) {
+        if let Some(Err(_)) = wait_about(LOOKUP_INTERVAL, changed).await.map(|changed| changed.map(drop)) {
             return;
         }
     }

@@ -20,6 +20,7 @@ use hasup_api::response::{ActionResponse, ApiResponse};
 use hasup_base::codec;
 use hasup_base::config::Secret;
 use hasup_base::gate::Gate;
+use hasup_base::sys::coalesced_sleep::sleep_about;
 use hasup_base::sys::fs::write_durably;
 use hasup_base::sys::optional;
 use hasup_base::types::hex;
@@ -145,7 +146,7 @@ impl AppPasswordSync {
             let changed = async { states.wait_for(|applied| index(&applied.state) != known).await.map(drop) };
             tokio::select! {
                 changed = changed => if changed.is_err() { return },
-                () = tokio::time::sleep(PASSWORD_CHECK_INTERVAL) => {}
+                () = sleep_about(PASSWORD_CHECK_INTERVAL) => {}
             }
         }
     }

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use hasup_base::sys::clock::boot_now;
-use hasup_base::sys::coalesced_sleep::sleep_at_least;
+use hasup_base::sys::coalesced_sleep::{sleep_about, sleep_at_least};
 use hasup_base::types::NodeId;
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::record::Member;
@@ -141,7 +141,7 @@ impl PostgresReachability {
     pub(crate) async fn monitor_postgres_listening(self: Arc<Self>) {
         loop {
             self.cluster.check_rounds.record(ProblemSource::ListenAddresses);
-            sleep(LISTEN_CHECK_INTERVAL).await;
+            sleep_about(LISTEN_CHECK_INTERVAL).await;
             let own = self.cluster.store.state().members.get(&self.cluster.local_node.me).cloned();
             if let Some(own) = own.filter(|_| self.guard.postgres_process().is_some()) {
                 let has_addresses = self.root.status().is_some_and(|status| !status.addresses.is_empty());

@@ -10,7 +10,7 @@ use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::response::ApiResponse;
 use hasup_base::gate::Gate;
 use hasup_base::sys::clock::boot_now;
-use hasup_base::sys::coalesced_sleep::sleep_at_least;
+use hasup_base::sys::coalesced_sleep::sleep_about;
 use hasup_base::sys::socket_path;
 use hasup_files::{
     DirectoryStatus, LocalMirrorRequest, LocalMirrorResponse, MuxConnection, MuxHandler, NOT_DECLARED, PreservedFiles,
@@ -26,7 +26,7 @@ use crate::cluster::notice::PeerNotice;
 use crate::cluster::{Cluster, with_member_names};
 
 /// The delay between attempts to connect to the local mirror process.
-const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(200);
+const CONNECT_RETRY_DELAY: Duration = Duration::from_millis(256);
 /// Timeout for a request that the daemon relays between two nodes' mirror processes. It exceeds the time for which a
 /// request waits at the source for a change.
 const RELAY_TIMEOUT: Duration = Duration::from_secs(25);
@@ -134,7 +134,7 @@ impl MirrorProcessLink {
                         if !std::mem::replace(&mut is_told, true) {
                             tracing::warn!(why, "mirrored files do not reach other nodes yet, retrying");
                         }
-                        sleep_at_least(CONNECT_RETRY_DELAY).await;
+                        sleep_about(CONNECT_RETRY_DELAY).await;
                     }
                     std::future::pending().await
                 };
@@ -143,7 +143,7 @@ impl MirrorProcessLink {
                     () = carry => {}
                 }
             }
-            sleep_at_least(CONNECT_RETRY_DELAY).await;
+            sleep_about(CONNECT_RETRY_DELAY).await;
         }
     }
 

@@ -9,6 +9,7 @@ use hasup_api::status::duration_millis;
 use hasup_base::gate::Gate;
 use hasup_base::mutation::Mutations;
 use hasup_base::sys::clock::{boot_now, wall_now};
+use hasup_base::sys::coalesced_sleep::wait_about;
 use hasup_base::types::NodeId;
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::handover::{HandoverDecision, HandoverPlanner, HandoverView};
@@ -17,7 +18,7 @@ use hasup_ha::readiness::Obstacle;
 use hasup_ha::record::{DecisionExplanation, EventKind};
 use hasup_services::{DeclarationKind, RootClient, RootStatus, ServiceState};
 use hasup_store::tables::{ReplicatedState, releases};
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 
 use super::declared_health::{DeclaredItemHealthMonitor, FAULT_REPORT_DELAY, SwitchoverRequirement};
 use super::services::{SERVICE_FAILURE_THRESHOLD, node_that_switched_over_for_service, required_service_rule_text};
@@ -78,7 +79,7 @@ impl AutomaticHandover {
             }
 
             // If the sender is gone, the node is stopping.
-            if let Ok(Err(_)) = timeout(CHECK_INTERVAL, root_status.changed()).await {
+            if let Some(Err(_)) = wait_about(CHECK_INTERVAL, root_status.changed()).await {
                 std::future::pending::<()>().await;
             }
         }

@@ -9,6 +9,7 @@ use std::time::Duration;
 use hasup_api::problem::{Problem, ProblemCode};
 use hasup_base::role::{RoleKind, RoleSince};
 use hasup_base::sys::clock::{boot_now, wall_now};
+use hasup_base::sys::coalesced_sleep::wait_about;
 use hasup_base::types::BootTime;
 use hasup_base::types::{Generation, NodeName};
 use hasup_ha::record::{Assignment, AssignmentReason, EventKind};
@@ -155,7 +156,7 @@ impl RootProcessRoleReporter {
 
             // If the sender is gone, the node is stopping.
             let interval = if knows_declarations { SERVICES_CHECK_INTERVAL } else { SERVICES_CHECK_INTERVAL / 10 };
-            if let Ok(Err(_)) = timeout(interval, status.changed()).await {
+            if let Some(Err(_)) = wait_about(interval, status.changed()).await {
                 std::future::pending::<()>().await;
             }
         }

@@ -14,10 +14,11 @@ use hasup_api::recovery::AuthenticatedEpochNotice;
 use hasup_api::request::NodeRequest;
 use hasup_api::response::ApiResponse;
 use hasup_base::config::Address;
+use hasup_base::sys::coalesced_sleep::sleep_about;
 use hasup_net::tls::database::certificate_probe_client_config;
 use hasup_net::tls::epoch::probe_certificate_epoch;
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use hasup_http::client::{ApiClient, ApiTarget};
 use hasup_node::EpochProbeHandle;
@@ -35,16 +36,21 @@ const API_PORT: u16 = 7401;
 /// Periodically exchanges epoch notices with unreachable and excluded members. Runs until the node stops.
 pub(crate) async fn run_epoch_probes(epochs: EpochProbeHandle, ca_file: PathBuf) {
     loop {
+        let api_addresses = epochs.api_addresses_to_probe();
+        let tls_servers = epochs.tls_servers_to_probe();
+        if api_addresses.is_empty() && tls_servers.is_empty() {
+            probe_cluster_addresses(&epochs).await;
+            sleep_about(PROBE_INTERVAL).await;
+            continue;
+        }
+
         let authorities = tokio::fs::read(&ca_file).await.unwrap_or_default();
         // A notice authenticates itself, so the API of a former member may have a certificate from a retired CA.
         let with_retired = [&authorities[..], epochs.retired_cas().as_bytes()].concat();
         // Each response is handled at once, without waiting for members that do not respond.
-        let notices = epochs
-            .api_addresses_to_probe()
-            .into_iter()
-            .map(|address| probe_member_api(&epochs, address, &with_retired));
+        let notices = api_addresses.into_iter().map(|address| probe_member_api(&epochs, address, &with_retired));
         let looker = certificate_probe_client_config(&authorities).ok().map(Arc::new);
-        let shown = epochs.tls_servers_to_probe().into_iter().map(|(address, speaks_postgres)| {
+        let shown = tls_servers.into_iter().map(|(address, speaks_postgres)| {
             let (epochs, looker) = (&epochs, looker.clone());
             async move {
                 let asked = timeout(PROBE_TIMEOUT, probe_certificate_epoch(&address, speaks_postgres, looker?)).await;
@@ -53,7 +59,7 @@ pub(crate) async fn run_epoch_probes(epochs: EpochProbeHandle, ca_file: PathBuf)
             }
         });
         tokio::join!(join_all(notices), join_all(shown), probe_cluster_addresses(&epochs));
-        sleep(PROBE_INTERVAL).await;
+        sleep_about(PROBE_INTERVAL).await;
     }
 }
 
