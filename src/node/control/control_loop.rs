@@ -28,6 +28,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::act::StepExecutor;
 use super::held_role::ActiveRoleFileWriter;
+use super::status_reuse::{ReusableStatus, StatusInputs, renew_deadlines};
 use crate::cluster::errors::format_error_chain;
 use crate::cluster::views::{AssignmentAndDivergenceTimes, nofailover_members, updating_candidate};
 use crate::cluster::{Cluster, member_name, with_member_names};
@@ -218,6 +219,8 @@ pub(crate) struct ControlLoop {
     /// The last failed step and its error, so that retries do not log it again.
     failed: Option<String>,
     publisher: publish::StatusPublisher,
+    /// `None` if the next round must build the status, as after any event.
+    reusable_status: Option<ReusableStatus>,
 }
 
 impl ControlLoop {
@@ -253,6 +256,7 @@ impl ControlLoop {
             changed_at: Instant::now(),
             failed: None,
             publisher,
+            reusable_status: None,
         }
     }
 
@@ -301,10 +305,7 @@ impl ControlLoop {
         self.cluster.role.published.send_replace(self.current_role_state(&plan, &state));
         self.cluster.role.plan.send_replace(Arc::new(plan.clone()));
         // Publish before executing the steps, which a slow disk may delay.
-        let status = self.publisher.build_status(&state, &view, &plan);
-        self.consul.set_managed_entries(consul::managed_catalog_entries(&status));
-        self.cluster.role.writes_blocked.lock().clone_from(&status.writes_blocked);
-        self.published.send_replace(Arc::new(status));
+        self.publish_status(&state, &view, &plan);
         self.cluster.signals.rounds.send_modify(|round| *round += 1);
 
         let mut has_failed = false;
@@ -337,9 +338,31 @@ impl ControlLoop {
             return;
         }
         tokio::select! {
-            () = self.cluster.signals.wake_control_loop.notified() => {}
+            biased;
+            () = self.cluster.signals.wake_control_loop.notified() => self.reusable_status = None,
             () = sleep_at_most(pause.max(Duration::from_millis(1))) => {}
         }
+    }
+
+    /// Publishes the status of this round. If nothing has happened, only the deadlines of the last one are renewed.
+    fn publish_status(&mut self, state: &Arc<ReplicatedState>, view: &NodeView, plan: &NodePlan) {
+        let inputs = StatusInputs::of_idle_round(view, plan);
+        if let (Some(reusable), Some(inputs)) = (&self.reusable_status, &inputs)
+            && reusable.applies_to(view.now, state, inputs)
+        {
+            self.published.send_modify(|status| renew_deadlines(Arc::make_mut(status), view, plan));
+            return;
+        }
+
+        let status = self.publisher.build_status(state, view, plan);
+        self.reusable_status = inputs.filter(|_| status.problems.is_empty()).map(|inputs| ReusableStatus {
+            built_at: view.now,
+            state: Arc::clone(state),
+            inputs,
+        });
+        self.consul.set_managed_entries(consul::managed_catalog_entries(&status));
+        self.cluster.role.writes_blocked.lock().clone_from(&status.writes_blocked);
+        self.published.send_replace(Arc::new(status));
     }
 
     fn build_node_view(&mut self, state: &ReplicatedState) -> NodeView {
