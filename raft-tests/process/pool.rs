@@ -332,6 +332,13 @@ fn change_read_only_default(node_number: u8) {
         node.sql("alter database app set default_transaction_read_only = on");
         wait_for_check(&node, "the warning about one database", |check| check.out.contains(warning));
         assert_eq!([connected.is_read_only(), PoolClient::new(uri).is_read_only()], [Some(false), Some(true)]);
+        drop(connected);
+
+        // A new role makes the pool reconnect, after which hasup reads the values again.
+        node.sql("revoke select on pg_db_role_setting from public; create role guest login");
+        let check = wait_for_check(&node, "the failed check", |check| check.out.contains("cannot be checked"));
+        assert!(check.code != Some(0) && check.out.contains("permission denied"), "{check:?}");
+        node.sql("grant select on pg_db_role_setting to public");
     }
     wait_for_check(&node, "no warning", |check| check.code == Some(0));
 }
