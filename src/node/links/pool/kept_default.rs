@@ -21,6 +21,17 @@ use serde::{Deserialize, Serialize};
 
 /// The file in the pool's directory that holds [`Observation`], as the clients outlive the daemon.
 const OBSERVATION_FILE: &str = "read-only-default";
+/// The number of consecutive failed samples that is reported. Each round of the supervisor takes one, and an outage fails
+/// fewer before the test query or the lack of a primary ends the rounds earlier.
+const FAILURES_TO_REPORT: u32 = 6;
+
+/// A reason to doubt that all clients have the current value.
+pub(super) enum KeptDefaultFinding {
+    /// The oldest client that may keep a former value.
+    OutdatedClient(ClientConnection),
+    /// The current values cannot be read, so a change would be missed.
+    Unchecked(PoolError),
+}
 
 /// The values that new clients of one PgBouncer process get, and the clients that may have another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -39,6 +50,8 @@ pub(super) struct KeptDefaultWatch {
     stored: Option<Observation>,
     /// Whether the value was sampled after PgBouncer last replaced its server connections.
     is_sampled: bool,
+    /// The number of samples that have failed since the last successful one.
+    failures: u32,
 }
 
 impl KeptDefaultWatch {
@@ -54,27 +67,31 @@ impl KeptDefaultWatch {
         self.is_sampled = false;
     }
 
-    /// Returns the oldest client that may keep a former value. `password` is that of the pool's role.
+    /// Looks for clients that may keep a former value. `password` is that of the pool's role.
     pub(super) async fn check(
         &mut self,
         console: &mut Console,
         directory: &Path,
         password: &str,
-    ) -> Result<Option<ClientConnection>, PoolError> {
+    ) -> Result<Option<KeptDefaultFinding>, PoolError> {
         let file = directory.join(OBSERVATION_FILE);
         if self.observation.is_none() {
             self.stored = read_observation(&file).map_err(PoolError::io(format!("read {}", file.display())))?;
             self.observation.clone_from(&self.stored);
         }
 
+        let mut unchecked = None;
         if !self.is_sampled {
             match console::sample_read_only_defaults(directory, password).await {
                 Ok(defaults) => self.record_sample(defaults, &console.clients().await?),
-                // The test query takes the same path, and reports a failure that lasts.
-                Err(error) => tracing::debug!(%error, "could not read the pool's session defaults, retrying"),
+                Err(error) => {
+                    tracing::debug!(%error, "could not read the pool's session defaults, retrying");
+                    self.failures = self.failures.saturating_add(1);
+                    unchecked = (self.failures >= FAILURES_TO_REPORT).then_some(KeptDefaultFinding::Unchecked(error));
+                }
             }
         }
-        let Some(observation) = &mut self.observation else { return Ok(None) };
+        let Some(observation) = &mut self.observation else { return Ok(unchecked) };
 
         let mut outdated = if observation.outdated_ids.is_empty() { Vec::new() } else { console.clients().await? };
         outdated.retain(|client| observation.outdated_ids.contains(&client.id));
@@ -86,7 +103,7 @@ impl KeptDefaultWatch {
                 Err(error) => tracing::debug!(%error, "could not record the pool's session defaults, retrying"),
             }
         }
-        Ok(outdated.into_iter().min_by_key(|client| client.id))
+        Ok(outdated.into_iter().min_by_key(|client| client.id).map(KeptDefaultFinding::OutdatedClient).or(unchecked))
     }
 
     /// Records the current `defaults`, and those of the `clients` that a change since the last sample concerns.
@@ -100,6 +117,7 @@ impl KeptDefaultWatch {
 
         self.observation = Some(Observation { defaults, outdated_ids });
         self.is_sampled = true;
+        self.failures = 0;
     }
 }
 

@@ -32,7 +32,7 @@ use tokio::sync::{Notify, OnceCell, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::derive_password;
-use super::kept_default::KeptDefaultWatch;
+use super::kept_default::{KeptDefaultFinding, KeptDefaultWatch};
 use super::pause::{ConsoleState, PauseControl};
 use super::read_only::ReadOnlyWatch;
 use super::records::{PoolReports, PoolRules, PoolSettings};
@@ -150,6 +150,12 @@ pub(super) enum PoolProblem {
          `hasup pool disable`, and then `hasup pool enable` with your flags", .0.role, .0.database, .0.address
     )]
     KeptDefault(ClientConnection),
+    #[error(
+        "its clients cannot be checked for a former default_transaction_read_only, because a query of \
+         pg_db_role_setting in the database postgres keeps failing: {}. If the privilege is missing, run `GRANT SELECT \
+         ON pg_db_role_setting TO PUBLIC` there. Otherwise see {}", .0, .1.display()
+    )]
+    KeptDefaultUnchecked(PoolError, PathBuf),
     #[error(
         "it is closed to other machines, because one cancel request can crash PgBouncer {0}. Install {fixed} or newer, \
          or repeat `hasup pool enable` with your other flags and --force", fixed = SURVIVES_CANCEL_REQUESTS
@@ -416,6 +422,7 @@ impl PoolSupervisor {
                 | PoolProblem::Exhausted(_)
                 | PoolProblem::ReadOnly(_)
                 | PoolProblem::KeptDefault(_)
+                | PoolProblem::KeptDefaultUnchecked(..)
                 | PoolProblem::NodeRejected(_)
                 | PoolProblem::TooOldForNetwork(_)
                 | PoolProblem::RoleWaits(..),
@@ -564,7 +571,7 @@ impl PoolSupervisor {
             return self.check_surroundings(upstream).and(Err(PoolProblem::NoPrimary));
         }
         // This precedes the checks that can end the round, so that another problem does not hide a change.
-        let outdated_client = match known.console.as_mut().filter(|_| version >= TRACKS_READ_ONLY) {
+        let kept_default = match known.console.as_mut().filter(|_| version >= TRACKS_READ_ONLY) {
             Some((console, _)) => {
                 known.kept_default.check(console, &self.directory, &derive_password(&self.cluster, &reports)).await?
             }
@@ -592,8 +599,13 @@ impl PoolSupervisor {
         if known.is_reconnecting() {
             return self.check_surroundings(upstream).and(Err(PoolProblem::NoPrimary));
         }
-        if let Some(client) = outdated_client {
-            return Err(PoolProblem::KeptDefault(client));
+        match kept_default {
+            Some(KeptDefaultFinding::OutdatedClient(client)) => return Err(PoolProblem::KeptDefault(client)),
+            Some(KeptDefaultFinding::Unchecked(error)) => {
+                self.check_surroundings(upstream)?;
+                return Err(PoolProblem::KeptDefaultUnchecked(error, self.log.clone()));
+            }
+            None => {}
         }
         if let Some((console, _)) = known.console.as_mut().filter(|_| config.shares_read_only())
             && let Some(server) = known.read_only.check(console, &self.directory).await?
