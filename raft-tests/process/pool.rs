@@ -3,13 +3,13 @@
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use hasup_chaos::process::send_signal;
 use nix::sys::signal::Signal;
 use raft_tests::program::{NEEDS_IPV4, acquire_test_slot, postgres_skip_reason, skip, uses_ipv6};
 use raft_tests::require;
-use raft_tests::wait::wait_until;
+use raft_tests::wait::{wait_until, wait_until_every};
 use tokio::net::{TcpListener, TcpSocket};
 
 use crate::node::{
@@ -352,12 +352,13 @@ fn handover_of_a_logical_slot_leaves_no_client_read_only() {
         return skip("handover_of_a_logical_slot_leaves_no_client_read_only", &why);
     }
     let _slot = acquire_test_slot();
-    let nodes = start_cluster(216, &["--options", "check_ttl_multiplier=4"]);
+    let mut nodes = start_cluster(216, &["--options", "check_ttl_multiplier=4"]);
     nodes[0].json(&["postgres", "set", "wal_level=logical"]);
     assert_eq!(nodes[0].hasup(&["postgres", "restart"]).code, Some(0));
     wait_until_all_are_healthy(&nodes);
-    nodes[0].json(&["pool", "enable"]);
     let active = &nodes[find_active(&nodes)];
+    active.sql("create role guest login password 'guest'");
+    nodes[0].json(&["pool", "enable"]);
     active.sql_in("app", "select pg_create_logical_replication_slot('changes', 'test_decoding')");
 
     let uris = nodes.each_ref().map(|node| node.json(&["dsn", "--pool"])["uri"].as_str().unwrap().to_owned());
@@ -374,6 +375,68 @@ fn handover_of_a_logical_slot_leaves_no_client_read_only() {
     assert!(switchover.wait().unwrap().success());
     assert_all_can_write();
     wait_for_check(active, "no warning about a pool", |check| !check.out.contains("the pool on"));
+
+    // A connected client would adopt the value that its server connection reports.
+    switch_over_with_unattended_pool(&mut nodes, "second", |active, uri| {
+        let mut client = PoolClient::new(uri);
+        assert_eq!(client.is_read_only(), Some(false));
+        let mut switchover = active.command(&["switchover", "--force"]).spawn().unwrap();
+        while client.is_read_only() == Some(false) && switchover.try_wait().unwrap().is_none() {}
+        assert!(switchover.wait().unwrap().success());
+        client
+    });
+
+    // The first login of a role would decide the value for all its later clients.
+    nodes[0].json(&["pool", "enable", "--set", "pool_mode=session"]);
+    switch_over_with_unattended_pool(&mut nodes, "third", |active, uri| {
+        let checkpointer = active.sql("select pid from pg_stat_activity where backend_type = 'checkpointer'");
+        let checkpointer: i32 = checkpointer.parse().unwrap();
+        let mut switchover = active.command(&["switchover", "--force"]).spawn().unwrap();
+        wait_until_every(Duration::from_millis(1), Duration::from_secs(30), || {
+            let settings = std::fs::read_to_string(active.data_dir().join("postgres/dynamic.conf")).unwrap();
+            let is_read_only = settings.contains("default_transaction_read_only");
+            require!(is_read_only || switchover.try_wait().unwrap().is_some(), "the handover has not begun")
+        });
+
+        // The primary stays read-only until its last checkpoint times out.
+        send_signal([checkpointer], Signal::SIGSTOP);
+        let client = PoolClient::new(uri);
+        let deadline = Instant::now() + Duration::from_secs(5);
+        while active.accepts_connections() && Instant::now() < deadline {}
+        send_signal([checkpointer], Signal::SIGCONT);
+        assert!(switchover.wait().unwrap().success());
+        client
+    });
+}
+
+/// Creates the logical `slot`, and calls `switch_over` with the active node and the connection string for `guest` of a
+/// pool whose daemon is down. That pool neither pauses nor loses its route. Asserts that neither the returned client nor
+/// a new one is read-only afterwards.
+fn switch_over_with_unattended_pool(
+    nodes: &mut [TestNode; 3],
+    slot: &str,
+    switch_over: impl FnOnce(&TestNode, &str) -> PoolClient,
+) {
+    wait_until_all_are_healthy(nodes);
+    let active = find_active(nodes.as_slice());
+    let unattended = (active + 1) % 3;
+    nodes[active].sql_in("app", &format!("select pg_create_logical_replication_slot('{slot}', 'test_decoding')"));
+    let dsn = nodes[unattended].json(&["dsn", "--pool"]);
+    let uri = format!("{}&user=guest&password=guest", dsn["uri"].as_str().unwrap());
+
+    nodes[unattended].kill_daemon();
+    nodes[active].wait_for_status("an unreachable node", |status| {
+        status["nodes"].as_array().is_some_and(|all| all.iter().any(|node| node["is_reachable"] == false))
+    });
+    let mut client = switch_over(&nodes[active], &uri);
+    nodes[unattended].run();
+    wait_until_all_are_healthy(nodes);
+
+    wait_until(Duration::from_secs(30), || {
+        let found = PoolClient::new(&uri).is_read_only();
+        require!(found == Some(false), "a new client has {found:?}")
+    });
+    assert_ne!(client.is_read_only(), Some(true), "the client may be disconnected, but not read-only");
 }
 
 #[test]
