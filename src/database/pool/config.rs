@@ -5,7 +5,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use crate::POOL_ROLE;
-use crate::login::{auth_query, required_rules_version_sql};
+use crate::login::{CONNECT_QUERY, auth_query, required_rules_version_sql};
 use crate::settings::{CustomSettings, IGNORED_PARAMETERS, MAX_CLIENTS, MAX_PREPARED, POOL_MODE};
 use crate::sizing::LOGIN_CONNECTIONS;
 use crate::versions::{CARRIES_PREPARED_STATEMENTS, TRACKS_READ_ONLY, Version};
@@ -117,7 +117,7 @@ impl PoolConfig {
         format!(
             "; Written by hasup. Changes are overwritten.\n\
              [databases]\n\
-             * = host={host} port={port} auth_user={POOL_ROLE}\n\
+             * = host={host} port={port} auth_user={POOL_ROLE} connect_query='{connect_query}'\n\
              \n\
              [pgbouncer]\n\
              {listen}\
@@ -142,6 +142,7 @@ impl PoolConfig {
              {adjustable}",
             host = self.upstream.ip(),
             port = self.upstream.port(),
+            connect_query = CONNECT_QUERY.replace('\'', "''"),
             listen = self.listen_settings(),
             directory = self.directory.display(),
             size = self.size,

@@ -9,6 +9,11 @@ use crate::POOL_ROLE;
 /// A query that fails unless the lookup function can be called.
 pub(crate) const PROBE_QUERY: &str = "SELECT * FROM pg_catalog.hasup_pool_login('')";
 
+/// The query with which PgBouncer completes each login to PostgreSQL. It ends the session while a switchover has made the
+/// server read-only by default. PgBouncer announces the settings of a role's first session to all its later clients.
+pub(crate) const CONNECT_QUERY: &str = "SELECT pg_catalog.pg_terminate_backend(pg_catalog.pg_backend_pid()) \
+    WHERE pg_catalog.current_setting('hasup.rejects_pool_logins', true) OPERATOR(pg_catalog.=) 'on'";
+
 /// The databases that need the lookup function. A connection limit of -2 marks one that is being dropped.
 const OPEN_DATABASES: &str = "pg_database where datallowconn and datconnlimit <> -2";
 

@@ -240,6 +240,7 @@ impl Postgres {
             dynamic.wal_init_zero = primary_conninfo.is_empty() || !sparse_segment::has_space(self.layout());
             dynamic.primary_conninfo = primary_conninfo;
             dynamic.default_read_only = false;
+            dynamic.rejects_pool_logins = false;
             if dynamic.sync_names.is_empty() {
                 // The checkpointer reads at startup whether commits wait for standbys at all. If they did not, that
                 // might still hold during the first moments after a later promotion.

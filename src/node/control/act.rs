@@ -581,7 +581,8 @@ impl StepExecutor {
         // The pause may have expired, and taken this record with it, just as the stop was planned.
         self.database.record_switchover_checkpoint(generation);
         stop_active_services(&self.root, generation).await;
-        let has_consumers = self.user_slots.drain_logical_consumers().await;
+        let has_pool = PoolSettings::of(&self.cluster.store.state()).is_some();
+        let has_consumers = self.user_slots.drain_logical_consumers(has_pool).await;
         let stopped = async {
             self.guard.client()?.stop(StopMode::Fast { limit }).await?;
             self.apply_lowered_settings().await;

@@ -430,7 +430,7 @@ impl UserSlotSync {
 
     /// Stops writes before a clean shutdown so that logical replication consumers can receive all changes. Returns
     /// whether there are logical slots to hand over.
-    pub(crate) async fn drain_logical_consumers(&self) -> bool {
+    pub(crate) async fn drain_logical_consumers(&self, has_pool: bool) -> bool {
         self.drained_slots.lock().clear();
         if !self.needs_logical_slot_handover() {
             return false;
@@ -438,6 +438,12 @@ impl UserSlotSync {
         match self.has_logical_slots().await {
             Ok(false) => false,
             Ok(true) => {
+                if has_pool
+                    && let Err(error) =
+                        logical_handover::disconnect_pools(&self.database.postgres, SLOT_HANDOVER_TIMEOUT).await
+                {
+                    tracing::warn!(error = %format_error_chain(&error), "could not disconnect the pools; clients of one that has not paused may stay read-only");
+                }
                 if let Err(error) =
                     logical_handover::drain_consumers(&self.database.postgres, SLOT_HANDOVER_TIMEOUT).await
                 {

@@ -433,6 +433,8 @@ pub struct DynamicSettings {
     pub synchronized_standby_slots: String,
     /// Whether clients are temporarily made read-only by default.
     pub default_read_only: bool,
+    /// Whether new server connections of the pools end themselves, so that no pool sees `default_read_only`.
+    pub rejects_pool_logins: bool,
 }
 
 impl Default for DynamicSettings {
@@ -449,6 +451,7 @@ impl Default for DynamicSettings {
             syncs_slots: false,
             synchronized_standby_slots: String::new(),
             default_read_only: false,
+            rejects_pool_logins: false,
         }
     }
 }
@@ -462,6 +465,9 @@ const SYNC_SLOTS_LINE: &str = "sync_replication_slots = on\n";
 
 /// The `dynamic.conf` line that makes clients read-only by default. hasup's own sessions override it.
 const READ_ONLY_LINE: &str = "default_transaction_read_only = on\n";
+
+/// The `dynamic.conf` line that the `connect_query` of the pools looks for. It has no effect on PostgreSQL itself.
+const REJECT_POOL_LOGINS_LINE: &str = "hasup.rejects_pool_logins = on\n";
 
 /// The `dynamic.conf` line that lowers `wal_keep_size` on a streaming standby.
 ///
@@ -503,6 +509,9 @@ pub fn render_dynamic(dynamic: &DynamicSettings) -> String {
     if dynamic.default_read_only {
         text.push_str(READ_ONLY_LINE);
     }
+    if dynamic.rejects_pool_logins {
+        text.push_str(REJECT_POOL_LOGINS_LINE);
+    }
     text
 }
 
@@ -525,6 +534,7 @@ pub fn parse_dynamic(text: &str) -> DynamicSettings {
             syncs_slots: text.contains(SYNC_SLOTS_LINE),
             synchronized_standby_slots: get("synchronized_standby_slots").unwrap_or_default(),
             default_read_only: text.contains(READ_ONLY_LINE),
+            rejects_pool_logins: text.contains(REJECT_POOL_LOGINS_LINE),
         },
         _ => DynamicSettings::default(),
     }
@@ -664,6 +674,7 @@ mod tests {
             syncs_slots: true,
             synchronized_standby_slots: "hasup_s1,hasup_s3".to_owned(),
             default_read_only: true,
+            rejects_pool_logins: true,
         };
         assert!(
             render_dynamic(&dynamic).contains(r"primary_conninfo = 'host=''it\\''s'''"),

@@ -99,12 +99,27 @@ fn open_wal(wal_dir: &Path) -> Result<WalSegmentReader<'_>, PgError> {
     WalSegmentReader::open_newest(wal_dir, size)
 }
 
-/// Turns `default_transaction_read_only` on or off for clients. hasup's own sessions are not affected.
+/// Turns `default_transaction_read_only` on or off for clients. hasup's own sessions are not affected. The pools
+/// cannot log in while it is on, as PgBouncer would keep the value for later clients.
 ///
 /// # Errors
 /// Fails if the settings cannot be written.
 pub fn set_default_read_only(postgres: &Postgres, does: bool) -> Result<(), PgError> {
-    postgres.update_and_reload_settings(|dynamic| dynamic.default_read_only = does)
+    postgres.update_and_reload_settings(|dynamic| {
+        dynamic.default_read_only = does;
+        dynamic.rejects_pool_logins = does;
+    })
+}
+
+/// Ends all client sessions, and keeps the pools from opening new ones. It must precede [`drain_consumers`] if there are
+/// pools: a client of one that has not paused would keep the read-only default that its server connection reports.
+///
+/// # Errors
+/// Fails if the settings cannot be written, or PostgreSQL does not respond in time.
+pub async fn disconnect_pools(postgres: &Postgres, limit: Duration) -> Result<(), PgError> {
+    postgres.update_and_reload_settings(|dynamic| dynamic.rejects_pool_logins = true)?;
+    let mut session = postgres.new_session(limit).await?;
+    switchover::end_client_sessions(postgres, &mut session).await
 }
 
 /// Stops all client writes on a primary that is about to shut down, so that logical replication consumers can

@@ -5,8 +5,8 @@
 //! should be read-only, or cannot write to one that is writable again. The admin console does not show a client's value,
 //! so every client counts that is older than the change, and has the database and the role that it was made for.
 //!
-//! A switchover that hands over logical slots also sets the value for a moment. That does not reach the pool: the old
-//! primary sets it after the pools have paused, and the new one resets it before the relays connect to it.
+//! A switchover that hands over logical slots also sets the value for a moment. That does not reach a pool, even one
+//! that has not paused: its server connections are closed first, and new ones end themselves until the value is reset.
 
 use std::collections::BTreeSet;
 use std::fs;
