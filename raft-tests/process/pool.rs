@@ -304,7 +304,9 @@ fn change_read_only_default(node_number: u8) {
         let mut connected = [(); 3].map(|()| PoolClient::new(&uri_for("any")));
         assert_eq!(connected.each_mut().map(PoolClient::is_read_only), [Some(!is_read_only); 3]);
 
-        node.json(&["postgres", change[0], change[1]]);
+        let changed = node.hasup(&["postgres", change[0], change[1]]);
+        assert_eq!(changed.code, Some(0), "{changed:?}");
+        assert_eq!(changed.out.contains("until they reconnect"), tracks_read_only(&node), "{changed:?}");
         wait_until(Duration::from_secs(30), || {
             let found = PoolClient::new(&uri_for(if is_read_only { "read-only" } else { "read-write" })).is_read_only();
             require!(found == Some(is_read_only), "a new client has {found:?} after {change:?}")
