@@ -193,11 +193,9 @@ impl PostgresAdmin {
             (changed, reports) = (true, self.cluster_settings.collect_settings_reports(index).await);
         }
         let state = self.cluster.store.state();
-        Ok(ApiResponse::Postgres(build_postgres_info(
-            &state,
-            &reports,
-            Some((changed, describe_settings_outcome(&state, &reports, &names))),
-        )))
+        let mut outcome = describe_settings_outcome(&state, &reports, &names);
+        outcome.extend(pool::requests::advise_on_settings(&self.pool, &names).filter(|_| changed));
+        Ok(ApiResponse::Postgres(build_postgres_info(&state, &reports, Some((changed, outcome)))))
     }
 
     /// Rejects a change of `wal_level` if a node's release does not support it, or if logical slots exist, with which

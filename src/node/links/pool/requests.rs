@@ -1,5 +1,6 @@
 //! The handlers of `hasup pool enable`, `disable` and `status`.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -11,7 +12,9 @@ use hasup_ha::record::{EventKind, Member};
 use hasup_pool::access::ClientRules;
 use hasup_pool::program::may_start_elsewhere;
 use hasup_pool::settings::CustomSettings;
-use hasup_pool::versions::{CARRIES_PREPARED_STATEMENTS, SURVIVES_CANCEL_REQUESTS, SURVIVES_MALFORMED_LOGINS, Version};
+use hasup_pool::versions::{
+    CARRIES_PREPARED_STATEMENTS, SURVIVES_CANCEL_REQUESTS, SURVIVES_MALFORMED_LOGINS, TRACKS_READ_ONLY, Version,
+};
 use hasup_store::tables::ReplicatedState;
 use hasup_store::tables::releases::all_members_support;
 use tokio::time::{Instant, sleep};
@@ -248,6 +251,14 @@ pub(crate) fn advise_on_rejections(state: &ReplicatedState, rules: &[String]) ->
     let is_on_network = PoolSettings::of(state).is_some_and(|settings| settings.is_on_network);
     (is_on_network && rules.iter().any(|rule| rule.split_whitespace().any(|word| word == "reject")))
         .then_some("\nA client of the pool needs rules that admit both its own address and those of the nodes")
+}
+
+/// Returns a line of advice if this node's PgBouncer keeps one of the changed settings `names` for its connected clients.
+pub(crate) fn advise_on_settings(pool: &ConnectionPool, names: &BTreeSet<String>) -> Option<&'static str> {
+    let version = Version::from_number(&pool.supervisor.status().version?)?;
+    (version >= TRACKS_READ_ONLY && names.contains("default_transaction_read_only")).then_some(
+        "\nConnected clients of the pool may keep the former default_transaction_read_only until they reconnect",
+    )
 }
 
 async fn disable(pool: &ConnectionPool) -> ApiResult {
