@@ -16,7 +16,7 @@ use raft_tests::wait::{wait_for_true, wait_until};
 use crate::backup::{enable_backups, wait_for_both_standbys};
 use crate::logical_replication::LogicalConsumer;
 use crate::node::{TestNode, find_active, form_cluster, subnet_skip_reason, wait_for_check};
-use crate::restore::{moment, restore};
+use crate::restore::{finish, moment, restore, spawn};
 use crate::salvage::PostgresFirewall;
 
 const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
@@ -61,6 +61,52 @@ fn postgresql_18_works_with_the_newest_programs() {
 #[ignore = "extended"]
 fn postgresql_19_works_with_the_newest_programs() {
     run_scenario(19, debian_bin_dir("debian-unstable", 19), "debian-unstable");
+}
+
+/// The first logical slot raises the level of the WAL at once, and so also in the middle of a restore.
+#[test]
+#[ignore = "full"]
+fn first_logical_slot_during_a_table_restore_gets_none_of_its_rows() {
+    let tools = namespace_skip_reason().map_or_else(|| tool_dir("debian-unstable"), Err);
+    let tools = tools.and_then(|root| Ok((root, debian_bin_dir("debian-unstable", DECODES_ON_DEMAND)?)));
+    let (debian_root, bin_dir) = match tools {
+        Ok(tools) => tools,
+        Err(why) => return skip("first_logical_slot_during_a_table_restore_gets_none_of_its_rows", &why),
+    };
+    let _slot = acquire_test_slot();
+    mount_over_installed(&debian_root, &[Programs::PGBACKREST]);
+
+    let mut node = TestNode::new(77);
+    fs::write(node.folder.path().join("node.toml"), format!("postgres.bin_dir = {bin_dir:?}\n")).unwrap();
+    node.start(&["--options", "check_ttl_multiplier=5"]);
+    let sql = |statement: &str| node.sql_in("app", statement);
+    sql("set role app; create table orders as select generate_series(1, 100) as id");
+    let _target = enable_backups(&node, &[]);
+    let at = moment();
+    sql("drop table orders; create publication everything for all tables");
+
+    // These locks stop the restore before its first write, for which the creation of a slot would wait.
+    let mut blocker = Command::new(bin_dir.join("psql"));
+    blocker.args(["-Xq", "-U", "postgres", "-d", "app", "-p", &node.ports[2].to_string(), "-h"]);
+    let mut blocker = blocker.arg(node.data_dir().join("sock")).stdin(Stdio::piped()).spawn().unwrap();
+    writeln!(blocker.stdin.as_ref().unwrap(), "begin; lock pg_authid, pg_namespace in share mode;").unwrap();
+    let has_lock = |condition: &str| {
+        let is_catalog = "relation in ('pg_authid'::regclass, 'pg_namespace'::regclass)";
+        sql(&format!("select count(*) > 0 from pg_locks where {is_catalog} and {condition}")) == "t"
+    };
+    wait_for_true("the locks", WAIT_TIMEOUT, || has_lock("mode = 'ShareLock' and granted"));
+    let restoring = spawn(&node, &["restore", "--at", &at, "--database", "app", "--table", "orders", "--as", "back"]);
+    wait_for_true("a waiting restore", WAIT_TIMEOUT, || has_lock("not granted"));
+
+    sql("select from pg_create_logical_replication_slot('subscriber', 'pgoutput')");
+    drop(blocker.stdin.take());
+    blocker.wait().unwrap();
+    let restored = finish(restoring);
+    assert_eq!(restored.code, Some(0), "{restored:?}");
+
+    let inserts = "select count(*) from pg_logical_slot_get_binary_changes(
+        'subscriber', null, null, 'proto_version', '1', 'publication_names', 'everything') where get_byte(data, 0) = 73";
+    assert_eq!(sql(inserts), "0", "inserts were published");
 }
 
 fn debian_bin_dir(tool: &str, major: u8) -> Result<PathBuf, String> {
