@@ -78,10 +78,10 @@ pub const ON_DEMAND_DECODING: Majors = Majors::Since(19);
 /// create or drop it.
 pub const CONFLICT_DETECTION_SLOT: Majors = Majors::Since(19);
 
-/// Returns an SQL expression for the level at which the cluster currently writes WAL.
-pub fn effective_wal_level_sql() -> String {
+/// Returns an SQL condition that is true if logical decoding is enabled, or can become enabled without a restart.
+pub fn may_decode_sql() -> String {
     let is_on_demand = ON_DEMAND_DECODING.sql_condition();
-    format!("current_setting(case when {is_on_demand} then 'effective_wal_level' else 'wal_level' end)")
+    format!("({is_on_demand} or current_setting('wal_level') = 'logical')")
 }
 
 // Programs

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use hasup_postgres::versions::effective_wal_level_sql;
+use hasup_postgres::versions::may_decode_sql;
 
 use super::copy::RestoredCopy;
 use super::dump::{Dump, Entry};
@@ -186,11 +186,11 @@ async fn restore_in(
 ) -> Result<Loaded, RestoreError> {
     let root = &relations[0];
     let tables: Vec<_> = relations.iter().filter(|relation| relation.is_table()).collect();
-    let wal_level_query = format!("select {}", effective_wal_level_sql());
-    let is_decoded = session.values(&wal_level_query).await? == ["logical"];
+    // The current level of the WAL proves nothing if a slot that is created during the restore can raise it.
+    let may_be_decoded = session.values(&format!("select {}::text", may_decode_sql())).await? == ["true"];
     let bytes: u64 = relations.iter().map(|relation| relation.bytes).sum();
     // See `hide_from_logical_decoding`.
-    cluster.require_space(if is_decoded { 2 * bytes } else { bytes }).await?;
+    cluster.require_space(if may_be_decoded { 2 * bytes } else { bytes }).await?;
     let new_names = choose_names(session, request, relations).await?;
     let oids = list_oids(tables.iter().copied());
     let parents = find_parents(copy, &request.database, &oids).await?;
@@ -204,7 +204,7 @@ async fn restore_in(
     let staged_schemas: StagedSchemas<'_> = schemas.keys().copied().zip(staging.schemas.iter().cloned()).collect();
     let staged = |relation: &Relation, name: &str| staged_name(&staged_schemas, relation, name);
     stage_entries(&mut entries, relations, &parents, &staged_schemas);
-    if is_decoded {
+    if may_be_decoded {
         hide_from_logical_decoding(&mut entries, &tables, &staged_schemas);
     }
     let privileges: Vec<_> = entries.extract_if(.., |entry| entry.kind == "ACL").collect();
