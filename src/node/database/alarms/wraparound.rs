@@ -110,6 +110,8 @@ mod tests {
             (HolderKind::PreparedTransaction, "it's", "ROLLBACK PREPARED 'it''s'"),
             (HolderKind::Slot, "cdc", "pg_drop_replication_slot('cdc')"),
             (HolderKind::ConflictDetection, "pg_conflict_detection", "SET (retain_dead_tuples = false)"),
+            (HolderKind::ConflictDetection, "pg_conflict_detection", "wait until its worker has exited"),
+            (HolderKind::ConflictDetection, "pg_conflict_detection", "`ALTER SUBSCRIPTION … ENABLE`"),
             (HolderKind::Standby, "db2", "The standby db2"),
         ];
         for (kind, name, remedy) in rows {
