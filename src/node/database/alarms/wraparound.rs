@@ -82,7 +82,9 @@ fn describe_holder(holder: &HorizonHolder) -> String {
         ),
         HolderKind::ConflictDetection => format!(
             "A subscription with retain_dead_tuples holds VACUUM back through the slot {name}: let it catch up, or \
-             disable it and run `ALTER SUBSCRIPTION … SET (retain_dead_tuples = false)`"
+             turn the option off. For that, run `ALTER SUBSCRIPTION … DISABLE` in its database, wait until its worker \
+             has exited, then run `ALTER SUBSCRIPTION … SET (retain_dead_tuples = false)` and \
+             `ALTER SUBSCRIPTION … ENABLE`"
         ),
         HolderKind::Standby => format!(
             "The standby {name} holds VACUUM back through hot_standby_feedback: end its oldest transactions, and drop its \
