@@ -276,12 +276,7 @@ fn slot_without_a_consumer_or_a_copy_is_reported_soon() {
     nodes.swap(0, active);
     let [active, _, standby] = &mut nodes;
 
-    assert_eq!(standby.stop(), Some(0));
-    active.sql("select pg_create_logical_replication_slot('idle', 'test_decoding', failover => true)");
-    active.sql("create table later ()");
-    active.sql("checkpoint");
-    standby.run();
-    standby.wait_for_status("replication", |status| status["postgres"]["is_streaming"] == true);
+    create_slots_without_copies(active, standby, &["idle"]);
 
     let warning = format!("{} has no copy of the logical replication slot idle", standby.name);
     let is_reported = || active.hasup(&["check"]).out.contains(&warning);
@@ -294,6 +289,67 @@ fn slot_without_a_consumer_or_a_copy_is_reported_soon() {
         active.sql("select count(*) from pg_logical_slot_get_changes('idle', null, null)");
         require!(has_copy() && !is_reported(), "the slot is still missing or reported")
     });
+}
+
+/// A switchover that would lose a slot is refused, and each way out that the refusal names works.
+#[test]
+#[ignore = "full"]
+fn switchover_that_would_lose_a_logical_slot_is_refused() {
+    let programs = match postgres_skip_reason().map_or_else(newest_postgres_bin_dir, Err) {
+        Ok(programs) => programs,
+        Err(why) => return skip("switchover_that_would_lose_a_logical_slot_is_refused", &why),
+    };
+    let _place = acquire_test_slot();
+    let mut nodes = start_logical_cluster(252, &programs);
+    let active = find_active(&nodes);
+    nodes.swap(0, active);
+    let [first, _, second] = &mut nodes;
+    let slots_of = |node: &TestNode| {
+        node.sql(
+            "select string_agg(slot_name, ' ') from pg_replication_slots where plugin is not null and not temporary",
+        )
+    };
+
+    create_slots_without_copies(first, second, &["read", "unneeded"]);
+    let advice = ["no copy of read and unneeded", "catch up", "pg_drop_replication_slot('read')", "--force"];
+    first.hasup(&["switchover", &second.name]).assert_fails(3, &advice);
+    assert_eq!(first.sql("select pg_is_in_recovery()"), "f");
+
+    // The switchover waits for a copy that is still being made.
+    first.sql("select pg_drop_replication_slot('unneeded')");
+    let mut switchover = first.command(&["switchover", &second.name]).spawn().unwrap();
+    wait_until(CONSUMER_TIMEOUT, || {
+        // This fails once the role moves.
+        let consume = "select pg_current_xact_id(), count(*) from pg_logical_slot_get_changes('read', null, null)";
+        psql(first).args(["-c", consume]).output().unwrap();
+        require!(switchover.try_wait().unwrap().is_some(), "the switchover has not ended")
+    });
+    assert!(switchover.wait().unwrap().success());
+    assert_eq!(slots_of(second), "read");
+
+    second.sql("select pg_drop_replication_slot('read')");
+    second.wait_for_status("a whole cluster", is_healthy_cluster);
+    create_slots_without_copies(second, first, &["lost"]);
+    second.wait_for_status("a warning about the missing copy", |status| {
+        let warning = format!("{} has no copy of the logical replication slot lost", first.name);
+        status["cluster"]["warnings"].to_string().contains(&warning)
+    });
+    second.json(&["switchover", &first.name, "--force"]);
+    first.wait_for_status("a warning about the lost slot", |status| {
+        status["cluster"]["warnings"].to_string().contains("slot lost of the former active node")
+    });
+}
+
+/// Creates logical slots on `active` that `standby` cannot copy until they advance.
+fn create_slots_without_copies(active: &TestNode, standby: &mut TestNode, names: &[&str]) {
+    assert_eq!(standby.stop(), Some(0));
+    for name in names {
+        active.sql(&format!("select pg_create_logical_replication_slot('{name}', 'test_decoding', failover => true)"));
+    }
+    active.sql("create table if not exists later (); insert into later default values");
+    active.sql("checkpoint");
+    standby.run();
+    standby.wait_for_status("replication", |status| status["postgres"]["is_streaming"] == true);
 }
 
 /// A consumer keeps reading through switchovers with any installed PostgreSQL version. If a failover loses the slot,

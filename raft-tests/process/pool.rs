@@ -370,7 +370,8 @@ fn handover_of_a_logical_slot_leaves_no_client_read_only() {
         assert_eq!(uris.each_ref().map(|uri| PoolClient::new(uri).is_read_only()), [Some(false); 3]);
     };
     assert_all_can_write();
-    let mut switchover = active.command(&["switchover"]).spawn().unwrap();
+    // From PostgreSQL 17 on, the standbys may never get a copy of a slot without a consumer.
+    let mut switchover = active.command(&["switchover", "--force"]).spawn().unwrap();
     while switchover.try_wait().unwrap().is_none() {
         assert_all_can_write();
     }
