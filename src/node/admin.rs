@@ -212,6 +212,7 @@ impl ApiRequestDispatcher {
         tasks.spawn("rolling restart", Arc::clone(&self.restarter).follow_record());
         tasks.spawn("secret rotation", secret_rotation::follow_record(cluster(), Arc::clone(&self.app_password)));
         tasks.spawn("lost secret rotation", secret_rotation::repeat_lost_rotation(cluster()));
+        tasks.spawn("planned switchover", Arc::clone(&self.planner).poll_slot_copies());
         tasks.spawn("update lock", Arc::clone(&self.updates).release_lock_when_healthy());
     }
 

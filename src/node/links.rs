@@ -117,7 +117,8 @@ impl LinkParts {
             declared_health: Arc::clone(&declared_health),
             mirror: Arc::clone(&mirror),
         });
-        let switchovers = Arc::new(SwitchoverCoordinator::new(cluster, &declared_health, &mirror_status));
+        let switchovers =
+            Arc::new(SwitchoverCoordinator::new(cluster, &database.user_slots, &declared_health, &mirror_status));
         let handover = Arc::new(AutomaticHandover {
             cluster: Arc::clone(cluster),
             root: root.clone(),

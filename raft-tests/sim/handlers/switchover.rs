@@ -32,6 +32,7 @@ pub fn decide_goal(
             report: report_of(world, node, *id),
             is_peer_port_blocked: false,
             items: DeclaredItems::Complete,
+            lacks_slot_copy: false,
         };
         (*id, member)
     });

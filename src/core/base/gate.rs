@@ -216,6 +216,8 @@ gates! {
     /// Readiness: the checks of pages, the source of a rebuild, and handovers because of an obstacle. An older member
     /// checks no pages, and would take any source.
     Readiness = [0, 24, 0],
+    /// The check for copies of logical slots before a switchover. An older member cannot decode the request.
+    SlotCopies = [0, 24, 0],
 }
 
 impl Gate {

@@ -40,6 +40,8 @@ pub struct SwitchoverMember {
     pub report: Option<NodeReport>,
     pub is_peer_port_blocked: bool,
     pub items: DeclaredItems,
+    /// Whether the member is not known to have a copy of each logical replication slot that must outlast a switchover.
+    pub lacks_slot_copy: bool,
 }
 
 /// Whether a member could run what is declared for the active node, and has its mirrored files.
@@ -111,6 +113,9 @@ pub enum SwitchoverBlocker {
     /// Each usable candidate either lacks a required item or has an obstacle. Force overrides both. `alternative` is a
     /// ready standby other than the target.
     NoneReady { lacking_items: Vec<NodeId>, obstacles: Vec<(NodeId, Obstacle)>, alternative: Option<NodeId> },
+    /// No candidate is acceptable, and `nodes` only because they lack a copy of a logical replication slot. Force
+    /// overrides that. `alternative` is a ready standby other than the target.
+    SlotCopiesMissing { nodes: Vec<NodeId>, alternative: Option<NodeId> },
 }
 
 impl SwitchoverBlocker {
@@ -234,6 +239,11 @@ fn choose_successor(
 
     // The decision is to wait instead of to refuse, so that an operator who has just fixed a problem need not retry.
     let Some(best) = all.iter().filter(|it| it.is_acceptable()).max_by_key(|it| it.rank()) else {
+        let nodes: Vec<NodeId> = all.iter().filter(|it| it.could_serve()).map(|it| it.node).collect();
+        if !nodes.is_empty() {
+            return Wait(SwitchoverBlocker::SlotCopiesMissing { nodes, alternative });
+        }
+
         let (lacking, impaired): (Vec<_>, Vec<_>) =
             all.iter().filter(|it| it.is_usable()).partition(|it| it.items == DeclaredItems::LacksRequired);
         return Wait(SwitchoverBlocker::NoneReady {
@@ -276,6 +286,7 @@ impl SwitchoverView<'_> {
             ![Some(target), Some(self.assignment.node), self.updating].contains(&Some(**node))
                 && member.capabilities.may_become_active
                 && member.items != DeclaredItems::LacksRequired
+                && !member.lacks_slot_copy
                 && self.readiness_of_standby(**node).known_obstacles().next().is_none()
         };
         self.members.iter().find(is_ready).map(|(node, _)| *node)
@@ -295,7 +306,7 @@ impl SwitchoverView<'_> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Quality {
     CriticalObstacle,
-    /// The node lacks a declared item, or has a warning that the active node does not have.
+    /// The node lacks a declared item or a copy of a slot, or has a warning that the active node does not have.
     WorseThanActive,
     SharedWarning,
     NoKnownObstacle,
@@ -306,6 +317,9 @@ struct Candidate {
     node: NodeId,
     priority: u32,
     items: DeclaredItems,
+    lacks_slot_copy: bool,
+    /// Whether this switchover may lose a logical replication slot.
+    may_lose_slot: bool,
     readiness: Readiness,
     /// The gravest obstacle that counts in this switchover.
     obstacle: Option<Obstacle>,
@@ -323,25 +337,40 @@ impl Candidate {
             (false, false) => Quality::WorseThanActive,
             (false, true) => Quality::SharedWarning,
         };
-        let of_items = (member.items != DeclaredItems::Complete).then_some(Quality::WorseThanActive);
+        let is_incomplete = member.items != DeclaredItems::Complete || member.lacks_slot_copy;
+        let of_items = is_incomplete.then_some(Quality::WorseThanActive);
         let worst = readiness.known_obstacles().map(quality_with).chain(of_items).min();
         let quality = worst.unwrap_or(Quality::NoKnownObstacle);
 
-        Some(Self { node, priority: member.priority, items: member.items, readiness, obstacle, quality })
+        Some(Self {
+            node,
+            priority: member.priority,
+            items: member.items,
+            lacks_slot_copy: member.lacks_slot_copy,
+            may_lose_slot: matches!(strictness, Strictness::Urgent | Strictness::Forced),
+            readiness,
+            obstacle,
+            quality,
+        })
     }
 
     fn is_usable(&self) -> bool {
         !self.obstacle.is_some_and(rules_out_takeover)
     }
 
-    fn is_acceptable(&self) -> bool {
+    /// Returns whether the node is acceptable apart from its logical replication slots.
+    fn could_serve(&self) -> bool {
         self.obstacle.is_none() && self.items != DeclaredItems::LacksRequired
+    }
+
+    fn is_acceptable(&self) -> bool {
+        self.could_serve() && (self.may_lose_slot || !self.lacks_slot_copy)
     }
 
     /// Returns whether the node has a fault that its replication does not show.
     fn is_impaired(&self) -> bool {
         let is_hidden = |obstacle| obstacle == Obstacle::PeerPortBlocked || condition_of(obstacle).is_some();
-        self.items != DeclaredItems::Complete || self.readiness.obstacles().any(is_hidden)
+        self.items != DeclaredItems::Complete || self.lacks_slot_copy || self.readiness.obstacles().any(is_hidden)
     }
 
     /// Returns the sort key of the candidates. Greater is better, and ties go to the lowest id, as in a failover.

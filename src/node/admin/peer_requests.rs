@@ -163,6 +163,10 @@ impl PeerDispatcher {
                 let slots = self.user_slots.inspect_and_report_user_slots().await.map_err(peer_refusal_because)?;
                 Ok(PeerResponse::UserSlots(codec::encode(&slots)))
             }
+            PeerRequest::LogicalSlots => {
+                let slots = self.user_slots.list_synchronized_slots().await.map_err(peer_refusal_because)?;
+                Ok(PeerResponse::UserSlots(codec::encode(&slots)))
+            }
             PeerRequest::Return => {
                 grant_rejoin_token(&self.cluster, &self.database, from, None).await.map_err(peer_refusal_because)
             }

@@ -2,6 +2,7 @@
 //! it.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::response::ActionResponse;
@@ -16,6 +17,8 @@ use hasup_ha::planned_switchover::{
 use hasup_ha::record::{DecisionExplanation, EventKind, HistoryEvent, OperatorGoals, ResignReason, SwitchoverGoal};
 use hasup_ha::state::NodeState;
 use hasup_store::tables::{Command, ReplicatedState};
+use parking_lot::Mutex;
+use tokio::time::sleep;
 
 use crate::cluster::errors::{ApiResult, refusal_error};
 use crate::cluster::operations::require_admission;
@@ -25,15 +28,22 @@ use crate::cluster::{
 use crate::links::declared_health::SwitchoverRequirement;
 use crate::links::files::held_deletion_message;
 use crate::links::mirror_status::MirrorStatusCache;
+use crate::links::switchover::slot_copies::SlotCopies;
 use crate::links::switchover::{
     SwitchoverCoordinator, SwitchoverReadiness, has_switchover_candidate, resolve_switchover_target,
 };
+
+const SLOT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The time before a planned switchover from which the logical slots are polled, so that it starts on time.
+const SLOT_POLL_LEAD_TIME: Duration = Duration::from_secs(5);
 
 /// Stores, cancels and starts planned switchovers.
 pub(crate) struct SwitchoverScheduler {
     cluster: Arc<Cluster>,
     mirror_status: Arc<MirrorStatusCache>,
     switchovers: Arc<SwitchoverCoordinator>,
+    /// The result of the latest poll of the logical slots, or `None` while they are not polled.
+    slot_copies: Mutex<Option<SlotCopies>>,
 }
 
 impl SwitchoverScheduler {
@@ -46,6 +56,24 @@ impl SwitchoverScheduler {
             cluster: Arc::clone(cluster),
             mirror_status: Arc::clone(mirror_status),
             switchovers: Arc::clone(switchovers),
+            slot_copies: Mutex::default(),
+        }
+    }
+
+    /// Polls the logical slots and their copies while this node is the Raft leader and a planned switchover is due. The
+    /// leader's loop also decides failovers, and so must not wait for these queries. Runs until the node stops.
+    pub(crate) async fn poll_slot_copies(self: Arc<Self>) {
+        let mut records = self.cluster.store.records();
+        loop {
+            let at = self.cluster.store.state().goals.planned.as_ref().map(|planned| planned.at);
+            let is_near = at.is_some_and(|at| at <= (wall_now() + SLOT_POLL_LEAD_TIME).as_secs());
+            let is_polled = is_near && self.cluster.store.member_progress().is_some();
+            let slots = if is_polled { Some(self.switchovers.query_slot_copies().await) } else { None };
+            *self.slot_copies.lock() = slots;
+
+            if at.is_some() || records.wait_for(|applied| applied.state.goals.planned.is_some()).await.is_err() {
+                sleep(SLOT_POLL_INTERVAL).await;
+            }
         }
     }
 
@@ -149,9 +177,10 @@ impl SwitchoverScheduler {
             PlannedSwitchoverStatus::Pending => return,
             PlannedSwitchoverStatus::Due => {
                 let to = planned.to.map(|node| member_name(node, state));
+                let Some(slots) = self.slot_copies.lock().clone() else { return };
                 // A standby that is not ready now may be ready in the next round.
                 let Ok(SwitchoverReadiness::Ready { from, holder, to }) =
-                    self.switchovers.check_switchover_readiness(to.as_deref(), SwitchoverRequirement::All)
+                    self.switchovers.check_switchover_readiness(to.as_deref(), SwitchoverRequirement::All, &slots)
                 else {
                     return;
                 };
@@ -182,11 +211,16 @@ impl SwitchoverScheduler {
             }
             PlannedSwitchoverStatus::Missed => {
                 let to = planned.to.map(|node| member_name(node, state));
+                let slots = self.slot_copies.lock().clone().unwrap_or_default();
                 let readiness = require_admission(&self.cluster, state, Operation::Switchover).and_then(|()| {
-                    self.switchovers.check_switchover_readiness(to.as_deref(), SwitchoverRequirement::All)
+                    self.switchovers.check_switchover_readiness(to.as_deref(), SwitchoverRequirement::All, &slots)
                 });
                 let because = match readiness {
-                    Ok(SwitchoverReadiness::NotYet(why) | SwitchoverReadiness::Unchecked(why)) => why,
+                    Ok(
+                        SwitchoverReadiness::NotYet(why)
+                        | SwitchoverReadiness::Unchecked(why)
+                        | SwitchoverReadiness::AwaitsSlotCopy(why),
+                    ) => why,
                     Err(refused) => refused.to_string(),
                     Ok(_) => held_deletion_message(&self.mirror_status.statuses_for_switchover())
                         .unwrap_or_else(|| "there was no majority, or no standby that could take over".to_owned()),

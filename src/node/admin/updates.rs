@@ -30,6 +30,7 @@ use crate::cluster::{Cluster, member_name};
 use crate::links::declared_health::SwitchoverRequirement;
 use crate::links::files::held_deletion_message;
 use crate::links::pool::records::PoolReports;
+use crate::links::switchover::slot_copies::SlotCopies;
 use crate::links::switchover::{SwitchoverCoordinator, SwitchoverReadiness};
 
 /// The interval at which the holder checks whether it can release the lock.
@@ -181,13 +182,15 @@ impl UpdateCoordinator {
         let is_other_data_node = |member: &Member| member.id != by.node && member.capabilities().holds_data;
         let hands_over = is_active && state.members.values().any(|it| is_other_data_node(it));
 
+        let slots = if hands_over { self.switchovers.query_slot_copies().await } else { SlotCopies::default() };
+
         // A node's own problem keeps neither its reboot nor its unfinished work from going on, as those may cure it.
         let needs_own_health = purpose == UpdatePurpose::Upgrade && held.is_none();
         let status = self.member_status()?;
         let obstacle = store_obstacle(&self.cluster, state, by.node)
             .or_else(|| cluster_obstacle(&status, needs_own_health, |node| self.cluster.readiness_of(node)))
             .or_else(|| other_pools_obstacle(state, &status, by.node))
-            .or_else(|| hands_over.then(|| self.switchover_obstacle()).flatten());
+            .or_else(|| hands_over.then(|| self.switchover_obstacle(&slots)).flatten());
         if let Some(obstacle) = obstacle {
             self.change(record, None, |record| record.wait(by, purpose, obstacle.clone())).await?;
             return wait(&obstacle.reason, held.is_some());
@@ -214,7 +217,7 @@ impl UpdateCoordinator {
         }
         if next == UpdateStep::HandOver {
             let event = self.event(EventKind::SwitchoverOrdered, fact, format!("{name} hands over the active role"));
-            self.switchovers.request_automatic_switchover(event, SwitchoverRequirement::All).await?;
+            self.switchovers.request_automatic_switchover(event, SwitchoverRequirement::All, &slots).await?;
             return wait("the active role is moving", true);
         }
         // The status can be a round older than the store, and must describe the same active node.
@@ -225,14 +228,14 @@ impl UpdateCoordinator {
         Ok(UpdateLockProgress { waiting_for: None, is_holder: true })
     }
 
-    fn switchover_obstacle(&self) -> Option<Obstacle> {
+    fn switchover_obstacle(&self, slots: &SlotCopies) -> Option<Obstacle> {
         if held_deletion_message(&self.status.borrow().mirrored).is_some() {
             return Some(Obstacle::problem("a deletion in a mirrored directory awaits confirmation"));
         }
-        let why = match self.switchovers.check_switchover_readiness(None, SwitchoverRequirement::All) {
+        let why = match self.switchovers.check_switchover_readiness(None, SwitchoverRequirement::All, slots) {
             Ok(SwitchoverReadiness::Ready { .. } | SwitchoverReadiness::AlreadyActive(_)) => return None,
             Ok(SwitchoverReadiness::Unchecked(_)) => return Some(Obstacle::routine("a standby is checking itself")),
-            Ok(SwitchoverReadiness::NotYet(why)) => why,
+            Ok(SwitchoverReadiness::NotYet(why) | SwitchoverReadiness::AwaitsSlotCopy(why)) => why,
             Err(error) => error.message,
         };
         let cause = why.split_once(". ").map_or(why.as_str(), |(first_sentence, _)| first_sentence);

@@ -121,6 +121,7 @@ impl PeerRequestHandler {
             | PeerRequest::SealedReturn { .. }
             | PeerRequest::HasAll(_)
             | PeerRequest::LeftSlots
+            | PeerRequest::LogicalSlots
             | PeerRequest::Log { .. }
             | PeerRequest::Salvage
             | PeerRequest::Backup(_)

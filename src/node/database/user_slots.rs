@@ -70,6 +70,8 @@ pub(crate) struct UserSlotSync {
     /// The active node's warnings about its slots.
     warnings: Mutex<Vec<Problem>>,
     last_check: LastCheck,
+    /// The logical slots in the active node's latest report that PostgreSQL is to synchronize.
+    reported_slots: Mutex<Vec<UserSlot>>,
     /// The active node's slots that this node could not mirror as a standby, each with the time of the failure and
     /// whether it is logical.
     missing: Mutex<BTreeMap<String, (BootTime, bool)>>,
@@ -96,6 +98,7 @@ impl UserSlotSync {
             ownership_lock: Mutex::default(),
             warnings: Mutex::default(),
             last_check: LastCheck::default(),
+            reported_slots: Mutex::default(),
             missing: Mutex::default(),
             missing_on_standbys: Mutex::default(),
             drained_slots: Mutex::default(),
@@ -116,6 +119,7 @@ impl UserSlotSync {
     /// Keeps the warnings of the active node's `report`, which was requested at `requested_at`.
     fn record_report(&self, report: &UserSlotsReport, requested_at: BootTime) {
         *self.warnings.lock() = report.problems();
+        *self.reported_slots.lock() = self.select_slots_to_synchronize(&report.slots);
 
         // The active node learns of a missing copy of a logical slot only from the standbys' earlier requests.
         let has_copies = !report.streams.is_empty() && report.slots.iter().any(|slot| slot.logical.is_some());
@@ -268,6 +272,51 @@ impl UserSlotSync {
         Ok(logical.map(|slot| slot.name).collect())
     }
 
+    /// Returns the slots among the active node's `slots` of which each standby is meant to have a copy.
+    fn select_slots_to_synchronize(&self, slots: &[UserSlot]) -> Vec<UserSlot> {
+        let valid = slots.iter().filter(|slot| slot.logical.is_some() && !slot.is_lost);
+        valid.filter(|_| logical_sync::is_supported(&self.database.postgres)).cloned().collect()
+    }
+
+    /// Lists the logical slots that a primary's standbys are meant to copy, or the complete copies on a standby. The
+    /// list is empty if this version of PostgreSQL does not synchronize slots.
+    ///
+    /// # Errors
+    /// Fails if PostgreSQL does not respond.
+    pub(crate) async fn list_synchronized_slots(&self) -> Result<Vec<UserSlot>, PgError> {
+        let postgres = &self.database.postgres;
+        if !logical_sync::is_supported(postgres) {
+            return Ok(Vec::new());
+        }
+
+        let here = slots::user::list(postgres, SHORT_QUERY_TIMEOUT).await?;
+        if here.in_recovery {
+            return Ok(here.slots.into_iter().filter(UserSlot::is_complete_copy).collect());
+        }
+        let _alone = self.ownership_lock.lock();
+        Ok(self.select_slots_to_synchronize(&slots::user::share(postgres.layout(), &here)?))
+    }
+
+    /// Returns the result of [`Self::list_synchronized_slots`] on `node`, or `None` if it is unknown.
+    pub(crate) async fn fetch_synchronized_slots(&self, node: NodeId) -> Option<Vec<UserSlot>> {
+        if node == self.cluster.local_node.me {
+            return self.list_synchronized_slots().await.ok();
+        }
+
+        // A request to an unreachable node would only time out.
+        self.cluster.current_heartbeat_report(node)?;
+        let request = PeerRequest::LogicalSlots;
+        match self.cluster.network.peers.call(node, MemberProtocol::Bulk, request, SHORT_QUERY_TIMEOUT).await {
+            Ok(PeerResponse::UserSlots(bytes)) => codec::decode(&bytes).ok(),
+            Ok(_) | Err(_) => None,
+        }
+    }
+
+    /// Returns the logical slots in the active node's latest report that PostgreSQL is to synchronize.
+    pub(crate) fn reported_slots(&self) -> Vec<UserSlot> {
+        self.reported_slots.lock().clone()
+    }
+
     /// Lists the user replication slots on this node, which must be the active node, and returns the report for
     /// standbys. Also enables `failover` on logical slots if PostgreSQL can synchronize them.
     ///
@@ -401,7 +450,8 @@ impl UserSlotSync {
     }
 
     /// Waits briefly before a switchover until standbys that have just returned have synchronized the logical slots.
-    /// Clients are served meanwhile.
+    /// Clients are served meanwhile. A switchover that must not lose a slot has checked the copies before it was
+    /// ordered, so this wait ends without a refusal.
     pub(crate) async fn wait_for_logical_slot_sync(&self) {
         let limit = boot_now() + LOGICAL_SYNC_TIMEOUT;
         let are_coming = || {

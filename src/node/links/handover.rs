@@ -23,6 +23,7 @@ use tokio::time::Instant;
 use super::declared_health::{DeclaredItemHealthMonitor, FAULT_REPORT_DELAY, SwitchoverRequirement};
 use super::services::{SERVICE_FAILURE_THRESHOLD, node_that_switched_over_for_service, required_service_rule_text};
 use super::switchover::SwitchoverCoordinator;
+use super::switchover::slot_copies::SlotCopies;
 use crate::cluster::Cluster;
 use crate::cluster::operations::require_admission;
 use crate::cluster::views::updating_candidate;
@@ -192,7 +193,9 @@ impl AutomaticHandover {
         // A required service is down until the role has moved, so its handover waits for no operation.
         let requested = match &service {
             Some(name) => {
-                self.switchovers.request_automatic_switchover(event, SwitchoverRequirement::Service(name)).await
+                self.switchovers
+                    .request_automatic_switchover(event, SwitchoverRequirement::Service(name), &SlotCopies::default())
+                    .await
             }
             None => self.switchovers.request_admitted_switchover(event).await,
         };

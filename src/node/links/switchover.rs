@@ -2,6 +2,7 @@
 //! for the new active node.
 
 mod refusal;
+pub(crate) mod slot_copies;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,6 +26,7 @@ use hasup_store::tables::{Command, ReplicatedState};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use self::refusal::{RefusalDetails, describe_blocker};
+use self::slot_copies::SlotCopies;
 use super::declared_health::{DeclaredItemHealthMonitor, SwitchoverRequirement};
 use super::files::held_deletion_message;
 use super::mirror_status::{MirrorStatusCache, describe_lacking_files, ignore_later_files};
@@ -35,6 +37,7 @@ use crate::cluster::link_check::blocked_members;
 use crate::cluster::operations::{conflict_error, start_operation, updating_node};
 use crate::cluster::pause::require_not_paused;
 use crate::cluster::{Cluster, find_member, member_name};
+use crate::database::user_slots::UserSlotSync;
 
 /// Timeout for a requested switchover, after which the response advises checking the status.
 const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(70);
@@ -43,6 +46,10 @@ const SWITCHOVER_TIMEOUT: Duration = Duration::from_secs(70);
 const STANDBY_READY_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for a standby to finish its first checks of itself, which follow each start.
 const STANDBY_CHECK_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for a standby to complete its copies of logical slots. PostgreSQL's slot sync worker sleeps for up to 30 s,
+/// and a consumer may confirm changes only every 10 s.
+const SLOT_COPY_TIMEOUT: Duration = Duration::from_secs(45);
+const SLOT_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The time after the scan in which a replica that is not equal gets to report that it cannot write the last changes. A
 /// directory that is written constantly is never equal, so the switchover does not wait longer for that.
 const REPLICA_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -82,6 +89,7 @@ impl<'a> SwitchoverOrder<'a> {
 /// Checks whether a switchover is possible, orders it, and waits for its outcome.
 pub(crate) struct SwitchoverCoordinator {
     cluster: Arc<Cluster>,
+    user_slots: Arc<UserSlotSync>,
     declared_health: Arc<DeclaredItemHealthMonitor>,
     mirror_status: Arc<MirrorStatusCache>,
 }
@@ -89,11 +97,13 @@ pub(crate) struct SwitchoverCoordinator {
 impl SwitchoverCoordinator {
     pub(crate) fn new(
         cluster: &Arc<Cluster>,
+        user_slots: &Arc<UserSlotSync>,
         declared_health: &Arc<DeclaredItemHealthMonitor>,
         mirror_status: &Arc<MirrorStatusCache>,
     ) -> Self {
         Self {
             cluster: Arc::clone(cluster),
+            user_slots: Arc::clone(user_slots),
             declared_health: Arc::clone(declared_health),
             mirror_status: Arc::clone(mirror_status),
         }
@@ -115,16 +125,23 @@ impl SwitchoverCoordinator {
         self.perform(SwitchoverOrder { strictness: Strictness::Restart, fallback, ..order }).await
     }
 
+    /// Queries the logical slots that a planned switchover must not lose, and the standbys' copies of them.
+    pub(crate) async fn query_slot_copies(&self) -> SlotCopies {
+        SlotCopies::query(&self.cluster, &self.user_slots).await
+    }
+
     async fn perform(&self, mut order: SwitchoverOrder<'_>) -> ApiResult {
         let began = Instant::now();
         let mut rounds = self.cluster.signals.rounds.subscribe();
         let mut is_current = false;
         let cause =
             if order.strictness == Strictness::Restart { "a rolling restart needed" } else { "an operator ordered" };
+        let is_forced = order.strictness == Strictness::Forced;
+        let mut slots = if is_forced { SlotCopies::default() } else { self.query_slot_copies().await };
         let (mut from, mut holder, mut target) = loop {
             let awaits_preferred = began.elapsed() < STANDBY_READY_TIMEOUT;
             // The cached statuses of the mirrored directories are seconds old. Current ones are checked below.
-            let (why, patience) = match self.decide(SwitchoverOrder { awaits_preferred, ..order }, &[])? {
+            let (why, patience) = match self.decide(SwitchoverOrder { awaits_preferred, ..order }, &[], &slots)? {
                 SwitchoverReadiness::Ready { from, holder, to } => break (from, holder, to),
                 // This node's copy of the assignment may be outdated.
                 SwitchoverReadiness::AlreadyActive(_) if !is_current => {
@@ -138,13 +155,21 @@ impl SwitchoverCoordinator {
                 // The standby may still be recovering from the previous switchover.
                 SwitchoverReadiness::NotYet(why) => (why, STANDBY_READY_TIMEOUT),
                 SwitchoverReadiness::Unchecked(why) => (why, STANDBY_CHECK_TIMEOUT),
+                SwitchoverReadiness::AwaitsSlotCopy(why) => (why, SLOT_COPY_TIMEOUT),
             };
-            if !matches!(timeout_at(began + patience, rounds.changed()).await, Ok(Ok(()))) && !order.fall_back() {
+            // A round may have ended during the query of the slots, and would then win against the timeout.
+            let may_retry = began.elapsed() < patience
+                && matches!(timeout_at(began + patience, rounds.changed()).await, Ok(Ok(())));
+            if !may_retry && !order.fall_back() {
                 return Err(refusal_error(why));
+            }
+            if slots.has_slots() {
+                sleep(SLOT_POLL_INTERVAL).await;
+                slots = self.query_slot_copies().await;
             }
         };
         if holder.is_some() && matches!(order.demand, SwitchoverRequirement::All) {
-            (from, holder, target) = self.wait_for_target_with_all_files(order).await?;
+            (from, holder, target) = self.wait_for_target_with_all_files(order, &slots).await?;
         }
 
         let chosen = target.filter(|_| order.to.is_none());
@@ -185,6 +210,7 @@ impl SwitchoverCoordinator {
     async fn wait_for_target_with_all_files(
         &self,
         mut order: SwitchoverOrder<'_>,
+        slots: &SlotCopies,
     ) -> Result<(Generation, Option<NodeId>, Option<NodeId>), ApiError> {
         // Services are still running, so the scan and the wait cause no downtime.
         let mut files = self.mirror_status.query_for_switchover(true).await;
@@ -196,12 +222,14 @@ impl SwitchoverCoordinator {
 
             let is_awaited = |one: &DirectoryStatus| !one.equal && order.to.is_none_or(|to| to == one.node);
             if !files.iter().any(is_awaited) || scanned_at.elapsed() >= REPLICA_REPORT_TIMEOUT {
-                match self.decide(order, &files)? {
+                match self.decide(order, &files, slots)? {
                     SwitchoverReadiness::Ready { from, holder, to } => return Ok((from, holder, to)),
                     SwitchoverReadiness::AlreadyActive(name) => {
                         return Err(refusal_error(format!("{name} has become active meanwhile. Nothing was done")));
                     }
-                    SwitchoverReadiness::NotYet(why) | SwitchoverReadiness::Unchecked(why) => {
+                    SwitchoverReadiness::NotYet(why)
+                    | SwitchoverReadiness::Unchecked(why)
+                    | SwitchoverReadiness::AwaitsSlotCopy(why) => {
                         if scanned_at.elapsed() >= STANDBY_READY_TIMEOUT && !order.fall_back() {
                             return Err(refusal_error(why));
                         }
@@ -215,13 +243,15 @@ impl SwitchoverCoordinator {
         }
     }
 
-    /// Requests a switchover to any standby that is ready now and meets `demand`. `event` records the reason.
+    /// Requests a switchover to any standby that is ready now, meets `demand` and has copies of the `slots`. `event`
+    /// records the reason.
     pub(crate) async fn request_automatic_switchover(
         &self,
         event: HistoryEvent,
         demand: SwitchoverRequirement<'_>,
+        slots: &SlotCopies,
     ) -> Result<(), ApiError> {
-        let goal = self.automatic_goal(demand)?;
+        let goal = self.automatic_goal(demand, slots)?;
         let event = with_chosen_target(&self.cluster, event, goal.to);
         let ordered = |goals: &OperatorGoals| OperatorGoals { switchover: Some(goal.clone()), ..goals.clone() };
         Ok(self.cluster.update_cluster_goals(Some(event), ordered).await?)
@@ -230,7 +260,8 @@ impl SwitchoverCoordinator {
     /// Requests a switchover to any standby that is ready now, unless a running operation would keep an operator's
     /// switchover from starting. `event` records the reason.
     pub(crate) async fn request_admitted_switchover(&self, event: HistoryEvent) -> Result<(), ApiError> {
-        let goal = self.automatic_goal(SwitchoverRequirement::All)?;
+        // The active node fails its clients, so no logical slot holds up this switchover, as in a failover.
+        let goal = self.automatic_goal(SwitchoverRequirement::All, &SlotCopies::default())?;
         let event = with_chosen_target(&self.cluster, event, goal.to);
         let ordered = |goals: &OperatorGoals| OperatorGoals { switchover: Some(goal.clone()), ..goals.clone() };
         let command = |state: &ReplicatedState| Ok(Command::set_goals(Some(state.goals.index), ordered(&state.goals)));
@@ -238,10 +269,16 @@ impl SwitchoverCoordinator {
     }
 
     /// Returns the goal of a switchover to any standby that is ready now and meets `demand`.
-    fn automatic_goal(&self, demand: SwitchoverRequirement<'_>) -> Result<SwitchoverGoal, ApiError> {
-        let (from, to) = match self.check_switchover_readiness(None, demand)? {
+    fn automatic_goal(
+        &self,
+        demand: SwitchoverRequirement<'_>,
+        slots: &SlotCopies,
+    ) -> Result<SwitchoverGoal, ApiError> {
+        let (from, to) = match self.check_switchover_readiness(None, demand, slots)? {
             SwitchoverReadiness::Ready { from, to, .. } => (from, to),
-            SwitchoverReadiness::NotYet(why) | SwitchoverReadiness::Unchecked(why) => return Err(refusal_error(why)),
+            SwitchoverReadiness::NotYet(why)
+            | SwitchoverReadiness::Unchecked(why)
+            | SwitchoverReadiness::AwaitsSlotCopy(why) => return Err(refusal_error(why)),
             SwitchoverReadiness::AlreadyActive(_) => {
                 return Err(refusal_error("No standby can take the role over now"));
             }
@@ -255,16 +292,23 @@ impl SwitchoverCoordinator {
         &self,
         to: Option<&str>,
         demand: SwitchoverRequirement<'_>,
+        slots: &SlotCopies,
     ) -> Result<SwitchoverReadiness, ApiError> {
         let files = match demand {
             SwitchoverRequirement::All => self.mirror_status.statuses_for_switchover(),
             SwitchoverRequirement::Nothing | SwitchoverRequirement::Service(_) => Vec::new(),
         };
-        self.decide(SwitchoverOrder::new(to, demand), &files)
+        self.decide(SwitchoverOrder::new(to, demand), &files, slots)
     }
 
-    /// Decides whether `order` can start now. Its target must lack nothing that the statuses `files` show.
-    fn decide(&self, order: SwitchoverOrder<'_>, files: &[DirectoryStatus]) -> Result<SwitchoverReadiness, ApiError> {
+    /// Decides whether `order` can start now. Its target must lack nothing that the statuses `files` show, and no
+    /// copy of the `slots`.
+    fn decide(
+        &self,
+        order: SwitchoverOrder<'_>,
+        files: &[DirectoryStatus],
+        slots: &SlotCopies,
+    ) -> Result<SwitchoverReadiness, ApiError> {
         let state = self.cluster.store.state();
         let Some(assignment) = state.assignment.as_ref().map(|record| &*record.value) else {
             return Err(refusal_error("The cluster has no active node yet. Nothing was done"));
@@ -274,7 +318,7 @@ impl SwitchoverCoordinator {
         let request =
             SwitchoverRequest { target, strictness: order.strictness, awaits_preferred: order.awaits_preferred };
 
-        let mut details = RefusalDetails { target, ..RefusalDetails::default() };
+        let mut details = RefusalDetails { target, slots: slots.clone(), ..RefusalDetails::default() };
         if matches!(order.demand, SwitchoverRequirement::All) {
             details.mirroring = self.declared_health.mirroring_obstacle_on(assignment.node);
         }
@@ -302,6 +346,7 @@ impl SwitchoverCoordinator {
                 report,
                 is_peer_port_blocked: blocked.contains(&member.id),
                 items,
+                lacks_slot_copy: !slots.missing_on(member.id).is_empty(),
             };
             members.insert(member.id, facts);
         }
@@ -327,6 +372,9 @@ impl SwitchoverCoordinator {
             }
             SwitchoverDecision::Wait(blocker) if blocker.awaits_check() => {
                 Ok(SwitchoverReadiness::Unchecked(describe(&blocker)))
+            }
+            SwitchoverDecision::Wait(blocker @ SwitchoverBlocker::SlotCopiesMissing { .. }) => {
+                Ok(SwitchoverReadiness::AwaitsSlotCopy(describe(&blocker)))
             }
             SwitchoverDecision::Wait(blocker) => Ok(SwitchoverReadiness::NotYet(describe(&blocker))),
             SwitchoverDecision::Refuse(SwitchoverBlocker::Updating(node)) => {
@@ -413,6 +461,8 @@ pub(crate) enum SwitchoverReadiness {
     NotYet(String),
     /// The switchover waits for a standby to finish checking itself, as this message says.
     Unchecked(String),
+    /// The switchover waits for a standby to copy a logical replication slot, as this message says.
+    AwaitsSlotCopy(String),
 }
 
 /// Resolves the name of a switchover target, if one was given. Fails for an unknown node or a witness.

@@ -273,7 +273,7 @@ impl NodeRequest {
     pub fn response_timeout(&self) -> Duration {
         match self {
             // Longer than the sum of the steps' timeouts, so that the node's own error arrives first.
-            Self::Switchover { .. } | Self::Promote { .. } | Self::ModeSet { .. } => Duration::from_secs(290),
+            Self::Switchover { .. } | Self::Promote { .. } | Self::ModeSet { .. } => Duration::from_secs(320),
             Self::ConsulRetire | Self::SecretRotate { .. } => Duration::from_secs(90),
             Self::Shutdown { .. } => Duration::from_secs(60),
             Self::Leave => Duration::from_secs(90),

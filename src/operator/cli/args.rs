@@ -296,8 +296,8 @@ pub enum Command {
         /// 2026-03-01T02:30:00+01:00
         #[arg(long, value_name = "TIME", value_parser = time_args::parse_timestamp_or_next_time_of_day)]
         at: Option<u64>,
-        /// Switch over even if the new active node is not ready, for example because it lacks mirrored files or
-        /// something that the declared services need, or if deleted files would reappear
+        /// Switch over even if the new active node is not ready, for example because it lacks mirrored files, a
+        /// logical replication slot or something that the declared services need, or if deleted files would reappear
         #[arg(long, conflicts_with = "at")]
         force: bool,
         /// Cancel the scheduled switchover

@@ -53,6 +53,7 @@ fn view_of(assignment: &Assignment, conditions: Conditions) -> SwitchoverView<'_
         report: Some(report),
         is_peer_port_blocked: false,
         items: DeclaredItems::Complete,
+        lacks_slot_copy: false,
     };
     let members = (1..).map(NodeId).zip(reports.into_iter().zip([100, 99, 98]).map(member)).collect();
     SwitchoverView { assignment, members, updating: None, is_mirroring_stuck: false }
@@ -116,6 +117,35 @@ fn obstacle_moves_the_choice_or_is_named() {
     for (conditions, target, strictness, expected) in rows {
         let decision = decide_switchover(&view_of(&assignment, conditions), request(target, strictness));
         assert_eq!(decision, expected, "{conditions:?}, to {target:?}, {strictness:?}");
+    }
+}
+
+#[test]
+fn missing_copy_of_a_logical_slot_moves_the_choice_or_is_named() {
+    let missing = |nodes: &[u64], alternative: Option<u64>| {
+        let nodes = nodes.iter().copied().map(NodeId).collect();
+        Wait(SwitchoverBlocker::SlotCopiesMissing { nodes, alternative: alternative.map(NodeId) })
+    };
+    let rows: [(&[u64], Option<u64>, Strictness, SwitchoverDecision); 9] = [
+        (&[2], None, Full, start(Some(3))),
+        (&[3], None, Full, start(Some(2))),
+        (&[2], None, Forced, start(Some(3))),
+        (&[2], Some(2), Full, missing(&[2], Some(3))),
+        (&[2], Some(2), Forced, start(Some(2))),
+        (&[2, 3], Some(2), Full, missing(&[2], None)),
+        (&[2, 3], None, Full, missing(&[2, 3], None)),
+        (&[2, 3], None, Restart, missing(&[2, 3], None)),
+        (&[2, 3], None, Urgent, start(None)),
+    ];
+
+    let assignment = assignment();
+    for (lacking, target, strictness, expected) in rows {
+        let mut view = view_of(&assignment, [&[], &[], &[]]);
+        for node in lacking {
+            member(&mut view, *node).lacks_slot_copy = true;
+        }
+        let decision = decide_switchover(&view, request(target, strictness));
+        assert_eq!(decision, expected, "{lacking:?}, to {target:?}, {strictness:?}");
     }
 }
 

@@ -149,6 +149,9 @@ pub enum PeerRequest {
         /// A value that is derived from that secret.
         proof: [u8; 32],
     },
+    /// Requests the logical slots that must outlast a switchover from a primary, or the complete copies of logical
+    /// slots from a standby. Since 0.24.0.
+    LogicalSlots,
 }
 
 impl PeerRequest {
@@ -328,7 +331,7 @@ pub enum PeerResponse {
         #[serde(default)]
         checked: Vec<(String, u64)>,
     },
-    /// The response to `UserSlots`: the active node's user replication slots, in the encoding of the node module.
+    /// The response to `UserSlots` and `LogicalSlots`: user replication slots, in the encoding of the node module.
     UserSlots(#[serde(with = "bytes")] Vec<u8>),
     /// The response to `Return`: permission for a node that a recovery excluded to join again.
     MayReturn {

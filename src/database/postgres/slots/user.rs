@@ -44,6 +44,11 @@ pub struct UserSlot {
 }
 
 impl UserSlot {
+    /// Returns whether this is a synchronized logical slot that a consumer can use after a promotion.
+    pub fn is_complete_copy(&self) -> bool {
+        !self.is_lost && self.logical.is_some_and(|logical| logical.is_copied && logical.is_ready)
+    }
+
     fn is_copied(&self) -> bool {
         self.logical.is_some_and(|logical| logical.is_copied)
     }
@@ -210,12 +215,7 @@ fn plan_slot_changes(
         .filter(|slot| !slot.is_lost && slot.logical.is_none())
         .map(|slot| (slot.name.as_str(), place(slot)))
         .collect();
-    let has_copy = |name: &str| {
-        here.slots
-            .iter()
-            .filter(|slot| !slot.is_lost)
-            .any(|slot| slot.name == name && slot.is_copied() && slot.logical.is_some_and(|logical| logical.is_ready))
-    };
+    let has_copy = |name: &str| here.slots.iter().any(|slot| slot.name == name && slot.is_complete_copy());
     let logical = active.iter().filter(|slot| !slot.is_lost && slot.logical.is_some());
     let mut work = SlotSyncPlan {
         logical_lacking: logical.filter(|slot| !has_copy(&slot.name)).map(|slot| slot.name.clone()).collect(),

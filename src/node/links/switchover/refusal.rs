@@ -9,6 +9,7 @@ use hasup_ha::readiness::Obstacle;
 use hasup_ha::switchover::SwitchoverBlocker;
 use hasup_store::tables::ReplicatedState;
 
+use super::slot_copies::SlotCopies;
 use crate::cluster::{Cluster, member_name};
 
 /// The facts that a message needs besides its [`SwitchoverBlocker`].
@@ -19,6 +20,7 @@ pub(super) struct RefusalDetails {
     pub(super) mirroring: Option<String>,
     /// The declared items and files that each standby lacks.
     pub(super) lacking_items: BTreeMap<NodeId, String>,
+    pub(super) slots: SlotCopies,
 }
 
 /// Describes `blocker` for the operator. The first sentence names the cause.
@@ -73,6 +75,13 @@ pub(super) fn describe_blocker(
             name(target),
             name(alternative)
         ),
+        SwitchoverBlocker::SlotCopiesMissing { nodes, alternative } => {
+            let refusal = details.slots.describe_missing(nodes, name);
+            let ready = alternative.map(|node| format!(". {} can take over", name(&node))).unwrap_or_default();
+            format!(
+                "{refusal}{ready}. `hasup switchover --force` proceeds anyway, and the consumer must then resynchronize"
+            )
+        }
         SwitchoverBlocker::NoneUsable(obstacles) => match (details.target, obstacles.as_slice()) {
             (Some(_), [(node, obstacle)]) => describe_target(cluster, &name(node), *obstacle),
             _ => describe_unusable_standbys(cluster, state, obstacles),
