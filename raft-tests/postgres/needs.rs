@@ -54,7 +54,26 @@ async fn missing_locales_and_libraries_are_reported_with_install_hints() {
     assert!(preloading.libraries.contains_key("$libdir/tcn"), "{preloading:?}");
     let lacks = requirements::find_unmet(&first.postgres, &preloading, &loader, TEST_TIMEOUT).await.unwrap();
     assert_eq!(lacks.iter().map(|lack| lack.name.as_str()).collect::<Vec<_>>(), ["not installed"]);
+
+    // A library without a directory may be in any directory of the search path.
+    first.sql("alter role shopper set dynamic_library_path = '/nowhere:$libdir'").await;
+    let missing_names = async || -> Vec<String> {
+        let lacks = requirements::find_unmet(&first.postgres, &needs().await, &loader, TEST_TIMEOUT).await.unwrap();
+        lacks.into_iter().map(|lack| lack.name).collect()
+    };
+    first.sql("alter database postgres set dynamic_library_path = '/nowhere'").await;
+    first.sql("alter role shopper in database postgres set session_preload_libraries = tcn, elsewhere").await;
+    assert_eq!(missing_names().await, ["elsewhere", "not installed"]);
+    first.sql("alter role shopper in database postgres reset all").await;
+    first.sql("alter database postgres reset dynamic_library_path").await;
     first.sql("alter role shopper set session_preload_libraries = ''").await;
+
+    // An ordinary user must not be able to give a node an obstacle.
+    first.sql("alter role shopper set local_preload_libraries = of_user").await;
+    first.sql("create role admin superuser").await;
+    first.sql("alter role admin set local_preload_libraries = of_superuser").await;
+    assert_eq!(missing_names().await, ["of_superuser"]);
+    first.sql("alter role admin reset local_preload_libraries").await;
 
     first.sql("create collation elsewhere (provider = libc, locale = 'C')").await;
     first.sql("create table names (name text collate elsewhere)").await;

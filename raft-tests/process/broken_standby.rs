@@ -159,6 +159,14 @@ const INVALID_LOCAL_SETTING: Fault = Fault {
     repair: |cluster, standby| drop(cluster.nodes[standby].sql("alter system reset temp_buffers")),
 };
 
+/// No function names this library, so only the next start of PostgreSQL would miss it.
+const MISSING_PRELOAD_LIBRARY: Fault = Fault {
+    name: "missing preload library",
+    inject: |cluster, standby| cluster.libraries[standby].remove("auth_delay"),
+    repair: |cluster, standby| cluster.libraries[standby].restore("auth_delay"),
+    ..INVALID_LOCAL_SETTING
+};
+
 const REFUSED_CLUSTER_SETTING: Fault = Fault {
     name: "refused cluster setting",
     inject: |cluster, standby| {
@@ -380,11 +388,11 @@ impl Cluster {
 
         let [one, two, three] = &mut nodes;
         let started = one.start(&TOLERANT_LEASE);
-        one.json(&["postgres", "set", "shared_preload_libraries=pg_stat_statements", "work_mem=8MB"]);
+        one.json(&["postgres", "set", "shared_preload_libraries=pg_stat_statements,auth_delay", "work_mem=8MB"]);
         one.stop();
         one.run();
         one.wait_for_status("the restart", |status| status["active_ready"] == true);
-        assert_eq!(one.sql("show shared_preload_libraries"), "pg_stat_statements");
+        assert_eq!(one.sql("show shared_preload_libraries"), "pg_stat_statements,auth_delay");
 
         one.sql("create role shop login password 'secret'");
         one.sql("create database shop owner shop");
@@ -732,6 +740,12 @@ fn standby_whose_postgres_would_fail_clients_is_avoided() {
 #[ignore = "full"]
 fn standby_that_refuses_a_cluster_setting_is_avoided() {
     check_faults("standby_that_refuses_a_cluster_setting_is_avoided", 157, &[REFUSED_CLUSTER_SETTING]);
+}
+
+#[test]
+#[ignore = "full"]
+fn standby_that_lost_a_preload_library_is_avoided() {
+    check_faults("standby_that_lost_a_preload_library_is_avoided", 159, &[MISSING_PRELOAD_LIBRARY]);
 }
 
 #[test]
