@@ -4,11 +4,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 
-use super::config::validate::{effective_startup_settings, library_name, validate_settings};
+use super::config::validate::{
+    LIBRARY_PATH_SETTING, PRELOAD_SETTING, effective_startup_settings, library_name, validate_settings,
+};
 use super::loader::{LoadChecker, LoadingServer};
 use super::packages::{debian_package_for, install_hint};
 use super::{PgError, Postgres, PostgresLayout, PostgresPrograms, StaticSettings};
@@ -17,16 +19,30 @@ use super::{PgError, Postgres, PostgresLayout, PostgresPrograms, StaticSettings}
 /// of -2 marks a database that is being dropped.
 const DATABASE_LOCALES_QUERY: &str = "\
 select datname, datcollate, datctype from pg_database where datallowconn and datconnlimit <> -2 order by datname";
-/// Query for the libraries of a database's C functions, those that its sessions preload, and the locales of the collations
-/// that its columns, types and indexes use. `local_preload_libraries` is left out, because any user can set it.
+/// Query for the libraries of a database's C functions, those that its sessions preload, and the locales of the
+/// collations that its columns, types and indexes use.
+///
+/// A preloaded library without a directory is listed with each directory of every `dynamic_library_path` that may apply,
+/// separated by colons. `local_preload_libraries` counts only if a superuser has set it. An ordinary user could otherwise
+/// give all nodes an obstacle, and so hide a real one.
 const DATABASE_DEPENDENCIES_QUERY: &str = "\
+with settings (role, name, value, is_trusted) as (
+  select setrole, lower(split_part(entry, '=', 1)), substring(entry from '=(.*)'),
+    coalesce((select rolsuper from pg_roles where oid = setrole), setdatabase = 0 or owner.rolsuper)
+  from pg_db_role_setting, unnest(setconfig) as entry, pg_database d join pg_roles owner on owner.oid = datdba
+  where datname = current_database() and setdatabase in (0, d.oid)
+  union all select 0::oid, lower(name), setting, true from pg_file_settings where applied
+  union all select 0::oid, name, boot_val, true from pg_settings where name = 'dynamic_library_path'
+    and not exists (select from pg_file_settings f where lower(f.name) = 'dynamic_library_path' and applied)),
+preloads as (
+  select role, name = 'local_preload_libraries' as is_local, btrim(item[1], '\"') as library
+  from settings, regexp_matches(value, '\"[^\"]*\"|[^\", ]+', 'g') as item
+  where name = 'session_preload_libraries' or (name = 'local_preload_libraries' and is_trusted))
 select distinct 'library', probin from pg_proc join pg_language l on l.oid = prolang where lanname = 'c' and probin is not null
-union select 'library', case when name like '%/%' then name else '$libdir/' || name end
-from (select substring(entry from '^session_preload_libraries=(.*)') from pg_db_role_setting, unnest(setconfig) as entry
-    where setdatabase in (0, (select oid from pg_database where datname = current_database()))
-  union select setting from pg_file_settings where lower(name) = 'session_preload_libraries' and applied) as lists (list),
-  regexp_matches(list, '\"[^\"]*\"|[^\", ]+', 'g') as item, btrim(item[1], '\"') as name
-where name like '%/%' or (name <> '' and current_setting('dynamic_library_path') = '$libdir')
+union select 'library', case when library like '%/%' then library when is_local then '$libdir/plugins/' || library else (
+  select string_agg(distinct dir || '/' || library, ':') from settings s, unnest(string_to_array(value, ':')) as dir
+  where name = 'dynamic_library_path' and (s.role in (0, preloads.role) or preloads.role = 0)) end
+from preloads where library <> ''
 union select 'locale', name from pg_collation c, unnest(array[collcollate, collctype]) as name
 where collprovider = 'c' and name is not null
   and exists (select from pg_depend where refclassid = 'pg_collation'::regclass and refobjid = c.oid)";
@@ -56,6 +72,7 @@ pub struct DatabaseRequirements {
     /// The required C library locales, each with the databases that use it.
     pub locales: BTreeMap<String, DatabaseNames>,
     /// The required libraries as functions name them, such as `$libdir/postgis-3`, each with the databases that use it.
+    /// Colons separate the alternative paths of one library.
     pub libraries: BTreeMap<String, DatabaseNames>,
     /// The settings stored in the data directory, which a base backup includes.
     pub settings: BTreeMap<String, String>,
@@ -132,7 +149,10 @@ impl DatabaseRequirements {
         };
 
         for path in self.libraries.keys() {
-            let Some(candidates) = library_candidates(&server.library_dir, path) else { continue };
+            let candidates = library_candidates(&server.library_dir, path);
+            if candidates.is_empty() {
+                continue;
+            }
             let fault = match candidates.into_iter().find(|file| file.is_file()) {
                 Some(file) => loader.find_failure(&server, &file).await?.map(LibraryFault::Unloadable),
                 None => Some(LibraryFault::Absent),
@@ -277,17 +297,54 @@ fn library_dir(bin_dir: &Path) -> Option<PathBuf> {
     LIBRARY_DIRS.iter().map(|dir| bin_dir.join(dir)).find(|dir| dir.join(SENTINEL_LIBRARY).is_file())
 }
 
-/// Returns the files that PostgreSQL tries for the library `path`, in order. Returns `None` for a library without a
-/// directory, which is searched along `dynamic_library_path` and may be anywhere.
-fn library_candidates(dir: &Path, path: &str) -> Option<[PathBuf; 2]> {
-    let place = match path.strip_prefix("$libdir/") {
-        Some(name) => dir.join(name),
-        None if path.starts_with('/') => PathBuf::from(path),
-        None => return None,
+/// Returns the files that PostgreSQL tries for the library `path`, which may list alternatives separated by colons.
+/// Returns none for a library without a directory, which may be anywhere.
+fn library_candidates(dir: &Path, path: &str) -> Vec<PathBuf> {
+    let resolve = |path: &str| match path.strip_prefix("$libdir/") {
+        Some(name) => Some(dir.join(name.trim_start_matches('/'))),
+        None => path.starts_with('/').then(|| PathBuf::from(path)),
     };
-    let mut with_ending = place.clone().into_os_string();
-    with_ending.push(".so");
-    Some([place, with_ending.into()])
+    let with_suffix = |place: &PathBuf| {
+        let mut file = place.clone().into_os_string();
+        file.push(".so");
+        PathBuf::from(file)
+    };
+
+    // The colon may also be a part of one file's path.
+    let whole = path.contains(':').then_some(path);
+    let places: Vec<PathBuf> = path.split(':').chain(whole).filter_map(resolve).collect();
+    places.iter().cloned().chain(places.iter().map(with_suffix)).collect()
+}
+
+/// The state of the files that `shared_preload_libraries` names. It changes if one is removed or replaced.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PreloadFiles(Vec<(PathBuf, u64, Option<SystemTime>)>);
+
+impl PreloadFiles {
+    /// Reads the size and modification time of each file that a start with `settings` might load.
+    pub fn inspect(programs: &PostgresPrograms, settings: &BTreeMap<String, String>) -> Self {
+        let value_of = |wanted: &str| {
+            settings.iter().find(|(name, _)| name.eq_ignore_ascii_case(wanted)).map(|(_, value)| value.as_str())
+        };
+        let Some(dir) = library_dir(&programs.bin_dir) else { return Self(Vec::new()) };
+        let search_path = value_of(LIBRARY_PATH_SETTING).unwrap_or("$libdir");
+
+        let libraries = value_of(PRELOAD_SETTING).unwrap_or_default().split(',');
+        let mut paths = Vec::new();
+        for library in libraries.map(|library| library.trim().trim_matches('"')) {
+            if library.contains('/') {
+                paths.push(library.to_owned());
+            } else if !library.is_empty() {
+                paths.extend(search_path.split(':').map(|dir| format!("{dir}/{library}")));
+            }
+        }
+
+        let state_of = |file: PathBuf| {
+            let metadata = file.metadata().ok()?;
+            Some((file, metadata.len(), metadata.modified().ok()))
+        };
+        Self(paths.iter().flat_map(|path| library_candidates(&dir, path)).filter_map(state_of).collect())
+    }
 }
 
 fn databases_need_phrase(users: &DatabaseNames) -> String {
@@ -356,5 +413,29 @@ mod tests {
              queries that use it fail here. Install the package that contains it (on Debian: `postgresql-15`) again, \
              with its dependencies"
         );
+    }
+
+    #[test]
+    fn preload_files_change_with_a_library_on_the_search_path() {
+        let folder = tempfile::tempdir().unwrap();
+        let programs = PostgresPrograms { bin_dir: folder.path().join("bin"), major: 15 };
+        for dir in ["bin", "lib", "own"] {
+            std::fs::create_dir(folder.path().join(dir)).unwrap();
+        }
+        let files = ["lib/first.so", "own/second.so", "lib/third.so"].map(|file| folder.path().join(file));
+        for file in files.iter().chain([&folder.path().join("lib").join(SENTINEL_LIBRARY)]) {
+            std::fs::write(file, "").unwrap();
+        }
+        let settings = BTreeMap::from([
+            (PRELOAD_SETTING.to_owned(), "first, \"second\",$libdir/third.so".to_owned()),
+            (LIBRARY_PATH_SETTING.to_owned(), format!("$libdir:{}/own", folder.path().display())),
+        ]);
+
+        for file in &files {
+            let before = PreloadFiles::inspect(&programs, &settings);
+            assert_eq!(PreloadFiles::inspect(&programs, &settings), before);
+            std::fs::remove_file(file).unwrap();
+            assert_ne!(PreloadFiles::inspect(&programs, &settings), before, "{}", file.display());
+        }
     }
 }

@@ -9,18 +9,20 @@ use hasup_base::sys::clock::boot_now;
 use hasup_base::types::BootTime;
 use hasup_postgres::Postgres;
 use hasup_postgres::config::validate::{RejectedSetting, effective_startup_settings, validate_settings};
+use hasup_postgres::requirements::PreloadFiles;
 use parking_lot::Mutex;
 
 use crate::cluster::errors::format_error_chain;
 
-/// The time for which a successful validation of PostgreSQL's start settings is cached. It is limited because a library
-/// may be removed.
+/// The time for which a successful validation of PostgreSQL's start settings is cached. It is limited because a locale,
+/// or a dependency of a library, may be removed.
 const VALIDATION_CACHE_TTL: Duration = Duration::from_secs(300);
 
 #[derive(Debug)]
 struct SettingsValidation {
     at: BootTime,
     settings: BTreeMap<String, String>,
+    libraries: PreloadFiles,
     refused: Vec<RejectedSetting>,
 }
 
@@ -47,12 +49,14 @@ impl PostgresStartSettingsValidator {
     }
 
     /// Validates the current settings and returns those with which PostgreSQL would not start. Only success is cached:
-    /// the validation is skipped if the same settings were recently accepted.
+    /// the validation is skipped if the same settings were recently accepted with the same library files.
     pub(crate) async fn rejected_settings(&self) -> Vec<RejectedSetting> {
         let settings = effective_startup_settings(self.postgres.layout(), self.postgres.settings(), None);
+        let libraries = PreloadFiles::inspect(self.postgres.programs(), &settings);
         let is_known = self.last_validation.lock().as_ref().is_some_and(|answer| {
             answer.refused.is_empty()
                 && answer.settings == settings
+                && answer.libraries == libraries
                 && boot_now().since(answer.at) < VALIDATION_CACHE_TTL
         });
         if is_known { Vec::new() } else { self.validate_start_settings(settings).await }
@@ -65,13 +69,15 @@ impl PostgresStartSettingsValidator {
     }
 
     async fn validate_start_settings(&self, settings: BTreeMap<String, String>) -> Vec<RejectedSetting> {
+        // This comes first, so that a file that changes during the validation causes another one.
+        let libraries = PreloadFiles::inspect(self.postgres.programs(), &settings);
         let refused =
             validate_settings(self.postgres.programs(), self.postgres.layout(), &settings).await.unwrap_or_else(|error| {
                 // The next start reports what is wrong.
                 tracing::debug!(error = %format_error_chain(&error), "could not check whether PostgreSQL accepts its settings");
                 Vec::new()
             });
-        let answer = SettingsValidation { at: boot_now(), settings, refused: refused.clone() };
+        let answer = SettingsValidation { at: boot_now(), settings, libraries, refused: refused.clone() };
         *self.last_validation.lock() = Some(answer);
         refused
     }

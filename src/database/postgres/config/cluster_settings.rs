@@ -21,7 +21,7 @@ use hasup_base::sys::optional;
 use super::conf_file::{ConfFile, parse_settings};
 use super::settings::quote_conf_value;
 use super::sizing;
-use super::validate::{PRELOAD_SETTING, effective_startup_settings, validate_settings};
+use super::validate::{LIBRARY_PATH_SETTING, PRELOAD_SETTING, effective_startup_settings, validate_settings};
 use crate::control::POLL_INTERVAL;
 use crate::layout::read_optional;
 use crate::{PgError, Postgres, file_error};
@@ -37,7 +37,6 @@ const INDEX_COMMENT: &str = "# Raft log index ";
 /// The settings that name libraries which a session or the archiver loads. PostgreSQL starts without those libraries,
 /// but then fails every connection, or archives nothing.
 const LATE_LIBRARY_SETTINGS: [&str; 2] = ["session_preload_libraries", "archive_library"];
-const LIBRARY_PATH_SETTING: &str = "dynamic_library_path";
 
 /// Renders `cluster.conf` from the cluster-wide `settings` as of the Raft log index `index`. Omits the settings that
 /// hasup manages, except for raised limits.

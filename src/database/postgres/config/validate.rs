@@ -29,7 +29,8 @@ const INITDB_TIMEOUT: Duration = Duration::from_secs(60);
 /// The parent of the temporary directory for validation. Every user can reach it, unlike root's `TMPDIR`.
 const TEMP_PARENT_DIR: &str = "/tmp";
 const CONTROL_FILE: &str = "global/pg_control";
-pub(super) const PRELOAD_SETTING: &str = "shared_preload_libraries";
+pub(crate) const PRELOAD_SETTING: &str = "shared_preload_libraries";
+pub(crate) const LIBRARY_PATH_SETTING: &str = "dynamic_library_path";
 /// Settings that are excluded from validation because they would point PostgreSQL to the real database.
 const LOCATION_SETTINGS: [&str; 2] = ["config_file", "data_directory"];
 /// Logging settings that make PostgreSQL print all its messages to standard error, in the format that validation
