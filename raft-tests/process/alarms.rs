@@ -9,6 +9,7 @@ use nix::sys::signal::Signal;
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
 use serde_json::Value;
 
+use crate::link_faults::nodes_with_obstacle;
 use crate::node::{
     TOLERANT_LEASE, TestNode, find_active, postgres_bin_dir, problem_with_code, run_as_postgres, start_cluster,
     wait_for_check,
@@ -223,6 +224,37 @@ fn closed_database_and_stale_collation_are_reported_with_statements_that_repair_
     }
     assert!(connects());
     wait_for_check(&node, "the end of the problems", |checked| checked.code == Some(0));
+}
+
+/// All nodes of a test have the same libraries. A standby that has not replayed a refresh of the recorded version looks
+/// like one whose library differs from that of the active node.
+#[test]
+#[ignore = "full"]
+fn stale_collation_is_an_obstacle_only_if_the_active_node_does_not_share_it() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("stale_collation_is_an_obstacle_only_if_the_active_node_does_not_share_it", &why);
+    }
+    let _place = acquire_test_slot();
+    let [active, matching, differing] = &start_cluster(244, &TOLERANT_LEASE);
+    let code = "collation_mismatch";
+
+    active.sql("create table names (name text collate \"de-x-icu\" primary key)");
+    active.sql("update pg_collation set collversion = '1.5' where collname = 'de-x-icu'");
+    for node in [active, matching, differing] {
+        node.wait_for_status("the warning", |status| status["postgres"]["warnings"].to_string().contains("ICU 1.5"));
+    }
+    active.wait_for_status("ready nodes", |status| {
+        status["nodes"].as_array().is_some_and(|all| all.iter().all(|node| node["obstacles"] == serde_json::json!([])))
+    });
+
+    differing.sql("select pg_wal_replay_pause()");
+    active.sql("alter collation \"de-x-icu\" refresh version");
+    active.wait_for_status("the obstacle and its problem", |status| {
+        nodes_with_obstacle(status, code) == [&differing.name] && nodes_with(status, code) == [&differing.name]
+    });
+
+    differing.sql("select pg_wal_replay_resume()");
+    wait_for_check(active, "the end of the problem", |checked| checked.code == Some(0));
 }
 
 /// Overwrites the WAL of `node` at `position`.
