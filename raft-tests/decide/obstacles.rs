@@ -2,8 +2,8 @@
 
 use hasup_base::types::{Generation, NodeId};
 use hasup_ha::condition::NodeCondition::{
-    self, DataDamaged, DiskLow, LinkBroken, PartsMissing, PeerPortUnreached, ReplayInterrupted, ReplayStuck,
-    SettingsPending, Unchecked,
+    self, CollationsDiffer, DataDamaged, DiskLow, LinkBroken, PartsMissing, PeerPortUnreached, ReplayInterrupted,
+    ReplayStuck, SettingsPending, Unchecked,
 };
 use hasup_ha::links::LinkReports;
 use hasup_ha::plan::Step;
@@ -99,7 +99,7 @@ fn damaged_node_takes_over_if_the_fetch_takes_too_long() {
 fn worst_obstacle_decides_the_tie_and_the_fetch() {
     type Conditions = &'static [NodeCondition];
     // Columns: the obstacles of nodes 2 and 3, the winner of a tie, and whether node 3 fetches if it has less WAL.
-    let rows: [(Conditions, Conditions, u64, bool); 14] = [
+    let rows: [(Conditions, Conditions, u64, bool); 15] = [
         (&[], &[], 2, false),
         (&[SettingsPending], &[], 3, true),
         (&[Unchecked], &[], 3, false),
@@ -114,6 +114,7 @@ fn worst_obstacle_decides_the_tie_and_the_fetch() {
         (&[DataDamaged], &[ReplayInterrupted], 3, true),
         (&[ReplayStuck], &[ReplayInterrupted], 3, true),
         (&[ReplayInterrupted], &[], 3, true),
+        (&[CollationsDiffer], &[DiskLow], 3, true),
     ];
     for (second, third, winner, fetches) in rows {
         let play = |lsns: &[u64]| {

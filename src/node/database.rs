@@ -9,6 +9,7 @@
 pub(crate) mod access_rules;
 mod alarms;
 pub(crate) mod cluster_settings;
+pub(crate) mod collation_comparison;
 mod commits;
 pub(crate) mod copy_source;
 pub(crate) mod damage;

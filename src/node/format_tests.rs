@@ -28,6 +28,7 @@ use crate::cluster::operations::InPlaceRestore;
 use crate::cluster::operations::Orders;
 use crate::cluster::receivers::{DeliveryFailures, Receivers};
 use crate::control::held_role::HeldActiveRole;
+use crate::database::collation_comparison::CollationFinding;
 use crate::database::copy_source::NamedSources;
 use crate::database::damage::DamageRecord;
 use crate::database::damage::peer::{FileSizes, PageRequest};
@@ -92,6 +93,7 @@ fn formats_are_unchanged() {
         .json::<MembershipReports>("membership reports")
         .json::<DamageRecord>("damage record")
         .json::<PageRequest>("page request")
+        .json::<CollationFinding>("collation finding")
         .json::<FileSizes>("file sizes")
         .json::<NamedSources>("named sources of rebuilds")
         .json::<ForkPoint>("fork point")

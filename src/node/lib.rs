@@ -750,7 +750,10 @@ fn spawn_database_tasks(cluster: &Arc<Cluster>, database: &DatabaseParts, recove
         tasks.spawn("cluster settings", Arc::clone(&database.cluster_settings).apply_cluster_settings());
         tasks.spawn("partial wal segments", Arc::clone(&database.local.maintenance).preserve_short_timeline_wal());
         tasks.spawn("sparse wal segments", Arc::clone(&database.local.maintenance).fill_sparse_wal_segments());
-        tasks.spawn("warnings", Arc::clone(&database.local.warnings).run_postgres_checks_and_repairs());
+        tasks.spawn(
+            "warnings",
+            Arc::clone(&database.local.warnings).run_postgres_checks_and_repairs(Arc::clone(cluster)),
+        );
         tasks.spawn("recovery", Arc::clone(&database.local.measurements).monitor_wal_replay_progress());
         tasks.spawn("connections", Arc::clone(&database.local.measurements).monitor_connection_usage());
         tasks.spawn(

@@ -67,6 +67,9 @@ pub enum NodeCondition {
     /// The standby's replay is paused, or a signal has stopped its startup process. Unlike with [`Self::ReplayStuck`],
     /// a failover that needs the node ends this at once.
     ReplayInterrupted,
+    /// The standby's version of a collation is neither the recorded one nor that of the active node. An active node
+    /// never reports this, and a standby does not if the active node shares the version.
+    CollationsDiffer,
 }
 
 /// Deserializes node conditions from their variant numbers in a heartbeat. Conditions that only a later release knows
@@ -82,7 +85,7 @@ pub fn deserialize_conditions<'de, D: Deserializer<'de>>(from: D) -> Result<BTre
 
 impl NodeCondition {
     /// All node conditions, in declaration order.
-    pub const ALL: [Self; 27] = [
+    pub const ALL: [Self; 28] = [
         Self::RaftStoppedDiskFull,
         Self::RaftStopped,
         Self::DiskFull,
@@ -110,6 +113,7 @@ impl NodeCondition {
         Self::ReadOnlyLocally,
         Self::ConnectionsExhausted,
         Self::ReplayInterrupted,
+        Self::CollationsDiffer,
     ];
 
     /// Returns whether the condition has already stopped something that the node needs to do, rather than being a
@@ -134,6 +138,7 @@ impl NodeCondition {
                 | Self::ReadOnlyLocally
                 | Self::ConnectionsExhausted
                 | Self::ReplayInterrupted
+                | Self::CollationsDiffer
         )
     }
 
@@ -202,6 +207,11 @@ impl NodeCondition {
             Self::ReplayInterrupted => format!(
                 "{name} receives WAL but does not replay it, so it serves old data and would be slow to take over. \
                  `hasup status` on {name} shows why"
+            ),
+            Self::CollationsDiffer => format!(
+                "{name} has another version of glibc or ICU than the indexes and the active node, so queries there may \
+                 miss rows. `hasup status` on {name} names the databases. Install the same version on all nodes. If you \
+                 are upgrading them one by one, force the switchover and then reindex, as `hasup manual postgres` explains"
             ),
             Self::FilesBehind => {
                 format!("{name} lacks files of a mirrored directory and is not catching up. `hasup files` shows why")

@@ -82,23 +82,28 @@ pub fn critical_obstacle(node: &Readiness) -> Option<Obstacle> {
 
 /// Returns the condition of the data node `remaining` for which no other node may be updated or rebooted.
 ///
-/// A setting that waits for a restart does not count, as each reboot applies it.
+/// A setting that waits for a restart does not count, as each reboot applies it. Neither do different collations, as
+/// they end when the other nodes are updated too.
 pub fn update_obstacle(remaining: &Readiness, active: &Readiness) -> Option<Obstacle> {
     let counts = |obstacle: &Obstacle| {
-        condition_of(*obstacle).is_some() && Strictness::Restart.counts(*obstacle) && !is_shared(*obstacle, active)
+        condition_of(*obstacle).is_some_and(|condition| condition != NodeCondition::CollationsDiffer)
+            && Strictness::Restart.counts(*obstacle)
+            && !is_shared(*obstacle, active)
     };
     critical_obstacle(remaining)
         .or_else(|| remaining.obstacles().filter(counts).min_by_key(|obstacle| is_unknown(*obstacle)))
 }
 
-/// Returns the obstacle for which queries may fail on `standby` that would succeed on `active`, so that it gets no reads.
+/// Returns the obstacle for which queries may fail or miss rows on `standby` but not on `active`, so that it gets no reads.
 ///
 /// Stuck replay does not count: the standby still answers correctly, and readers have their own limits on its lag. A
 /// standby that accepts no connections gets no reads in any case.
 pub fn read_obstacle(standby: &Readiness, active: &Readiness) -> Option<Obstacle> {
     standby.obstacles().find(|obstacle| {
-        let fails_queries =
-            matches!(condition_of(*obstacle), Some(NodeCondition::DataDamaged | NodeCondition::PartsMissing));
+        let fails_queries = matches!(
+            condition_of(*obstacle),
+            Some(NodeCondition::DataDamaged | NodeCondition::PartsMissing | NodeCondition::CollationsDiffer)
+        );
         let serves_nobody = condition_of(*obstacle) == Some(NodeCondition::PostgresShut);
         serves_nobody || (fails_queries && !is_shared(*obstacle, active))
     })
@@ -159,8 +164,8 @@ fn is_unknown(obstacle: Obstacle) -> bool {
 #[cfg(test)]
 pub(crate) mod tests {
     use NodeCondition::{
-        ClientsRejected, ClusterSettingRefused, DataDamaged, DiskFull, DiskLow, LinkBroken, PartsMissing, PostgresShut,
-        RaftStopped, ReadOnlyLocally, ReplayStuck, SettingsPending, Unchecked,
+        ClientsRejected, ClusterSettingRefused, CollationsDiffer, DataDamaged, DiskFull, DiskLow, LinkBroken,
+        PartsMissing, PostgresShut, RaftStopped, ReadOnlyLocally, ReplayStuck, SettingsPending, Unchecked,
     };
     use hasup_base::types::DataIncarnation;
 
@@ -205,11 +210,12 @@ pub(crate) mod tests {
     #[test]
     fn strictness_selects_the_obstacles_of_a_successor() {
         use Strictness::{Forced, Full, Restart, Urgent};
-        let rows: [(Conditions, Conditions, &[Strictness]); 9] = [
+        let rows: [(Conditions, Conditions, &[Strictness]); 10] = [
             (&[], &[DataDamaged], &[]),
             (&[DataDamaged], &[], &[Full, Restart, Urgent]),
             (&[DataDamaged], &[DataDamaged], &[]),
             (&[PartsMissing], &[], &[Full, Restart]),
+            (&[CollationsDiffer], &[], &[Full, Restart]),
             (&[SettingsPending], &[], &[Full]),
             (&[Unchecked], &[], &[Full, Restart]),
             (&[DiskLow], &[DiskFull], &[]),
@@ -227,13 +233,14 @@ pub(crate) mod tests {
     #[test]
     fn each_kind_of_work_counts_its_own_obstacles() {
         // The columns say whether the standby fails for a promised failover, a restart, an update and as a copy.
-        let rows: [(Conditions, Conditions, [bool; 4]); 15] = [
+        let rows: [(Conditions, Conditions, [bool; 4]); 16] = [
             (&[], &[], [false, false, false, false]),
             (&[DataDamaged], &[], [true, false, true, true]),
             (&[DataDamaged], &[DataDamaged], [true, false, true, true]),
             (&[ReplayStuck], &[], [true, false, true, true]),
             (&[PostgresShut], &[], [true, false, true, false]),
             (&[PartsMissing], &[], [true, false, true, false]),
+            (&[CollationsDiffer], &[], [true, false, false, false]),
             (&[DiskLow], &[DiskLow], [false, false, false, false]),
             (&[SettingsPending], &[], [true, false, false, false]),
             (&[ClusterSettingRefused], &[], [true, false, true, false]),
@@ -260,11 +267,12 @@ pub(crate) mod tests {
 
     #[test]
     fn standby_gets_no_reads_if_only_its_queries_would_fail() {
-        let rows: [(Conditions, Conditions, bool); 6] = [
+        let rows: [(Conditions, Conditions, bool); 7] = [
             (&[DataDamaged], &[], true),
             (&[PostgresShut], &[PostgresShut], true),
             (&[PartsMissing], &[DataDamaged], true),
             (&[DataDamaged], &[DataDamaged], false),
+            (&[CollationsDiffer], &[], true),
             (&[ReplayStuck], &[], false),
             (&[DiskLow, SettingsPending, Unchecked], &[], false),
         ];

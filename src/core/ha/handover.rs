@@ -148,6 +148,7 @@ fn delay_of(condition: NodeCondition, view: &HandoverView<'_>) -> Option<Duratio
         | C::PeerPortUnreached
         | C::ReplayStuck
         | C::ReplayInterrupted
+        | C::CollationsDiffer
         | C::FilesBehind
         | C::Unchecked => None,
     }

@@ -87,6 +87,7 @@ fn kind_of(condition: NodeCondition) -> ObstacleKind {
         | C::AccessRulesPending
         | C::ReadOnlyLocally
         | C::ConnectionsExhausted
+        | C::CollationsDiffer
         | C::ClientsRejected => ObstacleKind::ServesWrongly,
         C::RaftStoppedDiskFull
         | C::RaftStopped
@@ -122,6 +123,7 @@ fn phrase_of(condition: NodeCondition) -> &'static str {
         NodeCondition::PeerPortUnreached => Obstacle::PeerPortBlocked.phrase(),
         NodeCondition::DataDamaged => "has damaged data",
         NodeCondition::ReplayStuck | NodeCondition::ReplayInterrupted => "does not replay its WAL",
+        NodeCondition::CollationsDiffer => "has another version of glibc or ICU",
         NodeCondition::FilesBehind => "lacks mirrored files",
         NodeCondition::SettingsPending => "needs a restart for a changed setting",
         NodeCondition::PacketLoss => "loses packets",

@@ -71,6 +71,8 @@ impl Suitability {
             C::PartsMissing | C::ServicesBlocked | C::FilesBehind | C::PacketLoss | C::ConnectionsExhausted => {
                 Self::Degraded
             }
+            // Only some indexes are affected, and a reindex repairs them.
+            C::CollationsDiffer => Self::Degraded,
             C::DiskLow | C::SettingsPending | C::SettingsRefused | C::ClusterSettingRefused => Self::AtRisk,
             // hasup resumes the replay, and the node serves all clients once it has caught up.
             C::ReplayInterrupted => Self::AtRisk,

@@ -207,6 +207,10 @@ impl PeerDispatcher {
                         let request = serde_json::from_str(&json).map_err(peer_refusal_because)?;
                         Ok(PeerResponse::Admin(damage::peer::respond(&self.cluster, &self.database, request).await))
                     }
+                    PeerNotice::StaleCollations => {
+                        let findings = self.database.warnings.collations.own_findings();
+                        Ok(PeerResponse::Admin(serde_json::to_vec(&findings).map_err(peer_refusal_because)?))
+                    }
                     PeerNotice::AddressClients(connections) => {
                         self.address_clients.record(from, connections);
                         Ok(PeerResponse::Admin(Vec::new()))

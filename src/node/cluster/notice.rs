@@ -28,6 +28,9 @@ pub(crate) enum PeerNotice {
     ProposedAccessRules(Vec<String>),
     /// A request about the pages of the database, in the JSON of the database group. It needs [`Gate::Readiness`].
     Pages(String),
+    /// A request to the active node for its stale collations. The response is their list in JSON, or `null` before the
+    /// first check. It needs [`Gate::Readiness`].
+    StaleCollations,
 }
 
 /// Sends `notice` to every other data node that understands it.

@@ -103,7 +103,7 @@ impl ProblemSource {
             C::PostgresUnreached => Some(Self::PostgresPort),
             C::PostgresShut => Some(Self::NewConnections),
             C::SettingsRefused | C::PartsMissing => Some(Self::Postgres),
-            C::ReadOnlyLocally => Some(Self::Postgres),
+            C::ReadOnlyLocally | C::CollationsDiffer => Some(Self::Postgres),
             C::ConnectionsExhausted => Some(Self::ConnectionCount),
             C::ServicesBlocked => Some(Self::ServiceReadiness),
             C::Unchecked => Some(Self::SelfChecks),

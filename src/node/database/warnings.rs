@@ -19,10 +19,12 @@ use parking_lot::Mutex;
 
 use super::SQL_TIMEOUT;
 use super::alarms::collations::CollationChecker;
+use super::collation_comparison::CollationComparison;
 use super::maintenance::Maintenance;
 use super::requirements::RequirementsChecker;
 use super::settings::PostgresStartSettingsValidator;
 use super::tracker::PostgresStateTracker;
+use crate::cluster::Cluster;
 use crate::cluster::errors::format_error_chain;
 use crate::cluster::problem_source::{LastCheck, Observation};
 
@@ -84,6 +86,7 @@ pub(crate) struct PostgresWarnings {
     maintenance: Arc<Maintenance>,
     /// The problems found by querying PostgreSQL, such as collation mismatches. `None` before the first check.
     server: Mutex<Option<Vec<Problem>>>,
+    pub(crate) collations: CollationComparison,
     /// Whether only this node's own configuration makes transactions read-only.
     is_read_only_locally: AtomicBool,
     /// The last time that all those queries succeeded.
@@ -113,6 +116,7 @@ impl PostgresWarnings {
             requirements,
             maintenance,
             server: Mutex::default(),
+            collations: CollationComparison::default(),
             is_read_only_locally: AtomicBool::default(),
             last_check: LastCheck::every(WARNING_CHECK_INTERVAL),
             last_commit_settings_check: LastCheck::every(WARNING_CHECK_INTERVAL),
@@ -125,12 +129,12 @@ impl PostgresWarnings {
     /// Periodically checks PostgreSQL for problems such as collation mismatches and invalid configuration. Also reverts
     /// `ALTER SYSTEM` changes to managed settings and, on a primary, repairs hasup's privileges and the subscriptions'
     /// commit settings. Runs until the node stops.
-    pub(crate) async fn run_postgres_checks_and_repairs(self: Arc<Self>) {
+    pub(crate) async fn run_postgres_checks_and_repairs(self: Arc<Self>, cluster: Arc<Cluster>) {
         let mut collations = CollationChecker::new(Arc::clone(&self.postgres));
         let mut failures = 0;
         loop {
             let answers = self.tracker.last_observation().live_facts().is_some();
-            let asked = if answers { Some(self.collect_warnings(&mut collations).await) } else { None };
+            let asked = if answers { Some(self.collect_warnings(&cluster, &mut collations).await) } else { None };
             let found = match asked {
                 Some(Ok(warnings)) => {
                     failures = 0;
@@ -180,10 +184,20 @@ impl PostgresWarnings {
         self.tracker.last_observation().live_facts().is_some_and(|live| !live.in_recovery)
     }
 
-    async fn collect_warnings(&self, collations: &mut CollationChecker) -> Result<Vec<Problem>, PgError> {
+    async fn collect_warnings(
+        &self,
+        cluster: &Cluster,
+        collations: &mut CollationChecker,
+    ) -> Result<Vec<Problem>, PgError> {
         let postgres = &self.postgres;
         let postmaster = self.tracker.last_observation().process;
-        let mut warnings = collations.check(postmaster).await?;
+        let (mut warnings, findings) = collations.check(postmaster).await?;
+        let differed = self.collations.differs_from_active_node();
+        self.collations.update(cluster, findings).await;
+        if self.collations.differs_from_active_node() != differed {
+            self.tracker.wake_control_loop();
+        }
+
         if self.requirements.has_missing_requirements() {
             // A database whose locale is missing accepts no connections, which is reported with its remedy.
             warnings.retain(|warning| warning.code != ProblemCode::PostgresUnchecked);

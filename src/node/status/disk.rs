@@ -322,6 +322,7 @@ impl MachineMonitor {
         let is_shut = is_shut.then_some(NodeCondition::PostgresShut);
         // On the active node, the clients that hold the connections are being served.
         let exhausted = (is_standby && measurements.stays_exhausted()).then_some(NodeCondition::ConnectionsExhausted);
+        let sorts_differently = is_standby && self.database.warnings.collations.differs_from_active_node();
         let is_refused = self.database.settings.has_rejected_settings().then_some(NodeCondition::SettingsRefused);
         let lacks_parts = self.database.requirements.has_missing_requirements().then_some(NodeCondition::PartsMissing);
         let of_postgres = is_unreached.into_iter().chain(is_shut).chain(is_refused).chain(lacks_parts);
@@ -333,6 +334,7 @@ impl MachineMonitor {
             .chain(is_off)
             .chain(of_postgres)
             .chain(exhausted)
+            .chain(sorts_differently.then_some(NodeCondition::CollationsDiffer))
             .chain(self.database.alarms.conditions())
             .chain(self.database.warnings.condition())
             .chain(self.database.damage.condition(&self.cluster))

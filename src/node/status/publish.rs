@@ -53,7 +53,7 @@ use self::problem_file::ProblemFile;
 use self::restarts::{Peer, RestartTracker};
 use self::self_checks::{SelfCheckMonitor, SelfChecks};
 use self::streaming::{RESTART_TIME, StreamingTracker, not_streaming_warning};
-use self::warnings::{excluded_nodes_warning, member_warnings, missing_software_warning, pause_warning};
+use self::warnings::{excluded_nodes_warning, member_warnings, pause_warning, software_warnings};
 use super::checks::{HealthCheckLastPassTimes, HealthChecks};
 use super::records::RecordMonitor;
 use super::takeover::{TakeoverPhaseSample, TakeoverTimer};
@@ -653,7 +653,7 @@ impl StatusPublisher {
 
         for peer in nodes.iter().filter(|node| node.id != view.me) {
             let origin = round.origin(ProblemSource::Postgres, peer.id);
-            findings.add_from(origin, missing_software_warning(peer, &view.heartbeats));
+            findings.add_from(origin, software_warnings(peer, &view.heartbeats));
         }
         findings.observe(ProblemSource::UserSlots, self.user_slots.observation());
     }
@@ -866,7 +866,7 @@ fn machine_problems<'a>(
     let name = &node.name;
     let is_listed = |condition: &&NodeCondition| match condition {
         // Such a node protects commits like any other, so this is only a warning of the cluster.
-        NodeCondition::PartsMissing => false,
+        NodeCondition::PartsMissing | NodeCondition::CollationsDiffer => false,
         // The settings' reports have the names.
         NodeCondition::SettingsPending | NodeCondition::ClusterSettingRefused => false,
         // Its causes are reported instead.

@@ -80,6 +80,7 @@ pub enum ObstacleCode {
     PacketLoss,
     DatabaseReadOnly,
     ConnectionsExhausted,
+    CollationMismatch,
     Unchecked,
     /// A code that only a later release knows.
     #[serde(other)]
@@ -126,6 +127,7 @@ impl From<NodeCondition> for ObstacleCode {
             NodeCondition::FilesBehind => Self::FilesBehind,
             NodeCondition::SettingsPending => Self::SettingsPending,
             NodeCondition::PacketLoss => Self::PacketLoss,
+            NodeCondition::CollationsDiffer => Self::CollationMismatch,
             NodeCondition::Unchecked => Self::Unchecked,
         }
     }

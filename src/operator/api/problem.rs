@@ -94,6 +94,7 @@ impl Problem {
             NodeCondition::FilesBehind => ProblemCode::DeclaredFiles,
             NodeCondition::SettingsPending => ProblemCode::SettingIneffective,
             NodeCondition::PacketLoss => ProblemCode::PacketLoss,
+            NodeCondition::CollationsDiffer => ProblemCode::CollationMismatch,
             NodeCondition::Unchecked => ProblemCode::ProblemsUnknown,
         };
         Self::new(code, message).on_node(name).critical_if(condition.is_critical())

@@ -14,6 +14,7 @@ use hasup_postgres::{PgError, Postgres};
 use super::{printable, quote_identifier};
 use crate::cluster::errors::format_error_chain;
 use crate::database::SQL_TIMEOUT;
+use crate::database::collation_comparison::{CollationFinding, CollationFindings};
 
 /// The number of databases without a finding that are inspected again per round.
 const RECHECKS_PER_ROUND: usize = 2;
@@ -47,8 +48,11 @@ impl CollationChecker {
         Self { postgres, postmaster: None, round: 0, inspections: BTreeMap::new() }
     }
 
-    /// Performs one round on the running `postmaster`, and returns the problems of all databases.
-    pub(crate) async fn check(&mut self, postmaster: Option<PostgresProcess>) -> Result<Vec<Problem>, PgError> {
+    /// Performs one round on the running `postmaster`, and returns the problems and findings of all databases.
+    pub(crate) async fn check(
+        &mut self,
+        postmaster: Option<PostgresProcess>,
+    ) -> Result<(Vec<Problem>, CollationFindings), PgError> {
         let databases = collation::databases(&self.postgres, SQL_TIMEOUT).await?;
         if std::mem::replace(&mut self.postmaster, postmaster) != postmaster {
             self.inspections.clear();
@@ -73,8 +77,27 @@ impl CollationChecker {
         }
 
         let inspected = databases.iter().filter_map(|database| Some((database, self.inspections.get(&database.name)?)));
-        Ok(inspected.filter_map(|(database, inspection)| collation_problem(database, inspection)).collect())
+        let mut problems = Vec::new();
+        let mut findings = CollationFindings::new();
+        for (database, inspection) in inspected {
+            problems.extend(collation_problem(database, inspection));
+            findings.extend(findings_of(database, inspection));
+        }
+        Ok((problems, findings))
     }
+}
+
+fn findings_of(database: &DatabaseCollation, inspection: &Inspection) -> Vec<CollationFinding> {
+    let default = database.stale_default.iter().map(|versions| (None, versions));
+    let others = inspection.stale.iter().map(|stale| (Some(stale.name.clone()), &stale.versions));
+    default
+        .chain(others)
+        .map(|(collation, versions)| CollationFinding {
+            database: database.name.clone(),
+            collation,
+            version: versions.actual.clone(),
+        })
+        .collect()
 }
 
 /// Returns the databases to inspect now: all new ones, and those of the others that have waited longest.

@@ -146,12 +146,15 @@ pub(super) fn pause_warning(pause: &PauseStatus, has_database: bool) -> Problem 
     Problem::new(ProblemCode::Paused, message)
 }
 
-/// Returns the warning that the reachable peer `node` lacks software that a database uses. Each node reports the details
-/// for itself.
-pub(super) fn missing_software_warning(node: &NodeStatus, heartbeats: &HeartbeatView) -> Option<Problem> {
-    let missing = NodeCondition::PartsMissing;
-    let lacks = node.is_reachable && heartbeats.peers.get(&node.id)?.report.troubles.contains(&missing);
-    lacks.then(|| Problem::from_condition(missing, &node.name, missing.describe(&node.name)))
+/// Returns the warnings that the reachable peer `node` lacks software that a database uses, or has other collations. Each
+/// node reports the details for itself.
+pub(super) fn software_warnings(node: &NodeStatus, heartbeats: &HeartbeatView) -> Vec<Problem> {
+    let Some(peer) = heartbeats.peers.get(&node.id).filter(|_| node.is_reachable) else { return Vec::new() };
+    [NodeCondition::PartsMissing, NodeCondition::CollationsDiffer]
+        .into_iter()
+        .filter(|condition| peer.report.troubles.contains(condition))
+        .map(|condition| Problem::from_condition(condition, &node.name, condition.describe(&node.name)))
+        .collect()
 }
 
 #[cfg(test)]
