@@ -376,6 +376,15 @@ mod tests {
     }
 
     #[test]
+    fn large_backlog_is_reported_until_most_of_it_is_replayed() {
+        let mut state = ReplayState::default();
+        for (megabytes, is_behind) in [(0, false), (299, false), (300, true), (101, true), (99, false), (200, false)] {
+            state.record_backlog(megabytes * 1_000_000);
+            assert_eq!(state.condition(), is_behind.then_some(NodeCondition::ReplayBehind), "{megabytes} MB");
+        }
+    }
+
+    #[test]
     fn incomplete_record_is_never_stuck() {
         assert_eq!(causes(false, |_| process(ReplayWait::Wal, 1, 1)), []);
 
