@@ -70,6 +70,8 @@ pub enum NodeCondition {
     /// The standby's version of a collation is neither the recorded one nor that of the active node. An active node
     /// never reports this, and a standby does not if the active node shares the version.
     CollationsDiffer,
+    /// The standby's replay advances, but so much received WAL is left that writes would wait long for its promotion.
+    ReplayBehind,
 }
 
 /// Deserializes node conditions from their variant numbers in a heartbeat. Conditions that only a later release knows
@@ -85,7 +87,7 @@ pub fn deserialize_conditions<'de, D: Deserializer<'de>>(from: D) -> Result<BTre
 
 impl NodeCondition {
     /// All node conditions, in declaration order.
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 29] = [
         Self::RaftStoppedDiskFull,
         Self::RaftStopped,
         Self::DiskFull,
@@ -114,6 +116,7 @@ impl NodeCondition {
         Self::ConnectionsExhausted,
         Self::ReplayInterrupted,
         Self::CollationsDiffer,
+        Self::ReplayBehind,
     ];
 
     /// Returns whether the condition has already stopped something that the node needs to do, rather than being a
@@ -139,6 +142,7 @@ impl NodeCondition {
                 | Self::ConnectionsExhausted
                 | Self::ReplayInterrupted
                 | Self::CollationsDiffer
+                | Self::ReplayBehind
         )
     }
 
@@ -212,6 +216,11 @@ impl NodeCondition {
                 "{name} has another version of glibc or ICU than the indexes and the active node, so queries there may \
                  miss rows. `hasup status` on {name} names the databases. Install the same version on all nodes. If you \
                  are upgrading them one by one, force the switchover and then reindex, as `hasup manual postgres` explains"
+            ),
+            Self::ReplayBehind => format!(
+                "{name} has received much more WAL than it has replayed, so it serves old data, and writes would wait \
+                 for its replay if it took over. Wait until it has caught up. If this lasts, check the disk and the load \
+                 there"
             ),
             Self::FilesBehind => {
                 format!("{name} lacks files of a mirrored directory and is not catching up. `hasup files` shows why")

@@ -149,6 +149,7 @@ fn delay_of(condition: NodeCondition, view: &HandoverView<'_>) -> Option<Duratio
         | C::ReplayStuck
         | C::ReplayInterrupted
         | C::CollationsDiffer
+        | C::ReplayBehind
         | C::FilesBehind
         | C::Unchecked => None,
     }

@@ -88,6 +88,7 @@ fn kind_of(condition: NodeCondition) -> ObstacleKind {
         | C::ReadOnlyLocally
         | C::ConnectionsExhausted
         | C::CollationsDiffer
+        | C::ReplayBehind
         | C::ClientsRejected => ObstacleKind::ServesWrongly,
         C::RaftStoppedDiskFull
         | C::RaftStopped
@@ -124,6 +125,7 @@ fn phrase_of(condition: NodeCondition) -> &'static str {
         NodeCondition::DataDamaged => "has damaged data",
         NodeCondition::ReplayStuck | NodeCondition::ReplayInterrupted => "does not replay its WAL",
         NodeCondition::CollationsDiffer => "has another version of glibc or ICU",
+        NodeCondition::ReplayBehind => "is far behind with its WAL replay",
         NodeCondition::FilesBehind => "lacks mirrored files",
         NodeCondition::SettingsPending => "needs a restart for a changed setting",
         NodeCondition::PacketLoss => "loses packets",

@@ -74,8 +74,8 @@ impl Suitability {
             // Only some indexes are affected, and a reindex repairs them.
             C::CollationsDiffer => Self::Degraded,
             C::DiskLow | C::SettingsPending | C::SettingsRefused | C::ClusterSettingRefused => Self::AtRisk,
-            // hasup resumes the replay, and the node serves all clients once it has caught up.
-            C::ReplayInterrupted => Self::AtRisk,
+            // hasup resumes an interrupted replay, and the node serves all clients once it has caught up.
+            C::ReplayInterrupted | C::ReplayBehind => Self::AtRisk,
             // A healthy node reports a wrong clock too, if the fault is at the other end. Pending access rules are
             // normal for a moment after each start.
             C::ClocksDiffer | C::AccessRulesPending | C::Unchecked => Self::Unknown,

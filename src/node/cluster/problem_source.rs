@@ -108,7 +108,7 @@ impl ProblemSource {
             C::ServicesBlocked => Some(Self::ServiceReadiness),
             C::Unchecked => Some(Self::SelfChecks),
             C::DataDamaged => Some(Self::Postgres),
-            C::ReplayStuck | C::ReplayInterrupted => Some(Self::Replay),
+            C::ReplayStuck | C::ReplayInterrupted | C::ReplayBehind => Some(Self::Replay),
             C::SettingsPending | C::ClusterSettingRefused => Some(Self::SettingsReports),
             C::FilesBehind => Some(Self::DeclaredItems),
             C::PacketLoss | C::PeerPortUnreached => Some(Self::Links),

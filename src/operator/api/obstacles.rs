@@ -81,6 +81,7 @@ pub enum ObstacleCode {
     DatabaseReadOnly,
     ConnectionsExhausted,
     CollationMismatch,
+    ReplayBehind,
     Unchecked,
     /// A code that only a later release knows.
     #[serde(other)]
@@ -128,6 +129,7 @@ impl From<NodeCondition> for ObstacleCode {
             NodeCondition::SettingsPending => Self::SettingsPending,
             NodeCondition::PacketLoss => Self::PacketLoss,
             NodeCondition::CollationsDiffer => Self::CollationMismatch,
+            NodeCondition::ReplayBehind => Self::ReplayBehind,
             NodeCondition::Unchecked => Self::Unchecked,
         }
     }

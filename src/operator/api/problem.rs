@@ -95,6 +95,7 @@ impl Problem {
             NodeCondition::SettingsPending => ProblemCode::SettingIneffective,
             NodeCondition::PacketLoss => ProblemCode::PacketLoss,
             NodeCondition::CollationsDiffer => ProblemCode::CollationMismatch,
+            NodeCondition::ReplayBehind => ProblemCode::ReplayStuck,
             NodeCondition::Unchecked => ProblemCode::ProblemsUnknown,
         };
         Self::new(code, message).on_node(name).critical_if(condition.is_critical())

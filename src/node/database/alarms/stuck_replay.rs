@@ -1,4 +1,4 @@
-//! Detects a standby that has received WAL and does not replay it.
+//! Detects a standby that has received WAL and does not replay it, or is far behind with it.
 //!
 //! Positions alone cannot tell: replay also stands still before an incomplete record, and during a slow one. While it
 //! does, the startup process is therefore inspected. A standby that keeps up costs no query.
@@ -39,6 +39,11 @@ const LOW_SETTINGS_TIMEOUT: Duration = Duration::from_secs(200);
 const SLOW_RECORD_TIMEOUT: Duration = Duration::from_secs(600);
 /// The time within which a process that waits for WAL must wake up once more has arrived.
 const WAKEUP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The backlog from which a standby is far behind. Replay that has to read its pages from disk manages about 10 MB/s, so
+/// the 20 s of a switchover's warm-up would leave a write gap of 10 s or more.
+const LARGE_BACKLOG_BYTES: u64 = 300_000_000;
+/// The backlog below which such a standby has caught up. The distance keeps the condition from flapping.
+const CAUGHT_UP_BACKLOG_BYTES: u64 = 100_000_000;
 
 /// The reason why replay is stuck.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -199,7 +204,20 @@ impl Stall {
 #[derive(Debug, Clone, Copy, Default)]
 struct ReplayState {
     stall: Option<Stall>,
+    is_far_behind: bool,
     observed_at: Option<BootTime>,
+}
+
+impl ReplayState {
+    /// Records the number of `bytes` of WAL that are received but not replayed.
+    fn record_backlog(&mut self, bytes: u64) {
+        self.is_far_behind = bytes >= if self.is_far_behind { CAUGHT_UP_BACKLOG_BYTES } else { LARGE_BACKLOG_BYTES };
+    }
+
+    fn condition(&self) -> Option<NodeCondition> {
+        let of_stall = self.stall.and_then(|stall| stall.cause).map(Cause::condition);
+        of_stall.or(self.is_far_behind.then_some(NodeCondition::ReplayBehind))
+    }
 }
 
 /// Watches this node's WAL replay.
@@ -222,6 +240,7 @@ impl ReplayMonitor {
             sleep_at_least(if self.observed_at().is_some() { CHECK_INTERVAL } else { FIRST_CHECK_INTERVAL }).await;
 
             let before = self.cause();
+            let condition_before = self.condition();
             if let Err(error) = self.check().await {
                 tracing::debug!(error = %format_error_chain(&error), "could not inspect WAL replay, retrying");
             }
@@ -232,6 +251,8 @@ impl ReplayMonitor {
                 } else {
                     tracing::info!("WAL replay is no longer stuck");
                 }
+            }
+            if self.cause() != before || self.condition() != condition_before {
                 self.tracker.wake_control_loop();
             }
         }
@@ -256,8 +277,10 @@ impl ReplayMonitor {
 
         let has_advanced = known.is_some_and(|known| Some(known.position) != position);
         let is_conclusive = has_advanced || stall.is_none_or(|stall| stall.cause.is_some());
+        let backlog = observation.live_facts().and_then(|live| live.receive_lsn?.0.checked_sub(live.replay_lsn?.0));
         let mut state = self.state.lock();
         state.stall = stall;
+        state.record_backlog(backlog.unwrap_or(0));
         if is_conclusive && observation.live_facts().is_some() {
             state.observed_at = Some(observation.started_at);
         }
@@ -287,9 +310,9 @@ impl ReplayMonitor {
         self.state.lock().stall?.cause
     }
 
-    /// Returns the node's condition if its replay is stuck.
+    /// Returns the node's condition if its replay is stuck or far behind.
     pub(crate) fn condition(&self) -> Option<NodeCondition> {
-        self.cause().map(Cause::condition)
+        self.state.lock().condition()
     }
 
     /// Returns the cause and the remedy if replay is stuck on this node, which is called `name`.

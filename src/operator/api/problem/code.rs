@@ -130,7 +130,7 @@ problem_codes! {
     PostgresFailed = "postgres_failed", "correct the error in the message";
     /// A standby does not stream from the active node.
     StandbyNotStreaming = "standby_not_streaming", "run `hasup status` there";
-    /// A standby makes no progress with the replay of its WAL.
+    /// A standby makes no progress with the replay of its WAL, or is far behind with it.
     ReplayStuck = "replay_stuck", "run `hasup status` there";
     /// No other node can connect to a node's PostgreSQL.
     PostgresUnreachable = "postgres_unreachable", "open its port, or correct `postgres.advertise`";
