@@ -11,7 +11,7 @@ use serde_json::Value;
 use crate::access_rules::probe;
 use crate::node::{
     TOLERANT_LEASE, TestNode, poll_delay, postgres_bin_dir, problem_with_code, run_as_postgres, start_cluster,
-    wait_until_all_are_healthy,
+    wait_for_check, wait_until_all_are_healthy,
 };
 
 pub(crate) const PAGE_BYTES: u64 = 8192;
@@ -356,14 +356,49 @@ fn damaged_standby_keeps_its_good_copy_of_a_table_that_is_damaged_on_the_active_
     assert_eq!(verify(one, &[]).0, Some(1));
     wait_for_bad_data(one, &["n197", "n198", "n199"]);
 
-    let advice = ["may have the only good copy", "Nothing was done", "`hasup nodes rebuild n198 --from n197`"];
+    let advice = ["may have the only good copy", "Nothing was done", "A base backup of n197 would fail"];
     one.hasup(&["nodes", "rebuild", "n198"]).assert_fails(3, &advice);
     assert_eq!(two.sql("select count(*) from items"), "5000");
     for node in &nodes {
         wait_for_damage(node, "may be intact on another node");
     }
 
-    // `pg_basebackup` rejects the invalid page, so the test does not wait for the copy.
-    let accepted = one.hasup(&["nodes", "rebuild", "n198", "--from", "n197", "--no-wait"]);
+    let rebuild = ["nodes", "rebuild", "n198", "--from", "n197", "--no-wait"];
+    one.hasup(&rebuild).assert_fails(3, &["A base backup of n197 would fail", "public.items", "Nothing was done"]);
+    assert_eq!(two.sql("select count(*) from items"), "5000");
+
+    // A base backup does not notice a short file, so the operator can accept that damage.
+    open(one, "orders").set_len(10 * PAGE_BYTES).unwrap();
+    one.sql("drop table items");
+    assert_eq!(verify(one, &["n197"]).0, Some(1));
+    one.wait_for_status("the short file as the only damage", |_| {
+        verify(one, &["n197", "--status"]).1 == ["damaged, lost_page public.orders"]
+    });
+    let accepted = one.hasup(&rebuild);
     assert!(accepted.code == Some(0) && accepted.out.contains("the copy inherits the damage"), "{accepted:?}");
+}
+
+#[test]
+#[ignore = "full"]
+fn rebuild_that_meets_an_invalid_page_keeps_the_former_data_and_waits_for_the_repair() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("rebuild_that_meets_an_invalid_page_keeps_the_former_data_and_waits_for_the_repair", &why);
+    }
+    let _place = acquire_test_slot();
+    let nodes = start_cluster(201, &TOLERANT_LEASE);
+    let [one, two, three] = &nodes;
+    create_tables(&nodes, &["items", "orders"]);
+    let former_file = path_of(three, "items");
+
+    // Nothing has noticed this damage when the rebuild is requested, and no other node can be copied.
+    corrupt(one, "items");
+    corrupt(two, "items");
+    one.json(&["nodes", "rebuild", "n203", "--from", "n201", "--no-wait"]);
+    let advice = ["A base backup of n201 would fail", "public.items", "The former data of this node remain"];
+    wait_for_check(one, "the advice", |checked| advice.iter().all(|words| checked.out.contains(words)));
+    assert!(fs::metadata(former_file).unwrap().len() > 0);
+
+    one.sql("drop table items");
+    wait_until_all_are_healthy(&nodes);
+    assert_eq!(three.sql("select count(*) from orders"), "5000");
 }
