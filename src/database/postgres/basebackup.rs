@@ -287,6 +287,11 @@ fn is_out_of_slots(error: &PgError) -> bool {
     matches!(error, PgError::Tool(ExecError::Failed { last_lines, .. }) if last_lines.contains("max_replication_slots"))
 }
 
+/// Returns whether `pg_basebackup` failed because a page of the source has a wrong checksum.
+pub fn is_checksum_failure(error: &PgError) -> bool {
+    matches!(error, PgError::Tool(ExecError::Failed { last_lines, .. }) if last_lines.contains("checksum"))
+}
+
 /// Returns whether a base backup failed because the source or the connection to it was lost, as opposed to a timeout.
 /// It can then probably be resumed at once.
 pub fn is_interruption(error: &PgError) -> bool {

@@ -22,7 +22,9 @@ use crate::cluster::removal::require_enough_remaining_replicas;
 use crate::cluster::version::require_all_versions_support_rebuild;
 use crate::cluster::{Cluster, find_member, member_name};
 use crate::database::LocalDatabase;
-use crate::database::copy_source::{NamedSources, find_sound_standby, is_bad_database, obstacle_as_source};
+use crate::database::copy_source::{
+    NamedSources, describe_invalid_page, find_sound_standby, is_bad_database, obstacle_as_source,
+};
 use crate::database::damage::is_damaged;
 use crate::database::damage::peer::find_short_files;
 
@@ -187,6 +189,10 @@ async fn require_sound_source(
         && has_bad_data(cluster, target)
         && find_sound_standby(cluster, database, source.id, target).await.is_none()
     {
+        // The rebuild would stop the target's PostgreSQL, and then never end.
+        if let Some(why) = find_copy_blocker(cluster, database, source.id).await {
+            return Err(refusal_error(format!("{why}. Nothing was done")));
+        }
         return Ok(SourceChoice::damaged_active_node(from));
     }
 
@@ -288,10 +294,14 @@ async fn avoid_damaged_active_node(
 
     let target = member_name(target, &state);
     if let Some(obstacle) = readiness.known_obstacles().find(|obstacle| is_bad_database(*obstacle)) {
+        let advice = find_copy_blocker(cluster, database, active).await.unwrap_or_else(|| {
+            format!(
+                "To replace its data with the damaged data, run `hasup nodes rebuild {target} --from {active_name}`"
+            )
+        });
         return Err(refusal_error(format!(
             "The active node {active_name} has damaged data. {target} {}, but may have the only good copy of the pages \
-             that are damaged on {active_name}. Nothing was done. Save what you need from {target} first. To replace its \
-             data with the damaged data, run `hasup nodes rebuild {target} --from {active_name}`",
+             that are damaged on {active_name}. Nothing was done. Save what you need from {target} first. {advice}",
             obstacle.phrase()
         )));
     }
@@ -299,6 +309,13 @@ async fn avoid_damaged_active_node(
         "The active node {active_name} has damaged data, and {target} has the last healthy copy. Nothing was done. Run `hasup \
          switchover --to {target}`, and then `hasup nodes rebuild {active_name}`"
     )))
+}
+
+/// Returns why a base backup of `source` is expected to fail. Without data checksums, a base backup verifies no page.
+async fn find_copy_blocker(cluster: &Cluster, database: &LocalDatabase, source: NodeId) -> Option<String> {
+    let why = describe_invalid_page(cluster, database, source).await?;
+    let lacks_checksums = database.postgres.control_data().await.is_ok_and(|control| !control.checksums);
+    (!lacks_checksums).then_some(why)
 }
 
 fn has_bad_data(cluster: &Cluster, node: NodeId) -> bool {

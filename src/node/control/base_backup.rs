@@ -1,7 +1,7 @@
 //! Taking a base backup of another node: choosing the source, and resuming after an interruption.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 use hasup_base::codec;
@@ -12,7 +12,8 @@ use hasup_ha::view::PostgresJob;
 use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
 use hasup_postgres::SslPaths;
-use hasup_postgres::basebackup::{BaseBackup, is_interruption};
+use hasup_postgres::basebackup::{BaseBackup, is_checksum_failure, is_interruption};
+use hasup_postgres::layout::exists;
 use hasup_postgres::requirements::DatabaseRequirements;
 use hasup_store::tables::releases;
 use tokio::time::{Instant, timeout_at};
@@ -20,7 +21,9 @@ use tokio::time::{Instant, timeout_at};
 use super::step::{StepError, replication_source};
 use crate::cluster::errors::format_error_chain;
 use crate::cluster::{Cluster, member_name};
-use crate::database::copy_source::{NamedSources, find_sound_standby, is_sound_standby, obstacle_as_source};
+use crate::database::copy_source::{
+    NamedSources, describe_invalid_page, find_sound_standby, is_sound_standby, obstacle_as_source,
+};
 use crate::database::damage::is_damaged;
 use crate::database::{InterruptedBaseBackup, LocalDatabase, RunningJob};
 
@@ -45,6 +48,8 @@ pub(crate) struct BaseBackupClient {
     copy_rate_kib: Option<u32>,
     /// The attempts to copy a named source that have failed without progress since the last complete backup.
     named_source_failures: AtomicU32,
+    /// Whether a copy has failed on a wrong checksum since the last complete backup.
+    has_met_invalid_page: AtomicBool,
 }
 
 impl BaseBackupClient {
@@ -54,6 +59,7 @@ impl BaseBackupClient {
             database: Arc::clone(database),
             copy_rate_kib,
             named_source_failures: AtomicU32::new(0),
+            has_met_invalid_page: AtomicBool::new(false),
         }
     }
 
@@ -75,6 +81,7 @@ impl BaseBackupClient {
         };
         if first == active {
             self.require_accepted_source(active)?;
+            self.require_repaired_source(active).await?;
         }
 
         place.set_job_kind(PostgresJob::Copying { from: first });
@@ -117,6 +124,23 @@ impl BaseBackupClient {
             member_name(standby, &state),
             member_name(active, &state)
         )))
+    }
+
+    /// Fails if a copy has met an invalid page, and `active` still has one. Each attempt would read its whole database,
+    /// only to fail at the end.
+    async fn require_repaired_source(&self, active: NodeId) -> Result<(), StepError> {
+        if !self.has_met_invalid_page.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let Some(why) = describe_invalid_page(&self.cluster, &self.database, active).await else { return Ok(()) };
+
+        let pgdata = &self.database.postgres.layout().pgdata;
+        let former_data = if exists(&pgdata.join("PG_VERSION"))? {
+            format!("The former data of this node remain in {} until then", pgdata.display())
+        } else {
+            "This node has no database until then".to_owned()
+        };
+        Err(StepError::Other(format!("{why}. The copy then starts again by itself. {former_data}")))
     }
 
     /// Counts a failed attempt to copy the named `source`. A single failure must not overrule the operator.
@@ -295,9 +319,11 @@ impl BaseBackupClient {
         self.database
             .measurements
             .record_base_backup_end(is_interrupted.then_some(InterruptedBaseBackup { from: node, done_kib }));
+        self.has_met_invalid_page.fetch_or(copied.as_ref().is_err_and(is_checksum_failure), Ordering::Relaxed);
         copied?;
 
         self.named_source_failures.store(0, Ordering::Relaxed);
+        self.has_met_invalid_page.store(false, Ordering::Relaxed);
         Ok(())
     }
 }

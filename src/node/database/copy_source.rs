@@ -3,6 +3,7 @@
 //! The source is the active node, so that a copy is never worse than the data that clients use. Damage on a standby can
 //! stay unknown for a week. A standby serves only if an operator names it, or if the active node is damaged or fails.
 
+use hasup_api::page_check::{DamageKind, NodePageCheck};
 use hasup_base::types::NodeId;
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::readiness::{Obstacle, ObstacleKind};
@@ -11,7 +12,8 @@ use hasup_store::tables::StoredRecord;
 use serde::{Deserialize, Serialize};
 
 use super::LocalDatabase;
-use super::damage::peer::find_short_files;
+use super::damage::is_damaged;
+use super::damage::peer::{PageRequest, call_any, find_short_files};
 use crate::cluster::{Cluster, member_name};
 
 /// The store's record of the sources that operators have named with `hasup nodes rebuild --from`.
@@ -51,6 +53,22 @@ impl NamedSources {
 pub(crate) fn obstacle_as_source(cluster: &Cluster, node: NodeId) -> Option<Obstacle> {
     // A node that streams can be copied, even if it may not become active.
     cluster.readiness_of(node).known_obstacles().find(|obstacle| *obstacle != Obstacle::NotRunning)
+}
+
+/// Returns why a base backup of `node` would fail, with the remedy, if that node is known to have an invalid page.
+pub(crate) async fn describe_invalid_page(cluster: &Cluster, database: &LocalDatabase, node: NodeId) -> Option<String> {
+    if !is_damaged(cluster, node) {
+        return None;
+    }
+    let request = PageRequest::Status { starts_check: false };
+    let check: NodePageCheck = call_any(cluster, database, node, &request).await.ok()?;
+    let damage = check.damage.iter().find(|damage| damage.kind == DamageKind::InvalidPage)?;
+
+    let name = member_name(node, &cluster.store.state());
+    Some(format!(
+        "A base backup of {name} would fail, as {damage}. Repair that on {name} first: run REINDEX for an index, or \
+         restore, truncate or drop the table"
+    ))
 }
 
 /// Returns whether `obstacle` casts doubt on a node's database. Mirrored files are no part of a base backup.

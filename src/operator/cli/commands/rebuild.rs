@@ -44,11 +44,19 @@ pub(crate) async fn run(
     let data_dir = local.map_or_else(|_| PathBuf::from("/var/lib/hasup"), |local| local.config.data_dir);
     let own = local::client_for_targets(&cli.reach, &data_dir, vec![ApiTarget::Tcp(own)])?;
     let mut progress = ProgressLine::default();
+    let mut shown_failure: Option<String> = None;
     loop {
         if let Ok(status) = own.status().await {
             let streams = status.state == NodeState::Standby && status.postgres.is_streaming;
             if (streams || status.state == NodeState::Active) && !status.postgres.rejects_clients {
                 break;
+            }
+
+            let failure = status.node(name).and_then(|node| node.postgres_failure.clone());
+            if let Some(why) = failure.filter(|why| shown_failure.as_ref() != Some(why)) {
+                progress.finish()?;
+                print_escaped_to_stderr(&format!("{name} keeps trying, also if you interrupt this command: {why}"))?;
+                shown_failure = Some(why);
             }
             progress.update(status.progress.as_ref())?;
         }
