@@ -4,8 +4,10 @@ use std::fs::{self, File};
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use raft_tests::program::{acquire_test_slot, postgres_skip_reason, skip};
+use raft_tests::wait::wait_for_true;
 use serde_json::Value;
 
 use crate::access_rules::probe;
@@ -252,6 +254,43 @@ fn named_source_that_cannot_be_copied_is_given_up() {
     one.wait_for_status("the replaced source in the history", |_| {
         one.json(&["history"]).to_string().contains("n189 was to be the source")
     });
+}
+
+#[test]
+#[ignore = "full"]
+fn interrupted_copy_is_not_resumed_from_a_standby_that_has_lost_pages() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("interrupted_copy_is_not_resumed_from_a_standby_that_has_lost_pages", &why);
+    }
+    let _place = acquire_test_slot();
+    let mut nodes = start_cluster(204, &TOLERANT_LEASE);
+    nodes[2].stop();
+    fs::write(nodes[2].folder.path().join("node.toml"), "[postgres]\ncopy_rate = \"2MB\"\n").unwrap();
+    nodes[2].run();
+    wait_until_all_are_healthy(&nodes);
+    create_tables(&nodes, &["orders"]);
+    let [one, two, three] = &nodes;
+
+    // This file makes the copy of the active node fail, so the standby is copied without being named.
+    let unreadable = one.data_dir().join("pgdata/base/1/99999");
+    fs::write(&unreadable, "unreadable").unwrap();
+    fs::set_permissions(&unreadable, fs::Permissions::from_mode(0o000)).unwrap();
+    let table = open(two, "orders");
+    one.json(&["nodes", "rebuild", "n206", "--no-wait"]);
+    // A brief session that only lists the files comes first.
+    let interrupt = "select count(pg_terminate_backend(pid)) from pg_stat_activity \
+                     where application_name = 'hasup_copy' and backend_start < now() - interval '0.3 s'";
+    wait_for_true("a copy of the standby", Duration::from_secs(120), || two.sql(interrupt) != "0");
+
+    // The next attempt starts a second later. Only a comparison of the files finds this damage.
+    table.set_len(10 * PAGE_BYTES).unwrap();
+    fs::remove_file(&unreadable).unwrap();
+
+    one.wait_for_status("the end of the rebuild", |_| {
+        one.hasup(&["history"]).out.contains("the database of n206 was copied")
+    });
+    assert_eq!(three.sql("select count(*) from orders"), "5000");
+    wait_for_damage(two, "public.orders");
 }
 
 /// Waits until `node` lists bad data for exactly the members called `names`.
