@@ -444,6 +444,58 @@ fn switch_over_with_unattended_pool(
 
 #[test]
 #[ignore = "full"]
+fn pool_forgets_a_standby_that_it_has_logged_in_to() {
+    if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned())) {
+        return skip("pool_forgets_a_standby_that_it_has_logged_in_to", &why);
+    }
+    log_in_to_the_former_primary(156);
+}
+
+#[test]
+#[ignore = "full"]
+fn newest_pgbouncer_forgets_a_standby_that_it_has_logged_in_to() {
+    let obstacle = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned()));
+    if let Some(why) = obstacle.or_else(|| use_newest_pgbouncer().err()) {
+        return skip("newest_pgbouncer_forgets_a_standby_that_it_has_logged_in_to", &why);
+    }
+    log_in_to_the_former_primary(157);
+}
+
+/// Lets a role's first login through a pool whose daemon is down reach the former primary, which is a standby by then.
+/// Asserts that libpq accepts that pool for writes once the daemon is back.
+fn log_in_to_the_former_primary(subnet: u8) {
+    let _slot = acquire_test_slot();
+    let mut nodes = form_cluster(TestNode::three_in_subnet(subnet), &["--options", "check_ttl_multiplier=4"]);
+    let active = find_active(&nodes);
+    let unattended = (active + 1) % 3;
+    nodes[active].sql("create role guest login password 'guest'");
+    nodes[active].json(&["pool", "enable"]);
+    // This waits until the pools are up to date. A reload that is still due would hide the fault.
+    nodes[active].json(&["postgres", "access", "add", "host postgres nobody all reject"]);
+    let dsn = nodes[unattended].json(&["dsn", "--pool"]);
+    let uri = dsn["uri"].as_str().unwrap();
+    let wait_for_login = |attributes: &str, is_read_only: bool| {
+        let uri = format!("{uri}&user=guest&password=guest&target_session_attrs={attributes}");
+        wait_until(Duration::from_secs(30), || {
+            let found = PoolClient::new(&uri).is_read_only();
+            require!(found == Some(is_read_only), "a new client for {attributes} has {found:?}")
+        });
+    };
+
+    nodes[unattended].kill_daemon();
+    nodes[active].wait_for_status("an unreachable node", |status| {
+        status["nodes"].as_array().is_some_and(|all| all.iter().any(|node| node["is_reachable"] == false))
+    });
+    nodes[active].json(&["switchover", "--force"]);
+    wait_for_login("any", true);
+
+    nodes[unattended].run();
+    wait_until_all_are_healthy(&nodes);
+    wait_for_login("read-write", false);
+}
+
+#[test]
+#[ignore = "full"]
 fn check_warns_while_clients_wait_for_an_exhausted_pool() {
     assert_exhaustion_is_reported("check_warns_while_clients_wait_for_an_exhausted_pool", 212, false);
 }
