@@ -261,6 +261,13 @@ impl Console {
         self.run("RECONNECT").await.map(drop)
     }
 
+    /// Replaces each server connection after its transaction, and discards the server's parameters that PgBouncer
+    /// announces to new clients. Like [`reload`](Self::reload), it must be followed by [`resume`](Self::resume).
+    pub async fn reconnect(&mut self) -> Result<(), PoolError> {
+        self.finish_logins().await?;
+        self.run("RECONNECT").await.map(drop)
+    }
+
     /// Returns the pools that have server connections, but no idle one, by database and role.
     pub async fn busy_pools(&mut self) -> Result<BTreeMap<(String, String), BusyPool>, PoolError> {
         let key = |row: &Row| (text(row, "database").to_owned(), text(row, "user").to_owned());
@@ -404,11 +411,13 @@ pub async fn sample_read_only(directory: &Path, database: &str, role: &str) -> R
 
 /// Logs in to the pool in `directory` as [`POOL_ROLE`], and calls the lookup function on the active node. Uses the Unix
 /// socket, because any local user could listen on the port after PgBouncer has died, and ask for the password.
+/// Returns whether a primary has responded.
 ///
 /// # Errors
 /// Fails if any part of that path does not work.
-pub async fn probe(directory: &Path, password: &str) -> Result<(), PoolError> {
-    query_as_pool_role(directory, password, PROBE_QUERY, PROBE_TIMEOUT).await.map(drop)
+pub async fn probe(directory: &Path, password: &str) -> Result<bool, PoolError> {
+    let rows = query_as_pool_role(directory, password, PROBE_QUERY, PROBE_TIMEOUT).await?;
+    Ok(rows.first().is_some_and(|row| text(row, "is_standby") == "f"))
 }
 
 /// A value of `default_transaction_read_only`, and the logins that it is set for.

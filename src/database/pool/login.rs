@@ -6,8 +6,9 @@
 
 use crate::POOL_ROLE;
 
-/// A query that fails unless the lookup function can be called.
-pub(crate) const PROBE_QUERY: &str = "SELECT * FROM pg_catalog.hasup_pool_login('')";
+/// A query for whether the server is a standby. It fails unless the lookup function can be called.
+pub(crate) const PROBE_QUERY: &str =
+    "SELECT pg_catalog.pg_is_in_recovery() AS is_standby, pg_catalog.count(*) FROM pg_catalog.hasup_pool_login('')";
 
 /// The query with which PgBouncer completes each login to PostgreSQL. It ends the session while a switchover has made the
 /// server read-only by default. PgBouncer announces the settings of a role's first session to all its later clients.

@@ -2,7 +2,7 @@
 //!
 //! The operator's settings and the lasting problems are [records] in the store. Each node runs its own PgBouncer
 //! ([`supervisor`], [`pause`]). The active node prepares PostgreSQL for it ([`provision`]), and pauses all pools before
-//! it hands its role over ([`handover`]). A failover involves none of this: the relay moves the connections.
+//! it hands its role over ([`handover`]). A failover involves no pause: the relay moves the connections.
 
 mod handover;
 mod kept_default;

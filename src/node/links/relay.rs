@@ -120,6 +120,11 @@ impl LocalRelayPorts {
         self.orders.borrow().active.is_some()
     }
 
+    /// Returns the generation in which the primary to which the relay has a route was promoted.
+    pub(crate) fn primary_generation(&self) -> Option<RoleSince> {
+        self.orders.borrow().active.as_ref().map(|server| server.promoted)
+    }
+
     /// Returns the primary to which the relay has a route, if none of its addresses accepts a connection `within` that
     /// time.
     pub(crate) async fn unreachable_primary(&self, within: Duration) -> Option<UpstreamServer> {

@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use hasup_base::role::RoleSince;
 use hasup_base::sys::current_exe;
 use hasup_base::types::Generation;
 use hasup_data_dir::pool_directory;
@@ -32,6 +33,12 @@ pub(super) struct ConsoleState {
     pub(super) size: Option<u32>,
     /// Whether PgBouncer is known to be unpaused and to have that size. If not, the supervisor resumes it.
     pub(super) is_resumed: bool,
+    /// The generation of the newest primary since whose promotion PgBouncer has started or reconnected, if known.
+    ///
+    /// PgBouncer announces the parameters of a role's first server connection to all its later clients, until it
+    /// reconnects. An outdated route can have led that connection to a standby, and libpq then refuses the pool for
+    /// writes. So PgBouncer reconnects once for each new primary.
+    pub(super) reconnected_for: Option<RoleSince>,
     watchdog: Option<Watchdog>,
 }
 
@@ -112,7 +119,7 @@ impl PauseControl {
                 }
                 // The requester need not wait for a hung PgBouncer once more.
                 self.requested.send_if_modified(|(_, now)| now.take_if(|now| is_this(now)).is_some());
-                match self.release(&mut console, size).await {
+                match self.release(&mut console, pause, size).await {
                     Ok(()) => tracing::info!("the pool has resumed"),
                     Err(error) => tracing::warn!(%error, "the pool could not be resumed. Trying again"),
                 }
@@ -141,8 +148,17 @@ impl PauseControl {
         std::future::pending().await
     }
 
-    async fn release(&self, state: &mut ConsoleState, size: u32) -> Result<(), PoolError> {
-        Console::open(&self.directory).await?.resume(size).await?;
+    async fn release(&self, state: &mut ConsoleState, pause: Pause, size: u32) -> Result<(), PoolError> {
+        let mut console = Console::open(&self.directory).await?;
+
+        // A paused pool has no server connections to lose, whereas the supervisor would replace the new ones.
+        let successor = self.ports.primary_generation().filter(|primary| *primary > RoleSince::from(pause.promoted));
+        if !state.is_resumed && successor > state.reconnected_for {
+            console.reconnect().await?;
+            state.reconnected_for = successor;
+        }
+
+        console.resume(size).await?;
         state.is_resumed = true;
         state.watchdog(&self.directory)?.announce(None).await
     }

@@ -9,7 +9,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hasup_api::pool::{NodePoolStatus, PoolState};
-use hasup_base::sys::fs::{ensure_dir, write_durably};
+use hasup_base::role::RoleSince;
+use hasup_base::sys::fs::{ensure_dir, write_durably, write_volatile};
 use hasup_base::sys::optional;
 use hasup_base::sys::rotate::{LOG_BYTES_MAX, rotate};
 use hasup_data_dir::pool_directory;
@@ -78,6 +79,8 @@ const RESOLVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The file with a hash of everything that the running PgBouncer has loaded, so that a new daemon need not reload it.
 /// It is empty until a new PgBouncer is known to have all its ports.
 const LOADED_FILE: &str = "loaded";
+/// The file with [`ConsoleState::reconnected_for`], so that a new daemon reconnects only if the primary has changed.
+const RECONNECTED_FILE: &str = "reconnected-for";
 
 /// A reason why this node's pool does not work, or will not after the next boot.
 #[derive(Debug, thiserror::Error)]
@@ -180,6 +183,8 @@ struct Supervision {
     console: Option<(Console, Version)>,
     /// The time of the latest successful test query, unless one has failed since.
     probed_at: Option<Instant>,
+    /// The generation of the newest primary that a test query has reached. The relay is then known to use its route.
+    probed_primary: Option<RoleSince>,
     failing_since: Option<Instant>,
     /// The problem from before the daemon's start, until it expires or a new one replaces it.
     inherited: Option<(String, Instant)>,
@@ -552,8 +557,12 @@ impl PoolSupervisor {
         let probed_at = probed_at.filter(|_| is_unchanged);
         known.probed_at = probed_at.filter(|at| at.elapsed() < PROBE_INTERVAL || !self.ports.has_primary());
         if known.probed_at.is_none() && self.ports.is_open(upstream) && self.ports.has_primary() {
+            let primary = self.ports.primary_generation();
             match console::probe(&self.directory, &derive_password(&self.cluster, &reports)).await {
-                Ok(()) => known.probed_at = Some(Instant::now()),
+                Ok(is_primary) => {
+                    known.probed_at = Some(Instant::now());
+                    known.probed_primary = known.probed_primary.max(primary.filter(|_| is_primary));
+                }
                 Err(_) if self.pause.is_paused() || !self.ports.has_primary() => known.probed_at = probed_at,
                 Err(_) if known.lacked_primary_at.is_some_and(|at| at.elapsed() < PROBLEM_REPORT_DELAY) => {
                     return Err(PoolProblem::NoPrimary);
@@ -704,6 +713,7 @@ impl PoolSupervisor {
         if is_started {
             write(LOADED_FILE, "")?;
             known.kept_default.reset(&self.directory)?;
+            shared.reconnected_for = self.ports.primary_generation();
         }
         let (console, _) = match &mut known.console {
             Some(running) => running,
@@ -718,11 +728,15 @@ impl PoolSupervisor {
                 }
             }
         }
-        let must_reconnect = config.shares_read_only() && known.read_only.may_have_missed_one(&self.directory);
+        let stored_primary = read(RECONNECTED_FILE).parse().ok().map(RoleSince);
+        shared.reconnected_for = shared.reconnected_for.or(stored_primary);
+        let must_reconnect = known.probed_primary > shared.reconnected_for
+            || (config.shares_read_only() && known.read_only.may_have_missed_one(&self.directory));
         if !is_started && (read(LOADED_FILE) != loaded.as_str() || must_reconnect) {
             shared.is_resumed = false;
             known.kept_default.record_reconnection();
             console.reload().await?;
+            shared.reconnected_for = shared.reconnected_for.max(known.probed_primary);
         }
         known.read_only.take_over();
         if is_started || !shared.is_resumed || shared.size != Some(config.size) {
@@ -734,6 +748,12 @@ impl PoolSupervisor {
         }
         shared.watchdog(&self.directory)?;
         write(LOADED_FILE, &loaded)?;
+        // Without the file, the next daemon only reconnects once more. A full disk must not fail the pool for that.
+        if let Some(primary) = shared.reconnected_for.filter(|primary| Some(*primary) != stored_primary)
+            && let Err(error) = write_volatile(&self.directory.join(RECONNECTED_FILE), primary.to_string().as_bytes())
+        {
+            tracing::debug!(%error, "could not record the primary for which the pool has reconnected, retrying");
+        }
         Ok(is_started)
     }
 
