@@ -582,7 +582,7 @@ impl StepExecutor {
         self.database.record_switchover_checkpoint(generation);
         stop_active_services(&self.root, generation).await;
         let has_pool = PoolSettings::of(&self.cluster.store.state()).is_some();
-        let has_consumers = self.user_slots.drain_logical_consumers(has_pool).await;
+        let drain = self.user_slots.drain_logical_consumers(has_pool).await;
         let stopped = async {
             self.guard.client()?.stop(StopMode::Fast { limit }).await?;
             self.apply_lowered_settings().await;
@@ -590,7 +590,7 @@ impl StepExecutor {
         };
         match stopped.await {
             Ok(position) => {
-                if has_consumers {
+                if drain.is_some() {
                     self.user_slots.record_drained_slots(position).await;
                 }
                 self.database.record_clean_stop(generation, position, standbys);

@@ -81,6 +81,8 @@ pub(crate) struct UserSlotSync {
     drained_slots: Mutex<Vec<DrainedLogicalSlot>>,
     /// Whether client writes are blocked until the former active node's logical slots are recreated here.
     blocks_writes: AtomicBool,
+    /// The lock that is held while client writes are blocked for this node's shutdown as the primary.
+    drain_lock: tokio::sync::Mutex<()>,
     /// The logical slots whose consumers were already disconnected once so that `failover` can be enabled on the slot.
     interrupted: Mutex<BTreeSet<String>>,
     /// Whether the local PostgreSQL synchronizes logical slots, or would do so as a standby.
@@ -103,6 +105,7 @@ impl UserSlotSync {
             missing_on_standbys: Mutex::default(),
             drained_slots: Mutex::default(),
             blocks_writes: AtomicBool::default(),
+            drain_lock: tokio::sync::Mutex::default(),
             interrupted: Mutex::default(),
             // Until the first check, consumers must keep waiting for the standbys as before the daemon's restart.
             syncs_logical_slots: AtomicBool::new(logical_sync::is_feedback_set(&database.postgres)),
@@ -196,8 +199,10 @@ impl UserSlotSync {
             self.drop_unverified_slots().await;
         }
         if !live.in_recovery {
-            // A daemon that died during a promotion may have left writes blocked.
-            if !self.blocks_writes.load(Ordering::Relaxed) {
+            // A failed shutdown, or a daemon that died during a handover, may have left writes blocked.
+            if let Ok(_no_drain) = self.drain_lock.try_lock()
+                && !self.blocks_writes.load(Ordering::Relaxed)
+            {
                 self.unblock_client_writes();
             }
             let report = self.inspect_and_report_user_slots().await.map_err(|error| format_error_chain(&error))?;
@@ -479,15 +484,17 @@ impl UserSlotSync {
     }
 
     /// Stops writes before a clean shutdown so that logical replication consumers can receive all changes. Returns
-    /// whether there are logical slots to hand over.
-    pub(crate) async fn drain_logical_consumers(&self, has_pool: bool) -> bool {
+    /// `None` if there are no logical slots to hand over. Otherwise the caller must keep the result until PostgreSQL has
+    /// stopped, or the next synchronization unblocks writes.
+    pub(crate) async fn drain_logical_consumers(&self, has_pool: bool) -> Option<tokio::sync::MutexGuard<'_, ()>> {
         self.drained_slots.lock().clear();
         if !self.needs_logical_slot_handover() {
-            return false;
+            return None;
         }
         match self.has_logical_slots().await {
-            Ok(false) => false,
+            Ok(false) => None,
             Ok(true) => {
+                let drain = self.drain_lock.lock().await;
                 if has_pool
                     && let Err(error) =
                         logical_handover::disconnect_pools(&self.database.postgres, SLOT_HANDOVER_TIMEOUT).await
@@ -499,11 +506,11 @@ impl UserSlotSync {
                 {
                     tracing::info!(error = %format_error_chain(&error), "logical replication consumers may have to resynchronize after this switchover");
                 }
-                true
+                Some(drain)
             }
             Err(error) => {
                 tracing::debug!(error = %format_error_chain(&error), "could not list the logical slots before the shutdown");
-                false
+                None
             }
         }
     }
