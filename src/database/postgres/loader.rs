@@ -95,8 +95,8 @@ impl LoadingServer {
 }
 
 /// The result of one run of the loader.
-#[derive(Debug, Default)]
-struct Trace {
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Trace {
     /// The files that the loader mapped.
     files: BTreeSet<PathBuf>,
     /// The reasons why loading would fail.
@@ -160,17 +160,32 @@ fn watch(path: &Path) -> (PathBuf, Option<FileVersion>) {
 #[derive(Debug, Default)]
 pub struct LoadChecker {
     passed: Mutex<BTreeMap<PathBuf, WatchedFiles>>,
+    /// The latest trace of the server without a library.
+    baseline: Mutex<Option<Baseline>>,
+}
+
+/// A trace of the server alone, and the circumstances in which it holds. The results in `passed` share them.
+#[derive(Debug)]
+struct Baseline {
+    search_path: Option<OsString>,
+    watched: WatchedFiles,
+    trace: Trace,
+}
+
+fn is_unchanged(files: &WatchedFiles) -> bool {
+    files.iter().all(|(path, seen)| FileVersion::read(path) == *seen)
 }
 
 impl LoadChecker {
     /// Returns why `server` could not load the existing file `library`. Returns `None` if it could, or if this system's
-    /// loader cannot be asked.
+    /// loader cannot be asked. `alone` is the current result of [`Self::trace_server_alone`].
     ///
     /// # Errors
     /// Fails if the loader times out, cannot be started or is killed.
     pub(crate) async fn find_failure(
         &self,
         server: &LoadingServer,
+        alone: &Trace,
         library: &Path,
     ) -> Result<Option<String>, ExecError> {
         if self.has_passed(library) || library.to_string_lossy().contains(PRELOAD_SYNTAX) {
@@ -178,8 +193,7 @@ impl LoadChecker {
         }
 
         // The versions are read first, so that a change during the trace causes another trace.
-        let mut watched = Vec::from([library, server.pid_file.as_path(), Path::new(LOADER_CACHE)].map(watch));
-        let alone = if server.is_script() { Trace::default() } else { server.trace(Path::new("")).await? };
+        let mut watched = vec![watch(library)];
 
         // A loader without the trace mode, such as musl's, lists no files, and would run the library's code.
         if !alone.files.is_empty() {
@@ -202,9 +216,27 @@ impl LoadChecker {
         Ok(None)
     }
 
+    /// Returns the trace of `server` without a library. If it has to be repeated, no library counts as passed any more.
+    pub(crate) async fn trace_server_alone(&self, server: &LoadingServer) -> Result<Trace, ExecError> {
+        let search_path = server.search_path();
+        if let Some(known) = &*self.baseline.lock()
+            && known.search_path == search_path
+            && is_unchanged(&known.watched)
+        {
+            return Ok(known.trace.clone());
+        }
+
+        let mut watched = vec![watch(&server.program), watch(Path::new(LOADER_CACHE))];
+        let trace = if server.is_script() { Trace::default() } else { server.trace(Path::new("")).await? };
+        watched.extend(trace.files.iter().map(|path| watch(path)));
+
+        self.passed.lock().clear();
+        *self.baseline.lock() = Some(Baseline { search_path, watched, trace: trace.clone() });
+        Ok(trace)
+    }
+
     /// Returns whether `library` passed, and none of its files has changed since.
     fn has_passed(&self, library: &Path) -> bool {
-        let is_unchanged = |files: &WatchedFiles| files.iter().all(|(path, seen)| FileVersion::read(path) == *seen);
         self.passed.lock().get(library).is_some_and(is_unchanged)
     }
 }
@@ -225,6 +257,11 @@ mod tests {
         let libc = files.iter().find(|path| path.ends_with("libc.so.6")).unwrap();
         let library = fs::read(libc.with_file_name("libresolv.so.2")).unwrap();
         (server, library)
+    }
+
+    async fn check(checker: &LoadChecker, server: &LoadingServer, library: &Path) -> Option<String> {
+        let alone = checker.trace_server_alone(server).await.unwrap();
+        checker.find_failure(server, &alone, library).await.unwrap()
     }
 
     /// Returns `content` with every `old` replaced by `new`, which has the same length.
@@ -261,12 +298,40 @@ mod tests {
         ];
         for (content, expected) in faults {
             install(&library, &content);
-            let reason = checker.find_failure(&server, &library).await.unwrap();
+            let reason = check(&checker, &server, &library).await;
             assert!(reason.as_ref().is_some_and(|it| it.contains(expected)), "{expected}: {reason:?}");
 
             install(&library, &intact);
-            assert_eq!(checker.find_failure(&server, &library).await.unwrap(), None);
+            assert_eq!(check(&checker, &server, &library).await, None);
             assert!(checker.has_passed(&library), "the next check starts no process");
+        }
+    }
+
+    #[tokio::test]
+    async fn restart_of_the_server_repeats_the_traces_only_if_its_search_path_has_changed() {
+        let folder = tempfile::tempdir().unwrap();
+        let (server, intact) = server_and_library(folder.path()).await;
+        let libraries = ["first.so", "second.so"].map(|name| folder.path().join(name));
+        let checker = LoadChecker::default();
+        for library in &libraries {
+            install(library, &intact);
+            assert_eq!(check(&checker, &server, library).await, None);
+        }
+
+        for (environment, is_kept) in [(None, true), (Some(("LD_LIBRARY_PATH", folder.path())), false)] {
+            let mut command = tokio::process::Command::new("/bin/sleep");
+            let postmaster = command.arg("60").env_clear().envs(environment).kill_on_drop(true).spawn().unwrap();
+            let pid = postmaster.id().unwrap();
+            install(&server.pid_file, pid.to_string().as_bytes());
+            // The kernel shows the environment only once it has loaded the program.
+            while fs::read(format!("/proc/{pid}/cmdline")).unwrap().is_empty()
+                || server.search_path().is_none() != is_kept
+            {
+                tokio::task::yield_now().await;
+            }
+
+            assert_eq!(check(&checker, &server, &libraries[0]).await, None);
+            assert_eq!(checker.has_passed(&libraries[1]), is_kept);
         }
     }
 
@@ -278,7 +343,7 @@ mod tests {
         let library = folder.path().join("extension.so");
         install(&server.program, b"#!/bin/sh\n");
         install(&library, b"broken");
-        assert_eq!(LoadChecker::default().find_failure(&server, &library).await.unwrap(), None);
+        assert_eq!(check(&LoadChecker::default(), &server, &library).await, None);
     }
 
     #[test]

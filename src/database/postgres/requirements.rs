@@ -147,6 +147,7 @@ impl DatabaseRequirements {
             pid_file: layout.pgdata.join("postmaster.pid"),
             owner: layout.owner,
         };
+        let alone = loader.trace_server_alone(&server).await?;
 
         for path in self.libraries.keys() {
             let candidates = library_candidates(&server.library_dir, path);
@@ -154,7 +155,7 @@ impl DatabaseRequirements {
                 continue;
             }
             let fault = match candidates.into_iter().find(|file| file.is_file()) {
-                Some(file) => loader.find_failure(&server, &file).await?.map(LibraryFault::Unloadable),
+                Some(file) => loader.find_failure(&server, &alone, &file).await?.map(LibraryFault::Unloadable),
                 None => Some(LibraryFault::Absent),
             };
             faults.extend(fault.map(|fault| (path.clone(), fault)));
