@@ -46,6 +46,9 @@ const LOGICAL_SYNC_GRACE_PERIOD: Duration = Duration::from_secs(60);
 const IDLE_SLOT_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// Timeout for requesting the drained logical slots from the former active node. Clients wait meanwhile.
 const DRAINED_SLOTS_TIMEOUT: Duration = Duration::from_millis(300);
+/// The same timeout if that node is known to have logical slots, which are lost without its response. It is far below
+/// the time that a promotion may take.
+const KNOWN_DRAINED_SLOTS_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time by which work for logical replication consumers may delay a switchover, on either node.
 const SLOT_HANDOVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time that a switchover waits for standbys to synchronize logical slots.
@@ -72,6 +75,8 @@ pub(crate) struct UserSlotSync {
     last_check: LastCheck,
     /// The logical slots in the active node's latest report that PostgreSQL is to synchronize.
     reported_slots: Mutex<Vec<UserSlot>>,
+    /// Whether the active node's latest report lists any logical slot.
+    has_reported_logical_slot: AtomicBool,
     /// The active node's slots that this node could not mirror as a standby, each with the time of the failure and
     /// whether it is logical.
     missing: Mutex<BTreeMap<String, (BootTime, bool)>>,
@@ -106,6 +111,7 @@ impl UserSlotSync {
             drained_slots: Mutex::default(),
             blocks_writes: AtomicBool::default(),
             drain_lock: tokio::sync::Mutex::default(),
+            has_reported_logical_slot: AtomicBool::default(),
             interrupted: Mutex::default(),
             // Until the first check, consumers must keep waiting for the standbys as before the daemon's restart.
             syncs_logical_slots: AtomicBool::new(logical_sync::is_feedback_set(&database.postgres)),
@@ -123,9 +129,11 @@ impl UserSlotSync {
     fn record_report(&self, report: &UserSlotsReport, requested_at: BootTime) {
         *self.warnings.lock() = report.problems();
         *self.reported_slots.lock() = self.select_slots_to_synchronize(&report.slots);
+        let has_logical_slot = report.slots.iter().any(|slot| slot.logical.is_some());
+        self.has_reported_logical_slot.store(has_logical_slot, Ordering::Relaxed);
 
         // The active node learns of a missing copy of a logical slot only from the standbys' earlier requests.
-        let has_copies = !report.streams.is_empty() && report.slots.iter().any(|slot| slot.logical.is_some());
+        let has_copies = !report.streams.is_empty() && has_logical_slot;
         if !report.awaits_copies {
             self.last_check.record_at(if has_copies {
                 requested_at.before(MISSING_SLOT_REPORT_TTL)
@@ -540,14 +548,16 @@ impl UserSlotSync {
         if !knows || *node == self.cluster.local_node.me || !self.needs_logical_slot_handover() {
             return Vec::new();
         }
-        let answer = self
-            .cluster
-            .network
-            .peers
-            .call(*node, MemberProtocol::Bulk, PeerRequest::LeftSlots, DRAINED_SLOTS_TIMEOUT)
-            .await;
+
+        let expects_slots = self.has_reported_logical_slot.load(Ordering::Relaxed);
+        let limit = if expects_slots { KNOWN_DRAINED_SLOTS_TIMEOUT } else { DRAINED_SLOTS_TIMEOUT };
+        let answer = self.cluster.network.peers.call(*node, MemberProtocol::Bulk, PeerRequest::LeftSlots, limit).await;
         let left: Vec<DrainedLogicalSlot> = match answer {
             Ok(PeerResponse::LeftSlots(bytes)) => codec::decode(&bytes).unwrap_or_default(),
+            Err(error) if expects_slots => {
+                tracing::warn!(%error, "the former active node did not hand over its logical replication slots");
+                Vec::new()
+            }
             Ok(_) | Err(_) => Vec::new(),
         };
         if left.is_empty() {
