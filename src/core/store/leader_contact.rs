@@ -12,6 +12,7 @@
 
 use std::time::Duration;
 
+use hasup_base::sys::coalesced_sleep::sleep_about;
 use hasup_base::types::NodeId;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -20,6 +21,8 @@ use crate::raft::{Consensus, RaftTiming};
 
 /// The age of the last confirmation at which a follower reads on its own, because no client has.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The time by which a probe may be early, so that it shares a wakeup with other timers.
+const PROBE_LEAD: Duration = Duration::from_millis(128);
 /// Delay between attempts while a confirmation is overdue.
 const PROBE_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// The time after a confirmation for which the leader's messages count as contact. The next probe ends within it.
@@ -142,12 +145,17 @@ impl ContactTracker {
         PROBE_INTERVAL.max(self.consensus.timing().heartbeat)
     }
 
+    /// Returns the time until the next probe, or `None` if it is due.
+    fn time_until_probe(&self) -> Option<Duration> {
+        let due_in = self.interval().saturating_sub(self.confirmation_age()?);
+        (due_in > PROBE_LEAD).then_some(due_in)
+    }
+
     async fn renew_confirmation<F: Future<Output = ()>>(&self, probe: impl Fn() -> F) {
         loop {
             self.observe();
-            let due_in = self.confirmation_age().map_or(Duration::ZERO, |age| self.interval().saturating_sub(age));
-            if !due_in.is_zero() {
-                sleep(due_in).await;
+            if let Some(due_in) = self.time_until_probe() {
+                sleep_about(due_in).await;
                 continue;
             }
             // A silent leader is not probed, or a removed node would connect to it forever.
@@ -156,7 +164,7 @@ impl ContactTracker {
                 probe().await;
             }
             self.observe();
-            if self.confirmation_age().is_none_or(|age| age >= self.interval()) {
+            if self.time_until_probe().is_none() {
                 sleep(PROBE_RETRY_DELAY).await;
             }
         }

@@ -29,10 +29,13 @@ impl StatusInputs {
     /// Returns the inputs of a round, or `None` if the node has something to do or to wait for.
     pub(super) fn of_idle_round(view: &NodeView, plan: &NodePlan) -> Option<Self> {
         let fresh_peers = view.heartbeats.peers.iter().filter(|(_, peer)| peer.is_fresh(view.now, &view.timing));
+        // On a primary, this time grows between two observations even if nothing stalls.
+        let stalled_for = Duration::from_secs(view.postgres.stalled_for.as_secs());
+
         (plan.steps.is_empty() && plan.waiting_on.is_empty()).then(|| Self {
             own: plan.lease_intent.report.clone(),
             peers: fresh_peers.map(|(node, peer)| (*node, peer.report.clone())).collect(),
-            postgres: view.postgres.clone(),
+            postgres: PostgresView { stalled_for, ..view.postgres.clone() },
             is_serving: plan.serves_until.is_some(),
         })
     }

@@ -297,7 +297,7 @@ pub(crate) async fn restart_standby_on_low_settings(
 ) {
     let mut pause = RestartSchedule::default();
     loop {
-        tokio::time::sleep(PAUSE_CHECK_INTERVAL).await;
+        sleep_at_least(PAUSE_CHECK_INTERVAL).await;
         match &database.last_observation().facts {
             PostgresCondition::Live(live) if live.in_recovery => {}
             PostgresCondition::Live(_) => {

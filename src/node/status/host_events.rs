@@ -27,6 +27,8 @@ use crate::cluster::{Cluster, log_host_event, member_name};
 
 /// The interval for sampling the host. A freeze longer than [`FREEZE_THRESHOLD`] shows as a late sample.
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(256);
+/// The interval for reading the number of out-of-memory kills, which costs the kernel far more than the other samples.
+const OOM_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// The minimum pause of the process that is logged as a freeze. It is slightly less than a new cluster's shortest
 /// lease, so that any freeze that may have cost the active role is recorded.
 const FREEZE_THRESHOLD: Duration = Duration::from_millis(900);
@@ -60,13 +62,12 @@ pub(crate) fn spawn_host_event_tasks(
     tasks.spawn("alive", maintain_alive_marker(Arc::clone(cluster), failure));
 }
 
-/// One sample of the host's clocks, out-of-memory kills and problems.
+/// One sample of the host's clocks and problems.
 struct HostSample {
     at: BootTime,
     /// The wall clock minus the boot-time clock, in milliseconds.
     offset_ms: i64,
     generation: Generation,
-    oom_kills: u64,
     troubles: BTreeSet<NodeCondition>,
 }
 
@@ -78,7 +79,6 @@ impl HostSample {
             at,
             offset_ms: ms(wall_now()) - ms(at.since(BootTime(0))),
             generation: cluster.current_generation(),
-            oom_kills: oom_kill_count(),
             troubles: machine.machine_conditions(),
         }
     }
@@ -148,6 +148,8 @@ impl LostContactTracker {
 /// Periodically samples the host and logs the events that it finds. Runs until the node stops.
 async fn monitor_host_events(cluster: Arc<Cluster>, machine: Arc<MachineMonitor>) {
     let mut last = HostSample::capture(&cluster, &machine);
+    let mut oom_kills = oom_kill_count();
+    let mut oom_sampled_at = last.at;
     let (mut silence, mut differ_since) = (LostContactTracker::default(), None);
     loop {
         sleep_at_most(SAMPLE_INTERVAL).await;
@@ -185,9 +187,13 @@ async fn monitor_host_events(cluster: Arc<Cluster>, machine: Arc<MachineMonitor>
                 &format!("the wall clock was set {} s {way}", (moved_ms.unsigned_abs() + 500) / 1000),
             );
         }
-        let killed = now.oom_kills.saturating_sub(last.oom_kills);
-        if killed > 0 {
-            log_host_event(HostEventKind::OutOfMemory, generation, &out_of_memory_message(killed));
+        // A kill may be the cause of a new generation, so it is logged under the one that it has ended.
+        if now.generation != generation || now.at.since(oom_sampled_at) >= OOM_SAMPLE_INTERVAL {
+            let before = std::mem::replace(&mut oom_kills, oom_kill_count());
+            oom_sampled_at = now.at;
+            if oom_kills > before {
+                log_host_event(HostEventKind::OutOfMemory, generation, &out_of_memory_message(oom_kills - before));
+            }
         }
         for trouble in now.troubles.difference(&last.troubles) {
             let sign = match trouble {
