@@ -15,6 +15,7 @@ mod help;
 mod host;
 mod output;
 mod past_time;
+mod suggestions;
 mod time_args;
 
 use std::io::Write;
@@ -78,7 +79,7 @@ impl CliError {
 /// # Errors
 /// The exit code if there is nothing more to do: 0 after help, 2 after a usage error.
 pub fn parse<I: IntoIterator<Item = std::ffi::OsString>>(words: I) -> Result<Cli, ExitCode> {
-    let matches = help::command_with_grouped_help().try_get_matches_from(words);
+    let matches = help::command_with_grouped_help().try_get_matches_from(words).map_err(suggestions::with_safe_tips);
     matches.and_then(|matches| Cli::from_arg_matches(&matches)).map_err(|error| {
         // If the terminal is gone, the error cannot be reported anywhere.
         let _ = error.print();
