@@ -648,6 +648,13 @@ impl Status {
     pub fn node(&self, name: &str) -> Option<&NodeStatus> {
         self.nodes.iter().find(|node| node.name == name)
     }
+
+    /// Returns the entries of `waiting_on` to show to an operator. A node without a quorum also waits for a majority to
+    /// suspect the active node, but cannot reach one, so that wait would only distract from the lost quorum.
+    pub fn shown_waits(&self) -> impl Iterator<Item = &String> {
+        // Nodes of all releases send their waits only as text.
+        self.waiting_on.iter().filter(|wait| self.cluster.majority || !wait.starts_with("a majority to lose contact"))
+    }
 }
 
 #[cfg(test)]

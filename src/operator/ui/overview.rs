@@ -150,7 +150,7 @@ fn notes(status: &Status) -> Vec<String> {
     notes.extend(status.pool.iter().map(PoolStatus::summary));
     notes.extend(status.cluster.planned_switchover.iter().map(|planned| format!("Planned: {planned}")));
     notes.extend(status.progress.iter().map(|progress| format!("{}: {}", status.me, progress.text)));
-    notes.extend(status.waiting_on.iter().map(|wait| format!("{} waits for {wait}", status.me)));
+    notes.extend(status.shown_waits().map(|wait| format!("{} waits for {wait}", status.me)));
     notes.extend(
         status.excluded.iter().map(|node| format!("{} ({}) was excluded by a recovery", node.name, node.address)),
     );

@@ -275,6 +275,15 @@ fn node_table(status: &Status) -> String {
     text
 }
 
+/// Rewords a diagnosis for the output of `hasup status`, which must not advise running that same command. Checks and
+/// notifications show the original.
+fn without_self_reference(diagnosis: &str) -> String {
+    diagnosis
+        .replace("Run `hasup status` on", "Check the status on")
+        .replace(". `hasup status`", ". The status")
+        .replace("`hasup status`", "the status")
+}
+
 /// Formats the output of `hasup status`. `notice` comes first and explains why another node responded.
 pub(crate) fn format_status(status: &Status, notice: Option<&str>) -> String {
     let mut text = format_notice(notice);
@@ -285,7 +294,7 @@ pub(crate) fn format_status(status: &Status, notice: Option<&str>) -> String {
         text.extend(status.writes_blocked.iter().map(|blocked| format!("{}\n", blocked.summary)));
         return if others.is_empty() { text } else { text + "\nlast known members:\n" + &others.concat() };
     }
-    text.extend(status.writes_blocked.iter().map(|blocked| format!("{blocked}\n\n")));
+    text.extend(status.writes_blocked.iter().map(|blocked| without_self_reference(&format!("{blocked}\n\n"))));
     let cluster = &status.cluster;
     let active = match &status.active {
         Some(name) => match status.node(name) {
@@ -346,7 +355,7 @@ pub(crate) fn format_status(status: &Status, notice: Option<&str>) -> String {
     }
     let here = format!("{} ({}) waits for:", status.me, status.state);
     let so_far = status.progress.iter().map(|progress| format!("so far: {}", progress.text));
-    text += &list(&here, &status.waiting_on.iter().cloned().chain(so_far).collect::<Vec<_>>());
+    text += &list(&here, &status.shown_waits().cloned().chain(so_far).collect::<Vec<_>>());
     text
 }
 
@@ -398,8 +407,10 @@ pub(crate) mod tests {
 
     use hasup_api::progress::{ProgressKind, ProgressStatus};
     use hasup_api::status::RaftRole;
+    use hasup_api::writes_blocked::{WritesBlocked, WritesBlockedReason};
     use hasup_base::types::{Generation, Lsn, NodeId, Timeline};
     use hasup_ha::condition::NodeCondition;
+    use hasup_ha::plan::NodeWaitReason;
     use hasup_ha::readiness::Obstacle;
     use hasup_ha::record::MemberKind;
 
@@ -605,5 +616,23 @@ last known members:
         let behind = format_status(&cluster, Some("hasup does not run here"));
         assert_eq!(behind, format!("hasup does not run here\n\n{text}"), "the rest is another node's status");
         assert_eq!(format_unix_time(0), "1970-01-01T00:00:00Z");
+    }
+
+    #[test]
+    fn status_without_quorum_neither_waits_for_a_majority_nor_advises_itself() {
+        let mut status = example_status();
+        let suspicion = NodeWaitReason::MajoritySuspects { node: NodeId(3) }.to_string();
+        status.waiting_on = vec![suspicion.clone(), NodeWaitReason::WalReplay.to_string()];
+        assert!(format_status(&status, None).contains(&suspicion));
+
+        status.cluster.majority = false;
+        status.writes_blocked = Some(WritesBlocked {
+            reason: WritesBlockedReason::NoQuorum,
+            summary: "Writes are blocked on n1: no quorum.".to_owned(),
+            next: "Run `hasup status` on n2 and n3: the cluster may be accepting writes without n1.".to_owned(),
+        });
+        let text = format_status(&status, None);
+        assert!(text.contains("\nNext: Check the status on n2 and n3: ") && !text.contains("`hasup status`"), "{text}");
+        assert!(text.ends_with("waits for:\n  PostgreSQL to replay all WAL that it has\n"), "{text}");
     }
 }
