@@ -122,6 +122,7 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
             out.print(&ActionResponse::unchanged(&error.message), &error.message)?;
             Ok(ExitCode::SUCCESS)
         }
+        Err(CliError::Node(error)) => Err(host::local_status::explain_missing_node(cli, error).await.into()),
         result => result,
     }
 }

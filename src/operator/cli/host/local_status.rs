@@ -3,7 +3,7 @@
 use std::io::{self, ErrorKind};
 use std::path::Path;
 
-use hasup_api::error::ApiError;
+use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::problem::{Problem, ProblemCode};
 use hasup_api::status::Status;
 use hasup_api::verdict::{all_problems, prepend_problem};
@@ -84,9 +84,32 @@ pub(crate) async fn fetch_status(cli: &Cli) -> Result<StatusWithNotice, CliError
         }
         Err(error) => Err(match (diagnose_unresponsive_node_if_present(cli, own, None).await, own) {
             (Some(own), _) => ApiError::new(error.code, format!("{}. {}", own.message, error.message)).into(),
-            (None, Some(_)) => ApiError::new(error.code, format!("{NO_NODE_MESSAGE}. {}", error.message)).into(),
+            (None, Some(_)) => no_node_error(&error, client.targets()).into(),
             (None, None) => error.into(),
         }),
+    }
+}
+
+/// Replaces the `error` of a command that reached no node, if the cause is that this machine has none and knows no
+/// other.
+pub(crate) async fn explain_missing_node(cli: &Cli, error: ApiError) -> ApiError {
+    if error.code != ErrorCode::Unreachable {
+        return error;
+    }
+    let Ok(client) = local::client(cli) else { return error };
+    let [ApiTarget::Admin(socket)] = client.targets() else { return error };
+    match diagnose_unresponsive_node_if_present(cli, Some(socket.as_path()), None).await {
+        Some(_) => error,
+        None => no_node_error(&error, client.targets()),
+    }
+}
+
+/// Returns the error for a machine without a node. The client's own `error` is added only if other machines were among
+/// its `targets`: that the local socket is missing says nothing new.
+fn no_node_error(error: &ApiError, targets: &[ApiTarget]) -> ApiError {
+    match targets {
+        [ApiTarget::Admin(_)] => ApiError::new(error.code, NO_NODE_MESSAGE),
+        _ => ApiError::new(error.code, format!("{NO_NODE_MESSAGE}. {}", error.message)),
     }
 }
 
@@ -213,6 +236,7 @@ fn unresponsive_message(connected: io::Result<()>, socket: &Path, ended: Option<
 
 #[cfg(test)]
 mod tests {
+    use hasup_base::config::Address;
     use hasup_base::types::NodeId;
 
     use super::*;
@@ -258,5 +282,16 @@ mod tests {
         );
         others.cluster.majority = false;
         assert!(!proves_removal(&others, &own(9, "c0ffee")), "it may have joined since");
+    }
+
+    #[test]
+    fn machine_without_a_node_says_only_that_unless_others_were_tried() {
+        let error = ApiError::new(ErrorCode::Unreachable, "No node could be reached");
+        let mut targets = vec![ApiTarget::Admin("/run/hasup/n1.sock".into())];
+        let alone = no_node_error(&error, &targets);
+        assert_eq!((alone.code, alone.message.as_str()), (ErrorCode::Unreachable, NO_NODE_MESSAGE));
+
+        targets.push(ApiTarget::Tcp(Address::parse("db2", 7401).unwrap()));
+        assert_eq!(no_node_error(&error, &targets).message, format!("{NO_NODE_MESSAGE}. No node could be reached"));
     }
 }
