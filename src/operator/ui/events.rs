@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hasup_api::error::ApiError;
+use hasup_api::history::{event_title, rule_for_operators};
 use hasup_api::members::member_name;
 use hasup_api::request::NodeRequest;
 use hasup_api::response::ApiResponse;
@@ -52,7 +53,7 @@ fn kind(event: &HistoryEvent) -> Markup {
         (false, true) => Tone::Info,
         (false, false) => Tone::Neutral,
     };
-    badge(tone, &event.kind.replace('_', " "))
+    badge(tone, &event_title(event))
 }
 
 /// Renders the last `count` events, newest first.
@@ -68,7 +69,7 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
     // Search the masked text, as matches would otherwise reveal a secret letter by letter.
     let searched = |event: &&HistoryEvent| {
         let facts: Vec<_> = event.why.facts.iter().chain([&event.why.step]).map(|fact| mask_message(fact)).collect();
-        format!("{} {}", event.kind.replace('_', " "), facts.join(" "))
+        format!("{} {}", event_title(event), facts.join(" "))
     };
     let listing = Listing::new(visit.query, state.events.iter().rev().map(|stored| &stored.event), searched);
     let rows = listing.rows.iter().map(|event| {
@@ -82,7 +83,8 @@ pub(super) fn render(visit: &Visit<'_>) -> Page {
                 @if why.facts.len() > FACTS_MAX.0 { li { (prose("`hasup history` has more")) } }
             }
             small {
-                "Rule: " (why.rule) " · generation " (event.generation.to_string()) " · recorded by "
+                @if let Some(rule) = rule_for_operators(event) { "Rule: " (rule) " · " }
+                "generation " (event.generation.to_string()) " · recorded by "
                 (member_name(event.by, &state)) " · "
                 a href=(url("events/why", &[("at", &at)])) { "Explain the active role at this time" }
             }

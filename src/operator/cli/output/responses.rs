@@ -3,7 +3,7 @@
 use std::io::{ErrorKind, Write};
 
 use anyhow::Context;
-use hasup_api::history::EventInfo;
+use hasup_api::history::{EventInfo, event_title, rule_for_operators};
 use hasup_api::problem::ProblemCode;
 pub(crate) use hasup_api::status::format_unix_time;
 use hasup_api::status::{CheckStatus, NodeStatus, Status};
@@ -377,23 +377,18 @@ pub(crate) fn format_health_checks(status: &Status, notice: Option<&str>) -> Str
     format!("{}checks of {}\n\n{table}", format_notice(notice), status.me)
 }
 
-/// Returns whether `rule` is a numbered protocol rule such as L18. Those are meant for hasup's developers.
-fn is_protocol_rule(rule: &str) -> bool {
-    rule.strip_prefix('L').is_some_and(|rest| rest.starts_with(|c: char| c.is_ascii_digit()))
-}
-
 /// Formats the output of `hasup history`: each event with its cause.
 pub(crate) fn format_history(events: &[EventInfo]) -> String {
     let mut text = String::new();
     for info in events {
         let event = &info.event;
         let when = format_unix_time(event.at_ms / 1000);
-        text += &format!("{} {when} generation {} {} {}", info.id, event.generation, info.node, event.kind);
+        text += &format!("{} {when} generation {} {} {}", info.id, event.generation, info.node, event_title(event));
         if !event.why.step.is_empty() {
             text += &format!(": {}", escape::escape_line(&event.why.step));
         }
-        if !event.why.rule.is_empty() && !is_protocol_rule(&event.why.rule) {
-            text += &format!(" ({})", escape::escape_line(&event.why.rule));
+        if let Some(rule) = rule_for_operators(event) {
+            text += &format!(" ({})", escape::escape_line(rule));
         }
         text.push('\n');
         text += &format_lines("    ", &event.why.facts);
@@ -412,7 +407,7 @@ pub(crate) mod tests {
     use hasup_ha::condition::NodeCondition;
     use hasup_ha::plan::NodeWaitReason;
     use hasup_ha::readiness::Obstacle;
-    use hasup_ha::record::MemberKind;
+    use hasup_ha::record::{DecisionExplanation, HistoryEvent, MemberKind};
 
     use super::*;
 
@@ -634,5 +629,22 @@ last known members:
         let text = format_status(&status, None);
         assert!(text.contains("\nNext: Check the status on n2 and n3: ") && !text.contains("`hasup status`"), "{text}");
         assert!(text.ends_with("waits for:\n  PostgreSQL to replay all WAL that it has\n"), "{text}");
+    }
+
+    #[test]
+    fn history_shows_words_instead_of_stored_names_and_rule_numbers() {
+        let info = |kind: &str, rule: &str| {
+            let why = DecisionExplanation { facts: Vec::new(), rule: rule.to_owned(), step: "a step".to_owned() };
+            let kind = kind.to_owned();
+            let event = HistoryEvent { at_ms: 0, by: NodeId(1), generation: Generation(2), kind, why, details: None };
+            EventInfo { id: 9, node: "n1".to_owned(), event }
+        };
+        let expected = "\
+9 1970-01-01T00:00:00Z generation 2 n1 operator needed: a step (a rule)
+9 1970-01-01T00:00:00Z generation 2 n1 cluster updated: a step
+9 1970-01-01T00:00:00Z generation 2 n1 member joined: a step
+";
+        let events = [info("person_asked", "a rule"), info("record_changed", "L18"), info("member_joined", "")];
+        assert_eq!(format_history(&events), expected);
     }
 }
