@@ -95,7 +95,7 @@ pub(crate) async fn run(cli: &Cli, out: OutputWriter) -> Result<ExitCode, CliErr
             }
             let text = match (&cli.command, &answer) {
                 (Command::Postgres { command: Some(access) }, ApiResponse::Postgres(info)) if lists_access(access) => {
-                    access_text(info)
+                    access_text(&info.access)
                 }
                 (
                     Command::Salvage { command: Some(salvage::SalvageCommand::Export(_)) },
@@ -358,7 +358,7 @@ fn postgres_text(info: &PostgresConfigInfo) -> String {
         rows => format_table(&["SETTING", "VALUE", "STATE"], rows),
     };
     text += &sizing_text(info);
-    text += &format!("\n{}", access_text(info));
+    text += &format!("\n{}", access_text(&info.access));
     if !info.unreachable.is_empty() {
         text += &format!("\nno response from {}\n", info.unreachable.join(", "));
     }
@@ -382,11 +382,11 @@ fn sizing_text(info: &PostgresConfigInfo) -> String {
     if rows.is_empty() { String::new() } else { format!("\n{}", format_table(&head, &rows)) }
 }
 
-fn access_text(info: &PostgresConfigInfo) -> String {
-    let rows: Vec<_> = (1..).zip(&info.access).map(|(number, row)| vec![number.to_string(), row.clone()]).collect();
+fn access_text(rules: &[String]) -> String {
+    let rows: Vec<_> = (1..).zip(rules).map(|(number, row)| vec![number.to_string(), row.clone()]).collect();
     match rows.as_slice() {
         [] => "No pg_hba.conf rules are shared; `hasup postgres access add` adds one\n".to_owned(),
-        rows => format_table(&["NO", "ACCESS ROW"], rows),
+        rows => format_table(&["NUMBER", "PG_HBA.CONF RULE"], rows),
     }
 }
 
@@ -426,4 +426,15 @@ pub(crate) fn format_cluster_started_output(
         token.join_token.expose()
     );
     (value, text)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn heading_of_the_hba_rules_names_its_columns() {
+        let text = access_text(&["host all all all reject".to_owned()]);
+        assert_eq!(text, "NUMBER  PG_HBA.CONF RULE\n1       host all all all reject\n");
+    }
 }
