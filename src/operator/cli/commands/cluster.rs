@@ -139,7 +139,7 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
         Command::Promote { node, force } => NodeRequest::Promote { node: node.clone(), force: *force },
         Command::Options { command: None | Some(OptionsCommand::List) } => NodeRequest::OptionsList,
         Command::Options { command: Some(OptionsCommand::Set { changes }) } => NodeRequest::OptionsSet {
-            changes: options::parse_option_changes(changes).map_err(|error| usage(error.to_string()))?,
+            changes: options::parse_option_changes(changes).map_err(|error| usage(describe_option_error(&error)))?,
             reports_change: true,
         },
         Command::Postgres { command } => postgres_request(command.as_ref())?,
@@ -223,6 +223,14 @@ fn build_request(cli: &Cli) -> Result<NodeRequest, CliError> {
             return Err(usage("this build does not have that command. Nothing was done".to_owned()));
         }
     })
+}
+
+/// Describes a refused `hasup options set`. An unknown name may be a setting that is changed elsewhere.
+fn describe_option_error(error: &options::OptionError) -> String {
+    if !matches!(error, options::OptionError::Unknown(_)) {
+        return error.to_string();
+    }
+    format!("{error}. `hasup postgres set` changes PostgreSQL's settings, and {} those of this node", local::NODE_FILE)
 }
 
 fn postgres_request(command: Option<&PostgresCommand>) -> Result<NodeRequest, CliError> {
@@ -436,5 +444,11 @@ mod tests {
     fn heading_of_the_hba_rules_names_its_columns() {
         let text = access_text(&["host all all all reject".to_owned()]);
         assert_eq!(text, "NUMBER  PG_HBA.CONF RULE\n1       host all all all reject\n");
+    }
+
+    #[test]
+    fn unknown_option_names_the_other_places_of_settings() {
+        let text = describe_option_error(&options::OptionError::Unknown("work_mem".to_owned()));
+        assert!(text.contains("`hasup postgres set`") && text.contains("hasup.toml"), "{text}");
     }
 }
