@@ -189,10 +189,11 @@ async fn prepare_drill(
 /// Returns the description of the drill that the operator reads before confirming.
 fn describe_drill(play: &DrillRunner) -> String {
     let DrillObjective { gap_ms, loss } = play.objective;
+    let window = play.window.map(|window| format!("\nSteps run only from {window}.")).unwrap_or_default();
     format!(
         "A drill on the cluster {}, which keeps serving its users. {} is active.\n{}Objective: no write gap longer \
          than {gap_ms} ms, {} acknowledged rows lost.\nBefore each step it checks whether losing a node would lose \
-         anything, and stops if it would.",
+         anything, and stops if it would.{window}",
         play.cluster,
         play.original_active,
         plan::format_drill_plan(&play.steps, &play.original_active),

@@ -14,6 +14,8 @@ use hasup_base::gate::Gate;
 use hasup_base::types::NodeId;
 use hasup_ha::record::{EventKind, Member};
 use hasup_store::tables::{ReplicatedState, releases};
+use jiff::Timestamp;
+use jiff::tz::TimeZone;
 
 use super::peer::{self, BackupPeerRequest};
 use super::probe::{self, SHARED_PROBE_KEY};
@@ -86,6 +88,7 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
     {
         return Err(omitted_encryption(&origin, &target.location));
     }
+    let has_daily_time = body.minute_of_day.is_some();
     let mut settings = merge_settings(parts, old.as_ref(), body)?;
     let location = settings.location.clone();
     let unusable =
@@ -165,6 +168,10 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
             (Some(requests::request_run(cluster, &settings, false, None).await?), true)
         };
     let mut message = format!("Backups go to {location}: {schedule}");
+    if has_daily_time {
+        let next = describe_next_daily_time(&settings.policy, now_ms(), &TimeZone::system());
+        message += &format!(".\nThat time is in the zone of the active node, and next occurs at {next}");
+    }
     if let Some(id) = settings.passphrase_id() {
         message +=
             &format!(".\nThey are encrypted. A restore needs the recovery key that ends in {}", id.recovery_key_id);
@@ -182,6 +189,12 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
             ".\nWarning: that directory is on the same file system as this node's data, so both can be lost together";
     }
     Ok(BackupRequested { message, request, changed })
+}
+
+/// Formats the first time of the daily backup after `after_ms`, with the abbreviation of `zone`.
+fn describe_next_daily_time(policy: &BackupPolicy, after_ms: u64, zone: &TimeZone) -> String {
+    let next = i64::try_from(policy.next_time(after_ms, zone)).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
+    next.unwrap_or(Timestamp::MAX).to_zoned(zone.clone()).strftime("%Y-%m-%d %H:%M %Z").to_string()
 }
 
 /// Returns the settings that result from `body`, as for a new target.
@@ -345,4 +358,16 @@ async fn is_on_own_disk(parts: &BackupParts, location: &Location) -> bool {
     let (target, own) =
         tokio::join!(tokio::fs::metadata(path), tokio::fs::metadata(&parts.cluster.local_node.data_dir));
     target.is_ok_and(|target| own.is_ok_and(|own| own.dev() == target.dev()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn daily_time_is_echoed_with_its_zone() {
+        let policy = BackupPolicy { minute_of_day: 150, ..BackupPolicy::default() };
+        let berlin = TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap();
+        assert_eq!(describe_next_daily_time(&policy, 12 * 3_600_000, &berlin), "1970-01-02 02:30 CET");
+    }
 }

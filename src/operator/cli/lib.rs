@@ -117,6 +117,7 @@ pub fn report_error(error: &CliError, json: bool) -> ExitCode {
 /// The command failed, was refused, or has an unknown outcome.
 pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
     let out = output::responses::OutputWriter::new(cli.reach.json);
+    past_time::echo_at_flag(instant_to_echo(&cli.command), cli.reach.json)?;
     match dispatch_command(cli, out).await {
         Err(CliError::Node(error)) if error.already_holds && cli.command.has_if_needed() => {
             out.print(&ActionResponse::unchanged(&error.message), &error.message)?;
@@ -124,6 +125,18 @@ pub async fn run_command(cli: &Cli) -> Result<ExitCode, CliError> {
         }
         Err(CliError::Node(error)) => Err(host::local_status::explain_missing_node(cli, error).await.into()),
         result => result,
+    }
+}
+
+/// Returns the `--at` of `command` in Unix milliseconds, unless the command begins by printing that instant itself.
+fn instant_to_echo(command: &Command) -> Option<u64> {
+    match command {
+        Command::Why(commands::why::WhyFlags { at }) | Command::Switchover { at, .. } => {
+            at.map(|seconds| seconds.saturating_mul(1000))
+        }
+        // A restore names where it stops, which is the LSN if there is one.
+        Command::Restore(flags) if flags.choice.to_choice().point.is_some() => flags.at,
+        _ => None,
     }
 }
 
@@ -464,5 +477,16 @@ mod tests {
         }
         assert_eq!(parse_outcome(&["--help"]), "0");
         assert_eq!(parse_outcome(&["--version"]), "0");
+    }
+
+    #[test]
+    fn commands_echo_the_instant_of_their_at_flag() {
+        let instant = |line: &str| {
+            instant_to_echo(&Cli::try_parse_from(["hasup"].into_iter().chain(line.split(' '))).unwrap().command)
+        };
+        for command in ["why", "switchover", "restore --shell --lsn 0/3000148"] {
+            assert_eq!(instant(&format!("{command} --at 1970-01-02T01:00:00+01:00")), Some(86_400_000), "{command}");
+            assert_eq!(instant(command), None, "{command}");
+        }
     }
 }

@@ -11,6 +11,8 @@ use jiff::civil::{Date, DateTime, Time};
 use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
 use regex_lite::Regex;
 
+use crate::output::responses::print_escaped_to_stderr;
+
 const MONTHS: [&str; 12] = [
     "january",
     "february",
@@ -93,6 +95,15 @@ pub(crate) fn parse_past_time(text: &str) -> Result<u64, TimeError> {
 /// `2026-03-01 13:05:00 UTC (2026-03-01 14:05:00 CET)`.
 pub(crate) fn format_utc_and_local(at_ms: u64) -> String {
     format_in(at_ms, &TimeZone::system())
+}
+
+/// Prints to standard error the instant that the flag `--at` was understood as, because commands differ in the zone that
+/// they assume. Prints nothing with `--json`, as standard error then holds only the error's JSON.
+pub(crate) fn echo_at_flag(at_ms: Option<u64>, is_json: bool) -> anyhow::Result<()> {
+    match at_ms.filter(|_| !is_json) {
+        Some(at_ms) => print_escaped_to_stderr(&format!("--at means {}", format_utc_and_local(at_ms))),
+        None => Ok(()),
+    }
 }
 
 fn timestamp(at_ms: u64) -> Timestamp {

@@ -17,7 +17,7 @@ pub struct WhyFlags {
     /// Explain an earlier point in time: the latest such time of day in UTC, or RFC 3339; example: 02:30 or
     /// 2026-03-01T02:30:00+01:00
     #[arg(long, value_name = "TIME", value_parser = time_args::parse_past_timestamp_or_time_of_day)]
-    at: Option<u64>,
+    pub(crate) at: Option<u64>,
 }
 
 /// Flags of `hasup logs`.
