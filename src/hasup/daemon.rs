@@ -371,7 +371,9 @@ impl RunningNode {
         let Self { node, consensus, .. } = self;
         if let ShutdownReason::CleanShutdown | ShutdownReason::AddressChanged = ended {
             let then = if config.has_database { ", then stopping PostgreSQL" } else { "" };
-            tracing::info!("shutting down: handing over the active role{then}");
+            if !node.is_consul_server() {
+                tracing::info!("shutting down: handing over the active role{then}");
+            }
             node.hand_over(SHUTDOWN_HANDOVER_TIMEOUT).await;
             if guard_program(config).is_some() {
                 // This daemon started the guard, so nothing else will stop it.

@@ -96,6 +96,8 @@ pub(crate) const STORE_WRITE_TIMEOUT: Duration = Duration::from_secs(8);
 /// Timeout for a store write by the Raft leader's task, whose next round waits for the write.
 pub(crate) const LEADER_WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) const OPERATOR_REQUEST_RULE: &str = "an operator's order";
+/// The state that a server of `hasup agent` logs in place of those that differ only in the active role.
+pub(crate) const SERVER_STATE_NAME: &str = "server";
 
 /// This node as a member of the cluster: its identity, and its handles to the store, Raft and the other members.
 pub(crate) struct Cluster {
@@ -389,7 +391,10 @@ impl Cluster {
     /// `is_odd`, meaning that the event was unplanned, and info otherwise.
     pub(crate) fn record_event(&self, event: HistoryEvent, is_odd: bool) {
         let because = event.why.facts.join("; ");
-        if is_odd {
+        if self.local_node.is_agent && event.is(EventKind::Resigned) {
+            // Consul's clients never see the active role.
+            tracing::debug!(kind = event.kind, generation = %event.generation, because, "{}", event.why.step);
+        } else if is_odd {
             tracing::warn!(kind = event.kind, generation = %event.generation, because, "{}", event.why.step);
         } else {
             tracing::info!(kind = event.kind, generation = %event.generation, because, "{}", event.why.step);

@@ -643,6 +643,11 @@ impl Node {
         }
     }
 
+    /// Returns whether this node is a server of `hasup agent`.
+    pub fn is_consul_server(&self) -> bool {
+        self.cluster.local_node.is_agent
+    }
+
     /// Asks the guard to exit, and waits briefly for that. The guard first stops any remaining PostgreSQL. No new guard
     /// is started.
     pub async fn stop_guard(&self) {

@@ -194,6 +194,8 @@ async fn execute_assignment_change(
     let step = why.step.clone();
     let because = why.facts.join("; ");
     let is_odd = matches!(&order, AssignmentChange::SetAssignment { assignment, .. } if assignment.generation != generation && !assignment.why.is_routine());
+    let is_assignment = matches!(order, AssignmentChange::SetAssignment { .. } | AssignmentChange::ClearSwitchover);
+    let is_transfer = matches!(order, AssignmentChange::TransferLeadership(_));
     let done = match order {
         AssignmentChange::SetAssignment { expected, mut assignment } => {
             let kind = assignment_event_kind(&assignment, generation);
@@ -231,6 +233,9 @@ async fn execute_assignment_change(
         }
     };
     match &done {
+        // Consul's clients never see the active role, which is also the reason for a transfer of leadership.
+        Ok(()) if cluster.local_node.is_agent && is_transfer => tracing::info!("{step}"),
+        _ if cluster.local_node.is_agent && (is_assignment || is_transfer) => tracing::debug!(because, ?done, "{step}"),
         Ok(()) if is_odd => tracing::warn!(because, "{step}"),
         Ok(()) => tracing::info!(because, "{step}"),
         // The next round decides again. Losing leadership is not an error.

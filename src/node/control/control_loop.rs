@@ -31,7 +31,7 @@ use super::held_role::ActiveRoleFileWriter;
 use super::status_reuse::{ReusableStatus, StatusInputs, renew_deadlines};
 use crate::cluster::errors::format_error_chain;
 use crate::cluster::views::{AssignmentAndDivergenceTimes, nofailover_members, updating_candidate};
-use crate::cluster::{Cluster, member_name, with_member_names};
+use crate::cluster::{Cluster, SERVER_STATE_NAME, member_name, with_member_names};
 use crate::database::LocalDatabase;
 use crate::database::guard_link::GuardLink;
 use crate::database::minority_writes::MinorityWrites;
@@ -132,7 +132,9 @@ pub(crate) async fn wait_until_role_handed_over(cluster: &Cluster, limit: Durati
     };
     while has_role() {
         if timeout_at(deadline, rounds.changed()).await.is_err() {
-            tracing::warn!("the active role could not be handed over in time; it ends with its lease");
+            if !cluster.local_node.is_agent {
+                tracing::warn!("the active role could not be handed over in time; it ends with its lease");
+            }
             return;
         }
     }
@@ -166,7 +168,9 @@ async fn wait_for_successor(cluster: &Cluster) {
                 if record.value.generation > resigned && record.value.opened && can_do_without(&record.value) =>
             {
                 let active = member_name(record.value.node, &cluster.store.state());
-                tracing::info!(active, generation = %record.value.generation, "the active role was handed over");
+                if !cluster.local_node.is_agent {
+                    tracing::info!(active, generation = %record.value.generation, "the active role was handed over");
+                }
                 true
             }
             Some(record) if record.value.generation > resigned => false,
@@ -208,6 +212,8 @@ pub(crate) struct ControlLoop {
     resolved: Option<(u64, u64)>,
     /// The most recently logged line about the node's state and wait reasons.
     logged: Option<String>,
+    /// The line that a server of `hasup agent` has most recently logged in place of `logged`.
+    logged_as_server: Option<String>,
     /// The lines logged since PostgreSQL began failing to start or rebuild, so that a retry loop logs each only once.
     logged_while_failing: BTreeSet<String>,
     /// Whether this daemon incarnation has ever promoted PostgreSQL.
@@ -250,6 +256,7 @@ impl ControlLoop {
             resolved: None,
             isolated: BTreeSet::new(),
             logged: None,
+            logged_as_server: None,
             logged_while_failing: BTreeSet::new(),
             has_promoted: false,
             waiting_for_wal_end_since: None,
@@ -533,6 +540,10 @@ impl ControlLoop {
             let starts_in_vain =
                 matches!(&view.job, Some(PostgresJob::Failed { work, .. }) if **work == PostgresJob::Starting);
             match plan.state {
+                _ if self.cluster.local_node.is_agent => {
+                    tracing::debug!("{told}");
+                    self.log_server_state(plan, state);
+                }
                 NodeState::Failed => tracing::error!("{told}"),
                 NodeState::Minority | NodeState::ActiveMinority | NodeState::Fenced => tracing::warn!("{told}"),
                 _ if is_suspicion || starts_in_vain => tracing::warn!("{told}"),
@@ -549,6 +560,22 @@ impl ControlLoop {
             self.logged = Some(told);
             self.changed_at = Instant::now();
         }
+    }
+
+    /// Logs the state of a server of `hasup agent`, unless only the active role has changed.
+    fn log_server_state(&mut self, plan: &NodePlan, state: &ReplicatedState) {
+        let line = with_member_names(state, || describe_server_state(plan));
+        if self.logged_as_server.as_ref() == Some(&line) {
+            return;
+        }
+        if plan.state == NodeState::Failed {
+            tracing::error!("{line}");
+        } else if matches!(plan.state, NodeState::Minority | NodeState::ActiveMinority) {
+            tracing::warn!("{line}");
+        } else {
+            tracing::info!("{line}");
+        }
+        self.logged_as_server = Some(line);
     }
 
     /// Returns the role state to publish to the components that follow this node's role.
@@ -644,6 +671,42 @@ fn describe_node_state_without_database(plan: &NodePlan) -> String {
         NodeState::Failed => "needs an operator",
     };
     format!("{state}: {meaning}")
+}
+
+/// Describes the state of a server of `hasup agent` for the log. It leaves out the active role, which Consul's clients
+/// never see.
+fn describe_server_state(plan: &NodePlan) -> String {
+    let (state, meaning) = match plan.state {
+        NodeState::Empty | NodeState::Joining | NodeState::Rejoining => {
+            (plan.state.as_str(), "reading the state of the cluster")
+        }
+        NodeState::Standby
+        | NodeState::Paused
+        | NodeState::Promoting
+        | NodeState::Active
+        | NodeState::Demoting
+        | NodeState::Fenced
+        | NodeState::Witness => (SERVER_STATE_NAME, "takes part in the cluster"),
+        NodeState::Minority | NodeState::ActiveMinority => {
+            (NodeState::Minority.as_str(), "cannot reach a majority of the voters")
+        }
+        NodeState::Failed => (plan.state.as_str(), "needs an operator"),
+    };
+
+    let concerns_membership = |wait: &&NodeWaitReason| {
+        matches!(
+            wait,
+            NodeWaitReason::FirstAssignment
+                | NodeWaitReason::EpochSuperseded { .. }
+                | NodeWaitReason::Removed
+                | NodeWaitReason::StoreRepair
+                | NodeWaitReason::StoreCatchUp { .. }
+                | NodeWaitReason::Cloned
+                | NodeWaitReason::AddressUpdate
+        )
+    };
+    let waits: Vec<String> = plan.waiting_on.iter().filter(concerns_membership).map(ToString::to_string).collect();
+    if waits.is_empty() { format!("{state}: {meaning}") } else { format!("{state}, waiting for {}", waits.join("; ")) }
 }
 
 /// Returns whether PostgreSQL's state is about to change, so that it should be polled every few milliseconds.
@@ -770,5 +833,16 @@ mod tests {
         assert_eq!(told(&rejoining, false), "rejoining: the rebuilt database is complete");
         rejoining.state = NodeState::Joining;
         assert_eq!(told(&rejoining, false), "joining: the rebuilt database is complete", "the copy is over");
+    }
+
+    #[test]
+    fn consul_server_logs_nothing_about_the_active_role() {
+        let line = |state, waits: &[NodeWaitReason]| describe_server_state(&plan_with_state(state, waits));
+        let of_role = [NodeWaitReason::MajoritySuspects { node: NodeId(1) }, NodeWaitReason::AssignmentEstablished];
+        for state in [NodeState::Standby, NodeState::Promoting, NodeState::Active, NodeState::Demoting] {
+            assert_eq!(line(state, &of_role), "server: takes part in the cluster");
+        }
+        assert_eq!(line(NodeState::Minority, &of_role), "minority: cannot reach a majority of the voters");
+        assert!(line(NodeState::Empty, &[NodeWaitReason::FirstAssignment]).ends_with("the cluster's first assignment"));
     }
 }

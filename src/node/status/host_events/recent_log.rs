@@ -16,7 +16,7 @@ use hasup_ha::state::NodeState;
 use hasup_ha::why::{LogLine, NodeLogReport};
 use tracing::Level;
 
-use crate::cluster::{Cluster, with_member_names};
+use crate::cluster::{Cluster, SERVER_STATE_NAME, with_member_names};
 
 /// The size at which the recent log is rotated, replacing the previous file. It holds a few weeks of a typical node's
 /// log.
@@ -108,7 +108,8 @@ fn read_recent_log(folder: &Path, from_ms: u64, until_ms: u64, at_ms: u64) -> No
 /// Returns whether a log line reports the node's state. The control loop starts such lines with the state's name.
 fn is_state_line(line: &LogLine) -> bool {
     let first = line.text.split([':', ',']).next().unwrap_or_default();
-    line.part.ends_with("control_loop") && NodeState::ALL.iter().any(|state| state.as_str() == first)
+    let is_state = first == SERVER_STATE_NAME || NodeState::ALL.iter().any(|state| state.as_str() == first);
+    line.part.ends_with("control_loop") && is_state
 }
 
 /// Returns this node's log lines from `from_ms` to `until_ms` and its state at `at_ms`. The times are Unix
