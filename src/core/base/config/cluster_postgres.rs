@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
-use super::managed_settings::{RaisableLimit, WAL_LEVEL, is_managed_by_hasup, no_effect_reason};
+use super::managed_settings::{RaisableLimit, WAL_LEVEL, alternative_suffix, is_managed_by_hasup, no_effect_reason};
 use super::sizing::{InvalidOwnSetting, MEMORY_SETTING, check_own_setting};
 
 /// The maximum length of a setting's value or a `pg_hba.conf` rule.
@@ -78,7 +78,7 @@ pub enum ClusterPostgresConfigError {
     /// hasup manages the setting because failover depends on it.
     #[error(
         "hasup sets {0} itself, because failover depends on it. Nothing was changed{hint}",
-        hint = hint(.0)
+        hint = alternative_suffix(.0)
     )]
     ManagedByHasup(String),
     /// The `wal_level` value is neither `replica` nor `logical`, so the WAL would not suffice for standbys.
@@ -143,22 +143,6 @@ impl ClusterPostgresConfigError {
         // A number names another rule after each removal.
         matches!(self, Self::DuplicateRule(_))
             || matches!(self, Self::RuleNotFound(row) if row.trim().parse::<usize>().is_err())
-    }
-}
-
-/// Returns a hint on what to use instead of the hasup-managed setting `name`, or an empty string.
-fn hint(name: &str) -> &'static str {
-    match name {
-        "port" | "listen_addresses" => {
-            ". Each node has its own in `/etc/hasup/hasup.toml`: postgres.port and postgres.listen"
-        }
-        "synchronous_commit" | "synchronous_standby_names" => {
-            ". `hasup options set durability=…` says what a commit waits for"
-        }
-        "logging_collector" | "log_destination" => {
-            ". The log is in `postgres/postgres.log` of each node's data directory. Have a program follow that file if you need it elsewhere"
-        }
-        _ => "",
     }
 }
 

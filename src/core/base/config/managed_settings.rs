@@ -48,6 +48,64 @@ const MANAGED_SETTINGS: &[&str] = &[
     "wal_retrieve_retry_interval",
 ];
 
+/// What to use instead of the [`MANAGED_SETTINGS`], as sentences without a final period.
+const ALTERNATIVES: &[(&[&str], &str)] = &[
+    (
+        &["port", "listen_addresses", "data_directory"],
+        "Each node has its own in `/etc/hasup/hasup.toml`: postgres.port, postgres.listen and postgres.data_dir",
+    ),
+    (
+        &["synchronous_commit", "synchronous_standby_names"],
+        "`hasup options set durability=…` says what a commit waits for",
+    ),
+    (
+        &["fsync", "full_page_writes", "wal_log_hints"],
+        "For faster commits, `hasup options set durability=one_node` lets them wait for no standby",
+    ),
+    (
+        &["logging_collector", "log_destination", "lc_messages"],
+        "The log is in `postgres/postgres.log` of each node's data directory, in English. Have a program follow that \
+         file if you need it elsewhere",
+    ),
+    (
+        &["archive_mode", "archive_cleanup_command"],
+        "`hasup backup enable` archives the WAL and expires it. For another tool, set archive_command",
+    ),
+    (
+        &[
+            "recovery_end_command",
+            "recovery_min_apply_delay",
+            "recovery_target",
+            "recovery_target_action",
+            "recovery_target_lsn",
+            "recovery_target_name",
+            "recovery_target_time",
+            "recovery_target_timeline",
+            "recovery_target_xid",
+            "restore_command",
+        ],
+        "`hasup restore` brings an earlier state back from the backups",
+    ),
+    (
+        &["primary_conninfo", "primary_slot_name", "promote_trigger_file", "wal_retrieve_retry_interval"],
+        "hasup connects the standbys to the primary, and `hasup switchover` chooses another primary",
+    ),
+    (
+        &["ssl", "ssl_ca_file", "ssl_cert_file", "ssl_key_file", "ssl_sni"],
+        "PostgreSQL uses the node's certificate. tls.names adds names to it, and clients verify it with the cluster's CA",
+    ),
+    (
+        &["hba_file", "ident_file", "hot_standby"],
+        "`hasup postgres access add` adds a pg_hba.conf rule on all nodes, to admit or reject clients",
+    ),
+    (&["config_file"], "`hasup postgres set` changes a setting on all nodes"),
+    (&["external_pid_file"], "The process ID is in `postmaster.pid` in PostgreSQL's data directory"),
+    (&["unix_socket_directories"], "Clients on a node can connect to `localhost`, or use `hasup dsn --local`"),
+    (&["restart_after_crash"], "hasup restarts PostgreSQL or fails over after a crash. `hasup pause` suspends that"),
+    (&["idle_replication_slot_timeout"], "Drop an unused slot with pg_drop_replication_slot()"),
+    (&["hasup.minority"], "`hasup options set minority=…` says what a node without a majority does"),
+];
+
 /// The name of `wal_level`, which hasup manages, but a cluster may change for logical replication.
 pub const WAL_LEVEL: &str = "wal_level";
 
@@ -140,4 +198,25 @@ pub fn no_effect_reason(name: &str) -> Option<&'static str> {
 /// Returns whether only hasup may set the PostgreSQL setting `name`. The comparison ignores case.
 pub fn is_managed_by_hasup(name: &str) -> bool {
     MANAGED_SETTINGS.contains(&name.to_ascii_lowercase().as_str())
+}
+
+/// Returns a period and a sentence on what to use instead of the managed setting `name`, to append to its refusal.
+/// Returns an empty string for any other setting.
+pub(super) fn alternative_suffix(name: &str) -> String {
+    let name = name.to_ascii_lowercase();
+    let found = ALTERNATIVES.iter().find(|(names, _)| names.contains(&name.as_str()));
+    found.map(|(_, alternative)| format!(". {alternative}")).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_refused_setting_has_an_alternative() {
+        for name in MANAGED_SETTINGS {
+            let can_be_set_for_the_cluster = *name == WAL_LEVEL || RaisableLimit::named(name).is_some();
+            assert_eq!(alternative_suffix(name).is_empty(), can_be_set_for_the_cluster, "{name}");
+        }
+    }
 }

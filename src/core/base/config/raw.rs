@@ -8,7 +8,7 @@ use toml::de::{DeTable, DeValue};
 
 use super::cluster_postgres::trim_value;
 use super::defaults::{SETTINGS, SettingType, setting};
-use crate::types::text::{LineIndex, PROBLEMS_MAX, shorten};
+use crate::types::text::{LineIndex, PROBLEMS_MAX, describe_lookalike_at, shorten};
 
 /// The source of a configuration value, in order of increasing precedence.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -260,12 +260,13 @@ fn parse_config_file(layer: &ConfigFileText, said: &mut RawSettings, problems: &
     let origin = |offset: usize| SettingOrigin::File { name: layer.name.clone(), line: lines.line_of(offset) };
     let (table, errors) = DeTable::parse_recoverable(&layer.text);
     for error in errors.iter().take(PROBLEMS_MAX + 1) {
+        let offset = error.span().map_or(0, |span| span.start);
         problems.push(ConfigProblem {
-            origin: origin(error.span().map_or(0, |span| span.start)),
+            origin: origin(offset),
             key: String::new(),
             value: String::new(),
             description: "is not valid TOML".to_owned(),
-            hint: error.message().replace('\n', " "),
+            hint: describe_lookalike_at(&layer.text, offset).unwrap_or_else(|| error.message().replace('\n', " ")),
         });
     }
     if errors.is_empty() {
@@ -312,8 +313,13 @@ fn parse_toml_table(
                 origin: place,
                 value: format_toml_value(found),
                 description: "is not a setting".to_owned(),
-                hint: suggest_setting_key(&key)
-                    .map_or_else(|| "remove it".to_owned(), |near| format!("did you mean `{near}`? If not, remove it")),
+                hint: match suggest_setting_key(&key) {
+                    Some(near) => format!("did you mean `{near}`? If not, remove it"),
+                    None if matches!(found, DeValue::Table(_)) => "remove it".to_owned(),
+                    None => "remove it. `hasup options set` changes the cluster's options, and `hasup postgres set` \
+                             PostgreSQL's settings"
+                        .to_owned(),
+                },
                 key,
             }),
         }

@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 use super::defaults::{SETTINGS, setting};
 use super::host::{Address, Host};
-use super::managed_settings::{RaisableLimit, WAL_LEVEL, is_managed_by_hasup, no_effect_reason};
+use super::managed_settings::{RaisableLimit, WAL_LEVEL, alternative_suffix, is_managed_by_hasup, no_effect_reason};
 use super::raw::{
     ConfigProblem, ConfigProblems, ConfigSources, OverriddenSettings, RawSettings, SettingOrigin, SettingValue,
     merge_sources_with_overrides,
@@ -223,9 +223,11 @@ impl ConfigValidator {
                 self.report_problem("postgres.settings", &what, &cure);
             } else if is_managed_by_hasup(name) && no_effect_reason(name).is_none() {
                 let what = format!("`{name}` is managed by hasup; another value would break failover");
-                let is_level = name.eq_ignore_ascii_case(WAL_LEVEL);
-                let cure = "remove it; `hasup postgres set wal_level=logical` sets it for all nodes";
-                self.report_problem("postgres.settings", &what, if is_level { cure } else { "remove it" });
+                let cure = match name.eq_ignore_ascii_case(WAL_LEVEL) {
+                    true => "remove it; `hasup postgres set wal_level=logical` sets it for all nodes".to_owned(),
+                    false => format!("remove it{}", alternative_suffix(name)),
+                };
+                self.report_problem("postgres.settings", &what, &cure);
             } else if let Err(error) = check_own_setting(name, value) {
                 self.report_problem("postgres.settings", &error.to_string(), "correct it");
             }
@@ -558,7 +560,7 @@ port = 6432
             r#"hasup.toml:12: api.advertise = ["nowhere:0"] `nowhere:0` is not a host or host:port: use host or host:port, IPv6 in brackets"#,
             r#"default: postgres.port = 5432 is the same as api.port: choose different ports"#,
             r#"hasup.toml:15: postgres.data_dir = "pgdata" is a relative path: use an absolute path"#,
-            r#"hasup.toml:16: postgres.settings = { fsync = "off" } `fsync` is managed by hasup; another value would break failover: remove it"#,
+            r#"hasup.toml:16: postgres.settings = { fsync = "off" } `fsync` is managed by hasup; another value would break failover: remove it. For faster commits, `hasup options set durability=one_node` lets them wait for no standby"#,
             r#"hasup.toml:19: log.level = "loud" is not a log level: use error, warn, info, debug, trace, or a filter like info,hasup::node=debug"#,
             r#"hasup.toml:20: log.format = "xml" is not a log format: use "text" or "json""#,
             r#"hasup.toml:23: balancer.user = "proxy" has no password: set balancer.password_file too"#,
@@ -594,6 +596,14 @@ port = 6432
     fn toml_syntax_error_names_its_line() {
         let problems = load_config(&file("node_name = \"a\"\nhost_ip = \n"), &test_machine()).unwrap_err();
         assert!(problems.to_string().contains("hasup.toml:2: is not valid TOML"), "{problems}");
+    }
+
+    #[test]
+    fn no_break_space_and_misplaced_option_are_refused_with_their_cause() {
+        let refusal = |text: &str| load_config(&file(text), &test_machine()).unwrap_err().to_string();
+        let pasted = refusal("node_name = \"a\"\nuser\u{a0}= \"b\"\n");
+        assert!(pasted.contains("hasup.toml:2: is not valid TOML: column 5 has a no-break space"), "{pasted}");
+        assert!(refusal("durability = \"one_node\"\n").contains("`hasup options set`"));
     }
 
     #[test]

@@ -68,6 +68,57 @@ pub fn extract_token(text: &str) -> &str {
     }
 }
 
+/// Returns the characters of a `line` of TOML, HCL or JSON that are outside strings, each with its byte offset.
+fn unquoted_chars(line: &str) -> impl Iterator<Item = (usize, char)> {
+    let mut open_quote = None;
+    let mut is_escaped = false;
+    line.char_indices().filter(move |&(_, character)| {
+        let Some(quote) = open_quote else {
+            open_quote = matches!(character, '"' | '\'').then_some(character);
+            return open_quote.is_none();
+        };
+        if character == quote && !is_escaped {
+            open_quote = None;
+        }
+        is_escaped = !is_escaped && quote == '"' && character == '\\';
+        false
+    })
+}
+
+/// Returns the byte offset at which a comment in the style of TOML, HCL or C starts in `line`.
+pub fn find_comment(line: &str) -> Option<usize> {
+    let starts_comment = |at: &usize| ["#", "//", "/*"].iter().any(|mark| line[*at..].starts_with(mark));
+    unquoted_chars(line).map(|(at, _)| at).find(starts_comment)
+}
+
+/// Describes the first character outside strings and comments in `line` that looks like a space, a quote or nothing, but
+/// is not ASCII. Text that is pasted from a web page or a word processor has those, and a parser's own error for them
+/// seems wrong to its reader.
+pub fn describe_lookalike(line: &str) -> Option<String> {
+    let code = &line[..find_comment(line).unwrap_or(line.len())];
+    unquoted_chars(code).find_map(|(at, character)| {
+        let (name, remedy) = match character {
+            '\u{a0}' | '\u{2007}' | '\u{202f}' => ("a no-break space", "replace it with a plain space"),
+            '\u{ad}' | '\u{200b}'..='\u{200f}' | '\u{2060}' | BYTE_ORDER_MARK => {
+                ("an invisible character", "delete it")
+            }
+            '\u{2018}'..='\u{201f}' => ("a typographic quote", "replace it with \""),
+            _ if character.is_whitespace() && !character.is_ascii() => {
+                ("a typographic space", "replace it with a plain space")
+            }
+            _ => return None,
+        };
+        let column = code[..at].chars().count() + 1;
+        Some(format!("column {column} has {name} (U+{:04X}); {remedy}", u32::from(character)))
+    })
+}
+
+/// Like [`describe_lookalike`], for the line of `text` that contains the byte `offset`.
+pub fn describe_lookalike_at(text: &str, offset: usize) -> Option<String> {
+    let line = text.bytes().take(offset).filter(|byte| *byte == b'\n').count();
+    describe_lookalike(text.lines().nth(line)?)
+}
+
 /// Removes the middle of an overlong error message. Its start locates the problem, and its end says what to do.
 pub fn shorten(message: &str) -> Cow<'_, str> {
     let head = message.char_indices().nth(MESSAGE_CHARS_MAX / 2);
@@ -147,5 +198,16 @@ mod tests {
         let short = shorten(&long);
         assert!(short.starts_with("line 3: é") && short.ends_with("é is wrong") && short.chars().count() < 1010);
         assert_eq!(shorten("short"), "short");
+    }
+
+    #[test]
+    fn lookalikes_count_only_outside_strings_and_comments() {
+        let expected = "column 4 has a no-break space (U+00A0); replace it with a plain space";
+        assert_eq!(describe_lookalike_at("a = 1\né =\u{a0}2\n", 7).as_deref(), Some(expected));
+        assert!(describe_lookalike("a = \u{201c}b\u{201d}").unwrap().contains("typographic quote"));
+        assert!(describe_lookalike("a = \"#\\\\\"\u{200b}").unwrap().contains("invisible"));
+        for line in ["a = \"\\\"\u{a0}\"", "a = '\u{a0}'", "a = 1 # \u{a0}", "a = 1 // \u{a0}", "é = 1"] {
+            assert_eq!(describe_lookalike(line), None, "{line}");
+        }
     }
 }
