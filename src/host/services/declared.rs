@@ -11,6 +11,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::time::Duration;
 
+use hasup_base::types::text::{PROBLEMS_MAX, describe_lookalike_at};
 use hasup_files::MirroredDirectory;
 pub use reader::DeclarationErrors;
 use reader::{DeclarationReader, escape_for_message};
@@ -193,8 +194,11 @@ pub fn parse_declarations(file: &str, text: &str) -> Result<Declarations, Declar
     let text = &*hasup_base::types::text::normalize(text);
     let mut reader = DeclarationReader::new(file, text);
     let (table, errors) = DeTable::parse_recoverable(text);
-    for error in &errors {
-        reader.report_error(error.span().map_or(0, |span| span.start), &error.message().replace('\n', " "));
+    for (index, error) in errors.iter().enumerate() {
+        let offset = error.span().map_or(0, |span| span.start);
+        // Each search reads the text, and a wrong file can have very many errors.
+        let lookalike = if index < PROBLEMS_MAX { describe_lookalike_at(text, offset) } else { None };
+        reader.report_error(offset, &lookalike.unwrap_or_else(|| error.message().replace('\n', " ")));
     }
     let (mut services, mut addresses, mut hooks, mut files) = (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     if errors.is_empty() {

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use hasup_base::sys::input::read_text;
+use hasup_base::types::text::describe_lookalike_at;
 use serde::Deserialize;
 
 use super::operator::CommandDeclinedError;
@@ -80,7 +81,10 @@ impl Inventory {
     }
 
     fn parse(text: &str) -> Result<Self, String> {
-        let inventory: Self = toml::from_str(text).map_err(|error| error.to_string())?;
+        let inventory: Self = toml::from_str(text).map_err(|error| {
+            let lookalike = error.span().and_then(|span| describe_lookalike_at(text, span.start));
+            format!("{error}{}", lookalike.unwrap_or_default())
+        })?;
         if inventory.nodes.is_empty() {
             return Err("it names no node; each has a table like [nodes.db1]".to_owned());
         }

@@ -191,3 +191,9 @@ fn error_list_is_truncated_for_a_file_with_many_errors() {
     assert!(mistakes[0].starts_with("d:1: `k0`"), "{}", mistakes[0]);
     assert_eq!(mistakes[50..], ["d: and 19950 more mistakes"]);
 }
+
+#[test]
+fn no_break_space_is_named_as_the_cause() {
+    let errors = parse_errors("[[service]]\nname\u{a0}= \"a\"\n");
+    assert!(errors[0].starts_with("d:2: column 5 has a no-break space"), "{errors:?}");
+}
