@@ -10,6 +10,7 @@ mod acl;
 mod addresses;
 mod check_tls;
 mod cluster;
+mod definition_errors;
 mod dns;
 mod interfaces;
 mod key_exchange;
@@ -258,7 +259,10 @@ fn build_agent_config(merged: MergedSettings, machine: &Machine) -> Result<Agent
         watched_paths,
         dev_port,
     };
-    options.definitions.validate(options.scripts).map_err(|why| usage_error(format!("{why}. Nothing was started")))?;
+    options.definitions.validate(options.scripts).map_err(|why| {
+        let why = definition_errors::explain(&why, &merged.definitions_by_file, options.scripts);
+        usage_error(format!("{why}. Nothing was started"))
+    })?;
     if !options.watches.is_empty() && options.http.is_empty() && options.https.is_empty() {
         return Err(usage_error("`watches` need an HTTP or HTTPS port, but both are disabled. Nothing was started"));
     }

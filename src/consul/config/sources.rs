@@ -4,10 +4,11 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
+use hasup_consul::AgentDefinitions;
 use hasup_consul::config_file::{self, ConfigFileFormat};
 use serde_json::{Map, Value, json};
 
-use super::{AgentConfigError, usage_error};
+use super::{AgentConfigError, RemainingSettings, usage_error};
 
 /// The way in which a flag gives a setting its value.
 #[derive(Clone, Copy)]
@@ -71,6 +72,8 @@ pub(super) struct MergedSettings {
     pub(super) skipped: Vec<PathBuf>,
     /// The keys that Consul does not know, each as `KEY in FILE`.
     pub(super) unknown: Vec<String>,
+    /// The services and checks of each file, to name the file of an invalid one.
+    pub(super) definitions_by_file: Vec<(PathBuf, AgentDefinitions)>,
 }
 
 impl MergedSettings {
@@ -132,7 +135,9 @@ impl MergedSettings {
                 self.paths.push(path.clone());
                 self.skipped.extend(listing.skipped);
                 listing.files.iter().try_for_each(|file| {
-                    self.add(&file.display().to_string(), config_file::read(file, format).map_err(refused)?)
+                    let settings = config_file::read(file, format).map_err(refused)?;
+                    self.definitions_by_file.push((file.clone(), definitions_in(settings.clone())));
+                    self.add(&file.display().to_string(), settings)
                 })
             }
         }
@@ -149,6 +154,13 @@ impl MergedSettings {
         flatten("", settings, &mut self.settings);
         Ok(())
     }
+}
+
+/// Returns the services and checks among the `settings` of one file.
+fn definitions_in(settings: Map<String, Value>) -> AgentDefinitions {
+    let mut flat = RemainingSettings(BTreeMap::new());
+    flatten("", settings, &mut flat.0);
+    AgentDefinitions { services: flat.take_list("services"), checks: flat.take_list("checks") }
 }
 
 fn parse_switch(name: &str, value: Option<&str>) -> Result<bool, AgentConfigError> {

@@ -10,6 +10,7 @@ use std::fs::File;
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 
+use hasup_base::types::text::{describe_lookalike, find_comment};
 use serde_json::{Map, Value};
 
 pub use self::support::{SettingRow, Support};
@@ -138,8 +139,24 @@ pub fn parse(text: &str, format: ConfigFileFormat, origin: &str) -> Result<Confi
         ConfigFileFormat::Hcl => hcl::parse(text),
         ConfigFileFormat::Json => hcl::parse_json(text),
     };
-    let settings = items.map_err(|error| error.to_string()).and_then(|items| block_to_json(items, false));
+    let is_json = format == ConfigFileFormat::Json || hcl::is_json(text);
+    let explain = |error: hcl::HclSyntaxError| match find_likely_cause(text, is_json) {
+        Some(cause) => format!("{error}: {cause}"),
+        None => error.to_string(),
+    };
+    let settings = items.map_err(explain).and_then(|items| block_to_json(items, false));
     settings.map_err(|message| Error::Syntax { origin: origin.to_owned(), message })
+}
+
+/// Describes the first mistake in an invalid `text` that the parser's own error does not name.
+fn find_likely_cause(text: &str, is_json: bool) -> Option<String> {
+    text.lines().enumerate().find_map(|(index, line)| {
+        let number = index + 1;
+        if is_json && find_comment(line).is_some() {
+            return Some(format!("line {number} has a comment, which JSON does not allow; remove it, or use HCL"));
+        }
+        describe_lookalike(line).map(|lookalike| format!("line {number}, {lookalike}"))
+    })
 }
 
 /// Converts the items of an HCL block to a JSON object. `is_definition` is true inside a service, check or watch.
@@ -335,5 +352,18 @@ mod tests {
             }
         }
         assert!(valid > 1000, "{valid}");
+    }
+
+    #[test]
+    fn comment_in_json_and_no_break_space_are_named_with_their_line() {
+        for (text, cause) in [
+            ("{\n// the role\n\"server\": true}", "line 2 has a comment"),
+            ("{\"a\": \"http://b#c\",\n\"server\": true /* yes */}", "line 2 has a comment"),
+            ("{\n\u{a0}\"server\": true}", "line 2, column 1 has a no-break space"),
+            ("# the role\nserver\u{a0}= true", "line 2, column 7 has a no-break space"),
+        ] {
+            let error = settings(text).unwrap_err();
+            assert!(error.contains(cause), "{error}");
+        }
     }
 }

@@ -52,7 +52,8 @@ pub fn parse_json(text: &str) -> Result<Vec<(String, Value)>, HclSyntaxError> {
     top_level(serde_json::from_str(text))
 }
 
-fn is_json(text: &str) -> bool {
+/// Returns whether [`parse`] reads `text` as JSON.
+pub(crate) fn is_json(text: &str) -> bool {
     text.trim_start().starts_with('{')
 }
 
