@@ -194,7 +194,9 @@ pub(super) async fn enable_here(parts: &BackupParts, body: BackupEnableBody) -> 
 /// Formats the first time of the daily backup after `after_ms`, with the abbreviation of `zone`.
 fn describe_next_daily_time(policy: &BackupPolicy, after_ms: u64, zone: &TimeZone) -> String {
     let next = i64::try_from(policy.next_time(after_ms, zone)).ok().and_then(|ms| Timestamp::from_millisecond(ms).ok());
-    next.unwrap_or(Timestamp::MAX).to_zoned(zone.clone()).strftime("%Y-%m-%d %H:%M %Z").to_string()
+    let next = next.unwrap_or(Timestamp::MAX);
+    let local = zone.to_datetime(next);
+    format!("{} {:02}:{:02} {}", local.date(), local.hour(), local.minute(), zone.to_offset_info(next).abbreviation())
 }
 
 /// Returns the settings that result from `body`, as for a new target.
