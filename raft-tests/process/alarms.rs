@@ -166,7 +166,7 @@ fn wraparound_is_a_warning_and_then_critical_until_vacuum_repairs_it() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn setting_that_only_some_nodes_have_is_a_warning_until_the_restart() {
     if let Some(why) = postgres_skip_reason() {
         return skip("setting_that_only_some_nodes_have_is_a_warning_until_the_restart", &why);

@@ -132,13 +132,16 @@ fn occupy_wal_senders(dsn: &str, count: usize, stop: &Receiver<()>) {
 
 /// Creates slots until `node` has no free one.
 fn occupy_slots(node: &TestNode, prefix: &str) {
+    // hasup may create a slot of its own meanwhile, so the free ones cannot be counted beforehand.
     node.sql(&format!(
-        "select pg_create_physical_replication_slot('{prefix}' || number) from generate_series(1, \
-         current_setting('max_replication_slots')::int - (select count(*) from pg_replication_slots)) number"
+        "do $$ begin for number in 1..current_setting('max_replication_slots')::int loop \
+         perform pg_create_physical_replication_slot('{prefix}' || number); end loop; \
+         exception when configuration_limit_exceeded then null; end $$"
     ));
 }
 
 #[test]
+#[ignore = "full"]
 fn node_joins_although_consumers_take_all_senders_and_slots_and_the_limits_can_be_raised() {
     if let Some(why) = postgres_skip_reason() {
         return skip("node_joins_although_consumers_take_all_senders_and_slots_and_the_limits_can_be_raised", &why);

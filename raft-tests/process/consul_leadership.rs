@@ -129,6 +129,7 @@ fn servers_without_a_quorum_and_their_client_agent_report_no_leader() {
 }
 
 #[test]
+#[ignore = "full"]
 fn follower_has_no_leader_although_it_hears_one_that_it_cannot_use() {
     if let Some(why) = namespace_skip_reason() {
         return skip("follower_has_no_leader_although_it_hears_one_that_it_cannot_use", &why);

@@ -147,7 +147,7 @@ fn votes(agent: &TestAgent) -> Vec<bool> {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn autopilot_keeps_a_new_server_that_takes_long_to_catch_up() {
     if let Some(reason) = namespace_skip_reason() {
         return skip("autopilot_keeps_a_new_server_that_takes_long_to_catch_up", &reason);

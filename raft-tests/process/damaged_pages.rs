@@ -126,6 +126,7 @@ fn check_finds_each_kind_of_damage_and_no_copy_inherits_it() {
 }
 
 #[test]
+#[ignore = "full"]
 fn failure_that_postgres_meets_is_reported_until_its_repair() {
     if let Some(why) = postgres_skip_reason() {
         return skip("failure_that_postgres_meets_is_reported_until_its_repair", &why);
@@ -182,7 +183,7 @@ fn failure_that_postgres_meets_is_reported_until_its_repair() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn changing_tables_raise_no_alarm_and_a_named_source_is_copied() {
     if let Some(why) = postgres_skip_reason() {
         return skip("changing_tables_raise_no_alarm_and_a_named_source_is_copied", &why);

@@ -118,12 +118,14 @@ fn no_move_loses_files_with_a_database() {
 }
 
 #[test]
+#[ignore = "full"]
 fn no_move_loses_files_without_a_database() {
     check_moves_with_a_full_standby("no_move_loses_files_without_a_database", 187, false);
 }
 
 /// A witness mirrors nothing, so it has to ask the active node.
 #[test]
+#[ignore = "full"]
 fn witness_refuses_a_switchover_that_would_lose_or_restore_files() {
     let name = "witness_refuses_a_switchover_that_would_lose_or_restore_files";
     if let Some(why) = postgres_skip_reason() {

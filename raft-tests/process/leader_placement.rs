@@ -56,6 +56,7 @@ fn blocked_leader_of_consul_servers_hands_over_and_fails_no_other_node() {
 
 /// The server's heartbeats still arrive, but it cannot write the results of its checks.
 #[test]
+#[ignore = "full"]
 fn server_without_a_connection_to_the_leader_is_failed_until_it_has_one() {
     if let Some(why) = namespace_skip_reason() {
         return skip("server_without_a_connection_to_the_leader_is_failed_until_it_has_one", &why);
@@ -82,6 +83,7 @@ fn server_without_a_connection_to_the_leader_is_failed_until_it_has_one() {
 }
 
 #[test]
+#[ignore = "full"]
 fn blocked_leader_without_a_successor_fails_no_node_at_first() {
     if let Some(why) = namespace_skip_reason() {
         return skip("blocked_leader_without_a_successor_fails_no_node_at_first", &why);
@@ -138,6 +140,7 @@ fn assert_blocked_leader_is_replaced(number: u8, start: &[&str], join: &[&str], 
 }
 
 #[test]
+#[ignore = "full"]
 fn blocked_leader_is_replaced_in_a_cluster_with_a_witness() {
     if let Some(why) = postgres_skip_reason().or_else(namespace_skip_reason) {
         return skip("blocked_leader_is_replaced_in_a_cluster_with_a_witness", &why);

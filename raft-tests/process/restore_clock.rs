@@ -83,6 +83,7 @@ fn time_after_a_clock_that_was_ahead_is_refused_with_positions_that_restore() {
 }
 
 #[test]
+#[ignore = "full"]
 fn skipped_time_is_refused_if_only_one_distant_commit_shows_the_step() {
     let name = "skipped_time_is_refused_if_only_one_distant_commit_shows_the_step";
     let Some(library) = find_datefudge() else { return skip(name, "datefudge is not installed") };

@@ -149,7 +149,7 @@ fn switchover_waits_for_a_slow_unit_and_reports_a_kill() {
 }
 
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn switchover_without_a_database_waits_for_a_slow_unit_and_reports_a_kill() {
     if let Some(why) = subnet_skip_reason() {
         return skip("switchover_without_a_database_waits_for_a_slow_unit_and_reports_a_kill", &why);

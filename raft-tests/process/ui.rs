@@ -410,6 +410,7 @@ fn backup_starts_from_the_page_and_its_failure_shows_there() {
 }
 
 #[test]
+#[ignore = "full"]
 fn phone_shows_the_name_the_connection_strings_the_pool_and_the_receivers() {
     let no_pgbouncer = || (!Path::new("/usr/sbin/pgbouncer").exists()).then(|| "PgBouncer is not installed".to_owned());
     if let Some(why) = postgres_skip_reason().or_else(browser_skip_reason).or_else(no_pgbouncer) {

@@ -72,7 +72,7 @@ fn standby_takes_over_with_every_acknowledged_row_in_a_witness_cluster() {
 
 /// Four data nodes and a witness lose two standbys, and later the active node together with a standby.
 #[test]
-#[ignore = "extended"]
+#[ignore = "full"]
 fn four_data_nodes_and_a_witness_survive_the_loss_of_any_two_data_nodes() {
     let name = "four_data_nodes_and_a_witness_survive_the_loss_of_any_two_data_nodes";
     if let Some(why) = postgres_skip_reason() {
