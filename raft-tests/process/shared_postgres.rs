@@ -83,7 +83,7 @@ fn one_command_changes_settings_and_access_rules_on_all_nodes() {
     let added = one.hasup(&["postgres", "access", "add", "host", "postgres", "visitor", "all", "trust"]);
     assert_eq!(added.code, Some(0), "{added:?}");
     assert!(nodes.iter().all(visits));
-    assert!(two.hasup(&["postgres"]).out.contains("1   host postgres visitor all trust"));
+    assert!(two.hasup(&["postgres"]).out.contains("1       host postgres visitor all trust"));
     assert_eq!(two.hasup(&["postgres", "access", "remove", "1"]).code, Some(0));
     assert!(!nodes.iter().any(visits));
 

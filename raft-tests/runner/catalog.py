@@ -178,7 +178,9 @@ def systemd_tests() -> Iterator[Job]:
         tier, *tests = line.split()
         names = [f"systemd::{test}" for test in tests]
         part = SYSTEMD_PARTS.get(tests[0].partition(".")[0], "systemd") if tier == "full" else tier
-        yield Job(names, part, [script, *tests], harness=Harness.UNITTEST, after=(PROGRAM_BUILD,), weight=2)
+        # pgbench takes all CPU time, so the nodes of a test beside it would stall for over a second.
+        lane = Lane.HOSTS if tier != "full" and "pgbench" in line else Lane.SHARED
+        yield Job(names, part, [script, *tests], lane, Harness.UNITTEST, after=(PROGRAM_BUILD,), weight=2)
 
 
 def other_jobs() -> Iterator[Job]:

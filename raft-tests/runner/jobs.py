@@ -19,7 +19,7 @@ class Lane(enum.Enum):
     # Starts no cluster and mostly ends at once, so a fixed number run side by side.
     QUICK = enum.auto()
     # Runs the chaos harness without judging durations. A cluster must still have recovered by the schedule's next fault,
-    # so only the jobs with a lower priority run beside it.
+    # so only the jobs with a lower priority run beside it. A test that saturates the machine runs here too.
     HOSTS = enum.auto()
     # Starts servers and mostly waits for them, so as many run side by side as there is CPU time for.
     SHARED = enum.auto()
