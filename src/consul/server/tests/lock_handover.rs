@@ -35,6 +35,8 @@ struct LockContender<'a> {
     rng: Xoshiro256PlusPlus,
     /// When the TTL of the client's check last restarted.
     last_report: Instant,
+    /// When the TTL first ran out before a report was confirmed. Such a report may have come too late for the session.
+    lapsed_at: Option<Instant>,
 }
 
 impl LockContender<'_> {
@@ -54,13 +56,25 @@ impl LockContender<'_> {
             self.put("agent/service/register", &json!({ "Name": self.name, "Check": check }).to_string()).await.0,
             "200"
         );
-        self.last_report = asked;
+        self.record_report(asked);
     }
 
     async fn report(&mut self) {
         let asked = Instant::now();
         assert_eq!(self.put(&format!("agent/check/pass/{}", self.name), "").await.0, "200");
+        self.record_report(asked);
+    }
+
+    /// Records that a report which was sent at `asked` has just been confirmed.
+    fn record_report(&mut self, asked: Instant) {
+        if self.last_report.elapsed() >= TTL {
+            self.lapsed_at.get_or_insert(self.last_report + TTL);
+        }
         self.last_report = asked;
+    }
+
+    fn guaranteed_until(&self) -> Instant {
+        self.lapsed_at.unwrap_or(self.last_report + TTL)
     }
 
     /// Returns the lock's index and the session that holds it.
@@ -76,6 +90,7 @@ impl LockContender<'_> {
         self.register().await;
         // The check may still be critical from the previous lifetime.
         self.report().await;
+        self.lapsed_at = None;
         let asked = json!({ "Checks": [self.name], "LockDelay": "0s" }).to_string();
         let (status, session) = self.put("session/create", &asked).await;
         if status != "200" {
@@ -95,7 +110,7 @@ impl LockContender<'_> {
                 sleep(self.random_pause()).await;
                 let (_, holder) = self.read_lock().await;
                 // Losing the lock is legitimate if the machine stalled for a whole TTL.
-                let has_cause = self.last_report.elapsed() >= TTL;
+                let has_cause = self.last_report.elapsed() >= TTL || self.lapsed_at.is_some();
                 assert!(
                     holder == session || has_cause,
                     "{} lost its lock {:?} after it was heard",
@@ -103,12 +118,12 @@ impl LockContender<'_> {
                     self.last_report.elapsed()
                 );
                 if holder != session {
-                    return Some(LockTenure { number, since, until: self.last_report + TTL });
+                    return Some(LockTenure { number, since, until: self.guaranteed_until() });
                 }
                 if registers { self.register().await } else { self.report().await }
             }
         }
-        Some(LockTenure { number, since, until: self.last_report + TTL })
+        Some(LockTenure { number, since, until: self.guaranteed_until() })
     }
 }
 
@@ -119,8 +134,13 @@ async fn a_lock_has_one_holder_while_holders_restart_and_register_again() {
     let is_over = || holds.lock().len() > HAND_OVERS;
     let clients = (0..CLIENTS).map(|number| {
         let (chance, heard) = (Xoshiro256PlusPlus::seed_from_u64(SEED + number), Instant::now());
-        let mut client =
-            LockContender { consul: &consul, name: format!("client{number}"), rng: chance, last_report: heard };
+        let mut client = LockContender {
+            consul: &consul,
+            name: format!("client{number}"),
+            rng: chance,
+            last_report: heard,
+            lapsed_at: None,
+        };
         let (holds, is_over) = (&holds, &is_over);
         async move {
             while !is_over() {
