@@ -18,12 +18,13 @@ struct MappingProcess(Child);
 impl MappingProcess {
     fn spawn(path: &Path) -> Self {
         // read(2) from standard input writes into the mapping.
-        const SCRIPT: &str = r#"($path, $mmap, $read) = @ARGV; $| = 1; open F, "+<", $path or die;
+        // In an emulator, Perl has another architecture than the test.
+        const SCRIPT: &str = r#"use Config; ($mmap, $read) = $Config{archname} =~ /x86_64/ ? (9, 0) : (222, 63);
+            ($path) = @ARGV; $| = 1; open F, "+<", $path or die;
             $at = syscall($mmap + 0, 0, 4096, 3, 1, fileno(F), 0); close F;
             print "\n" while syscall($read + 0, 0, $at, 3) == 3"#;
-        let calls = if cfg!(target_arch = "x86_64") { ["9", "0"] } else { ["222", "63"] };
         let mut perl = Command::new("perl");
-        perl.args(["-e", SCRIPT]).arg(path).args(calls).stdin(Stdio::piped()).stdout(Stdio::piped());
+        perl.args(["-e", SCRIPT]).arg(path).stdin(Stdio::piped()).stdout(Stdio::piped());
         Self(perl.spawn().expect("the tests need perl"))
     }
 
