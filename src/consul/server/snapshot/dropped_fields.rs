@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use super::export::OWN_BODY_FIELD;
 use super::msgpack::{GoFields, GoStruct, string_bytes};
-use super::report::{NAME_BYTES_MAX, SnapshotLosses};
+use super::report::{NAME_BYTES_MAX, SnapshotReport};
 
 /// The fields of any record that hold none of its data. The indexes are restored apart from the record's body.
 const BOOKKEEPING_FIELDS: [&str; 3] = ["CreateIndex", "ModifyIndex", "Hash"];
@@ -23,11 +23,17 @@ pub(super) struct FieldRules {
     nested_in: Option<&'static str>,
     /// The paths that are never reported, although the comparison does not find them.
     exempt: &'static [&'static str],
+    /// Whether a dropped field may have restricted access, so that dropping it needs the operator's consent.
+    needs_consent: bool,
 }
 
 impl FieldRules {
     const fn new(records: &'static str, exempt: &'static [&'static str]) -> Self {
-        Self { records, nested_in: None, exempt }
+        Self { records, nested_in: None, exempt, needs_consent: false }
+    }
+
+    const fn of_acl(records: &'static str, exempt: &'static [&'static str]) -> Self {
+        Self { needs_consent: true, ..Self::new(records, exempt) }
     }
 
     /// A key is read field by field, and compared with nothing.
@@ -45,6 +51,7 @@ impl FieldRules {
             "LocallyRegisteredAsSidecar",
             "Proxy.Upstreams.CentrallyConfigured",
         ],
+        needs_consent: false,
     };
     pub(super) const CHECKS: Self = Self {
         records: "checks",
@@ -60,21 +67,22 @@ impl FieldRules {
             "ServiceTags",
             "LastCheckStartTime",
         ],
+        needs_consent: false,
     };
     /// Links are kept, but only written if their target exists. A legacy `Type` becomes a link, and `Name` is a loss.
     pub(super) const TOKENS: Self =
-        Self::new("ACL tokens", &["Policies.ID", "Policies.Name", "Roles.ID", "Roles.Name", "Type", "Name"]);
-    pub(super) const POLICIES: Self = Self::new("ACL policies", &[]);
+        Self::of_acl("ACL tokens", &["Policies.ID", "Policies.Name", "Roles.ID", "Roles.Name", "Type", "Name"]);
+    pub(super) const POLICIES: Self = Self::of_acl("ACL policies", &[]);
     /// Links are kept, but only written if their target exists.
-    pub(super) const ROLES: Self = Self::new("ACL roles", &["Policies.ID", "Policies.Name"]);
-    pub(super) const BINDING_RULES: Self = Self::new("ACL binding rules", &[]);
+    pub(super) const ROLES: Self = Self::of_acl("ACL roles", &["Policies.ID", "Policies.Name"]);
+    pub(super) const BINDING_RULES: Self = Self::of_acl("ACL binding rules", &[]);
     /// A `TokenNameFormat` other than the default is counted as a loss.
-    pub(super) const AUTH_METHODS: Self = Self::new("ACL auth methods", &["TokenNameFormat"]);
+    pub(super) const AUTH_METHODS: Self = Self::of_acl("ACL auth methods", &["TokenNameFormat"]);
     pub(super) const QUERIES: Self = Self::new("prepared queries", &[]);
     pub(super) const AUTOPILOT: Self = Self::new("Autopilot configurations", &[]);
 
     /// Counts each field that is set in `record` and absent from the result of `kept`, once per record.
-    pub(super) fn count(&self, record: &GoStruct<'_>, kept: impl FnOnce() -> Value, dropped: &mut SnapshotLosses) {
+    pub(super) fn count(&self, record: &GoStruct<'_>, kept: impl FnOnce() -> Value, report: &mut SnapshotReport) {
         // A record that hasup wrote is restored from its own body, which is complete.
         if !record.bytes(OWN_BODY_FIELD).is_empty() {
             return;
@@ -83,6 +91,7 @@ impl FieldRules {
         let fields = self.nested_in.map_or(record.fields(), |name| record.nested_fields(name));
         let mut paths = BTreeSet::new();
         self.compare_fields(fields, &kept(), "", &mut paths);
+        let dropped = if self.needs_consent { &mut report.losses } else { &mut report.dropped_fields };
         for path in paths {
             dropped.add_named(&format!("{} with the field", self.records), path.as_bytes());
         }

@@ -115,7 +115,7 @@ impl SnapshotReader {
     }
 
     fn count_dropped_fields(&mut self, rules: &FieldRules, raw: &GoStruct<'_>, kept: impl FnOnce() -> Value) {
-        rules.count(raw, kept, &mut self.contents.report.dropped_fields);
+        rules.count(raw, kept, &mut self.contents.report);
     }
 
     /// Drops the binding rules whose auth method is missing, as a later method of that name would inherit them. Consul

@@ -410,13 +410,17 @@ fn fields_of_consul_2_are_named_unless_consul_has_generated_them() {
     assert_eq!(dropped_fields(&records), json!({}));
 }
 
+fn losses_of(records: &[Vec<u8>]) -> String {
+    inspect_snapshot(&consul_file(records)[..]).unwrap().losses.to_string()
+}
+
 /// Returns the dropped fields of a snapshot with these records, as `--json` prints them.
 fn dropped_fields(records: &[Vec<u8>]) -> Value {
     json!(inspect_snapshot(&consul_file(records)[..]).unwrap())["dropped_fields"].take()
 }
 
 #[tokio::test]
-async fn unknown_fields_of_every_kind_of_record_are_named_and_need_no_consent() {
+async fn unknown_fields_of_every_kind_of_record_are_named_and_need_consent_in_acl_records() {
     let mut records = vec![
         record(record_type::REGISTER, &json!({ "Node": "n1", "New": 1 })),
         // The node's field is counted once, although Consul repeats it.
@@ -429,6 +433,10 @@ async fn unknown_fields_of_every_kind_of_record_are_named_and_need_no_consent() 
         record(record_type::KEY, &json!({ "Key": "a", "New": 0.5 })),
         record(record_type::KEY, &json!({ "Key": "b", "New": { "Inner": "x" } })),
     ];
+    let (consul, _folder) = start_consul().await;
+    let report = import(&consul, &consul_file(&records), Vec::new()).await.unwrap();
+    assert_eq!(report.counts.keys, 2);
+
     for (kind, mut fields) in access_records() {
         fields["New"] = json!("x");
         records.push(record(kind, &fields));
@@ -436,16 +444,20 @@ async fn unknown_fields_of_every_kind_of_record_are_named_and_need_no_consent() 
 
     let expected = json!({
         "nodes with the field `New`": 1, "services with the field `New`": 1, "checks with the field `New`": 1,
-        "sessions with the field `New`": 1, "keys with the field `New`": 2, "ACL tokens with the field `New`": 1,
-        "ACL policies with the field `New`": 1, "ACL roles with the field `New`": 1,
-        "ACL binding rules with the field `New`": 1, "ACL auth methods with the field `New`": 1,
+        "sessions with the field `New`": 1, "keys with the field `New`": 2,
         "prepared queries with the field `New`": 1, "Autopilot configurations with the field `New`": 1,
     });
     assert_eq!(dropped_fields(&records), expected);
 
-    let (consul, _folder) = start_consul().await;
-    let report = import(&consul, &consul_file(&records), Vec::new()).await.unwrap();
-    assert_eq!((report.counts.keys, report.counts.tokens), (2, 1));
+    let Err(SnapshotError::Loss(losses)) = import(&consul, &consul_file(&records), Vec::new()).await else {
+        panic!("the ACL records were not refused");
+    };
+    let expected = json!({
+        "ACL tokens with the field `New`": 1, "ACL policies with the field `New`": 1,
+        "ACL roles with the field `New`": 1, "ACL binding rules with the field `New`": 1,
+        "ACL auth methods with the field `New`": 1,
+    });
+    assert_eq!(json!(losses), expected);
 }
 
 #[test]
@@ -471,10 +483,13 @@ fn nested_unknown_fields_are_named_by_their_path_once_per_record() {
     let expected = json!({
         "services with the field `Weights.Critical`": 1, "services with the field `Ports.Protocol`": 1,
         "services with the field `Proxy.Upstreams.Retries`": 1, "checks with the field `Definition.Proxy`": 1,
-        "ACL tokens with the field `Policies.Until`": 1, "ACL tokens with the field `ServiceIdentities.ReadOnly`": 1,
         "prepared queries with the field `Service.Failover.Targets.Partition`": 1,
     });
     assert_eq!(dropped_fields(&records), expected);
+    assert_eq!(
+        losses_of(&records),
+        "ACL tokens with the field `Policies.Until` (1), ACL tokens with the field `ServiceIdentities.ReadOnly` (1)"
+    );
 }
 
 #[test]
@@ -500,6 +515,7 @@ fn kept_fields_defaults_and_bookkeeping_are_not_named() {
         record(record_type::TOKEN, &token),
     ]);
     assert_eq!(dropped_fields(&records), json!({}));
+    assert!(!losses_of(&records).contains("with the field"), "{}", losses_of(&records));
 }
 
 #[test]
