@@ -412,6 +412,40 @@ fn handover_of_a_logical_slot_leaves_no_client_read_only() {
     });
 }
 
+/// About 50 rejected logins make PgBouncer's cached login message too long for TLS clients.
+#[test]
+#[ignore = "full"]
+fn logins_are_rejected_slowly_and_without_a_privilege() {
+    if let Some(why) = postgres_skip_reason().or_else(|| uses_ipv6().then(|| NEEDS_IPV4.to_owned())) {
+        return skip("logins_are_rejected_slowly_and_without_a_privilege", &why);
+    }
+    let _slot = acquire_test_slot();
+    let [mut node, ..] = TestNode::three_in_subnet(156);
+    node.start(&["--options", "check_ttl_multiplier=4"]);
+    node.sql("create role guest login password 'guest'; alter role guest set statement_timeout = '500ms'");
+    node.sql("alter role guest set hasup.rejects_pool_logins = on");
+    node.sql_in("app", "revoke execute on function pg_terminate_backend, pg_sleep from public");
+    node.wait_for_status("the pool", |_| node.hasup(&["pool", "enable"]).code == Some(0));
+    let uri = node.json(&["dsn", "--pool"])["uri"].as_str().unwrap().to_owned();
+    let guest_uri = format!("{uri}&user=guest&password=guest");
+    assert_eq!(PoolClient::new(&uri).is_read_only(), Some(false));
+
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_secs(5) {
+        let _client = PoolClient::new(&guest_uri);
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    let log = std::fs::read_to_string(node.data_dir().join("pool.log")).unwrap();
+    let failures: Vec<&str> = log.lines().filter(|line| line.contains("exec_on_query")).collect();
+    assert!((2..=began.elapsed().as_secs()).contains(&(failures.len() as u64)), "{log}");
+    assert!(failures.iter().all(|line| line.contains("terminating connection")), "{log}");
+
+    node.sql("alter role guest reset hasup.rejects_pool_logins");
+    wait_until(Duration::from_secs(30), || {
+        require!(PoolClient::new(&guest_uri).is_read_only() == Some(false), "the role cannot log in")
+    });
+}
+
 /// Creates the logical `slot`, and calls `switch_over` with the active node and the connection string for `guest` of a
 /// pool whose daemon is down. That pool neither pauses nor loses its route. Asserts that neither the returned client nor
 /// a new one is read-only afterwards.

@@ -10,10 +10,17 @@ use crate::POOL_ROLE;
 pub(crate) const PROBE_QUERY: &str =
     "SELECT pg_catalog.pg_is_in_recovery() AS is_standby, pg_catalog.count(*) FROM pg_catalog.hasup_pool_login('')";
 
-/// The query with which PgBouncer completes each login to PostgreSQL. It ends the session while a switchover has made the
-/// server read-only by default. PgBouncer announces the settings of a role's first session to all its later clients.
-pub(crate) const CONNECT_QUERY: &str = "SELECT pg_catalog.pg_terminate_backend(pg_catalog.pg_backend_pid()) \
-    WHERE pg_catalog.current_setting('hasup.rejects_pool_logins', true) OPERATOR(pg_catalog.=) 'on'";
+/// The query with which PgBouncer completes each login to PostgreSQL. The lookup function runs [`REJECT_LOGIN_SQL`] for
+/// it, so that the client's role needs no privilege. PgBouncer would ignore a timeout, and use the session.
+pub(crate) const CONNECT_QUERY: &str = "SET LOCAL statement_timeout = 0; SELECT pg_catalog.hasup_pool_login(NULL)";
+
+/// The statement that ends the calling session while a switchover has made the server read-only by default. PgBouncer
+/// announces the settings of a role's first session to all its later clients.
+///
+/// The delay keeps the number of failed logins small. Each adds to PgBouncer's cached login message, which no longer
+/// reaches a TLS client once it exceeds 16 KiB, after about 50 of them.
+const REJECT_LOGIN_SQL: &str = "select pg_terminate_backend(pg_backend_pid()) from pg_sleep(1) \
+    where $1 is null and current_setting('hasup.rejects_pool_logins', true) = 'on'";
 
 /// The databases that need the lookup function. A connection limit of -2 marks one that is being dropped.
 const OPEN_DATABASES: &str = "pg_database where datallowconn and datconnlimit <> -2";
@@ -84,7 +91,7 @@ pub fn create_function_sql() -> String {
     // PgBouncer logs a client in without asking PostgreSQL if it has a server connection for that role. So the function
     // must return no row for a role that PostgreSQL would refuse.
     let body = format!(
-        "select rolname::text, rolpassword from pg_catalog.pg_authid \
+        "{REJECT_LOGIN_SQL}; select rolname::text, rolpassword from pg_catalog.pg_authid \
          where session_user = '{POOL_ROLE}' and rolname = $1::name and rolcanlogin and not rolsuper \
          and rolname not in ('{POOL_ROLE}', 'hasup_replication', 'hasup_fetch', 'hasup_rewind') \
          and rolpassword <> '' and coalesce(rolvaliduntil > now(), true) \
