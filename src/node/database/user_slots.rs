@@ -16,6 +16,7 @@ use hasup_base::gate::Gate;
 use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::types::{BootTime, NodeId, WalPosition};
+use hasup_ha::capabilities::Capabilities;
 use hasup_ha::record::{AssignmentReason, ResignReason};
 use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
@@ -323,6 +324,12 @@ impl UserSlotSync {
             Ok(PeerResponse::UserSlots(bytes)) => codec::decode(&bytes).ok(),
             Ok(_) | Err(_) => None,
         }
+    }
+
+    /// Returns whether the cluster's PostgreSQL may synchronize logical slots. A witness cannot tell.
+    pub(crate) fn may_synchronize_slots(&self) -> bool {
+        !Capabilities::unmarked(self.cluster.local_node.kind).holds_data
+            || logical_sync::is_supported(&self.database.postgres)
     }
 
     /// Returns the logical slots in the active node's latest report that PostgreSQL is to synchronize.

@@ -163,7 +163,7 @@ impl SwitchoverCoordinator {
             if !may_retry && !order.fall_back() {
                 return Err(refusal_error(why));
             }
-            if slots.has_slots() {
+            if slots.may_have_slots() {
                 sleep(SLOT_POLL_INTERVAL).await;
                 slots = self.query_slot_copies().await;
             }
@@ -346,7 +346,7 @@ impl SwitchoverCoordinator {
                 report,
                 is_peer_port_blocked: blocked.contains(&member.id),
                 items,
-                lacks_slot_copy: !slots.missing_on(member.id).is_empty(),
+                lacks_slot_copy: slots.may_lose_slot_on(member.id),
             };
             members.insert(member.id, facts);
         }

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use futures_util::future::join_all;
 use hasup_base::gate::Gate;
 use hasup_base::types::NodeId;
+use hasup_ha::readiness::{Obstacle, Readiness};
 use hasup_postgres::slots::user::UserSlot;
 use hasup_store::tables::releases::all_members_support;
 
@@ -19,6 +20,8 @@ use crate::database::user_slots::UserSlotSync;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SlotCopies {
     required: Vec<UserSlot>,
+    /// Whether the active node has not listed its slots, although it seems to work.
+    is_unknown: bool,
     /// The complete copies on each standby that has responded.
     copies: BTreeMap<NodeId, Vec<UserSlot>>,
 }
@@ -32,8 +35,13 @@ impl SlotCopies {
             return Self::default();
         }
 
-        // A switchover may be the remedy for an active node that does not respond, so that alone refuses nothing.
-        let required = user_slots.fetch_synchronized_slots(active).await.unwrap_or_else(|| user_slots.reported_slots());
+        let required = match user_slots.fetch_synchronized_slots(active).await {
+            Some(slots) => slots,
+            None if !user_slots.may_synchronize_slots() => Vec::new(),
+            // The switchover may be the remedy, so the last report must do.
+            None if is_failing(&cluster.readiness_of(active)) => user_slots.reported_slots(),
+            None => return Self { is_unknown: true, ..Self::default() },
+        };
         if required.is_empty() {
             return Self::default();
         }
@@ -46,21 +54,32 @@ impl SlotCopies {
         }
         let responses = join_all(requests).await;
         let copies = standbys.iter().zip(responses).filter_map(|(node, slots)| Some((*node, slots?))).collect();
-        Self { required, copies }
+        Self { required, is_unknown: false, copies }
     }
 
-    pub(super) fn has_slots(&self) -> bool {
-        !self.required.is_empty()
+    pub(super) fn may_have_slots(&self) -> bool {
+        self.is_unknown || !self.required.is_empty()
+    }
+
+    /// Returns whether a switchover to `node` may lose a slot.
+    pub(super) fn may_lose_slot_on(&self, node: NodeId) -> bool {
+        self.is_unknown || !self.missing_on(node).is_empty()
     }
 
     /// Returns the required slots of which `node` is not known to have a complete copy.
-    pub(super) fn missing_on(&self, node: NodeId) -> Vec<&UserSlot> {
+    fn missing_on(&self, node: NodeId) -> Vec<&UserSlot> {
         let copies = self.copies.get(&node).map(Vec::as_slice).unwrap_or_default();
         self.required.iter().filter(|slot| !copies.iter().any(|copy| copy.name == slot.name)).collect()
     }
 
     /// Describes the slots that `nodes` lack, with advice. The first sentence names the slots.
     pub(super) fn describe_missing(&self, nodes: &[NodeId], name_of: impl Fn(&NodeId) -> String) -> String {
+        if self.is_unknown {
+            return "The active node did not list its logical replication slots, so one could be lost. Nothing was done. \
+                    Run the command on the active node"
+                .to_owned();
+        }
+
         let describe = |node: &NodeId| {
             let slots = join_with_and(self.missing_on(*node).into_iter().map(|slot| slot.name.as_str()));
             let verb = if self.copies.contains_key(node) { "has no copy" } else { "did not report its copy" };
@@ -90,8 +109,17 @@ impl SlotCopies {
     }
 }
 
+/// Returns whether the active node has a fault that its clients notice. They do not use its peer port.
+fn is_failing(active: &Readiness) -> bool {
+    active.known_obstacles().any(|obstacle| match obstacle {
+        Obstacle::Reported(condition) => condition.is_critical(),
+        other => other != Obstacle::PeerPortBlocked,
+    })
+}
+
 #[cfg(test)]
 mod tests {
+    use hasup_ha::readiness::NodeObservations;
     use hasup_postgres::slots::user::LogicalSlotState;
 
     use super::*;
@@ -102,12 +130,22 @@ mod tests {
     }
 
     #[test]
+    fn unknown_slots_rule_out_every_standby_unless_the_active_node_is_failing() {
+        let slots = SlotCopies { is_unknown: true, ..SlotCopies::default() };
+        assert!(slots.may_have_slots() && slots.may_lose_slot_on(NodeId(2)));
+        assert!(slots.describe_missing(&[NodeId(2)], NodeId::to_string).contains("did not list"));
+
+        assert!(is_failing(&Readiness::judge(NodeObservations::default())), "it is unreachable");
+        assert!(!is_failing(&Readiness::default()));
+    }
+
+    #[test]
     fn only_a_reported_copy_counts_and_the_refusal_names_the_cause() {
         let required = vec![slot("old", true), slot("new", false)];
         let copies = [(NodeId(2), required.clone()), (NodeId(3), vec![slot("new", true)])].into();
-        let slots = SlotCopies { required, copies };
+        let slots = SlotCopies { required, is_unknown: false, copies };
         assert_eq!([2, 3, 4].map(|node| slots.missing_on(NodeId(node)).len()), [0, 1, 2]);
-        assert!(SlotCopies::default().missing_on(NodeId(2)).is_empty());
+        assert!(!SlotCopies::default().may_lose_slot_on(NodeId(2)));
 
         let rows = [
             (3, ["db3 has no copy of old.", "confirmed some more changes", "pg_drop_replication_slot('old')"]),
