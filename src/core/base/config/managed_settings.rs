@@ -48,7 +48,7 @@ const MANAGED_SETTINGS: &[&str] = &[
     "wal_retrieve_retry_interval",
 ];
 
-/// What to use instead of the [`MANAGED_SETTINGS`], as sentences without a final period.
+/// The alternatives to the [`MANAGED_SETTINGS`], as sentences without a final period.
 const ALTERNATIVES: &[(&[&str], &str)] = &[
     (
         &["port", "listen_addresses", "data_directory"],
@@ -60,7 +60,7 @@ const ALTERNATIVES: &[(&[&str], &str)] = &[
     ),
     (
         &["fsync", "full_page_writes", "wal_log_hints"],
-        "For faster commits, `hasup options set durability=one_node` lets them wait for no standby",
+        "With `hasup options set durability=one_node`, commits are faster, but a failover can lose the latest ones",
     ),
     (
         &["logging_collector", "log_destination", "lc_messages"],

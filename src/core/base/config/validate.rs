@@ -560,7 +560,7 @@ port = 6432
             r#"hasup.toml:12: api.advertise = ["nowhere:0"] `nowhere:0` is not a host or host:port: use host or host:port, IPv6 in brackets"#,
             r#"default: postgres.port = 5432 is the same as api.port: choose different ports"#,
             r#"hasup.toml:15: postgres.data_dir = "pgdata" is a relative path: use an absolute path"#,
-            r#"hasup.toml:16: postgres.settings = { fsync = "off" } `fsync` is managed by hasup; another value would break failover: remove it. For faster commits, `hasup options set durability=one_node` lets them wait for no standby"#,
+            r#"hasup.toml:16: postgres.settings = { fsync = "off" } `fsync` is managed by hasup; another value would break failover: remove it. With `hasup options set durability=one_node`, commits are faster, but a failover can lose the latest ones"#,
             r#"hasup.toml:19: log.level = "loud" is not a log level: use error, warn, info, debug, trace, or a filter like info,hasup::node=debug"#,
             r#"hasup.toml:20: log.format = "xml" is not a log format: use "text" or "json""#,
             r#"hasup.toml:23: balancer.user = "proxy" has no password: set balancer.password_file too"#,
