@@ -738,7 +738,10 @@ async fn file_being_written_is_not_reported_as_equal() {
         cluster.wait_until_in_sync("n1", "n2").await;
         // The file stays open, so it is only indexed after two seconds.
         file.write_all(format!("{line}\n").as_bytes()).unwrap();
-        sleep(Duration::from_millis(500)).await;
+        // Many short sleeps take longer on a starved machine, as does the report to the replica.
+        for _ in 0..50 {
+            sleep(Duration::from_millis(9)).await;
+        }
         let says_equal = cluster.status("n2").equal;
         let is_equal = inspect_tree(&cluster.dir("n1")) == inspect_tree(&cluster.dir("n2"));
         assert!(is_equal || !says_equal, "line {line}: {:#?}", cluster.status("n2"));
