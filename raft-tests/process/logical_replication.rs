@@ -329,6 +329,10 @@ fn switchover_that_would_lose_a_logical_slot_is_refused() {
 
     second.sql("select pg_drop_replication_slot('read')");
     second.wait_for_status("a whole cluster", is_healthy_cluster);
+    // A standby that starts with the synchronization on can copy the next slot before it has replayed the later changes.
+    wait_until(CONSUMER_TIMEOUT, || {
+        require!(first.sql("show sync_replication_slots") == "off", "the standby still synchronizes slots")
+    });
     create_slots_without_copies(second, first, &["lost"]);
     second.wait_for_status("a warning about the missing copy", |status| {
         let warning = format!("{} has no copy of the logical replication slot lost", first.name);
