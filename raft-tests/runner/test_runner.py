@@ -95,6 +95,15 @@ class Scheduling(unittest.TestCase):
             ]
             self.assertEqual([result.status for _, result in Scheduler(jobs, Path(name)).run()], [PASSED] * 3)
 
+    def test_waiting_schedule_goes_before_other_clusters(self):
+        with tempfile.TemporaryDirectory() as name:
+            jobs = [
+                Job(["unit"], "standard", ["sleep", "0.3"], Lane.QUICK),
+                Job(["cluster"], "standard", ["test", "-e", "played"], Lane.SHARED, directory=Path(name)),
+                Job(["schedule"], "standard", ["touch", "played"], Lane.HOSTS, directory=Path(name)),
+            ]
+            self.assertEqual([result.status for _, result in Scheduler(jobs, Path(name)).run()], [PASSED] * 3)
+
     def test_timed_tests_run_alone_and_untimed_ones_share_the_machine(self):
         for name, tier, lane in [
             ("cluster::timed::active_is_cut", "full", Lane.ALONE),
