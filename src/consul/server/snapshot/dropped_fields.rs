@@ -91,9 +91,12 @@ impl FieldRules {
         let fields = self.nested_in.map_or(record.fields(), |name| record.nested_fields(name));
         let mut paths = BTreeSet::new();
         self.compare_fields(fields, &kept(), "", &mut paths);
-        let dropped = if self.needs_consent { &mut report.losses } else { &mut report.dropped_fields };
         for path in paths {
-            dropped.add_named(&format!("{} with the field", self.records), path.as_bytes());
+            report.dropped_fields.add_named(&format!("{} with the field", self.records), path.as_bytes());
+            if self.needs_consent {
+                let what = format!("possible restrictions of {} in the field", self.records);
+                report.losses.add_named(&what, path.as_bytes());
+            }
         }
     }
 

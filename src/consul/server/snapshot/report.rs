@@ -145,15 +145,20 @@ pub struct SnapshotReport {
     pub catalog_bytes: usize,
     /// The records that a restore drops or cannot use. Unless there are none, it needs the operator's consent.
     pub losses: SnapshotLosses,
-    /// The records that a restore installs without a field that hasup does not know. This needs no consent. Such
-    /// ACL records are among the `losses` instead.
+    /// The records that a restore installs without a field that hasup does not know. The fields of ACL records are
+    /// also among the `losses`, and so need consent.
     pub dropped_fields: SnapshotLosses,
 }
 
 impl SnapshotReport {
     /// Returns the warning that names the dropped fields, or `None` if there are none.
     pub fn dropped_fields_warning(&self) -> Option<String> {
-        let records = &self.dropped_fields;
-        (!records.is_empty()).then(|| format!("hasup drops unknown fields from these records: {records}"))
+        (!self.dropped_fields.is_empty()).then(|| {
+            format!(
+                "hasup drops unknown fields from these records: {}. A restriction in such a field no longer applies, \
+                 so review any ACL records among them",
+                self.dropped_fields
+            )
+        })
     }
 }

@@ -410,10 +410,6 @@ fn fields_of_consul_2_are_named_unless_consul_has_generated_them() {
     assert_eq!(dropped_fields(&records), json!({}));
 }
 
-fn losses_of(records: &[Vec<u8>]) -> String {
-    inspect_snapshot(&consul_file(records)[..]).unwrap().losses.to_string()
-}
-
 /// Returns the dropped fields of a snapshot with these records, as `--json` prints them.
 fn dropped_fields(records: &[Vec<u8>]) -> Value {
     json!(inspect_snapshot(&consul_file(records)[..]).unwrap())["dropped_fields"].take()
@@ -444,7 +440,9 @@ async fn unknown_fields_of_every_kind_of_record_are_named_and_need_consent_in_ac
 
     let expected = json!({
         "nodes with the field `New`": 1, "services with the field `New`": 1, "checks with the field `New`": 1,
-        "sessions with the field `New`": 1, "keys with the field `New`": 2,
+        "sessions with the field `New`": 1, "keys with the field `New`": 2, "ACL tokens with the field `New`": 1,
+        "ACL policies with the field `New`": 1, "ACL roles with the field `New`": 1,
+        "ACL binding rules with the field `New`": 1, "ACL auth methods with the field `New`": 1,
         "prepared queries with the field `New`": 1, "Autopilot configurations with the field `New`": 1,
     });
     assert_eq!(dropped_fields(&records), expected);
@@ -452,12 +450,9 @@ async fn unknown_fields_of_every_kind_of_record_are_named_and_need_consent_in_ac
     let Err(SnapshotError::Loss(losses)) = import(&consul, &consul_file(&records), Vec::new()).await else {
         panic!("the ACL records were not refused");
     };
-    let expected = json!({
-        "ACL tokens with the field `New`": 1, "ACL policies with the field `New`": 1,
-        "ACL roles with the field `New`": 1, "ACL binding rules with the field `New`": 1,
-        "ACL auth methods with the field `New`": 1,
-    });
-    assert_eq!(json!(losses), expected);
+    let kinds = ["auth methods", "binding rules", "policies", "roles", "tokens"];
+    let expected = kinds.map(|kind| format!("possible restrictions of ACL {kind} in the field `New` (1)"));
+    assert_eq!(losses.to_string(), expected.join(", "));
 }
 
 #[test]
@@ -483,13 +478,10 @@ fn nested_unknown_fields_are_named_by_their_path_once_per_record() {
     let expected = json!({
         "services with the field `Weights.Critical`": 1, "services with the field `Ports.Protocol`": 1,
         "services with the field `Proxy.Upstreams.Retries`": 1, "checks with the field `Definition.Proxy`": 1,
+        "ACL tokens with the field `Policies.Until`": 1, "ACL tokens with the field `ServiceIdentities.ReadOnly`": 1,
         "prepared queries with the field `Service.Failover.Targets.Partition`": 1,
     });
     assert_eq!(dropped_fields(&records), expected);
-    assert_eq!(
-        losses_of(&records),
-        "ACL tokens with the field `Policies.Until` (1), ACL tokens with the field `ServiceIdentities.ReadOnly` (1)"
-    );
 }
 
 #[test]
@@ -515,7 +507,6 @@ fn kept_fields_defaults_and_bookkeeping_are_not_named() {
         record(record_type::TOKEN, &token),
     ]);
     assert_eq!(dropped_fields(&records), json!({}));
-    assert!(!losses_of(&records).contains("with the field"), "{}", losses_of(&records));
 }
 
 #[test]
