@@ -15,7 +15,9 @@ use serde_json::{Value, json};
 
 use crate::consul::{get, put};
 use crate::network::TestNetwork;
-use crate::node::{TOLERANT_LEASE, TestNode, form_cluster, is_healthy_cluster, subnet_skip_reason, wait_for_check};
+use crate::node::{
+    TOLERANT_LEASE, TestNode, find_active, form_cluster, is_healthy_cluster, subnet_skip_reason, wait_for_check,
+};
 use crate::services::{RootProcess, declare_services};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -122,6 +124,28 @@ fn lock_is_released_when_the_check_of_its_holder_or_its_dependency_fails() {
     drop(dependency);
     let waited = time_until_backup_holds("dependency", lost);
     assert!((LOCK_DELAY..Duration::from_secs(1) + LOCK_DELAY + SLACK).contains(&waited), "{waited:?}");
+}
+
+/// The status calls a node unreachable only after a second.
+#[test]
+#[ignore = "full"]
+fn switchover_waits_for_a_heartbeat_that_is_under_a_second_late() {
+    if let Some(why) = subnet_skip_reason() {
+        return skip("switchover_waits_for_a_heartbeat_that_is_under_a_second_late", &why);
+    }
+    let _slot = acquire_test_slot();
+    let nodes = form_cluster(TestNode::three_in_subnet(168), &TOLERANT_LEASE);
+    let active = find_active(&nodes);
+    let (active, standby) = (&nodes[active], &nodes[(active + 1) % 3]);
+
+    standby.signal_daemon(Signal::SIGSTOP);
+    std::thread::sleep(Duration::from_millis(350));
+    let mut switchover = active.command(&["switchover", &standby.name]).spawn().unwrap();
+    std::thread::sleep(Duration::from_millis(250));
+    standby.signal_daemon(Signal::SIGCONT);
+
+    assert!(switchover.wait().unwrap().success());
+    assert_eq!(standby.sql("select pg_is_in_recovery()"), "f");
 }
 
 fn read_service_log(node: &TestNode) -> String {

@@ -344,6 +344,30 @@ fn switchover_that_would_lose_a_logical_slot_is_refused() {
     });
 }
 
+#[test]
+#[ignore = "full"]
+fn switchover_is_refused_while_the_active_node_cannot_list_its_slots() {
+    let programs = match postgres_skip_reason().map_or_else(newest_postgres_bin_dir, Err) {
+        Ok(programs) => programs,
+        Err(why) => return skip("switchover_is_refused_while_the_active_node_cannot_list_its_slots", &why),
+    };
+    let _place = acquire_test_slot();
+    let nodes = start_logical_cluster(207, &programs);
+    let active = find_active(&nodes);
+    let (active, standby) = (&nodes[active], &nodes[(active + 1) % 3]);
+
+    // The list needs this file, and nothing else does.
+    let file = active.data_dir().join("postgres/user-slots.json");
+    let _had_file = std::fs::remove_file(&file);
+    std::fs::create_dir(&file).unwrap();
+    active.sql("select pg_create_logical_replication_slot('unlisted', 'test_decoding')");
+    standby.hasup(&["switchover"]).assert_fails(3, &["did not list its logical replication slots", "--force"]);
+    assert_eq!(active.sql("select pg_is_in_recovery()"), "f");
+
+    standby.json(&["switchover", &standby.name, "--force"]);
+    assert_eq!(standby.sql("select pg_is_in_recovery()"), "f");
+}
+
 /// Creates logical slots on `active` that `standby` cannot copy until they advance.
 fn create_slots_without_copies(active: &TestNode, standby: &mut TestNode, names: &[&str]) {
     assert_eq!(standby.stop(), Some(0));
@@ -353,7 +377,13 @@ fn create_slots_without_copies(active: &TestNode, standby: &mut TestNode, names:
     active.sql("create table if not exists later (); insert into later default values");
     active.sql("checkpoint");
     standby.run();
-    standby.wait_for_status("replication", |status| status["postgres"]["is_streaming"] == true);
+    // Until the daemon responds, `hasup status` shows another node's status.
+    standby.wait_for_status("replication", |status| {
+        status["me"] == standby.name.as_str() && status["postgres"]["is_streaming"] == true
+    });
+    active.wait_for_status("contact with the standby", |status| {
+        status["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(|node| node["is_reachable"] == true))
+    });
 }
 
 /// A consumer keeps reading through switchovers with any installed PostgreSQL version. If a failover loses the slot,

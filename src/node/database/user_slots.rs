@@ -74,8 +74,6 @@ pub(crate) struct UserSlotSync {
     /// The active node's warnings about its slots.
     warnings: Mutex<Vec<Problem>>,
     last_check: LastCheck,
-    /// The logical slots in the active node's latest report that PostgreSQL is to synchronize.
-    reported_slots: Mutex<Vec<UserSlot>>,
     /// Whether the active node's latest report lists any logical slot.
     has_reported_logical_slot: AtomicBool,
     /// The active node's slots that this node could not mirror as a standby, each with the time of the failure and
@@ -106,7 +104,6 @@ impl UserSlotSync {
             ownership_lock: Mutex::default(),
             warnings: Mutex::default(),
             last_check: LastCheck::default(),
-            reported_slots: Mutex::default(),
             missing: Mutex::default(),
             missing_on_standbys: Mutex::default(),
             drained_slots: Mutex::default(),
@@ -129,7 +126,6 @@ impl UserSlotSync {
     /// Keeps the warnings of the active node's `report`, which was requested at `requested_at`.
     fn record_report(&self, report: &UserSlotsReport, requested_at: BootTime) {
         *self.warnings.lock() = report.problems();
-        *self.reported_slots.lock() = self.select_slots_to_synchronize(&report.slots);
         let has_logical_slot = report.slots.iter().any(|slot| slot.logical.is_some());
         self.has_reported_logical_slot.store(has_logical_slot, Ordering::Relaxed);
 
@@ -286,12 +282,6 @@ impl UserSlotSync {
         Ok(logical.map(|slot| slot.name).collect())
     }
 
-    /// Returns the slots among the active node's `slots` of which each standby is meant to have a copy.
-    fn select_slots_to_synchronize(&self, slots: &[UserSlot]) -> Vec<UserSlot> {
-        let valid = slots.iter().filter(|slot| slot.logical.is_some() && !slot.is_lost);
-        valid.filter(|_| logical_sync::is_supported(&self.database.postgres)).cloned().collect()
-    }
-
     /// Lists the logical slots that a primary's standbys are meant to copy, or the complete copies on a standby. The
     /// list is empty if this version of PostgreSQL does not synchronize slots.
     ///
@@ -308,7 +298,8 @@ impl UserSlotSync {
             return Ok(here.slots.into_iter().filter(UserSlot::is_complete_copy).collect());
         }
         let _alone = self.ownership_lock.lock();
-        Ok(self.select_slots_to_synchronize(&slots::user::share(postgres.layout(), &here)?))
+        let shared = slots::user::share(postgres.layout(), &here)?;
+        Ok(shared.into_iter().filter(|slot| slot.logical.is_some() && !slot.is_lost).collect())
     }
 
     /// Returns the result of [`Self::list_synchronized_slots`] on `node`, or `None` if it is unknown.
@@ -326,15 +317,14 @@ impl UserSlotSync {
         }
     }
 
-    /// Returns whether the cluster's PostgreSQL may synchronize logical slots. A witness cannot tell.
+    /// Returns whether the cluster's PostgreSQL can have logical slots that it synchronizes. A witness cannot rule that
+    /// out.
     pub(crate) fn may_synchronize_slots(&self) -> bool {
-        !Capabilities::unmarked(self.cluster.local_node.kind).holds_data
-            || logical_sync::is_supported(&self.database.postgres)
-    }
-
-    /// Returns the logical slots in the active node's latest report that PostgreSQL is to synchronize.
-    pub(crate) fn reported_slots(&self) -> Vec<UserSlot> {
-        self.reported_slots.lock().clone()
+        let postgres = &self.database.postgres;
+        let is_witness = !Capabilities::unmarked(self.cluster.local_node.kind).holds_data;
+        is_witness
+            || logical_sync::decodes_on_demand(postgres)
+            || logical_sync::is_supported(postgres) && self.has_logical_wal_level()
     }
 
     /// Lists the user replication slots on this node, which must be the active node, and returns the report for
@@ -486,16 +476,12 @@ impl UserSlotSync {
     /// Returns whether there may be logical slots that cannot be synchronized to standbys, as in PostgreSQL 16 and
     /// earlier.
     fn needs_logical_slot_handover(&self) -> bool {
-        let postgres = &self.database.postgres;
-        let is_logical = || {
-            self.cluster
-                .store
-                .state()
-                .postgres
-                .is_logical()
-                .unwrap_or_else(|| logical_sync::defaults_to_logical_wal_level(postgres))
-        };
-        !logical_sync::is_supported(postgres) && is_logical()
+        !logical_sync::is_supported(&self.database.postgres) && self.has_logical_wal_level()
+    }
+
+    fn has_logical_wal_level(&self) -> bool {
+        let of_cluster = self.cluster.store.state().postgres.is_logical();
+        of_cluster.unwrap_or_else(|| logical_sync::defaults_to_logical_wal_level(&self.database.postgres))
     }
 
     /// Stops writes before a clean shutdown so that logical replication consumers can receive all changes. Returns

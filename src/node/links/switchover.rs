@@ -141,7 +141,15 @@ impl SwitchoverCoordinator {
         let (mut from, mut holder, mut target) = loop {
             let awaits_preferred = began.elapsed() < STANDBY_READY_TIMEOUT;
             // The cached statuses of the mirrored directories are seconds old. Current ones are checked below.
-            let (why, patience) = match self.decide(SwitchoverOrder { awaits_preferred, ..order }, &[], &slots)? {
+            let was_late = self.has_late_heartbeat();
+            let readiness = self.decide(SwitchoverOrder { awaits_preferred, ..order }, &[], &slots);
+            let is_blocked = matches!(readiness, Err(_) | Ok(SwitchoverReadiness::NotYet(_)));
+            if is_blocked && (was_late || self.has_late_heartbeat()) && began.elapsed() < SLOT_COPY_TIMEOUT {
+                sleep(self.cluster.lease_timing().heartbeat_interval).await;
+                continue;
+            }
+
+            let (why, patience) = match readiness? {
                 SwitchoverReadiness::Ready { from, holder, to } => break (from, holder, to),
                 // This node's copy of the assignment may be outdated.
                 SwitchoverReadiness::AlreadyActive(_) if !is_current => {
@@ -382,6 +390,14 @@ impl SwitchoverCoordinator {
             }
             SwitchoverDecision::Refuse(blocker) => Err(refusal_error(describe(&blocker))),
         }
+    }
+
+    /// Returns whether a peer that the status shows as reachable has no report that is fresh enough for the protocol.
+    /// That ends within a second, either way, and so is no reason to refuse a switchover.
+    fn has_late_heartbeat(&self) -> bool {
+        let (now, timing) = (hasup_base::sys::clock::boot_now(), self.cluster.lease_timing());
+        let peers = self.cluster.heartbeats.view().peers;
+        peers.values().any(|peer| peer.is_recently_reachable(now) && !peer.is_fresh(now, &timing))
     }
 
     /// Returns this node's report, and those of the peers that the protocol takes for reachable.

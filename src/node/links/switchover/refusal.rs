@@ -79,7 +79,7 @@ pub(super) fn describe_blocker(
             let refusal = details.slots.describe_missing(nodes, name);
             let ready = alternative.map(|node| format!(". {} can take over", name(&node))).unwrap_or_default();
             format!(
-                "{refusal}{ready}. `hasup switchover --force` proceeds anyway, and the consumer must then resynchronize"
+                "{refusal}{ready}. `hasup switchover --force` proceeds anyway, and the consumer of a lost slot must resynchronize"
             )
         }
         SwitchoverBlocker::NoneUsable(obstacles) => match (details.target, obstacles.as_slice()) {

@@ -8,7 +8,6 @@ use std::collections::BTreeMap;
 use futures_util::future::join_all;
 use hasup_base::gate::Gate;
 use hasup_base::types::NodeId;
-use hasup_ha::readiness::{Obstacle, Readiness};
 use hasup_postgres::slots::user::UserSlot;
 use hasup_store::tables::releases::all_members_support;
 
@@ -20,7 +19,7 @@ use crate::database::user_slots::UserSlotSync;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct SlotCopies {
     required: Vec<UserSlot>,
-    /// Whether the active node has not listed its slots, although it seems to work.
+    /// Whether the active node has not listed its slots, although it may have some.
     is_unknown: bool,
     /// The complete copies on each standby that has responded.
     copies: BTreeMap<NodeId, Vec<UserSlot>>,
@@ -35,12 +34,8 @@ impl SlotCopies {
             return Self::default();
         }
 
-        let required = match user_slots.fetch_synchronized_slots(active).await {
-            Some(slots) => slots,
-            None if !user_slots.may_synchronize_slots() => Vec::new(),
-            // The switchover may be the remedy, so the last report must do.
-            None if is_failing(&cluster.readiness_of(active)) => user_slots.reported_slots(),
-            None => return Self { is_unknown: true, ..Self::default() },
+        let Some(required) = user_slots.fetch_synchronized_slots(active).await else {
+            return Self { is_unknown: user_slots.may_synchronize_slots(), ..Self::default() };
         };
         if required.is_empty() {
             return Self::default();
@@ -76,7 +71,7 @@ impl SlotCopies {
     pub(super) fn describe_missing(&self, nodes: &[NodeId], name_of: impl Fn(&NodeId) -> String) -> String {
         if self.is_unknown {
             return "The active node did not list its logical replication slots, so one could be lost. Nothing was done. \
-                    Run the command on the active node"
+                    That node may be overloaded or cut off: run `hasup check` there, and try again"
                 .to_owned();
         }
 
@@ -109,17 +104,8 @@ impl SlotCopies {
     }
 }
 
-/// Returns whether the active node has a fault that its clients notice. They do not use its peer port.
-fn is_failing(active: &Readiness) -> bool {
-    active.known_obstacles().any(|obstacle| match obstacle {
-        Obstacle::Reported(condition) => condition.is_critical(),
-        other => other != Obstacle::PeerPortBlocked,
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use hasup_ha::readiness::NodeObservations;
     use hasup_postgres::slots::user::LogicalSlotState;
 
     use super::*;
@@ -127,16 +113,6 @@ mod tests {
     fn slot(name: &str, fails_over: bool) -> UserSlot {
         let logical = Some(LogicalSlotState { fails_over, is_copied: false, is_ready: true });
         UserSlot { name: name.to_owned(), keeps_from: None, is_lost: false, is_used: false, logical }
-    }
-
-    #[test]
-    fn unknown_slots_rule_out_every_standby_unless_the_active_node_is_failing() {
-        let slots = SlotCopies { is_unknown: true, ..SlotCopies::default() };
-        assert!(slots.may_have_slots() && slots.may_lose_slot_on(NodeId(2)));
-        assert!(slots.describe_missing(&[NodeId(2)], NodeId::to_string).contains("did not list"));
-
-        assert!(is_failing(&Readiness::judge(NodeObservations::default())), "it is unreachable");
-        assert!(!is_failing(&Readiness::default()));
     }
 
     #[test]
