@@ -105,7 +105,7 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "One more failure can stop writes in {{ $labels.job }}"
-          description: "A node is unreachable or does not replicate. `hasup status` shows which."
+          description: "A node is unreachable, does not replicate, or is not ready to take over. `hasup status` shows which."
 
       # The larger of the lag in receiving WAL and the lag in replaying it.
       - alert: HasupReplicationLag

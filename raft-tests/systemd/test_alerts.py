@@ -209,7 +209,7 @@ class Alerts(unittest.TestCase):
         self.fault_by_commands(db1, "hasup updates enable", "hasup updates disable", "UpdatesNeedAttention")
         flag = "/run/break-service"
         self.fault_by_commands(db2, f"touch {flag}", f"rm {flag}", "DeclaredItemFailed service db2")
-        with self.fault("DeclaredItemFailed files db3") as wait:
+        with self.fault("DeclaredItemFailed files db3", "NoRedundancy") as wait:
             db3.run("mount --bind -o ro /srv/uploads /srv/uploads && systemctl restart hasup-root")
             db1.run("runuser -u nobody touch /srv/uploads/new")
             wait()
