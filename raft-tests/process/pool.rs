@@ -420,7 +420,7 @@ fn logins_are_rejected_slowly_and_without_a_privilege() {
         return skip("logins_are_rejected_slowly_and_without_a_privilege", &why);
     }
     let _slot = acquire_test_slot();
-    let [mut node, ..] = TestNode::three_in_subnet(156);
+    let [mut node, ..] = TestNode::three_in_subnet(164);
     node.start(&["--options", "check_ttl_multiplier=4"]);
     node.sql("create role guest login password 'guest'; alter role guest set statement_timeout = '500ms'");
     node.sql("alter role guest set hasup.rejects_pool_logins = on");
