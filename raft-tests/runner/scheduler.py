@@ -194,7 +194,7 @@ class Scheduler:
             return all(other in NICE_VALUES for other in lanes)
         if lane is Lane.QUICK:
             return lanes.count(lane) < self.max_quick
-        if self._next(Lane.HOSTS):
+        if lane not in lanes and self._next(Lane.HOSTS):
             # Those jobs leave most of the machine idle, so they go first, while there is still something to compile.
             return False
         weights = [run.job.weight for run in self.running if run.job.lane is lane]
