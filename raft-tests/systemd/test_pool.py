@@ -252,16 +252,21 @@ class EveryVersion:
     def test_clients_with_an_outdated_password_do_not_hang(self):
         self.sql("create role former login password 'one'; create role current login password 'one'")
         self.sql("create database rotated")
+        self.addCleanup(self.sql, "drop database rotated with (force)")
         wait_for("a login", lambda: login_error(self.standby, "current", "one", "rotated") is None, 20)
         former, current = (connect(self.standby, role, "one", "rotated") for role in ("former", "current"))
         value(former, "select 1")
         self.sql("alter role former password 'two'")
         self.sql("select pg_terminate_backend(pid, 5000) from pg_stat_activity where usename = 'former'")
+        # A query that reaches the pool before the end of that connection does would fail at once, and never wait.
+        console = f"cd /; runuser -u postgres -- psql -XAt -h {POOL} -p 6434 -U pgbouncer -c 'show servers' pgbouncer"
+        wait_for("the pool to notice", lambda: "|former|" not in self.standby.output(console))
         with ThreadPoolExecutor() as threads:
             query = threads.submit(value, former, "select 1")
             # Newer releases of PgBouncer disconnect the client themselves.
             if self.suite == "bookworm":
-                wait_for("a warning", lambda: "clients of the role former" in str(pool_warnings(self.active)), 30)
+                wait_for("a warning", lambda: query.done() or "of the role former" in str(pool_warnings(self.active)), 30)
+                self.assertFalse(query.done(), "the client does not wait")
             else:
                 self.assertIsInstance(query.exception(5), psycopg2.Error)
             self.assertEqual(value(current, "select 1"), 1)
@@ -270,7 +275,6 @@ class EveryVersion:
             self.assertIsInstance(query.exception(20), psycopg2.Error)
         wait_for("no warning", lambda: not pool_warnings(self.active))
         wait_for("a login", lambda: login_error(self.standby, "former", "two", "rotated") is None, 10)
-        self.sql("drop database rotated with (force)")
 
     def test_default_privileges_do_not_put_the_function_into_dumps(self):
         self.sql("create database model template template0 allow_connections false")
