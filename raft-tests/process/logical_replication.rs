@@ -329,10 +329,6 @@ fn switchover_that_would_lose_a_logical_slot_is_refused() {
 
     second.sql("select pg_drop_replication_slot('read')");
     second.wait_for_status("a whole cluster", is_healthy_cluster);
-    // A standby that starts with the synchronization on can copy the next slot before it has replayed the later changes.
-    wait_until(CONSUMER_TIMEOUT, || {
-        require!(first.sql("show sync_replication_slots") == "off", "the standby still synchronizes slots")
-    });
     create_slots_without_copies(second, first, &["lost"]);
     second.wait_for_status("a warning about the missing copy", |status| {
         let warning = format!("{} has no copy of the logical replication slot lost", first.name);
@@ -370,6 +366,25 @@ fn switchover_is_refused_while_the_active_node_cannot_list_its_slots() {
 
 /// Creates logical slots on `active` that `standby` cannot copy until they advance.
 fn create_slots_without_copies(active: &TestNode, standby: &mut TestNode, names: &[&str]) {
+    let slots = format!("pg_replication_slots where slot_name in ('{}')", names.join("', '"));
+    let count_copies = format!("select count(*) from {slots} and not temporary");
+    for _ in 0..3 {
+        create_slots_while_stopped(active, standby, names);
+        let has_replayed =
+            format!("select pg_last_wal_replay_lsn() >= '{}'", active.sql("select pg_current_wal_lsn()"));
+        wait_until(CONSUMER_TIMEOUT, || require!(standby.sql(&has_replayed) == "t", "the standby is behind"));
+        if standby.sql(&count_copies) == "0" {
+            return;
+        }
+
+        // PostgreSQL's slot sync worker was faster than the replay of the later changes.
+        active.sql(&format!("select pg_drop_replication_slot(slot_name) from {slots}"));
+        wait_until(CONSUMER_TIMEOUT, || require!(standby.sql(&count_copies) == "0", "a dropped slot has a copy"));
+    }
+    panic!("{} has copied the slots in each attempt", standby.name);
+}
+
+fn create_slots_while_stopped(active: &TestNode, standby: &mut TestNode, names: &[&str]) {
     assert_eq!(standby.stop(), Some(0));
     for name in names {
         active.sql(&format!("select pg_create_logical_replication_slot('{name}', 'test_decoding', failover => true)"));
