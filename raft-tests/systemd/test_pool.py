@@ -126,6 +126,12 @@ class PoolCluster(unittest.TestCase):
     def sql(self, statement, database="postgres"):
         return self.active.sql(statement, database)
 
+    def end_server_connections(self, role):
+        """Ends the sessions of `role`, and waits until the pool of `standby` knows. An earlier query would fail at once."""
+        self.sql(f"select pg_terminate_backend(pid, 5000) from pg_stat_activity where usename = '{role}'")
+        servers = f"cd /; runuser -u postgres -- psql -XAt -h {POOL} -p 6434 -U pgbouncer -c 'show servers' pgbouncer"
+        wait_for("the pool to notice", lambda: f"|{role}|" not in self.standby.output(servers))
+
     def app(self, host):
         connection = connect(host, "app", self.password)
         self.addCleanup(connection.close)
@@ -257,10 +263,7 @@ class EveryVersion:
         former, current = (connect(self.standby, role, "one", "rotated") for role in ("former", "current"))
         value(former, "select 1")
         self.sql("alter role former password 'two'")
-        self.sql("select pg_terminate_backend(pid, 5000) from pg_stat_activity where usename = 'former'")
-        # A query that reaches the pool before the end of that connection does would fail at once, and never wait.
-        console = f"cd /; runuser -u postgres -- psql -XAt -h {POOL} -p 6434 -U pgbouncer -c 'show servers' pgbouncer"
-        wait_for("the pool to notice", lambda: "|former|" not in self.standby.output(console))
+        self.end_server_connections("former")
         with ThreadPoolExecutor() as threads:
             query = threads.submit(value, former, "select 1")
             # Newer releases of PgBouncer disconnect the client themselves.
@@ -453,7 +456,7 @@ class Debian12(EveryVersion, PoolCluster):
         client = connect(self.standby, "stale", "one", "moving")
         value(client, "select 1")
         self.sql("alter role stale password 'two'")
-        self.sql("select pg_terminate_backend(pid, 5000) from pg_stat_activity where usename = 'stale'")
+        self.end_server_connections("stale")
         with ThreadPoolExecutor() as threads:
             query = threads.submit(value, client, "select 1")
 
@@ -481,7 +484,7 @@ class Debian12(EveryVersion, PoolCluster):
         client, other = connect(self.standby, "waiter", "one"), self.app(self.standby)
         self.assertEqual([value(client, "select 1"), value(other, "select 1")], [1, 1])
         self.sql("alter role waiter password 'two'")
-        self.sql("select pg_terminate_backend(pid, 5000) from pg_stat_activity where usename = 'waiter'")
+        self.end_server_connections("waiter")
         with ThreadPoolExecutor() as threads:
             query = threads.submit(value, client, "select 1")
             wait_for("the warning", lambda: "role waiter" in str(pool_warnings(self.standby)), 45)
