@@ -352,7 +352,7 @@ fn switchover_is_refused_while_the_active_node_cannot_list_its_slots() {
     let active = find_active(&nodes);
     let (active, standby) = (&nodes[active], &nodes[(active + 1) % 3]);
 
-    // The list needs this file, and nothing else does.
+    // The active node cannot list its slots without this file, but keeps serving.
     let file = active.data_dir().join("postgres/user-slots.json");
     let _had_file = std::fs::remove_file(&file);
     std::fs::create_dir(&file).unwrap();

@@ -195,7 +195,7 @@ class Scheduler:
         if lane is Lane.QUICK:
             return lanes.count(lane) < self.max_quick
         if lane not in lanes and self._next(Lane.HOSTS):
-            # Those jobs leave most of the machine idle, so they go first, while there is still something to compile.
+            # Chaos schedules leave most of the machine idle, so they go first, while there is still something to compile.
             return False
         weights = [run.job.weight for run in self.running if run.job.lane is lane]
         return len(weights) < self.min_shared or (self.meter.has_spare_time() and sum(weights) < self.max_shared)

@@ -11,7 +11,8 @@ pub(crate) const PROBE_QUERY: &str =
     "SELECT pg_catalog.pg_is_in_recovery() AS is_standby, pg_catalog.count(*) FROM pg_catalog.hasup_pool_login('')";
 
 /// The query with which PgBouncer completes each login to PostgreSQL. The lookup function runs [`REJECT_LOGIN_SQL`] for
-/// it, so that the client's role needs no privilege. PgBouncer would ignore a timeout, and use the session.
+/// it, so that the client's role needs no privilege. The role's `statement_timeout` is lifted, because
+/// PgBouncer ignores an error of this query, and would then use a session that should have ended.
 pub(crate) const CONNECT_QUERY: &str = "SET LOCAL statement_timeout = 0; SELECT pg_catalog.hasup_pool_login(NULL)";
 
 /// The statement that ends the calling session while a switchover has made the server read-only by default. PgBouncer
