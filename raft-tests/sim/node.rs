@@ -7,7 +7,7 @@ use hasup_base::types::{BootTime, ClusterEpoch, DaemonIncarnation, Generation, N
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::heartbeat::{HeartbeatState, NodeReport};
 use hasup_ha::minority_writes::MinorityWritePeriod;
-use hasup_ha::operations::in_place::SwitchRules;
+use hasup_ha::operations::data_switch::SwitchRules;
 use hasup_ha::persistent_state::PersistentState;
 use hasup_ha::plan::Step;
 use hasup_ha::record::{MemberKind, OperatorGoals, ResignReason};

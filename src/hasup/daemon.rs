@@ -264,7 +264,8 @@ async fn start_node(
     if config.has_database {
         write_initial_app_password(&password_file, &trust)?;
     }
-    let postgres = Arc::new(Postgres::new(PostgresSetup { layout, programs, settings: static_settings(config) }));
+    let postgres = Postgres::new(PostgresSetup { layout, programs, settings: static_settings(config) });
+    let postgres = Arc::new(postgres.with_bin_dir(config.postgres.bin_dir.clone()));
     let create_cluster = async |options| {
         let (trust, restore) = (&trust, restore.as_ref());
         bootstrap::write_initial_cluster_records(

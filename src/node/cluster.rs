@@ -17,6 +17,7 @@ mod link_blame;
 pub(crate) mod link_check;
 mod link_health;
 pub(crate) mod lost_raft_log;
+pub(crate) mod major_upgrade;
 pub(crate) mod membership;
 pub(crate) mod notice;
 pub(crate) mod operations;

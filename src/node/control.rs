@@ -3,9 +3,9 @@
 pub(crate) mod act;
 pub(crate) mod base_backup;
 pub(crate) mod control_loop;
+pub(crate) mod data_switch;
 pub(crate) mod events;
 pub(crate) mod held_role;
-pub(crate) mod in_place;
 pub(crate) mod minority_writes;
 pub(crate) mod mutation;
 pub(crate) mod rebuild;

@@ -4,7 +4,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use hasup_ha::assign::{LeaderPlan, assign};
-use hasup_ha::operations::in_place::{CopyState, RestorePhase, SwitchRules, Verdict, judge_copies};
+use hasup_ha::operations::data_switch::SwitchRules;
+use hasup_ha::operations::in_place::{CopyState, RestorePhase, Verdict, judge_copies};
 use hasup_ha::persistent_state::DataState;
 use hasup_ha::record::MemberKind;
 use hasup_ha::view::{ClusterView, NodeView, PostgresJob};
@@ -23,7 +24,7 @@ pub fn restrict_view(world: &mut World, node: usize, view: &mut NodeView) {
     let state = Rc::clone(&world.raft.log[world.nodes[node].applied]);
     let Some(restore) = state.operations.restore.as_ref().filter(|_| view.kind == MemberKind::Data) else { return };
     let (completed, has_begun) = world.nodes[node].operations.switch_progress();
-    let rules = SwitchRules::new(Some(restore), completed, has_begun, view);
+    let rules = SwitchRules::new(Some(restore.switch()), None, completed, has_begun, view);
     rules.restrict_view(view);
     if let Some(daemon) = &mut world.nodes[node].daemon {
         daemon.switch_rules = rules;

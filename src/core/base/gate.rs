@@ -221,6 +221,8 @@ gates! {
     /// Declared roles and databases, rotated logins, the operator's certificates, shared pools and the view of the
     /// database. An older member would ignore their records, and cannot decode their requests.
     DatabaseService = [0, 24, 0],
+    /// Upgrades of PostgreSQL's major version. An older member cannot decode their commit, and would promote former data.
+    MajorUpgrade = [0, 24, 0],
 }
 
 impl Gate {

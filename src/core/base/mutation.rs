@@ -109,6 +109,12 @@ pub enum Mutation {
     /// A Raft vote is cast before it is persisted.
     VoteWithoutSync,
 
+    /// A major upgrade is committed before all data nodes are ready (L35).
+    CommitUpgradeEarly,
+    /// A major upgrade goes on although another primary was promoted (L35).
+    UpgradeAfterFailover,
+    /// The node that keeps the former version no longer counts as a data node, so that L24 applies (L35).
+    ForgetHeldBackNode,
     // The following mutations show only with real processes. Each one exercises a checker of `hasup chaos`.
     /// Commits wait for no standby, regardless of the assignment (I1).
     CommitAlone,

@@ -62,6 +62,8 @@ pub enum AssignmentWaitReason {
         /// The number of the synchronous standby set's members that have reported their final WAL position.
         answered: usize,
     },
+    /// The active node has stopped for a major upgrade, which is about to be committed or aborted (L35).
+    MajorUpgrade,
     /// A standby that may be the best candidate has not yet reported its final WAL position.
     CandidatePosition { node: NodeId },
     /// The node with the most WAL is not eligible to become active now, so the failover waits.
@@ -153,6 +155,7 @@ impl fmt::Display for AssignmentWaitReason {
             }
             Self::ActiveNodeLease => f.write_str("the new active node to confirm its lease"),
             Self::CommitSetSettles => f.write_str("the new synchronous standbys to take effect"),
+            Self::MajorUpgrade => f.write_str("the conversion of the database to a new major version of PostgreSQL"),
             Self::RaftVoters => f.write_str("Raft's voters to change"),
             Self::Pause { node } => write!(
                 f,

@@ -4,7 +4,9 @@
 //! admitted operation still has to pass its own guards, such as the one for enough copies of the data.
 
 pub mod ca_rotation;
+pub mod data_switch;
 pub mod in_place;
+pub mod major_upgrade;
 pub mod membership;
 pub mod restart;
 pub mod secret_rotation;
@@ -22,6 +24,10 @@ impl StoredRecord for ca_rotation::CaRotation {
 
 impl<Plan: Serialize + DeserializeOwned> StoredRecord for in_place::InPlaceRestore<Plan> {
     const NAME: &'static str = "in_place_restore";
+}
+
+impl StoredRecord for major_upgrade::MajorUpgrade {
+    const NAME: &'static str = "major_upgrade";
 }
 
 impl StoredRecord for restart::RollingRestart {
@@ -59,6 +65,12 @@ pub enum Operation {
     CaRotation,
     /// The replacement of the cluster secret, which includes a rotation of the CA.
     SecretRotation,
+    MajorUpgrade {
+        /// Whether it can no longer be cancelled. It may then need the repair of a node to finish.
+        is_committed: bool,
+        /// The node that keeps the former version until the upgrade is finished.
+        held_back: Option<NodeId>,
+    },
 }
 
 impl Operation {
@@ -70,15 +82,16 @@ impl Operation {
             | Self::RollingRestart { .. }
             | Self::InPlaceRestore { .. }
             | Self::CaRotation
-            | Self::SecretRotation => None,
+            | Self::SecretRotation
+            | Self::MajorUpgrade { .. } => None,
         }
     }
 
     /// Returns whether this operation, while it runs, keeps `request` from starting.
     fn blocks(self, request: Self) -> bool {
         use Operation::{
-            CaRotation, InPlaceRestore, LostNodeRemoval, Rebuild, Removal, RollingRestart, SecretRotation, Switchover,
-            Update,
+            CaRotation, InPlaceRestore, LostNodeRemoval, MajorUpgrade, Rebuild, Removal, RollingRestart,
+            SecretRotation, Switchover, Update,
         };
         match (self, request) {
             // A new CA's key must be encrypted with the new secret from the start.
@@ -87,6 +100,10 @@ impl Operation {
             (CaRotation | SecretRotation, _) | (_, CaRotation | SecretRotation) => false,
             // A dead node can always be removed.
             (_, LostNodeRemoval(_)) => false,
+            // A rebuild would delete the way back.
+            (MajorUpgrade { is_committed, held_back }, Rebuild(node)) => !is_committed || held_back == Some(node),
+            (MajorUpgrade { is_committed, .. }, Switchover | Removal(_)) => !is_committed,
+            (MajorUpgrade { .. }, _) | (_, MajorUpgrade { .. }) => true,
             (RollingRestart { is_at_active_node }, Switchover) => !is_at_active_node,
             (RollingRestart { .. }, _) | (_, RollingRestart { .. }) => true,
             // A switchover chooses among the nodes that are ready, and a repair may be what it waits for.

@@ -279,6 +279,8 @@ pub enum NodeWaitReason {
     StoppedInPause,
     /// The database needs a rebuild, which a cluster pause defers.
     RebuildAfterPause,
+    /// The node keeps the former major version of PostgreSQL as the way back, and leaves it stopped (L35).
+    UpgradeFinish,
     /// The node has no quorum, and the cluster's `minority` option keeps PostgreSQL stopped.
     Majority,
     /// The active node's services are stopping for a handover.
@@ -351,6 +353,10 @@ impl fmt::Display for NodeWaitReason {
             Self::StoppedInPause => f.write_str(
                 "the end of the pause: PostgreSQL was stopped here by hand, or has crashed, and stays stopped. \
                  `hasup resume` ends the pause; if you start PostgreSQL by hand, hasup takes it over",
+            ),
+            Self::UpgradeFinish => f.write_str(
+                "`hasup postgres upgrade --finish` or `--roll-back`: this node keeps the database of the former version \
+                 as the way back, and its PostgreSQL stays stopped",
             ),
             Self::RebuildAfterPause => f.write_str(
                 "the end of the pause: the database here has to be rewound or copied again. `hasup resume` ends the pause",

@@ -742,6 +742,8 @@ pub enum EventKind {
     Backup,
     /// Data was restored from a backup.
     Restored,
+    /// A step of an upgrade to another major version of PostgreSQL.
+    MajorUpgrade,
 }
 
 impl EventKind {
@@ -779,6 +781,7 @@ impl EventKind {
             Self::StoreRepaired => "store_repaired",
             Self::Backup => "backup",
             Self::Restored => "restored",
+            Self::MajorUpgrade => "major_upgrade",
         }
     }
 }

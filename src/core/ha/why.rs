@@ -361,6 +361,8 @@ const NOTABLE_LATER_EVENTS: [EventKind; 14] = [
 
 /// The protocol rule that the events of an in-place restore cite.
 pub const IN_PLACE_RULE: &str = "L33";
+/// The rule in the events of a major upgrade and of its roll-back.
+pub const MAJOR_UPGRADE_RULE: &str = "L35";
 
 /// The time within which a switchover that a node has requested ends its role, in milliseconds.
 const HANDOVER_MS: u64 = 60_000;

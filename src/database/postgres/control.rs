@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::future::Future;
 use std::path::Path;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -26,6 +27,7 @@ use super::config::settings::{
 use super::controldata::{ControlData, shutdown_checkpoint};
 use super::layout::{PostgresLayout, exists, list_dir, read_optional, remove_dir, remove_file};
 use super::observe::{ServerObservation, observe_with};
+use super::programs::ProgramsError;
 use super::slots::logical_sync::terminate_slot_sync_worker;
 use super::slots::{capacity, conflict_detection, logical_sync};
 use super::startup_process::replay_conflict_condition;
@@ -49,6 +51,10 @@ pub struct PostgresSetup {
 #[derive(Debug)]
 pub struct Postgres {
     setup: PostgresSetup,
+    /// The setting `postgres.bin_dir`.
+    bin_dir: Option<PathBuf>,
+    /// The programs that have replaced those of `setup` in a major upgrade or its roll-back.
+    switched_programs: Mutex<Option<&'static PostgresPrograms>>,
     persistent_session: tokio::sync::Mutex<Option<PgSession>>,
     /// The instant until which new sessions use the fallback database instead of `postgres`.
     fallback_until: Mutex<Option<Instant>>,
@@ -97,6 +103,8 @@ impl Postgres {
     pub fn new(setup: PostgresSetup) -> Self {
         Self {
             setup,
+            bin_dir: None,
+            switched_programs: Mutex::new(None),
             persistent_session: tokio::sync::Mutex::new(None),
             fallback_until: Mutex::new(None),
             dynamic_file_lock: Mutex::new(()),
@@ -115,7 +123,25 @@ impl Postgres {
 
     /// Returns the installed PostgreSQL programs that this node uses.
     pub fn programs(&self) -> &PostgresPrograms {
-        &self.setup.programs
+        self.switched_programs.lock().unwrap_or(&self.setup.programs)
+    }
+
+    /// Restricts the search for the programs of other major versions to the setting `postgres.bin_dir`.
+    #[must_use]
+    pub fn with_bin_dir(self, bin_dir: Option<PathBuf>) -> Self {
+        Self { bin_dir, ..self }
+    }
+
+    /// Finds the programs of the version `major`, as a restarted daemon would. Blocks on child processes.
+    pub fn find_programs(&self, major: u32) -> Result<PostgresPrograms, ProgramsError> {
+        PostgresPrograms::find(self.bin_dir.as_deref(), Some(major))
+    }
+
+    /// Uses `programs` from now on. PostgreSQL must be stopped, and its database is being replaced.
+    pub fn switch_programs(&self, programs: PostgresPrograms) {
+        // Callers may still hold the former programs. A process leaks them at most a few times.
+        *self.switched_programs.lock() = Some(Box::leak(Box::new(programs)));
+        *self.settings_check.lock() = None;
     }
 
     /// Returns the static settings that PostgreSQL is started with.

@@ -50,8 +50,15 @@ impl PostgresPrograms {
     /// Finds PostgreSQL's programs in the directory `setting` if given, else in the packages' directories, by
     /// `pg_config` and in `PATH`. Selects the version `wanted`, that of an existing data directory, or else the newest
     /// tested one. An untested version is selected only if there is no tested one.
+    ///
+    /// A `setting` with a version number also stands for the directory with the number `wanted` in its place, so that it
+    /// keeps working across a major upgrade.
     pub fn find(setting: Option<&Path>, wanted: Option<u32>) -> Result<Self, ProgramsError> {
-        let candidates = setting.map_or_else(default_bin_dirs, |folder| vec![folder.to_owned()]);
+        let candidates = setting.map_or_else(default_bin_dirs, |folder| {
+            let of_wanted = wanted.and_then(|major| with_version(folder, major)).filter(|other| other != folder);
+            // Among equal versions, the last candidate is selected.
+            of_wanted.into_iter().chain([folder.to_owned()]).collect()
+        });
         Self::select(&candidates, wanted)
     }
 
@@ -108,6 +115,15 @@ pub fn data_dir_major_version(pgdata: &Path) -> Option<u32> {
     fs::read_to_string(pgdata.join("PG_VERSION")).ok()?.trim().parse().ok()
 }
 
+/// Returns `bin_dir` with its last major version replaced by `major`, as from `/usr/pgsql-15/bin` to `/usr/pgsql-18/bin`.
+fn with_version(bin_dir: &Path, major: u32) -> Option<PathBuf> {
+    let text = bin_dir.to_str()?;
+    let is_version = |number: &&str| number.len() == 2 && number.parse().is_ok_and(|it: u32| it >= OLDEST_MAJOR);
+    let number = text.rsplit(|c: char| !c.is_ascii_digit() && c != '.').find(is_version)?;
+    let start = number.as_ptr().addr() - text.as_ptr().addr();
+    Some(PathBuf::from(format!("{}{major}{}", &text[..start], &text[start + number.len()..])))
+}
+
 fn default_bin_dirs() -> Vec<PathBuf> {
     let mut folders = Vec::new();
     for root in ["/usr/lib/postgresql", "/usr/local/lib/postgresql"] {
@@ -155,6 +171,19 @@ fn parse_major(version: &str) -> Option<u32> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn version_in_a_directory_is_replaced() {
+        for (bin_dir, expected) in [
+            ("/usr/lib/postgresql/15/bin", Some("/usr/lib/postgresql/18/bin")),
+            ("/srv/22/pgsql-15/bin", Some("/srv/22/pgsql-18/bin")),
+            ("/opt/pg15/lib150/bin", Some("/opt/pg18/lib150/bin")),
+            ("/opt/postgresql-15.14/bin", None),
+            ("/usr/bin", None),
+        ] {
+            assert_eq!(with_version(Path::new(bin_dir), 18), expected.map(PathBuf::from), "{bin_dir}");
+        }
+    }
 
     #[test]
     fn default_socket_directory_is_read_from_the_server_program() {

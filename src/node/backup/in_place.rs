@@ -26,7 +26,9 @@ use super::records::{BackupSettings, CatalogRecord};
 use super::target::no_target_error;
 use super::{BackupParts, now_ms};
 use crate::cluster::errors::{ApiResult, refusal_error};
-use crate::cluster::operations::{InPlaceRestore, describe_restore_phase, describe_stop, latest_restore};
+use crate::cluster::operations::{
+    InPlaceRestore, describe_restore_phase, describe_stop, latest_restore, next_switch_id,
+};
 use crate::cluster::operations::{require_admission, start_operation};
 use crate::cluster::{Cluster, member_name};
 
@@ -125,8 +127,13 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
         return Ok(ActionResponse::unchanged(message));
     }
     let begin = |state: &ReplicatedState| {
-        let mut restore =
-            InPlaceRestore::begin(latest_restore(state)?.as_ref(), now_ms() / 1000, at_ms, plan.clone(), &present);
+        let mut restore = InPlaceRestore::begin(
+            latest_restore(state)?.as_ref(),
+            next_switch_id(state)?,
+            at_ms,
+            plan.clone(),
+            &present,
+        );
         restore.warnings.extend_from_slice(&warnings);
         Ok(Command::set_record(state, Some(&restore)))
     };

@@ -25,7 +25,8 @@ use hasup_store::tables::{Command, CommandReply, Proposal, ReplicatedState, rele
 use super::event_details::{of_role_change, with_details};
 use super::link_check::link_reports;
 use super::lost_raft_log::readmit_members_with_lost_log;
-use super::operations::{InPlaceRestore, describe_stop, latest_restore};
+use super::major_upgrade::proposal_for_upgrade;
+use super::operations::{InPlaceRestore, describe_stop, latest_restore, latest_upgrade};
 use super::pause::end_expired_pause;
 use super::removal::finish_interrupted_removals;
 use super::replacement::finish_member_replacements;
@@ -57,7 +58,8 @@ pub(crate) async fn run_raft_leader_loop<F: Future<Output = ()>>(
     let mut states = cluster.store.records();
     let mut leaderships = cluster.consensus.leadership();
     let mut memory = LeaderViewState::default();
-    let mut transfer_after = boot_now();
+    let started_at = boot_now();
+    let mut transfer_after = started_at;
     let mut blocked_transfers = BlockedLeaderTransfers::default();
     let mut asked_under = None;
     let mut has_failed_to_hand_over = false;
@@ -114,14 +116,33 @@ pub(crate) async fn run_raft_leader_loop<F: Future<Output = ()>>(
                 .filter(|node| cluster.consensus.is_caught_up(*node) && !may_be_in_repair(node))
                 .collect(),
         });
-        let (restore, is_restore_unknown) = match latest_restore(&applied.state) {
-            Ok(restore) => (restore.filter(|restore| restore.phase == RestorePhase::Switching), false),
-            Err(_) => (None, true),
+        let restore = latest_restore(&applied.state);
+        let upgrade = latest_upgrade(&applied.state);
+        let is_switch_unknown = restore.is_err() || upgrade.is_err();
+        let restore = restore.ok().flatten().filter(|restore| restore.phase == RestorePhase::Switching);
+        let upgrade = upgrade.ok().flatten().filter(|upgrade| upgrade.operation().is_some());
+
+        let silence = |node: NodeId| match pulse.peers.get(&node) {
+            _ if node == view.me => Duration::ZERO,
+            Some(peer) => view.now.since(peer.proved_at),
+            None => view.now.since(started_at),
         };
+        if let Some(upgrade) = &upgrade
+            && let Some(step) = with_member_names(&applied.state, || upgrade.next_step(&view, silence))
+        {
+            let (command, event) = proposal_for_upgrade(&cluster, &applied.state, upgrade, step);
+            if let Err(error) = propose(&cluster, command, event).await {
+                tracing::debug!(error, "could not record the next step of the major upgrade, retrying");
+            }
+            look_within = BUSY_ROUND_INTERVAL;
+            continue;
+        }
+
         // The history records the names that the members have now.
-        let assigned = with_member_names(&applied.state, || match &restore {
-            Some(restore) => restore.assign(&view, &describe_stop(restore)),
-            None => Some(assign(&view)),
+        let assigned = with_member_names(&applied.state, || match (&restore, &upgrade) {
+            (Some(restore), _) => restore.assign(&view, &describe_stop(restore)),
+            (None, Some(upgrade)) => Some(upgrade.assign(&view)),
+            (None, None) => Some(assign(&view)),
         });
         let Some(mut assigned) = assigned else {
             let promoting = restore.map(|restore| InPlaceRestore { phase: RestorePhase::Promoting, ..restore });
@@ -131,8 +152,8 @@ pub(crate) async fn run_raft_leader_loop<F: Future<Output = ()>>(
             look_within = BUSY_ROUND_INTERVAL;
             continue;
         };
-        // Any candidate could hold data that a restore has replaced (L33). The status reports the unreadable record.
-        assigned.change.take_if(|it| is_restore_unknown && matches!(it, AssignmentChange::SetAssignment { .. }));
+        // Any candidate could hold data that a switch has replaced (L33). The status reports the unreadable record.
+        assigned.change.take_if(|it| is_switch_unknown && matches!(it, AssignmentChange::SetAssignment { .. }));
         if let Some(AssignmentChange::TransferLeadership(_)) = assigned.change {
             if view.now < transfer_after {
                 assigned.change = None;

@@ -12,6 +12,7 @@ use hasup_base::gate::Gate;
 use hasup_base::sys::clock::wall_now;
 use hasup_base::types::{ClusterEpoch, NodeId};
 use hasup_ha::operations::in_place::{CopyState, RestorePhase};
+use hasup_ha::operations::major_upgrade::MajorUpgrade;
 use hasup_ha::operations::restart::{RestartStep, RollingRestart};
 use hasup_ha::operations::update::UpdateRecord;
 use hasup_ha::operations::{Operation, membership};
@@ -81,6 +82,24 @@ impl Orders {
 /// Returns the latest in-place restore, or `None` if none was ever requested.
 pub(crate) fn latest_restore(state: &ReplicatedState) -> Result<Option<InPlaceRestore>, UnreadableRecord> {
     state.record()
+}
+
+/// Returns the latest major upgrade or check of one, or `None` if none was ever requested.
+pub(crate) fn latest_upgrade(state: &ReplicatedState) -> Result<Option<MajorUpgrade>, UnreadableRecord> {
+    state.record()
+}
+
+/// Returns the node that keeps the former major version, with its PostgreSQL stopped. An unreadable record has its own
+/// warning, and names none.
+pub(crate) fn held_back_node(state: &ReplicatedState) -> Option<NodeId> {
+    latest_upgrade(state).ok()??.held_back()
+}
+
+/// Returns the lowest id for a restore, an upgrade or a roll-back that is requested now. Nodes keep one journal for all.
+pub(crate) fn next_switch_id(state: &ReplicatedState) -> Result<u64, UnreadableRecord> {
+    let after_restore = latest_restore(state)?.map_or(0, |restore| restore.id + 1);
+    let after_upgrade = latest_upgrade(state)?.map_or(0, |upgrade| upgrade.next_id());
+    Ok(wall_now().as_secs().max(after_restore).max(after_upgrade))
 }
 
 /// Describes the time, the LSN or the restore point to which `restore` takes the database back.

@@ -24,8 +24,8 @@ use hasup_services::RootClient;
 use hasup_store::tables::Command;
 use parking_lot::Mutex;
 
+use super::data_switch::RestoreSwitch;
 use super::events::{manual_promotion_event, resignation_event, wal_fetch_event};
-use super::in_place::RestoreSwitch;
 use super::minority_writes::{extend_minority_writes, start_minority_writes};
 use super::mutation;
 use super::rebuild::DatabaseRebuilder;

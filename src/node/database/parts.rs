@@ -18,6 +18,7 @@ use super::reachability::PostgresReachability;
 use super::tls::TlsSync;
 use super::user_slots::UserSlotSync;
 use crate::cluster::Cluster;
+use crate::cluster::operations::latest_upgrade;
 
 /// The parts of the database group. A part of a higher group keeps only the ones that it uses.
 pub(crate) struct DatabaseParts {
@@ -79,12 +80,20 @@ pub(crate) async fn holds_other_clusters_database(
     cluster: &Cluster,
     database: &LocalDatabase,
 ) -> Result<bool, PgError> {
-    let own = cluster.store.state().identity.as_ref().and_then(|identity| identity.value.system_identifier);
+    let completed = database.switch_journal.progress().0;
+    let state = cluster.store.state();
+    let own = state.identity.as_ref().and_then(|identity| identity.value.system_identifier);
     let read = |layout: &PostgresLayout| match system_identifier(&layout.pgdata) {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::UnexpectedEof) => Ok(0),
         result => result.map_err(file_error("read", &layout.pgdata.join("global/pg_control"))),
     };
     let found = database.postgres.run_blocking(read).await?;
+
+    // Until this node has switched for a major upgrade or its roll-back, it has the database of the other version.
+    let pending = latest_upgrade(&state).ok().flatten().filter(|upgrade| upgrade.switch().id > completed);
+    let is_of_upgrade = pending.is_some_and(|upgrade| {
+        found == upgrade.order.system_identifier || upgrade.converted.is_some_and(|it| found == it.system_identifier)
+    });
     // A system identifier of zero means a missing or damaged control file, not another cluster.
-    Ok(own.is_some_and(|own| found != 0 && own != found))
+    Ok(own.is_some_and(|own| found != 0 && own != found && !is_of_upgrade))
 }

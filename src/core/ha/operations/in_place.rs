@@ -1,9 +1,7 @@
-//! The record of an in-place restore, and the rules by which the cluster switches to the restored database (L33).
+//! The record of an in-place restore (L33).
 //!
 //! Each data node prepares its own copy, which is a standby whose WAL ends at the requested time. One write to this
-//! record commits the restore. The switch is then a failover in which only those copies count, so leases, revocations
-//! and the reservation of the new timeline work as in any other. The rules act by narrowing the views and plans of
-//! [`assign`] and [`decide`](crate::decide).
+//! record commits the restore, and the cluster then [switches](super::data_switch) to those copies.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -12,21 +10,14 @@ use hasup_base::types::{DataIncarnation, NodeId, WalPosition};
 use serde::{Deserialize, Serialize};
 
 use super::Operation;
-use crate::assign::{AssignmentChange, AssignmentWaitReason, LeaderPlan, assign};
-use crate::heartbeat::DataReport;
-use crate::persistent_state::DataState;
-use crate::plan::{NodePlan, Step};
-use crate::record::{Assignment, ResignReason, SwitchoverGoal, SyncStandbySet};
-use crate::view::{ClusterView, MemberView, MembershipStatus, NodeView};
+use super::data_switch::{DataSwitch, INSTALL_TIMEOUT, SwitchFailover};
+use crate::assign::{LeaderPlan, assign};
+use crate::record::Assignment;
+use crate::view::ClusterView;
 use crate::why::IN_PLACE_RULE;
 
-/// How long the leader waits for a reachable node to install its copy, so that it is a synchronous standby from the
-/// start. Installing is a few renames, unless the former database must be copied to another file system.
-const INSTALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a node may be unreachable before the restore stops waiting for its copy. It allows for a daemon restart.
 const ABSENCE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The lowest incarnation under which incomplete data does not count as a node's first base backup.
-const REJOINING_INCARNATION: DataIncarnation = DataIncarnation(2);
 
 /// The latest in-place restore that was requested. `Plan` says how a node prepares its copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -182,13 +173,15 @@ impl<Plan> InPlaceRestore<Plan> {
         matches!(self.phase, RestorePhase::Switching | RestorePhase::Promoting)
     }
 
-    /// Returns whether `assignment` names data that this restore has replaced.
-    pub fn replaces(&self, assignment: &Assignment) -> bool {
-        self.phase == RestorePhase::Switching && !self.has_switched(assignment.node, assignment.incarnation)
+    /// Returns the latest committed restore as a switch to prepared data.
+    pub fn switch(&self) -> DataSwitch<'_> {
+        let switched = (self.phase == RestorePhase::Switching).then_some(&self.switched);
+        DataSwitch { id: self.committed, switched }
     }
 
-    fn has_switched(&self, node: NodeId, incarnation: DataIncarnation) -> bool {
-        self.switched.get(&node).is_some_and(|first| incarnation >= *first)
+    /// Returns whether `assignment` names data that this restore has replaced.
+    pub fn replaces(&self, assignment: &Assignment) -> bool {
+        self.switch().replaces(assignment)
     }
 
     /// Plans for the Raft leader. `stop` describes the point to which the database goes back.
@@ -199,133 +192,17 @@ impl<Plan> InPlaceRestore<Plan> {
         if self.phase != RestorePhase::Switching {
             return Some(assign(view));
         }
-        let is_replaced = view.record.as_ref().is_some_and(|it| self.replaces(&it.assignment));
-        is_replaced.then(|| self.assign_restored_data(view, stop))
-    }
+        let former = &view.record.as_ref().filter(|it| self.replaces(&it.assignment))?.assignment;
 
-    /// Plans for the Raft leader while the restore [replaces](Self::replaces) the assignment: a failover to restored
-    /// data, and nothing else.
-    fn assign_restored_data(&self, view: &ClusterView, stop: &str) -> LeaderPlan {
-        let mut view = view.clone();
-        let Some(former) = view.record.as_mut().map(|record| &mut record.assignment) else {
-            return LeaderPlan::default();
+        let failover = SwitchFailover {
+            switched: &self.switched,
+            awaited: self.copies.keys().copied().collect(),
+            wait_limit: INSTALL_TIMEOUT,
+            preferred: former.node,
+            fact: format!("the database was restored in place to {stop}"),
+            rule: IN_PLACE_RULE,
         };
-        // An assignment in this form has acknowledged no commit, so the failover need not account for any (L11).
-        (former.opened, former.commit_sets, former.since_opened) = (false, vec![SyncStandbySet::none()], Vec::new());
-        view.goals.switchover = Some(SwitchoverGoal { from: former.generation, to: Some(former.node) });
-        for (node, report) in view.members.iter_mut().filter_map(|(node, it)| Some((*node, it.report.as_mut()?))) {
-            report.active = None;
-            if let Some(data) = report.data.as_mut().filter(|data| !self.has_switched(node, data.incarnation)) {
-                *data = DataReport { is_intact: false, position: None, stated: None, ..*data };
-            }
-        }
-        let is_installing = |member: &MemberView| {
-            member.is_reachable && member.report.as_ref().and_then(|report| report.data?.stated).is_none()
-        };
-        let awaited = self.copies.keys().find(|node| view.members.get(node).is_some_and(is_installing));
-        if let Some(node) = awaited.filter(|_| view.resigned_for.max(view.active_unreachable_for) < INSTALL_TIMEOUT) {
-            let waiting_on = vec![AssignmentWaitReason::CandidatePosition { node: *node }];
-            return LeaderPlan { waiting_on, ..LeaderPlan::default() };
-        }
-        let mut plan = assign(&view);
-        if matches!(plan.change, Some(AssignmentChange::SetAssignment { .. })) {
-            plan.why.facts.insert(0, format!("the database was restored in place to {stop}"));
-            plan.why.rule = IN_PLACE_RULE.to_owned();
-        }
-        plan
-    }
-}
-
-/// The restrictions that an in-place restore puts on one round of a data node's control loop.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct SwitchRules {
-    /// Whether the assignment names data that the restore has replaced.
-    is_assignment_replaced: bool,
-    /// Whether this node still has its former database, or is replacing it.
-    has_former_data: bool,
-    /// Whether the record cannot be decoded, so that any node's data may be former data.
-    is_unknown: bool,
-    /// Whether this node must replace its former database now.
-    must_switch: bool,
-}
-
-impl SwitchRules {
-    /// Returns the rules for a node that has completed the switch of restore `completed`, and may have begun another.
-    pub fn new<Plan>(restore: Option<&InPlaceRestore<Plan>>, completed: u64, has_begun: bool, view: &NodeView) -> Self {
-        let assignment = view.record.as_ref().map(|record| &record.assignment);
-        let replaced = assignment.filter(|it| restore.is_some_and(|restore| restore.replaces(it)));
-        let has_former_data = has_begun || restore.is_some_and(|restore| restore.committed > completed);
-        // Until its generation ends here, the former primary may need this node for commits that salvage then keeps.
-        let ended = view.persistent.barred.max(view.persistent.resigned);
-        let is_needed = !has_begun && replaced.is_some_and(|it| ended < it.generation);
-        Self {
-            is_assignment_replaced: replaced.is_some(),
-            has_former_data,
-            is_unknown: false,
-            must_switch: has_former_data && !is_needed,
-        }
-    }
-
-    /// Returns the rules for a node that cannot decode the record. A primary keeps serving while it has its lease, but
-    /// no data is promoted, replaced or connected to another source.
-    pub fn for_unreadable_record() -> Self {
-        Self { is_unknown: true, ..Self::default() }
-    }
-
-    /// Returns whether the node must replace its former database, and can start now. `has_begun` says whether its journal
-    /// has an unfinished switch.
-    pub fn may_switch_now(self, view: &NodeView, has_begun: bool) -> bool {
-        // A node that takes no part in the cluster leaves its data as it is. One that a recovery excluded finishes a
-        // switch that it has begun, which would otherwise resume after its rejoin.
-        let is_excluded = view.is_store_in_repair
-            || (view.superseded_by.is_some() && !has_begun)
-            || view.membership == MembershipStatus::Removed;
-        // A primary is first ended by the control loop, which also resigns its role (L7).
-        let is_stoppable = view.guard.is_present && view.guard.armed.is_none() && !view.minority.writes;
-        self.must_switch && is_stoppable && !is_excluded
-    }
-
-    /// Narrows `view`, so that a replaced active role ends and former data is neither started nor reported.
-    pub fn restrict_view(self, view: &mut NodeView) {
-        if self.is_unknown {
-            view.minority.may_write = false;
-            view.nofailover_nodes.insert(view.me);
-        }
-        if self.must_switch && view.persistent.data != DataState::Empty {
-            view.persistent.data = DataState::Rebuilding { until: None };
-            view.persistent.incarnation = view.persistent.incarnation.max(REJOINING_INCARNATION);
-            view.postgres.position = None;
-        }
-        let Some(record) = view.record.as_ref().filter(|_| self.is_assignment_replaced) else { return };
-        let (assignment, generation) = (&record.assignment, record.assignment.generation);
-        // A restored copy ends in the middle of a timeline that has more WAL elsewhere, so it must neither write on
-        // that timeline (L28) nor fetch from it (L12).
-        view.minority.may_write = false;
-        view.nofailover_nodes.insert(view.me);
-        if assignment.node != view.me || view.persistent.resigned >= generation {
-            return;
-        }
-        if assignment.opened && view.guard.armed.is_some() {
-            // Hand over as in a switchover, but without waiting for a standby.
-            view.is_stopping = true;
-            view.goals.switchover = Some(SwitchoverGoal { from: generation, to: None });
-        } else {
-            view.resigning = Some((generation, ResignReason::Switchover));
-        }
-    }
-
-    /// Drops the steps that would mix former and restored data, or overwrite former data before it is kept.
-    pub fn restrict_plan(self, plan: &mut NodePlan) {
-        if self.is_unknown {
-            plan.steps.retain(|step| !matches!(step, Step::Promote { .. }));
-        }
-        let is_affected = self.is_assignment_replaced || self.has_former_data || self.is_unknown;
-        let is_former_standby = self.has_former_data && !self.must_switch;
-        plan.steps.retain(|step| {
-            let rebuilds = matches!(step, Step::Rejoin { .. } | Step::CopyDatabase { .. } | Step::FetchWal { .. });
-            let follows = matches!(step, Step::Follow(_) | Step::CheckLineage { .. });
-            !(is_affected && (rebuilds || (follows && !is_former_standby)))
-        });
+        Some(failover.assign(view))
     }
 }
 

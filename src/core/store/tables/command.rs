@@ -197,9 +197,35 @@ pub enum Command {
         /// The record as JSON, or empty to delete it.
         value: Bytes,
     },
+    /// Sets a named record and gives the cluster another database, unless the record or the assignment has changed
+    /// (L35). Only written once all members support it.
+    SwitchDatabase {
+        /// The name of the record.
+        name: String,
+        /// The compare-and-set index of the record.
+        expected: u64,
+        /// The record as JSON.
+        value: Bytes,
+        /// The compare-and-set index of the assignment.
+        assignment: u64,
+        /// The system identifier of the new database.
+        system_identifier: u64,
+    },
 }
 
 impl Command {
+    /// Returns the command that sets `record` and the database's `system_identifier`, unless the record or the
+    /// assignment has changed since `state`.
+    pub fn switch_database<T: StoredRecord>(state: &ReplicatedState, record: &T, system_identifier: u64) -> Self {
+        Self::SwitchDatabase {
+            name: T::NAME.to_owned(),
+            expected: state.record_index::<T>(),
+            value: records::encode(Some(record)),
+            assignment: state.assignment_index(),
+            system_identifier,
+        }
+    }
+
     /// Returns the command that sets a named record, or deletes it for `None`, unless it has changed since `state`.
     pub fn set_record<T: StoredRecord>(state: &ReplicatedState, record: Option<&T>) -> Self {
         Self::SetRecord {
@@ -291,6 +317,7 @@ impl Command {
             Self::OverruleEpoch { .. } => "overrule_epoch",
             Self::ConfirmEpochStopped { .. } => "confirm_epoch_stopped",
             Self::SetRecord { .. } => "set_record",
+            Self::SwitchDatabase { .. } => "switch_database",
         }
     }
 }

@@ -302,12 +302,11 @@ impl ReplicatedState {
                 let steps: Vec<_> = staged.parts.iter().flat_map(|part| part.iter().cloned()).collect();
                 return Ok(transaction::apply(self, index, &steps, false));
             }
-            Command::SetRecord { name, expected, value } => {
-                check_expected_index(self.records.get(name).map_or(0, |json| json.index), Some(*expected))?;
-                if value.len() > records::RECORD_BYTES_MAX {
-                    return Err(CommandRejection::RecordTooLarge { name: name.clone() }.into());
-                }
-                self.records.insert(name.clone(), Versioned::new(value, index));
+            Command::SetRecord { name, expected, value } => self.set_record(index, name, *expected, value)?,
+            Command::SwitchDatabase { name, expected, value, assignment, system_identifier } => {
+                check_record_index(&self.assignment, Some(*assignment))?;
+                self.set_record(index, name, *expected, value)?;
+                self.set_system_identifier(index, *system_identifier);
             }
             // Several members may propose these two at once. The conflict keeps their events out of the history.
             Command::OverruleEpoch { epoch, node } => {
@@ -334,6 +333,23 @@ impl ReplicatedState {
         check_expected_index(self.options.index, expected)?;
         self.options = Versioned::new(options, index);
         Ok(())
+    }
+
+    fn set_record(&mut self, index: u64, name: &str, expected: u64, value: &Bytes) -> Result<(), NotApplied> {
+        check_expected_index(self.records.get(name).map_or(0, |json| json.index), Some(expected))?;
+        if value.len() > records::RECORD_BYTES_MAX {
+            return Err(CommandRejection::RecordTooLarge { name: name.to_owned() }.into());
+        }
+        self.records.insert(name.to_owned(), Versioned::new(value, index));
+        Ok(())
+    }
+
+    /// Records at the Raft log index `index` that the cluster's database is the one with `system_identifier`.
+    pub fn set_system_identifier(&mut self, index: u64, system_identifier: u64) {
+        if let Some(old) = &self.identity {
+            let identity = ClusterIdentity { system_identifier: Some(system_identifier), ..(*old.value).clone() };
+            self.identity = Some(Versioned::new(&identity, index));
+        }
     }
 
     fn set_assignment(&mut self, index: u64, expected: u64, assignment: &Assignment) -> Result<(), NotApplied> {

@@ -14,6 +14,7 @@ use hasup_base::sys::clock::wall_now;
 use hasup_base::types::NodeId;
 use hasup_ha::operations::ca_rotation::{CaRotation, RotationStep};
 use hasup_ha::operations::in_place::{RestorePhase, RestoreSurvivor};
+use hasup_ha::operations::major_upgrade::{MajorUpgrade, UpgradePhase};
 use hasup_ha::operations::membership::assignment_depends_on;
 use hasup_ha::operations::restart::{RestartStep, RollingRestart};
 use hasup_ha::operations::secret_rotation::{RotatedSecret, SecretStep};
@@ -22,8 +23,11 @@ use hasup_ha::operations::{Operation, admit, operations_in_goals};
 use hasup_ha::record::{EventKind, OperatorGoals, SwitchoverGoal};
 use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord, recovery};
 
-use super::{InPlaceRestore, Orders, current_epoch, describe_restore_phase, describe_stop, latest_restore};
+use super::{
+    InPlaceRestore, Orders, current_epoch, describe_restore_phase, describe_stop, latest_restore, latest_upgrade,
+};
 use crate::cluster::ca_rotation::{describe_rotation, describe_rotation_step, next_rotation_step};
+use crate::cluster::major_upgrade::describe_upgrade;
 use crate::cluster::member_name;
 use crate::cluster::secret::next_secret_step;
 
@@ -46,6 +50,7 @@ registry! {
     Operation::Update(_) => Updates,
     Operation::RollingRestart { .. } => RollingRestarts,
     Operation::InPlaceRestore { .. } => InPlaceRestores,
+    Operation::MajorUpgrade { .. } => MajorUpgrades,
     Operation::SecretRotation => SecretRotations,
     Operation::CaRotation => CaRotations,
     Operation::Removal(_) | Operation::LostNodeRemoval(_) => Removals,
@@ -446,6 +451,55 @@ impl OperationKind for InPlaceRestores {
 
     fn clause(_: &str) -> String {
         "an in-place restore is running".to_owned()
+    }
+}
+
+struct MajorUpgrades;
+
+impl MajorUpgrades {
+    /// Lets the cluster continue with the major version of the surviving node's database (L35 g).
+    fn recover(state: &mut ReplicatedState, index: u64, survivor: ReadSurvivor<'_>) -> io::Result<()> {
+        let Some(upgrade) = latest_upgrade(state).map_err(io::Error::other)? else { return Ok(()) };
+        let survivor = survivor()?;
+        // A switch that has begun is completed before PostgreSQL starts.
+        let (upgrade, system_identifier) = upgrade.after_recovery(survivor.switches_to.unwrap_or(survivor.completed));
+
+        recovery::replace_record(state, index, &upgrade);
+        if let Some(system_identifier) = system_identifier {
+            state.set_system_identifier(index, system_identifier);
+        }
+        Ok(())
+    }
+}
+
+impl OperationKind for MajorUpgrades {
+    const NAME: &'static str = "major_upgrade";
+    const POSITION: u8 = 8;
+    const STRICTEST: Operation = Operation::MajorUpgrade { is_committed: false, held_back: None };
+    const ADVICE: &'static str = "`hasup postgres upgrade` shows its state, and the command that ends it";
+    const RECOVERY: Recovery = Recovery::Rewrites(Self::recover);
+
+    type Record = MajorUpgrade;
+    type Step = UpgradePhase;
+
+    fn running(upgrade: &MajorUpgrade, _: &ReplicatedState, _: IsReachable<'_>) -> Vec<Operation> {
+        Vec::from_iter(upgrade.operation())
+    }
+
+    fn next_steps(upgrade: &MajorUpgrade, _: &ReplicatedState, _: u64) -> Vec<UpgradePhase> {
+        Vec::from_iter(upgrade.operation().map(|_| upgrade.phase.clone()))
+    }
+
+    fn cancellation(upgrade: &MajorUpgrade, _: &UpgradePhase, _: &ReplicatedState) -> Option<String> {
+        upgrade.is_uncommitted().then(|| "hasup postgres upgrade --cancel".to_owned())
+    }
+
+    fn describe(upgrade: &MajorUpgrade, _: &UpgradePhase, listing: &Listing<'_>) -> OperationStatus {
+        listing.entry(Self::STRICTEST, describe_upgrade(upgrade, listing.state))
+    }
+
+    fn clause(_: &str) -> String {
+        "a major upgrade of PostgreSQL is not finished".to_owned()
     }
 }
 

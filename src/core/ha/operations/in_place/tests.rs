@@ -4,12 +4,17 @@
 use hasup_base::types::{BootTime, Generation, Lsn, Timeline};
 
 use super::*;
+use crate::assign::{AssignmentChange, AssignmentWaitReason};
 use crate::decide::decide;
-use crate::heartbeat::{HeartbeatView, NodeReport, PeerView};
-use crate::persistent_state::PersistentState;
-use crate::record::{AssignmentReason, DataMember, Durability, MemberKind, OperatorGoals};
+use crate::heartbeat::{DataReport, HeartbeatView, NodeReport, PeerView};
+use crate::operations::data_switch::SwitchRules;
+use crate::persistent_state::{DataState, PersistentState};
+use crate::plan::{NodePlan, Step};
+use crate::record::{
+    AssignmentReason, DataMember, Durability, MemberKind, OperatorGoals, ResignReason, SyncStandbySet,
+};
 use crate::timing::ProtocolTiming;
-use crate::view::{AppliedAssignment, GuardView, PostgresView};
+use crate::view::{AppliedAssignment, GuardView, MemberView, MembershipStatus, NodeView, PostgresView};
 
 const NOW: BootTime = BootTime(1 << 40);
 const FORMER_END: WalPosition = WalPosition { timeline: Timeline(4), lsn: Lsn(900) };
@@ -152,7 +157,7 @@ fn assigned(restore: &InPlaceRestore<()>, view: &ClusterView) -> Option<Assignme
 }
 
 fn restricted_plan(restore: &InPlaceRestore<()>, completed: u64, mut view: NodeView) -> NodePlan {
-    let rules = SwitchRules::new(Some(restore), completed, false, &view);
+    let rules = SwitchRules::new(Some(restore.switch()), None, completed, false, &view);
     rules.restrict_view(&mut view);
     let mut plan = decide(&view);
     rules.restrict_plan(&mut plan);

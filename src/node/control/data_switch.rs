@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hasup_base::types::Timeline;
-use hasup_ha::operations::in_place::SwitchRules;
+use hasup_ha::operations::data_switch::SwitchRules;
 use hasup_ha::persistent_state::DataState;
 use hasup_ha::record::{DecisionExplanation, EventKind};
 use hasup_ha::view::{NodeView, PostgresJob};
@@ -73,7 +73,7 @@ impl RestoreSwitch {
             rules.restrict_view(view);
             return rules;
         };
-        let rules = SwitchRules::new(restore.as_ref(), completed, has_begun, view);
+        let rules = SwitchRules::new(restore.as_ref().map(|it| it.switch()), None, completed, has_begun, view);
         rules.restrict_view(view);
         if rules.may_switch_now(view, has_begun)
             && let Some(job) = self.database.jobs.try_reserve_job_slot(PostgresJob::Rebuilding)
