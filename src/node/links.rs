@@ -11,6 +11,7 @@ pub(crate) mod files;
 pub(crate) mod handover;
 pub(crate) mod interrupted_jobs;
 pub(crate) mod mirror_status;
+mod planned_outage;
 pub(crate) mod pool;
 pub(crate) mod relay;
 pub(crate) mod removal_guard;

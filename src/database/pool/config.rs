@@ -3,10 +3,14 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::time::Duration;
 
 use crate::POOL_ROLE;
 use crate::login::{CONNECT_QUERY, auth_query, required_rules_version_sql};
-use crate::settings::{CustomSettings, IGNORED_PARAMETERS, MAX_CLIENTS, MAX_PREPARED, POOL_MODE};
+use crate::settings::{
+    AUTODB_IDLE_SECONDS, CustomSettings, IGNORED_PARAMETERS, MAX_CLIENTS, MAX_PREPARED, POOL_MODE,
+    SERVER_CONNECT_SECONDS,
+};
 use crate::sizing::LOGIN_CONNECTIONS;
 use crate::versions::{CARRIES_PREPARED_STATEMENTS, TRACKS_READ_ONLY, Version};
 
@@ -77,6 +81,8 @@ pub struct PoolConfig {
     pub rules_version: Option<u64>,
     /// The operator's settings.
     pub custom: CustomSettings,
+    /// The time for which clients may wait beyond the usual timeouts, because an outage is planned.
+    pub wait_extension: Duration,
 }
 
 impl PoolConfig {
@@ -149,6 +155,14 @@ impl PoolConfig {
         settings.iter().flat_map(|(name, value)| [name, " = ", value, "\n"]).collect()
     }
 
+    /// Renders the timeouts of a planned outage, which override the earlier lines.
+    fn extended_timeouts(&self) -> String {
+        if self.wait_extension.is_zero() {
+            return String::new();
+        }
+        self.custom.wait_timeouts(self.wait_extension).map(|(name, seconds)| format!("{name} = {seconds}\n")).concat()
+    }
+
     /// Renders `pgbouncer.ini`.
     pub fn render(&self) -> String {
         // `auth_user` is not global, as it would then also apply to the admin console. That has no `admin_users`, so it
@@ -156,10 +170,6 @@ impl PoolConfig {
         //
         // The access rules require TLS of clients on other machines.
         //
-        // PgBouncer keeps each database name that a client has sent until `autodb_idle_timeout`. That must outlast a
-        // login, which may take 60 s.
-        //
-        // The relay holds a connection for up to 30 s during a failover, which `server_connect_timeout` must outlast.
         // `server_login_retry` only keeps a login that PostgreSQL refuses from being repeated in a busy loop.
         format!(
             "; Written by hasup. Changes are overwritten.\n\
@@ -183,10 +193,11 @@ impl PoolConfig {
              client_tls_key_file = {key}\n\
              server_tls_sslmode = verify-ca\n\
              server_tls_ca_file = {ca}\n\
-             autodb_idle_timeout = 120\n\
-             server_connect_timeout = 35\n\
+             autodb_idle_timeout = {AUTODB_IDLE_SECONDS}\n\
+             server_connect_timeout = {SERVER_CONNECT_SECONDS}\n\
              server_login_retry = 0.05\n\
-             {adjustable}",
+             {adjustable}\
+             {extended}",
             databases = self.database_entries(),
             listen = self.listen_settings(),
             directory = self.directory.display(),
@@ -194,6 +205,7 @@ impl PoolConfig {
             per_database = self.size + LOGIN_CONNECTIONS,
             mode = self.mode_setting(),
             adjustable = self.adjustable_settings(),
+            extended = self.extended_timeouts(),
             rules = self.directory.join(RULES_FILE).display(),
             lookup = auth_query(self.rules_version),
             users = self.directory.join(USERS_FILE).display(),

@@ -319,6 +319,14 @@ impl Console {
         Ok(())
     }
 
+    /// Sets `timeouts`, in seconds, until the next reload. Unlike a reload, that keeps the server connections.
+    pub async fn set_timeouts(&mut self, timeouts: &[(&str, u64)]) -> Result<(), PoolError> {
+        for (name, seconds) in timeouts {
+            self.run(&format!("SET {name} = {seconds}")).await?;
+        }
+        Ok(())
+    }
+
     /// Reads the configuration and the certificates again, and replaces each server connection after its transaction.
     pub async fn reload(&mut self) -> Result<(), PoolError> {
         self.reload_limits().await?;

@@ -14,7 +14,20 @@ pub(crate) const POOL_MODE: &str = "pool_mode";
 pub(crate) const IGNORED_PARAMETERS: &str = "ignore_startup_parameters";
 pub(crate) const MAX_CLIENTS: &str = "max_client_conn";
 pub(crate) const MAX_PREPARED: &str = "max_prepared_statements";
+const QUERY_TIMEOUT: &str = "query_timeout";
 const WAIT_TIMEOUT: &str = "query_wait_timeout";
+/// The seconds for which PgBouncer keeps an unused database name that a client has sent. That must outlast a login.
+pub(crate) const AUTODB_IDLE_SECONDS: u64 = 120;
+/// The timeout for a login to PostgreSQL. It outlasts the 30 s for which the relay holds a connection in a failover.
+pub(crate) const SERVER_CONNECT_SECONDS: u64 = 35;
+/// The timeouts that can end the wait of a client, with their seconds unless the operator has chosen others. 0 is none.
+const WAIT_TIMEOUTS: [(&str, u64); 5] = [
+    ("autodb_idle_timeout", AUTODB_IDLE_SECONDS),
+    ("client_login_timeout", 60),
+    (QUERY_TIMEOUT, 0),
+    (WAIT_TIMEOUT, 120),
+    ("server_connect_timeout", SERVER_CONNECT_SECONDS),
+];
 const NUMBER: Kind = Kind::Number(0, 10_000_000);
 const SWITCH: Kind = Kind::Number(0, 1);
 /// The longest list of startup parameters, in bytes.
@@ -42,7 +55,7 @@ const PERMITTED: [(&str, Kind); 20] = [
     (MAX_CLIENTS, Kind::Number(10, 1_000_000)),
     (MAX_PREPARED, NUMBER),
     (POOL_MODE, Kind::Mode),
-    ("query_timeout", NUMBER),
+    (QUERY_TIMEOUT, NUMBER),
     (WAIT_TIMEOUT, NUMBER),
     ("server_idle_timeout", NUMBER),
     ("server_lifetime", NUMBER),
@@ -112,6 +125,15 @@ impl CustomSettings {
         self.0.get(WAIT_TIMEOUT)?.parse().ok().filter(|seconds| *seconds > 0).map(Duration::from_secs)
     }
 
+    /// Returns the name and the seconds of each timeout that can end the wait of a client, made longer by `extension`.
+    pub fn wait_timeouts(&self, extension: Duration) -> [(&'static str, u64); 5] {
+        WAIT_TIMEOUTS.map(|(name, default)| {
+            let chosen = self.permitted().find(|(permitted, _)| *permitted == name);
+            let seconds = chosen.and_then(|(_, value)| value.parse().ok()).unwrap_or(default);
+            (name, if seconds == 0 { 0 } else { seconds + extension.as_secs() })
+        })
+    }
+
     /// Returns whether the pool carries the protocol's named prepared statements, if it runs `version`.
     pub fn carries_prepared_statements(&self, version: Version) -> bool {
         self.is_session_mode()
@@ -156,6 +178,16 @@ fn check(name: &str, value: &str) -> Result<(&'static str, String), SettingError
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn extension_lengthens_every_timeout_that_is_on() {
+        let chosen = |name: &str, value: &str| CustomSettings([(name.to_owned(), value.to_owned())].into());
+        let seconds = |settings: CustomSettings| settings.wait_timeouts(Duration::from_secs(100)).map(|it| it.1);
+
+        assert_eq!(seconds(CustomSettings::default()), [220, 160, 0, 220, 135]);
+        assert_eq!(seconds(chosen(QUERY_TIMEOUT, "5")), [220, 160, 105, 220, 135]);
+        assert_eq!(seconds(chosen(WAIT_TIMEOUT, "0")), [220, 160, 0, 0, 135]);
+    }
 
     #[test]
     fn only_listed_names_and_plain_values_pass() {

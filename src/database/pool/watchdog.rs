@@ -2,6 +2,7 @@
 //! pool on the network that stays without a daemon. It also ends the [loans](crate::sharing) that no daemon confirms.
 //!
 //! The daemon writes a line with the pool size to its standard input before each pause, and an empty line afterwards.
+//! It repeats the first line to prolong the pause.
 
 use std::fs::{self, File};
 use std::io::{self, Write};
@@ -23,8 +24,8 @@ pub const LOAN_FILE: &str = "loans-confirmed";
 /// The name of the configuration without the loans. It exists only while the pool uses one.
 pub const WITHOUT_LOANS_FILE: &str = "without-loans.ini";
 
-/// The longest pause. It outlasts the wait for transactions and a clean shutdown of PostgreSQL, 5 s each. If a
-/// switchover takes longer still, the relay holds the pool's new connections.
+/// The longest pause that is not announced again. It outlasts the wait for transactions and a clean shutdown of
+/// PostgreSQL, 5 s each. If a switchover takes longer still, the relay holds the pool's new connections.
 pub const PAUSE_DURATION_MAX: Duration = Duration::from_secs(15);
 
 /// The time for which a pool on the network may run without a daemon, or without a route to a primary. It would go on to

@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use hasup_base::role::RoleSince;
 use serde::{Deserialize, Serialize};
@@ -32,6 +33,8 @@ pub struct RelayInstructions {
     pub ends: bool,
     /// The sockets for the pools, if the servers may present certificates of the operator's CA.
     pub tunnels: Option<RelayTunnels>,
+    /// The time for which clients wait for a server beyond the usual timeout, because an outage is planned.
+    pub wait_extension: Duration,
 }
 
 /// Unix sockets that lead to the relay's ports over TLS, and only to this cluster's servers.

@@ -134,9 +134,17 @@ impl RelayRouter {
         is_for_reads: bool,
     ) -> Option<UpstreamConnection> {
         let mut orders = self.orders.clone();
-        let deadline = Instant::now() + self.pace.server_wait_timeout;
+        let began_at = Instant::now();
+        let mut limit = Duration::ZERO;
         let mut has_waited = false;
-        while Instant::now() < deadline {
+        loop {
+            // The end of an extension must not drop the clients that have waited through it.
+            limit = limit.max(self.pace.server_wait_timeout + orders.borrow().wait_extension);
+            let deadline = began_at + limit;
+            if Instant::now() >= deadline {
+                break;
+            }
+
             let servers = candidate_servers(&orders.borrow_and_update(), is_for_reads);
             if has_waited && has_client_disconnected(client).await {
                 return None;
@@ -160,10 +168,7 @@ impl RelayRouter {
             }
             has_waited = true;
         }
-        tracing::info!(
-            "a client was disconnected: no server became available within {:?}",
-            self.pace.server_wait_timeout
-        );
+        tracing::info!("a client was disconnected: no server became available within {limit:?}");
         None
     }
 

@@ -424,6 +424,25 @@ async fn disconnected_waiting_client_is_dropped_unless_it_sent_a_cancel_request(
 }
 
 #[tokio::test]
+async fn client_waits_beyond_the_timeout_only_while_that_is_extended() {
+    let timing = RelayTiming { server_wait_timeout: Duration::from_millis(300), ..FAST_TIMING };
+    let mut relay = TestRelay::start("1", None, timing).await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap();
+
+    relay.send_instructions(|orders| orders.wait_extension = TEST_TIMEOUT).await;
+    let mut patient = TcpStream::connect(relay.writes).await.unwrap();
+    assert!(timeout(3 * timing.server_wait_timeout, patient.read(&mut [0])).await.is_err(), "it still waits");
+
+    relay.send_instructions(|orders| orders.wait_extension = Duration::ZERO).await;
+    let mut later = TcpStream::connect(relay.writes).await.unwrap();
+    assert_eq!(timeout(TEST_TIMEOUT / 2, later.read(&mut [0])).await.unwrap().unwrap(), 0);
+
+    relay.send_instructions(|orders| orders.active = Some(server(address, 2))).await;
+    timeout(TEST_TIMEOUT, listener.accept()).await.expect("the first client gets through").unwrap();
+}
+
+#[tokio::test]
 async fn cancel_request_reaches_every_server_in_use() {
     let mut relay = TestRelay::start("1", None, FAST_TIMING).await;
     let (first, second) =

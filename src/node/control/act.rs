@@ -512,6 +512,7 @@ impl StepExecutor {
                 self.restore_switch.adapt_after_promotion().await;
                 self.restore_switch.adapt_before_serving().await;
             }
+            self.pool.prepare_upgraded_database().await;
             // Use a short timeout: the write may be waiting for the standby names that the next job sets.
             observe::probe_quorum_write(&self.database.postgres, FIRST_WRITE_TIMEOUT).await
         };

@@ -26,13 +26,14 @@ use std::sync::Arc;
 use hasup_api::pool::{NodePoolStatus, PoolStatus};
 use hasup_api::problem::{Problem, ProblemCode, messages_of, untested_release_note};
 use hasup_base::sys::tasks::Tasks;
-use hasup_base::types::hex;
+use hasup_base::types::{Generation, hex};
 use hasup_data_dir::pool_directory;
 use hasup_pool::console::ClientConnection;
 use hasup_pool::sizing::Capacity;
 use hasup_pool::versions::{NEWEST_TESTED, Version};
 use hasup_pool::{PoolError, read_pool_directory};
 use hasup_store::tables::{ReplicatedState, UnreadableRecord};
+use parking_lot::Mutex;
 use zeroize::Zeroizing;
 
 use self::handover::HandoverPause;
@@ -42,6 +43,7 @@ use self::records::{PoolReports, PoolRules, PoolSettings, PoolShares};
 use self::supervisor::PoolSupervisor;
 use super::relay::LocalRelayPorts;
 use crate::cluster::Cluster;
+use crate::cluster::operations::latest_upgrade;
 use crate::cluster::problem_source::unreadable_record_problem;
 use crate::database::LocalDatabase;
 
@@ -62,6 +64,8 @@ pub(crate) struct ConnectionPool {
     pause: Arc<PauseControl>,
     read_console: Arc<PauseControl>,
     pub(crate) handover: Arc<HandoverPause>,
+    /// The latest promotion after which [`Self::prepare_upgraded_database`] has done its work.
+    prepared_for: Mutex<Generation>,
 }
 
 impl ConnectionPool {
@@ -71,14 +75,14 @@ impl ConnectionPool {
         let pause = Arc::new(PauseControl::new(ports, pool_directory(data_dir)));
         let writes = Arc::new(PoolSupervisor::new(cluster, database, ports, &pause, false));
 
-        // The standbys go on serving reads during a switchover, so no pause is ever requested of this pool.
         let read_console = Arc::new(PauseControl::new(ports, read_pool_directory(data_dir)));
         let reads = Arc::new(PoolSupervisor::new(cluster, database, ports, &read_console, true));
         Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(database),
             pools: Arc::new(NodePools { writes, reads }),
-            handover: Arc::new(HandoverPause::new(cluster, database, &pause)),
+            handover: Arc::new(HandoverPause::new(cluster, database, &pause, &read_console)),
+            prepared_for: Mutex::default(),
             pause,
             read_console,
         }
@@ -90,9 +94,24 @@ impl ConnectionPool {
         tasks.spawn("pool for reads", Arc::clone(&self.pools.reads).run());
         tasks.spawn("pool reports", Arc::clone(&self.pools).share_problems(Arc::clone(&self.cluster)));
         tasks.spawn("pool pauses", Arc::clone(&self.pause).run());
+        tasks.spawn("pauses of the pool for reads", Arc::clone(&self.read_console).run());
         if self.cluster.local_node.holds_data() {
             tasks.spawn("pool logins", provision::run(Arc::clone(&self.cluster), Arc::clone(&self.database)));
         }
+    }
+
+    /// Makes logins through the pool work on a primary that a major upgrade or its roll-back has just promoted. Must
+    /// precede its first write, after which the pools resume. Does nothing on any other primary.
+    pub(crate) async fn prepare_upgraded_database(&self) {
+        let state = self.cluster.store.state();
+        let promoted = state.assignment.as_ref().map(|assignment| assignment.promoted).unwrap_or_default();
+        let is_upgraded = matches!(latest_upgrade(&state), Ok(Some(upgrade)) if upgrade.is_being_applied());
+        if !is_upgraded || PoolSettings::of(&state).is_none() || *self.prepared_for.lock() == promoted {
+            return;
+        }
+
+        provision::restore_logins(&self.cluster, &self.database.postgres).await;
+        *self.prepared_for.lock() = promoted;
     }
 
     /// Stops this node's PgBouncer for good, after its running transactions.

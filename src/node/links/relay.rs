@@ -21,10 +21,12 @@ use hasup_ha::timing::ProtocolTiming;
 use hasup_postgres::PostgresCondition;
 use hasup_relay::{RelayInstructions, RelayPort, RelayReport, RelaySpawnConfig, RelayTunnels, UpstreamServer};
 use hasup_store::tables::ReplicatedState;
+use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 
+use super::planned_outage::{WaitExtension, planned_outage};
 use super::pool::records::PoolSettings;
 use crate::cluster::Cluster;
 use crate::database::LocalDatabase;
@@ -56,6 +58,7 @@ pub(crate) struct LocalRelayPorts {
     tunnel_directory: PathBuf,
     orders: watch::Sender<Arc<RelayInstructions>>,
     report: watch::Receiver<Result<RelayReport, String>>,
+    wait_extension: Mutex<WaitExtension>,
 }
 
 impl LocalRelayPorts {
@@ -89,6 +92,7 @@ impl LocalRelayPorts {
                 tunnel_directory,
                 orders,
                 report,
+                wait_extension: Mutex::default(),
             },
             keeping,
         )
@@ -167,6 +171,13 @@ impl LocalRelayPorts {
     /// Returns whether the relay has a route to a node that accepts writes.
     pub(crate) fn has_primary(&self) -> bool {
         self.orders.borrow().active.is_some()
+    }
+
+    /// Returns for how much longer than usual clients must be able to wait, because of a major upgrade.
+    pub(crate) fn wait_extension(&self) -> Duration {
+        let planned = planned_outage(&self.cluster.store.state());
+        let has_primary = self.has_primary();
+        self.wait_extension.lock().update(planned, has_primary, Instant::now())
     }
 
     /// Returns the generation in which the primary to which the relay has a route was promoted.
@@ -268,6 +279,7 @@ impl LocalRelayPorts {
             }
             let (active, standbys, promoted, silent) = self.relay_routes(began.elapsed());
             let tunnels = self.tunnels();
+            let wait_extension = self.wait_extension();
             self.orders.send_if_modified(|orders| {
                 let is_known = active.is_some() || !orders.ports.is_empty() || began.elapsed() > STARTUP_GRACE_PERIOD;
                 let ports = ports.clone();
@@ -278,6 +290,7 @@ impl LocalRelayPorts {
                     promoted,
                     silent,
                     tunnels,
+                    wait_extension,
                     ..RelayInstructions::clone(orders)
                 };
                 let is_new = is_known && !orders.ends && **orders != new;
@@ -344,7 +357,13 @@ impl LocalRelayPorts {
         let is_alone =
             |record: &Assignment| record.node == self.cluster.local_node.me && plan.state == NodeState::ActiveMinority;
         let active = record.filter(|record| is_accepting_writes(record, &words, lease) || is_alone(record));
-        let standbys = places.keys().filter(|node| {
+        // A converted standby lacks the pool's lookup function until it has followed the new primary.
+        let is_upgrading = !self.wait_extension().is_zero();
+        let is_on_timeline = |node: &NodeId| {
+            let position = words.get(node).and_then(|word| word.report.data?.position);
+            position.zip(record).is_some_and(|(position, record)| position.timeline == record.timeline)
+        };
+        let standbys = places.keys().filter(|node| !is_upgrading || is_on_timeline(node)).filter(|node| {
             let is_shown = **node != self.cluster.local_node.me || self.is_replay_caught_up();
             is_shown && record.is_some_and(|record| should_get_reads(**node, record, &words, lease))
         });

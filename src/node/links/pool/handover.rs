@@ -17,6 +17,7 @@ use super::peer::{self, PoolPeerRequest};
 use super::records::PoolSettings;
 use crate::cluster::{Cluster, member_name};
 use crate::database::LocalDatabase;
+use crate::links::planned_outage::planned_outage;
 
 /// Timeout for a node to report that its pool has paused.
 const PAUSE_TIMEOUT: Duration = DRAIN_TIMEOUT.saturating_add(Duration::from_millis(500));
@@ -31,18 +32,25 @@ const HEARTBEAT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(crate) struct HandoverPause {
     cluster: Arc<Cluster>,
     database: Arc<LocalDatabase>,
-    local: Arc<PauseControl>,
+    writes: Arc<PauseControl>,
+    reads: Arc<PauseControl>,
     /// The primary for which the pools are paused while its stop has not begun. Locked while requests are in flight, so
     /// that a late `Resume` cannot end the next pause.
     prepared: Mutex<Option<Generation>>,
 }
 
 impl HandoverPause {
-    pub(super) fn new(cluster: &Arc<Cluster>, database: &Arc<LocalDatabase>, local: &Arc<PauseControl>) -> Self {
+    pub(super) fn new(
+        cluster: &Arc<Cluster>,
+        database: &Arc<LocalDatabase>,
+        writes: &Arc<PauseControl>,
+        reads: &Arc<PauseControl>,
+    ) -> Self {
         Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(database),
-            local: Arc::clone(local),
+            writes: Arc::clone(writes),
+            reads: Arc::clone(reads),
             prepared: Mutex::default(),
         }
     }
@@ -64,7 +72,7 @@ impl HandoverPause {
                 if !this.cluster.role.plan.borrow().is_handing_over {
                     this.database.forget_switchover_checkpoint();
                 }
-                this.local.resume(promoted);
+                this.resume_here(promoted);
                 this.send_to_others(&PoolPeerRequest::Resume { promoted }, RESUME_TIMEOUT).await;
             }
         });
@@ -87,9 +95,25 @@ impl HandoverPause {
         PoolSettings::of(&state).filter(|settings| !settings.custom.is_session_mode()).map(|_| assignment.promoted)
     }
 
+    /// Pauses this node's pool for the stop of the primary of `promoted`. The pool for reads pauses only for a major
+    /// upgrade, which also stops the standbys.
+    pub(super) async fn pause_here(&self, promoted: Generation) {
+        if planned_outage(&self.cluster.store.state()).is_some() {
+            tokio::join!(self.writes.pause(promoted), self.reads.pause(promoted));
+        } else {
+            self.writes.pause(promoted).await;
+        }
+    }
+
+    /// Ends the pause of [`Self::pause_here`].
+    pub(super) fn resume_here(&self, promoted: Generation) {
+        self.writes.resume(promoted);
+        self.reads.resume(promoted);
+    }
+
     async fn pause_all(&self, promoted: Generation) {
         let request = PoolPeerRequest::Pause { promoted };
-        let here = timeout(PAUSE_TIMEOUT, self.local.pause(promoted));
+        let here = timeout(PAUSE_TIMEOUT, self.pause_here(promoted));
         let (_may_be_late, ()) = tokio::join!(here, self.send_to_others(&request, PAUSE_TIMEOUT));
     }
 

@@ -2,6 +2,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use hasup_base::role::RoleSince;
 use hasup_base::sys::current_exe;
@@ -10,9 +11,13 @@ use hasup_pool::PoolError;
 use hasup_pool::console::{Console, DRAIN_TIMEOUT};
 use hasup_pool::watchdog::{PAUSE_DURATION_MAX, Watchdog};
 use tokio::sync::{Mutex, watch};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::links::relay::LocalRelayPorts;
+
+/// The interval at which an extended pause is announced to the watchdog again. With the wait for running transactions
+/// before it, it stays below [`PAUSE_DURATION_MAX`].
+const RENEWAL_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A requested pause.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -107,7 +112,7 @@ impl PauseControl {
                     biased;
                     () = self.ports.wait_for_primary_after(pause.promoted) => {}
                     () = withdrawn => {}
-                    () = sleep(PAUSE_DURATION_MAX) => tracing::warn!("the pool resumes, although no other node is active"),
+                    () = self.wait_for_expiry() => tracing::warn!("the pool resumes, although no other node is active"),
                     error = self.hold(&mut console, pause, size) => tracing::warn!(%error, "the pool could not be paused"),
                 }
                 // The requester need not wait for a hung PgBouncer once more.
@@ -118,6 +123,15 @@ impl PauseControl {
                 }
             }
             self.requested.send_if_modified(|(_, now)| now.take_if(|now| is_this(now)).is_some());
+        }
+    }
+
+    /// Waits until a pause that begins now has lasted too long.
+    async fn wait_for_expiry(&self) {
+        let began_at = Instant::now();
+        let deadline = || began_at + PAUSE_DURATION_MAX + self.ports.wait_extension();
+        while Instant::now() < deadline() {
+            sleep_until(deadline()).await;
         }
     }
 
@@ -138,7 +152,17 @@ impl PauseControl {
                 now.is_drained = true;
             }
         });
-        std::future::pending().await
+
+        // The watchdog keeps its short timeout, so that a hung daemon does not hold the clients for a whole upgrade.
+        loop {
+            sleep(RENEWAL_INTERVAL).await;
+            let renewal = async { state.watchdog(&self.directory)?.announce(Some(size)).await };
+            if !self.ports.wait_extension().is_zero()
+                && let Err(error) = renewal.await
+            {
+                return error;
+            }
+        }
     }
 
     async fn release(&self, state: &mut ConsoleState, pause: Pause, size: u32) -> Result<(), PoolError> {

@@ -77,11 +77,11 @@ pub(crate) async fn respond(pool: &ConnectionPool, request: &[u8]) -> Vec<u8> {
         }
         Ok(PoolPeerRequest::Status) => encode(Ok(pool.pools.fresh_status().await)),
         Ok(PoolPeerRequest::Pause { promoted }) => {
-            pool.pause.pause(promoted).await;
+            pool.handover.pause_here(promoted).await;
             encode(Ok(()))
         }
         Ok(PoolPeerRequest::Resume { promoted }) => {
-            pool.pause.resume(promoted);
+            pool.handover.resume_here(promoted);
             encode(Ok(()))
         }
         Ok(PoolPeerRequest::ShareAccessHash) => {

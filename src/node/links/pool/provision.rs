@@ -6,6 +6,7 @@ use std::fs;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
+use futures_util::{StreamExt, stream};
 use hasup_api::error::ApiError;
 use hasup_base::types::{Generation, hex};
 use hasup_pool::sizing::Capacity;
@@ -35,6 +36,10 @@ pub(super) const SHARE_TIMEOUT: Duration = Duration::from_secs(3);
 const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of consecutive failures that are reported. One alone is normal if a database is being dropped.
 const FAILURES_TO_REPORT: u32 = 3;
+/// The number of databases that get the lookup function at once while writes are paused.
+const PARALLEL_DATABASES: usize = 8;
+/// Timeout for restoring the logins while writes are paused. The regular check completes what is left.
+const RESTORE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Lists what a server connection keeps from its login. PgBouncer knows a role only by its name, which can pass to another.
 ///
 /// hasup's own sessions override three of the settings, so those are read from the files. A file counts as changed again
@@ -164,11 +169,7 @@ async fn prepare(cluster: &Cluster, postgres: &Postgres, verified: &mut Verified
     if let Some(hash) = hash_login_settings(postgres).await? {
         share(cluster, |reports| reports.access_hash.clone_from(&hash)).await;
     }
-    let what = "create the pool's role";
-    let is_intact = postgres.run_sql(what, &login::is_role_intact_sql(), SHORT_QUERY_TIMEOUT).await?;
-    if is_intact.into_iter().flatten().flatten().next().as_deref() != Some("t") {
-        postgres.new_session(CHANGE_TIMEOUT).await?.query(what, &login::create_role_sql(), CHANGE_TIMEOUT).await?;
-    }
+    ensure_role(postgres).await?;
     verified.rules_version.update(postgres, &cluster.store.state(), shared_rules.is_ok()).await?;
     let login = password::role_login(postgres, POOL_ROLE, SHORT_QUERY_TIMEOUT).await?;
     let login = login.map(|login| (login, reports.password_salt.clone()));
@@ -186,7 +187,7 @@ async fn prepare(cluster: &Cluster, postgres: &Postgres, verified: &mut Verified
     let mut result = shared_rules.map_err(ProvisionError::Rules).and(arranged.map_err(ProvisionError::Shares));
     for (oid, name) in databases {
         if !verified.databases.contains(&oid) {
-            match run_in(postgres, name, "create the pool's lookup function", &login::create_function_sql()).await {
+            match ensure_function(postgres, name).await {
                 Ok(()) => drop(verified.databases.insert(oid)),
                 Err(error) => result = Err(error),
             }
@@ -202,6 +203,46 @@ async fn prepare(cluster: &Cluster, postgres: &Postgres, verified: &mut Verified
     };
     share(cluster, change).await;
     result
+}
+
+async fn ensure_role(postgres: &Postgres) -> Result<(), PgError> {
+    let what = "create the pool's role";
+    let is_intact = postgres.run_sql(what, &login::is_role_intact_sql(), SHORT_QUERY_TIMEOUT).await?;
+    if is_intact.into_iter().flatten().flatten().next().as_deref() != Some("t") {
+        postgres.new_session(CHANGE_TIMEOUT).await?.query(what, &login::create_role_sql(), CHANGE_TIMEOUT).await?;
+    }
+    Ok(())
+}
+
+async fn ensure_function(postgres: &Postgres, database: String) -> Result<(), ProvisionError> {
+    run_in(postgres, database, "create the pool's lookup function", &login::create_function_sql()).await
+}
+
+/// Creates the lookup functions, which `pg_upgrade` leaves out, and the role and its password, which a roll-back may have
+/// undone. Waits for no standby. A failure does not keep the cluster from serving, and [`run`] retries and reports it.
+pub(super) async fn restore_logins(cluster: &Cluster, postgres: &Postgres) {
+    let reports = PoolReports::of(&cluster.store.state());
+    let role = async {
+        ensure_role(postgres).await?;
+        let password = derive_password(cluster, &reports);
+        let login = password::role_login(postgres, POOL_ROLE, SHORT_QUERY_TIMEOUT).await?;
+        if !reports.password_salt.is_empty() && !login.is_some_and(|login| login.accepts(&password)) {
+            password::set(postgres, POOL_ROLE, &password, CHANGE_TIMEOUT).await?;
+        }
+        Ok::<_, ProvisionError>(())
+    };
+    let functions = async {
+        let Survey { databases, .. } = survey(postgres).await?;
+        let created = stream::iter(databases).map(|(_, name)| ensure_function(postgres, name));
+        let results: Vec<_> = created.buffer_unordered(PARALLEL_DATABASES).collect().await;
+        results.into_iter().collect::<Result<(), ProvisionError>>()
+    };
+
+    match timeout(RESTORE_TIMEOUT, async { tokio::join!(role, functions) }).await {
+        Ok((Ok(()), Ok(()))) => {}
+        Ok((Err(error), _) | (_, Err(error))) => tracing::warn!("{}", describe_problem(PREPARE_FAILURE, &error)),
+        Err(_) => tracing::warn!("the pools resume before every database has their lookup function"),
+    }
 }
 
 /// Stores the hash of the access rules as soon as this primary has loaded them, which makes the pools reconnect.

@@ -44,6 +44,7 @@ use crate::cluster::errors::format_error_chain;
 use crate::database::LocalDatabase;
 use crate::database::tls::has_adopted_tls;
 use crate::links::dsn::ca_file_for_clients;
+use crate::links::planned_outage::planned_outage;
 use crate::links::relay::{LocalRelayPorts, PGBOUNCER_PORT};
 
 /// The interval between test queries while they succeed. Otherwise there is one in each round.
@@ -217,6 +218,8 @@ struct Supervision {
     shares: ShareHolder,
     /// The servers over which the pool for reads has spread its connections, and the time at which it did.
     read_route: Option<(Vec<SocketAddr>, Instant)>,
+    /// Whether PgBouncer is known to have its usual timeouts. A former daemon may have left it with extended ones.
+    has_usual_timeouts: bool,
 }
 
 impl Supervision {
@@ -246,6 +249,18 @@ impl Supervision {
             self.read_route = Some((servers, Instant::now()));
         }
         self.read_route.as_ref().map(|(adopted, _)| adopted.clone()).unwrap_or_default()
+    }
+
+    /// Makes the timeouts of a running PgBouncer longer by `extension`, or the usual ones again. Works during a pause.
+    async fn extend_timeouts(&mut self, settings: &PoolSettings, extension: Duration) -> Result<(), PoolError> {
+        // An extension is set in every round, as the watchdog may have reloaded a configuration without it.
+        let is_current = self.has_usual_timeouts && extension.is_zero();
+        if let Some((console, _)) = self.console.as_mut().filter(|_| !is_current) {
+            self.has_usual_timeouts = false;
+            console.set_timeouts(&settings.custom.wait_timeouts(extension)).await?;
+            self.has_usual_timeouts = extension.is_zero();
+        }
+        Ok(())
     }
 
     /// Returns whether clients still queue after a reported outage that has only just ended.
@@ -374,6 +389,7 @@ impl PoolSupervisor {
                     state.record_index::<PoolReports>(),
                     state.record_index::<PoolRules>(),
                     state.record_index::<PoolShares>(),
+                    u64::from(planned_outage(state).is_some()),
                 ]
             };
             let (index, settings) = (indexes(&state), self.settings(&state));
@@ -515,6 +531,8 @@ impl PoolSupervisor {
         let probed_at = known.probed_at.take();
         let stalled_since = std::mem::take(&mut known.stalled_since);
         let is_running = self.observe(known).await?;
+        let wait_extension = self.ports.wait_extension();
+        known.extend_timeouts(settings, wait_extension).await?;
         if !is_running || known.usage.waiting == 0 {
             known.first_stalled_at.clear();
         } else {
@@ -535,8 +553,15 @@ impl PoolSupervisor {
         let before = known.unreachable_since.take().filter(|(primary, _)| Some(primary) == unreachable.as_ref());
         known.unreachable_since = before.or_else(|| Some((unreachable?, Instant::now())));
         known.unrouted_since = (!self.ports.has_primary()).then(|| known.unrouted_since.unwrap_or_else(Instant::now));
+
+        // A planned outage is no problem, and a reload would fail the logins that the relay is holding.
+        if is_running && known.unrouted_since.is_some_and(|since| since.elapsed() < wait_extension) {
+            known.probed_at = probed_at;
+            return self.check_surroundings(upstream);
+        }
+
         let outage = match (known.unrouted_since, &known.unreachable_since) {
-            (Some(since), _) => Some((since + UNATTENDED_TIMEOUT, PoolProblem::NoPrimary)),
+            (Some(since), _) => Some((since + UNATTENDED_TIMEOUT + wait_extension, PoolProblem::NoPrimary)),
             (None, Some((_, since))) => Some((*since + UNREACHABLE_TIMEOUT, PoolProblem::PrimaryUnreachable)),
             (None, None) => None,
         };
@@ -590,6 +615,7 @@ impl PoolSupervisor {
             version,
             rules_version: is_on_network.then(|| state.record_index::<PoolRules>()),
             custom: settings.custom.clone(),
+            wait_extension,
         };
         if is_running && without_loans.is_none() {
             let path = self.directory.join(CONFIG_FILE);
@@ -746,8 +772,10 @@ impl PoolSupervisor {
         }
         let users = zeroize::Zeroizing::new(render_users(&derive_password(&self.cluster, reports)));
         let (rules, mut hasher) = (rules.render(), blake3::Hasher::new());
-        // A new size needs no reload, and PgBouncer itself reports the limits that it has loaded.
-        hasher.update(PoolConfig { size: 0, databases: DatabaseLimits::new(), ..config.clone() }.render().as_bytes());
+        // A new size or extension needs no reload, and PgBouncer itself reports the limits that it has loaded.
+        let reloaded =
+            PoolConfig { size: 0, databases: DatabaseLimits::new(), wait_extension: Duration::ZERO, ..config.clone() };
+        hasher.update(reloaded.render().as_bytes());
         // The relay chooses a server only for a new connection, so other standbys need a reconnection.
         if self.id.is_for_reads {
             for address in known.follow_read_route(self.ports.servers_for_reads()) {
@@ -783,6 +811,7 @@ impl PoolSupervisor {
         let is_started = known.console.is_none();
         if is_started {
             write(LOADED_FILE, "")?;
+            known.has_usual_timeouts = config.wait_extension.is_zero();
             known.kept_default.reset(&self.directory)?;
             shared.reconnected_for = self.ports.primary_generation();
         }
