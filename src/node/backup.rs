@@ -15,6 +15,7 @@ pub(crate) mod health;
 pub(crate) mod in_place;
 mod inspection;
 pub(crate) mod keys;
+pub(crate) mod major_upgrade;
 pub(crate) mod peer;
 pub(crate) mod probe;
 pub(crate) mod records;
@@ -36,6 +37,7 @@ use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::sys::tasks::Tasks;
 use hasup_base::types::Generation;
 use hasup_store::tables::ReplicatedState;
+use tokio::sync::Mutex;
 use tokio::time::sleep;
 
 use self::archiver::WalArchiver;
@@ -74,6 +76,8 @@ pub(crate) struct BackupParts {
     sql_sessions: SqlSessions,
     /// Whether a listing on this node has found the target to differ from the catalog.
     is_inspection_due: AtomicBool,
+    /// Held by the task that has a [`CatalogWriter`], of which there must be only one.
+    writer_turn: Mutex<()>,
     role: Role,
 }
 
@@ -95,6 +99,7 @@ impl BackupParts {
             copies: CopyJobs::default(),
             sql_sessions: SqlSessions::new(&database.local),
             is_inspection_due: AtomicBool::new(false),
+            writer_turn: Mutex::default(),
             role: role.clone(),
         })
     }
@@ -175,6 +180,7 @@ impl BackupParts {
         if !target.settings.is_enabled {
             return;
         }
+        let _turn = self.writer_turn.lock().await;
         let catalog =
             self.cluster.local_node.has_database.then(|| CatalogWriter::new(&self.cluster, &target, promoted));
         let inspector = catalog.as_ref().map(|catalog| Inspector::new(&self.cluster, &target, catalog));

@@ -6,7 +6,7 @@
 //! then stays restorable on its own timeline.
 //!
 //! If the database continues in a way whose WAL could have the names of archived WAL, as after all machines were put
-//! back to snapshots, the archive continues in a new [`Stanza`].
+//! back to snapshots, the archive continues in a new [`Stanza`]. So it does after a major upgrade and its roll-back.
 
 mod expiry;
 mod inspection;
@@ -35,6 +35,7 @@ const ORDERED_RUNS_MAX: usize = 64;
 /// The database backups and the archived WAL in a target.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DatabaseCatalog {
+    /// PostgreSQL's major version in the current stanza.
     pub postgres_major: u32,
     /// The size of a WAL segment.
     pub segment_bytes: u64,
@@ -54,6 +55,18 @@ pub struct DatabaseCatalog {
     /// The reason why a new full backup is needed, until one is complete.
     #[serde(default)]
     pub repair: Option<String>,
+    /// The id of the latest major upgrade or roll-back before the start of the current stanza, or 0. Since 0.24.0, like
+    /// the following field.
+    #[serde(default, skip_serializing_if = "is_zero")]
+    pub upgrade_id: u64,
+    /// PostgreSQL's major version in each stanza that has ended before the version last changed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub former_majors: Vec<(Stanza, u32)>,
+}
+
+#[expect(clippy::trivially_copy_pass_by_ref, reason = "serde passes a reference")]
+fn is_zero(number: &u64) -> bool {
+    *number == 0
 }
 
 /// Whether a backup stands alone or holds only the changes since the one before it.
@@ -186,6 +199,21 @@ pub struct ArchiveSpan {
     /// The highest commit time that the archiver has read since the last step back, in Unix milliseconds. Since 0.24.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub latest_commit_ms: Option<u64>,
+    /// The shutdown for a major upgrade with which the span ends. It is recorded before its WAL is archived.
+    /// Since 0.24.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shutdown: Option<Shutdown>,
+}
+
+/// The clean shutdown at the end of a span. The last segment is archived incomplete, with zeros after the checkpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Shutdown {
+    /// The start of the shutdown checkpoint's record.
+    pub checkpoint: Lsn,
+    /// The end of the last segment.
+    pub segment_end: Lsn,
+    /// The time of the last commit in Unix milliseconds, once that is known and archived.
+    pub last_commit_ms: Option<u64>,
 }
 
 impl ArchiveSpan {
@@ -202,7 +230,38 @@ impl ArchiveSpan {
             set_back_ms: None,
             ordered: Vec::new(),
             latest_commit_ms: None,
+            shutdown: None,
         }
+    }
+
+    /// Appends the `segments` of `bytes` that lead to the span's [`Shutdown`], each as in [`Self::add_segment`]. The
+    /// database had stopped by `stopped_ms`.
+    pub fn add_final_segments(&mut self, bytes: u64, segments: &[Option<Vec<u64>>], stopped_ms: u64) {
+        let start = self.end;
+        for times in segments {
+            self.add_segment(bytes, times.as_deref());
+        }
+
+        // Otherwise a commit may be later than the last known one, and a restore to the shutdown would pass its time.
+        let is_last_commit_known = self.ordered.last().is_some_and(|run| run.0 < start && run.1 == self.end);
+        if let Some(shutdown) = self.shutdown.as_mut().filter(|_| is_last_commit_known) {
+            shutdown.last_commit_ms = self.latest_commit_ms;
+            self.extend_until(stopped_ms);
+        }
+    }
+
+    /// Returns the shutdown checkpoint if a restore to `at_ms`, or else to the span's end, must stop there. No commit
+    /// follows at which it could stop.
+    fn checkpoint_for(&self, at_ms: Option<u64>) -> Option<Lsn> {
+        let shutdown = self.shutdown.filter(|shutdown| shutdown.segment_end <= self.end)?;
+        let is_after_commits = |at_ms| shutdown.last_commit_ms.is_some_and(|last_ms| last_ms <= at_ms);
+        at_ms.is_none_or(is_after_commits).then_some(shutdown.checkpoint)
+    }
+
+    /// Returns whether `history` has written more into the segment of the span's [`Shutdown`]. The archive may have that
+    /// segment already, and cannot replace it.
+    pub fn is_continued_after_shutdown(&self, history: &WalHistory) -> bool {
+        self.shutdown.is_some_and(|shutdown| history.timeline_before(shutdown.segment_end) == self.history.timeline)
     }
 
     /// Records that the span has a commit just after `until_ms`, which is its last one of known time.
@@ -332,6 +391,23 @@ impl DatabaseCatalog {
             listed_at_ms: None,
             checksums: ChecksumReport::default(),
             repair: None,
+            upgrade_id: 0,
+            former_majors: Vec::new(),
+        }
+    }
+
+    /// Returns PostgreSQL's major version in `stanza`.
+    pub fn major_of(&self, stanza: Stanza) -> u32 {
+        let former = self.former_majors.iter().find(|(former, _)| *former == stanza);
+        former.map_or(self.postgres_major, |(_, major)| *major)
+    }
+
+    /// Sets PostgreSQL's major version for the stanzas that start from now on.
+    pub fn set_major(&mut self, major: u32) {
+        if major != self.postgres_major {
+            let stanzas: BTreeSet<Stanza> = self.spans.iter().map(|span| span.stanza).chain(self.stanzas()).collect();
+            self.former_majors = stanzas.into_iter().map(|stanza| (stanza, self.major_of(stanza))).collect();
+            self.postgres_major = major;
         }
     }
 
@@ -390,6 +466,7 @@ impl DatabaseCatalog {
         }
         let last = self.spans.last_mut().expect("a span with this history was found");
         last.history = history.clone();
+        last.shutdown = None;
         last.trim_history();
         true
     }
@@ -526,6 +603,7 @@ impl DatabaseCatalog {
     pub fn forget_stanza(&mut self, stanza: Stanza) {
         self.backups.retain(|backup| backup.stanza != stanza);
         self.spans.retain(|span| span.stanza != stanza);
+        self.former_majors.retain(|(former, _)| *former != stanza);
     }
 }
 

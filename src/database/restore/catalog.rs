@@ -74,8 +74,10 @@ pub async fn rebuild(
     let inventory = Inventory::take(storage, engine, &listing.0.keys().copied().collect()).await?;
     let mut catalog = DatabaseCatalog::new(programs.major, size);
     catalog.backups.clone_from(&inventory.backups);
-    let reader = CommitReader { engine, programs, size };
     for (stanza, archive) in &inventory.archive.0 {
+        let Some(major) = archive.postgres_major else { continue };
+        let programs = super::programs::find(programs, Some(major)).await.ok();
+        let reader = CommitReader { engine, programs, size };
         let segments: Vec<_> = archive.segments(size).collect();
         for segments in segments.chunk_by(|one, other| one.0 == other.0) {
             let Some(history) = fetch_history(engine, archive, segments[0].0).await? else { continue };
@@ -83,6 +85,12 @@ pub async fn rebuild(
             reader.add_timeline(&mut catalog, *stanza, &history, segments).await?;
         }
     }
+
+    let majors = inventory.archive.0.iter().filter_map(|(stanza, archive)| Some((*stanza, archive.postgres_major?)));
+    catalog.former_majors = majors.collect();
+    catalog.postgres_major = catalog.major_of(catalog.stanza());
+    catalog.former_majors.retain(|(_, major)| *major != catalog.postgres_major);
+
     let expiry = ExpectedExpiry { cutoff_ms: 0, has_just_run: false };
     let known = catalog.clone();
     record_inspection(&mut catalog, &known, &inventory, &ChecksumReport::default(), expiry);
@@ -107,7 +115,8 @@ type Segment<'a> = (Timeline, Lsn, &'a ArchivedSegment);
 /// Reads the times of commits from archived segments of `size` bytes.
 struct CommitReader<'a> {
     engine: &'a Engine,
-    programs: &'a PostgresPrograms,
+    /// The programs of the version that has written the segments, if they are installed.
+    programs: Option<PostgresPrograms>,
     size: u64,
 }
 
@@ -121,7 +130,10 @@ impl CommitReader<'_> {
         segments: &[Segment<'_>],
     ) -> Result<(), RebuildError> {
         let (Some(first), Some(last)) = (segments.first(), segments.last()) else { return Ok(()) };
-        let last_commit_ms = self.find_commit(segments.iter().rev().collect()).await?;
+        // Without the programs, the commit that the archiver adds after each backup is the last known one.
+        let backups = catalog.backups.iter().filter(|it| it.stanza == stanza && it.timeline == history.timeline);
+        let after_backup_ms = backups.map(|backup| backup.finished_at_ms + 1).max().filter(|_| self.programs.is_none());
+        let last_commit_ms = self.find_commit(segments.iter().rev().collect()).await?.or(after_backup_ms);
         let previous = catalog.spans.last().filter(|span| span.stanza == stanza);
         let is_rollback = previous.is_some_and(|span| !span.is_part_of(history));
         let is_first = previous.is_none();
@@ -144,6 +156,7 @@ impl CommitReader<'_> {
 
     /// Returns the time of the last commit in the first of `segments` that has one, in Unix milliseconds.
     async fn find_commit(&self, segments: Vec<&Segment<'_>>) -> Result<Option<u64>, RebuildError> {
+        let Some(programs) = &self.programs else { return Ok(None) };
         for (timeline, start, segment) in segments.into_iter().take(SEGMENTS_SEARCHED) {
             let contents = match inspect::fetch_segment(self.engine, segment).await {
                 // The range then ends before the damage.
@@ -153,15 +166,15 @@ impl CommitReader<'_> {
             let directory = tempfile::tempdir_in(self.engine.dir())?;
             let path = directory.path().join(segment_name(*timeline, *start, self.size));
             hasup_base::sys::fs::write_volatile(&path, &contents)?;
-            if let Some(at_ms) = self.last_commit_in(&path).await? {
+            if let Some(at_ms) = Self::last_commit_in(programs, &path).await? {
                 return Ok(Some(at_ms));
             }
         }
         Ok(None)
     }
 
-    async fn last_commit_in(&self, segment: &Path) -> Result<Option<u64>, ExecError> {
-        let waldump = self.programs.path("pg_waldump");
+    async fn last_commit_in(programs: &PostgresPrograms, segment: &Path) -> Result<Option<u64>, ExecError> {
+        let waldump = programs.path("pg_waldump");
         let args = [Path::new("TZ=UTC"), Path::new("LC_ALL=C"), &waldump, Path::new("--rmgr=Transaction"), segment];
         let mut last = None;
         let command = ExternalCommand::new("/usr/bin/env", args, WALDUMP_TIMEOUT);

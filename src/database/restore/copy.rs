@@ -39,10 +39,11 @@ pub struct RestoredCopy {
 }
 
 impl RestoredCopy {
-    /// Checks the disk space, and creates the directory for a copy on the node with the layout `node`.
+    /// Checks the disk space, and creates the directory for a copy on the node with the layout `node` and the
+    /// programs `own`. The copy uses the programs of the backup's major version.
     pub async fn prepare(
         node: &PostgresLayout,
-        programs: PostgresPrograms,
+        own: &PostgresPrograms,
         plan: &RestorePlan,
         is_low_priority: bool,
     ) -> Result<Self, RestoreError> {
@@ -50,7 +51,8 @@ impl RestoredCopy {
             return Err(RestoreError::Refused("a copy of the database is never restored as root".to_owned()));
         }
 
-        let libraries = node_libraries(&programs, node).await;
+        let programs = super::programs::find(own, plan.postgres_major).await?;
+        let libraries = node_libraries(own, node).await;
         let bytes = plan.backup.database_bytes + wal_bytes(plan).min(WAL_BYTES_MAX);
         let data_dir = node.data_dir.clone();
         let directory = run_blocking(move || CopyDir::create(&data_dir, bytes)).await?;

@@ -31,7 +31,7 @@ impl CopyHost<'_> {
         warn: &(dyn Fn(String) + Sync),
     ) -> Result<(&'s mut RestoredCopy, u64), RestoreError> {
         let end = loop {
-            let copy = RestoredCopy::prepare(self.layout, self.programs.clone(), &plan, self.is_low_priority).await?;
+            let copy = RestoredCopy::prepare(self.layout, self.programs, &plan, self.is_low_priority).await?;
             let error = match slot.insert(copy).restore(self.engine, &plan, progress).await {
                 Ok(end) => break end,
                 Err(error) => error,

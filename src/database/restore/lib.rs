@@ -4,6 +4,7 @@
 //! catalog.rs            reads the catalog of a target, and rebuilds a lost one
 //! copy.rs               restores a backup to a time, and serves it read-only
 //! copy_dir.rs           the directory of a copy, its disk space, and the removal of abandoned copies
+//! programs.rs           finds the programs for a backup of another major version
 //! fallback.rs           tries older backups if one is damaged
 //! dump.rs               reads the output of pg_dump
 //! sql_text.rs           quoting, and renaming in SQL text
@@ -30,6 +31,7 @@ mod dump;
 pub mod fallback;
 pub mod load;
 mod original_settings;
+pub mod programs;
 mod put_back;
 pub mod sandbox;
 mod sql_text;
@@ -56,6 +58,11 @@ pub enum RestoreError {
         .path.display(), .free >> 20, .needed >> 20
     )]
     NoSpace { path: PathBuf, free: u64, needed: u64 },
+    #[error(
+        "the backup was made with PostgreSQL {0}, whose programs are not installed on this node. Install the package \
+         `postgresql-{0}` and that version's extensions, or use another node"
+    )]
+    NoPrograms(u32),
     #[error(transparent)]
     Engine(#[from] EngineError),
     #[error("PostgreSQL could not recover the backup. A WAL segment may be missing or damaged. The cause:\n{0}")]
@@ -88,7 +95,7 @@ impl From<RestoreError> for ApiError {
     fn from(error: RestoreError) -> Self {
         match &error {
             RestoreError::UnknownOutcome(_) => Self::new(ErrorCode::Unknown, error.to_string()),
-            RestoreError::Refused(_) | RestoreError::NoSpace { .. } => {
+            RestoreError::Refused(_) | RestoreError::NoSpace { .. } | RestoreError::NoPrograms(_) => {
                 Self::new(ErrorCode::Refused, format!("Nothing was restored: {error}"))
             }
             RestoreError::Rejected(_) => Self::new(

@@ -10,6 +10,8 @@
 //! to a time would otherwise have to download the whole archive to rule out that a clock was set back. Watching the
 //! clock itself would miss a short fault, and any while the archiver is not running.
 
+pub(super) mod shutdown;
+
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -39,9 +41,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::catalog::{CatalogCopies, CatalogError, CatalogWriter};
 use super::continuity::{self, Break, Continuity, ContinuityError, OwnWal};
 use super::peer::{self, BackupPeerRequest};
-use super::records::{BackupResults, CatalogRecord};
+use super::records::{BackupResults, CatalogRecord, current_upgrade_id};
 use super::target::OpenTarget;
-use super::{now_ms, probe, retention};
+use super::{now_ms, probe, requests, retention};
 use crate::cluster::Cluster;
 use crate::cluster::errors::{format_error_chain, refusal_error};
 use crate::cluster::operations::latest_restore;
@@ -159,14 +161,7 @@ impl WalArchiver {
 
     /// Archives WAL until the future is dropped, and keeps the store's record of a failure up to date.
     pub(super) async fn archive_continuously(&self, target: &OpenTarget, catalog: &CatalogWriter) {
-        let mut session = ArchiveSession {
-            archiver: self,
-            target,
-            catalog,
-            followed: None,
-            marks: VecDeque::new(),
-            open_segment: None,
-        };
+        let mut session = ArchiveSession::new(self, target, catalog);
         let (mut requests, mut failures) = (self.flush_requests.subscribe(), 0);
         loop {
             let number = *requests.borrow_and_update();
@@ -235,7 +230,11 @@ enum PushError {
     Failed(String),
 }
 
-impl ArchiveSession<'_> {
+impl<'a> ArchiveSession<'a> {
+    fn new(archiver: &'a WalArchiver, target: &'a OpenTarget, catalog: &'a CatalogWriter) -> Self {
+        Self { archiver, target, catalog, followed: None, marks: VecDeque::new(), open_segment: None }
+    }
+
     /// Archives every complete segment. Completes the current one first if `is_flush` is set or it has become too old.
     async fn archive_round(&mut self, is_flush: bool) -> Result<(), String> {
         let postgres = &self.archiver.database.postgres;
@@ -286,16 +285,23 @@ impl ArchiveSession<'_> {
         let listing = ArchiveListing::read(storage).await?;
         // This comes second, so that WAL of a successor in the listing is never taken for an abandoned history.
         let copies = locked.read_copies().await?;
+        let major = postgres.programs().major;
+        let upgrade_id = current_upgrade_id(&self.archiver.cluster.store.state())?;
         let mut catalog = match copies.newest() {
             Some(catalog) => catalog.clone(),
             None => rebuild(storage, engine, &listing, postgres.programs())
                 .await?
-                .unwrap_or_else(|| DatabaseCatalog::new(postgres.programs().major, wal.segment_bytes)),
+                .unwrap_or_else(|| DatabaseCatalog { upgrade_id, ..DatabaseCatalog::new(major, wal.segment_bytes) }),
         };
         let own = OwnWal { history, end: wal, directory: &postgres.layout().wal_dir() };
-        let mut continuity = match self.is_restored_from_former_stanza(&catalog)? {
-            true => Continuity::Broken(Break::RestoredFromFormerStanza),
-            false => continuity::check(self.target, &catalog, &copies, &listing, &own).await?,
+        let mut continuity = if catalog.upgrade_id != upgrade_id || catalog.postgres_major != major {
+            Continuity::Broken(Break::Upgraded(major))
+        } else if catalog.spans.last().is_some_and(|span| span.is_continued_after_shutdown(history)) {
+            Continuity::Broken(Break::ContinuedAfterShutdown)
+        } else if self.is_restored_from_former_stanza(&catalog)? {
+            Continuity::Broken(Break::RestoredFromFormerStanza)
+        } else {
+            continuity::check(self.target, &catalog, &copies, &listing, &own).await?
         };
         if continuity == Continuity::Empty {
             locked.set(Some(catalog.clone()));
@@ -311,9 +317,14 @@ impl ArchiveSession<'_> {
             locked.set(None);
             self.allow_new_stanza(found, &catalog, &copies).await?;
             let stanza = Stanza(listing.0.keys().fold(catalog.stanza(), |a, b| a.max(*b)).0 + 1);
+            catalog.upgrade_id = upgrade_id;
+            catalog.set_major(major);
             catalog.start_span_in(stanza, history, wal.flushed, now_ms());
             let reason = match found {
-                Break::LostInfo | Break::RestoredFromFormerStanza => found.to_string(),
+                Break::LostInfo
+                | Break::RestoredFromFormerStanza
+                | Break::Upgraded(_)
+                | Break::ContinuedAfterShutdown => found.to_string(),
                 Break::LaterStanza
                 | Break::LaterTimeline(_)
                 | Break::OtherHistory(_)
@@ -321,15 +332,23 @@ impl ArchiveSession<'_> {
                 | Break::OtherSegment(_)
                 | Break::UnknownSegment(_) => format!("{found}. The machines may have been put back to snapshots"),
             };
-            catalog.repair = Some(reason.clone());
+            // The schedule starts a full backup in any stanza without one. That is no repair if it was planned.
+            let is_planned = matches!(found, Break::Upgraded(_));
+            catalog.repair = (!is_planned).then(|| reason.clone());
             // Recorded before it is created, so that a failure from here on does not start yet another stanza.
             catalog = locked.write(catalog).await?;
-            tracing::warn!(stanza = stanza.name(), "{reason}");
+            if is_planned {
+                tracing::info!(stanza = stanza.name(), "{reason}");
+                self.end_backup_retry_delay().await;
+            } else {
+                tracing::warn!(stanza = stanza.name(), "{reason}");
+            }
             let step = format!("a full backup starts the stanza {}, and the former one stays", stanza.name());
             let rule = "the archive cannot be continued".to_owned();
             let why = DecisionExplanation { facts: vec![reason], rule, step };
             let cluster = &self.archiver.cluster;
-            cluster.record_event(cluster.new_history_event(EventKind::Backup, cluster.current_generation(), why), true);
+            let event = cluster.new_history_event(EventKind::Backup, cluster.current_generation(), why);
+            cluster.record_event(event, !is_planned);
         }
         // A full target fails the writes below, and must still be able to expire backups.
         locked.set(Some(catalog.clone()));
@@ -347,6 +366,15 @@ impl ArchiveSession<'_> {
         }
         locked.write(catalog).await?;
         Ok(())
+    }
+
+    /// Requests a full backup if the schedule would otherwise wait because the last one has failed.
+    async fn end_backup_retry_delay(&self) {
+        let cluster = &self.archiver.cluster;
+        let settings = &self.target.settings;
+        if BackupResults::of(&cluster.store.state(), settings).is_ok_and(|results| results.runs.failure.is_some()) {
+            let _retried_by_the_schedule = requests::request_run(cluster, settings, true, None).await;
+        }
     }
 
     /// Creates `stanza`, of which `listing` shows no WAL and which has no backups.
@@ -548,7 +576,7 @@ impl ArchiveSession<'_> {
     /// Reports a gap if the next segment to archive is gone, by the store's catalog, as the target may be down.
     async fn report_gap_without_target(&self, wal: &PrimaryWal) -> Result<(), String> {
         let (postgres, size) = (&self.archiver.database.postgres, wal.segment_bytes);
-        let stored = CatalogRecord::of(&self.archiver.cluster.store.state(), &self.target.settings);
+        let stored = CatalogRecord::of_current_database(&self.archiver.cluster.store.state(), &self.target.settings);
         let Some(catalog) = stored.map_err(|error| error.to_string())? else { return Ok(()) };
         let history = retention::read_history(postgres, wal.timeline)?;
         let Some(start) = catalog.next_segment(&history).filter(|it| it.0 + size <= wal.flushed.0) else {

@@ -42,6 +42,10 @@ pub(super) enum Break {
     OtherHistory(Timeline),
     #[error("the database was restored in place from a former stanza")]
     RestoredFromFormerStanza,
+    #[error("a major upgrade or its roll-back has left the database on PostgreSQL {0}")]
+    Upgraded(u32),
+    #[error("the database has continued the WAL segment that was archived for an upgrade, which was then aborted")]
+    ContinuedAfterShutdown,
     #[error("the archive ends on a history that this cluster has no record of")]
     UnrecordedFork,
     #[error("the archive has a WAL segment {0} that this database did not write")]

@@ -249,7 +249,7 @@ pub(super) async fn prepare_copy(
     is_low_priority: bool,
 ) -> Result<RestoredCopy, RestoreError> {
     let postgres = &parts.database.postgres;
-    RestoredCopy::prepare(postgres.layout(), postgres.programs().clone(), plan, is_low_priority).await
+    RestoredCopy::prepare(postgres.layout(), postgres.programs(), plan, is_low_priority).await
 }
 
 /// Removes what killed restores have left on this node and, while it is active, in the cluster's database.

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use hasup_api::backup::{BackupRunInfo, BackupStatus, RunningBackup, TimeRange};
 use hasup_api::problem::{Problem, ProblemCode, messages_of};
+use hasup_api::status::duration_millis;
 use hasup_backup::catalog::{DatabaseCatalog, Stanza, format_utc};
 use hasup_backup::schedule::{self, BACKUP_AGE_MAX_MS, BackupPolicy};
 use hasup_base::gate::Gate;
@@ -16,6 +17,7 @@ use super::records::{BackupResults, BackupSettings, CatalogRecord, RecordCache};
 use super::runner::{BackupRunner, full_backup_state};
 use super::verify::{self, RestoreTests};
 use crate::cluster::Cluster;
+use crate::cluster::operations::latest_upgrade;
 
 /// The time beyond the configured delay after which the archive counts as behind. It allows for a failover.
 const ARCHIVE_LAG_TOLERANCE_MS: u64 = 60_000;
@@ -61,7 +63,10 @@ impl BackupHealth {
         let results = results.filter(|results| results.target_id == settings.target_id).unwrap_or_default();
         let catalog = catalog.as_ref().filter(|record| record.target_id == settings.target_id).map(|it| &it.catalog);
         let has_database = self.cluster.local_node.has_database;
-        let facts = Facts { settings: &settings, results: &results, catalog, has_database, now_ms: now_ms() };
+        let has_stopped = catalog.and_then(|catalog| catalog.spans.last()).is_some_and(|span| span.shutdown.is_some());
+        let upgrade = has_stopped.then(|| latest_upgrade(state).ok()?).flatten();
+        let pause_ms = upgrade.map_or(0, |upgrade| duration_millis(upgrade.order.max_pause));
+        let facts = Facts { settings: &settings, results: &results, catalog, has_database, pause_ms, now_ms: now_ms() };
 
         let promoted = state.assignment.as_ref().map(|assignment| assignment.promoted);
         let running = results.running.as_ref().filter(|run| settings.is_enabled && Some(run.promoted) == promoted);
@@ -125,6 +130,8 @@ struct Facts<'a> {
     results: &'a BackupResults,
     catalog: Option<&'a DatabaseCatalog>,
     has_database: bool,
+    /// The time for which a major upgrade may keep the database stopped after the archive's end.
+    pause_ms: u64,
     now_ms: u64,
 }
 
@@ -138,7 +145,10 @@ impl Facts<'_> {
             return Vec::new();
         }
         let newest = self.catalog.and_then(|catalog| catalog.current_backups().last());
-        let gap = self.results.gap.as_ref().filter(|gap| newest.is_none_or(|it| it.finished_at_ms < gap.at_ms));
+        // A new stanza does not reopen a gap that a backup in a former one has closed.
+        let former = self.catalog.and_then(|catalog| catalog.backups.iter().rfind(|it| it.stanza != catalog.stanza()));
+        let closing = newest.or(former);
+        let gap = self.results.gap.as_ref().filter(|gap| closing.is_none_or(|it| it.finished_at_ms < gap.at_ms));
         let gap = gap.map(|gap| {
             format!(
                 "{}. No later time can be restored until the next full backup is complete. To allow for longer outages \
@@ -217,7 +227,7 @@ impl Facts<'_> {
                 failure.node, failure.message
             ));
         }
-        let lag_ms = self.now_ms.saturating_sub(reached);
+        let lag_ms = self.now_ms.saturating_sub(reached + self.pause_ms);
         let lag_max_ms = u64::from(self.settings.policy.wal_delay_seconds) * 1000 + ARCHIVE_LAG_TOLERANCE_MS;
         (self.has_database && lag_ms > lag_max_ms).then(|| {
             let (since, location) = (format_utc(reached), &self.settings.location);
@@ -296,7 +306,8 @@ mod tests {
         let mut catalog = DatabaseCatalog::new(15, 16);
         catalog.start_span(&WalHistory { timeline: Timeline(1), ancestors: Vec::new() }, Lsn(0), 10_000);
         let warnings = |settings, has_database, now_ms| {
-            let facts = Facts { settings, results: &results, catalog: Some(&catalog), has_database, now_ms };
+            let facts =
+                Facts { settings, results: &results, catalog: Some(&catalog), has_database, pause_ms: 0, now_ms };
             facts.warnings().iter().map(|warning| warning.message[..19].to_owned()).collect::<Vec<_>>()
         };
         let late = BACKUP_AGE_MAX_MS + 5001;

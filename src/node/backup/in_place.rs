@@ -27,7 +27,7 @@ use super::target::no_target_error;
 use super::{BackupParts, now_ms};
 use crate::cluster::errors::{ApiResult, refusal_error};
 use crate::cluster::operations::{
-    InPlaceRestore, describe_restore_phase, describe_stop, latest_restore, next_switch_id,
+    InPlaceRestore, describe_restore_phase, describe_stop, latest_restore, latest_upgrade, next_switch_id,
 };
 use crate::cluster::operations::{require_admission, start_operation};
 use crate::cluster::{Cluster, member_name};
@@ -40,6 +40,10 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
 const FLUSH_ATTEMPTS: u32 = 3;
 /// The delay after such an attempt, which may have failed only because the active role was ending.
 const FLUSH_RETRY_DELAY: Duration = Duration::from_secs(3);
+
+/// The advice for a time whose database a major upgrade or its roll-back has replaced.
+const OTHER_RESTORES: &str = "Restore a copy with `hasup restore --shell`, `--table` or `--database`, or a new cluster \
+                              with `hasup start --from`";
 
 fn refusal(why: impl std::fmt::Display) -> ApiError {
     refusal_error(format!("Nothing was restored: {why}"))
@@ -99,6 +103,15 @@ pub(super) async fn start(parts: &BackupParts, body: InPlaceRestoreBody, limit: 
     let state = cluster.store.state();
     let catalog = CatalogRecord::of(&state, &settings)?.ok_or_else(|| refusal("the target has no backup yet"))?;
     let mut plan = RestorePlan::choose(&catalog, choice.requested_time(at_ms), choice).map_err(refusal)?;
+    let committed = latest_upgrade(&state)?.and_then(|upgrade| upgrade.committed);
+    // This node's own programs are not the cluster's while it is held back.
+    let current = committed.map_or(catalog.postgres_major, |committed| committed.major);
+    if let Some(major) = plan.postgres_major.take().filter(|major| *major != current) {
+        return Err(refusal(format!(
+            "the cluster ran PostgreSQL {major} then, and an in-place restore cannot change the major version. \
+             {OTHER_RESTORES}"
+        )));
+    }
     if !are_all_upgraded {
         plan.fallbacks.clear();
     }

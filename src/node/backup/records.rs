@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::Cluster;
+use crate::cluster::operations::latest_upgrade;
 use crate::cluster::problem_source::unreadable_record_problem;
 
 /// The target and the policy that an operator has chosen.
@@ -142,6 +143,22 @@ impl CatalogRecord {
     ) -> Result<Option<DatabaseCatalog>, UnreadableRecord> {
         Ok(state.record::<Self>()?.filter(|record| record.target_id == settings.target_id).map(|record| record.catalog))
     }
+
+    /// Like [`Self::of`], but returns `None` while the catalog ends with a database that a major upgrade or a roll-back
+    /// has replaced. Its WAL positions mean nothing in the current one.
+    pub(crate) fn of_current_database(
+        state: &ReplicatedState,
+        settings: &BackupSettings,
+    ) -> Result<Option<DatabaseCatalog>, UnreadableRecord> {
+        let upgrade_id = current_upgrade_id(state)?;
+        Ok(Self::of(state, settings)?.filter(|catalog| catalog.upgrade_id == upgrade_id))
+    }
+}
+
+/// Returns the id of the latest major upgrade or roll-back that the database has gone through, or 0. A recovery on the
+/// node that was held back lowers it.
+pub(super) fn current_upgrade_id(state: &ReplicatedState) -> Result<u64, UnreadableRecord> {
+    Ok(latest_upgrade(state)?.map_or(0, |upgrade| upgrade.switch().id))
 }
 
 /// The result of decoding a named record.

@@ -65,8 +65,11 @@ fn wanted_retention(state: &ReplicatedState, postgres: &Postgres, timeline: Time
     match state.record::<BackupSettings>() {
         Ok(Some(settings)) if settings.is_enabled => {
             // If the end of the archive is unknown, no WAL is released.
-            let next =
-                || CatalogRecord::of(state, &settings).ok()??.next_segment(&read_history(postgres, timeline).ok()?);
+            let next = || {
+                CatalogRecord::of_current_database(state, &settings)
+                    .ok()??
+                    .next_segment(&read_history(postgres, timeline).ok()?)
+            };
             next().map_or(ArchiveRetention::Unchanged, ArchiveRetention::From)
         }
         Ok(_) => ArchiveRetention::Off,

@@ -18,8 +18,8 @@ use hasup_backup::catalog::{
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::NodeId;
 use hasup_ha::state::NodeState;
-use hasup_restore::ProgressSink;
 use hasup_restore::copy::RestoredCopy;
+use hasup_restore::{ProgressSink, programs};
 use hasup_store::tables::{ReplicatedState, StoredRecord, UnreadableRecord};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -32,7 +32,7 @@ use super::target::{OpenTarget, no_target_error};
 use super::{BackupParts, now_ms};
 use crate::cluster::Cluster;
 use crate::cluster::errors::{format_error_chain, refusal_error};
-use crate::cluster::operations::latest_restore;
+use crate::cluster::operations::{latest_restore, latest_upgrade};
 
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
@@ -247,6 +247,17 @@ fn may_test(parts: &BackupParts, state: &ReplicatedState) -> bool {
     !state.members.iter().any(|(node, member)| member.capabilities().holds_data && is_standby(*node))
 }
 
+/// Returns whether a test must wait for a major upgrade, or for the first backup after it. It would otherwise slow down
+/// the conversion, or fail although nothing is wrong.
+fn awaits_upgrade(state: &ReplicatedState, settings: &BackupSettings, results: &BackupResults) -> bool {
+    let Ok(Some(upgrade)) = latest_upgrade(state) else { return false };
+    let has_backup = |catalog: DatabaseCatalog| catalog.backups.iter().any(|backup| backup.stanza == catalog.stanza());
+    let lacks_backup =
+        || CatalogRecord::of_current_database(state, settings).is_ok_and(|it| !it.is_some_and(has_backup));
+    let is_backup_expected = upgrade.committed.is_some() && settings.is_enabled && results.runs.failure.is_none();
+    upgrade.is_uncommitted() || upgrade.is_being_applied() || (is_backup_expected && lacks_backup())
+}
+
 /// Runs each test that is due and that this node can claim.
 pub(super) async fn run_tests(parts: Arc<BackupParts>) {
     let (cluster, mut records) = (&parts.cluster, parts.cluster.store.records());
@@ -274,7 +285,7 @@ pub(super) async fn run_tests(parts: Arc<BackupParts>) {
             let is_due = settings.is_enabled && tests.is_due(backup.finished_at_ms, now_ms());
             (is_due || tests.requested > tests.answered) && !tests.claim.as_ref().is_some_and(is_held)
         };
-        if is_open(&tests) && may_test(&parts, &state) {
+        if is_open(&tests) && may_test(&parts, &state) && !awaits_upgrade(&state, &settings, &results) {
             // Another node was faster, or the store is unavailable. The next round looks again.
             let _retried = claim_and_test(&parts, &settings, is_open).await;
         }
@@ -417,7 +428,14 @@ async fn test_database(
     }
 
     let listed = Inspection::take(&parts.cluster, target, catalog).await.map_err(|error| format_error_chain(&error))?;
-    if let Some(plan) = plan_older(&listed.catalog(), &newest, tests.older_backup_at_ms) {
+    let mut catalog = listed.catalog();
+    // An operator may remove the programs of a former major version before its backups have expired.
+    for (stanza, major) in catalog.former_majors.clone() {
+        if programs::find(parts.database.postgres.programs(), Some(major)).await.is_err() {
+            catalog.forget_stanza(stanza);
+        }
+    }
+    if let Some(plan) = plan_older(&catalog, &newest, tests.older_backup_at_ms) {
         restore_and_read(parts, target, &plan, copy, progress).await?;
         tracing::info!(label = plan.backup.label, "an older backup restores");
         findings.older_backup_at_ms = Some(plan.backup.finished_at_ms);

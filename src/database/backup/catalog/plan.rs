@@ -99,6 +99,13 @@ pub struct RestorePlan {
     /// The spans whose WAL the search for a time must read as well, as it may have that time too. Since 0.24.0.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub other_spans: Vec<OtherSpan>,
+    /// The major version of PostgreSQL that has written the backup. `None` stands for the node's own. Since 0.24.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub postgres_major: Option<u32>,
+    /// The checkpoint with which the WAL ends, if the requested state is that of a shutdown for a major upgrade.
+    /// Since 0.24.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shutdown_checkpoint: Option<Lsn>,
 }
 
 /// A span that a restore does not replay, and in which the catalog cannot rule out a step of the clock.
@@ -305,6 +312,8 @@ impl RestorePlan {
             // A point needs no search, and a named backup selects the history.
             let is_by_time_alone = at_ms.is_some() && choice.point.is_none() && choice.backup.is_none();
             let plan = Self {
+                postgres_major: Some(catalog.major_of(backup.stanza)),
+                shutdown_checkpoint: span.checkpoint_for(at_ms).filter(|_| choice.point.is_none()),
                 backup,
                 timeline: span.history.timeline,
                 at_ms,

@@ -636,3 +636,58 @@ fn plan_for_an_earlier_release_warns_of_a_history_that_it_does_not_check() {
     assert!(warning.contains("give --at '1970-01-06 00:00:00 UTC'"), "{warning}");
     assert!(plan.other_spans.is_empty());
 }
+
+/// Returns a model that has stopped for an upgrade at the time 100, after the commits at 2, 4 and so on up to 12. The
+/// archiver could read the `last_times` of the last segment.
+fn stopped_for_upgrade(last_times: Option<Vec<u64>>) -> Model {
+    let mut model = Model::new();
+    model.back_up();
+    for _ in 0..5 {
+        model.commit();
+    }
+
+    let span = model.catalog.spans.last_mut().unwrap();
+    span.add_segment(SEGMENT, Some(&[2, 4, 6, 8]));
+    span.extend_until(7);
+    span.shutdown = Some(Shutdown { checkpoint: Lsn(6), segment_end: Lsn(8), last_commit_ms: None });
+    span.add_final_segments(SEGMENT, &[last_times], 100);
+    model
+}
+
+#[test]
+fn time_after_the_last_commit_is_restored_up_to_the_shutdown() {
+    let catalog = stopped_for_upgrade(Some(vec![10, 12])).catalog;
+    let stop = |at_ms| catalog.plan_restore(at_ms).ok().map(|plan| plan.shutdown_checkpoint);
+    let at_shutdown = Some(Some(Lsn(6)));
+    assert_eq!(
+        [Some(11), Some(12), Some(100), Some(101), None].map(stop),
+        [Some(None), at_shutdown, at_shutdown, None, at_shutdown]
+    );
+
+    let unread = stopped_for_upgrade(None).catalog;
+    assert_eq!(unread.plan_restore(Some(8)), Err(PlanError::NotArchived { latest_ms: 7 }));
+}
+
+#[test]
+fn aborted_upgrade_continues_the_stanza_unless_the_last_segment_was_filled() {
+    let mut catalog = stopped_for_upgrade(Some(vec![10, 12])).catalog;
+    let forked_at = |lsn| WalHistory { timeline: Timeline(2), ancestors: vec![(Timeline(1), Lsn(lsn))] };
+    assert_eq!([7, 9].map(|lsn| catalog.spans[0].is_continued_after_shutdown(&forked_at(lsn))), [false, true]);
+
+    assert!(catalog.follow(&forked_at(7), None));
+    assert_eq!(catalog.spans.iter().map(|span| span.shutdown.is_some()).collect::<Vec<_>>(), [true, false]);
+    assert_eq!(catalog.current_backups().count(), 1);
+}
+
+#[test]
+fn each_stanza_keeps_its_major_version() {
+    let Model { mut catalog, history, .. } = stopped_for_upgrade(Some(vec![10, 12]));
+    for (stanza, major) in [(1, 18), (2, 15)] {
+        catalog.set_major(major);
+        catalog.start_span_in(Stanza(stanza), &history, Lsn(20), 200);
+    }
+    assert_eq!([0, 1, 2].map(|stanza| catalog.major_of(Stanza(stanza))), [15, 18, 15]);
+
+    catalog.set_major(17);
+    assert_eq!(catalog.plan_restore(Some(50)).unwrap().postgres_major, Some(15));
+}

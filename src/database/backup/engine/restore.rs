@@ -127,7 +127,8 @@ pub(super) fn recovery_settings(
     );
     let mut settings = vec![("restore_command", command), ("recovery_target_timeline", plan.timeline.0.to_string())];
     let at = plan.at_ms.and_then(|ms| jiff::Timestamp::from_millisecond(i64::try_from(ms).ok()?).ok());
-    match (&plan.point, at) {
+    let shutdown = plan.shutdown_checkpoint.filter(|_| !plan.is_to_end()).map(WalPoint::Lsn);
+    match (plan.point.as_ref().or(shutdown.as_ref()), at) {
         (Some(WalPoint::Lsn(lsn)), _) => {
             settings
                 .extend([("recovery_target_lsn", lsn.to_string()), ("recovery_target_inclusive", "off".to_owned())]);
@@ -219,8 +220,9 @@ impl<'a> FetchedWal<'a> {
             return Err(fault);
         }
         // The archive may end within a record. PostgreSQL has then asked for the segment with the rest of it.
-        if self.withheld.is_none() && reached < self.plan.archive_end {
-            return Err(RestoreFault::EndedEarly { reached, promised: self.plan.archive_end });
+        let promised = self.plan.shutdown_checkpoint.unwrap_or(self.plan.archive_end);
+        if self.withheld.is_none() && reached < promised {
+            return Err(RestoreFault::EndedEarly { reached, promised });
         }
         Ok(())
     }

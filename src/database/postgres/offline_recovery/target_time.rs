@@ -195,6 +195,41 @@ pub fn read_commit_times(
     Ok(is_complete.then_some(times_ms))
 }
 
+/// The WAL segment in which a primary's shutdown checkpoint starts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FinalSegment {
+    /// The times at which transactions end before the checkpoint, as [`read_commit_times`] returns them.
+    pub commit_times_ms: Vec<u64>,
+    /// The end of the checkpoint's record.
+    pub end: Lsn,
+}
+
+/// Reads the segment with the shutdown checkpoint at `checkpoint`, and ignores any later WAL. Returns `None` if the
+/// records do not lead to that checkpoint.
+///
+/// # Errors
+/// A file in `wal_dir` cannot be read.
+pub fn read_final_segment(
+    wal_dir: &Path,
+    timeline: Timeline,
+    checkpoint: Lsn,
+    segment_bytes: u64,
+) -> io::Result<Option<FinalSegment>> {
+    let mut wal = WalSegmentReader::for_timelines(wal_dir, vec![timeline], segment_bytes);
+    let mut commit_times_ms = Vec::new();
+    let mut end = None;
+    visit_records(&mut wal, (checkpoint.0 / segment_bytes, segment_bytes), |record| {
+        if record.at < checkpoint.0 {
+            commit_times_ms.extend(TransactionEnd::parse(&record.bytes).map(|it| to_unix_ms(it.micros).unwrap_or(0)));
+        } else if record.at == checkpoint.0
+            && (record.bytes[17], record.bytes[16] & 0xF0) == (XLOG, SHUTDOWN_CHECKPOINT)
+        {
+            end = Some(Lsn(record.next));
+        }
+    })?;
+    Ok(end.map(|end| FinalSegment { commit_times_ms, end }))
+}
+
 /// Reads the times of the records that start in `segment`.
 fn read_segment_times(
     wal: &mut WalSegmentReader<'_>,

@@ -31,6 +31,17 @@ pub async fn failure_warning(postgres: &Postgres, limit: Duration) -> Result<Opt
     }))
 }
 
+/// Returns the name of the setting with which an operator's own tool archives this server's WAL, if there is one.
+///
+/// # Errors
+/// Fails if PostgreSQL does not respond.
+pub async fn operator_setting(postgres: &Postgres, limit: Duration) -> Result<Option<String>, PgError> {
+    let sql = "select name from pg_settings where name in ('archive_command', 'archive_library') \
+               and setting not in ('', '/bin/true') and current_setting('archive_mode') <> 'off' order by name desc";
+    let rows = postgres.run_sql("report how it archives WAL", sql, limit).await?;
+    Ok(rows.into_iter().flatten().flatten().next())
+}
+
 /// The end of a primary's WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PrimaryWal {

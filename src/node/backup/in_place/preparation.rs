@@ -55,7 +55,10 @@ enum PreparationError {
          Restore on new machines with `hasup start --from`"
     )]
     Tablespace(&'static str),
-    #[error("the backup is of another database")]
+    #[error(
+        "the backup is of another database, such as that of an upgrade which was rolled back. {}",
+        super::OTHER_RESTORES
+    )]
     OtherDatabase,
     #[error("{}", .0.message)]
     Target(ApiError),

@@ -68,6 +68,8 @@ impl Restore {
             archive_start: None,
             ordered: Vec::new(),
             other_spans: Vec::new(),
+            postgres_major: None,
+            shutdown_checkpoint: None,
         };
         Self { dir, plan }
     }

@@ -79,8 +79,9 @@ pub(super) fn require_current_history(catalog: &DatabaseCatalog) -> anyhow::Resu
     let Some(last) = catalog.ranges().pop() else { return Ok(()) };
     ensure!(
         catalog.backups.iter().any(|backup| backup.stanza == catalog.stanza()),
-        "the cluster had left the history of its backups, as after a return to snapshots, and completed no backup \
-         since. To restore that former history, give a time up to {} with --at, or name a backup with --backup",
+        "the cluster had left the history of its backups, as after a major upgrade or a return to snapshots, and \
+         completed no backup since. To restore that former history, give a time up to {} with --at, or name a backup \
+         with --backup",
         format_utc(last.until_ms)
     );
     Ok(())

@@ -66,7 +66,8 @@ impl DatabaseRestore {
         if at_ms.is_none() && choice.backup.is_none() {
             super::catalog::require_current_history(&catalog)?;
         }
-        let (plan, major) = (RestorePlan::choose(&catalog, at_ms, choice)?, catalog.postgres_major);
+        let plan = RestorePlan::choose(&catalog, at_ms, choice)?;
+        let major = catalog.major_of(plan.backup.stanza);
         if let Some(warning) = plan.other_stanza_warning(&catalog, choice) {
             print_escaped_to_stderr(&format!("warning: {warning}"))?;
         }
