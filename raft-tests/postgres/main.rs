@@ -18,4 +18,5 @@ mod salvage_rows;
 mod slots;
 mod switchover;
 mod trial;
+mod upgrade;
 mod user_slots;

@@ -222,6 +222,11 @@ impl PostgresLayout {
         self.staging_dir("restore")
     }
 
+    /// Returns the staging directory in which a major upgrade converts the database, on the file system of `pgdata`.
+    pub fn upgrade_staging_dir(&self) -> PgStagingDir {
+        self.staging_dir("upgrade")
+    }
+
     /// Returns the staging directory in which replaced data directories await removal.
     pub fn old_data_staging_dir(&self) -> PgStagingDir {
         self.staging_dir("old")

@@ -43,7 +43,7 @@ pub mod node_local_files;
 pub mod node_setup;
 pub mod observe;
 pub mod offline_recovery;
-mod packages;
+pub mod packages;
 pub mod pages;
 pub mod password;
 pub mod prepared_transactions;

@@ -43,11 +43,11 @@ const DATABASE_ENTRIES: [&str; 13] = [
 /// The signal files that determine a server's role.
 const SIGNAL_FILES: [&str; 3] = ["promote", "recovery.signal", "standby.signal"];
 /// The database directories that a base backup includes even if they are symlinks. It skips all other symlinks.
-pub(crate) const SYMLINKABLE_DIRS: [&str; 8] =
+pub const SYMLINKABLE_DIRS: [&str; 8] =
     ["pg_dynshmem", "pg_notify", "pg_replslot", "pg_serial", "pg_snapshots", "pg_stat_tmp", "pg_subtrans", "pg_wal"];
 
 /// Returns whether an entry of a data directory is node-local, as opposed to part of the database.
-pub(crate) fn is_node_local(name: &str) -> bool {
+pub fn is_node_local(name: &str) -> bool {
     let begins = |beginning: &&str| name.starts_with(beginning);
     let is_of_database =
         ["pg_", "pgsql_tmp"].iter().any(begins) || DATABASE_ENTRIES.contains(&name) || SIGNAL_FILES.contains(&name);
@@ -60,7 +60,7 @@ pub(crate) fn is_staging_dir_name(name: &str) -> bool {
 }
 
 /// Returns whether an entry of a data directory is never moved or removed: a staging directory or `lost+found`.
-pub(crate) fn stays_in_place(name: &str) -> bool {
+pub fn stays_in_place(name: &str) -> bool {
     is_staging_dir_name(name) || name == "lost+found"
 }
 
@@ -202,7 +202,8 @@ fn is_target_conflict(error: &io::Error) -> bool {
     [AlreadyExists, DirectoryNotEmpty, IsADirectory, NotADirectory].contains(&error.kind())
 }
 
-pub(crate) fn remove_recursively(path: &Path) -> io::Result<()> {
+/// Removes a file, a symlink or a whole directory, without syncing. Succeeds if it does not exist.
+pub fn remove_recursively(path: &Path) -> io::Result<()> {
     match path.symlink_metadata() {
         Ok(found) if found.is_dir() => fs::remove_dir_all(path),
         Ok(_) => fs::remove_file(path),
@@ -211,7 +212,8 @@ pub(crate) fn remove_recursively(path: &Path) -> io::Result<()> {
     }
 }
 
-pub(crate) fn copy_recursively(layout: &PostgresLayout, from: &Path, to: &Path) -> io::Result<()> {
+/// Copies a file, a symlink or a whole directory with its modes, and syncs the copy.
+pub fn copy_recursively(layout: &PostgresLayout, from: &Path, to: &Path) -> io::Result<()> {
     let found = from.symlink_metadata()?;
     if found.is_symlink() {
         return std::os::unix::fs::symlink(fs::read_link(from)?, to);
@@ -265,7 +267,7 @@ pub(crate) fn symlinked_dirs(old: &Path) -> Vec<(String, PathBuf)> {
 ///
 /// # Errors
 /// Fails if an entry cannot be removed.
-pub(crate) fn empty_dir(folder: &Path) -> Result<(), PgError> {
+pub fn empty_dir(folder: &Path) -> Result<(), PgError> {
     for (_, path) in list_entries(folder)?.into_iter().filter(|(name, _)| !stays_in_place(name)) {
         remove_recursively(&path).map_err(file_error("remove", &path))?;
     }

@@ -80,7 +80,7 @@ pub(crate) fn debian_package_for(name: &str, major: u32) -> Option<String> {
 }
 
 /// Returns a hint that says which package to install for the library `name`.
-pub(crate) fn install_hint(name: &str, major: u32) -> String {
+pub fn install_hint(name: &str, major: u32) -> String {
     match debian_package_for(name, major) {
         Some(package) => format!("Install the package that contains it (on Debian: `{package}`)"),
         None => "Install the package that contains it".to_owned(),

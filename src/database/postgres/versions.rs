@@ -90,6 +90,12 @@ pub fn may_decode_sql() -> String {
 pub const PRELOAD_CHECK: Majors = Majors::Since(15);
 /// `pg_rewind` also uses the minimum recovery point to determine the latest timeline.
 pub const REWIND_READS_RECOVERY_POINT: Majors = Majors::Since(16);
+/// `initdb` enables data checksums unless it gets `--no-data-checksums`.
+pub const CHECKSUMS_BY_DEFAULT: Majors = Majors::Since(18);
+/// An upgrade to this version keeps most planner statistics, and `vacuumdb` has `--missing-stats-only`.
+pub const STATISTICS_TRANSFER: Majors = Majors::Since(18);
+/// An upgrade from this version keeps subscriptions enabled, with their positions and their lists of tables.
+pub const SUBSCRIPTION_STATE_TRANSFER: Majors = Majors::Since(17);
 
 // Types of WAL records
 

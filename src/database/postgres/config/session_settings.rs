@@ -118,7 +118,7 @@ pub const SESSION_SETTINGS: &[(&str, SessionSettingPolicy)] = &[
 
 /// Returns the connection options for a hasup session on a server of version `major`. For remote sessions, settings of
 /// later versions are set on the file-reading role instead ([`provision`](crate::provision)).
-pub(crate) fn session_options(major: u32, is_superuser: bool) -> String {
+pub fn session_options(major: u32, is_superuser: bool) -> String {
     let mut text = String::new();
     for (names, treatment) in SESSION_SETTINGS {
         let SessionSettingPolicy::Pinned { with, majors, is_for_superusers } = treatment else { continue };

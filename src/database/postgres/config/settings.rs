@@ -584,7 +584,7 @@ pub(crate) fn is_setting_name(name: &str) -> bool {
 }
 
 /// Quotes a value for a configuration file, where backslashes are escapes.
-pub(crate) fn quote_conf_value(value: &str) -> String {
+pub fn quote_conf_value(value: &str) -> String {
     format!("'{}'", value.replace('\\', "\\\\").replace('\'', "''").replace('\n', "\\n"))
 }
 
@@ -595,7 +595,8 @@ pub(crate) fn escape_connection_option(value: &str) -> String {
     value.chars().flat_map(|letter| is_special(letter).then_some('\\').into_iter().chain([letter])).collect()
 }
 
-fn quote_conninfo_value(value: &str) -> String {
+/// Quotes a value for a libpq connection string.
+pub fn quote_conninfo_value(value: &str) -> String {
     format!("'{}'", value.replace('\\', "\\\\").replace('\'', "\\'"))
 }
 

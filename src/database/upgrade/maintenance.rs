@@ -1,0 +1,63 @@
+//! The work on the new primary after an upgrade: planner statistics, and the versions of extensions.
+
+use std::time::Duration;
+
+use hasup_postgres::config::settings::SUPERUSER;
+use hasup_postgres::{PgSession, Postgres, versions};
+
+use crate::inventory::{Cluster, Endpoint, texts};
+use crate::processes::Program;
+use crate::{UpgradeError, pg_upgrade};
+
+/// Timeout for analyzing one partitioned table with its partitions.
+const ANALYZE_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
+
+/// Query for the partitioned tables without statistics. Autovacuum skips them, and so does `vacuumdb` before version 19.
+const UNANALYZED_PARENTS_QUERY: &str = "\
+select oid::regclass from pg_class
+where relkind = 'p' and not relispartition and relpersistence <> 't'
+  and not exists (select from pg_statistic where starelid = pg_class.oid)";
+
+const OUTDATED_EXTENSIONS_QUERY: &str =
+    "select name from pg_available_extensions where installed_version <> default_version order by name";
+
+/// Analyzes all databases of the primary, first coarsely and then in full. From PostgreSQL 18 on, the upgrade keeps
+/// most statistics, and only the missing ones are built.
+///
+/// # Errors
+/// The server does not respond, or a table cannot be analyzed.
+pub async fn rebuild_statistics(postgres: &Postgres) -> Result<(), UpgradeError> {
+    let server = Endpoint::of(postgres);
+    let vacuumdb = Program::new(&postgres.programs(), "vacuumdb", server.major)
+        .connect_to(&server, SUPERUSER)
+        .args(["--all", "--analyze-in-stages", "--quiet"])
+        .args(versions::STATISTICS_TRANSFER.contains(server.major).then_some("--missing-stats-only"))
+        // Clients are being served again, and need the other cores.
+        .option("--jobs", pg_upgrade::jobs().div_ceil(2).to_string());
+    vacuumdb.run().await?;
+
+    let what = "analyze its partitioned tables";
+    for database in Cluster::read(&server).await?.convertible_databases() {
+        let mut session =
+            PgSession::open(&server.layout, server.port, server.major, &database.name, ANALYZE_TIMEOUT).await?;
+        for table in texts(&mut session, what, UNANALYZED_PARENTS_QUERY).await? {
+            session.query(what, &format!("set synchronous_commit = local; analyze {table}"), ANALYZE_TIMEOUT).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the extensions for which `ALTER EXTENSION … UPDATE` has another version, each as "name in database".
+///
+/// # Errors
+/// The server does not respond, or refuses a connection to a database.
+pub async fn outdated_extensions(postgres: &Postgres) -> Result<Vec<String>, UpgradeError> {
+    let server = Endpoint::of(postgres);
+    let mut outdated = Vec::new();
+    for database in Cluster::read(&server).await?.convertible_databases() {
+        let mut session = server.connect(&database.name).await?;
+        let names = texts(&mut session, "list its extensions", OUTDATED_EXTENSIONS_QUERY).await?;
+        outdated.extend(names.iter().map(|name| format!("{name} in {}", database.name)));
+    }
+    Ok(outdated)
+}
