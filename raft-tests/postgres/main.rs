@@ -11,6 +11,7 @@ mod left_slots;
 mod needs;
 mod offline_recovery;
 mod own_sessions;
+mod passwords;
 mod rejoin;
 mod required_settings;
 mod roles;

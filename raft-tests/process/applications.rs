@@ -300,6 +300,66 @@ impl Drop for StopOnDrop<'_> {
     }
 }
 
+/// Returns the `errors` that concern a login or its rights. A failover only breaks connections.
+fn refusals(errors: &[String]) -> Vec<&str> {
+    const WORDS: [&str; 7] = [
+        "authentication",
+        "password",
+        "permitted",
+        "permission",
+        "must be owner",
+        "does not exist",
+        "no such user",
+    ];
+    errors.iter().map(String::as_str).filter(|error| WORDS.iter().any(|word| error.contains(word))).collect()
+}
+
+#[test]
+#[ignore = "extended"]
+fn planned_rotation_refuses_while_a_data_node_lags() {
+    let _slot = acquire_test_slot();
+    let Some(nodes) = start("planned_rotation_refuses_while_a_data_node_lags", 158) else { return };
+    let [active, _, late] = &nodes;
+
+    // A node that does not replay would reject the new login.
+    late.sql("select pg_wal_replay_pause()");
+    active.hasup(&["password", "rotate"]).assert_fails(3, &[&late.name, "Nothing was changed"]);
+    assert_eq!(active.sql("select count(*) from pg_roles where rolname = 'app_login1'"), "0");
+    let message = active.json(&["password", "rotate", "--now"]).to_string();
+    assert!(message.contains(&format!("{} may reject the new password", late.name)), "{message}");
+}
+
+#[test]
+#[ignore = "full"]
+fn password_of_a_login_moves_the_minimum_recovery_point_of_every_node() {
+    let _slot = acquire_test_slot();
+    let Some(mut nodes) = start("password_of_a_login_moves_the_minimum_recovery_point_of_every_node", 157) else {
+        return;
+    };
+    nodes[0].json(&["password", "rotate"]);
+
+    // After a crash, a server admits clients from its minimum recovery point on, or else from the end of its WAL.
+    let reopens_after = |node: &TestNode, position: &str| {
+        let sql = format!("select min_recovery_end_lsn not between '0/1' and '{position}' from pg_control_recovery()");
+        wait_for_true("the minimum recovery point", TIMEOUT, || node.sql(&sql) == "t");
+    };
+
+    // The checkpoint that follows a promotion writes ten of these pages a second.
+    nodes[0].sql("create table pages as select generate_series(1, 500000)");
+    fail_over(&mut nodes, |successor| {
+        let before = successor.sql("select pg_current_wal_insert_lsn()");
+        successor.json(&["password", "--generate"]);
+        reopens_after(successor, &before);
+    });
+
+    let active = &nodes[find_active(&nodes)];
+    let before = active.sql("select pg_current_wal_insert_lsn()");
+    active.json(&["password", "finish"]);
+    for node in &nodes {
+        reopens_after(node, &before);
+    }
+}
+
 #[test]
 #[ignore = "full"]
 fn twenty_rotations_with_ddl_and_failovers_cause_no_failed_login() {
@@ -330,11 +390,7 @@ fn twenty_rotations_with_ddl_and_failovers_cause_no_failed_login() {
         running.join().unwrap()
     });
 
-    // A failover breaks connections, but none may fail for its login or its rights.
-    let words =
-        ["authentication", "password", "permitted", "permission", "must be owner", "does not exist", "no such user"];
-    let refusals: Vec<_> = errors.iter().filter(|error| words.iter().any(|word| error.contains(word))).collect();
-    assert_eq!(refusals, [""; 0]);
+    assert_eq!(refusals(&errors), [""; 0]);
     assert!(clients.rounds.load(Ordering::Relaxed) > errors.len(), "{errors:?}");
     let owners = "select string_agg(distinct tableowner, ' ') from pg_tables where schemaname = 'public'";
     assert_eq!(nodes[find_active(&nodes)].sql_in("app", owners), "app");

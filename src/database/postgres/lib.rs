@@ -49,6 +49,7 @@ pub mod password;
 pub mod prepared_transactions;
 mod programs;
 pub mod provision;
+pub mod recovery_point;
 mod remote_session;
 pub mod replay_progress;
 pub mod requirements;

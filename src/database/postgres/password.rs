@@ -11,6 +11,7 @@ use ring::hmac;
 use super::PgError;
 use super::config::settings::{FETCH_ROLE, REPLICATION_ROLE, REWIND_ROLE};
 use super::control::Postgres;
+use super::recovery_point::{self, ADVANCE_ON_STANDBYS_SQL};
 
 /// The time that a standby gets to stream again before the next one is disconnected.
 const RECONNECT_TIME: Duration = Duration::from_secs(1);
@@ -129,10 +130,13 @@ pub async fn end_sessions_of_nodes(postgres: &Postgres, limit: Duration) -> Resu
 /// Fails if the role does not exist, PostgreSQL accepts no writes, or the outcome is unknown.
 pub async fn set(postgres: &Postgres, role: &str, password: &str, limit: Duration) -> Result<(), PgError> {
     let verifier = scram_sha_256(password.as_bytes());
+    recovery_point::try_to_clear(postgres).await;
+
     let what = "set the password of a role";
     let mut session = postgres.new_session(limit).await?;
     session.query(what, "set log_statement = 'none'; set log_min_duration_statement = -1", limit).await?;
-    session.query(what, &format!("alter role {role} password '{verifier}'"), limit).await.map(drop)
+    let sql = format!("alter role {role} password '{verifier}'; {ADVANCE_ON_STANDBYS_SQL}");
+    session.query(what, &sql, limit).await.map(drop)
 }
 
 #[cfg(test)]

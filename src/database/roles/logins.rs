@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use hasup_postgres::recovery_point::{self, ADVANCE_ON_STANDBYS_SQL};
 use hasup_postgres::{PgError, Postgres};
 use serde::Deserialize;
 use tokio::time::sleep;
@@ -155,6 +156,7 @@ pub async fn carry_out(postgres: &Postgres, order: &LoginOrder<'_>) -> Result<bo
     if !disable.is_empty() {
         change_roles(postgres, &disable).await?;
     }
+    recovery_point::try_to_clear(postgres).await;
 
     let mut sql = String::new();
     for (login, verifier) in &order.in_use {
@@ -177,7 +179,7 @@ pub async fn carry_out(postgres: &Postgres, order: &LoginOrder<'_>) -> Result<bo
     change_roles(postgres, &sql).await.map(|()| true)
 }
 
-/// Runs `sql` as one transaction, which no client can hold up.
+/// Runs `sql` as one transaction, which no client can hold up, and which stays visible when a standby restarts.
 ///
 /// Every role may change its own password and settings, and could leave that transaction open. The lock keeps new such
 /// changes out, and the sessions that delay it for more than a moment are ended.
@@ -198,7 +200,8 @@ async fn change_roles(postgres: &Postgres, sql: &str) -> Result<(), PgError> {
         }
     };
 
-    let sql = format!("lock table pg_authid, pg_db_role_setting in share row exclusive mode; {sql}");
+    let sql =
+        format!("lock table pg_authid, pg_db_role_setting in share row exclusive mode; {sql}{ADVANCE_ON_STANDBYS_SQL}");
     tokio::select! {
         result = session.query(what, &sql, STATEMENT_TIMEOUT) => result.map(drop),
         error = end_blockers => Err(error),

@@ -7,6 +7,7 @@ use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::response::ActionResponse;
 use hasup_api::roles::{FormerClient, LoginList, RolePasswordBody, RoleRotationBody};
 use hasup_base::sys::clock::wall_now;
+use hasup_postgres::recovery_point;
 use hasup_roles::declaration::{NAME_BYTES_MAX, check_role_name};
 use hasup_roles::logins::{self, Account, login_names};
 use tokio::time::{Instant, sleep};
@@ -29,6 +30,8 @@ const QUIET_TIMEOUT: Duration = Duration::from_secs(5);
 /// PostgreSQL and PgBouncer, and a margin for rounding.
 const LOGIN_DURATION_MAX: Duration = Duration::from_secs(63);
 const QUIET_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Timeout for a new primary's first checkpoint. With [`LOGIN_DURATION_MAX`], it fits into the timeout of the request.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Reads the record, and the accounts of `role`, whose password hasup must be allowed to manage.
 async fn read_role(service: &RoleService, role: &str) -> Result<(RolesRecord, BTreeMap<String, Account>), ApiError> {
@@ -71,12 +74,17 @@ async fn unconfirmed_members(service: &RoleService, record: &RolesRecord, role: 
     peer::unconfirmed_members(service, record.revision, orders).await
 }
 
-/// Returns a sentence that says where the password of the current login of `role` is.
+/// Returns a text that says where the password of the current login of `role` is, and which nodes may reject it.
 async fn describe_files(service: &RoleService, record: &RolesRecord, role: &str) -> String {
     let file = record.logins_of(role).describe(role, &service.postgres).password_file.unwrap_or_default();
     match unconfirmed_members(service, record, role).await.as_slice() {
         [] => format!("The password is in {file} on every node"),
-        late => format!("The password is in {file}. {} will have it after catching up", join_with_and(late)),
+        late => format!(
+            "The password is in {file}. {} may reject the new password before catching up, and a rejected client tries \
+             no other node. While clients have a login that works, do not give them the new one until `hasup status` \
+             shows all nodes as healthy",
+            join_with_and(late)
+        ),
     }
 }
 
@@ -185,6 +193,8 @@ pub(super) async fn rotate(service: &RoleService, body: &RoleRotationBody) -> Re
              --user {role}` first",
             former.name
         )));
+    } else {
+        prepare_planned_rotation(service, role).await?;
     }
 
     let logins = old.logins_of(role);
@@ -203,10 +213,25 @@ pub(super) async fn rotate(service: &RoleService, body: &RoleRotationBody) -> Re
 
     let files = describe_files(service, &record, role).await;
     let message = format!(
-        "The new login of {role} is {name}. {files}.\nGive clients that password and the string from `hasup dsn --user \
+        "The new login of {role} is {name}. {files}.\nClients need that password and the string from `hasup dsn --user \
          {role}`, which has the new user name.\n{outcome}"
     );
     Ok(ActionResponse { changed: true, message })
+}
+
+/// Refuses a rotation unless every data node will accept the new login at once, and again right after a crash. libpq
+/// tries no further host after a failed login, so a single node that rejects it breaks the clients.
+async fn prepare_planned_rotation(service: &RoleService, role: &str) -> Result<(), ApiError> {
+    recovery_point::clear(&service.postgres, CHECKPOINT_TIMEOUT).await.map_err(unavailable)?;
+
+    let late = join_with_and(peer::lagging_data_nodes(service).await.map_err(unavailable)?);
+    if late.is_empty() {
+        return Ok(());
+    }
+    Err(refusal_error(format!(
+        "{late} would reject the new login of {role} before catching up, and a rejected client tries no other node. \
+         Nothing was changed. Try again when `hasup status` shows all nodes as healthy. After a leak, add --now"
+    )))
 }
 
 /// Waits until no client from the last use of the login `name` can get into its next. If a node cannot confirm that, it

@@ -10,8 +10,9 @@ use hasup_base::types::NodeId;
 use hasup_ha::record::Member;
 use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
+use hasup_postgres::PgError;
 use hasup_roles::catalog::available_extensions;
-use hasup_roles::execute::applied_revisions;
+use hasup_roles::execute::{applied_revisions, mark_applied};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::{sleep, timeout};
@@ -26,6 +27,8 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 const REPLAY_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Timeout for the response to any request but [`RolesPeerRequest::Handle`].
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(8);
+/// The subject of the order that shows whether the standbys keep up.
+const PROBE_SUBJECT: &str = "replay probe";
 
 /// A request about roles from another node. The response is a `Result` of the stated type and an [`ApiError`].
 #[derive(Debug, Serialize, Deserialize)]
@@ -95,6 +98,17 @@ pub(super) async fn unconfirmed_members(
 ) -> Vec<String> {
     let results = ask_members::<()>(service, &RolesPeerRequest::Confirm { revision, orders }, |_| true).await;
     results.into_iter().filter(|(_, result)| result.is_err()).map(|(name, _)| name).collect()
+}
+
+/// Records an empty order in the database, and returns the names of the data nodes that do not replay it in time.
+pub(super) async fn lagging_data_nodes(service: &RoleService) -> Result<Vec<String>, PgError> {
+    let applied = applied_revisions(&service.postgres).await?;
+    let orders = vec![(PROBE_SUBJECT.to_owned(), applied.into_values().max().unwrap_or(0) + 1)];
+    mark_applied(&service.postgres, &orders).await?;
+
+    let request = RolesPeerRequest::Confirm { revision: 0, orders };
+    let results = ask_members::<()>(service, &request, |member| member.capabilities().holds_data).await;
+    Ok(results.into_iter().filter(|(_, result)| result.is_err()).map(|(name, _)| name).collect())
 }
 
 /// Handles a [`RolesPeerRequest`], and returns the encoded response.
