@@ -12,7 +12,7 @@ use raft_tests::program::{
     NEEDS_IPV4, acquire_test_slot, earlier_release, hasup_binary, postgres_skip_reason, skip, uses_ipv6,
 };
 use raft_tests::require;
-use raft_tests::wait::{wait_for_true, wait_until};
+use raft_tests::wait::{wait_for_true, wait_until, wait_until_every};
 use serde_json::Value;
 
 use crate::backup::{backup_skip_reason, enable_backups, format_time, now_ms};
@@ -302,9 +302,10 @@ impl Drop for StopOnDrop<'_> {
 
 /// Returns the `errors` that concern a login or its rights. A failover only breaks connections.
 fn refusals(errors: &[String]) -> Vec<&str> {
-    const WORDS: [&str; 7] = [
+    const WORDS: [&str; 8] = [
         "authentication",
         "password",
+        "pg_hba.conf",
         "permitted",
         "permission",
         "must be owner",
@@ -358,6 +359,31 @@ fn password_of_a_login_moves_the_minimum_recovery_point_of_every_node() {
     for node in &nodes {
         reopens_after(node, &before);
     }
+}
+
+#[test]
+#[ignore = "extended"]
+fn restarting_node_rejects_no_login() {
+    let _slot = acquire_test_slot();
+    let Some(mut nodes) = start("restarting_node_rejects_no_login", 159) else { return };
+    let password = fs::read_to_string(nodes[2].data_dir().join("postgres/app.password")).unwrap();
+    let uri = format!("host={} port={} user=app password={password}", nodes[2].host, nodes[2].ports[2]);
+
+    // libpq skips a host that is down or starting, but gives up at one that rejects the login.
+    let restart = |node: &mut TestNode| {
+        node.kill();
+        node.run();
+        let mut errors = Vec::new();
+        let log_in = || query(&uri, "select").inspect_err(|error| errors.push(error.clone()));
+        wait_until_every(Duration::from_millis(10), TIMEOUT, log_in);
+        assert_eq!(refusals(&errors), [""; 0]);
+    };
+    restart(&mut nodes[2]);
+
+    // Without a quorum, the node needs seconds to settle on its stored access rules.
+    nodes[1].kill();
+    nodes[0].kill();
+    restart(&mut nodes[2]);
 }
 
 #[test]

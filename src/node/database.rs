@@ -138,6 +138,8 @@ pub(crate) struct LocalDatabase {
     lowers_settings_at_stop: AtomicBool,
     /// Whether PostgreSQL refused the cluster's access rules when it last validated them.
     pub(crate) refuses_access_rules: AtomicBool,
+    /// Whether a start of PostgreSQL should wait for the access rules, because this daemon may be about to obtain them.
+    pub(crate) awaits_access_rules: tokio::sync::watch::Sender<bool>,
 }
 
 impl LocalDatabase {
@@ -201,6 +203,7 @@ impl LocalDatabase {
             warnings,
             lowers_settings_at_stop: AtomicBool::new(false),
             refuses_access_rules: AtomicBool::new(false),
+            awaits_access_rules: tokio::sync::watch::Sender::new(false),
         };
         database.migrate_standby_signal();
         database.source.load_replication_source();

@@ -61,6 +61,9 @@ const SIGKILL_DELAY: Duration = Duration::from_millis(50);
 const FIRST_WRITE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a new primary to admit clients before its services start. After it, the status reports the problem.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout for a starting daemon to obtain the access rules, after which PostgreSQL starts and rejects clients. A node
+/// that reaches no peer uses its stored rules after 2 s.
+const ACCESS_RULES_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the standbys' checkpoint before a switchover. The switchover proceeds if it expires.
 const STANDBY_CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for closing idle sessions before a switchover. The shutdown closes the rest.
@@ -725,6 +728,10 @@ impl StepExecutor {
             self.spawn_postgres_job(PostgresJob::Starting, |executor, place| executor.prepare_first_start(place));
             return Ok(());
         }
+        if *self.database.awaits_access_rules.borrow() {
+            self.spawn_postgres_job(PostgresJob::Starting, |executor, place| executor.wait_for_access_rules(place));
+            return Ok(());
+        }
         if self.database.startup.was_started_just_now() {
             self.spawn_postgres_job(PostgresJob::Starting, |executor, place| executor.diagnose_postgres_exit(place));
             return Ok(());
@@ -761,6 +768,14 @@ impl StepExecutor {
             self.database.failures.record_failure(PostgresFailureKind::Startup, &message);
             place.fail(message, REJECTED_SETTINGS_RETRY_DELAY);
         }
+    }
+
+    /// Delays the first start of PostgreSQL until it can admit clients. They skip a node that is down, but fail at one
+    /// that rejects them.
+    async fn wait_for_access_rules(self: Arc<Self>, _place: RunningJob) {
+        let mut is_awaited = self.database.awaits_access_rules.subscribe();
+        let _start_anyway = tokio::time::timeout(ACCESS_RULES_TIMEOUT, is_awaited.wait_for(|it| !it)).await.map(drop);
+        self.database.awaits_access_rules.send_replace(false);
     }
 
     async fn diagnose_postgres_exit(self: Arc<Self>, place: RunningJob) {

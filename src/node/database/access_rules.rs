@@ -4,6 +4,9 @@
 //! The running server then validates the rules. From then on they are in memory, so a promotion or a restart of
 //! PostgreSQL waits for nothing.
 //!
+//! libpq tries no other host after a rejection, so a restarting node should not open before it has the rules. Its first
+//! start of PostgreSQL therefore waits briefly for them, and uses them at once if this node has validated them before.
+//!
 //! Former rules never stand in for newer ones that cannot be applied. The first matching rule decides, so any new rule
 //! may be a restriction.
 
@@ -19,7 +22,7 @@ use hasup_base::sys::optional;
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::quorum::majority_of_every;
 use hasup_postgres::config::access;
-use hasup_postgres::layout::remove_file;
+use hasup_postgres::layout::{exists, remove_file};
 use hasup_postgres::{PgError, Postgres};
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -102,6 +105,9 @@ pub(crate) struct AccessRuleSync {
 impl AccessRuleSync {
     pub(super) fn new(cluster: &Arc<Cluster>, database: &Arc<LocalDatabase>) -> Self {
         access::inherit(&database.postgres);
+        // Only a node with a local copy can have validated the rules before.
+        let has_copy = exists(&database.postgres.layout().shared_access_file());
+        database.awaits_access_rules.send_replace(has_copy.unwrap_or(false));
         Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(database),
@@ -190,6 +196,9 @@ impl AccessRuleSync {
             let config = self.cluster.store.state().postgres.clone();
             let replicated = RuleSet { index: config.index, rules: config.access.clone() };
             let result = applier.apply(replicated, current, is_in_repair()).await;
+            if !matches!(result, Err(Obstacle::CatchingUp)) {
+                self.database.awaits_access_rules.send_replace(false);
+            }
             self.publish(config.index, &result, applier.maintain_files().await);
             let retry = async {
                 match result {
@@ -291,6 +300,9 @@ struct RuleApplier<'a> {
     unverified: Option<Vec<String>>,
     /// Whether a quorum has confirmed the store since the daemon started.
     has_caught_up: bool,
+    /// Whether rules have been in force since the daemon started. If clients are rejected after that, PostgreSQL may
+    /// have refused to start with those rules.
+    has_admitted: bool,
 }
 
 impl<'a> RuleApplier<'a> {
@@ -304,7 +316,7 @@ impl<'a> RuleApplier<'a> {
         let inherited = unverified.clone().filter(|rules| access::are_in_force(postgres, rules));
         let verified = text.and_then(|text| RuleSet::decode(&text, &owner));
         let last = verified.or(inherited.map(|rules| RuleSet { index: 0, rules }));
-        Self { cluster, postgres, owner, last, unverified, has_caught_up: false }
+        Self { cluster, postgres, owner, last, unverified, has_caught_up: false, has_admitted: false }
     }
 
     /// Puts the newest known rules in force, or else rejects clients.
@@ -362,7 +374,11 @@ impl<'a> RuleApplier<'a> {
     }
 
     async fn enforce(&mut self, wanted: &RuleSet) -> Result<(), Obstacle> {
-        if !access::are_in_force(self.postgres, &wanted.rules) {
+        // A server refuses to start with rules that have become invalid, and is then started without clients.
+        let may_start_with_them = !self.has_admitted
+            && self.last.as_ref().is_some_and(|last| last.rules == wanted.rules)
+            && self.postgres.postmaster().is_none();
+        if !may_start_with_them && !access::are_in_force(self.postgres, &wanted.rules) {
             if !access::can_validate(self.postgres) {
                 return Err(Obstacle::NoServer);
             }
@@ -374,6 +390,7 @@ impl<'a> RuleApplier<'a> {
         }
         access::admit_clients(self.postgres, &wanted.rules).map_err(Obstacle::Failed)?;
         self.last = Some(wanted.clone());
+        self.has_admitted = true;
         Ok(())
     }
 

@@ -98,7 +98,8 @@ pub fn are_in_force(postgres: &Postgres, rules: &[String]) -> bool {
     }
 }
 
-/// Admits clients under the cluster-wide `rules`, now and after later starts. The rules must have passed [`validate`].
+/// Admits clients under the cluster-wide `rules`, now and after later starts. The rules must have passed [`validate`],
+/// which for a stopped server may have been before the daemon started.
 ///
 /// # Errors
 /// Fails if `hba.conf` cannot be written. Nothing has changed then.
