@@ -5,14 +5,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hasup_base::types::{Lsn, NodeId, Timeline};
 use hasup_ha::record::SyncStandbySet;
+use hasup_postgres::config::required_settings;
 use hasup_postgres::config::sync_standby_names;
 use hasup_postgres::guard::procs::send_signal;
 use hasup_postgres::slots::WalRetentionTarget;
+use hasup_postgres::wal::removal;
 use hasup_postgres::{SyncStandbyNamesSetting, observe, slots};
 use raft_tests::program::{newest_postgres_bin_dir, skip};
 use rustix::process::Signal;
 
-use crate::fixture::{TEST_TIMEOUT, TestCluster, TestNode, eventually, member, newest_programs_to_run, should_run};
+use crate::fixture::{
+    TEST_TIMEOUT, TestCluster, TestNode, eventually, member, member_names, newest_programs_to_run, should_run,
+};
 
 /// Reconciles the replication slots on `node` for `members`. A member with a WAL position counts as reachable.
 async fn reconcile_slots(node: &TestNode, members: &[(u64, Option<Lsn>)]) {
@@ -155,6 +159,8 @@ async fn promoted_standby_retains_wal_for_the_absent_third_node() {
     third.wait_until_streaming(2).await;
 
     // The slot of a removed member is dropped, and its WAL is then removed.
+    let is_removed = async || removal::is_removed_by(&third.postgres, &second.source(), TEST_TIMEOUT).await.unwrap();
+    assert!(!is_removed().await);
     third.stop().await;
     reconcile_slots(&second, &[(1, None)]).await;
     assert_eq!(slot_names(&second).await, "hasup_n1");
@@ -170,6 +176,20 @@ async fn promoted_standby_retains_wal_for_the_absent_third_node() {
     third.start(Some(&third.follow(&second, 2))).await;
     eventually("the log is gone", async || {
         if third.server_log_tail().contains("has already been removed") { Ok(()) } else { Err(third.server_log_tail()) }
+    })
+    .await;
+    assert!(is_removed().await);
+
+    // A standby that accepts no connections cannot report its position.
+    third.stop().await;
+    let mut spec = required_settings::prepare_start(&third.postgres, None, &member_names()).await.unwrap();
+    spec.args.extend(["-c", "hot_standby=off"].map(Into::into));
+    third.guard.start_postgres(spec).await.unwrap();
+    eventually("the removal is confirmed", async || {
+        match removal::is_removed_by(&third.postgres, &second.source(), TEST_TIMEOUT).await {
+            Ok(true) => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
     })
     .await;
 }

@@ -301,6 +301,7 @@ fn replay_that_loops_on_a_corrupt_record_is_reported_until_the_rebuild() {
     }
     let _place = acquire_test_slot();
     let [active, _, looping] = &mut start_cluster(231, &TOLERANT_LEASE);
+    active.json(&["postgres", "set", "log_line_prefix=%t:%r:%u@%d:[%p]:"]);
     assert_eq!(looping.stop(), Some(0));
     active.wait_for_status("commits without the standby", |_| active.can_run("create table before ()"));
 
@@ -321,4 +322,27 @@ fn replay_that_loops_on_a_corrupt_record_is_reported_until_the_rebuild() {
     active.json(&["nodes", "rebuild", &looping.name]);
     active.wait_for_status("the end of the problem", |status| nodes_with(status, "replay_stuck").is_empty());
     assert!(has_table(looping));
+}
+
+#[test]
+#[ignore = "extended"]
+fn standby_is_copied_again_when_the_active_node_has_removed_its_wal() {
+    if let Some(why) = postgres_skip_reason() {
+        return skip("standby_is_copied_again_when_the_active_node_has_removed_its_wal", &why);
+    }
+    let _place = acquire_test_slot();
+    let [active, _, behind] = &mut start_cluster(168, &TOLERANT_LEASE);
+    active.json(&["postgres", "set", "log_line_prefix=%t [%p]: user=%u,db=%d,app=%a,client=%h "]);
+    assert_eq!(behind.stop(), Some(0));
+    active.wait_for_status("commits without the standby", |_| active.can_run("create table before ()"));
+
+    // The commit in the next segment waits for the other standby, which thus has the removed one.
+    let segment = active.sql("select pg_walfile_name(pg_switch_wal())");
+    active.sql("create table after ()");
+    active.sql("checkpoint");
+    fs::remove_file(active.data_dir().join("pgdata/pg_wal").join(segment)).unwrap();
+
+    behind.run();
+    behind.wait_for_status("the new copy", |_| behind.can_run("select from after"));
+    assert!(behind.log().contains("no longer has the WAL"), "{}", behind.log());
 }

@@ -1,4 +1,8 @@
 //! Tails PostgreSQL's server log for events that no query can report.
+//!
+//! PostgreSQL writes `%u` and `%d` of `log_line_prefix` unescaped, even if the login fails, and at their full length if
+//! it refuses the startup packet. Anybody who reaches the port can then add any lines to the log, but cannot change or
+//! remove one. No rule can tell such a line from a real one, so a line alone must never be the reason for a repair.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
@@ -9,8 +13,6 @@ use hasup_base::sys::rotate::rotate;
 use hasup_base::types::{Lsn, Timeline};
 use serde::{Deserialize, Serialize};
 
-use crate::PostgresLayout;
-use crate::config::conf_file::ConfFile;
 use crate::pages::SuspectPage;
 
 /// Maximum number of bytes of the server log that are read at once. The rest is read by the next call.
@@ -18,11 +20,11 @@ const MAX_READ_BYTES: u64 = 1 << 20;
 /// Maximum number of unreadable pages that are remembered until they are examined.
 pub const MAX_SUSPECT_PAGES: usize = 64;
 /// The lines for the `postgresql.conf` of a new database, with which the log names the user and the database of a
-/// session. This is Debian's format, on which [`without_session_entries`] depends.
+/// session. This is Debian's format.
 pub(crate) const LINE_PREFIX_SETTING: &str =
     "\n# The log names the user and the database of each session.\nlog_line_prefix = '%m [%p] %q%u@%d '\n";
-/// The greatest distance in bytes between the `@` of a line prefix and the start of a label that is part of a name, or
-/// that follows the names. PostgreSQL cuts a name off after 63 bytes.
+/// The greatest distance in bytes between a label in a user's name and the `@` after that name in the default line
+/// prefix, if PostgreSQL has cut the name off after 63 bytes.
 const NAME_REACH: usize = 65;
 
 /// The reason why PostgreSQL refused to stream WAL to a receiver that uses a replication slot.
@@ -189,7 +191,6 @@ fn parse_refusal(said: &str) -> Option<WalStreamRefusal> {
 /// Returns whether `line` reports a cancelled synchronous commit wait, such as `2026-01-01 12:00:00.000 UTC [42]
 /// WARNING:  canceling wait for synchronous replication due to user request`.
 fn is_cancelled_wait(line: &str) -> bool {
-    // The whole message is too long for a name to imitate it.
     server_message(line, "WARNING:  ") == Some("canceling wait for synchronous replication due to user request")
 }
 
@@ -202,61 +203,6 @@ pub fn server_message<'a>(line: &'a str, label: &str) -> Option<&'a str> {
     // With `log_error_verbosity = verbose`, the five-character SQLSTATE comes first.
     let said = said.split_at_checked(7).filter(|(code, _)| code.ends_with(": ")).map_or(said, |(_, said)| said);
     is_own.then_some(said)
-}
-
-/// Returns whether the configured line prefix has `user@database` for client sessions, and for no other process. Blocks
-/// on disk I/O.
-pub fn marks_sessions(layout: &PostgresLayout) -> bool {
-    // A server cannot start with unreadable files, so no client has written to its log.
-    let prefix_in = |path: PathBuf| ConfFile::read(&path).ok()?.settings.remove("log_line_prefix");
-    let prefix = prefix_in(layout.pgdata.join("postgresql.auto.conf")).or_else(|| prefix_in(layout.config_file()));
-    let parts = prefix.as_deref().and_then(|prefix| prefix.split_once("%q"));
-    parts.is_some_and(|(of_all, of_sessions)| !of_all.contains('@') && of_sessions.contains("%u@%d"))
-}
-
-/// Returns `log` without the entries of client sessions. Its line prefix must [mark them](marks_sessions).
-///
-/// PostgreSQL writes the names in the prefix unescaped, even if the login fails. Anybody who reaches the port can thus
-/// imitate a short message of the server, also on a line of its own. Such lines are left out too. A line break in a
-/// name can leave the failed login's real message in the result, which imitates nothing.
-pub fn without_session_entries(log: &str) -> String {
-    let mut kept = String::new();
-    let mut is_kept = false;
-
-    for (start, line) in lines_with_offsets(log) {
-        if !continues_entry(line) {
-            let is_own = |label: usize| !line[..label].contains('@') && !is_in_names(log, start + label);
-            is_kept = find_label(line).is_some_and(is_own);
-        }
-        if is_kept {
-            kept.push_str(line);
-        }
-    }
-    kept
-}
-
-/// Returns whether the label at the offset `label` can be part of the names in a line prefix. It then stands close to
-/// their `@`, and the entry's real label follows the names.
-fn is_in_names(log: &str, label: usize) -> bool {
-    const LABEL_END: &[u8] = b":  ";
-    const LABEL_BYTES_MAX: usize = "STATEMENT:  ".len();
-
-    let bytes = log.as_bytes();
-    let within = |from: usize, to: usize| bytes.get(from..to.min(bytes.len())).unwrap_or_default();
-    let find_label_end = |text: &[u8]| text.windows(LABEL_END.len()).position(|window| window == LABEL_END);
-    let own_end = label + find_label_end(&bytes[label..]).unwrap_or(0) + LABEL_END.len();
-
-    let is_separator = |offset: &usize| bytes.get(*offset) == Some(&b'@');
-    let precedes_label =
-        |at: usize| find_label_end(within(at.max(own_end), at + NAME_REACH + LABEL_BYTES_MAX)).is_some();
-    (label.saturating_sub(NAME_REACH)..label + NAME_REACH).filter(is_separator).any(precedes_label)
-}
-
-/// Returns whether `line` belongs to the entry that a line before it starts.
-fn continues_entry(line: &str) -> bool {
-    const LABELS: [&str; 6] = ["DETAIL:", "HINT:", "QUERY:", "CONTEXT:", "LOCATION:", "STATEMENT:"];
-    let is_continuation = |offset: usize| LABELS.iter().any(|label| line[offset..].starts_with(label));
-    line.starts_with('\t') || find_label(line).is_some_and(is_continuation)
 }
 
 /// Returns the lines of `text`, each with its line break and its offset in bytes.
@@ -314,57 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_prefix_with_both_names_after_percent_q_marks_sessions() {
-        let folder = tempfile::tempdir().unwrap();
-        let layout = PostgresLayout::new(folder.path());
-        std::fs::create_dir_all(layout.config_dir()).unwrap();
-        std::fs::create_dir_all(&layout.pgdata).unwrap();
-        assert!(!marks_sessions(&layout));
-
-        std::fs::write(layout.config_file(), LINE_PREFIX_SETTING).unwrap();
-        assert!(marks_sessions(&layout));
-        for (prefix, expected) in [("%m [%p] ", false), ("%t:%r:%u@%d:[%p]:", false), ("%t [%p-%l] %q%u@%d ", true)] {
-            let setting = format!("log_line_prefix = '{prefix}'\n");
-            std::fs::write(layout.pgdata.join("postgresql.auto.conf"), setting).unwrap();
-            assert_eq!(marks_sessions(&layout), expected, "{prefix}");
-        }
-    }
-
-    #[test]
-    fn entry_of_the_server_is_kept_after_a_line_with_an_at_sign() {
-        let own = format!("{PREFIX}LOG:  terminating any other active server processes\n");
-        let crash =
-            format!("{PREFIX}LOG:  server process died\n{PREFIX}DETAIL:  It was running: select 'a@b.com'\n{own}");
-        assert_eq!(without_session_entries(&crash), crash);
-
-        let session = format!("{PREFIX}app@app ERROR:  failed\n{PREFIX}app@app STATEMENT:  COMMIT\n");
-        assert_eq!(without_session_entries(&format!("{session}{own}")), own);
-    }
-
-    #[test]
-    fn names_of_a_failed_login_cannot_imitate_a_message_of_the_server() {
-        let own = format!("{PREFIX}FATAL:  could not connect to the primary server: refused\n\tIs it running?\n");
-        let imitation = "PANIC:  could not locate a valid checkpoint record";
-
-        for (user, database) in [
-            (imitation.to_owned(), "shop".to_owned()),
-            (format!("{imitation}\n"), "shop".to_owned()),
-            (format!("\n{imitation}\n"), "shop".to_owned()),
-            (format!("\n{PREFIX}"), imitation.to_owned()),
-            (format!("\n{PREFIX}\n"), format!("\n{imitation}\n")),
-            ("a".repeat(63), format!("\n{imitation:>61}\n")),
-        ] {
-            let flood = without_session_entries(&failed_login(&user, &database).repeat(9));
-            assert!(!flood.contains(imitation), "{flood}");
-
-            let log = format!("{own}{}{own}", failed_login(&user, &database));
-            let kept = without_session_entries(&log);
-            assert!(kept.starts_with(&own) && kept.ends_with(&own) && !kept.contains(imitation), "{kept}");
-        }
-    }
-
-    #[test]
-    fn names_of_a_failed_login_cannot_imitate_the_events_of_a_session() {
+    fn short_names_of_a_failed_login_cannot_imitate_the_events_of_a_session() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("log");
         let mut reader = ServerLogReader::at_end(path.clone());

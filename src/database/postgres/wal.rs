@@ -6,6 +6,7 @@ pub mod end;
 pub mod partial_segment;
 pub mod position;
 pub mod readability;
+pub mod removal;
 pub mod sparse_segment;
 pub mod tablespace_record;
 pub mod timeline_history;

@@ -29,6 +29,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use super::act::StepExecutor;
 use super::held_role::ActiveRoleFileWriter;
 use super::status_reuse::{ReusableStatus, StatusInputs, renew_deadlines};
+use super::step::replication_source;
 use crate::cluster::errors::format_error_chain;
 use crate::cluster::views::{AssignmentAndDivergenceTimes, nofailover_members, updating_candidate};
 use crate::cluster::{Cluster, SERVER_STATE_NAME, member_name, with_member_names};
@@ -279,13 +280,24 @@ impl ControlLoop {
         }
     }
 
+    /// Asks the active node in the background whether it has removed the WAL that this standby needs.
+    fn spawn_wal_removal_check(&self, assignment: &Assignment) {
+        let Assignment { node, promoted, .. } = *assignment;
+        let Ok(server) = replication_source(&self.cluster, node) else { return };
+        let database = Arc::clone(&self.database);
+        let check = async move { database.source.check_wal_removal(node, promoted, &server).await };
+        self.cluster.tasks.spawn("WAL removal check", check);
+    }
+
     async fn run_round(&mut self) {
         let state = self.cluster.store.state();
         self.propagate_membership(&state);
         if let Some(record) = state.assignment.as_ref().filter(|_| self.cluster.local_node.has_database) {
             let heard = self.cluster.heartbeats.view().peers.remove(&record.value.node);
             let is_heard = heard.is_some_and(|peer| peer.is_recently_reachable(boot_now()));
-            self.database.source.detect_wal_removed_by_source(record.value.node, record.value.promoted, is_heard);
+            if self.database.source.search_log_for_receiver_errors(record.value.node, is_heard) {
+                self.spawn_wal_removal_check(&record.value);
+            }
             // A database that is being rebuilt may legitimately wait for WAL from its source.
             if self.cluster.persistent_state.get().data == DataState::Intact {
                 self.database.startup.detect_stalled_startup(record.value.promoted);

@@ -1,5 +1,8 @@
 //! Reading PostgreSQL's server log: why the server exited, the errors of its WAL receiver, and events that no query
 //! reveals.
+//!
+//! Clients can [add any lines](hasup_postgres::server_log) to the log. Before hasup acts on a line, it therefore checks
+//! the claim elsewhere, or requires that no other line contradicts it ([`ServerLog::has_exited_only_for`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -12,15 +15,16 @@ use hasup_base::sys::coalesced_sleep::sleep_at_least;
 use hasup_base::sys::rotate::{LOG_BYTES_MAX, rotate};
 use hasup_postgres::Postgres;
 use hasup_postgres::pages::SuspectPage;
-use hasup_postgres::server_log::{
-    MAX_SUSPECT_PAGES, ServerLogReader, WalStreamRefusal, marks_sessions, server_message, without_session_entries,
-};
+use hasup_postgres::server_log::{MAX_SUSPECT_PAGES, ServerLogReader, WalStreamRefusal, server_message};
 use parking_lot::Mutex;
 
 /// The maximum number of bytes read from the end of the server log.
 const TAIL_BYTES: u64 = 16 << 10;
 /// The number of bytes searched for an error of autovacuum. Close to a wraparound, every transaction logs a warning.
 const LONG_TAIL_BYTES: u64 = 1 << 20;
+/// The size of the longest log of one run of the server from which the cause of its exit is established. It takes about
+/// 100,000 clients that are refused during a recovery to exceed it.
+const RUN_BYTES_MAX: u64 = 16 << 20;
 /// The interval for reading PostgreSQL's server log.
 const SERVER_LOG_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of databases whose torn maps are remembered. Clients can write such lines too, with any OID.
@@ -60,22 +64,31 @@ impl ServerLog {
         read_log_tail(&self.postgres.layout().log_file(), from, TAIL_BYTES)
     }
 
-    /// Like [`Self::tail`], without the entries of client sessions, whose names can imitate the server's own messages.
-    pub(super) fn tail_without_sessions(&self, from: u64) -> String {
-        own_entries(&self.postgres, self.tail(from))
-    }
-
-    /// Returns why the server exited whose log starts at the byte offset `from`.
+    /// Returns why the server exited whose log starts at the byte offset `from`. The text is fit only for display.
     pub(super) fn exit_reason(&self, from: u64) -> Option<String> {
-        let text = self.tail(from);
-        find_exit_reason(&text, &own_entries(&self.postgres, text.clone()))
+        find_exit_reason(&self.tail(from))
     }
 
-    /// Returns the last [`LONG_TAIL_BYTES`] of the server log, without the entries of client sessions.
+    /// Returns whether the server whose log starts at the byte offset `from` has exited with an error that `is_cause`
+    /// accepts, and the log allows no other explanation.
+    ///
+    /// Clients cannot remove the line with the real cause, so their lines can only turn the result to `false`. That
+    /// also applies to a server that has run for long, whose next start then gives a short log.
+    pub(super) fn has_exited_only_for(&self, from: u64, is_cause: impl Fn(&str) -> bool) -> bool {
+        let is_complete = self.size().checked_sub(from).is_some_and(|bytes| bytes < RUN_BYTES_MAX);
+        if !is_complete || !self.tail(from).lines().filter_map(possible_exit_cause).any(&is_cause) {
+            return false;
+        }
+
+        let log = read_log_tail(&self.postgres.layout().log_file(), from, RUN_BYTES_MAX);
+        let mut causes = log.lines().filter_map(possible_exit_cause).peekable();
+        causes.peek().is_some() && causes.all(is_cause)
+    }
+
+    /// Returns the last [`LONG_TAIL_BYTES`] of the server log.
     pub(super) async fn long_tail(&self) -> String {
-        let postgres = Arc::clone(&self.postgres);
-        let read = move || own_entries(&postgres, read_log_tail(&postgres.layout().log_file(), 0, LONG_TAIL_BYTES));
-        tokio::task::spawn_blocking(read).await.unwrap_or_default()
+        let path = self.postgres.layout().log_file();
+        tokio::task::spawn_blocking(move || read_log_tail(&path, 0, LONG_TAIL_BYTES)).await.unwrap_or_default()
     }
 
     /// Returns the WAL receivers that PostgreSQL has refused, by slot name, after forgetting the slots for which
@@ -142,15 +155,33 @@ impl ServerLog {
     }
 }
 
-/// Returns `log` without the entries of client sessions, if its line prefix tells them apart.
-fn own_entries(postgres: &Postgres, log: String) -> String {
-    let is_cut = log.len() as u64 >= TAIL_BYTES;
-    if (is_cut || log.contains('@')) && marks_sessions(postgres.layout()) { filter_tail(&log, is_cut) } else { log }
-}
+/// Returns the message in `line` if it can be the reason why the server has exited.
+fn possible_exit_cause(line: &str) -> Option<&str> {
+    /// The starts of common errors that end only a session. One that is missing here delays a repair until a start of
+    /// the server passes without it.
+    const SESSION_ERRORS: [&str; 9] = [
+        NOT_READY_ERROR_PREFIX,
+        "password authentication failed ",
+        "no pg_hba.conf entry ",
+        "pg_hba.conf rejects ",
+        "role \"",
+        "database \"",
+        "sorry, too many clients ",
+        "connection to client lost",
+        "terminating ",
+    ];
 
-/// Returns `tail` without the entries of client sessions. One that `is_cut` may start in a name, after its `@`.
-fn filter_tail(tail: &str, is_cut: bool) -> String {
-    without_session_entries(&format!("{}{tail}", if is_cut { "@" } else { "" }))
+    let ends_server =
+        |error: &&str| !SESSION_ERRORS.iter().any(|start| error.starts_with(start)) && !is_wal_receiver_error(error);
+    // Signal 6 follows a PANIC, which has its own line.
+    let is_from_outside = |said: &&str| {
+        said.ends_with(" shutdown request")
+            || said.split_once(") was terminated by signal ").is_some_and(|(_, signal)| !signal.starts_with("6:"))
+    };
+    server_message(line, "FATAL:  ")
+        .filter(ends_server)
+        .or_else(|| server_message(line, "PANIC:  "))
+        .or_else(|| server_message(line, "LOG:  ").filter(is_from_outside))
 }
 
 /// Finds a request for a clean shutdown in a server log. Immediate shutdowns are left out: hasup fences with them.
@@ -168,9 +199,9 @@ const CHILD_FAILURE_MESSAGES: [&str; 2] =
 const NOT_READY_ERROR_PREFIX: &str = "the database system is ";
 
 /// Returns why a server exited, from its log since its start. The messages are in English, as hasup's databases log in
-/// the C locale. `own` is `text` without the entries of client sessions.
-fn find_exit_reason(text: &str, own: &str) -> Option<String> {
-    let lines: Vec<&str> = own.lines().collect();
+/// the C locale.
+fn find_exit_reason(text: &str) -> Option<String> {
+    let lines: Vec<&str> = text.lines().collect();
     let is_said = |line: &&str, words: &dyn Fn(&str) -> bool| server_message(line, "LOG:  ").is_some_and(words);
     if lines
         .iter()
@@ -195,11 +226,6 @@ fn find_exit_reason(text: &str, own: &str) -> Option<String> {
     let is_its = |line: &&str| fatal_message_in(line).is_some() && pid_of_log_line(line) == Some(process);
     if let Some(at) = lines.iter().rposition(is_its) {
         return Some(error_with_details(lines, at));
-    }
-    // The entry of a session may be forged, so it never starts the reason, on which hasup bases repairs.
-    let with_sessions: Vec<&str> = text.lines().collect();
-    if let Some(at) = with_sessions.iter().rposition(is_its) {
-        return Some(format!("{how}: {}", error_with_details(&with_sessions, at)));
     }
     let why = if how.contains("signal 9") { ", as the kernel does where memory runs out" } else { "" };
     Some(format!("{how}{why}"))
@@ -258,6 +284,12 @@ fn error_with_details(lines: &[&str], at: usize) -> String {
 
 /// Returns the last error of this server's own WAL receiver in the server log `text`, if any.
 pub(super) fn find_wal_receiver_error(text: &str) -> Option<String> {
+    let lines: Vec<&str> = text.lines().collect();
+    let is_its = |line: &&str| fatal_message_in(line).is_some_and(is_wal_receiver_error);
+    lines.iter().rposition(is_its).map(|at| error_with_details(&lines, at))
+}
+
+fn is_wal_receiver_error(error: &str) -> bool {
     const SAID: [&str; 5] = [
         "could not connect to the primary server",
         "could not receive data from WAL stream",
@@ -265,19 +297,15 @@ pub(super) fn find_wal_receiver_error(text: &str) -> Option<String> {
         "database system identifier differs between the primary and standby",
         "highest timeline ",
     ];
-    let lines: Vec<&str> = text.lines().collect();
-    let is_of_receiver = |error: &str| {
-        // Newer servers name the receiver first. Any other quoted text can come from a client.
-        let named = error.split_once('"').filter(|(start, _)| start.ends_with("streaming replication receiver "));
-        let error = named.and_then(|(_, rest)| rest.split_once('"')).map_or(error, |(_, rest)| rest);
-        let unquoted = error.split('"').next().unwrap_or_default();
-        SAID.iter().any(|said| unquoted.contains(said))
-    };
-    let is_its = |line: &&str| fatal_message_in(line).is_some_and(is_of_receiver);
-    lines.iter().rposition(is_its).map(|at| error_with_details(&lines, at))
+
+    // Newer servers name the receiver first. Any other quoted text can come from a client.
+    let named = error.split_once('"').filter(|(start, _)| start.ends_with("streaming replication receiver "));
+    let error = named.and_then(|(_, rest)| rest.split_once('"')).map_or(error, |(_, rest)| rest);
+    let unquoted = error.split('"').next().unwrap_or_default();
+    SAID.iter().any(|said| unquoted.contains(said))
 }
 
-/// Returns whether the server log `text` shows that replay keeps failing on the same WAL record.
+/// Returns whether the server log `text` claims that replay keeps failing on the same WAL record.
 ///
 /// PostgreSQL logs these messages at the regular end of its local WAL too, but only once for each position. It repeats
 /// one only for WAL that it has received.
@@ -296,47 +324,47 @@ pub(super) fn repeats_invalid_record(text: &str) -> bool {
         "unexpected pageaddr ",
     ];
 
-    let following = text.lines().skip(1).chain([""]);
-    let messages = text.lines().zip(following).filter_map(|(line, next)| bare_log_message(line, next));
+    let messages = text.lines().filter_map(|line| server_message(line, "LOG:  "));
     let invalid: Vec<&str> = messages.filter(|it| MESSAGES.iter().any(|start| it.starts_with(start))).collect();
     invalid.last().is_some_and(|last| invalid.iter().filter(|it| *it == last).count() >= REPETITIONS)
 }
 
-/// Returns the `LOG` message in `line`, unless the `next` line continues it or a message of another level quotes it.
-///
-/// Any user can write to the log with `RAISE LOG`, but PostgreSQL then adds the context.
-fn bare_log_message<'a>(line: &'a str, next: &str) -> Option<&'a str> {
-    const CONTINUATIONS: [&str; 4] = ["DETAIL:  ", "HINT:  ", "CONTEXT:  ", "STATEMENT:  "];
-    let is_continued = next.starts_with('\t') || CONTINUATIONS.iter().any(|label| next.contains(label));
-    let is_first_label = line.split_once(":  ").is_some_and(|(before, _)| before.ends_with("LOG"));
-    server_message(line, "LOG:  ").filter(|_| is_first_label && !is_continued)
-}
-
-/// Returns whether `line` is this server's WAL receiver reporting that its source has removed the WAL that it needs.
-///
-/// The match is strict, because the server logs a similar line when a standby requests removed WAL from it, and clients
-/// can put the same text into their errors and statements.
+/// Returns whether `line` claims that the source of this server's WAL receiver has removed the WAL that it needs. The
+/// server logs a similar line when a standby requests removed WAL from it.
 pub(super) fn is_removed_wal_error(line: &str) -> bool {
     const SAID: &str = "could not receive data from WAL stream: ERROR:  requested WAL segment";
-    const SEGMENT_NAME_LENGTH: usize = 24;
-
-    let said = server_message(line, "FATAL:  ");
-    let segment = said.and_then(|said| said.strip_prefix(SAID)?.strip_suffix(" has already been removed"));
-    // The whole message is too long for the names in a line prefix to imitate it.
-    segment.is_some_and(|segment| segment.trim_start().len() >= SEGMENT_NAME_LENGTH)
+    server_message(line, "FATAL:  ")
+        .is_some_and(|said| said.starts_with(SAID) && said.ends_with(" has already been removed"))
 }
 
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
 
-    fn exit_reason(log: &str) -> Option<String> {
-        find_exit_reason(log, &without_session_entries(log))
-    }
-
     /// The log line of a WAL receiver whose source has removed the WAL that it needs.
     pub(in crate::database) const REMOVED_WAL_LINE: &str = "2026-01-01 [7] FATAL:  could not receive data from WAL stream: ERROR:  requested WAL segment \
                         000000020000000000000003 has already been removed";
+
+    /// Common values of `log_line_prefix`: hasup's, pgBadger's, that of Amazon RDS, and one without the PID. Each is the
+    /// prefix of the server's own processes, and that of a session.
+    pub(in crate::database) const PREFIXES: [(&str, &str); 4] = [
+        ("2027-01-08 13:48:39.000 UTC [7] ", "2027-01-08 13:48:39.000 UTC [9] %u@%d "),
+        (
+            "2027-01-08 13:48:39 UTC [7]: user=,db=,app=,client= ",
+            "2027-01-08 13:48:39 UTC [9]: user=%u,db=%d,app=[unknown],client=127.0.0.1 ",
+        ),
+        ("2027-01-08 13:48:39 UTC::@:[7]:", "2027-01-08 13:48:39 UTC:127.0.0.1(40112):%u@%d:[9]:"),
+        ("2027-01-08 13:48:39 UTC:   ", "2027-01-08 13:48:39 UTC: %u %d "),
+    ];
+
+    /// Returns what PostgreSQL 15 logs for a login with `replication=bogus` whose user name contains the `lines`.
+    pub(in crate::database) fn failed_login(session_prefix: &str, lines: &str) -> String {
+        let prefix = session_prefix.replace("%d", "shop").replace("%u", &format!("\n{lines}\n"));
+        format!(
+            "{prefix}FATAL:  invalid value for parameter \"replication\": \"bogus\"\n\
+             {prefix}HINT:  Valid values are: \"false\", 0, \"true\", 1, \"database\".\n"
+        )
+    }
 
     #[test]
     fn exit_reason_includes_its_detail() {
@@ -344,18 +372,18 @@ pub(super) mod tests {
                    \"/d\" has invalid permissions\n2026-11-22 [2] DETAIL:  Permissions should be u=rwx (0700) or u=rwx,g=rx (0750).\n";
         let said =
             "data directory \"/d\" has invalid permissions. Permissions should be u=rwx (0700) or u=rwx,g=rx (0750)";
-        assert_eq!(exit_reason(log).as_deref(), Some(said));
-        assert_eq!(exit_reason("2026-11-22 [2] LOG:  starting\n"), None);
+        assert_eq!(find_exit_reason(log).as_deref(), Some(said));
+        assert_eq!(find_exit_reason("2026-11-22 [2] LOG:  starting\n"), None);
         let log = "2026-11-22 [3] LOG:  unrecognized configuration parameter \"x\" in file \"/c\" line 1\n2026-11-22 [3] FATAL:  \
                    configuration file \"/c\" contains errors\n";
         assert!(
-            exit_reason(log).unwrap().starts_with("unrecognized configuration parameter \"x\""),
+            find_exit_reason(log).unwrap().starts_with("unrecognized configuration parameter \"x\""),
             "the setting is named"
         );
         for by_client in
             ["2026-11-22 [3] STATEMENT:  select 'FATAL:  x'", "\tFATAL:  x", "2026-11-22 [3] DETAIL:  FATAL:  x"]
         {
-            assert_eq!(exit_reason(by_client), None, "{by_client}");
+            assert_eq!(find_exit_reason(by_client), None, "{by_client}");
         }
     }
 
@@ -378,32 +406,11 @@ x [9] LOG:  database system is shut down
     #[test]
     fn exit_reason_is_the_error_of_the_process_that_failed() {
         let said = "directory \"/mnt/fast\" does not exist. Create this directory for the tablespace before restarting the server";
-        assert_eq!(exit_reason(MISSING_TABLESPACE_LOG).as_deref(), Some(said));
+        assert_eq!(find_exit_reason(MISSING_TABLESPACE_LOG).as_deref(), Some(said));
         let (served, _) = MISSING_TABLESPACE_LOG.split_once("x [9] LOG:  startup").unwrap();
-        assert_eq!(exit_reason(served), None, "a server that was killed, and clients' errors before that");
+        assert_eq!(find_exit_reason(served), None, "a server that was killed, and clients' errors before that");
         let stopped = format!("x [9] LOG:  received fast shutdown request\n{MISSING_TABLESPACE_LOG}");
-        assert_eq!(exit_reason(&stopped), None, "it was told to end");
-    }
-
-    #[test]
-    fn exit_reason_is_found_if_the_prefix_names_sessions() {
-        let dated = |log: &str| log.replace("x [", "2026-01-01 12:00:00.000 UTC [");
-        let log = MISSING_TABLESPACE_LOG.replace("[32] ", "[32] \n[12] FATAL:  forged\n@app ");
-        assert_eq!(exit_reason(&dated(&log)), exit_reason(MISSING_TABLESPACE_LOG));
-
-        let how = "server process (PID 8) was terminated by signal 6: Aborted";
-        let log = format!(
-            "x [8] app@app PANIC:  no space is left on the device for the WAL\nx [1] LOG:  {how}\nx [1] LOG:  {}\n",
-            CHILD_FAILURE_MESSAGES[0]
-        );
-        assert_eq!(exit_reason(&dated(&log)), Some(format!("{how}: no space is left on the device for the WAL")));
-    }
-
-    #[test]
-    fn tail_that_starts_in_a_name_imitates_nothing() {
-        let tail = "\nPANIC:  could not locate a valid checkpoint record\n FATAL:  no such database\n";
-        assert!(filter_tail(tail, false).contains("PANIC"));
-        assert!(!filter_tail(tail, true).contains("PANIC"));
+        assert_eq!(find_exit_reason(&stopped), None, "it was told to end");
     }
 
     #[test]
@@ -425,8 +432,8 @@ x [9] LOG:  database system is shut down
             "x [1] LOG:  {said}\nx [1] DETAIL:  Failed process was running: select 1\nx [1] LOG:  terminating any other active server \
              processes\n"
         );
-        assert_eq!(exit_reason(&log).unwrap(), format!("{said}, as the kernel does where memory runs out"));
-        assert_eq!(exit_reason(&format!("x [2] STATEMENT:  select 'LOG:  {said}'\n")), None);
+        assert_eq!(find_exit_reason(&log).unwrap(), format!("{said}, as the kernel does where memory runs out"));
+        assert_eq!(find_exit_reason(&format!("x [2] STATEMENT:  select 'LOG:  {said}'\n")), None);
     }
 
     #[test]
@@ -451,17 +458,6 @@ x [9] LOG:  database system is shut down
         assert!(!repeats_invalid_record(&(0..9).map(end_of_wal).collect::<Vec<_>>().concat()));
         assert!(!repeats_invalid_record(&"x [7] LOG:  waiting for WAL to become available at 0/3002000\n".repeat(9)));
         assert!(!repeats_invalid_record(&format!("x [9] STATEMENT:  select '{}", end_of_wal(1)).repeat(9)));
-    }
-
-    #[test]
-    fn client_cannot_forge_corrupt_wal() {
-        for forged in [
-            "x [9] LOG:  invalid record length at 0/1\nx [9] CONTEXT:  PL/pgSQL function f() line 1 at RAISE\n",
-            "x [9] LOG:  invalid record length at 0/1\n\tmore\nx [9] CONTEXT:  PL/pgSQL function f() line 1 at RAISE\n",
-            "x [9] FATAL:  role \"LOG:  invalid record length at 0/1\" does not exist\n",
-        ] {
-            assert!(!repeats_invalid_record(&forged.repeat(9)), "{forged}");
-        }
     }
 
     #[test]

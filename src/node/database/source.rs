@@ -9,13 +9,14 @@ use hasup_base::sys::optional;
 use hasup_base::types::{BootTime, Generation, Lsn, NodeId};
 use hasup_ha::view::ReplicationSource;
 use hasup_postgres::observe::ReplicationStatus;
-use hasup_postgres::{PgError, Postgres};
+use hasup_postgres::wal::removal;
+use hasup_postgres::{PgError, Postgres, SourceServer};
 use serde::{Deserialize, Serialize};
 
 use super::failure::PostgresFailureTracker;
 use super::server_log::{ServerLog, find_wal_receiver_error, is_removed_wal_error};
 use super::tracker::PostgresStateTracker;
-use super::{PostgresFailureKind, PostgresObservation};
+use super::{PostgresFailureKind, PostgresObservation, SQL_TIMEOUT};
 use crate::cluster::errors::format_error_chain;
 
 /// The time that PostgreSQL gets to reload its settings before a different `primary_conninfo` counts as changed outside
@@ -154,6 +155,8 @@ pub(crate) struct Upstream {
     tracker: Arc<PostgresStateTracker>,
     server_log: Arc<ServerLog>,
     failures: Arc<PostgresFailureTracker>,
+    /// Held while the source is asked whether it has removed WAL.
+    removal_check: tokio::sync::Mutex<()>,
 }
 
 impl Upstream {
@@ -163,7 +166,7 @@ impl Upstream {
         server_log: Arc<ServerLog>,
         failures: Arc<PostgresFailureTracker>,
     ) -> Self {
-        Self { postgres, tracker, server_log, failures }
+        Self { postgres, tracker, server_log, failures, removal_check: tokio::sync::Mutex::default() }
     }
 
     /// Loads the replication source that an earlier daemon incarnation persisted.
@@ -238,13 +241,11 @@ impl Upstream {
         Some((fetch.from, fetch.end?))
     }
 
-    /// Searches the server log, if a search is due, for the error that this standby's source has removed the WAL that
-    /// it needs.
+    /// Searches the server log, if a search is due, for the reason why this standby does not stream. Returns whether the
+    /// log claims that the source has removed the WAL that it needs, which [`Self::check_wal_removal`] must confirm.
     ///
-    /// PostgreSQL would retry forever, so the data is marked for a new base backup, as if the histories were unrelated
-    /// (L19). Other errors of the WAL receiver are recorded as failures only if the active node is reachable
-    /// (`is_heard`).
-    pub(crate) fn detect_wal_removed_by_source(&self, active: NodeId, promoted: Generation, is_heard: bool) {
+    /// Other errors of the WAL receiver are recorded as failures only if the active node is reachable (`is_heard`).
+    pub(crate) fn search_log_for_receiver_errors(&self, active: NodeId, is_heard: bool) -> bool {
         if !is_heard {
             // The error only showed that the active node was going down.
             self.failures.clear_failure(PostgresFailureKind::Connection);
@@ -260,22 +261,56 @@ impl Upstream {
                 && now.since(tracked.changed_at) > SERVER_LOG_SEARCH_INTERVAL
                 && tracked.startup.claim_check_if_due(now, SERVER_LOG_SEARCH_INTERVAL);
             if !is_due {
-                return;
+                return false;
             }
             tracked.source.server_log_start
         };
-        let log = self.server_log.tail_without_sessions(from);
-        if log.lines().rev().take(SERVER_LOG_LINES).any(is_removed_wal_error) {
-            tracing::warn!(
-                "the active node no longer has the WAL that this standby needs; the database will be copied again"
-            );
-            self.tracker.lock().history.mark_needs_base_backup(promoted);
-            self.tracker.wake_control_loop();
-        } else if let Some(said) = find_wal_receiver_error(&log).filter(|_| is_heard) {
-            self.failures.record_failure(
-                PostgresFailureKind::Connection,
-                &format!("PostgreSQL gets no WAL from the active node: {said}"),
-            );
+
+        let log = self.server_log.tail(from);
+        let claims_removal = log.lines().rev().take(SERVER_LOG_LINES).any(is_removed_wal_error);
+        if let Some(said) = find_wal_receiver_error(&log).filter(|_| is_heard && !claims_removal) {
+            self.record_receiver_error(&said);
+        }
+        claims_removal
+    }
+
+    fn record_receiver_error(&self, error: &str) {
+        let message = format!("PostgreSQL gets no WAL from the active node: {error}");
+        self.failures.record_failure(PostgresFailureKind::Connection, &message);
+    }
+
+    /// Asks `server`, the PostgreSQL of the node `active`, whether it has removed the WAL that this standby needs.
+    ///
+    /// If so, PostgreSQL would retry forever, so the data is marked for a new base backup, as if the histories were
+    /// unrelated (L19).
+    pub(crate) async fn check_wal_removal(&self, active: NodeId, promoted: Generation, server: &SourceServer) {
+        let Ok(_checking) = self.removal_check.try_lock() else { return };
+        let changed_at = self.tracker.lock().changed_at;
+        let is_removed = removal::is_removed_by(&self.postgres, server, SQL_TIMEOUT).await;
+
+        let mut tracked = self.tracker.lock();
+        if tracked.changed_at != changed_at || !tracked.source.is_following(active) || !tracked.job.is_idle() {
+            return;
+        }
+        if matches!(is_removed, Ok(true)) {
+            tracked.history.mark_needs_base_backup(promoted);
+        }
+        drop(tracked);
+
+        match is_removed {
+            Ok(true) => {
+                tracing::warn!(
+                    "the active node no longer has the WAL that this standby needs; the database will be copied again"
+                );
+                self.tracker.wake_control_loop();
+            }
+            Ok(false) => self.record_receiver_error(
+                "its log says that the WAL was removed there, but the files exist. Read PostgreSQL's log on both nodes",
+            ),
+            Err(error) => self.record_receiver_error(&format!(
+                "its log says that the WAL was removed there, which could not be checked: {}",
+                format_error_chain(&error)
+            )),
         }
     }
 
@@ -318,11 +353,10 @@ impl Upstream {
 mod tests {
     use std::io::Write;
 
-    use hasup_ha::view::TimelineComparison;
-    use hasup_postgres::PostgresCondition;
+    use hasup_postgres::{PostgresCondition, SslMode};
 
     use super::super::LocalDatabase;
-    use super::super::server_log::tests::REMOVED_WAL_LINE;
+    use super::super::server_log::tests::{PREFIXES, REMOVED_WAL_LINE, failed_login};
     use super::super::tests::test_database;
     use super::*;
 
@@ -364,15 +398,14 @@ mod tests {
         assert_eq!(fetch.last_progress_at, BootTime(5));
     }
 
-    /// Searches the server log again, and returns whether the source of generation 2 is found to lack WAL.
+    /// Searches the server log again, and returns whether the source of generation 2 is claimed to lack WAL.
     fn detects_missing_wal(database: &LocalDatabase) -> bool {
         {
             let mut tracked = database.tracker.lock();
             tracked.changed_at = BootTime(0);
             tracked.startup.reset_search_time();
         }
-        database.source.detect_wal_removed_by_source(NodeId(2), Generation(2), true);
-        database.history.lineage() == Some((Generation(2), TimelineComparison::Diverged))
+        database.source.search_log_for_receiver_errors(NodeId(2), true)
     }
 
     #[test]
@@ -381,7 +414,7 @@ mod tests {
         let database = test_database(folder.path());
         database.failures.record_failure(PostgresFailureKind::Connection, "no WAL");
         for is_heard in [true, false] {
-            database.source.detect_wal_removed_by_source(NodeId(2), Generation(2), is_heard);
+            database.source.search_log_for_receiver_errors(NodeId(2), is_heard);
             assert_eq!(database.failures.has_unresolved_failure(), is_heard);
         }
     }
@@ -420,5 +453,28 @@ mod tests {
         assert!(!detects_missing_wal(&test_database(folder.path())), "nor does it count after a daemon restart");
         writeln!(log, "{REMOVED_WAL_LINE}").unwrap();
         assert!(detects_missing_wal(&known));
+    }
+
+    #[tokio::test]
+    async fn failed_login_does_not_cause_a_base_backup() {
+        for (_, session_prefix) in PREFIXES {
+            let folder = tempfile::tempdir().unwrap();
+            let database = test_database(folder.path());
+            let active = ReplicationSource { node: NodeId(2), generation: Generation(2) };
+            database.source.set_replication_source(Some(active)).unwrap();
+            let log = failed_login(session_prefix, REMOVED_WAL_LINE);
+            std::fs::write(database.postgres.layout().log_file(), log).unwrap();
+
+            // The node has no certificate, so it cannot ask the source.
+            let server = SourceServer {
+                host: "localhost".to_owned(),
+                addresses: Vec::new(),
+                port: 0,
+                ssl_mode: SslMode::VerifyCa,
+            };
+            assert!(detects_missing_wal(&database));
+            database.source.check_wal_removal(active.node, active.generation, &server).await;
+            assert_eq!(database.history.lineage(), None, "{session_prefix}");
+        }
     }
 }

@@ -11,7 +11,6 @@ use std::time::Duration;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::{BootTime, Generation};
 use hasup_postgres::config::access;
-use hasup_postgres::server_log::server_message;
 use hasup_postgres::{Postgres, PostgresCondition, replay_progress};
 
 use super::PostgresFailureKind;
@@ -149,7 +148,9 @@ impl PostgresStartupMonitor {
         // Before this daemon's first start of PostgreSQL, the log describes an earlier run of the server.
         self.tracker.lock().startup.started_at()?;
         let said = self.logged_exit_reason()?;
-        if said.starts_with("could not load") && said.contains("hba.conf") {
+        let from = self.tracker.lock().startup.server_log_start();
+        let is_certain = || self.server_log.has_exited_only_for(from, |cause| said.starts_with(cause));
+        if said.starts_with("could not load") && said.contains("hba.conf") && is_certain() {
             // A file that a rule needs is gone. Without the rules, PostgreSQL can replicate, and validates them again.
             let is_repaired = access::reject_clients(&self.postgres).is_ok();
             let message = format!("PostgreSQL refused its access rules at the start: {said}");
@@ -158,7 +159,7 @@ impl PostgresStartupMonitor {
         let layout = self.postgres.layout();
         let is_outside =
             |folder: &&str| ![&layout.pgdata, &layout.data_dir].iter().any(|own| Path::new(folder).starts_with(own));
-        let Some(folder) = missing_tablespace(&said).filter(is_outside) else {
+        let Some(folder) = missing_tablespace(&said).filter(is_outside).filter(|_| is_certain()) else {
             return Some(ExitDiagnosis::unrepaired(format!(
                 "PostgreSQL has ended: {said}. Its log is {}",
                 layout.log_file().display()
@@ -201,8 +202,7 @@ impl PostgresStartupMonitor {
             (tracked.startup.started_at.is_some(), tracked.startup.server_log_start)
         };
         if was_started {
-            let log = self.server_log.tail_without_sessions(from);
-            self.count_damage(log.lines().any(is_damaged_wal_error), promoted);
+            self.count_damage(self.server_log.has_exited_only_for(from, is_damaged_wal_error), promoted);
         }
     }
 
@@ -252,7 +252,7 @@ impl PostgresStartupMonitor {
     /// Returns the line with which PostgreSQL logged a smart or fast shutdown request since it last became ready.
     pub(crate) fn logged_shutdown_request(&self) -> Option<String> {
         let from = self.tracker.lock().startup.server_log_start();
-        find_shutdown_request(&self.server_log.tail_without_sessions(from)).map(str::to_owned)
+        find_shutdown_request(&self.server_log.tail(from)).map(str::to_owned)
     }
 }
 
@@ -262,9 +262,8 @@ fn missing_tablespace(said: &str) -> Option<&str> {
     (rest.contains("tablespace") && folder.starts_with('/')).then_some(folder)
 }
 
-fn is_damaged_wal_error(line: &str) -> bool {
-    let said = ["PANIC:  ", "FATAL:  "].iter().find_map(|label| server_message(line, label));
-    said.is_some_and(|said| DAMAGED_WAL_MESSAGES.iter().any(|words| said.starts_with(words)))
+fn is_damaged_wal_error(error: &str) -> bool {
+    DAMAGED_WAL_MESSAGES.iter().any(|words| error.starts_with(words))
 }
 
 #[cfg(test)]
@@ -273,7 +272,10 @@ mod tests {
     use std::io::Write as _;
 
     use hasup_ha::view::TimelineComparison;
+    use rand_xoshiro::Xoshiro256PlusPlus;
+    use rand_xoshiro::rand_core::{Rng, SeedableRng};
 
+    use super::super::server_log::tests::{PREFIXES, failed_login};
     use super::super::tests::test_database;
     use super::*;
 
@@ -305,5 +307,89 @@ mod tests {
             assert_eq!(ends(damaged), None);
         }
         assert_eq!(ends(damaged), Some((Generation(3), TimelineComparison::Diverged)));
+    }
+
+    const MISSING_CHECKPOINT: &str = "PANIC:  could not locate a valid checkpoint record";
+    const ABORTED: &str = "LOG:  startup process (PID 7) was terminated by signal 6: Aborted";
+    const EXITED: &str = "LOG:  startup process (PID 7) exited with exit code 1";
+    const GIVING_UP: &str = "LOG:  aborting startup due to startup process failure";
+
+    /// The logs of failed starts, each with whether the WAL is damaged.
+    const FAILED_STARTS: [(&[&str], bool); 7] = [
+        (&["LOG:  invalid primary checkpoint record", MISSING_CHECKPOINT, ABORTED, GIVING_UP], true),
+        (&["FATAL:  XX000: could not find redo location 0/28 referenced by checkpoint record", EXITED], true),
+        (
+            &[
+                "FATAL:  could not connect to the primary server: Connection refused",
+                "PANIC:  WAL contains references to invalid pages",
+                ABORTED,
+            ],
+            true,
+        ),
+        (&["FATAL:  could not extend file \"base/5/7\": No space left on device", EXITED, GIVING_UP], false),
+        (&["PANIC:  could not fsync file \"base/5/7\": Input/output error", ABORTED, GIVING_UP], false),
+        (&["LOG:  startup process (PID 7) was terminated by signal 9: Killed", GIVING_UP], false),
+        (&["LOG:  received immediate shutdown request"], false),
+    ];
+
+    /// Mixes the logs of failed starts with those of clients, while the prefix changes from line to line.
+    #[test]
+    fn logins_never_imitate_damaged_wal_and_ordinary_ones_never_hide_it() {
+        let folder = tempfile::tempdir().unwrap();
+        let database = test_database(folder.path());
+        let imitations: Vec<&str> = FAILED_STARTS.iter().flat_map(|(lines, _)| lines.iter().copied()).collect();
+
+        for seed in 0..2000 {
+            let mut random = Xoshiro256PlusPlus::seed_from_u64(seed);
+            let mut below = |limit: usize| usize::try_from(random.next_u32()).unwrap() % limit;
+            let (lines, is_damaged) = FAILED_STARTS[below(FAILED_STARTS.len())];
+            let mut entries: Vec<String> =
+                lines.iter().map(|line| format!("{}{line}\n", PREFIXES[below(PREFIXES.len())].0)).collect();
+
+            for _ in 0..below(6) {
+                let (own_prefix, session_prefix) = PREFIXES[below(PREFIXES.len())];
+                let entry = if is_damaged {
+                    let refusals = ["the database system is starting up", "password authentication failed for user"];
+                    format!("{session_prefix}FATAL:  {}\n", refusals[below(2)])
+                } else {
+                    let line = format!("{}{}", ["", own_prefix][below(2)], imitations[below(imitations.len())]);
+                    failed_login(session_prefix, &line)
+                };
+                // A flood pushes the server's own lines out of the tail.
+                let count = if !is_damaged && below(20) == 0 { 200 } else { 1 };
+                entries.insert(below(entries.len() + 1), entry.repeat(count));
+            }
+
+            let path = database.postgres.layout().log_file();
+            std::fs::write(&path, "").unwrap();
+            database.startup.record_postgres_start();
+            std::fs::write(&path, entries.concat()).unwrap();
+            database.startup.check_server_log_for_damage(None);
+            let signs = std::mem::take(&mut database.tracker.lock().startup.signs_of_damage);
+            assert_eq!(signs == 1, is_damaged, "seed {seed}:\n{}", entries.concat());
+        }
+    }
+
+    #[test]
+    fn only_the_real_cause_of_an_exit_is_repaired() {
+        for ((own_prefix, session_prefix), is_real) in PREFIXES[..3].iter().flat_map(|it| [(it, true), (it, false)]) {
+            let folder = tempfile::tempdir().unwrap();
+            let database = test_database(folder.path());
+            let disk = tempfile::tempdir().unwrap();
+            let tablespace = disk.path().join("fast");
+            let missing = format!(
+                "{own_prefix}FATAL:  directory \"{}\" does not exist\n\
+                 {own_prefix}HINT:  Create this directory for the tablespace before restarting the server.\n",
+                tablespace.display()
+            );
+            let other = format!("{own_prefix}FATAL:  out of memory\n{}", failed_login(session_prefix, &missing));
+            let cause = if is_real { missing } else { other };
+
+            database.startup.record_postgres_start();
+            let log = format!("{cause}{own_prefix}{EXITED}\n{own_prefix}{GIVING_UP}\n");
+            std::fs::write(database.postgres.layout().log_file(), log).unwrap();
+            let diagnosis = database.startup.diagnose_and_repair_exit().unwrap();
+            assert_eq!((diagnosis.is_repaired, tablespace.exists()), (is_real, is_real), "{session_prefix}");
+        }
     }
 }

@@ -275,7 +275,7 @@ impl<'a> WalSegmentReader<'a> {
     }
 
     /// Returns the end of the last valid record, scanning from the record at `redo`.
-    fn find_end(&mut self, redo: u64) -> io::Result<u64> {
+    pub(super) fn find_end(&mut self, redo: u64) -> io::Result<u64> {
         let (mut end, mut previous) = (redo, None);
         while let Some(record) = self.next_record(end, previous)? {
             (end, previous) = (record.next, Some(record.at));

@@ -14,6 +14,7 @@ use hasup_ha::condition::NodeCondition;
 use hasup_postgres::config::required_settings;
 use hasup_postgres::guard::PostgresProcess;
 use hasup_postgres::startup_process::{ReplayWait, StartupProcess};
+use hasup_postgres::wal::end::find_corrupt_record;
 use hasup_postgres::{PgError, Postgres, PostgresCondition};
 use parking_lot::Mutex;
 
@@ -134,7 +135,7 @@ struct Stall {
     has_low_settings: Option<bool>,
     /// The size of the server log at the first inspection. Earlier lines may be about other positions.
     log_start: Option<u64>,
-    /// Whether the server log has shown that replay keeps failing on one record.
+    /// Whether replay has been found to keep failing on a corrupt record.
     has_corrupt_record: bool,
     /// The cause, once the stall has lasted too long for it.
     cause: Option<Cause>,
@@ -298,12 +299,23 @@ impl ReplayMonitor {
         }
 
         let log_start = *stall.log_start.get_or_insert_with(|| self.server_log.size());
-        if !stall.has_corrupt_record {
-            stall.has_corrupt_record = repeats_invalid_record(&self.server_log.tail_without_sessions(log_start));
+        // A process that waits for WAL has read all valid records, so the check of the WAL has no backlog to scan.
+        if !stall.has_corrupt_record && process.wait == ReplayWait::Wal {
+            stall.has_corrupt_record = self.fails_on_corrupt_record(log_start).await;
         }
 
         stall.record(&process, boot_now());
         Ok(Some(stall))
+    }
+
+    /// Returns whether the server log from the byte offset `log_start` on names a corrupt record, and the WAL has one.
+    /// Clients can imitate the log, and the WAL alone may seem corrupt while the standby changes its timeline.
+    async fn fails_on_corrupt_record(&self, log_start: u64) -> bool {
+        repeats_invalid_record(&self.server_log.tail(log_start))
+            && find_corrupt_record(&self.postgres, SHORT_QUERY_TIMEOUT)
+                .await
+                .inspect_err(|error| tracing::debug!(error = %format_error_chain(error), "could not check the WAL"))
+                .is_ok_and(|position| position.is_some())
     }
 
     fn cause(&self) -> Option<Cause> {
@@ -342,6 +354,8 @@ impl ReplayMonitor {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::database::server_log::tests::{PREFIXES, failed_login};
+    use crate::database::tests::test_database;
 
     const PID: u32 = 7;
 
@@ -418,5 +432,18 @@ mod tests {
         // Parts of a large record arrive once a minute. The process may be seen to wake up just before or after each.
         assert_eq!(causes(false, |second| process(ReplayWait::Wal, (second + 1) / 60, second / 60)), []);
         assert_eq!(causes(false, |second| process(ReplayWait::Wal, second / 60, (second + 1) / 60)), []);
+    }
+
+    #[tokio::test]
+    async fn failed_logins_do_not_show_a_corrupt_record() {
+        for (_, session_prefix) in PREFIXES {
+            let folder = tempfile::tempdir().unwrap();
+            let database = test_database(folder.path());
+            let log = failed_login(session_prefix, "LOG:  invalid record length at 0/1\n").repeat(9);
+            std::fs::write(database.postgres.layout().log_file(), log).unwrap();
+
+            let monitor = ReplayMonitor::new(database.postgres, database.tracker, database.server_log);
+            assert!(!monitor.fails_on_corrupt_record(0).await, "{session_prefix}");
+        }
     }
 }
