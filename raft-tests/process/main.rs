@@ -61,6 +61,7 @@ mod link_faults;
 mod local_ports;
 mod logical_replication;
 mod login;
+mod major_upgrade;
 mod manual;
 mod manual_promotion;
 mod minority;

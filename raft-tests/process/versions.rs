@@ -109,7 +109,7 @@ fn first_logical_slot_during_a_table_restore_gets_none_of_its_rows() {
     assert_eq!(sql(inserts), "0", "inserts were published");
 }
 
-fn debian_bin_dir(tool: &str, major: u8) -> Result<PathBuf, String> {
+pub(crate) fn debian_bin_dir(tool: &str, major: u8) -> Result<PathBuf, String> {
     Ok(tool_dir(tool)?.join(format!("usr/lib/postgresql/{major}/bin")))
 }
 

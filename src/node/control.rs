@@ -6,6 +6,7 @@ pub(crate) mod control_loop;
 pub(crate) mod data_switch;
 pub(crate) mod events;
 pub(crate) mod held_role;
+pub(crate) mod major_upgrade;
 pub(crate) mod minority_writes;
 pub(crate) mod mutation;
 pub(crate) mod rebuild;

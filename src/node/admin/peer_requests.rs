@@ -10,6 +10,7 @@ use hasup_base::codec;
 use hasup_base::sys::clock::boot_now;
 use hasup_base::types::{NodeId, Timeline};
 use hasup_consul::Consul;
+use hasup_net::peer::frame::PAYLOAD_MAX;
 use hasup_net::peer::join::{JoinRefusal, JoinRequest, declarations_hash};
 use hasup_net::peer::{PeerRefusal, PeerRequest, PeerResponse};
 use hasup_services::RootClient;
@@ -232,6 +233,12 @@ impl PeerDispatcher {
                         Ok(PeerResponse::Admin(serde_json::to_vec(&findings).map_err(peer_refusal_because)?))
                     }
                     PeerNotice::Roles(json) => Ok(PeerResponse::Admin(roles::peer::respond(&self.roles, &json).await)),
+                    PeerNotice::UpgradeBundle { id, offset } => {
+                        let read =
+                            move |layout: &_| Ok(hasup_upgrade::read_bundle(layout, id, offset, PAYLOAD_MAX / 2));
+                        let chunk = self.database.postgres.run_blocking(read).await.map_err(peer_refusal_because)?;
+                        Ok(PeerResponse::Admin(chunk.map_err(peer_refusal_because)?))
+                    }
                     PeerNotice::AddressClients(connections) => {
                         self.address_clients.record(from, connections);
                         Ok(PeerResponse::Admin(Vec::new()))

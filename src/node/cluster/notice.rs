@@ -42,6 +42,9 @@ pub(crate) enum PeerNotice {
     /// A step of a change of the operator's certificates, in the JSON of the database group. It needs
     /// [`Gate::DatabaseService`].
     PostgresTls(String),
+    /// A request for the bundle of the major upgrade `id` from a byte offset on. The response is a chunk, which is empty
+    /// at the end. It needs [`Gate::MajorUpgrade`].
+    UpgradeBundle { id: u64, offset: u64 },
 }
 
 /// Sends `notice` to every other data node that understands it.

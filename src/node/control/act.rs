@@ -24,7 +24,7 @@ use hasup_services::RootClient;
 use hasup_store::tables::Command;
 use parking_lot::Mutex;
 
-use super::data_switch::RestoreSwitch;
+use super::data_switch::DataSwitcher;
 use super::events::{manual_promotion_event, resignation_event, wal_fetch_event};
 use super::minority_writes::{extend_minority_writes, start_minority_writes};
 use super::mutation;
@@ -89,7 +89,7 @@ pub(crate) struct StepExecutor {
     rebuilder: Arc<DatabaseRebuilder>,
     pub(crate) service_role: ServiceRole,
     pub(crate) warm_up: Arc<SwitchoverWarmUp>,
-    pub(super) restore_switch: Arc<RestoreSwitch>,
+    pub(super) data_switcher: Arc<DataSwitcher>,
     /// The highest generation under which this node may have run a primary.
     pub(crate) highest_primary_generation: Mutex<Generation>,
 }
@@ -112,7 +112,7 @@ impl StepExecutor {
             root: links.root.clone(),
             pool: Arc::clone(&links.pool),
             rebuilder: Arc::clone(rebuilder),
-            restore_switch: Arc::new(RestoreSwitch::new(cluster, database, rebuilder)),
+            data_switcher: Arc::new(DataSwitcher::new(cluster, database, rebuilder)),
             service_role: ServiceRole::new(cluster, &links.root, &database.minority_writes),
             warm_up: Arc::new(SwitchoverWarmUp::new(cluster, &database.local, &database.guard, &links.service_stopper)),
             highest_primary_generation: Mutex::new(cluster.persistent_state.get().acknowledged),
@@ -479,15 +479,15 @@ impl StepExecutor {
             self.guard.client()?.promote(generation).await?;
             Ok(())
         };
-        // The slots of the former database have no meaning in a restored one.
-        let is_restored = self.restore_switch.is_being_applied();
-        let left = if is_restored { Vec::new() } else { self.user_slots.fetch_drained_slots_and_block_writes().await };
+        // The slots of the former database have no meaning in a restored or converted one.
+        let is_replaced = self.data_switcher.is_being_applied();
+        let left = if is_replaced { Vec::new() } else { self.user_slots.fetch_drained_slots_and_block_writes().await };
         let has_left = !left.is_empty();
         match self.database.postgres.promote(timeline, limit, trigger).await {
             Ok(()) => {
                 self.database.record_promotion(process, timeline);
-                if is_restored {
-                    self.restore_switch.adapt_after_promotion().await;
+                if is_replaced {
+                    self.data_switcher.adapt_after_promotion().await;
                 }
                 self.user_slots.recreate_logical_slots(left).await;
                 if let Err(error) =
@@ -510,10 +510,10 @@ impl StepExecutor {
     async fn probe_synchronous_write(self: Arc<Self>, place: RunningJob) {
         let probed = async {
             self.provision_database().await?;
-            if self.restore_switch.is_being_applied() {
+            if self.data_switcher.is_being_applied() {
                 // The daemon may have been restarted since the promotion.
-                self.restore_switch.adapt_after_promotion().await;
-                self.restore_switch.adapt_before_serving().await;
+                self.data_switcher.adapt_after_promotion().await;
+                self.data_switcher.adapt_before_serving().await;
             }
             self.pool.prepare_upgraded_database().await;
             // Use a short timeout: the write may be waiting for the standby names that the next job sets.

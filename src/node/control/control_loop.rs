@@ -306,7 +306,7 @@ impl ControlLoop {
         // Read the journal first, so that a switch that ends meanwhile does not make former data look restored.
         let switch_progress = self.database.switch_journal.progress();
         let mut view = self.build_node_view(&state);
-        let switch_rules = self.executor.restore_switch.advance(&state, switch_progress, &mut view);
+        let switch_rules = self.executor.data_switcher.advance(&state, switch_progress, &mut view);
         self.cluster.role.quorum.lock().observe(&view);
         let mut plan = with_member_names(&state, || decide(&view));
         switch_rules.restrict_plan(&mut plan);

@@ -1,9 +1,10 @@
-//! This node's files of an in-place restore: the prepared copy, and the journal of the switch to it (L33).
+//! This node's prepared copy for an in-place restore, and the journal of its switches to prepared data (L33, L35).
 
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use hasup_base::types::{DataIncarnation, WalPosition};
+use hasup_ha::operations::major_upgrade::SwitchAction;
 use hasup_postgres::layout::is_dir;
 use hasup_postgres::salvage::preserved::{DatabaseRelocation, read_json, write_json};
 use hasup_postgres::{PgError, Postgres, PostgresLayout};
@@ -45,10 +46,10 @@ impl PreparedCopy {
     }
 }
 
-/// The journal of this node's latest switch to a restored database.
+/// The journal of this node's latest switch to prepared data.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SwitchJournal {
-    /// The id of the restore.
+    /// The id of the restore, the major upgrade or the roll-back.
     pub(crate) id: u64,
     /// The id under which the former database is kept as salvage.
     pub(crate) salvage_id: String,
@@ -57,6 +58,12 @@ pub(crate) struct SwitchJournal {
     /// The copy to install. Without one, the node takes a base backup.
     pub(crate) copy: Option<PathBuf>,
     pub(crate) step: SwitchStep,
+    /// This node's part in a major upgrade or its roll-back, or `None` in a restore. Since 0.24.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) action: Option<SwitchAction>,
+    /// The major version of PostgreSQL after the switch, if that may change. Since 0.24.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) major: Option<u32>,
 }
 
 /// The steps of a node's switch to a restored database, in order.
@@ -97,7 +104,7 @@ impl SwitchJournalFile {
         self.get().filter(|journal| journal.step != SwitchStep::Done)
     }
 
-    /// Returns the id of the latest restore for which this node has switched, or 0, and whether a switch is unfinished.
+    /// Returns the id of the latest switch that this node has completed, or 0, and whether a switch is unfinished.
     pub(crate) fn progress(&self) -> (u64, bool) {
         match &*self.journal.lock() {
             Some(journal) if journal.step == SwitchStep::Done => (journal.id, false),

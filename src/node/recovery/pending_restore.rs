@@ -1,15 +1,17 @@
-//! The effect of `hasup recover` on an in-place restore that the surviving node has not completed (L33 d).
+//! The effect of `hasup recover` on an in-place restore or a major upgrade that the surviving node has not completed
+//! (L33 d, L35 g).
 
 use std::io;
 
 use hasup_api::error::ApiError;
 use hasup_base::sys::optional;
 use hasup_ha::operations::in_place::RestoreSurvivor;
+use hasup_ha::operations::major_upgrade::UpgradeOrder;
 use hasup_postgres::PostgresLayout;
 use hasup_store::tables::ReplicatedState;
 
 use crate::cluster::errors::{format_error_chain, refusal_error};
-use crate::cluster::operations::{describe_stop, latest_restore, registry};
+use crate::cluster::operations::{describe_stop, latest_restore, latest_upgrade, registry};
 use crate::database::LocalDatabase;
 use crate::database::restored_copy::{PreparedCopy, SwitchJournal, SwitchJournalFile, SwitchStep};
 
@@ -25,7 +27,7 @@ pub(super) struct RestorePreview {
 pub(super) fn require_no_switch(database: &LocalDatabase) -> Result<(), ApiError> {
     match database.switch_journal.unfinished() {
         Some(_) => Err(refusal_error(
-            "This node is switching to the database of a committed in-place restore. Nothing was done. Try again in a \
+            "This node is switching to the database of an in-place restore or a major upgrade. Nothing was done. Try again in a \
              moment; `hasup status` shows any failure of the switch",
         )),
         None => Ok(()),
@@ -62,6 +64,30 @@ pub(super) async fn preview(
     };
     let description = format!("The in-place restore to {} {outcome}.", describe_stop(&restore));
     Ok(Some(RestorePreview { description, switches_to: survivor.switches_to }))
+}
+
+/// Returns the sentences for the operator if a recovery on this node changes the outcome of a major upgrade.
+pub(super) fn describe_effect_on_upgrade(
+    state: &ReplicatedState,
+    database: &LocalDatabase,
+) -> Result<Option<String>, ApiError> {
+    let Some(upgrade) = latest_upgrade(state)? else { return Ok(None) };
+    require_no_switch(database)?;
+    let (after, _) = upgrade.after_recovery(database.switch_journal.progress().0);
+
+    let UpgradeOrder { from, to, .. } = upgrade.order;
+    Ok(match (upgrade.is_upgraded(), after.is_upgraded()) {
+        (true, false) => Some(format!(
+            "This rolls back the upgrade to PostgreSQL {to}: this node has only the database of version {from}, which \
+             lacks every write since the upgrade."
+        )),
+        (false, true) => Some(format!("The roll-back is abandoned, and the cluster continues with PostgreSQL {to}.")),
+        (false, false) if upgrade.is_uncommitted() && !upgrade.order.is_check => Some(format!(
+            "The upgrade to PostgreSQL {to} is not committed on this node, and is aborted: the cluster continues with \
+             version {from}."
+        )),
+        (false, false) | (true, true) => None,
+    })
 }
 
 /// Applies the recovery at Raft log index `index` to the operations in `state`, which abandons or continues an in-place

@@ -151,7 +151,7 @@ pub(crate) async fn preview_recovery(
 ) -> Result<RecoveryPreviewInfo, ApiError> {
     let newest_commit = newest_replayed_commit(cluster, database).await;
     let restore = pending_restore::preview(&cluster.store.state(), database).await?;
-    check_recovery(cluster, restore.as_ref(), newest_commit, auto_rejoin_blocker, is_forced)
+    check_recovery(cluster, database, restore.as_ref(), newest_commit, auto_rejoin_blocker, is_forced)
 }
 
 /// Returns the Unix time of the newest commit that this node's PostgreSQL has replayed since it started. `None` if
@@ -168,6 +168,7 @@ async fn newest_replayed_commit(cluster: &Cluster, database: &LocalDatabase) -> 
 
 fn check_recovery(
     cluster: &Cluster,
+    database: &LocalDatabase,
     restore: Option<&RestorePreview>,
     newest_commit: Option<u64>,
     auto_rejoin_blocker: &AutoRejoinBlocker,
@@ -236,6 +237,9 @@ fn check_recovery(
         false => describe_possible_data_loss(cluster, &state, &off, newest_commit),
     };
     may_be_lost.push_str(&format!(" A removal or a rotation of secrets that {name} has not learned of is undone."));
+    if let Some(effect) = pending_restore::describe_effect_on_upgrade(&state, database)? {
+        may_be_lost.insert_str(0, &format!("{effect} "));
+    }
     let in_place_restore = restore.map(|restore| restore.description.clone());
     may_be_lost.extend(in_place_restore.iter().map(|description| format!(" {description}")));
     Ok(RecoveryPreviewInfo {
@@ -384,7 +388,7 @@ pub(crate) async fn request_single_node_recovery(
     }
     let newest_commit = newest_replayed_commit(cluster, database).await;
     let restore = pending_restore::preview(&cluster.store.state(), database).await?;
-    let info = check_recovery(cluster, restore.as_ref(), newest_commit, auto_rejoin_blocker, is_forced)?;
+    let info = check_recovery(cluster, database, restore.as_ref(), newest_commit, auto_rejoin_blocker, is_forced)?;
     let missing: Vec<&str> =
         info.off.iter().map(|(name, _)| name.as_str()).filter(|name| !off.iter().any(|said| said == name)).collect();
     if !missing.is_empty() {

@@ -1,0 +1,441 @@
+//! A data node's work in a major upgrade: it rehearses, converts its database or holds it back, and cleans up (L35).
+//!
+//! The task follows the record, into which it writes the node's progress. Deliberately absent: the decisions, which the
+//! Raft leader makes, and the [switch](super::data_switch) to the converted database.
+
+use std::future::pending;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hasup_base::types::{Lsn, NodeId};
+use hasup_ha::operations::major_upgrade::{
+    ConvertedDatabase, Findings, MajorUpgrade, NodeProgress, SwitchAction, UpgradePhase,
+};
+use hasup_ha::view::PostgresJob;
+use hasup_net::peer::{PeerRequest, PeerResponse};
+use hasup_net::tls::config::MemberProtocol;
+use hasup_postgres::guard::StopMode;
+use hasup_postgres::{PgError, PostgresPrograms};
+use hasup_store::tables::ReplicatedState;
+use hasup_upgrade::{Source, UpgradeError};
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
+
+use super::step::StepError;
+use crate::cluster::Cluster;
+use crate::cluster::errors::format_error_chain;
+use crate::cluster::major_upgrade::upgrade_event;
+use crate::cluster::notice::PeerNotice;
+use crate::cluster::operations::latest_upgrade;
+use crate::database::guard_link::GuardLink;
+use crate::database::parts::DatabaseParts;
+use crate::database::{LocalDatabase, SHORT_QUERY_TIMEOUT};
+
+/// The interval for polling local conditions while writes are paused.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The delay before a read or a write of the record is retried.
+const STORE_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The delay before work is retried that follows the upgrade.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+/// The interval at which the node that is held back verifies its database.
+const VERIFICATION_INTERVAL: Duration = Duration::from_secs(10);
+/// Timeout for one chunk of the bundle, which has at most a megabyte.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most findings of each kind, and their greatest length in characters. Those of five nodes must fit into the record.
+const FINDINGS_MAX: usize = 20;
+const FINDING_CHARS_MAX: usize = 1000;
+
+/// A failure of this node's part, which aborts the upgrade.
+#[derive(Debug, thiserror::Error)]
+enum WorkError {
+    #[error(transparent)]
+    Upgrade(#[from] UpgradeError),
+    #[error(transparent)]
+    Postgres(#[from] PgError),
+    #[error(transparent)]
+    Step(#[from] StepError),
+    #[error("hasup was restarted there")]
+    Restarted,
+}
+
+/// The work that the record asks of this node. A change cancels the former work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Work {
+    None,
+    /// Take part in the upgrade with this id, until it is committed or aborted.
+    Upgrade(u64),
+    /// Keep verifying the database that is held back.
+    HoldBack,
+    /// Verify that database for the roll-back with this id.
+    RollBack(u64),
+    /// Delete what the upgrade or roll-back with this id has left, and rebuild the statistics.
+    Settle(u64),
+}
+
+impl Work {
+    fn of(state: &ReplicatedState, me: NodeId) -> Self {
+        // The status reports a record that cannot be read.
+        let Ok(Some(upgrade)) = latest_upgrade(state) else { return Self::None };
+        let roll_back = upgrade.roll_back.as_ref().filter(|it| it.progress == NodeProgress::Preparing);
+
+        if upgrade.is_uncommitted() {
+            if upgrade.nodes.contains_key(&me) { Self::Upgrade(upgrade.id) } else { Self::None }
+        } else if upgrade.held_back() == Some(me) {
+            roll_back.map_or(Self::HoldBack, |roll_back| Self::RollBack(roll_back.id))
+        } else if upgrade.is_being_applied() {
+            Self::None
+        } else {
+            Self::Settle(upgrade.id.max(upgrade.switch().id))
+        }
+    }
+}
+
+/// Does this node's part in major upgrades.
+pub(crate) struct UpgradeWorker {
+    cluster: Arc<Cluster>,
+    database: Arc<LocalDatabase>,
+    guard: GuardLink,
+    /// Held while staging directories are deleted, which goes on if the work is cancelled.
+    cleaning: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl UpgradeWorker {
+    pub(crate) fn new(cluster: &Arc<Cluster>, database: &DatabaseParts) -> Self {
+        Self {
+            cluster: Arc::clone(cluster),
+            database: Arc::clone(&database.local),
+            guard: database.guard.clone(),
+            cleaning: Arc::default(),
+        }
+    }
+
+    /// Follows the record. Runs until the node stops.
+    pub(crate) async fn run(self) {
+        let me = self.cluster.local_node.me;
+        let mut records = self.cluster.store.records();
+        while records.wait_for(|applied| Work::of(&applied.state, me) != Work::None).await.is_ok() {
+            // The local store may be replaying old records, by which a converted database would be deleted.
+            let Ok(state) = self.cluster.store.read().await else {
+                sleep(STORE_RETRY_DELAY).await;
+                continue;
+            };
+            let Ok(Some(upgrade)) = latest_upgrade(&state) else { continue };
+
+            let work = Work::of(&state, me);
+            let worked = async {
+                match work {
+                    Work::None => {}
+                    Work::Upgrade(_) => self.take_part(&upgrade).await,
+                    Work::HoldBack => self.hold_back(&upgrade).await,
+                    Work::RollBack(id) => self.confirm_roll_back(&upgrade, id).await,
+                    Work::Settle(_) => self.settle(&upgrade).await,
+                }
+                pending::<()>().await;
+            };
+            tokio::select! {
+                biased;
+                () = async { drop(records.wait_for(|applied| Work::of(&applied.state, me) != work).await) } => {}
+                () = worked => {}
+            }
+        }
+    }
+
+    // ---- Before the commit. ----
+
+    async fn take_part(&self, upgrade: &MajorUpgrade) {
+        let me = self.cluster.local_node.me;
+        let source = match upgrade.nodes.get(&me) {
+            Some(NodeProgress::Preparing) => self.prepare_and_report(upgrade).await,
+            Some(NodeProgress::Prepared) => None,
+            Some(NodeProgress::Ready(_) | NodeProgress::Failed(_)) | None => return,
+        };
+
+        let converted = match source {
+            Some(source) => self.convert_source(upgrade, source).await.map(Some),
+            None if me != upgrade.order.source => self.convert_standby(upgrade).await.map(|()| None),
+            None => {
+                // Obstacles end the upgrade before this phase.
+                self.wait_for(|it| (it.phase == UpgradePhase::Converting).then_some(())).await;
+                Err(WorkError::Restarted)
+            }
+        };
+
+        let progress = match &converted {
+            Ok(_) => NodeProgress::Ready(self.cluster.persistent_state.get().incarnation.next()),
+            Err(error) => NodeProgress::Failed(shorten(format_error_chain(error))),
+        };
+        let converted = converted.ok().flatten();
+        self.report(upgrade.id, |upgrade| {
+            upgrade.converted = upgrade.converted.or(converted);
+            upgrade.nodes.insert(me, progress.clone());
+        })
+        .await;
+    }
+
+    /// Checks this node and writes its findings. Returns the prepared conversion if this node is going to run it.
+    async fn prepare_and_report(&self, upgrade: &MajorUpgrade) -> Option<Source> {
+        let mut findings = Findings::default();
+        let source = self.prepare(upgrade, &mut findings).await.unwrap_or_else(|error| {
+            findings.obstacles.push(format_error_chain(&error));
+            None
+        });
+        findings.obstacles = shorten_all(findings.obstacles);
+        findings.warnings = shorten_all(findings.warnings);
+
+        let me = self.cluster.local_node.me;
+        self.report(upgrade.id, |upgrade| {
+            upgrade.findings.insert(me, findings.clone());
+            upgrade.nodes.insert(me, NodeProgress::Prepared);
+        })
+        .await;
+        source
+    }
+
+    async fn prepare(&self, upgrade: &MajorUpgrade, findings: &mut Findings) -> Result<Option<Source>, WorkError> {
+        let postgres = &self.database.postgres;
+        let order = &upgrade.order;
+        if self.has_pending_installation(upgrade) {
+            findings.obstacles.push("This node has not completed the previous upgrade. See `hasup status`".to_owned());
+            return Ok(None);
+        }
+        self.clean_up().await?;
+
+        tracing::info!("rehearsing the upgrade to PostgreSQL {}", order.to);
+        let programs = self.find_programs(order.to).await?;
+        let report = hasup_upgrade::check(postgres, &programs, upgrade.id).await?;
+        findings.obstacles.extend(report.obstacles);
+        findings.warnings.extend(report.warnings);
+        findings.conversion_time = report.conversion_time;
+
+        if order.is_check || order.source != self.cluster.local_node.me || !findings.obstacles.is_empty() {
+            return Ok(None);
+        }
+        Ok(Some(Source::prepare(postgres, &programs, upgrade.id).await?))
+    }
+
+    /// Converts the database of the active node, once the control loop has stopped it and resigned.
+    async fn convert_source(&self, upgrade: &MajorUpgrade, source: Source) -> Result<ConvertedDatabase, WorkError> {
+        let postgres = &self.database.postgres;
+        self.wait_for(|it| (it.phase == UpgradePhase::Converting).then_some(())).await;
+        tracing::info!("stopping PostgreSQL for the upgrade");
+        while !self.has_resigned_for(upgrade) {
+            sleep(POLL_INTERVAL).await;
+        }
+
+        let checkpoint = postgres.shutdown_position().await?.position.lsn;
+        tracing::info!(%checkpoint, "running pg_upgrade");
+        let announced = self.report(upgrade.id, |upgrade| upgrade.checkpoint = Some(checkpoint));
+        let ((), converted) = tokio::join!(announced, source.convert(postgres));
+
+        let converted = converted?;
+        tracing::info!("the database is converted");
+        Ok(ConvertedDatabase {
+            system_identifier: converted.system_identifier,
+            next_transaction: converted.next_transaction,
+        })
+    }
+
+    /// Returns whether this node has resigned the role of the primary that `upgrade` converts.
+    fn has_resigned_for(&self, upgrade: &MajorUpgrade) -> bool {
+        let resigned = self.cluster.persistent_state.get().resigned;
+        let state = self.cluster.store.state();
+        state.assignment.as_ref().is_some_and(|it| it.promoted == upgrade.order.promoted && resigned >= it.generation)
+    }
+
+    /// Stops this standby at the source's shutdown checkpoint, and converts its database unless it is held back.
+    async fn convert_standby(&self, upgrade: &MajorUpgrade) -> Result<(), WorkError> {
+        let postgres = &self.database.postgres;
+        let checkpoint = self.wait_for(|upgrade| upgrade.checkpoint).await;
+        self.stop_at(checkpoint, upgrade.order.max_pause).await?;
+        if upgrade.way_back == Some(self.cluster.local_node.me) {
+            return Ok(hasup_upgrade::verify_stopped_at(postgres, checkpoint).await?);
+        }
+
+        self.wait_for(|upgrade| upgrade.converted).await;
+        let fetch = |offset| self.fetch_chunk(upgrade.order.source, upgrade.id, offset);
+        hasup_upgrade::convert_standby(postgres, upgrade.id, checkpoint, fetch).await?;
+        tracing::info!("the database is converted");
+        Ok(())
+    }
+
+    /// Stops PostgreSQL cleanly once it has replayed `checkpoint`. The control loop does not start it again.
+    async fn stop_at(&self, checkpoint: Lsn, limit: Duration) -> Result<(), WorkError> {
+        let sql = format!("select pg_catalog.pg_last_wal_replay_lsn() > '{checkpoint}'");
+        loop {
+            let rows = self.database.postgres.run_sql("report its replay position", &sql, SHORT_QUERY_TIMEOUT).await?;
+            if rows.first().and_then(|row| row.first()?.as_deref()) == Some("t") {
+                break;
+            }
+            sleep(POLL_INTERVAL * 5).await;
+        }
+
+        // If the upgrade is aborted meanwhile, the job keeps the control loop from using the server.
+        let _job = loop {
+            match self.database.jobs.try_reserve_job_slot(PostgresJob::StoppingCleanly) {
+                Some(job) => break job,
+                None => sleep(POLL_INTERVAL).await,
+            }
+        };
+        let stopped = async { Ok::<_, StepError>(self.guard.client()?.stop(StopMode::Fast { limit }).await?) };
+        stopped.await?;
+        self.database.invalidate_observations();
+        Ok(())
+    }
+
+    async fn fetch_chunk(&self, source: NodeId, id: u64, offset: u64) -> io::Result<Vec<u8>> {
+        let request = PeerRequest::Notice(serde_json::to_vec(&PeerNotice::UpgradeBundle { id, offset })?);
+        match self.cluster.network.peers.call(source, MemberProtocol::Bulk, request, CHUNK_TIMEOUT).await {
+            Ok(PeerResponse::Admin(chunk)) => Ok(chunk),
+            Ok(other) => Err(io::Error::other(other.error_message())),
+            Err(error) => Err(io::Error::other(error.to_string())),
+        }
+    }
+
+    // ---- After the commit or the abort. ----
+
+    async fn hold_back(&self, upgrade: &MajorUpgrade) {
+        loop {
+            let fault = self.verify_way_back(upgrade).await.err();
+            self.database.set_way_back_fault(fault.map(|error| format_error_chain(&error)));
+            sleep(VERIFICATION_INTERVAL).await;
+        }
+    }
+
+    async fn verify_way_back(&self, upgrade: &MajorUpgrade) -> Result<(), WorkError> {
+        self.find_programs(upgrade.order.from).await?;
+        let checkpoint = upgrade.checkpoint.unwrap_or_default();
+        Ok(hasup_upgrade::verify_stopped_at(&self.database.postgres, checkpoint).await?)
+    }
+
+    async fn confirm_roll_back(&self, upgrade: &MajorUpgrade, id: u64) {
+        let progress = match self.verify_way_back(upgrade).await {
+            Ok(()) => NodeProgress::Ready(self.cluster.persistent_state.get().incarnation.next()),
+            Err(error) => NodeProgress::Failed(shorten(format_error_chain(&error))),
+        };
+        self.update(upgrade.id, |upgrade| {
+            let requested = upgrade.roll_back.iter_mut().filter(|it| it.progress == NodeProgress::Preparing);
+            requested.filter(|roll_back| roll_back.id == id).for_each(|it| it.progress = progress.clone());
+        })
+        .await;
+    }
+
+    async fn settle(&self, upgrade: &MajorUpgrade) {
+        self.database.set_way_back_fault(None);
+        let cleaned = async {
+            while self.has_pending_installation(upgrade) {
+                sleep(STORE_RETRY_DELAY).await;
+            }
+            retry("could not delete the files of a major upgrade", async || self.clean_up().await).await;
+        };
+        tokio::join!(cleaned, self.rebuild_statistics(upgrade));
+    }
+
+    /// Returns whether this node still needs the converted database in its staging directory.
+    fn has_pending_installation(&self, upgrade: &MajorUpgrade) -> bool {
+        let (completed, has_begun) = self.database.switch_journal.progress();
+        let me = self.cluster.local_node.me;
+        let committed = upgrade.committed.as_ref();
+        has_begun || committed.is_some_and(|it| it.id > completed && it.action(me) == SwitchAction::Install)
+    }
+
+    /// Rebuilds the planner's statistics if this node is or becomes active before another has done so.
+    async fn rebuild_statistics(&self, upgrade: &MajorUpgrade) {
+        let postgres = &self.database.postgres;
+        let analyze = async || {
+            drop(self.cluster.role.plan.subscribe().wait_for(|plan| plan.serves_until.is_some()).await);
+            hasup_upgrade::rebuild_statistics(postgres).await?;
+            Ok(hasup_upgrade::outdated_extensions(postgres).await?)
+        };
+        let outdated = tokio::select! {
+            biased;
+            () = self.wait_for(|it| (it.has_statistics || !it.is_upgraded()).then_some(())) => return,
+            outdated = retry("could not rebuild the statistics after the major upgrade", analyze) => outdated,
+        };
+
+        let facts = outdated.iter().map(|extension| format!("ALTER EXTENSION … UPDATE can update {extension}"));
+        let step = format!("the statistics of PostgreSQL {} are complete", upgrade.order.to);
+        self.cluster.record_event(upgrade_event(&self.cluster, step, shorten_all(facts.collect())), false);
+        self.update(upgrade.id, |upgrade| upgrade.has_statistics = true).await;
+    }
+
+    async fn clean_up(&self) -> Result<(), WorkError> {
+        let cleaning = Arc::clone(&self.cleaning).lock_owned().await;
+        let layout = self.database.postgres.layout().clone();
+        let cleaned = spawn_blocking(move || {
+            let _cleaning = cleaning;
+            hasup_upgrade::clean_up(&layout)
+        });
+        Ok(cleaned.await.map_err(|error| StepError::Other(error.to_string()))??)
+    }
+
+    async fn find_programs(&self, major: u32) -> Result<PostgresPrograms, StepError> {
+        super::data_switch::find_programs(&self.database, major).await
+    }
+
+    // ---- The record. ----
+
+    /// Waits until `select` returns a value for the record. The work is cancelled if the record gets another id.
+    async fn wait_for<T>(&self, select: impl Fn(&MajorUpgrade) -> Option<T>) -> T {
+        let mut records = self.cluster.store.records();
+        loop {
+            let upgrade = latest_upgrade(&records.borrow_and_update().state);
+            if let Some(value) = upgrade.ok().flatten().as_ref().and_then(&select) {
+                return value;
+            }
+            if records.changed().await.is_err() {
+                return pending().await;
+            }
+        }
+    }
+
+    /// Like [`Self::update`], unless the upgrade has been committed or aborted.
+    async fn report(&self, id: u64, change: impl Fn(&mut MajorUpgrade)) {
+        self.update(id, |upgrade| {
+            if upgrade.is_uncommitted() {
+                change(upgrade);
+            }
+        })
+        .await;
+    }
+
+    /// Changes the record of the upgrade `id`, and retries until that has succeeded.
+    async fn update(&self, id: u64, change: impl Fn(&mut MajorUpgrade)) {
+        let change = |mut stored: Option<MajorUpgrade>| {
+            stored.iter_mut().filter(|upgrade| upgrade.id == id).for_each(&change);
+            Ok(stored)
+        };
+        while self.cluster.update_record(&change, None).await.is_err() {
+            sleep(STORE_RETRY_DELAY).await;
+        }
+    }
+}
+
+/// Repeats `work` until it succeeds, and logs each new failure after `what`.
+async fn retry<T, F: Future<Output = Result<T, WorkError>>>(what: &str, work: impl Fn() -> F) -> T {
+    let mut logged = None;
+    loop {
+        let error = match work().await {
+            Ok(value) => return value,
+            Err(error) => format_error_chain(&error),
+        };
+        if logged.as_ref() != Some(&error) {
+            tracing::warn!(error, "{what}, retrying");
+        }
+        logged = Some(error);
+        sleep(RETRY_DELAY).await;
+    }
+}
+
+fn shorten(mut text: String) -> String {
+    if let Some((end, _)) = text.char_indices().nth(FINDING_CHARS_MAX) {
+        text.replace_range(end.., "…");
+    }
+    text
+}
+
+fn shorten_all(findings: Vec<String>) -> Vec<String> {
+    let omitted = findings.len().saturating_sub(FINDINGS_MAX);
+    let remark = (omitted > 0).then(|| format!("{omitted} more are not shown"));
+    findings.into_iter().take(FINDINGS_MAX).map(shorten).chain(remark).collect()
+}
