@@ -11,10 +11,11 @@ use std::time::Duration;
 
 use hasup_base::sys::fs::write_volatile;
 use hasup_base::types::{Lsn, Timeline};
+use hasup_postgres::config::session_settings::session_options;
 use hasup_postgres::config::{access, sync_standby_names};
 use hasup_postgres::guard::procs::processes;
 use hasup_postgres::{
-    PgSession, Postgres, PostgresLayout, PostgresPrograms, PostgresSetup, SyncStandbyNamesSetting, provision,
+    PgSession, Postgres, PostgresLayout, PostgresPrograms, PostgresSetup, SyncStandbyNamesSetting, provision, versions,
 };
 use hasup_upgrade::{
     CheckReport, Converted, Source, UpgradeError, check, clean_up, convert_standby, discard_database,
@@ -44,13 +45,15 @@ const SHOP_SCHEMA: &str = "
     create materialized view names as select name from item;
     select lo_from_bytea(4711, convert_to(repeat('large', 5000), 'UTF8'));
     alter table item owner to app;
+    create subscription feed connection 'host=/nonexistent' publication p with (connect = false);
     create table audit (tag text);
     create function audit() returns event_trigger language plpgsql as 'begin insert into public.audit values (tg_tag); end';
     create event trigger audit on ddl_command_end execute function audit();
     begin; select from item where id < 9 for share; savepoint s; update item set body = 'x' where id < 9; commit";
 const SHOP_DIGEST: &str = "
     select concat_ws(' ', (select md5(string_agg(item::text, '' order by id)) from item), (select sum(id) from far),
-      (select count(*) from part), (select count(*) from names), (select count(*) from audit), md5(lo_get(4711)))";
+      (select count(*) from part), (select count(*) from names), (select count(*) from audit), md5(lo_get(4711)),
+      (select subname from pg_subscription))";
 
 /// Returns the programs of the versions `old` and `new`, or `None` if this process must not run the test's body.
 fn programs_to_run(old: u32, new: u32) -> Option<(PostgresPrograms, PostgresPrograms)> {
@@ -188,6 +191,9 @@ impl Pair {
         sql_in(&primary, SHOP, SHOP_SCHEMA).await;
         sql_in(&primary, SHOP, "vacuum full pg_class, pg_attribute, pg_largeobject, pg_authid").await;
         sql_in(&primary, SHOP, "vacuum analyze").await;
+        if versions::LOGIN_TRIGGERS.contains(old.major) {
+            sql_in(&primary, SHOP, "create event trigger logins on login execute function audit()").await;
+        }
         // The owner of a database must not be able to disturb the upgrade.
         for setting in ["default_transaction_read_only = on", "role = app", "statement_timeout = 1"] {
             primary.sql(&format!("alter database {shop} set {setting}")).await;
@@ -300,7 +306,8 @@ impl Pair {
         for node in [&self.primary, &self.standby] {
             assert_eq!(sql_in(node, SHOP, SHOP_DIGEST).await, digest);
             let mut amcheck = client(node, "pg_amcheck");
-            amcheck.env("PGOPTIONS", "-c role=none -c statement_timeout=0").env("PGDATABASE", SHOP);
+            let options = session_options(node.postgres.programs().major, true);
+            amcheck.env("PGOPTIONS", format!("-c statement_timeout=0{options}")).arg("--database=-sh*");
             run(amcheck.args(["--heapallindexed", "--exclude-relation=cache*"]));
         }
     }
@@ -408,8 +415,8 @@ async fn upgrade_from_15_to_the_newest_version_keeps_everything() {
 
 #[tokio::test]
 #[ignore = "full"]
-async fn upgrade_from_17_to_18_keeps_everything() {
-    upgrade_keeps_everything(17, 18).await;
+async fn upgrade_from_17_to_the_newest_version_keeps_everything() {
+    upgrade_keeps_everything(17, 19).await;
 }
 
 #[tokio::test]
@@ -595,6 +602,22 @@ async fn database_of_another_install_user_keeps_its_properties() {
     }
     assert_nothing_left(pair.dir());
     fs::set_permissions(&disk, fs::Permissions::from_mode(0o700)).unwrap();
+}
+
+#[tokio::test]
+#[ignore = "full"]
+async fn database_with_another_locale_provider_passes_the_rehearsal() {
+    let Some((old, new)) = programs_to_run(18, 19) else { return };
+    let cluster = TestCluster::new();
+    let node = cluster.node_with_programs(1, Some(&old.bin_dir)).await;
+    let options =
+        ["--encoding=UTF8", "--locale=C", "--locale-provider=builtin", "--builtin-locale=C.UTF-8", "--no-sync"];
+    run(Command::new(old.path("initdb")).args(options).arg(&node.postgres.layout().pgdata));
+    start_as_primary(&node, 1, 2).await;
+    node.sql("create table t (word text primary key); select lo_from_bytea(4711, 'large')").await;
+
+    let report = check(&node.postgres, &new, ID).await.unwrap();
+    assert!(report.obstacles.is_empty() && report.conversion_time > Duration::ZERO, "{report:#?}");
 }
 
 #[tokio::test]

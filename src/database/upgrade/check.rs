@@ -64,7 +64,7 @@ impl CheckReport {
 /// # Errors
 /// The check itself cannot be carried out, for example because the server does not respond.
 pub async fn check(postgres: &Postgres, new: &PostgresPrograms, id: u64) -> Result<CheckReport, UpgradeError> {
-    let old = PostgresPrograms::clone(&postgres.programs());
+    let old = postgres.programs().clone();
     let mut report = CheckReport::default();
     if report.absorb("", require_newer(&old, new))?.is_none() {
         return Ok(report);

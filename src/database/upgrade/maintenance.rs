@@ -28,7 +28,7 @@ const OUTDATED_EXTENSIONS_QUERY: &str =
 /// The server does not respond, or a table cannot be analyzed.
 pub async fn rebuild_statistics(postgres: &Postgres) -> Result<(), UpgradeError> {
     let server = Endpoint::of(postgres);
-    let vacuumdb = Program::new(&postgres.programs(), "vacuumdb", server.major)
+    let vacuumdb = Program::new(postgres.programs(), "vacuumdb", server.major)
         .connect_to(&server, SUPERUSER)
         .args(["--all", "--analyze-in-stages", "--quiet"])
         .args(versions::STATISTICS_TRANSFER.contains(server.major).then_some("--missing-stats-only"))

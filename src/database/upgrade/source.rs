@@ -53,7 +53,7 @@ impl Source {
         let attempt = Attempt::new(postgres.layout(), id);
         attempt.create().await?;
 
-        let old = PostgresPrograms::clone(&postgres.programs());
+        let old = postgres.programs().clone();
         let settings = ServerSettings::carried_from(postgres);
         Self::prepare_attempt(attempt, &Endpoint::of(postgres), (old, settings.clone()), (new.clone(), settings)).await
     }
