@@ -780,7 +780,11 @@ impl LeaderPlanner<'_> {
             reported.or_else(own).or_else(recorded)
         };
         // Members without data do not count: commits must not wait for a base backup that itself waits for commits.
-        let holders = data_nodes.iter().filter(|node| **node == chosen || last_known(**node).is_some()).count();
+        // A voter has held data, even if it has left the set and this leader has never heard from it (L18 f).
+        let votes = |node: &NodeId| self.a.voter_sets.iter().any(|voters| voters.contains(node));
+        let holds = |node: &&NodeId| **node == chosen || votes(node) || last_known(**node).is_some();
+        let holders = data_nodes.iter().filter(holds).count();
+
         // A node that shuts down cleanly has reported its position, but does not replicate until it is restarted.
         let is_leaving = |node: &NodeId| {
             let ended = self.report_of(*node).filter(|report| report.resigned >= self.a.generation);
