@@ -154,7 +154,9 @@ impl SwitchRules {
 
         // Until its generation ends here, the former primary may need this node for commits that salvage then keeps.
         let ended = view.persistent.barred.max(view.persistent.resigned);
-        let is_needed = !has_begun && replaced.is_some_and(|it| ended < it.generation);
+        let could_replicate = upgrade.is_none_or(|upgrade| upgrade.could_replicate(completed, id));
+        let is_needed = !has_begun && could_replicate && replaced.is_some_and(|it| ended < it.generation);
+
         Self {
             id,
             is_assignment_replaced: replaced.is_some(),

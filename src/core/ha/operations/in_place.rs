@@ -207,4 +207,4 @@ impl<Plan> InPlaceRestore<Plan> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -15,7 +15,7 @@ use super::Operation;
 use super::data_switch::{DataSwitch, INSTALL_TIMEOUT, SwitchFailover, mark_incomplete};
 use crate::assign::{AssignmentChange, AssignmentWaitReason, LeaderPlan, assign};
 use crate::heartbeat::{ActiveNodeReport, PeerView};
-use crate::record::{Assignment, MemberKind, ResignReason};
+use crate::record::{Assignment, ResignReason};
 use crate::state::NodeState;
 use crate::view::{ClusterView, NodeView};
 use crate::why::MAJOR_UPGRADE_RULE;
@@ -191,6 +191,9 @@ pub(super) struct UpgradeRestrictions {
 
 impl MajorUpgrade {
     /// Returns the record of an upgrade of `data_nodes`, of which `way_back` keeps the former version.
+    ///
+    /// Every data node must have a current database. The record replaces `previous`, without which a
+    /// [recovery](Self::after_recovery) cannot tell the version of a node that has missed the latest switch.
     pub fn begin(
         previous: Option<&Self>,
         earliest_id: u64,
@@ -477,7 +480,9 @@ impl MajorUpgrade {
         let Some(assignment) = view.record.as_ref().map(|record| &record.assignment) else {
             return LeaderPlan::default();
         };
-        if self.is_converting(assignment) && self.resignation(view).is_some() {
+
+        let allows_failover = view.mutations.is_active(Mutation::UpgradeAfterFailover) && self.converted.is_some();
+        if self.is_converting(assignment) && self.resignation(view).is_some() && !allows_failover {
             return LeaderPlan { waiting_on: vec![AssignmentWaitReason::MajorUpgrade], ..LeaderPlan::default() };
         }
 
@@ -486,13 +491,9 @@ impl MajorUpgrade {
         let held_back = self.held_back();
         if let Some(member) = held_back.and_then(|node| view.members.get_mut(&node)) {
             mark_incomplete(member, DataIncarnation(1));
-            member.report.get_or_insert_default().state = NodeState::Rejoining;
-        }
-
-        if let Some(member) = held_back.and_then(|node| view.members.get_mut(&node))
-            && view.mutations.is_active(Mutation::ForgetHeldBackNode)
-        {
-            member.kind = MemberKind::Witness;
+            let counts = !view.mutations.is_active(Mutation::ForgetHeldBackNode);
+            member.report.get_or_insert_default().state =
+                if counts { NodeState::Rejoining } else { NodeState::Joining };
         }
 
         let mut plan = match self.committed.as_ref().filter(|_| self.switch().replaces(assignment)) {
@@ -533,6 +534,16 @@ impl MajorUpgrade {
 
     // ---- Each data node. ----
 
+    /// Returns whether a node that has made the switch `completed` could still be a standby of the primary that the
+    /// switch `latest` replaces.
+    ///
+    /// A node that has not made a committed upgrade cannot. Starting its former database would invalidate the converted
+    /// one, or change the way back.
+    pub(super) fn could_replicate(&self, completed: u64, latest: u64) -> bool {
+        let is_roll_back = self.is_rolled_back() && self.switch().id == latest;
+        completed >= if is_roll_back { self.id } else { self.switch().id }
+    }
+
     /// Returns the restrictions for the node of `view`. `latest` is the id of the latest switch of any kind.
     pub(super) fn restrictions(&self, latest: u64, view: &NodeView) -> UpgradeRestrictions {
         let Some(assignment) = view.record.as_ref().map(|record| &record.assignment) else {
@@ -560,3 +571,6 @@ impl MajorUpgrade {
         }
     }
 }
+
+#[cfg(test)]
+mod tests;

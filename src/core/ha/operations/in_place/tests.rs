@@ -4,17 +4,15 @@
 use hasup_base::types::{BootTime, Generation, Lsn, Timeline};
 
 use super::*;
-use crate::assign::{AssignmentChange, AssignmentWaitReason};
+use crate::assign::AssignmentChange;
 use crate::decide::decide;
-use crate::heartbeat::{DataReport, HeartbeatView, NodeReport, PeerView};
+use crate::heartbeat::{HeartbeatView, NodeReport, PeerView};
 use crate::operations::data_switch::SwitchRules;
 use crate::persistent_state::{DataState, PersistentState};
 use crate::plan::{NodePlan, Step};
-use crate::record::{
-    AssignmentReason, DataMember, Durability, MemberKind, OperatorGoals, ResignReason, SyncStandbySet,
-};
+use crate::record::{AssignmentReason, DataMember, Durability, MemberKind, OperatorGoals, SyncStandbySet};
 use crate::timing::ProtocolTiming;
-use crate::view::{AppliedAssignment, GuardView, MemberView, MembershipStatus, NodeView, PostgresView};
+use crate::view::{AppliedAssignment, GuardView, MemberView, NodeView, PostgresView};
 
 const NOW: BootTime = BootTime(1 << 40);
 const FORMER_END: WalPosition = WalPosition { timeline: Timeline(4), lsn: Lsn(900) };
@@ -52,7 +50,7 @@ fn former_assignment() -> AppliedAssignment {
 }
 
 /// Returns the view of a standby that has ended generation 5, with restored or with former data.
-fn node_view(node: u64, is_restored: bool) -> NodeView {
+pub(in crate::operations) fn node_view(node: u64, is_restored: bool) -> NodeView {
     NodeView {
         now: NOW,
         me: NodeId(node),
@@ -103,7 +101,7 @@ fn report(node: u64, is_restored: bool) -> NodeReport {
 }
 
 /// Returns the leader's view of nodes that have restored data as `restored` says, `waited` after node 1 resigned.
-fn leader_view(restored: [bool; 3], waited: Duration) -> ClusterView {
+pub(in crate::operations) fn leader_view(restored: [bool; 3], waited: Duration) -> ClusterView {
     let member = |(node, is_restored)| {
         let report = Some(report(node, is_restored));
         let kind = MemberKind::Data;
@@ -150,7 +148,7 @@ fn leader_view(restored: [bool; 3], waited: Duration) -> ClusterView {
 }
 
 fn assigned(restore: &InPlaceRestore<()>, view: &ClusterView) -> Option<Assignment> {
-    match restore.assign_restored_data(view, "noon").change? {
+    match restore.assign(view, "noon")?.change? {
         AssignmentChange::SetAssignment { assignment, .. } => Some(*assignment),
         other => panic!("{other:?}"),
     }
