@@ -138,6 +138,12 @@ pub enum FaultTrigger {
     VotersChange,
     /// A change of the synchronous standby sets started.
     SetsChange,
+    /// A major upgrade began to stop the primary.
+    ConversionStarts,
+    /// A node reported that it is ready for the commit of a major upgrade.
+    NodeConverted,
+    /// A major upgrade or its roll-back was committed.
+    VersionSwitched,
 }
 
 /// A fault that is injected when a protocol event occurs, rather than at a fixed time.

@@ -13,7 +13,7 @@
 //! | `world` | the whole simulated cluster, and virtual time |
 //! | `invariants`, `handlers` | the invariant checks, and the event handlers |
 //! | `parallel`, `hosts`, `generate`, `run`, `schedule_file`, `translate`, `shrink` | generating, running, reading, printing and shrinking schedules |
-//! | `real_raft`, `schedules`, `mild_faults`, `non_members`, `no_database`, `formation`, `operations`, `placement`, `regressions`, `mutations` | tests, including those of the real Raft implementation |
+//! | `real_raft`, `schedules`, `mild_faults`, `non_members`, `no_database`, `formation`, `operations`, `major_upgrades`, `placement`, `regressions`, `mutations` | tests, including those of the real Raft implementation |
 
 #![cfg(test)]
 
@@ -28,6 +28,7 @@ mod handlers;
 mod hosts;
 mod invariants;
 mod lost_standbys;
+mod major_upgrades;
 mod mild_faults;
 mod mutations;
 mod network;
@@ -63,7 +64,7 @@ use crate::run::BatchReport;
 use crate::shrink::{SHRINK_RUN_BUDGET, shrink};
 
 /// The simulator's modules in dependency order: each may import only those before it.
-const ORDER: [&str; 35] = [
+const ORDER: [&str; 36] = [
     "rng",
     "clock",
     "disk",
@@ -94,6 +95,7 @@ const ORDER: [&str; 35] = [
     "no_database",
     "formation",
     "operations",
+    "major_upgrades",
     "lost_standbys",
     "obstacles",
     "placement",

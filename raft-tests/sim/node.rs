@@ -8,6 +8,7 @@ use hasup_ha::condition::NodeCondition;
 use hasup_ha::heartbeat::{HeartbeatState, NodeReport};
 use hasup_ha::minority_writes::MinorityWritePeriod;
 use hasup_ha::operations::data_switch::SwitchRules;
+use hasup_ha::operations::major_upgrade::SwitchAction;
 use hasup_ha::persistent_state::PersistentState;
 use hasup_ha::plan::Step;
 use hasup_ha::record::{MemberKind, OperatorGoals, ResignReason};
@@ -118,10 +119,11 @@ pub enum JobProgress {
         /// The time at which the write started.
         since: Time,
     },
-    /// The switch to the database of an in-place restore.
+    /// The switch to the data of an in-place restore, a major upgrade or a roll-back.
     Switch {
-        /// The id of the committed restore.
-        restore: u64,
+        /// The id of the committed switch.
+        id: u64,
+        action: SwitchAction,
     },
     /// A delay before the retry after an error.
     Pause,
@@ -229,7 +231,7 @@ pub struct SimDaemon {
     /// Without a database: the daemon's side of its connection to `hasup root`.
     pub root_link: RootLink,
     pub operations: DaemonOperations,
-    /// The restrictions of an in-place restore on the decision that is in progress.
+    /// The restrictions of a switch to prepared data on the decision that is in progress.
     pub switch_rules: SwitchRules,
 }
 

@@ -90,6 +90,10 @@ pub struct SimPostgres {
     pub accepts_minority_writes: bool,
     /// Whether the server is crashing, rather than being stopped by hasup.
     pub is_crashing: bool,
+    /// Whether the server was shut down cleanly, and has not started since.
+    pub is_shut_down: bool,
+    /// The number of starts so far.
+    pub starts: u64,
 }
 
 impl SimPostgres {
@@ -127,6 +131,8 @@ impl SimPostgres {
             partial_backup_position: None,
             accepts_minority_writes: false,
             is_crashing: false,
+            is_shut_down: false,
+            starts: 0,
         }
     }
 

@@ -9,7 +9,7 @@ use hasup_base::types::{Lsn, Timeline, WalPosition};
 
 use crate::rng::Time;
 
-/// One simulated primary's period of writing, from a promotion or the start of minority writes.
+/// One simulated primary's period of writing, from a promotion, the start of minority writes or a conversion.
 #[derive(Debug, Clone)]
 pub struct PrimaryInstance {
     /// The timeline number. A correct cluster never uses one twice (I7).
@@ -68,6 +68,13 @@ impl Wal {
     /// Returns whether this WAL is a prefix of `other`.
     pub fn is_prefix_of(&self, other: &Self) -> bool {
         self.end() <= other.end() && other.prefix(self.end()) == *self
+    }
+
+    /// Returns the system identifier of the database, or `None` if there is none. It is the index of the instance that
+    /// has created the database on timeline 1, with `initdb` or `pg_upgrade`.
+    pub fn system_identifier(&self, instances: &[PrimaryInstance]) -> Option<u64> {
+        let is_origin = |of: &usize| instances[*of].timeline == 1 && instances[*of].minority_since.is_none();
+        self.stretches.iter().map(|(of, _)| *of).rfind(is_origin).map(|of| of as u64)
     }
 
     /// Returns the end of this WAL as PostgreSQL reports it: a timeline and an LSN.

@@ -440,14 +440,30 @@ impl World {
             || newest.is_some_and(|record| record.commit_sets.iter().any(SyncStandbySet::allows_data_loss))
     }
 
-    /// Returns the in-place restore that the data of `instance` came from, or 0.
-    pub fn restore_of(&self, instance: usize) -> u64 {
-        self.operations.restore_of_instance.get(&instance).copied().unwrap_or(0)
+    /// Returns the switch that the data of `instance` came from, or 0.
+    pub fn switch_of(&self, instance: usize) -> u64 {
+        self.operations.switch_of_instance.get(&instance).copied().unwrap_or(0)
     }
 
-    /// Returns whether an in-place restore that is committed has undone the writes of `instance`.
-    pub fn is_restored_over(&self, instance: usize) -> bool {
-        self.raft.newest().operations.restore.as_ref().is_some_and(|it| it.committed > self.restore_of(instance))
+    /// Returns whether a committed restore or roll-back with an id of at most `until` has undone the writes of `instance`.
+    pub fn is_undone(&self, instance: usize, until: u64) -> bool {
+        self.operations.undone.iter().any(|(epoch, undone)| {
+            let is_of_epoch = *epoch == self.instances[instance].cluster_epoch;
+            is_of_epoch && undone.end <= until && undone.contains(&self.switch_of(instance))
+        })
+    }
+
+    /// Returns the system identifier of the database on `node`, or `None` if it has none.
+    pub fn system_identifier_of(&self, node: usize) -> Option<u64> {
+        self.nodes[node].pg.wal.system_identifier(&self.instances)
+    }
+
+    /// Returns whether `node` may stream, rewind or copy from `source`. A major upgrade changes the system identifier,
+    /// and a node compares that of the source with its own database's, or else with the cluster's.
+    pub fn has_same_database(&self, node: usize, source: usize) -> bool {
+        let host = &self.nodes[node];
+        let recorded = self.epoch_log(host.cluster_epoch)[host.applied].operations.system_identifier;
+        self.system_identifier_of(source) == self.system_identifier_of(node).or(Some(recorded))
     }
 
     /// Returns the standbys that stream from `node` and have caught up, with their flush positions.

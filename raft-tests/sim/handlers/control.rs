@@ -129,7 +129,7 @@ pub fn observe(world: &mut World, node: usize, token: u64) {
     epochs::update_startup_probe(world, node);
     let alone = minority_writes::minority_view(world, node);
     let mut view = Box::new(NodeView { minority: alone, ..node_view(world, node) });
-    super::in_place::restrict_view(world, node, &mut view);
+    super::data_switch::restrict_view(world, node, &mut view);
     let epoch = world.nodes[node].daemon_epoch;
     let delay = if world.rng.chance(20) { world.rng.millis(5, 150) } else { world.rng.micros(200, 2_500) };
     world.schedule_after(delay, Event::Decide { node, epoch, view });

@@ -49,6 +49,9 @@ pub fn recover(world: &mut World, node: usize, is_forced: bool) -> Result<(), St
     if !state.members.contains_key(&host.id) || host.kind == MemberKind::Witness {
         return Err("it is not a member with data".to_owned());
     }
+    if host.operations.switch_progress().1 {
+        return Err("it is switching to prepared data".to_owned());
+    }
     let own = world.epochs[life].generation;
     let survey = RecoveryView {
         now,
@@ -115,7 +118,7 @@ pub fn start_epoch(world: &mut World, node: usize, generation: ClusterEpoch) {
         options: state.options.clone(),
         removed: state.removed.clone(),
         overruled: state.overruled.clone(),
-        operations: Default::default(),
+        operations: state.operations.after_recovery(host.operations.switch_progress().0),
     };
     let group = RaftModel::new(begun, vec![[host.id].into()], world.raft.term + 1);
     let life = world.epochs.len();

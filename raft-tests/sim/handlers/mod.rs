@@ -3,10 +3,12 @@
 //! each other's handlers.
 
 pub mod control;
+mod data_switch;
 pub mod epochs;
 pub mod faults;
 mod guard;
 mod in_place;
+mod major_upgrade;
 mod minority_writes;
 mod network;
 mod non_members;

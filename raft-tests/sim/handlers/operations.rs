@@ -10,6 +10,7 @@ use hasup_ha::guards::Strictness;
 use hasup_ha::heartbeat::NodeReport;
 use hasup_ha::operations::ca_rotation::{CaRotation, RotationStep};
 use hasup_ha::operations::in_place::{InPlaceRestore, are_enough};
+use hasup_ha::operations::major_upgrade::MajorUpgrade;
 use hasup_ha::operations::membership::{ReplicaView, abandoned_removal, is_rebuild_over, removal};
 use hasup_ha::operations::restart::{RestartAction, RestartKind, RestartStep, RollingRestart, plan_restart};
 use hasup_ha::operations::secret_rotation::{RotatedSecret, SecretRotation, SecretStep};
@@ -18,7 +19,7 @@ use hasup_ha::operations::{Operation, admit, operations_in_goals};
 use hasup_ha::record::{DataMember, MemberKind};
 use hasup_ha::state::NodeState;
 
-use super::{faults, in_place, postgres, raft, switchover};
+use super::{faults, in_place, major_upgrade, postgres, raft, switchover};
 use crate::event::Event;
 use crate::faults::{Fault, NodeSelector};
 use crate::operation_state::{OperationKind, OperationState, OperationWrite};
@@ -71,6 +72,7 @@ pub fn running(state: &ClusterState, is_reachable: impl Fn(NodeId) -> bool) -> V
             .map(|it| Operation::Update(it.node)),
         records.restart.as_ref().and_then(|it| it.operation(EPOCH, active_node(state))),
         records.restore.as_ref().and_then(InPlaceRestore::operation),
+        records.upgrade.as_ref().and_then(MajorUpgrade::operation),
         records.secret.as_ref().and_then(|it| it.rotation.as_ref()).map(|_| Operation::SecretRotation),
         records.ca_rotation.as_ref().map(|_| Operation::CaRotation),
     ];
@@ -107,7 +109,8 @@ pub fn write(
     let mut new = expected.clone();
     change(&mut new);
     if new != expected {
-        raft::propose(world, None, 0, Command::Operation(Box::new(OperationWrite { node, expected, new, starts })));
+        let write = OperationWrite { node, expected, new, assignment: None, starts };
+        raft::propose(world, None, 0, Command::Operation(Box::new(write)));
     }
 }
 
@@ -115,6 +118,11 @@ pub fn write(
 pub fn on_step_committed(world: &mut World, write: &OperationWrite) {
     world.add_trace(|| format!("node {} writes {:?}", write.node + 1, write.new));
     world.operations.started.extend(write.starts);
+    if write.new.0.latest_switch() != write.expected.0.latest_switch() {
+        world.operations.undone.push((world.entered_epoch, write.new.0.undone_switches()));
+    }
+    major_upgrade::fire_triggers(world, write);
+
     let other = world.rng.between(0, world.nodes.len() as u64 - 1) as usize;
     let node = if world.rng.chance(700) { write.node } else { other };
     crash_by_chance(world, node);
@@ -210,9 +218,30 @@ fn start(
             // The archive has only WAL that the active node has acknowledged.
             let primary = &world.nodes[world.index_of(assignment.node)].pg;
             let plan = primary.wal.prefix(primary.acknowledged.saturating_sub(target as u64 * 25).max(10));
-            let is_possible = primary.is_source() && assignment.opened && are_enough(present.len(), data_nodes.len());
-            records.restore = Some(InPlaceRestore::begin(records.restore.as_ref(), 0, 0, plan, &present));
+            let is_of_version = plan.system_identifier(&world.instances) == Some(records.system_identifier);
+            let has_plan = primary.is_source() && assignment.opened && is_of_version;
+            let is_possible = has_plan && are_enough(present.len(), data_nodes.len());
+            let id = records.next_switch_id();
+            records.restore = Some(InPlaceRestore::begin(records.restore.as_ref(), id, 0, plan, &present));
             is_possible.then_some(Operation::InPlaceRestore { is_committed: false })?
+        }
+        OperationKind::MajorUpgrade => {
+            records.upgrade = Some(major_upgrade::begin(world, state, target)?);
+            do_all_stream(world, node, state)
+                .then_some(Operation::MajorUpgrade { is_committed: false, held_back: None })?
+        }
+        OperationKind::CancelUpgrade => {
+            records.upgrade =
+                Some(records.upgrade.as_ref().filter(|it| it.is_uncommitted())?.aborted("it was cancelled"));
+            return Some(());
+        }
+        OperationKind::FinishUpgrade => {
+            records.upgrade = Some(records.upgrade.as_ref().filter(|it| it.held_back().is_some())?.finished()?);
+            return Some(());
+        }
+        OperationKind::RollBack => {
+            records.upgrade = Some(records.upgrade.as_ref()?.with_roll_back(records.next_switch_id())?);
+            return Some(());
         }
         OperationKind::CaRotation => {
             let rotation = new_ca_rotation(world, &records.trusted_cas());
@@ -257,7 +286,9 @@ pub fn take_steps(world: &mut World, node: usize) {
     }
     switchover::advance_warm_up(world, node);
     let mut next = (state.operations.clone(), state.goals.clone());
-    for step in [update, restart, in_place::take_step, rotate_ca, rotate_secret, drop_ended_goals] {
+    for step in
+        [update, restart, in_place::take_step, major_upgrade::take_step, rotate_ca, rotate_secret, drop_ended_goals]
+    {
         step(world, node, &state, &mut next);
         if (&next.0, &next.1) != (&state.operations, &state.goals) {
             let has_locked = next.0.updates.lock.is_some() && state.operations.updates.lock.is_none();

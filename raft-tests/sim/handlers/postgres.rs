@@ -23,6 +23,8 @@ pub fn start(world: &mut World, node: usize) {
     pg.is_replayed = false;
     pg.receiver_started = false;
     pg.is_crashing = false;
+    pg.is_shut_down = false;
+    pg.starts += 1;
     // PostgreSQL starts with a synchronous standby name that no standby has. Its commits therefore wait from the
     // moment of promotion, however late the checkpointer reloads the names that are set before it.
     pg.sync_names = SyncStandbyNames::BlockAll;
@@ -169,7 +171,7 @@ pub fn on_promoted(world: &mut World, node: usize) {
             streams::stop_sender(world, stream);
         }
     }
-    world.operations.restore_of_instance.insert(instance, world.nodes[node].operations.switch_progress().0);
+    world.operations.switch_of_instance.insert(instance, world.nodes[node].operations.switch_progress().0);
     crate::invariants::on_promoted(world, node, instance);
     let delay = world.rng.millis(1, 20);
     world.schedule_after(delay, Event::Write { node, epoch });
@@ -243,6 +245,7 @@ pub fn acknowledge_commits(world: &mut World, node: usize, lsn: u64) {
         world.instances[instance].acknowledged = upto;
         return crate::invariants::on_minority_write(world, node);
     }
+    crate::invariants::l35_major_upgrade::check_durability(world, node, instance, upto);
     if !world.may_lose(instance) {
         crate::invariants::on_acknowledged(world, node, instance, upto);
         world.instances[instance].acknowledged = world.instances[instance].acknowledged.max(upto);

@@ -202,7 +202,7 @@ pub fn leader_assign(world: &mut World, node: usize, term: u64, read: usize) {
         control::wake_control_loop(world, node);
     }
     let Some(view) = cluster_view(world, node, read) else { return };
-    let Some(assigned) = super::in_place::assign_during_restore(world, node, &view) else { return };
+    let Some(assigned) = super::data_switch::plan_as_leader(world, node, read, &view) else { return };
     let Some(daemon) = &mut world.nodes[node].daemon else { return };
     let assigned = daemon.blocked_transfers.amend(&view, term, assigned);
     let Some(order) = assigned.change else { return };
@@ -332,7 +332,8 @@ pub fn commit(world: &mut World, mut proposal: Proposal) {
             }
         }
         Command::Operation(write) => {
-            if (&state.operations, &state.goals) != (&write.expected.0, &write.expected.1) {
+            let is_reassigned = write.assignment.is_some_and(|expected| record.is_none_or(|(_, at)| *at != expected));
+            if is_reassigned || (&state.operations, &state.goals) != (&write.expected.0, &write.expected.1) {
                 return;
             }
             super::operations::on_step_committed(world, &write);

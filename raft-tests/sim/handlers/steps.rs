@@ -294,9 +294,8 @@ fn advance(world: &mut World, node: usize, step: &Step, phase: u32, spent: Time)
         }
         Step::Rejoin { from, .. } | Step::CopyDatabase { from, .. } => {
             let from = world.index_of(*from);
-            if phase == 0
-                && !(world.can_reach(node, from) && world.can_reach(from, node) && world.nodes[from].pg.is_source())
-            {
+            let is_source = world.nodes[from].pg.is_source() && world.has_same_database(node, from);
+            if phase == 0 && !(world.can_reach(node, from) && world.can_reach(from, node) && is_source) {
                 // Destroy no data while the source is unavailable.
                 delay_retry(world, node, PostgresJob::Rebuilding, "the active node cannot be copied from");
                 return StepProgress::Failed;
@@ -607,7 +606,7 @@ pub fn advance_job(world: &mut World, node: usize, number: u64) {
     let again = |delay: Time| (delay, Event::Job { node, epoch, job: number });
     let (delay, event) = match running.work.clone() {
         JobProgress::Pause => return end_job(world, node),
-        JobProgress::Switch { restore } => match super::in_place::advance_switch(world, node, restore) {
+        JobProgress::Switch { id, action } => match super::data_switch::advance_switch(world, node, id, action) {
             Some(delay) => again(delay),
             None => return end_job(world, node),
         },
@@ -672,6 +671,7 @@ pub fn advance_job(world: &mut World, node: usize, number: u64) {
                     daemon.cleanly_stopped = Some(CleanStop { generation, at, standbys });
                 }
                 postgres::on_exit(world, node);
+                world.nodes[node].pg.is_shut_down = true;
                 return end_job(world, node);
             } else if world.now - since > crate::node::to_virtual_time(world.timing.clean_stop_timeout) {
                 postgres::kill(world, node, 5 * MS);
@@ -682,7 +682,7 @@ pub fn advance_job(world: &mut World, node: usize, number: u64) {
             let pg = &world.nodes[active].pg;
             let reaches =
                 world.can_reach(node, active) && world.can_reach(active, node) && world.nodes[active].frozen.is_none();
-            if !reaches || !pg.is_source() || pg.promoted != promoted {
+            if !reaches || !pg.is_source() || pg.promoted != promoted || !world.has_same_database(node, active) {
                 return fail_job(world, node, "the active node's history cannot be read");
             }
             let own = &world.nodes[node].pg.wal;
@@ -709,7 +709,7 @@ pub fn advance_job(world: &mut World, node: usize, number: u64) {
             let pg = &world.nodes[from].pg;
             let reaches =
                 world.can_reach(node, from) && world.can_reach(from, node) && world.nodes[from].frozen.is_none();
-            if !reaches || !pg.is_source() {
+            if !reaches || !pg.is_source() || !world.has_same_database(node, from) {
                 return fail_job(world, node, "the active node cannot be copied from");
             }
             if let Some(why) = world.disk_refuses(node) {

@@ -48,6 +48,7 @@ pub fn connect(world: &mut World, node: usize) {
         && (sender.is_primary() || (pg.is_fetching && sender.can_serve_fetch()))
         && sender.admits_standbys
         && !is_busy
+        && world.has_same_database(node, primary)
         && pg.wal.is_prefix_of(&sender.wal);
     if !is_let_in {
         let delay = world.rng.millis(100, 300);

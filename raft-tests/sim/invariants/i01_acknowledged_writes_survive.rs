@@ -18,9 +18,9 @@ pub fn check(world: &mut World, node: usize, instance: usize) {
         // Minority writes are not part of the cluster's history (L28).
         former.generation < generation && former.cluster_epoch == life && former.minority_since.is_none()
     };
-    // An in-place restore undoes writes on purpose, and L33 checks where they remain.
-    let has_same_data = |former: &usize| world.restore_of(*former) == world.restore_of(instance);
-    let lost = (0..instance).filter(is_before).filter(has_same_data).find(|former| {
+    // An in-place restore and a roll-back undo writes on purpose, and L33 checks where they remain.
+    let is_kept = |former: &usize| !world.is_undone(*former, world.switch_of(instance));
+    let lost = (0..instance).filter(is_before).filter(is_kept).find(|former| {
         let acknowledged = world.instances[*former].acknowledged;
         let began = world.instances[*former].start.end() + 1;
         // The first WAL record after a promotion is not a client's commit.

@@ -11,7 +11,7 @@ use crate::world::World;
 
 /// Checks I5 for an assignment that names a node to be promoted.
 pub fn check_assignment(world: &mut World, old: &ClusterState, new: &ClusterState) {
-    let restore = old.operations.restore.as_ref();
+    let records = &old.operations;
     let (Some((old, _)), Some((new, _))) = (&old.record, &new.record) else { return };
     if new.promoted == old.promoted {
         return;
@@ -33,9 +33,8 @@ pub fn check_assignment(world: &mut World, old: &ClusterState, new: &ClusterStat
     }
     let mut chain: Vec<PriorAssignment> = old.since_opened.clone();
     chain.push(old.to_prior());
-    // The failover to restored data need not account for the commits of the former data (L33).
-    let is_to_restored_data = restore.is_some_and(|restore| restore.replaces(old) && !restore.replaces(new));
-    for record in chain.iter().filter(|_| !is_to_restored_data) {
+    // The failover to prepared data need not account for the commits of the former data (L33, L35).
+    for record in chain.iter().filter(|_| !records.replaces(old)) {
         let primary = world.index_of(record.node);
         if world.nodes[primary].disk.durable.resigned >= record.generation {
             continue;

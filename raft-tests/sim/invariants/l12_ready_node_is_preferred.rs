@@ -20,8 +20,8 @@ pub fn check_choice(world: &mut World, view: &ClusterView, new: &Assignment) {
     // An operator's wishes and the files that were written without quorum take precedence.
     let is_requested = view.goals.switchover.as_ref().is_some_and(|goal| goal.to == Some(new.node));
     let may_have_files = !world.has_database && view.minority == MinorityPolicy::Active;
-    let is_restore = world.raft.newest().operations.restore.is_some();
-    if !has_obstacle(new.node) || is_requested || may_have_files || is_restore || view.goals.pause.is_some() {
+    let has_switched = world.raft.newest().operations.latest_switch() > 0;
+    if !has_obstacle(new.node) || is_requested || may_have_files || has_switched || view.goals.pause.is_some() {
         return;
     }
 

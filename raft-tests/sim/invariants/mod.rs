@@ -15,6 +15,7 @@ pub mod i13_non_members_do_no_harm;
 mod l12_ready_node_is_preferred;
 mod l31_no_database;
 mod l33_in_place_restore;
+pub mod l35_major_upgrade;
 
 use hasup_base::types::Generation;
 use hasup_ha::heartbeat::Heartbeat;
@@ -29,6 +30,7 @@ use crate::world::World;
 pub fn on_run_end(world: &mut World) {
     i10_writes_resume::check(world);
     l33_in_place_restore::check_end(world);
+    l35_major_upgrade::check_end(world);
     i12_minority_writes_are_bounded::check_no_write_is_lost(world);
     i13_non_members_do_no_harm::check_no_write_is_lost(world);
 }
@@ -49,7 +51,7 @@ pub fn on_promoted(world: &mut World, node: usize, instance: usize) {
 
 /// Runs the checks for a commit that is acknowledged as safely replicated.
 pub fn on_acknowledged(world: &mut World, node: usize, instance: usize, lsn: u64) {
-    if world.is_restored_over(instance) {
+    if world.is_undone(instance, u64::MAX) {
         return;
     }
     i02_late_acknowledgements_survive::check(world, node, instance, lsn);
@@ -60,6 +62,7 @@ pub fn on_acknowledged(world: &mut World, node: usize, instance: usize, lsn: u64
 pub fn on_served(world: &mut World, node: usize) {
     i11_superseded_nodes_stop::check(world, node);
     i13_non_members_do_no_harm::check_served(world, node);
+    l35_major_upgrade::check_served(world, node);
 }
 
 /// Runs the checks for an acknowledged minority write.
@@ -100,10 +103,17 @@ pub fn on_lease(world: &mut World, node: usize) {
 /// Runs the checks that follow a decision of a node's control loop.
 pub fn on_decided(world: &mut World, node: usize) {
     i09_one_node_serves::check(world, node);
+    l35_major_upgrade::check_way_back(world, node);
 }
 
 /// Runs the checks for a new state that the Raft log has committed.
 pub fn on_committed(world: &mut World, old: &ClusterState, new: &ClusterState) {
+    l35_major_upgrade::check_state(world, old, new);
+    // An assignment that was proposed before the commit of a switch may follow it. Its data has been replaced since.
+    if new.record.as_ref().is_some_and(|(assignment, _)| new.operations.replaces(assignment)) {
+        return;
+    }
+
     i05_old_primary_cannot_commit::check_assignment(world, old, new);
     if world.has_database {
         i02_late_acknowledgements_survive::check_established(world, old, new);
