@@ -24,6 +24,7 @@ CASES = {
     "hasup_backup_encrypt: ture": "hasup_backup_encrypt must be",
     "hasup_backup_target: true": "hasup_backup_target must be",
     "hasup_backup_target: VAULTED": "need hasup_recovery_key_file",
+    "hasup_postgres_major: latest": "hasup_postgres_major must be",
     "hasup_pool: enabled": "hasup_pool must be",
     "hasup_pool_flags: --network": "hasup_pool_flags must be",
     "hasup_receivers: [{name: chat, state: removed}]": "Item 1 of hasup_receivers",

@@ -24,6 +24,13 @@ hasup_updates: null
 
 # The remaining variables apply to the cluster, and must be the same for all hosts.
 
+# PostgreSQL's major version. The role installs postgresql-N, and upgrades a cluster that runs an older version.
+hasup_postgres_major: null
+# Further flags of `hasup postgres upgrade`, such as [--max-pause=1m, --no-way-back].
+hasup_postgres_upgrade_flags: []
+# True finishes an upgrade: the held-back node deletes the former database, which was the way back.
+hasup_postgres_upgrade_finish: false
+
 # As in `hasup options set`: {degrade_after: 30s}
 hasup_options: {}
 # As in `hasup postgres set`. A null value unsets a setting. If one needs a rolling restart, the role runs it.

@@ -98,9 +98,11 @@ def survey() -> Any:
     else:
         state = "empty"
     try:
-        members = [node["name"] for node in status_with_quorum(identity["name"])["nodes"]] if identity else []
+        nodes = status_with_quorum(identity["name"])["nodes"] if identity else []
     except Failure:
-        members = []
+        nodes = []
+    members = [node["name"] for node in nodes]
+    held_back = [node["name"] for node in nodes if node.get("held_back_on")]
     return {
         "state": state,
         "data_dir": str(data),
@@ -108,6 +110,8 @@ def survey() -> Any:
         "cluster": identity.get("cluster_id"),
         "has_quorum": bool(members),
         "members": members,
+        "has_held_back_node": bool(held_back),
+        "is_held_back": identity.get("name") in held_back,
         "has_root_key": NODE_FILE.with_name("root.key").exists(),
         "has_foreign_node_file": node_file is not None and not node_file.startswith("# Managed by Ansible"),
         "stopped_units": [unit for unit in UNITS if run("systemctl", "is-active", unit).returncode],
@@ -151,6 +155,28 @@ def wait_until_healthy(name: str, timeout: str) -> Any:
         return {"needs_switchover": status["state"] == "active" and "standby" in states}
 
     return retry(timeout, attempt)
+
+
+def wait_until_working(name: str, timeout: str) -> Any:
+    """Like `wait_until_healthy`, but accepts a node that is held back after a major upgrade of PostgreSQL."""
+    if not any(node.get("held_back_on") for node in retry(timeout, lambda: status_with_quorum(name))["nodes"]):
+        return wait_until_healthy(name, timeout)
+
+    def attempt() -> Any:
+        status = status_with_quorum(name)
+        states = {node["state"] for node in status["nodes"] if not (node.get("held_back_on") and node["is_reachable"])}
+        if status["cluster"].get("paused") or "active" not in states or not states <= {"active", "standby", "witness"}:
+            raise Failure(f"The cluster is not healthy: {describe(status)}")
+        return {}
+
+    return retry(timeout, attempt)
+
+
+def finish_upgrade() -> Any:
+    """Gives up the way back of a major upgrade if there is one, and waits until the held-back node has caught up."""
+    if not hasup("postgres", "upgrade")["way_back"]:
+        return {"changed": False}
+    return {"changed": hasup("postgres", "upgrade", "--finish", "--yes")["changed"]}
 
 
 def replace(name: str, timeout: str) -> Any:
@@ -244,6 +270,8 @@ if __name__ == "__main__":
         pending,
         wait_for_quorum,
         wait_until_healthy,
+        wait_until_working,
+        finish_upgrade,
         replace,
         set_access_rules,
         connect_exporter,

@@ -25,7 +25,7 @@
       ansible.builtin.command: hasup --json postgres restart
       register: hasup_result
       changed_when: hasup_result.rc == 0 and (hasup_result.stdout | from_json).changed
-      when: hasup_is_whole_group
+      when: hasup_is_whole_group and not hasup_has_held_back_node
 
 - name: Set the access rules
   ansible.builtin.command:

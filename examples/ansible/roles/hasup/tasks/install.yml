@@ -28,6 +28,7 @@
   ansible.builtin.apt:
     name: >-
       {{ hasup_postgres_packages + ['dbus']
+         + (['postgresql-' ~ hasup_postgres_major] if hasup_postgres_major is not none and not hasup_is_witness else [])
          + (['pgbouncer'] if hasup_pool | default(false, true) | bool else [])
          + (['pgbackrest'] if hasup_backup_target not in [none, false] else [])
          + (['openssh-client'] if hasup_backup_target | string is match('sftp:') else [])

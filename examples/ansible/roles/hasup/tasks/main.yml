@@ -32,8 +32,25 @@
         - name: Form the cluster
           ansible.builtin.import_tasks: form.yml
 
+        # No node can be restarted safely while another is held back.
+        - name: Finish an earlier upgrade of PostgreSQL
+          ansible.builtin.import_tasks: finish_upgrade.yml
+          run_once: true  # noqa: run-once[task]
+          delegate_to: "{{ hasup_delegate }}"
+          when: hasup_has_held_back_node
+
         - name: Upgrade and restart the nodes
           ansible.builtin.import_tasks: upgrade.yml
+
+        - name: Upgrade PostgreSQL
+          ansible.builtin.import_tasks: major_upgrade.yml
+          run_once: true  # noqa: run-once[task]
+          delegate_to: "{{ hasup_delegate }}"
+          when: hasup_is_whole_group
+
+        - name: Find out which node is held back now
+          ansible.builtin.import_tasks: survey.yml
+          when: hasup_is_whole_group and (hasup_postgres_major is not none or hasup_postgres_upgrade_finish | bool)
 
         - name: Configure the cluster
           ansible.builtin.import_tasks: configure.yml
@@ -48,6 +65,8 @@
 
         - name: Wait until the cluster is healthy
           ansible.builtin.import_tasks: wait.yml
+          vars:
+            hasup_condition: wait_until_working
           when: hasup_is_whole_group
 
         - name: Connect postgres_exporter to this node's PostgreSQL
@@ -56,4 +75,4 @@
             stdin: "{{ hasup_program }}"
           register: hasup_result
           changed_when: hasup_result.rc == 0 and (hasup_result.stdout | from_json).changed
-          when: hasup_has_exporter
+          when: hasup_has_exporter and not hasup_node.is_held_back | default(false)

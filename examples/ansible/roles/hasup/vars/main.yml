@@ -27,16 +27,20 @@ hasup_hosts_to_replace: "{{ hasup_replace.split(',') | select | list if hasup_re
 hasup_node: "{{ hasup_nodes[inventory_hostname] }}"
 hasup_members: "{{ hasup_nodes | dict2items | selectattr('value.state', '==', 'member') | list }}"
 hasup_quorum: "{{ hasup_members | selectattr('value.has_quorum') | list }}"
-# The host that runs the commands for the cluster. A token from a node without root's key would spread another key.
+hasup_has_held_back_node: "{{ hasup_quorum | selectattr('value.has_held_back_node') | list | length > 0 }}"
+# The host that runs the commands for the cluster. A token from a node without root's key would spread another key, and a
+# node that is held back on the former version of PostgreSQL cannot check settings.
 hasup_delegate: >-
-  {{ ((hasup_quorum | selectattr('value.has_root_key') | list + hasup_quorum) | map(attribute='key') | list + hasup_hosts)[0] }}
+  {{ ((hasup_quorum | selectattr('value.has_root_key') | sort(attribute='value.is_held_back')
+       + hasup_quorum | sort(attribute='value.is_held_back'))
+      | map(attribute='key') | list + hasup_hosts)[0] }}
 hasup_is_lost: >-
   {{ hasup_node.state in ['empty', 'unclear']
      and hasup_node_name in hasup_quorum | map(attribute='value.members') | flatten }}
 # The variables that the tasks set. Any other with the role's prefix is a misspelling.
 hasup_runtime_variables:
-  [hasup_contact, hasup_copied, hasup_health, hasup_installed, hasup_mistake, hasup_nodes, hasup_pending, hasup_result, hasup_root_key,
-   hasup_status, hasup_survey, hasup_token]
+  [hasup_condition, hasup_contact, hasup_copied, hasup_health, hasup_installed, hasup_mistake, hasup_nodes, hasup_pending, hasup_result,
+   hasup_root_key, hasup_status, hasup_survey, hasup_token]
 # The types that templates/types.j2 accepts.
 hasup_variable_types:
   hasup_postgres_packages: [list]
@@ -45,6 +49,9 @@ hasup_variable_types:
   hasup_node_settings: [mapping]
   hasup_declarations: [text, "null"]
   hasup_updates: [boolean, "null"]
+  hasup_postgres_major: [number, "null"]
+  hasup_postgres_upgrade_flags: [list]
+  hasup_postgres_upgrade_finish: [boolean]
   hasup_options: [mapping]
   hasup_postgres_settings: [mapping]
   hasup_access_rules: [list, "null"]
