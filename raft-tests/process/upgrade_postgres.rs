@@ -1,4 +1,5 @@
-//! Runs the commands of the manual's page `upgrade-postgres`, forward and back.
+//! Tests `hasup start --adopt --from` with a database that was converted by hand, with the commands in
+//! `upgrade_postgres.md`. The tests of `hasup postgres upgrade` are in `major_upgrade.rs`.
 
 use std::fs;
 use std::io::Write;
@@ -16,7 +17,7 @@ use crate::node::{TestNode, find_active, form_cluster, is_healthy_cluster};
 use crate::restore_cluster::{ACCESS_RULE, LONG_LEASE, TestTarget, skip_reason, succeed};
 use crate::services::RootProcess;
 
-const PAGE: &str = include_str!("../../src/manual/upgrade-postgres.md");
+const PAGE: &str = include_str!("upgrade_postgres.md");
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// An operator who types the page's commands. The test's nodes stand in for systemd.
@@ -153,7 +154,7 @@ fn manual_upgrades_to_a_new_major_version_and_back() {
     assert!(!has_succeeded && String::from_utf8_lossy(&ended.stdout).contains("WAL segment sizes"), "{ended:?}");
     let converted = Path::new(&work.path).join("work");
     assert!(converted.join("old/PG_VERSION").exists(), "the commands after pg_upgrade have run");
-    assert!(!converted.join("data").exists(), "step 4 could adopt an empty database");
+    assert!(!converted.join("data").exists(), "the new cluster could adopt an empty database");
     fs::remove_dir_all(converted).unwrap();
     operator.run(&mut nodes[0], convert);
     operator.run(&mut nodes[0], start);

@@ -4,6 +4,7 @@
 mod ca;
 mod cancel;
 mod database_view;
+pub(crate) mod major_upgrade;
 pub(super) mod mode;
 mod pause;
 pub(crate) mod peer_requests;
@@ -57,6 +58,7 @@ use super::backup::{self, BackupParts};
 use super::cluster::ca::{create_join_token, decrypt_cluster_ca};
 use super::cluster::errors::{ApiResult, refusal_error};
 use super::cluster::lost_raft_log::evict_member_with_lost_raft_log;
+use super::cluster::major_upgrade::require_not_held_back;
 use super::cluster::removal::{RemovalCause, remove_member};
 use super::cluster::replacement::mark_member_for_replacement;
 use super::cluster::{Cluster, STORE_WRITE_TIMEOUT, member_name};
@@ -125,6 +127,7 @@ fn needs_database(request: &NodeRequest) -> bool {
             | NodeRequest::PostgresList
             | NodeRequest::PostgresSet { .. }
             | NodeRequest::PostgresRestart { .. }
+            | NodeRequest::MajorUpgrade(_)
             | NodeRequest::PostgresTlsShow
             | NodeRequest::PostgresTlsSet(_)
             | NodeRequest::AccessAdd { .. }
@@ -357,6 +360,11 @@ impl ApiRequestDispatcher {
         ) {
             self.removal_guard.require_finished_takeover().await?;
         }
+        if matches!(request, NodeRequest::PostgresSet { .. } | NodeRequest::AccessAdd { .. }) {
+            let consequence = "it cannot check the change, and you must run the command on another data node";
+            require_not_held_back(&self.cluster.store.state(), self.cluster.local_node.me, consequence)?;
+        }
+
         match request {
             NodeRequest::Switchover { to, force } => {
                 self.switchovers
@@ -422,6 +430,7 @@ impl ApiRequestDispatcher {
             NodeRequest::PostgresTlsSet(body) => self.tls_admin.set(body).await,
             NodeRequest::PostgresRestart { cancel: true, .. } => self.restarter.cancel().await,
             NodeRequest::PostgresRestart { all, cancel: false } => self.restarter.order(all).await,
+            NodeRequest::MajorUpgrade(request) => major_upgrade::handle(&self.cluster, &self.database, request).await,
             NodeRequest::TokenCreate { ttl } => create_join_token(&self.cluster, ttl).await,
             NodeRequest::TokenList => {
                 let state = self.cluster.store.state();

@@ -47,6 +47,7 @@ mod tracker;
 pub(crate) mod user_slots;
 pub(crate) mod wal_senders;
 mod warnings;
+pub(crate) mod way_back;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

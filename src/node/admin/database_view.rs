@@ -22,6 +22,7 @@ use tokio::time::timeout;
 
 pub(super) use self::log::read_local_log;
 use crate::cluster::errors::{ApiResult, format_error_chain, refusal_error};
+use crate::cluster::major_upgrade::require_not_held_back;
 use crate::cluster::notice::PeerNotice;
 use crate::cluster::{Cluster, find_member, member_name, with_member_names};
 use crate::database::LocalDatabase;
@@ -57,6 +58,7 @@ pub(super) async fn report_activity(
     if !member.capabilities().holds_data {
         return Err(refusal_error(format!("{} is a witness and holds no database. Name a data node", member.name)));
     }
+    require_not_held_back(&state, member.id, "it has no activity to show")?;
 
     let activity = if member.id == cluster.local_node.me {
         query_local_activity(cluster, database, with_texts).await?

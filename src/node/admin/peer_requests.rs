@@ -17,6 +17,7 @@ use hasup_services::RootClient;
 use hasup_store::tables::ReplicatedState;
 
 use super::database_view::{query_local_activity, read_local_log};
+use super::major_upgrade::report::query_local_version;
 use super::restart::RollingRestarter;
 use super::salvage::list_salvage_for_peer;
 use crate::backup::{self, BackupParts};
@@ -227,6 +228,10 @@ impl PeerDispatcher {
                         let request = serde_json::from_str(&json).map_err(peer_refusal_because)?;
                         let result = self.tls.handle(&request).await;
                         Ok(PeerResponse::Admin(serde_json::to_vec(&result).map_err(peer_refusal_because)?))
+                    }
+                    PeerNotice::DatabaseVersion => {
+                        let version = query_local_version(&self.database).await;
+                        Ok(PeerResponse::Admin(serde_json::to_vec(&version).map_err(peer_refusal_because)?))
                     }
                     PeerNotice::StaleCollations => {
                         let findings = self.database.warnings.collations.own_findings();

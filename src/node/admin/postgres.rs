@@ -22,6 +22,7 @@ use hasup_store::tables::{Command, ReplicatedState, releases};
 
 use crate::cluster::errors::{ApiResult, format_error_chain, refusal_error};
 use crate::cluster::notice::PeerNotice;
+use crate::cluster::operations::held_back_node;
 use crate::cluster::{Cluster, STORE_WRITE_TIMEOUT, member_name};
 use crate::database::LocalDatabase;
 use crate::database::access_rules::validate_rule_change;
@@ -62,9 +63,10 @@ fn node_names<'a>(state: &ReplicatedState, nodes: impl IntoIterator<Item = &'a N
     nodes.into_iter().map(|node| member_name(*node, state)).collect()
 }
 
-/// Returns the names of the data nodes that sent no settings report.
+/// Returns the names of the data nodes that sent no settings report, although their PostgreSQL should run.
 pub(super) fn nodes_without_report(state: &ReplicatedState, reports: &BTreeMap<NodeId, SharedReport>) -> Vec<String> {
-    let data = state.members.values().filter(|member| member.capabilities().holds_data);
+    let held_back = held_back_node(state);
+    let data = state.members.values().filter(|member| member.capabilities().holds_data && Some(member.id) != held_back);
     data.filter(|member| !reports.contains_key(&member.id)).map(|member| member.name.to_string()).collect()
 }
 

@@ -32,7 +32,9 @@ use hasup_postgres::config::operator_tls::{CertificateFiles, OperatorTls};
 use hasup_store::tables::{Command, ReplicatedState, releases};
 
 use crate::cluster::errors::{ApiResult, refusal_error};
+use crate::cluster::major_upgrade::require_not_held_back;
 use crate::cluster::notice::PeerNotice;
+use crate::cluster::operations::held_back_node;
 use crate::cluster::{Cluster, STORE_WRITE_TIMEOUT};
 use crate::database::parts::DatabaseParts;
 use crate::database::tls::{TlsRecord, TlsRequest, TlsSync, nodes_use_password};
@@ -89,6 +91,10 @@ impl TlsAdmin {
         let is_first = current == OperatorTls::default();
         if is_first && wanted == current {
             return Ok(ActionResponse::unchanged("No certificates of another CA are set"));
+        }
+
+        if let Some(node) = held_back_node(&state).filter(|_| is_first) {
+            require_not_held_back(&state, node, "its database cannot receive the nodes' password")?;
         }
 
         // Later changes must be possible while a node is down. It checks its files when it returns.

@@ -16,6 +16,7 @@ use hasup_store::tables::{ReplicatedState, releases};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::cluster::errors::{ApiResult, refusal_error};
+use crate::cluster::major_upgrade::require_not_held_back;
 use crate::cluster::operations::start_member_change;
 use crate::cluster::pause::require_not_paused;
 use crate::cluster::removal::require_enough_remaining_replicas;
@@ -58,6 +59,7 @@ pub(super) async fn request_standby_rebuild(
         ))),
         false => Ok(()),
     };
+    require_not_held_back(&state, id, "it is not rebuilt")?;
     require_standby(&state)?;
     require_all_versions_support_rebuild(&state)?;
     require_not_paused(&state)?;

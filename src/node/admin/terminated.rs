@@ -13,6 +13,7 @@ use hasup_ha::quorum::majority_of_every;
 use hasup_ha::record::{Assignment, DataMember};
 
 use crate::cluster::errors::{ApiResult, refusal_error};
+use crate::cluster::major_upgrade::lost_way_back_note;
 use crate::cluster::removal::{ROTATION_ADVICE, RemovalCause, remove_member};
 use crate::cluster::{Cluster, find_member, member_name};
 
@@ -114,6 +115,7 @@ pub(super) async fn remove_terminated_members(
             "{name} is not gone for good: {because}. Nothing was removed. `hasup nodes remove {name}` removes it all the same"
         )));
     }
+    let before_removals = cluster.store.state();
     let mut removed: Vec<String> = Vec::new();
     loop {
         // Check again, as each removal changes what commits and votes depend on.
@@ -130,12 +132,16 @@ pub(super) async fn remove_terminated_members(
         }
         removed.push(next);
     }
+
+    let members = removed.iter().filter_map(|name| before_removals.member_named(name));
+    let way_back: String = members.map(|member| lost_way_back_note(&before_removals, member.id)).collect();
     Ok(ActionResponse::outcome(
         !removed.is_empty(),
         match removed.as_slice() {
             [] => "No node was removed: none is gone for good".to_owned(),
             removed => format!(
-                "Removed from the cluster: {}. If one of them starts again, run `hasup destroy --yes` there. {ROTATION_ADVICE}",
+                "Removed from the cluster: {}{way_back}. If one of them starts again, run `hasup destroy --yes` there. \
+                 {ROTATION_ADVICE}",
                 removed.join(", ")
             ),
         },

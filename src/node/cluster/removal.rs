@@ -18,6 +18,7 @@ use hasup_store::tables::{Command, ReplicatedState, exclusion, releases};
 use tokio::time::sleep;
 
 use super::errors::{ApiResult, refusal_error};
+use super::major_upgrade::{lost_way_back_note, require_not_held_back};
 use super::operations::{removal_of, start_member_change};
 use super::{Cluster, OPERATOR_REQUEST_RULE, STORE_WRITE_TIMEOUT, find_member, member_name};
 
@@ -79,7 +80,9 @@ pub(crate) async fn remove_member(cluster: &Cluster, name: &str, cause: RemovalC
         RemovalCause::Autopilot => (format!("{name} is dead, and enough other servers vote"), "cleanup_dead_servers"),
         RemovalCause::Replaced => (format!("a server with an empty disk has the name or address of {name}"), "L32"),
     };
-    let why = DecisionExplanation { facts: vec![fact], rule: rule.to_owned(), step: format!("removes {name}") };
+    let way_back = lost_way_back_note(&state, id);
+    let why =
+        DecisionExplanation { facts: vec![fact + &way_back], rule: rule.to_owned(), step: format!("removes {name}") };
     let ordered = |state: &ReplicatedState| {
         require_not_active(state)?;
         require_enough_remaining_replicas(cluster, state, id, "Nothing was removed")?;
@@ -134,7 +137,8 @@ pub(crate) async fn remove_member(cluster: &Cluster, name: &str, cause: RemovalC
         false => "",
     };
     Ok(ActionResponse::response(format!(
-        "{name} was removed from the cluster. Run `hasup destroy --yes` there before it joins again{clients}. {ROTATION_ADVICE}"
+        "{name} was removed from the cluster{way_back}. Run `hasup destroy --yes` there before it joins again{clients}. \
+         {ROTATION_ADVICE}"
     )))
 }
 
@@ -216,6 +220,7 @@ pub(crate) fn require_enough_remaining_replicas(
         }
     };
 
+    require_not_held_back(state, lacking, &format!("too few nodes would hold the database without {name}"))?;
     let lost = member_name(lacking, state);
     if !cluster.local_node.has_database {
         return Err(refusal_error(format!(

@@ -24,6 +24,7 @@ use hasup_net::tls::host_of;
 use hasup_store::tables::{Command, ReplicatedState};
 
 use super::errors::{ApiResult, refusal_error};
+use super::major_upgrade::lost_way_back_note;
 use super::operations::start_operation;
 use super::removal::is_ready_for_removal;
 use super::version::require_all_versions_support_rebuild;
@@ -99,8 +100,9 @@ pub(crate) async fn mark_member_for_replacement(cluster: &Cluster, name: &str) -
     };
     start_operation(cluster, Operation::LostNodeRemoval(id), event, keep).await?;
     let part = cluster.wording("its part in votes and commits", "its vote");
+    let way_back = lost_way_back_note(&state, id);
     Ok(ActionResponse::response(format!(
-        "The place of {name} is kept for another machine: its name, its priority and {part}"
+        "The place of {name} is kept for another machine: its name, its priority and {part}{way_back}"
     )))
 }
 

@@ -33,6 +33,7 @@ use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Notify;
 
+use crate::cluster::operations::held_back_node;
 use crate::cluster::{Cluster, member_name};
 
 /// The number of damaged files that a message names.
@@ -240,7 +241,8 @@ fn active_node(cluster: &Cluster) -> Option<NodeId> {
 fn other_data_nodes(cluster: &Cluster) -> Vec<NodeId> {
     let state = cluster.store.state();
     let data_nodes = state.members.values().filter(|member| member.capabilities().holds_data);
-    data_nodes.map(|member| member.id).filter(|node| *node != cluster.local_node.me).collect()
+    let excluded = [Some(cluster.local_node.me), held_back_node(&state)];
+    data_nodes.map(|member| member.id).filter(|node| !excluded.contains(&Some(*node))).collect()
 }
 
 /// Returns whether `node` reports damage in its heartbeats.

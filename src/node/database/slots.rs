@@ -25,6 +25,7 @@ use super::user_slots::UserSlotSync;
 use super::{LocalDatabase, SHORT_QUERY_TIMEOUT, parse_application_name};
 use crate::cluster::Cluster;
 use crate::cluster::errors::format_error_chain;
+use crate::cluster::operations::held_back_node;
 use crate::cluster::problem_source::ProblemSource;
 
 /// The interval for updating the replication slots. `wal_keep_size` covers what a member needs in between.
@@ -77,7 +78,7 @@ pub(crate) async fn maintain_physical_slots(
             let members =
                 desired_slots(&state, cluster.local_node.me, live, &cluster.heartbeats.view(), began, boot_now());
             database.measurements.maintain_replication_slots(&members, &state).await;
-            let others = data_members(&state).map(|member| member.id).filter(|node| *node != cluster.local_node.me);
+            let others = wal_consumers(&state).map(|member| member.id).filter(|node| *node != cluster.local_node.me);
             let makes = own.is_some() || copies;
             if makes || has_streams {
                 match slots::reconcile_streaming(postgres, &others.filter(|_| makes).collect(), SHORT_QUERY_TIMEOUT)
@@ -131,7 +132,7 @@ fn standbys_before_logical_consumers(
     me: NodeId,
     streaming: Option<&BTreeSet<NodeId>>,
 ) -> BTreeSet<NodeId> {
-    let others: BTreeSet<NodeId> = data_members(state).map(|member| member.id).filter(|node| *node != me).collect();
+    let others: BTreeSet<NodeId> = wal_consumers(state).map(|member| member.id).filter(|node| *node != me).collect();
     let Some(streaming) = streaming else { return others };
     let mut first = streaming.clone();
     for set in state.assignment.iter().flat_map(|record| &record.value.commit_sets) {
@@ -145,6 +146,12 @@ fn standbys_before_logical_consumers(
 
 fn data_members(state: &ReplicatedState) -> impl Iterator<Item = &Member> {
     state.members.values().map(AsRef::as_ref).filter(|member| member.capabilities().holds_data)
+}
+
+/// Returns the data nodes that can use this node's WAL. One that is held back on a former major version cannot.
+fn wal_consumers(state: &ReplicatedState) -> impl Iterator<Item = &Member> {
+    let held_back = held_back_node(state);
+    data_members(state).filter(move |member| Some(member.id) != held_back)
 }
 
 /// Returns `me` if this node should stream through its own slot: if commits wait for more than one standby or soon may,
@@ -164,7 +171,7 @@ fn desired_slots(
     now: BootTime,
 ) -> BTreeMap<NodeId, WalRetentionTarget> {
     let mut wanted = BTreeMap::new();
-    for member in data_members(state).filter(|member| member.id != me) {
+    for member in wal_consumers(state).filter(|member| member.id != me) {
         let peer = pulse.peers.get(&member.id);
         let silent_for = now.since(peer.map_or(began, |peer| peer.proved_at));
         if silent_for > MAX_UNREACHABLE_RETENTION {

@@ -30,6 +30,7 @@ use super::password::AppPasswordSync;
 use super::{LocalDatabase, SHORT_QUERY_TIMEOUT, SQL_TIMEOUT};
 use crate::cluster::Cluster;
 use crate::cluster::errors::{format_error_chain, refusal_error};
+use crate::cluster::operations::held_back_node;
 use crate::cluster::problem_source::{LastCheck, Observation};
 
 /// The interval for reading the operator's files.
@@ -353,7 +354,8 @@ impl TlsSync {
         if settings != OperatorTls::default() && !progress.are_standbys_reconnected && self.is_active() {
             let state = self.cluster.store.state();
             let data_nodes = state.members.values().filter(|member| member.capabilities().holds_data).count();
-            match operator_tls::reconnect_next_standby(postgres, data_nodes.saturating_sub(1)).await {
+            let standbys = data_nodes.saturating_sub(1 + usize::from(held_back_node(&state).is_some()));
+            match operator_tls::reconnect_next_standby(postgres, standbys).await {
                 Ok(is_done) => progress.are_standbys_reconnected = is_done,
                 Err(error) => tracing::debug!(%error, "could not reconnect a standby by password, retrying"),
             }

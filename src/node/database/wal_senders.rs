@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::{LocalDatabase, SHORT_QUERY_TIMEOUT, parse_application_name};
 use crate::cluster::Cluster;
 use crate::cluster::errors::format_error_chain;
+use crate::cluster::operations::held_back_node;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval while consumers compete for the freed WAL senders. It is well below the 100 ms after which a standby
@@ -102,8 +103,9 @@ fn waiting_members(cluster: &Cluster, live: &ReplicationStatus) -> Vec<WaitingMe
     let active = state.assignment.as_ref().map(|record| record.value.node);
     let primary = active.and_then(|node| cluster.current_heartbeat_report(node)?.active).filter(|it| it.is_primary);
 
+    let excluded = [Some(cluster.local_node.me), held_back_node(&state)];
     let mut waiting = Vec::new();
-    for member in state.members.values().filter(|it| it.capabilities().holds_data && it.id != cluster.local_node.me) {
+    for member in state.members.values().filter(|it| it.capabilities().holds_data && !excluded.contains(&Some(it.id))) {
         let Some(report) = cluster.current_heartbeat_report(member.id) else { continue };
         let mut connected = live.senders.iter().filter_map(|sender| parse_application_name(&sender.application_name));
         let mut streaming = primary.iter().filter(|_| live.in_recovery).flat_map(|primary| &primary.streaming);

@@ -34,6 +34,7 @@ use super::service_stop::SERVICES_STOP_TIMEOUT;
 use crate::cluster::errors::{ApiResult, refusal_error};
 use crate::cluster::event_details::with_chosen_target;
 use crate::cluster::link_check::blocked_members;
+use crate::cluster::major_upgrade::require_not_held_back;
 use crate::cluster::operations::{conflict_error, start_operation, updating_node};
 use crate::cluster::pause::require_not_paused;
 use crate::cluster::{Cluster, find_member, member_name};
@@ -481,7 +482,8 @@ pub(crate) enum SwitchoverReadiness {
     AwaitsSlotCopy(String),
 }
 
-/// Resolves the name of a switchover target, if one was given. Fails for an unknown node or a witness.
+/// Resolves the name of a switchover target, if one was given. Fails for an unknown node, a witness, or a
+/// node that is held back.
 pub(crate) fn resolve_switchover_target<'a>(
     state: &'a ReplicatedState,
     to: Option<&str>,
@@ -491,6 +493,9 @@ pub(crate) fn resolve_switchover_target<'a>(
         return Err(refusal_error(format!(
             "{name} is a witness and cannot become active. Nothing was done. Name a data node"
         )));
+    }
+    if let Some(member) = target {
+        require_not_held_back(state, member.id, "it cannot become active")?;
     }
     Ok(target)
 }

@@ -4,6 +4,7 @@ mod failover_readiness;
 mod failure_cost;
 mod findings;
 mod frequent_failovers;
+mod major_upgrade;
 mod obstacles;
 mod problem_file;
 mod restarts;
@@ -32,6 +33,7 @@ use hasup_base::types::{BootTime, Generation, Lsn, NodeId};
 use hasup_ha::condition::NodeCondition;
 use hasup_ha::guards::read_obstacle;
 use hasup_ha::heartbeat::{NodeReport, PeerView};
+use hasup_ha::operations::major_upgrade::MajorUpgrade;
 use hasup_ha::plan::{NodePlan, NodeWaitReason};
 use hasup_ha::quorum::majority_of_every;
 use hasup_ha::readiness::Readiness;
@@ -49,6 +51,7 @@ use hasup_store::tables::agent_cluster::is_retired;
 use self::failure_cost::{describe_failure_cost, tolerated_failures, waiting_commits_message};
 use self::findings::{Findings, Origin};
 use self::frequent_failovers::{frequent_failover_warning, is_failover_waiting_for_operator};
+use self::major_upgrade::unfinished_upgrade_warning;
 use self::problem_file::ProblemFile;
 use self::restarts::{Peer, RestartTracker};
 use self::self_checks::{SelfCheckMonitor, SelfChecks};
@@ -61,6 +64,7 @@ use super::writes_blocked::{self, ExclusionCause};
 use crate::backup::BackupParts;
 use crate::backup::restored_cluster;
 use crate::cluster::ca_rotation::ca_rotation_warning;
+use crate::cluster::operations::latest_upgrade;
 use crate::cluster::operations::registry::running_operations;
 use crate::cluster::problem_source::{Observation, ProblemSource};
 use crate::cluster::receivers;
@@ -101,6 +105,7 @@ struct Round<'a> {
     state: &'a ReplicatedState,
     view: &'a NodeView,
     plan: &'a NodePlan,
+    upgrade: Option<&'a MajorUpgrade>,
 }
 
 impl Round<'_> {
@@ -219,7 +224,9 @@ impl StatusPublisher {
 
     /// Builds the status for one round of the control loop.
     pub(crate) fn build_status(&mut self, state: &ReplicatedState, view: &NodeView, plan: &NodePlan) -> Status {
-        let round = Round { state, view, plan };
+        // An unreadable record has its own warning.
+        let upgrade = latest_upgrade(state).ok().flatten();
+        let round = Round { state, view, plan, upgrade: upgrade.as_ref() };
         let is_stalled = self.database.failures.record_stall(view.postgres.stalled_for, view.timing.write_stall_limit);
         let mut findings = Findings::default();
 
@@ -245,7 +252,7 @@ impl StatusPublisher {
         let knows_cluster = status.cluster.majority && status.not_a_member.is_none();
         obstacles::judge_members(&self.cluster, view, plan, knows_cluster, &mut status.nodes);
 
-        let facts = writes_blocked_inputs(&self.cluster, state, view, plan, critical_divergence, is_stalled);
+        let facts = writes_blocked_inputs(&self.cluster, round, critical_divergence, is_stalled);
         status.writes_blocked = self.blocked.detect(&status, &facts);
         status.problems = self.list_and_date_problems(round, &status, problems);
         status
@@ -253,7 +260,7 @@ impl StatusPublisher {
 
     /// Returns the status of each member, without its problems.
     fn member_statuses(&mut self, round: Round<'_>, leadership: &RaftStatus) -> Vec<NodeStatus> {
-        let Round { state, view, plan } = round;
+        let Round { state, view, plan, .. } = round;
         let active = state.assignment.as_ref().map(|record| record.value.node);
         let active_lsn = active.and_then(|node| reported_wal_end(&self.cluster, view, plan, node));
 
@@ -262,8 +269,13 @@ impl StatusPublisher {
             .values()
             .map(|member| node_status(&self.cluster, &self.database, view, plan, leadership, member, active_lsn))
             .collect();
+        for node in &mut nodes {
+            node.held_back_on = round.upgrade.filter(|it| it.held_back() == Some(node.id)).map(|it| it.order.from);
+        }
+
         for own in nodes.iter_mut().filter(|node| node.id == view.me) {
             own.checks = self.checks.evaluate(&self.health_checks, view, leadership, &state.options);
+            own.checks.retain(|name, _| own.held_back_on.is_none() || !name.starts_with("postgres_"));
         }
         nodes
     }
@@ -354,7 +366,7 @@ impl StatusPublisher {
 
     /// Returns the cluster part of the status, and collects the problems of the membership and of replication.
     fn summarize_cluster(&mut self, round: Round<'_>, nodes: &[NodeStatus], findings: &mut Findings) -> ClusterStatus {
-        let Round { state, view, plan } = round;
+        let Round { state, view, plan, .. } = round;
         let record = state.assignment.as_ref().map(|record| &record.value);
         let active = record.map(|record| record.node);
         let streaming = streaming_standby_ids(&self.cluster, view, plan);
@@ -368,8 +380,8 @@ impl StatusPublisher {
         findings.problems.splice(0..0, of_members);
 
         self.streaming.observe(view.now, streaming.iter().flat_map(|standbys| standbys.iter().copied().chain(active)));
-        let overdue: Vec<_> =
-            idle.iter().flatten().filter(|node| !self.streaming.has_streamed_recently(node.id)).collect();
+        let expected = idle.iter().flatten().filter(|node| node.held_back_on.is_none());
+        let overdue: Vec<_> = expected.filter(|node| !self.streaming.has_streamed_recently(node.id)).collect();
         findings.add(overdue.iter().map(|node| not_streaming_warning(node, view.has_database())));
 
         let degraded = record.zip(streaming).filter(|_| cluster.majority && !overdue.is_empty());
@@ -409,7 +421,7 @@ impl StatusPublisher {
         nodes: Vec<NodeStatus>,
         findings: &mut Findings,
     ) -> Status {
-        let Round { state, view, plan } = round;
+        let Round { state, view, plan, .. } = round;
         let record = state.assignment.as_ref().map(|record| &record.value);
         let name_of = |node: NodeId| state.members.get(&node).map(|member| member.name.to_string());
         let lease = view.heartbeats.lease.filter(|_| view.guard.armed.is_some() || plan.held_role.is_some());
@@ -546,18 +558,20 @@ impl StatusPublisher {
         declared_notes: Vec<String>,
         findings: &mut Findings,
     ) {
-        let Round { state, view, plan } = round;
+        let Round { state, view, plan, .. } = round;
         let Status { me, cluster, nodes, excluded, operations, .. } = status;
         findings.add(excluded_nodes_warning(state, excluded));
         findings.add(cluster.paused.as_ref().map(|pause| pause_warning(pause, view.has_database())));
         findings.add(restored_cluster::warnings(state));
         findings.add(lost_rotation_warning(&self.cluster, state));
 
-        // The warning about a rotation of the CA has the text of its note.
+        // The warnings about a rotation of the CA and about a major upgrade have the texts of their notes.
+        let upgrade = round.upgrade.and_then(|upgrade| unfinished_upgrade_warning(upgrade, state, nodes));
         let rotation = ca_rotation_warning(&self.cluster, state, wall_now().as_secs());
         let noted = operations.iter().filter(|it| rotation.is_none() || it.kind != "ca_rotation");
+        let noted = noted.filter(|it| upgrade.is_none() || it.kind != "major_upgrade");
         cluster.notes.extend(noted.map(ToString::to_string));
-        findings.add(rotation);
+        findings.add(rotation.into_iter().chain(upgrade));
 
         let knows_retained_wal = plan.state == NodeState::Active && self.database.measurements.retained_wal().is_some();
         cluster.notes.extend(nodes.iter().filter(|_| knows_retained_wal).filter_map(dropped_wal_note));
@@ -820,12 +834,11 @@ fn operation_statuses(state: &ReplicatedState, majority: bool) -> Vec<OperationS
 /// Collects the inputs that [`writes_blocked::WritesBlockedDetector`] needs besides the status.
 fn writes_blocked_inputs<'a>(
     cluster: &Cluster,
-    state: &ReplicatedState,
-    view: &'a NodeView,
-    plan: &'a NodePlan,
+    round: Round<'a>,
     divergence: Option<String>,
     is_stalled: bool,
 ) -> writes_blocked::BlockedWritesDiagnosisInputs<'a> {
+    let Round { state, view, plan, upgrade } = round;
     let heard = view.heartbeats.peers.iter().filter(|(_, peer)| peer.is_recently_reachable(view.now));
     let reports = heard.map(|(node, peer)| (*node, &peer.report)).chain([(view.me, &plan.lease_intent.report)]);
     let exclusion = match view.superseded_by {
@@ -847,6 +860,7 @@ fn writes_blocked_inputs<'a>(
         is_agent: cluster.local_node.is_agent,
         peers_file_wait: cluster.role.peers_file_wait.lock().clone(),
         is_retired: is_retired(state),
+        upgrade,
     }
 }
 
@@ -1016,6 +1030,7 @@ fn node_status(
         troubles: Vec::new(),
         postgres_failure: None,
         obstacles: None,
+        held_back_on: None,
         // A node knows only its own health checks.
         checks: BTreeMap::new(),
     }
@@ -1183,6 +1198,7 @@ fn dropped_wal_note(node: &NodeStatus) -> Option<String> {
     let is_given_up = node.capabilities().holds_data
         && !node.is_reachable
         && node.heard_ms_ago.is_some()
+        && node.held_back_on.is_none()
         && node.lsn.is_some()
         && node.kept_log_bytes.is_none();
     let name = &node.name;

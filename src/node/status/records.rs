@@ -19,6 +19,7 @@ use crate::backup::restored_cluster::RestoredCluster;
 use crate::backup::verify::RestoreTests;
 use crate::cluster::Cluster;
 use crate::cluster::ca::RetiredCasRecord;
+use crate::cluster::major_upgrade::WayBackFault;
 use crate::cluster::operations::{Orders, registry};
 use crate::cluster::problem_source::{LastCheck, Observation, unreadable_record_problem};
 use crate::cluster::receivers::{DeliveryFailures, Receivers};
@@ -65,6 +66,7 @@ const CHECKS: &[RecordCheck] = &[
     check::<RolesRecord>,
     check::<SlotIncidents>,
     check::<TlsRecord>,
+    check::<WayBackFault>,
 ];
 
 /// Returns the error of decoding the named record of type `T`.

@@ -11,6 +11,7 @@ use hasup_api::writes_blocked::{WritesBlocked, WritesBlockedReason};
 use hasup_base::types::{BootTime, NodeId};
 use hasup_files::{DirectoryRole, DirectoryStatus};
 use hasup_ha::heartbeat::NodeReport;
+use hasup_ha::operations::major_upgrade::{MajorUpgrade, UpgradeOrder, UpgradePhase};
 use hasup_ha::quorum::{PositionReport, covers_every_commit, majority_of};
 use hasup_ha::record::Assignment;
 use hasup_ha::state::NodeState;
@@ -54,6 +55,8 @@ pub(crate) struct BlockedWritesDiagnosisInputs<'a> {
     pub(crate) peers_file_wait: Option<String>,
     /// Whether the cluster has handed its data back to Consul.
     pub(crate) is_retired: bool,
+    /// The latest major upgrade, which may have ended.
+    pub(crate) upgrade: Option<&'a MajorUpgrade>,
 }
 
 /// Diagnoses blocked writes, and suppresses transient reasons until they have lasted for a grace period.
@@ -73,6 +76,10 @@ impl WritesBlockedDetector {
         facts: &BlockedWritesDiagnosisInputs<'_>,
     ) -> Option<WritesBlocked> {
         let mut found = self.detect_with_grace_period(status, facts)?;
+        if let Some(of_upgrade) = diagnose_upgrade(facts, found.reason) {
+            found = of_upgrade;
+        }
+
         if facts.is_agent {
             found.next = found.next.replace(" (`systemctl start hasup`)", "");
         } else if status.cluster.no_database {
@@ -111,6 +118,34 @@ impl WritesBlockedDetector {
             _ => found,
         }
     }
+}
+
+/// Returns the diagnosis that replaces one for `reason` while a major upgrade has stopped the primary on purpose.
+fn diagnose_upgrade(facts: &BlockedWritesDiagnosisInputs<'_>, reason: WritesBlockedReason) -> Option<WritesBlocked> {
+    let upgrade = facts.upgrade?;
+    let is_converting = upgrade.is_converting(facts.assignment?);
+    let is_explained = match reason {
+        WritesBlockedReason::Failover => is_converting || upgrade.is_being_applied(),
+        // Until the new data is assigned, the assignment's commits and candidates are those of the former database.
+        WritesBlockedReason::CommitsUnavailable | WritesBlockedReason::NoCandidate => {
+            is_converting || upgrade.phase == UpgradePhase::Switching
+        }
+        _ => false,
+    };
+
+    let UpgradeOrder { from, to, max_pause, .. } = upgrade.order;
+    let cause = match upgrade.is_rolled_back() {
+        true => format!("the upgrade of PostgreSQL is being rolled back from {to} to {from}"),
+        false => format!("PostgreSQL is being upgraded from {from} to {to}"),
+    };
+    let next = match is_converting {
+        true => format!(
+            "Wait. PostgreSQL {from} starts again if this takes more than {max_pause:?}, or if you run `hasup postgres \
+             upgrade --cancel`."
+        ),
+        false => "Wait a few seconds. If this lasts, start the nodes that are down, and run `hasup why`.".to_owned(),
+    };
+    is_explained.then(|| writes_blocked_by(WritesBlockedReason::MajorUpgrade, &cause, &next))
 }
 
 /// Returns whether the assigned node is reachable and reports its standbys, so that the lack of a diagnosis is evidence.
@@ -278,6 +313,11 @@ fn diagnose_no_quorum(
         None if status.cluster.no_database => {
             "start a new cluster: `hasup recover` needs a node that holds the data".to_owned()
         }
+        None if let Some((node, major)) = status.held_back().filter(|(node, _)| node.is_reachable) => format!(
+            "restore a backup (`hasup manual backup`), or switch them off and run `hasup recover` on {}, which returns to \
+             PostgreSQL {major} and loses all writes since the upgrade",
+            node.name
+        ),
         None => {
             "restore a backup (`hasup manual backup`): `hasup recover` needs a node with a complete database".to_owned()
         }
@@ -390,10 +430,18 @@ impl QuorumDiagnosis<'_> {
                 }
             },
         };
+        let standbys = missing.iter().filter(|node| node.held_back_on.is_none());
+        let finish = self.status.held_back().map(|(node, major)| {
+            format!(
+                "If no standby returns, run `hasup postgres upgrade --finish`: {} then takes a base backup and confirms \
+                 commits, which gives up the way back to PostgreSQL {major}.",
+                node.name
+            )
+        });
         let next = format!(
             "{} To accept writes without a standby, at the risk of losing them with {active}, run \
              `hasup options set durability=one_node`.",
-            missing.iter().map(remedy).collect::<Vec<_>>().join(" ")
+            standbys.map(remedy).chain(finish).collect::<Vec<_>>().join(" ")
         );
         Some(writes_blocked_by(WritesBlockedReason::NoSynchronousStandby, &cause, &next))
     }
@@ -415,7 +463,7 @@ impl QuorumDiagnosis<'_> {
             let next = format!("Run `hasup resume` to allow a failover, or start {} again.", self.active.name);
             return writes_blocked_by(WritesBlockedReason::Paused, &cause, &next);
         }
-        let data = status.nodes.iter().filter(|node| node.capabilities().holds_data);
+        let data = status.nodes.iter().filter(|node| node.capabilities().holds_data && node.held_back_on.is_none());
         let reachable: Vec<_> = data.filter_map(|node| Some((node, self.report(node)?))).collect();
         // A running standby that failed to follow the lost primary can still be promoted.
         let is_down =

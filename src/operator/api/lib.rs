@@ -16,6 +16,7 @@ pub mod error;
 pub mod handle;
 pub mod history;
 pub mod kv;
+pub mod major_upgrade;
 pub mod members;
 pub mod notify;
 pub mod obstacles;

@@ -83,6 +83,8 @@ pub enum ObstacleCode {
     CollationMismatch,
     ReplayBehind,
     Unchecked,
+    /// Replaces `data_incomplete` on a node that keeps the former major version of PostgreSQL.
+    HeldBack,
     /// A code that only a later release knows.
     #[serde(other)]
     Other,

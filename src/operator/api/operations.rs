@@ -10,8 +10,8 @@ use crate::status::format_unix_time;
 /// An operation that has been ordered and has not ended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct OperationStatus {
-    /// `switchover`, `rolling_restart`, `rebuild`, `removal`, `replacement`, `update`, `in_place_restore`, `ca_rotation` or
-    /// `secret_rotation`.
+    /// `switchover`, `rolling_restart`, `rebuild`, `removal`, `replacement`, `update`, `in_place_restore`, `major_upgrade`,
+    /// `ca_rotation` or `secret_rotation`.
     pub kind: String,
     /// The node that is rebuilt, removed, replaced or updated.
     pub node: Option<String>,

@@ -11,6 +11,7 @@ use hasup_store::tables::acl::AclMode;
 use crate::backup::BackupRequest;
 use crate::bodies::PostgresTlsBody;
 use crate::kv::KeyRequest;
+use crate::major_upgrade::MajorUpgradeRequest;
 use crate::notify::NotifyRequest;
 use crate::pool::PoolRequest;
 use crate::postgres::DsnChoice;
@@ -141,6 +142,8 @@ pub enum NodeRequest {
         /// Whether to cancel the running restart instead.
         cancel: bool,
     },
+    /// Inspect, start or end an upgrade of PostgreSQL's major version.
+    MajorUpgrade(MajorUpgradeRequest),
     /// Request a check of the pages on one data node, or on all. The response does not wait for it.
     PageCheckStart { node: Option<String> },
     /// Report the checks of pages on one data node, or on all.
@@ -311,6 +314,8 @@ impl NodeRequest {
             // A few seconds per node, but minutes if a server has much WAL to replay.
             Self::PostgresRestart { .. } => Duration::from_secs(1200),
             Self::PasswordSet { .. } => Duration::from_secs(40),
+            // The request waits for the standbys, for its write, and twice for the active node.
+            Self::MajorUpgrade(_) => Duration::from_secs(40),
             Self::NodesMoved { .. } => Duration::from_secs(20),
             Self::Activity { .. } | Self::LogsWithPostgres { .. } => Duration::from_secs(30),
             // Up to a million rows, or a whole database.
@@ -330,6 +335,7 @@ impl NodeRequest {
             Self::Backup(request) => request.is_read_only(),
             Self::Roles(request) => request.is_read_only(),
             Self::Notify(request) => *request == NotifyRequest::List,
+            Self::MajorUpgrade(request) => *request == MajorUpgradeRequest::Status,
             Self::Pool(request) => *request == PoolRequest::Status,
             Self::TerminatedList { .. }
             | Self::Acl { mode: None, makes_token: false }

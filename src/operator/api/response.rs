@@ -13,6 +13,7 @@ use crate::credentials::{AclInfo, AgentsInfo, CaBundle, JoinTokenInfo, NewJoinTo
 use crate::declared::{MirroredFilesInfo, NodeDeclarations};
 use crate::history::{ClusterLogs, EventInfo};
 use crate::kv::{KvChanged, KvEntries};
+use crate::major_upgrade::MajorUpgradeStatus;
 use crate::members::UnreachableMembers;
 use crate::notify::{NotifyTestReport, ReceiverList};
 use crate::page_check::PageChecks;
@@ -41,6 +42,8 @@ pub enum ApiResponse {
     Postgres(PostgresConfigInfo),
     /// The response to `PageCheckStart` and `PageCheckStatus`.
     PageChecks(PageChecks),
+    /// The response to `MajorUpgrade`.
+    MajorUpgrade(Box<MajorUpgradeStatus>),
     /// The response to `Activity`.
     Activity(Box<DatabaseActivity>),
     /// The response to `TokenCreate`.

@@ -388,6 +388,10 @@ pub struct NodeStatus {
     /// Since 0.24.0.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub obstacles: Option<Vec<ObstacleStatus>>,
+    /// The former major version of PostgreSQL, if the member is held back on it after an upgrade. Its `state` is then
+    /// `rejoining`, but its PostgreSQL stays stopped until the upgrade is finished or rolled back. Since 0.24.0.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub held_back_on: Option<u32>,
 }
 
 impl NodeStatus {
@@ -424,6 +428,14 @@ impl NodeStatus {
             Some(state) => format!("is {}", state.as_str()),
             None if self.heard_ms_ago.is_some() => "is unreachable".to_owned(),
             None => "has not answered yet".to_owned(),
+        }
+    }
+
+    /// Returns the member's state for operators, to whom a held-back member must not appear to be rejoining.
+    pub fn describe_state(&self) -> String {
+        match self.held_back_on {
+            Some(major) if self.state == Some(NodeState::Rejoining) => format!("held back on {major}"),
+            _ => self.state_name().to_owned(),
         }
     }
 
@@ -647,6 +659,16 @@ impl Status {
     /// Returns the member named `name`.
     pub fn node(&self, name: &str) -> Option<&NodeStatus> {
         self.nodes.iter().find(|node| node.name == name)
+    }
+
+    /// Returns the member that is held back on the former major version of PostgreSQL, and that version.
+    pub fn held_back(&self) -> Option<(&NodeStatus, u32)> {
+        self.nodes.iter().find_map(|node| Some((node, node.held_back_on?)))
+    }
+
+    /// Returns the former major version of PostgreSQL, if the reporting node is held back on it.
+    pub fn held_back_on(&self) -> Option<u32> {
+        self.node(&self.me)?.held_back_on
     }
 
     /// Returns the entries of `waiting_on` to show to an operator. A node without a quorum also waits for a majority to

@@ -155,11 +155,13 @@ fn node_problems(status: &Status, node: &NodeStatus, reported: &[Problem]) -> Ve
     // A standby may just be restarting. Its failing checks count only once it has not streamed for a while.
     let is_idle = |problem: &Problem| problem.code == ProblemCode::StandbyNotStreaming && problem.is_about(&node.name);
     let may_come_back = status.active.as_ref() != Some(&node.name) && !reported.iter().any(is_idle);
+    let is_upgrading = status.writes_blocked.as_ref().is_some_and(|it| it.reason == WritesBlockedReason::MajorUpgrade);
     for (name, check) in &node.checks {
         // Disk space and declared services have their own problems, which are reported only once they persist.
         let has_own_problem = name == DISK_SPACE_CHECK || name.starts_with("service_");
         let counts = name == CONSENSUS_CHECK || check.moves_role && !may_come_back;
-        if !check.is_passing && counts && !has_own_problem {
+        let is_stopped_on_purpose = is_upgrading && name.starts_with("postgres_");
+        if !check.is_passing && counts && !has_own_problem && !is_stopped_on_purpose {
             let message = format!("{} {name}: {}", node.name, check.detail);
             problems.push(Problem::new(ProblemCode::CheckFailing, message).named(name).critical());
         }

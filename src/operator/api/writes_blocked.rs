@@ -47,6 +47,8 @@ pub enum WritesBlockedReason {
     FilesUnavailable,
     /// The servers of `hasup agent` have handed their data back to Consul.
     HandedBack,
+    /// The database is being converted to another major version of PostgreSQL, or rolled back to the former one.
+    MajorUpgrade,
     /// A reason that only a later release knows.
     #[serde(other)]
     Unknown,

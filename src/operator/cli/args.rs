@@ -756,6 +756,12 @@ pub enum PostgresCommand {
         #[arg(long, requires = "cancel", conflicts_with = "all")]
         if_needed: bool,
     },
+    /// Upgrade PostgreSQL to another major version, in place
+    ///
+    /// Install the new version on all data nodes first. They rehearse the upgrade while the cluster serves, and clients
+    /// then wait for some seconds. With three or more data nodes, one is held back on the old version until --finish or
+    /// --roll-back. The upgrade continues if this command is interrupted. Example: hasup postgres upgrade 18 --check
+    Upgrade(super::commands::major_upgrade::UpgradeFlags),
     /// Show databases, sessions, lock waits and the costliest statements
     ///
     /// The costliest statements need pg_stat_statements in shared_preload_libraries. With --json, the texts of

@@ -20,6 +20,7 @@ mod join_files;
 pub(crate) mod kept_database;
 pub(crate) mod kv;
 pub(crate) mod leave;
+pub(crate) mod major_upgrade;
 pub(crate) mod manual;
 pub(crate) mod migrate;
 pub(crate) mod moved;

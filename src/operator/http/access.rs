@@ -145,6 +145,7 @@ pub(super) fn authorize_node_request(caller: CallerOrigin, request: &NodeRequest
         | NodeRequest::PostgresTlsShow
         | NodeRequest::PostgresTlsSet(_)
         | NodeRequest::PostgresRestart { .. }
+        | NodeRequest::MajorUpgrade(_)
         | NodeRequest::PageCheckStart { .. }
         | NodeRequest::PageCheckStatus { .. }
         | NodeRequest::Activity { .. }

@@ -610,6 +610,7 @@ failed          400 503 503 503 503 200 503 \"FAILED\"
             troubles: Vec::new(),
             postgres_failure: None,
             obstacles: None,
+            held_back_on: None,
         }
     }
 

@@ -67,8 +67,11 @@ fn render_metrics(status: &Status, now: BootTime) -> Result<String, std::fmt::Er
     let mut page = MetricsPage(Registry::with_prefix("hasup"));
     let signed = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
     let truth = |is_so: bool| Some(i64::from(is_so));
-    let states = NodeState::ALL.map(|state| (vec![("state", state.to_string())], i64::from(status.state == state)));
-    page.family("node_state", "1 for the node's current state, 0 for the others", states.into_iter());
+    let is_held_back = status.state == NodeState::Rejoining && status.held_back_on().is_some();
+    let states = NodeState::ALL.map(|state| (state.as_str(), status.state == state && !is_held_back));
+    let states = states.into_iter().chain([("held_back", is_held_back)]);
+    let states = states.map(|(state, is_current)| (vec![("state", state.to_owned())], i64::from(is_current)));
+    page.family("node_state", "1 for the node's current state, 0 for the others", states);
     page.gauge("write_ready", "Whether this node accepts client writes", truth(status.is_active_at(now)));
     let stale = Some(signed(status.stale_ms.unwrap_or(0)));
     page.gauge("stale_milliseconds", "Time since the control loop last ran if it is stalled, otherwise 0", stale);

@@ -7,6 +7,7 @@ mod declared;
 mod failover;
 mod history;
 mod kv;
+mod major_upgrade;
 mod nodes;
 mod notify;
 mod pool;
@@ -32,6 +33,7 @@ pub(super) fn register(table: &mut RouteTable) {
     failover::register(table);
     history::register(table);
     kv::register(table);
+    major_upgrade::register(table);
     nodes::register(table);
     notify::register(table);
     pool::register(table);

@@ -9,7 +9,7 @@ use hasup_api::request::NodeRequest;
 use hasup_api::response::ApiResponse;
 use hasup_base::types::Generation;
 use hasup_ha::record::{EventKind, HistoryEvent};
-use hasup_ha::why::{IN_PLACE_RULE, Observation};
+use hasup_ha::why::{IN_PLACE_RULE, MAJOR_UPGRADE_RULE, Observation};
 use hasup_store::tables::ReplicatedState;
 use maud::{Html, html};
 
@@ -52,9 +52,10 @@ pub(super) enum RoleMove {
 }
 
 impl RoleMove {
-    /// Returns the move that `event` records. The start of a cluster, a restore and a recovery are neither kind.
+    /// Returns the move that `event` records. The start of a cluster, a restore, a major upgrade and a
+    /// recovery are neither kind.
     pub(super) fn of(event: &HistoryEvent) -> Option<Self> {
-        if event.generation == Generation(1) || event.why.rule == IN_PLACE_RULE {
+        if event.generation == Generation(1) || [IN_PLACE_RULE, MAJOR_UPGRADE_RULE].contains(&event.why.rule.as_str()) {
             return None;
         }
         if event.is(EventKind::SwitchedOver) {
@@ -208,6 +209,7 @@ mod tests {
             (EventKind::Reassigned, 2, "L11", Some(RoleMove::Failover)),
             (EventKind::SwitchedOver, 2, "L11", Some(RoleMove::Switchover)),
             (EventKind::Assigned, 2, IN_PLACE_RULE, None),
+            (EventKind::SwitchedOver, 2, MAJOR_UPGRADE_RULE, None),
             (EventKind::Renewed, 2, "L11", None),
         ] {
             let event = HistoryEvent {

@@ -43,7 +43,7 @@ pub(super) fn describe_state(node: &NodeStatus) -> (Tone, String) {
         | NodeState::Paused => Tone::Warning,
         NodeState::Minority | NodeState::ActiveMinority | NodeState::Fenced | NodeState::Failed => Tone::Critical,
     };
-    (tone, state.as_str().replace('_', " "))
+    (tone, node.describe_state().replace('_', " "))
 }
 
 /// Returns a standby's lag in bytes, if it is known.

@@ -20,6 +20,8 @@ use super::inspector::{FileInspector, InspectionError, comparable_nodes};
 use super::peer::{self, PageRequest};
 use super::{FinishedCheck, intact_incarnation, other_data_nodes};
 use crate::cluster::errors::{ApiResult, format_error_chain, refusal_error};
+use crate::cluster::major_upgrade::require_not_held_back;
+use crate::cluster::operations::held_back_node;
 use crate::cluster::{Cluster, find_member};
 use crate::database::LocalDatabase;
 
@@ -46,8 +48,12 @@ pub(crate) async fn query_checks(
     if let Some(witness) = only.filter(|member| !member.capabilities().holds_data) {
         return Err(refusal_error(format!("{} is a witness and holds no database. Nothing was done", witness.name)));
     }
+    if let Some(member) = only {
+        require_not_held_back(&state, member.id, "its pages are not checked")?;
+    }
 
-    let members = state.members.values().filter(|member| member.capabilities().holds_data);
+    let held_back = held_back_node(&state);
+    let members = state.members.values().filter(|it| it.capabilities().holds_data && Some(it.id) != held_back);
     let members = members.filter(|member| only.is_none_or(|only| only.id == member.id));
     let nodes = join_all(members.map(|member| query_node(cluster, database, member, starts_check))).await;
     Ok(ApiResponse::PageChecks(PageChecks { nodes }))

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::roles::{ApplyBody, ApplyReport, ExportedFile, PlannedStep, PreloadNeed};
+use hasup_ha::record::Member;
 use hasup_postgres::PgError;
 use hasup_roles::catalog::{self, Catalog};
 use hasup_roles::declaration::{Database, Declaration, Item, PUBLIC};
@@ -17,6 +18,7 @@ use super::RoleService;
 use super::peer::{self, RolesPeerRequest};
 use crate::cluster::errors::{format_error_chain, refusal_error};
 use crate::cluster::operations::InPlaceRestore;
+use crate::cluster::operations::held_back_node;
 use crate::database::cluster_settings::join_with_and;
 use crate::database::password::generate_password;
 use crate::database::roles_record::{Login, RolesRecord, unavailable};
@@ -149,8 +151,9 @@ async fn make_plan(
     }
 
     let request = RolesPeerRequest::Extensions;
-    let nodes =
-        peer::ask_members::<BTreeMap<String, String>>(service, &request, |it| it.capabilities().holds_data).await;
+    let held_back = held_back_node(&service.cluster.store.state());
+    let runs_postgres = |member: &Member| member.capabilities().holds_data && Some(member.id) != held_back;
+    let nodes = peer::ask_members::<BTreeMap<String, String>>(service, &request, runs_postgres).await;
     for (name, (version, item)) in &plan.new_extensions {
         for (node, available) in &nodes {
             let message = match available.as_ref().map(|available| available.get(name)) {

@@ -20,6 +20,7 @@ use tokio::time::{sleep, timeout};
 use super::RoleService;
 use crate::cluster::errors::{format_error_chain, refusal_error};
 use crate::cluster::notice::PeerNotice;
+use crate::cluster::operations::held_back_node;
 use crate::cluster::{Cluster, with_member_names};
 
 /// Timeout for a node to catch up with an order. Replay normally takes milliseconds.
@@ -137,7 +138,9 @@ async fn respond_locally(service: &RoleService, request: &RolesPeerRequest) -> V
 
 async fn catch_up(service: &RoleService, revision: u64, orders: &[(String, u64)]) {
     service.watch.wait_until_settled(revision).await;
-    while service.cluster.local_node.holds_data() && !orders.is_empty() {
+    let node = &service.cluster.local_node;
+    let is_held_back = held_back_node(&service.cluster.store.state()) == Some(node.me);
+    while node.holds_data() && !is_held_back && !orders.is_empty() {
         if let Ok(applied) = applied_revisions(&service.postgres).await
             && orders.iter().all(|(subject, revision)| applied.get(subject) >= Some(revision))
         {

@@ -10,6 +10,7 @@ use hasup_ha::switchover::SwitchoverBlocker;
 use hasup_store::tables::ReplicatedState;
 
 use super::slot_copies::SlotCopies;
+use crate::cluster::operations::held_back_node;
 use crate::cluster::{Cluster, member_name};
 
 /// The facts that a message needs besides its [`SwitchoverBlocker`].
@@ -147,7 +148,12 @@ fn describe_unusable_standbys(cluster: &Cluster, state: &ReplicatedState, obstac
 }
 
 fn list_obstacles(cluster: &Cluster, state: &ReplicatedState, obstacles: &[(NodeId, Obstacle)]) -> Vec<String> {
-    obstacles.iter().map(|(node, it)| format!("{} {}", member_name(*node, state), phrase(cluster, *it))).collect()
+    let held_back = held_back_node(state);
+    let describe = |(node, obstacle): &(NodeId, Obstacle)| match held_back == Some(*node) {
+        true => format!("{} is held back on the former version of PostgreSQL", member_name(*node, state)),
+        false => format!("{} {}", member_name(*node, state), phrase(cluster, *obstacle)),
+    };
+    obstacles.iter().map(describe).collect()
 }
 
 /// Returns the phrase of `obstacle`. In a cluster without a database, nothing streams.

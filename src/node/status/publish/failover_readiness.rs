@@ -46,7 +46,7 @@ pub(super) fn failover_blocker(
         ));
     }
     let mut others = nodes.iter().filter(|node| node.capabilities().holds_data && node.id != record.node);
-    if !others.any(|node| node.is_reachable && !node.nofailover) {
+    if !others.any(|node| node.is_reachable && !node.nofailover && node.held_back_on.is_none()) {
         return Some(format!(
             "If {active} is lost, writes stop until it is back, because no other node that is up may become active. \
              `hasup nodes set NODE nofailover=false` allows it."
@@ -75,7 +75,8 @@ pub(super) fn describe_unready_standbys(
     readiness_of: impl Fn(NodeId) -> Readiness,
 ) -> Option<String> {
     let is_standby = |node: &&NodeStatus| node.capabilities().holds_data && node.id != record.node && node.is_reachable;
-    let standbys: Vec<_> = nodes.iter().filter(is_standby).map(|node| (node, readiness_of(node.id))).collect();
+    let current = nodes.iter().filter(|node| node.held_back_on.is_none());
+    let standbys: Vec<_> = current.filter(is_standby).map(|node| (node, readiness_of(node.id))).collect();
 
     let stops_services =
         |obstacle| matches!(obstacle, Obstacle::Reported(NodeCondition::ServicesBlocked | NodeCondition::FilesBehind));
@@ -104,6 +105,10 @@ pub(super) fn describe_unready_standbys(
     ))
 }
 
+fn may_succeed(node: &NodeStatus, record: &Assignment) -> bool {
+    node.capabilities().may_become_active && node.id != record.node && node.is_reachable && node.held_back_on.is_none()
+}
+
 /// Returns the number of standbys that may become active and report no obstacle to that. The cluster survives at most
 /// as many failures, as the active node and the best standbys may be the ones that fail.
 pub(super) fn count_ready_successors(
@@ -112,8 +117,7 @@ pub(super) fn count_ready_successors(
     readiness_of: impl Fn(NodeId) -> Readiness,
 ) -> usize {
     let active = readiness_of(record.node);
-    let is_successor =
-        |node: &&NodeStatus| node.capabilities().may_become_active && node.id != record.node && node.is_reachable;
+    let is_successor = |node: &&NodeStatus| may_succeed(node, record);
     // As above, the count of tolerated failures already allows for standbys that do not stream.
     let is_ready =
         |node: &&NodeStatus| failover_obstacle(&readiness_of(node.id), &active).and_then(condition_of).is_none();
@@ -139,8 +143,7 @@ pub(super) fn may_wait_for_fetch(
     updating: Option<NodeId>,
     readiness_of: impl Fn(NodeId) -> Readiness,
 ) -> bool {
-    let is_successor =
-        |node: &&NodeStatus| node.capabilities().may_become_active && node.id != record.node && node.is_reachable;
+    let is_successor = |node: &&NodeStatus| may_succeed(node, record);
     let rank_of = |node: &NodeStatus| {
         // A standby that does not stream has less WAL than the others, so no node fetches from it.
         let readiness = readiness_of(node.id);

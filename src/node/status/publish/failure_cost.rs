@@ -94,6 +94,9 @@ pub(super) fn describe_failure_cost(
              until it is back, because one node of two is not a majority. Add a third node.".to_owned()
         }
         (Some(_), _) if is_one_missing => format!("{more}. Repair or replace the unreachable nodes."),
+        (Some(_), _) if let [NodeStatus { name, held_back_on: Some(major), .. }] = idle.as_slice() => {
+            format!("{more}. {name} is held back on PostgreSQL {major}.")
+        }
         (Some(_), _) if !idle.is_empty() => {
             let names: Vec<&str> = idle.iter().map(|node| node.name.as_str()).collect();
             let do_not = if names.len() == 1 { "does not" } else { "do not" };

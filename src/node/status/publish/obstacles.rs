@@ -1,6 +1,6 @@
 //! Judges the readiness of each member for the status, from the view of one round of the control loop.
 
-use hasup_api::obstacles::ObstacleStatus;
+use hasup_api::obstacles::{ObstacleCode, ObstacleStatus};
 use hasup_api::status::NodeStatus;
 use hasup_base::types::NodeId;
 use hasup_ha::plan::NodePlan;
@@ -39,14 +39,18 @@ pub(super) fn judge_members(
         // Without a quorum, this node cannot know how far the others have moved on, so it calls no node ready.
         let is_judged = has_quorum || !readiness.is_ready();
         let is_held_by_pause = view.goals.pause.is_some() && active_node != Some(node.id);
-        node.obstacles =
-            is_judged.then(|| readiness.obstacles().map(|obstacle| status_of(obstacle, is_held_by_pause)).collect());
+        let describe = |obstacle| status_of(obstacle, is_held_by_pause, node.held_back_on);
+        node.obstacles = is_judged.then(|| readiness.obstacles().map(describe).collect());
     }
 }
 
 /// Returns `obstacle` in the form of the API. During a pause, every standby reports that it cannot become active.
-fn status_of(obstacle: Obstacle, is_held_by_pause: bool) -> ObstacleStatus {
+fn status_of(obstacle: Obstacle, is_held_by_pause: bool, held_back_on: Option<u32>) -> ObstacleStatus {
     let status = ObstacleStatus::from(obstacle);
+    if let Some(major) = held_back_on.filter(|_| obstacle == Obstacle::DataIncomplete) {
+        let phrase = format!("is held back on PostgreSQL {major}");
+        return ObstacleStatus { code: ObstacleCode::HeldBack, phrase, ..status };
+    }
     if is_held_by_pause && obstacle == Obstacle::NotRunning {
         return ObstacleStatus { phrase: "does not take over during the pause".to_owned(), ..status };
     }

@@ -85,7 +85,8 @@ pub(super) fn member_warnings(
     }
     // L12: WAL that only a `nofailover` node holds is fetched from it, provided that an eligible node exists.
     let active = state.assignment.as_ref().map(|record| record.value.node);
-    let others = || nodes.iter().filter(|node| node.capabilities().holds_data && Some(node.id) != active);
+    let has_database = |node: &&NodeStatus| node.capabilities().holds_data && node.held_back_on.is_none();
+    let others = || nodes.iter().filter(has_database).filter(|node| Some(node.id) != active);
     if others().next().is_some() && others().all(|node| node.nofailover) {
         let message = "every node that could take over is marked nofailover. If the active node is lost, writes stop \
             until it is back, or until you remove a mark with `hasup nodes set NODE nofailover=false`";

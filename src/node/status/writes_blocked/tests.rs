@@ -23,6 +23,7 @@ struct ClusterFixture {
     has_stale_assignment: bool,
     needs_operator: bool,
     is_stalled: bool,
+    upgrade: Option<MajorUpgrade>,
 }
 
 impl ClusterFixture {
@@ -63,6 +64,7 @@ impl ClusterFixture {
             has_stale_assignment: false,
             needs_operator: false,
             is_stalled: false,
+            upgrade: None,
         };
         cluster.report(1).active = Some(ActiveNodeReport {
             generation: GENERATION,
@@ -113,6 +115,34 @@ impl ClusterFixture {
         self
     }
 
+    /// Stops the primary for the conversion of a major upgrade.
+    fn convert(&mut self) -> &mut Self {
+        let order = UpgradeOrder {
+            from: 15,
+            to: 18,
+            is_check: false,
+            max_pause: Duration::from_secs(30),
+            needs_backup: false,
+            source: NodeId(1),
+            promoted: GENERATION,
+            system_identifier: 1,
+        };
+        let upgrade = MajorUpgrade::begin(None, 1, order, &[1, 2, 3].map(NodeId), Some(NodeId(3)));
+        self.upgrade = Some(MajorUpgrade { phase: UpgradePhase::Converting, ..upgrade });
+
+        self.node(1).state = Some(NodeState::Standby);
+        self.report(1).active = None;
+        self.report(1).resigned = GENERATION;
+        self
+    }
+
+    /// Holds n3 back on the former major version.
+    fn hold_back(&mut self) -> &mut Self {
+        self.node(3).held_back_on = Some(15);
+        self.report(3).data = None;
+        self
+    }
+
     fn exclude(&mut self, exclusion: ExclusionCause) -> &mut Self {
         (self.exclusion, self.status.not_a_member) = (exclusion, Some("the notice".to_owned()));
         self
@@ -128,6 +158,7 @@ impl ClusterFixture {
             is_agent: false,
             peers_file_wait: None,
             is_retired: false,
+            upgrade: self.upgrade.as_ref(),
             now,
             assignment: self.assignment.as_ref(),
             reports: self.reports.iter().map(|(node, report)| (*node, report)).collect(),
@@ -254,6 +285,19 @@ fn nothing_is_reported_while_a_node_accepts_writes() {
     for (what, cause) in states {
         assert_eq!(diagnose_scenario(cause), [None, None], "{what}");
     }
+}
+
+#[test]
+fn conversion_is_no_failover_however_long_it_lasts() {
+    let reasons = diagnose_scenario(|it| it.convert()).map(|found| found.map(|found| found.reason));
+    assert_eq!(reasons, [Some(WritesBlockedReason::MajorUpgrade); 2]);
+}
+
+#[test]
+fn commits_that_wait_while_a_node_is_held_back_name_the_end_of_the_upgrade() {
+    let [_, found] = diagnose_scenario(|it| it.hold_back().stop_streaming());
+    let next = found.unwrap().next;
+    assert!(next.contains("`hasup postgres upgrade --finish`: n3") && !next.contains("`hasup status` on n3"), "{next}");
 }
 
 #[test]

@@ -83,6 +83,8 @@ problem_codes! {
     EvenNodeCount = "even_node_count", "add a node or a witness";
     /// There are three or more nodes, but fewer than three vote.
     TooFewVoters = "too_few_voters", "wait until the others have joined; `hasup status` there shows for what";
+    /// A node is held back on the former major version of PostgreSQL.
+    MajorUpgradeUnfinished = "major_upgrade_unfinished", "run `hasup postgres upgrade --finish` or `--roll-back`";
     /// The overlap of a CA rotation is in its last week, or over.
     CaRotation = "ca_rotation", "give clients the new CA, then run `hasup ca rotate --finish`";
     /// A recovery has undone a rotation of the cluster secret.

@@ -59,6 +59,9 @@ pub(crate) async fn run(cli: &Cli, out: OutputWriter) -> Result<ExitCode, CliErr
         Command::Postgres { command: Some(PostgresCommand::Verify(flags)) } => {
             return verify::run(cli, flags, out).await;
         }
+        Command::Postgres { command: Some(PostgresCommand::Upgrade(flags)) } => {
+            super::major_upgrade::run(cli, flags, out).await?
+        }
         Command::Postgres { command: Some(PostgresCommand::Apply(flags)) } => roles::apply(cli, flags, out).await?,
         Command::Nodes { command: Some(NodesCommand::Replace { node }) } => replace::run(cli, node, out).await?,
         Command::Nodes { command: Some(NodesCommand::Moved(flags)) } => moved::run(cli, flags, out).await?,
@@ -263,7 +266,9 @@ fn postgres_request(command: Option<&PostgresCommand>) -> Result<NodeRequest, Cl
         Some(PostgresCommand::Export { database }) => {
             NodeRequest::Roles(RolesRequest::Export { database: database.clone() })
         }
-        Some(PostgresCommand::Apply(_)) => unreachable!("`apply` takes several requests, and has its own function"),
+        Some(PostgresCommand::Apply(_) | PostgresCommand::Upgrade(_)) => {
+            unreachable!("these take several requests, and have their own functions")
+        }
         Some(PostgresCommand::Activity(flags)) => flags.request(),
         Some(PostgresCommand::Tls { command }) => super::postgres_tls::request(command.as_ref())?,
         Some(PostgresCommand::Verify(flags)) => flags.request(),
@@ -313,6 +318,7 @@ pub(crate) fn format_response(answer: &ApiResponse) -> String {
         ApiResponse::OptionsChanged(change) => options_text(&change.options),
         ApiResponse::Postgres(info) => postgres_text(info),
         ApiResponse::Activity(activity) => super::activity::format_activity(activity),
+        ApiResponse::MajorUpgrade(status) => super::major_upgrade::format_state(status),
         ApiResponse::PageChecks(checks) => verify::format_checks(checks),
         ApiResponse::Token(token) => {
             format!("valid until {}\n{}", responses::format_unix_time(token.expires_at), token.join_token.expose())

@@ -93,8 +93,9 @@ pub(crate) async fn run(cli: &Cli, yes: bool, out: OutputWriter) -> Result<ExitC
         own.request(&NodeRequest::Shutdown { handover: true }).await?;
         super::destroy::wait_until_daemon_exited(&config.data_dir).await?;
     }
+    let way_back = way_back_notice(&status);
     let text = format!(
-        "{handover}{name} has left the cluster and has stopped. Its data is still in {}; `hasup destroy --yes` deletes it. Unless that is certain to happen, run `hasup secret rotate` on a member",
+        "{handover}{way_back}{name} has left the cluster and has stopped. Its data is still in {}; `hasup destroy --yes` deletes it. Unless that is certain to happen, run `hasup secret rotate` on a member",
         config.data_dir.display()
     );
     out.print_outcome(true, &json!({"node": name, "left": true, "data_dir": config.data_dir}), &text)?;
@@ -107,9 +108,15 @@ fn confirmation_prompt(status: &Status) -> String {
     let name = &status.me;
     let first = match status.active.as_ref() == Some(name) {
         true => format!("{name} is active: another node takes writes then. "),
-        false => String::new(),
+        false => way_back_notice(status),
     };
     format!("{first}Take {name} out of cluster {} and stop it?", status.cluster.name)
+}
+
+/// Returns the sentence that this node is the way back of a major upgrade, with a space after it, or else nothing.
+fn way_back_notice(status: &Status) -> String {
+    let notice = |major| format!("The removal of {} gives up the way back to PostgreSQL {major}. ", status.me);
+    status.held_back_on().map(notice).unwrap_or_default()
 }
 
 /// Fails if the members may know another machine under this node's name, as they would remove that machine.
@@ -145,6 +152,13 @@ fn refuse_last_copy(status: &Status) -> Result<(), CliError> {
     let Some(node) = lacking.first().filter(|_| holders.len() < 2) else { return Ok(()) };
 
     let lost = &node.name;
+    if let Some(major) = node.held_back_on {
+        return Err(CliError::Refused(format!(
+            "{lost} is held back on PostgreSQL {major}. Without {name}, only one node would hold the database. Nothing was \
+             done. Run `hasup postgres upgrade --finish` first"
+        )));
+    }
+
     let advice = format!(
         "Nothing was done. Wait until `hasup status` shows {lost} as a standby. If {lost} is lost for good, run `hasup \
          nodes remove {lost}`"

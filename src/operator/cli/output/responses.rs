@@ -224,7 +224,7 @@ fn node_table(status: &Status) -> String {
         vec![
             node.name.clone(),
             node.address.clone(),
-            node.state_name().to_owned(),
+            node.describe_state(),
             raft,
             priority,
             lag,
@@ -353,7 +353,8 @@ pub(crate) fn format_status(status: &Status, notice: Option<&str>) -> String {
         // The waits concern the active role, which Consul's clients never see.
         return text;
     }
-    let here = format!("{} ({}) waits for:", status.me, status.state);
+    let state = status.held_back_on().map_or_else(|| status.state.to_string(), |major| format!("held back on {major}"));
+    let here = format!("{} ({state}) waits for:", status.me);
     let so_far = status.progress.iter().map(|progress| format!("so far: {}", progress.text));
     text += &list(&here, &status.shown_waits().cloned().chain(so_far).collect::<Vec<_>>());
     text
@@ -438,6 +439,7 @@ pub(crate) mod tests {
             troubles: Vec::new(),
             postgres_failure: None,
             obstacles: None,
+            held_back_on: None,
         };
         let mut status = Status::starting("n1");
         status.cluster.id = "c0ffee".to_owned();

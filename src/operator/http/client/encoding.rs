@@ -2,6 +2,7 @@
 
 use hasup_api::backup::BackupRequest;
 use hasup_api::kv::KeyRequest;
+use hasup_api::major_upgrade::MajorUpgradeRequest;
 use hasup_api::notify::NotifyRequest;
 use hasup_api::pool::PoolRequest;
 use hasup_api::postgres::DsnChoice;
@@ -118,6 +119,13 @@ fn encode_node_request(request: &NodeRequest) -> EncodedRequest {
         NodeRequest::PostgresRestart { all, cancel: false } => {
             call(Method::POST, "/v1/postgres/restart", Some(json!({"all": all})))
         }
+        NodeRequest::MajorUpgrade(request) => match request {
+            MajorUpgradeRequest::Status => call(Method::GET, "/v1/postgres/upgrade", None),
+            MajorUpgradeRequest::Start(body) => call(Method::POST, "/v1/postgres/upgrade", Some(json!(body))),
+            MajorUpgradeRequest::Cancel => call(Method::DELETE, "/v1/postgres/upgrade", None),
+            MajorUpgradeRequest::Finish => call(Method::POST, "/v1/postgres/upgrade/finish", None),
+            MajorUpgradeRequest::RollBack => call(Method::POST, "/v1/postgres/upgrade/roll-back", None),
+        },
         NodeRequest::PageCheckStart { node } => call(Method::POST, "/v1/postgres/verify", Some(json!({"node": node}))),
         NodeRequest::PageCheckStatus { node } => {
             let node = node.as_ref().map(|node| format!("?node={}", percent::encode(node))).unwrap_or_default();
@@ -331,6 +339,7 @@ pub(crate) fn decode_response(request: &ApiRequest, body: &[u8]) -> serde_json::
         NodeRequest::PageCheckStart { .. } | NodeRequest::PageCheckStatus { .. } => {
             ApiResponse::PageChecks(serde_json::from_slice(body)?)
         }
+        NodeRequest::MajorUpgrade(_) => ApiResponse::MajorUpgrade(serde_json::from_slice(body)?),
         NodeRequest::TokenCreate { .. } => ApiResponse::Token(serde_json::from_slice(body)?),
         NodeRequest::TokenList => ApiResponse::Tokens(serde_json::from_slice(body)?),
         NodeRequest::Agents { .. } => ApiResponse::Agents(serde_json::from_slice(body)?),

@@ -207,7 +207,7 @@ async fn node_responses_match_their_schemas() {
     let router = TestRouter::start().await;
     let schemas = Schemas::fetch(&router).await;
     type Decode = fn(Value) -> ApiResponse;
-    let operations: [(&str, &str, Decode); 22] = [
+    let operations: [(&str, &str, Decode); 23] = [
         ("POST /v1/leave", "", |value| ApiResponse::Done(parse(value))),
         ("GET /v1/terminated", "", |value| ApiResponse::Terminated(parse(value))),
         ("GET /v1/options", "", |value| ApiResponse::Options(parse(value))),
@@ -220,6 +220,7 @@ async fn node_responses_match_their_schemas() {
         ("GET /v1/why", "", |value| ApiResponse::Why(parse(value))),
         ("GET /v1/logs", "", |value| ApiResponse::Logs(parse(value))),
         ("GET /v1/postgres/activity", "", |value| ApiResponse::Activity(parse(value))),
+        ("GET /v1/postgres/upgrade", "", |value| ApiResponse::MajorUpgrade(parse(value))),
         ("GET /v1/salvage", "", |value| ApiResponse::Salvage(parse(value))),
         ("GET /v1/salvage/{id}", "", |value| ApiResponse::SalvageRows(parse(value))),
         ("GET /v1/ca/bundle", "", |value| ApiResponse::Ca(parse(value))),

@@ -10,6 +10,7 @@ use hasup_api::backup::InPlaceRestoreBody;
 use hasup_api::backup::{BackupEnableBody, BackupRequest};
 use hasup_api::error::{ApiError, ErrorCode};
 use hasup_api::kv::KeyRequest;
+use hasup_api::major_upgrade::{MajorUpgradeBody, MajorUpgradeRequest};
 use hasup_api::notify::{AddReceiverBody, NotifyRequest, NotifyTestBody};
 use hasup_api::pool::{PoolEnableBody, PoolRequest};
 use hasup_api::postgres::DsnChoice;
@@ -123,6 +124,16 @@ fn node_requests() -> Vec<NodeRequest> {
             dry_run: true,
         })),
         NodeRequest::Backup(BackupRequest::CancelRestore),
+        NodeRequest::MajorUpgrade(MajorUpgradeRequest::Status),
+        NodeRequest::MajorUpgrade(MajorUpgradeRequest::Start(MajorUpgradeBody {
+            to: 18,
+            check: true,
+            max_pause_ms: Some(5500),
+            no_way_back: true,
+        })),
+        NodeRequest::MajorUpgrade(MajorUpgradeRequest::Cancel),
+        NodeRequest::MajorUpgrade(MajorUpgradeRequest::Finish),
+        NodeRequest::MajorUpgrade(MajorUpgradeRequest::RollBack),
         NodeRequest::Notify(NotifyRequest::List),
         NodeRequest::Notify(NotifyRequest::Add(Box::new(AddReceiverBody {
             receiver: Receiver {
