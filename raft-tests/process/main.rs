@@ -62,6 +62,7 @@ mod local_ports;
 mod logical_replication;
 mod login;
 mod major_upgrade;
+mod major_upgrade_backup;
 mod manual;
 mod manual_promotion;
 mod minority;

@@ -367,7 +367,7 @@ fn obstacles_are_named_and_a_failure_or_overrun_restarts_the_former_version() {
 }
 
 /// Gives `node` a `pg_upgrade` that runs the shell commands `behavior` if the node's PostgreSQL is stopped.
-fn replace_pg_upgrade_during_the_pause(versions: &Versions, node: &TestNode, behavior: &str) {
+pub(crate) fn replace_pg_upgrade_during_the_pause(versions: &Versions, node: &TestNode, behavior: &str) {
     let bin_dir = versions.new_bin_dir(node);
     fs::remove_dir_all(&bin_dir).unwrap();
     fs::create_dir(&bin_dir).unwrap();
@@ -383,7 +383,7 @@ fn replace_pg_upgrade_during_the_pause(versions: &Versions, node: &TestNode, beh
 }
 
 /// Rolls the upgrade back, and waits until all nodes are healthy again.
-fn roll_back(nodes: &[TestNode; 3]) -> Value {
+pub(crate) fn roll_back(nodes: &[TestNode; 3]) -> Value {
     let result = finish(spawn(&nodes[0], &["postgres", "upgrade", "--roll-back", "--yes", "--json"])).json();
     wait_until_all_are_healthy(nodes);
     result

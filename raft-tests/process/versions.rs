@@ -236,10 +236,19 @@ fn mount_over_installed(debian_root: &Path, programs: &[&str]) {
 /// # Errors
 /// Returns the reason for skipping the test.
 pub(crate) fn use_newest_pgbouncer() -> Result<(), String> {
+    use_newest(Programs::PGBOUNCER)
+}
+
+/// Like [`use_newest_pgbouncer`], for pgBackRest.
+pub(crate) fn use_newest_pgbackrest() -> Result<(), String> {
+    use_newest(Programs::PGBACKREST)
+}
+
+fn use_newest(program: &str) -> Result<(), String> {
     if let Some(why) = namespace_skip_reason() {
         return Err(why);
     }
-    mount_over_installed(&tool_dir("debian-unstable")?, &[Programs::PGBOUNCER]);
+    mount_over_installed(&tool_dir("debian-unstable")?, &[program]);
     Ok(())
 }
 

@@ -35,7 +35,7 @@ ALL_END_TO_END = {"process::", "cluster::", "clients::", "postgres::", "systemd:
 FAILOVER = process("cluster switchover failover witness removal rewind recover minority pause rebuild")
 FAILOVER |= {"cluster::", "demo::"}
 CONSUL = {"clients::", "cluster::consul"} | process("consul agent_ client_agents login")
-BACKUP = {"systemd::test_backup"} | process("backup restore upgrade_by_backup")
+BACKUP = {"systemd::test_backup"} | process("backup restore upgrade_by_backup major_upgrade_backup")
 SERVICES = process("services root declared jobs no_postgres files join_files")
 SERVICES |= {"cluster::no_postgres", "cluster::active_standby"}
 # The end-to-end tests that concern a path, from the first row that matches its start. A path without a row concerns all.

@@ -459,7 +459,8 @@ impl Node {
             spawn_database_tasks(&cluster, &database, &recovery);
             links.pool.spawn_tasks(tasks);
             links.roles.spawn_tasks(tasks);
-            tasks.spawn("major upgrade", control::major_upgrade::UpgradeWorker::new(&cluster, &database).run());
+            tasks
+                .spawn("major upgrade", control::major_upgrade::UpgradeWorker::new(&cluster, &database, &backup).run());
         }
         tasks.spawn("mirrored files", Arc::clone(&links.mirror_status).monitor_mirrored_directories());
         tasks.spawn("consul", links.consul.clone().run_background_tasks());

@@ -98,21 +98,13 @@ pub struct Engine {
     stanza: Stanza,
     /// The server that is backed up. The configuration file names it only for the first stanza.
     source: Option<LocalPostgres>,
-    /// Whether WAL is archived without a look at the server's data directory.
-    is_detached: bool,
 }
 
 impl Engine {
     /// Returns the engine whose configuration and locks are in the private directory `dir`.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         let dir = dir.into();
-        Self {
-            backup_lock: dir.join(BACKUP_LOCK_NAME),
-            dir,
-            stanza: Stanza::default(),
-            source: None,
-            is_detached: false,
-        }
+        Self { backup_lock: dir.join(BACKUP_LOCK_NAME), dir, stanza: Stanza::default(), source: None }
     }
 
     /// Returns the directory with the engine's configuration.
@@ -124,13 +116,6 @@ impl Engine {
     #[must_use]
     pub fn with_source(self, source: Option<LocalPostgres>) -> Self {
         Self { source, ..self }
-    }
-
-    /// Returns an engine that archives WAL without reading the server's control file, which `pg_upgrade` renames. It
-    /// still refuses the WAL of another database than that of the stanza.
-    #[must_use]
-    pub fn detached(self) -> Self {
-        Self { source: None, is_detached: true, ..self }
     }
 
     /// Returns an engine that works on `stanza` instead of the first one.
@@ -197,7 +182,6 @@ impl Engine {
     /// [`EngineError::Duplicate`] if the archive has a different file of that name.
     pub async fn archive(&self, path: &Path) -> Result<(), EngineError> {
         let mut invocation = Invocation::new("archive a WAL file", "archive-push", PUSH_TIMEOUT);
-        invocation.args.extend(self.is_detached.then(|| "--reset-pg1-path".into()));
         invocation.args.push(path.into());
         self.run(invocation, |_| {}).await.map(drop)
     }

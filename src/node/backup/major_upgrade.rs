@@ -13,12 +13,14 @@ use super::BackupParts;
 use super::archiver::shutdown;
 use super::catalog::CatalogWriter;
 use super::records::{BackupResults, BackupSettings};
-use super::requests::request_run;
+use super::requests::{archive_before_stopping, request_run};
 use crate::cluster::errors::{format_error_chain, refusal_error};
 use crate::database::SHORT_QUERY_TIMEOUT;
 
 /// Timeout for archiving the backlog of WAL while the cluster still serves.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
+/// Timeout for archiving the latest WAL before a roll-back, which is urgent.
+const ROLL_BACK_FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Adds what this node's backups, and an operator's own archiving, have against the upgrade of `order` to `findings`.
 pub(crate) async fn check(parts: &BackupParts, order: &UpgradeOrder, findings: &mut Findings) {
@@ -94,8 +96,8 @@ async fn back_up(parts: &BackupParts, settings: &BackupSettings) -> Result<(), A
     outcome(&ended.map_err(|_| refusal_error("this node is stopping"))?.state).map(drop)
 }
 
-/// Archives the stopped source's WAL up to and including the shutdown `checkpoint`, if backups are enabled. Reads only
-/// `pg_wal`, so it can run beside `pg_upgrade`.
+/// Archives the stopped source's WAL up to and including the shutdown `checkpoint`, if backups are enabled. The
+/// conversion leaves the former data directory unchanged, so this can run beside it.
 pub(crate) async fn archive_last_wal(
     parts: &BackupParts,
     order: &UpgradeOrder,
@@ -117,4 +119,10 @@ pub(crate) async fn archive_last_wal(
     archived
         .await
         .map_err(|error| refusal_error(format!("could not archive the last WAL: {}", format_error_chain(&error))))
+}
+
+/// Has the active node archive its latest WAL, so that the writes which a roll-back discards can be restored. The new
+/// version may be broken, so a failure does not stop the roll-back.
+pub(crate) async fn archive_before_roll_back(parts: &BackupParts) {
+    archive_before_stopping(parts, ROLL_BACK_FLUSH_TIMEOUT).await;
 }

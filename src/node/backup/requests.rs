@@ -126,7 +126,7 @@ fn stored_backup(backup: &DatabaseBackup) -> StoredBackup {
     }
 }
 
-/// Archives the WAL written so far to a target that is about to get no more. That target may be broken, so a failure
+/// Archives the WAL written so far before the target or the database is given up. Either may be broken, so a failure
 /// does not keep the operator from leaving it.
 pub(super) async fn archive_before_stopping(parts: &BackupParts, limit: Duration) {
     let is_archiving = !matches!(BackupSettings::enabled_in(&parts.cluster.store.state()), Ok(None));
@@ -134,7 +134,7 @@ pub(super) async fn archive_before_stopping(parts: &BackupParts, limit: Duration
         && parts.cluster.local_node.has_database
         && let Err(error) = parts.archiver.flush(limit).await
     {
-        tracing::warn!(error = error.message, "the former backup target lacks the latest WAL");
+        tracing::warn!(error = error.message, "the backup target lacks the latest WAL");
     }
 }
 

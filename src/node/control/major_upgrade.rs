@@ -8,6 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
+use hasup_api::error::ApiError;
 use hasup_base::types::{Lsn, NodeId};
 use hasup_ha::operations::major_upgrade::{
     ConvertedDatabase, Findings, MajorUpgrade, NodeProgress, SwitchAction, UpgradePhase,
@@ -23,6 +24,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
 use super::step::StepError;
+use crate::backup::{BackupParts, major_upgrade as backup};
 use crate::cluster::Cluster;
 use crate::cluster::errors::format_error_chain;
 use crate::cluster::major_upgrade::upgrade_event;
@@ -55,6 +57,8 @@ enum WorkError {
     Postgres(#[from] PgError),
     #[error(transparent)]
     Step(#[from] StepError),
+    #[error("{}", .0.message)]
+    Archive(ApiError),
     #[error("hasup was restarted there")]
     Restarted,
 }
@@ -96,16 +100,18 @@ pub(crate) struct UpgradeWorker {
     cluster: Arc<Cluster>,
     database: Arc<LocalDatabase>,
     guard: GuardLink,
+    backup: Arc<BackupParts>,
     /// Held while staging directories are deleted, which goes on if the work is cancelled.
     cleaning: Arc<tokio::sync::Mutex<()>>,
 }
 
 impl UpgradeWorker {
-    pub(crate) fn new(cluster: &Arc<Cluster>, database: &DatabaseParts) -> Self {
+    pub(crate) fn new(cluster: &Arc<Cluster>, database: &DatabaseParts, backup: &Arc<BackupParts>) -> Self {
         Self {
             cluster: Arc::clone(cluster),
             database: Arc::clone(&database.local),
             guard: database.guard.clone(),
+            backup: Arc::clone(backup),
             cleaning: Arc::default(),
         }
     }
@@ -201,12 +207,17 @@ impl UpgradeWorker {
         }
         self.clean_up().await?;
 
+        backup::check(&self.backup, order, findings).await;
+
         tracing::info!("rehearsing the upgrade to PostgreSQL {}", order.to);
         let programs = self.find_programs(order.to).await?;
         let report = hasup_upgrade::check(postgres, &programs, upgrade.id).await?;
         findings.obstacles.extend(report.obstacles);
         findings.warnings.extend(report.warnings);
         findings.conversion_time = report.conversion_time;
+        if order.source == self.cluster.local_node.me {
+            backup::prepare_source(&self.backup, order, findings).await;
+        }
 
         if order.is_check || order.source != self.cluster.local_node.me || !findings.obstacles.is_empty() {
             return Ok(None);
@@ -226,9 +237,13 @@ impl UpgradeWorker {
         let checkpoint = postgres.shutdown_position().await?.position.lsn;
         tracing::info!(%checkpoint, "running pg_upgrade");
         let announced = self.report(upgrade.id, |upgrade| upgrade.checkpoint = Some(checkpoint));
-        let ((), converted) = tokio::join!(announced, source.convert(postgres));
+        let converted = async { Ok::<_, WorkError>(source.convert(postgres).await?) };
+        let archived = async {
+            backup::archive_last_wal(&self.backup, &upgrade.order, checkpoint).await.map_err(WorkError::Archive)
+        };
+        let ((), result) = tokio::join!(announced, async { tokio::try_join!(converted, archived) });
 
-        let converted = converted?;
+        let (converted, ()) = result?;
         tracing::info!("the database is converted");
         Ok(ConvertedDatabase {
             system_identifier: converted.system_identifier,
@@ -309,6 +324,7 @@ impl UpgradeWorker {
     }
 
     async fn confirm_roll_back(&self, upgrade: &MajorUpgrade, id: u64) {
+        backup::archive_before_roll_back(&self.backup).await;
         let progress = match self.verify_way_back(upgrade).await {
             Ok(()) => NodeProgress::Ready(self.cluster.persistent_state.get().incarnation.next()),
             Err(error) => NodeProgress::Failed(shorten(format_error_chain(&error))),

@@ -1,7 +1,7 @@
 //! Archives the last WAL of a primary that has stopped for a major upgrade, after which no node has that WAL any more.
 //!
-//! This runs beside `pg_upgrade`, whose servers append to the segment with the shutdown checkpoint. The archive gets a
-//! copy of that segment with zeros after the checkpoint, which is where the standbys have stopped.
+//! The segment with the shutdown checkpoint is incomplete, and its tail may hold the contents of a recycled file. The
+//! archive gets a copy with zeros there.
 
 use std::io;
 use std::path::Path;
@@ -50,7 +50,7 @@ pub(in crate::backup) async fn archive_through(
     let span = catalog.spans.last().filter(|span| span.history.timeline == checkpoint.timeline).cloned();
     let span = span.ok_or(ShutdownError::OtherTimeline)?;
     let size = catalog.segment_bytes;
-    let engine = target.engine.in_stanza(catalog.stanza()).detached();
+    let engine = target.engine.in_stanza(catalog.stanza());
     locked.set(Some(catalog));
     drop(locked);
 
