@@ -18,7 +18,7 @@ use hasup_postgres::{
     PgSession, Postgres, PostgresLayout, PostgresPrograms, PostgresSetup, SyncStandbyNamesSetting, provision, versions,
 };
 use hasup_upgrade::{
-    CheckReport, Converted, Source, UpgradeError, check, clean_up, convert_standby, discard_database,
+    CheckReport, Converted, OwnerCode, Source, UpgradeError, check, clean_up, convert_standby, discard_database,
     incomplete_install, install, install_observed, is_converted, outdated_extensions, read_bundle, rebuild_statistics,
     verify_stopped_at,
 };
@@ -256,7 +256,7 @@ impl Pair {
     }
 
     async fn prepare(&self) -> Source {
-        Source::prepare(&self.primary.postgres, &self.new, ID).await.unwrap()
+        Source::prepare(&self.primary.postgres, &self.new, ID, OwnerCode::Refuse).await.unwrap()
     }
 
     async fn convert_standby(&self, checkpoint: Lsn) -> Result<(), UpgradeError> {
@@ -326,12 +326,12 @@ fn assert_mentions(messages: &[String], parts: &[&str]) {
 async fn upgrade_keeps_everything(old: u32, new: u32) {
     let Some((old, new)) = programs_to_run(old, new) else { return };
     let mut pair = Pair::rich(&old, new).await;
-    let report = assert_send(check(&pair.standby.postgres, &pair.new, ID)).await.unwrap();
+    let report = assert_send(check(&pair.standby.postgres, &pair.new, ID, OwnerCode::Refuse)).await.unwrap();
     assert!(report.obstacles.is_empty() && report.conversion_time > Duration::ZERO, "{report:#?}");
     assert_nothing_left(pair.dir());
 
     // Neither a new table nor a rewritten one is on the list of files to link.
-    let source = assert_send(Source::prepare(&pair.primary.postgres, &pair.new, ID)).await.unwrap();
+    let source = assert_send(Source::prepare(&pair.primary.postgres, &pair.new, ID, OwnerCode::Refuse)).await.unwrap();
     sql_in(&pair.primary, SHOP, "insert into cache values (500); create table late as select 42").await;
     sql_in(&pair.primary, SHOP, "vacuum full part_1, pg_proc").await;
     let digest = sql_in(&pair.primary, SHOP, SHOP_DIGEST).await;
@@ -433,7 +433,7 @@ async fn abort_at_each_step_leaves_the_old_database_intact() {
 
     // A cancelled check, and a conversion of a server that still runs.
     tokio::select! {
-        report = check(&pair.primary.postgres, &pair.new, ID) => panic!("{report:?}"),
+        report = check(&pair.primary.postgres, &pair.new, ID, OwnerCode::Refuse) => panic!("{report:?}"),
         () = a_server_runs(pair.dir()) => {}
     }
     assert_eq!(upgrade_processes(pair.dir()), Vec::<String>::new());
@@ -583,7 +583,7 @@ async fn database_of_another_install_user_keeps_its_properties() {
     let standby = cluster.standby(2, &primary).await;
     fs::set_permissions(&standby.postgres.layout().pgdata, fs::Permissions::from_mode(0o750)).unwrap();
     let mut pair = Pair { primary, standby, new, generation: 1, cluster };
-    let report = check(&pair.primary.postgres, &pair.new, ID).await.unwrap();
+    let report = check(&pair.primary.postgres, &pair.new, ID, OwnerCode::Refuse).await.unwrap();
     assert_eq!(report.obstacles, Vec::<String>::new());
 
     pair.convert(pair.prepare().await).await;
@@ -616,7 +616,7 @@ async fn database_with_another_locale_provider_passes_the_rehearsal() {
     start_as_primary(&node, 1, 2).await;
     node.sql("create table t (word text primary key); select lo_from_bytea(4711, 'large')").await;
 
-    let report = check(&node.postgres, &new, ID).await.unwrap();
+    let report = check(&node.postgres, &new, ID, OwnerCode::Refuse).await.unwrap();
     assert!(report.obstacles.is_empty() && report.conversion_time > Duration::ZERO, "{report:#?}");
 }
 
@@ -650,7 +650,7 @@ async fn check_reports_all_obstacles_at_once() {
         node.sql(sql).await;
     }
 
-    let CheckReport { obstacles, warnings, .. } = check(&node.postgres, &new, ID).await.unwrap();
+    let CheckReport { obstacles, warnings, .. } = check(&node.postgres, &new, ID, OwnerCode::Refuse).await.unwrap();
     println!("{obstacles:#?}\n{warnings:#?}");
     for parts in [
         &["shared_preload_libraries", "old_snapshot"][..],
@@ -676,8 +676,14 @@ async fn check_reports_all_obstacles_at_once() {
     assert_nothing_left(cluster.folder.path());
 
     let incomplete = PostgresPrograms { bin_dir: cluster.folder.path().to_owned(), major: new.major };
-    assert_mentions(&check(&node.postgres, &incomplete, ID).await.unwrap().obstacles, &["lacks", "pg_upgrade"]);
-    assert_mentions(&check(&node.postgres, &old, ID).await.unwrap().obstacles, &["Choose a higher version"]);
+    assert_mentions(
+        &check(&node.postgres, &incomplete, ID, OwnerCode::Refuse).await.unwrap().obstacles,
+        &["lacks", "pg_upgrade"],
+    );
+    assert_mentions(
+        &check(&node.postgres, &old, ID, OwnerCode::Refuse).await.unwrap().obstacles,
+        &["Choose a higher version"],
+    );
 }
 
 #[tokio::test]
@@ -692,7 +698,7 @@ async fn thousand_tables_are_converted_with_a_small_bundle() {
                   end loop; end $$";
     sql_in(&pair.primary, "postgres", create).await;
     sql_in(&pair.primary, "postgres", "vacuum analyze").await;
-    println!("{:?}", check(&pair.primary.postgres, &pair.new, ID).await.unwrap());
+    println!("{:?}", check(&pair.primary.postgres, &pair.new, ID, OwnerCode::Refuse).await.unwrap());
     pair.primary.postgres.checkpoint(SLOW_TIMEOUT).await.unwrap();
 
     pair.convert(pair.prepare().await).await;

@@ -91,6 +91,7 @@ impl Versions {
             "-d",
             "shop",
             "--heapallindexed",
+            "--exclude-table=broken",
             "-p",
             &node.ports[2].to_string(),
         ]);
@@ -111,6 +112,13 @@ fn create_shop(active: &TestNode) {
         insert into orders (item) select repeat(md5(n::text), 1 + n % 200) from generate_series(1, 3000) n;
         create unlogged table sessions (id int primary key); insert into sessions values (1);
         select lo_from_bytea(4711, 'receipt')",
+    );
+    // This table cannot be analyzed, which must not affect the others.
+    active.sql_in(
+        "app",
+        "create function fails(int) returns int immutable language plpgsql as 'begin return $1; end';
+        create table broken as select 1 as id; create index on broken (fails(id));
+        create or replace function fails(int) returns int immutable language plpgsql as 'begin return $1 / 0; end'",
     );
     active.sql_in("app", "create extension amcheck; set role app; create table written (id bigserial primary key)");
 }
@@ -350,13 +358,27 @@ fn obstacles_are_named_and_a_failure_or_overrun_restarts_the_former_version() {
     symlink(&versions.new, versions.new_bin_dir(standby)).unwrap();
     active.sql_in("shop", "drop table routines");
 
-    // An obstacle that appears after the rehearsal makes the real `pg_upgrade` fail. Then it hangs instead.
+    // PostgreSQL evaluates the call while it restores the table, and the role must not become a superuser through that.
+    active.sql_in(
+        "shop",
+        "set role shopper; create function rate(int) returns int immutable language plpgsql as 'begin return 1; end';
+        create table priced (net int, gross int generated always as (net * rate(1)) stored)",
+    );
+    let refused = finish(spawn(standby, &["postgres", "upgrade", &to, "--yes"]));
+    let told = format!("{}{}", refused.out, refused.err);
+    assert!(
+        refused.code == Some(3) && told.contains("rate(integer)") && told.contains("--trust-owners"),
+        "{refused:?}"
+    );
+
+    // The real `pg_upgrade` fails although its rehearsal has worked. Then it hangs instead.
     nodes[0].json(&["pool", "enable"]);
     let writer = Writer::start(standby, &["--pool"]);
     for (behavior, reason) in [("echo broken; exit 1", "broken"), ("exec sleep 600", "more than")] {
         let active = &nodes[find_active(&nodes)];
         replace_pg_upgrade_during_the_pause(&versions, active, behavior);
-        let aborted = finish(spawn(standby, &["postgres", "upgrade", &to, "--yes", "--max-pause", "25s"]));
+        let aborted =
+            finish(spawn(standby, &["postgres", "upgrade", &to, "--yes", "--trust-owners", "--max-pause", "25s"]));
         assert!(aborted.code != Some(0) && format!("{}{}", aborted.out, aborted.err).contains(reason), "{aborted:?}");
         writer.wait_for_more_rows();
         wait_for_check(standby, "a healthy cluster", |check| check.code == Some(0));
@@ -402,6 +424,18 @@ fn roll_back_keeps_the_later_writes_as_salvage_and_needs_an_intact_way_back() {
     let way_back = &nodes[way_back_in(&nodes, &versions.upgrade(active, &[]))];
     let later = Writer::start(active, &[]).stop().rows;
     assert!(state(active)["discarded_transactions"].as_u64().unwrap() >= later.len() as u64, "{}", state(active));
+
+    // Without the former programs on another node, all commits would wait after a roll-back.
+    let old_bin_dirs = nodes.iter().filter(|node| node.name != way_back.name);
+    let old_bin_dirs: Vec<_> =
+        old_bin_dirs.map(|node| node.folder.path().join(format!("pg{}", versions.from))).collect();
+    old_bin_dirs.iter().for_each(|bin_dir| fs::remove_file(bin_dir).unwrap());
+    let refused = finish(spawn(active, &["postgres", "upgrade", "--roll-back", "--yes"]));
+    assert!(
+        refused.code != Some(0) && format!("{}{}", refused.out, refused.err).contains("is not installed"),
+        "{refused:?}"
+    );
+    old_bin_dirs.iter().for_each(|bin_dir| symlink(&versions.old, bin_dir).unwrap());
 
     let control_file = way_back.data_dir().join("pgdata/global/pg_control");
     fs::rename(&control_file, control_file.with_extension("moved")).unwrap();

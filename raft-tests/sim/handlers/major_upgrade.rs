@@ -37,6 +37,7 @@ pub fn begin(world: &mut World, state: &ClusterState, target: usize) -> Option<M
         is_check: world.rng.chance(40),
         max_pause: Duration::from_secs(world.rng.pick(&[5, 10, 10, 10])),
         needs_backup: false,
+        trusts_owners: false,
         source: assignment.node,
         promoted: assignment.promoted,
         system_identifier: records.system_identifier,

@@ -207,7 +207,8 @@ impl Postgres {
         follow: Option<&UpstreamConfig>,
         members: &BTreeSet<NodeName>,
     ) -> Result<PostgresStartSpec, PgError> {
-        let PostgresSetup { layout, programs, settings } = &self.setup;
+        let PostgresSetup { layout, settings, .. } = &self.setup;
+        let programs = self.programs();
         if self.postmaster_file()?.is_some() {
             return Err(PgError::Refused(
                 "PostgreSQL is running; its files can only be prepared while it is stopped".to_owned(),

@@ -22,6 +22,7 @@ use hasup_postgres::{PgError, Postgres, PostgresPrograms, versions};
 use self::survey::Survey;
 use crate::UpgradeError;
 use crate::attempt::{Attempt, Cancellation, lock};
+use crate::owner_code::OwnerCode;
 use crate::settings::ServerSettings;
 use crate::source::require_newer;
 
@@ -63,7 +64,12 @@ impl CheckReport {
 ///
 /// # Errors
 /// The check itself cannot be carried out, for example because the server does not respond.
-pub async fn check(postgres: &Postgres, new: &PostgresPrograms, id: u64) -> Result<CheckReport, UpgradeError> {
+pub async fn check(
+    postgres: &Postgres,
+    new: &PostgresPrograms,
+    id: u64,
+    owner_code: OwnerCode,
+) -> Result<CheckReport, UpgradeError> {
     let old = postgres.programs().clone();
     let mut report = CheckReport::default();
     if report.absorb("", require_newer(&old, new))?.is_none() {
@@ -74,7 +80,7 @@ pub async fn check(postgres: &Postgres, new: &PostgresPrograms, id: u64) -> Resu
     let attempt = Attempt::new(postgres.layout(), format!("check-{id}-{}", uuid::Uuid::new_v4().simple()));
     let mut removal = RemoveOnDrop(Some(attempt.clone()));
     attempt.create().await?;
-    let checked = run_checks(postgres, &attempt, &old, new, &mut report).await;
+    let checked = run_checks(postgres, &attempt, &old, new, owner_code, &mut report).await;
 
     let removed = attempt.run_blocking(|attempt: &Attempt, _: &Cancellation| remove(attempt)).await;
     removal.0 = None;
@@ -86,6 +92,7 @@ async fn run_checks(
     attempt: &Attempt,
     old: &PostgresPrograms,
     new: &PostgresPrograms,
+    owner_code: OwnerCode,
     report: &mut CheckReport,
 ) -> Result<(), UpgradeError> {
     let missing =
@@ -110,8 +117,15 @@ async fn run_checks(
     // A refused setting is reported already, and would hide what `pg_upgrade` finds.
     let old_settings = ServerSettings::carried_from(postgres);
     let new_settings = refused_settings.iter().fold(old_settings.clone(), |settings, name| settings.without(name));
-    let rehearsed =
-        rehearsal::run(postgres, attempt, &survey, &control, (old.clone(), old_settings), (new.clone(), new_settings));
+    let rehearsed = rehearsal::run(
+        postgres,
+        attempt,
+        &survey,
+        &control,
+        (old.clone(), old_settings),
+        (new.clone(), new_settings),
+        owner_code,
+    );
     let Some(rehearsal) = report.absorb("the rehearsal on a copy of the schema did not succeed", rehearsed.await)?
     else {
         return Ok(());

@@ -18,33 +18,45 @@ select oid::regclass from pg_class
 where relkind = 'p' and not relispartition and relpersistence <> 't'
   and not exists (select from pg_statistic where starelid = pg_class.oid)";
 
+/// Query for all tables that can have statistics. Analyzing a partitioned table includes its partitions.
+const ALL_TABLES_QUERY: &str = "select oid::regclass from pg_class where relkind in ('r', 'm', 'p') and not relispartition and relpersistence <> 't'";
+
 const OUTDATED_EXTENSIONS_QUERY: &str =
     "select name from pg_available_extensions where installed_version <> default_version order by name";
 
 /// Analyzes all databases of the primary, first coarsely and then in full. From PostgreSQL 18 on, the upgrade keeps
-/// most statistics, and only the missing ones are built.
+/// most statistics, and only the missing ones are built. Returns the tables that cannot be analyzed, each with its error.
 ///
 /// # Errors
-/// The server does not respond, or a table cannot be analyzed.
-pub async fn rebuild_statistics(postgres: &Postgres) -> Result<(), UpgradeError> {
+/// The server does not respond.
+pub async fn rebuild_statistics(postgres: &Postgres) -> Result<Vec<String>, UpgradeError> {
     let server = Endpoint::of(postgres);
+    let mut failures = Vec::new();
+    let cluster = Cluster::read(&server).await?;
     let vacuumdb = Program::new(postgres.programs(), "vacuumdb", server.major)
         .connect_to(&server, SUPERUSER)
         .args(["--all", "--analyze-in-stages", "--quiet"])
         .args(versions::STATISTICS_TRANSFER.contains(server.major).then_some("--missing-stats-only"))
         // Clients are being served again, and need the other cores.
         .option("--jobs", pg_upgrade::jobs().div_ceil(2).to_string());
-    vacuumdb.run().await?;
 
-    let what = "analyze its partitioned tables";
-    for database in Cluster::read(&server).await?.convertible_databases() {
+    // `vacuumdb` stops at the first error, and leaves the other tables with coarse statistics or none.
+    let query = if vacuumdb.run().await.is_ok() { UNANALYZED_PARENTS_QUERY } else { ALL_TABLES_QUERY };
+    let what = "analyze a table";
+    for database in cluster.convertible_databases() {
         let mut session =
             PgSession::open(&server.layout, server.port, server.major, &database.name, ANALYZE_TIMEOUT).await?;
-        for table in texts(&mut session, what, UNANALYZED_PARENTS_QUERY).await? {
-            session.query(what, &format!("set synchronous_commit = local; analyze {table}"), ANALYZE_TIMEOUT).await?;
+        session.query(what, "set synchronous_commit = local", ANALYZE_TIMEOUT).await?;
+
+        for table in texts(&mut session, what, query).await? {
+            if let Err(error) = session.query(what, &format!("analyze {table}"), ANALYZE_TIMEOUT).await {
+                // The error is the table's only if the session still works.
+                session.query(what, "select", ANALYZE_TIMEOUT).await?;
+                failures.push(format!("{table} in {}: {}", database.name, UpgradeError::from(error).with_causes()));
+            }
         }
     }
-    Ok(())
+    Ok(failures)
 }
 
 /// Returns the extensions for which `ALTER EXTENSION … UPDATE` has another version, each as "name in database".

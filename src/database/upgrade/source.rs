@@ -15,6 +15,7 @@ use crate::attempt::{Attempt, Cancellation};
 use crate::bundle::{Entry, Header, Writer};
 use crate::files::{self, Access, Found};
 use crate::inventory::{Endpoint, Inventory};
+use crate::owner_code::{self, OwnerCode};
 use crate::processes::{Program, Sandbox};
 use crate::relation_file::{Fork, RelationFile, logged_size};
 use crate::settings::ServerSettings;
@@ -33,6 +34,7 @@ pub struct Source {
     inventory: Inventory,
     old_settings: ServerSettings,
     system_identifier: u64,
+    owner_code: OwnerCode,
 }
 
 /// The identity of a converted database.
@@ -49,13 +51,25 @@ impl Source {
     ///
     /// # Errors
     /// The server does not respond, it has a database that cannot be converted, or `initdb` fails.
-    pub async fn prepare(postgres: &Postgres, new: &PostgresPrograms, id: u64) -> Result<Self, UpgradeError> {
+    pub async fn prepare(
+        postgres: &Postgres,
+        new: &PostgresPrograms,
+        id: u64,
+        owner_code: OwnerCode,
+    ) -> Result<Self, UpgradeError> {
         let attempt = Attempt::new(postgres.layout(), id);
         attempt.create().await?;
 
         let old = postgres.programs().clone();
         let settings = ServerSettings::carried_from(postgres);
-        Self::prepare_attempt(attempt, &Endpoint::of(postgres), (old, settings.clone()), (new.clone(), settings)).await
+        Self::prepare_attempt(
+            attempt,
+            &Endpoint::of(postgres),
+            (old, settings.clone()),
+            (new.clone(), settings),
+            owner_code,
+        )
+        .await
     }
 
     /// Prepares the conversion of the database that `server` runs, from the `old` programs and settings to the `new`.
@@ -64,6 +78,7 @@ impl Source {
         server: &Endpoint,
         (old, old_settings): (PostgresPrograms, ServerSettings),
         (new, new_settings): (PostgresPrograms, ServerSettings),
+        owner_code: OwnerCode,
     ) -> Result<Self, UpgradeError> {
         require_newer(&old, &new)?;
         let control = ControlData::read(&old, &attempt.layout).await?;
@@ -73,7 +88,15 @@ impl Source {
         let access = Access::of(&attempt.layout.pgdata)?;
         pg_upgrade::initdb(&sandbox, &new, &attempt.new_data(), &inventory.cluster, &control, access).await?;
         new_settings.write(&attempt.new_data(), new.major, &inventory, control.wal_segment_bytes)?;
-        Ok(Self { attempt, old, new, inventory, old_settings, system_identifier: control.system_identifier })
+        Ok(Self {
+            attempt,
+            old,
+            new,
+            inventory,
+            old_settings,
+            system_identifier: control.system_identifier,
+            owner_code,
+        })
     }
 
     /// Converts the stopped primary's database, which stays unchanged. The result is durable, and its bundle can be
@@ -90,7 +113,7 @@ impl Source {
 
     /// Converts the database, and also returns the warnings of `pg_upgrade`.
     pub(crate) async fn convert_attempt(self) -> Result<(Converted, Vec<String>), UpgradeError> {
-        let Self { attempt, old, new, inventory, old_settings, system_identifier } = self;
+        let Self { attempt, old, new, inventory, old_settings, system_identifier, owner_code } = self;
         let fingerprint = install::fingerprint(&attempt.layout)?;
         let control = ControlData::read(&old, &attempt.layout).await?;
         if control.state != ControlState::ShutDown {
@@ -116,6 +139,11 @@ impl Source {
         for database in &inventory.databases_with_obsolete_grants {
             revoke_obsolete_grants(&sandbox, &attempt, &old, database).await?;
         }
+        if owner_code == OwnerCode::Refuse {
+            for database in inventory.cluster.convertible_databases() {
+                refuse_late_owner_code(&sandbox, &attempt, &old, &database.name).await?;
+            }
+        }
         let warnings = pg_upgrade::run(&sandbox, &attempt, &old, &new, &inventory.cluster.install_user).await?;
         record_settings(&sandbox, &attempt, &new, &inventory).await?;
         let converted = read_identity(&sandbox, &attempt, &new).await?;
@@ -140,6 +168,26 @@ pub(crate) fn require_newer(old: &PostgresPrograms, new: &PostgresPrograms) -> R
         "the database has PostgreSQL {}, so it cannot be upgraded to {}. Choose a higher version",
         old.major, new.major
     )))
+}
+
+/// Fails if an ordinary role has added code to `database` since the check, which `pg_upgrade` would run.
+async fn refuse_late_owner_code(
+    sandbox: &Sandbox,
+    attempt: &Attempt,
+    old: &PostgresPrograms,
+    database: &str,
+) -> Result<(), UpgradeError> {
+    let script = attempt.dir.join("owner-code.sql");
+    let sql = format!("select count(*) as calls from ({}) found\n", owner_code::QUERY.replace('\n', " "));
+    attempt.layout.write_volatile(&script, sql.as_bytes())?;
+
+    let pinned = ["-c", "search_path=pg_catalog", "-c", "standard_conforming_strings=on", "-c", "jit=off"];
+    let mut backend = single_user(sandbox, old, &attempt.shadow()).args(pinned).args(["--", database]);
+    backend.command.stdin(File::open(&script).map_err(file_error("read", &script))?);
+    if backend.run().await?.contains("calls = \"0\"") {
+        return Ok(());
+    }
+    owner_code::refuse_any(database, &["those that `--check` names".to_owned()])
 }
 
 /// Returns a single-user backend, which fires no event trigger and applies no setting of a role or a database.

@@ -251,6 +251,7 @@ fn new_record(
         is_check: body.check,
         max_pause,
         needs_backup: way_back == WayBack::Backup && !body.check,
+        trusts_owners: body.trust_owners,
         source: assignment.node,
         promoted: assignment.promoted,
         system_identifier,

@@ -24,6 +24,7 @@ use crate::backup::{self, BackupParts};
 use crate::cluster::notice::PeerNotice;
 use crate::cluster::peer_service::{PeerServiceExtension, peer_refusal_because};
 use crate::cluster::{Cluster, member_name};
+use crate::control::major_upgrade::check_roll_back;
 use crate::database::LocalDatabase;
 use crate::database::access_rules::predict_lockout;
 use crate::database::cluster_settings::ClusterSettingsSync;
@@ -243,6 +244,10 @@ impl PeerDispatcher {
                             move |layout: &_| Ok(hasup_upgrade::read_bundle(layout, id, offset, PAYLOAD_MAX / 2));
                         let chunk = self.database.postgres.run_blocking(read).await.map_err(peer_refusal_because)?;
                         Ok(PeerResponse::Admin(chunk.map_err(peer_refusal_because)?))
+                    }
+                    PeerNotice::RollBackCheck { major, bytes } => {
+                        check_roll_back(&self.database, major, bytes).await.map_err(peer_refusal_because)?;
+                        Ok(PeerResponse::Admin(Vec::new()))
                     }
                     PeerNotice::AddressClients(connections) => {
                         self.address_clients.record(from, connections);

@@ -45,6 +45,9 @@ pub(crate) enum PeerNotice {
     /// A request for the bundle of the major upgrade `id` from a byte offset on. The response is a chunk, which is empty
     /// at the end. It needs [`Gate::MajorUpgrade`].
     UpgradeBundle { id: u64, offset: u64 },
+    /// The question whether the node could copy a database of the version `major` that has `bytes`. The response is empty,
+    /// or a refusal. It needs [`Gate::MajorUpgrade`].
+    RollBackCheck { major: u32, bytes: u64 },
     /// A request for the major version and the next transaction ID of the node's database. The response is an `Option` of
     /// `DatabaseVersion` in JSON. It needs [`Gate::MajorUpgrade`].
     DatabaseVersion,

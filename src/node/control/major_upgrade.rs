@@ -13,13 +13,15 @@ use hasup_base::types::{Lsn, NodeId};
 use hasup_ha::operations::major_upgrade::{
     ConvertedDatabase, Findings, MajorUpgrade, NodeProgress, SwitchAction, UpgradePhase,
 };
+use hasup_ha::record::Durability;
 use hasup_ha::view::PostgresJob;
 use hasup_net::peer::{PeerRequest, PeerResponse};
 use hasup_net::tls::config::MemberProtocol;
 use hasup_postgres::guard::StopMode;
-use hasup_postgres::{PgError, PostgresPrograms};
+use hasup_postgres::layout::{disk_usage_bytes, free_bytes};
+use hasup_postgres::{PgError, PostgresLayout, PostgresPrograms};
 use hasup_store::tables::ReplicatedState;
-use hasup_upgrade::{Source, UpgradeError};
+use hasup_upgrade::{OwnerCode, Source, UpgradeError};
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
@@ -42,8 +44,8 @@ const STORE_RETRY_DELAY: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// The interval at which the node that is held back verifies its database.
 const VERIFICATION_INTERVAL: Duration = Duration::from_secs(10);
-/// Timeout for one chunk of the bundle, which has at most a megabyte.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(10);
+/// Timeout for a request to another node. A chunk of the bundle has at most a megabyte.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// The most findings of each kind, and their greatest length in characters. Those of five nodes must fit into the record.
 const FINDINGS_MAX: usize = 20;
 const FINDING_CHARS_MAX: usize = 1000;
@@ -61,6 +63,8 @@ enum WorkError {
     Archive(ApiError),
     #[error("hasup was restarted there")]
     Restarted,
+    #[error("no other node could copy its database, so all commits would wait for a standby. {0}")]
+    NoStandby(String),
 }
 
 /// The work that the record asks of this node. A change cancels the former work.
@@ -211,7 +215,8 @@ impl UpgradeWorker {
 
         tracing::info!("rehearsing the upgrade to PostgreSQL {}", order.to);
         let programs = self.find_programs(order.to).await?;
-        let report = hasup_upgrade::check(postgres, &programs, upgrade.id).await?;
+        let owner_code = if order.trusts_owners { OwnerCode::Trust } else { OwnerCode::Refuse };
+        let report = hasup_upgrade::check(postgres, &programs, upgrade.id, owner_code).await?;
         findings.obstacles.extend(report.obstacles);
         findings.warnings.extend(report.warnings);
         findings.conversion_time = report.conversion_time;
@@ -222,7 +227,7 @@ impl UpgradeWorker {
         if order.is_check || order.source != self.cluster.local_node.me || !findings.obstacles.is_empty() {
             return Ok(None);
         }
-        Ok(Some(Source::prepare(postgres, &programs, upgrade.id).await?))
+        Ok(Some(Source::prepare(postgres, &programs, upgrade.id, owner_code).await?))
     }
 
     /// Converts the database of the active node, once the control loop has stopped it and resigned.
@@ -268,7 +273,9 @@ impl UpgradeWorker {
         }
 
         self.wait_for(|upgrade| upgrade.converted).await;
-        let fetch = |offset| self.fetch_chunk(upgrade.order.source, upgrade.id, offset);
+        let fetch = |offset| async move {
+            self.ask(upgrade.order.source, &PeerNotice::UpgradeBundle { id: upgrade.id, offset }).await
+        };
         hasup_upgrade::convert_standby(postgres, upgrade.id, checkpoint, fetch).await?;
         tracing::info!("the database is converted");
         Ok(())
@@ -298,10 +305,11 @@ impl UpgradeWorker {
         Ok(())
     }
 
-    async fn fetch_chunk(&self, source: NodeId, id: u64, offset: u64) -> io::Result<Vec<u8>> {
-        let request = PeerRequest::Notice(serde_json::to_vec(&PeerNotice::UpgradeBundle { id, offset })?);
-        match self.cluster.network.peers.call(source, MemberProtocol::Bulk, request, CHUNK_TIMEOUT).await {
-            Ok(PeerResponse::Admin(chunk)) => Ok(chunk),
+    /// Sends `notice` to `node`, and returns its response.
+    async fn ask(&self, node: NodeId, notice: &PeerNotice) -> io::Result<Vec<u8>> {
+        let request = PeerRequest::Notice(serde_json::to_vec(notice)?);
+        match self.cluster.network.peers.call(node, MemberProtocol::Bulk, request, REQUEST_TIMEOUT).await {
+            Ok(PeerResponse::Admin(response)) => Ok(response),
             Ok(other) => Err(io::Error::other(other.error_message())),
             Err(error) => Err(io::Error::other(error.to_string())),
         }
@@ -325,7 +333,11 @@ impl UpgradeWorker {
 
     async fn confirm_roll_back(&self, upgrade: &MajorUpgrade, id: u64) {
         backup::archive_before_roll_back(&self.backup).await;
-        let progress = match self.verify_way_back(upgrade).await {
+        let verified = async {
+            self.verify_way_back(upgrade).await?;
+            self.require_a_standby(upgrade.order.from).await
+        };
+        let progress = match verified.await {
             Ok(()) => NodeProgress::Ready(self.cluster.persistent_state.get().incarnation.next()),
             Err(error) => NodeProgress::Failed(shorten(format_error_chain(&error))),
         };
@@ -334,6 +346,27 @@ impl UpgradeWorker {
             requested.filter(|roll_back| roll_back.id == id).for_each(|it| it.progress = progress.clone());
         })
         .await;
+    }
+
+    /// Fails if commits would wait for a standby after a roll-back, and no other node could copy this node's database.
+    async fn require_a_standby(&self, major: u32) -> Result<(), WorkError> {
+        let state = self.cluster.store.state();
+        if state.options.durability == Durability::OneNode {
+            return Ok(());
+        }
+        let measure = |layout: &PostgresLayout| Ok(disk_usage_bytes(&layout.pgdata));
+        let notice = PeerNotice::RollBackCheck { major, bytes: self.database.postgres.run_blocking(measure).await? };
+
+        let mut reasons = Vec::new();
+        let me = self.cluster.local_node.me;
+        for member in state.members.values().filter(|member| member.id != me && member.capabilities().confirms_commits)
+        {
+            match self.ask(member.id, &notice).await {
+                Ok(_) => return Ok(()),
+                Err(error) => reasons.push(format!("{}: {error}", member.name)),
+            }
+        }
+        Err(WorkError::NoStandby(reasons.join(". ")))
     }
 
     async fn settle(&self, upgrade: &MajorUpgrade) {
@@ -360,18 +393,23 @@ impl UpgradeWorker {
         let postgres = &self.database.postgres;
         let analyze = async || {
             drop(self.cluster.role.plan.subscribe().wait_for(|plan| plan.serves_until.is_some()).await);
-            hasup_upgrade::rebuild_statistics(postgres).await?;
-            Ok(hasup_upgrade::outdated_extensions(postgres).await?)
+            let outdated = hasup_upgrade::outdated_extensions(postgres).await?;
+            Ok((hasup_upgrade::rebuild_statistics(postgres).await?, outdated))
         };
-        let outdated = tokio::select! {
+        let (failures, outdated) = tokio::select! {
             biased;
             () = self.wait_for(|it| (it.has_statistics || !it.is_upgraded()).then_some(())) => return,
-            outdated = retry("could not rebuild the statistics after the major upgrade", analyze) => outdated,
+            result = retry("could not rebuild the statistics after the major upgrade", analyze) => result,
         };
 
-        let facts = outdated.iter().map(|extension| format!("ALTER EXTENSION … UPDATE can update {extension}"));
-        let step = format!("the statistics of PostgreSQL {} are complete", upgrade.order.to);
-        self.cluster.record_event(upgrade_event(&self.cluster, step, shorten_all(facts.collect())), false);
+        let failed = failures.iter().map(|failure| format!("ANALYZE has failed for {failure}"));
+        let updates = outdated.iter().map(|extension| format!("ALTER EXTENSION … UPDATE can update {extension}"));
+        let step = match failures.len() {
+            0 => format!("the statistics of PostgreSQL {} are complete", upgrade.order.to),
+            count => format!("the statistics of PostgreSQL {} lack {count} of the tables", upgrade.order.to),
+        };
+        let event = upgrade_event(&self.cluster, step, shorten_all(failed.chain(updates).collect()));
+        self.cluster.record_event(event, !failures.is_empty());
         self.update(upgrade.id, |upgrade| upgrade.has_statistics = true).await;
     }
 
@@ -425,6 +463,16 @@ impl UpgradeWorker {
             sleep(STORE_RETRY_DELAY).await;
         }
     }
+}
+
+/// Fails unless this node could keep its database as salvage, and copy one of the version `major` that has `bytes`.
+pub(crate) async fn check_roll_back(database: &LocalDatabase, major: u32, bytes: u64) -> Result<(), StepError> {
+    super::data_switch::find_programs(database, major).await?;
+    let free = database.postgres.run_blocking(|layout| free_bytes(&layout.pgdata)).await?;
+    if free < bytes {
+        return Err(StepError::Other(format!("it needs {} MiB of free space, and has {}", bytes >> 20, free >> 20)));
+    }
+    Ok(())
 }
 
 /// Repeats `work` until it succeeds, and logs each new failure after `what`.

@@ -41,6 +41,9 @@ pub struct MajorUpgradeBody {
     /// Whether to convert all nodes without making a backup first.
     #[serde(default)]
     pub no_way_back: bool,
+    /// Whether to go on although `pg_upgrade` would run code of ordinary roles as the superuser.
+    #[serde(default)]
+    pub trust_owners: bool,
 }
 
 /// The phase of a major upgrade. A roll-back passes through the last three again.

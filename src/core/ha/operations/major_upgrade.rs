@@ -61,6 +61,8 @@ pub struct UpgradeOrder {
     pub max_pause: Duration,
     /// Whether a backup must be made first, as no node keeps the former version.
     pub needs_backup: bool,
+    /// Whether the operator accepts that `pg_upgrade` runs code of ordinary roles as the superuser.
+    pub trusts_owners: bool,
     /// The active node, which runs `pg_upgrade`.
     pub source: NodeId,
     /// The generation under which its primary was promoted. Any other primary ends the upgrade.

@@ -13,7 +13,8 @@ use tokio::time::Instant;
 use super::survey::Survey;
 use crate::attempt::{Attempt, Cancellation};
 use crate::files::Access;
-use crate::inventory::Endpoint;
+use crate::inventory::{Endpoint, texts};
+use crate::owner_code::OwnerCode;
 use crate::processes::Sandbox;
 use crate::settings::ServerSettings;
 use crate::source::Source;
@@ -21,6 +22,7 @@ use crate::{UpgradeError, install, pg_upgrade, standby};
 
 /// The option that limits how long `pg_dump` waits for a table, while its other locks delay DDL statements.
 const LOCK_TIMEOUT_OPTION: &str = "--lock-wait-timeout=30s";
+const EXPORT_SNAPSHOT_SQL: &str = "begin isolation level repeatable read; select pg_export_snapshot()";
 /// The number of attempts at a dump. It fails if a table is dropped meanwhile, or if it conflicts with WAL replay.
 const DUMP_ATTEMPTS: u32 = 3;
 
@@ -41,6 +43,7 @@ pub(super) async fn run(
     control: &ControlData,
     old: (PostgresPrograms, ServerSettings),
     new: (PostgresPrograms, ServerSettings),
+    owner_code: OwnerCode,
 ) -> Result<Rehearsal, UpgradeError> {
     let (programs, settings) = old.clone();
     let copy = attempt.dir.join("copy");
@@ -50,9 +53,9 @@ pub(super) async fn run(
 
     // The dumps need the mode for binary upgrades.
     sandbox.start(&programs, &copy, "-b").await?;
-    copy_schema(&sandbox, &programs, &Endpoint::of(postgres), survey, &attempt.dir.join("dump")).await?;
+    copy_schema(&sandbox, &programs, &Endpoint::of(postgres), survey, owner_code, &attempt.dir.join("dump")).await?;
     let primary = attempt.nested("primary", &copy)?;
-    let source = Source::prepare_attempt(primary.clone(), &sandbox.endpoint(), old, new).await?;
+    let source = Source::prepare_attempt(primary.clone(), &sandbox.endpoint(), old, new, owner_code).await?;
     sandbox.stop(&programs, &copy).await?;
 
     let started = Instant::now();
@@ -73,6 +76,7 @@ async fn copy_schema(
     programs: &PostgresPrograms,
     live: &Endpoint,
     survey: &Survey,
+    owner_code: OwnerCode,
     dump: &Path,
 ) -> Result<(), UpgradeError> {
     let copy = sandbox.endpoint();
@@ -91,7 +95,12 @@ async fn copy_schema(
         let database = format!("--dbname=dbname={}", quote_conninfo_value(name));
         let options = ["--schema-only", "--create", "--no-tablespaces", "--format=custom", LOCK_TIMEOUT_OPTION];
         for attempts_left in (0..DUMP_ATTEMPTS).rev() {
-            match from_live("pg_dump").args(options).arg(&database).run().await {
+            // The dump must have the very schema that was searched for code.
+            let mut session = live.connect(name).await?;
+            let snapshot = texts(&mut session, "export a snapshot", EXPORT_SNAPSHOT_SQL).await?.concat();
+            owner_code.admit(&mut session, name).await?;
+
+            match from_live("pg_dump").args(options).option("--snapshot", snapshot).arg(&database).run().await {
                 Ok(_) => break,
                 Err(error) if attempts_left == 0 => return Err(error),
                 Err(_) => {}

@@ -123,6 +123,7 @@ impl ClusterFixture {
             is_check: false,
             max_pause: Duration::from_secs(30),
             needs_backup: false,
+            trusts_owners: false,
             source: NodeId(1),
             promoted: GENERATION,
             system_identifier: 1,

@@ -48,6 +48,9 @@ pub struct UpgradeFlags {
     /// Convert all nodes, and make no backup first
     #[arg(long, requires = "major", conflicts_with_all = ["cancel", "finish", "roll_back"])]
     no_way_back: bool,
+    /// Let pg_upgrade run functions of ordinary roles as the superuser
+    #[arg(long, requires = "major", conflicts_with_all = ["cancel", "finish", "roll_back"])]
+    trust_owners: bool,
     /// End the running upgrade or check, unless it is committed
     #[arg(long)]
     cancel: bool,
@@ -111,7 +114,13 @@ async fn upgrade(
     out: OutputWriter,
 ) -> Result<(), CliError> {
     let max_pause_ms = flags.max_pause.map(duration_millis);
-    let body = |check| MajorUpgradeBody { to, check, max_pause_ms, no_way_back: flags.no_way_back };
+    let body = |check| MajorUpgradeBody {
+        to,
+        check,
+        max_pause_ms,
+        no_way_back: flags.no_way_back,
+        trust_owners: flags.trust_owners,
+    };
     let is_started = before.is_running() && !before.is_check && before.to == Some(to);
 
     if flags.check || !(flags.yes || is_started) {

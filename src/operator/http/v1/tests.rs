@@ -130,6 +130,7 @@ fn node_requests() -> Vec<NodeRequest> {
             check: true,
             max_pause_ms: Some(5500),
             no_way_back: true,
+            trust_owners: true,
         })),
         NodeRequest::MajorUpgrade(MajorUpgradeRequest::Cancel),
         NodeRequest::MajorUpgrade(MajorUpgradeRequest::Finish),

@@ -33,6 +33,7 @@ fn converted() -> MajorUpgrade {
         is_check: false,
         max_pause: Duration::from_secs(30),
         needs_backup: false,
+        trusts_owners: false,
         source: NodeId(1),
         promoted: Generation(5),
         system_identifier: FORMER_DATABASE,
