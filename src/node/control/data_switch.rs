@@ -315,6 +315,10 @@ impl DataSwitcher {
 
     /// Gives the roles their current logins and passwords, once the standbys of a restored database replicate.
     pub(super) async fn adapt_before_serving(&self) {
+        if self.is_converted() {
+            // Its passwords are current, and a new salt would lock out the clients that wait in the pools.
+            return;
+        }
         if let Err(error) = self.app_password.apply_password_to_restored_database().await {
             self.record_failure("the application's password could not be set; run `hasup password`", &error);
         }
