@@ -16,7 +16,7 @@ use raft_tests::require;
 use raft_tests::wait::{wait_for_true, wait_until};
 use serde_json::Value;
 
-use crate::backup::wait_for_both_standbys;
+use crate::backup::{postgres_dir, wait_for_both_standbys};
 use crate::node::{
     TestNode, fail_over, find_active, form_cluster, poll_delay, postgres_bin_dir, run_as_postgres,
     start_cluster_with_binary, subnet_skip_reason, wait_for_check, wait_until_all_are_healthy,
@@ -562,7 +562,8 @@ fn adopted_single_node_keeps_its_tablespace_its_wal_directory_and_its_files() {
     let _slot = acquire_test_slot();
     let mut node = TestNode::new(147);
     versions.install_on(&node);
-    let place = |name: &str| node.folder.path().join(name).display().to_string();
+    let theirs = postgres_dir();
+    let place = |name: &str| theirs.path().join(name).display().to_string();
     let [pgdata, wal, space] = ["theirs", "wal", "space"].map(place);
     run_as_postgres(&versions.old.join("initdb"), &["-D", &pgdata, "-X", &wal, "-E", "UTF8", "--locale=C"]);
     run_as_postgres(Path::new("/bin/mkdir"), &[&space]);

@@ -47,7 +47,6 @@ mod tracker;
 pub(crate) mod user_slots;
 pub(crate) mod wal_senders;
 mod warnings;
-pub(crate) mod way_back;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -141,8 +140,6 @@ pub(crate) struct LocalDatabase {
     pub(crate) refuses_access_rules: AtomicBool,
     /// Whether a start of PostgreSQL should wait for the access rules, because this daemon may be about to obtain them.
     pub(crate) awaits_access_rules: tokio::sync::watch::Sender<bool>,
-    /// The reason why the database that this node holds back in a major upgrade has failed its latest verification.
-    way_back_fault: parking_lot::Mutex<Option<String>>,
 }
 
 impl LocalDatabase {
@@ -207,7 +204,6 @@ impl LocalDatabase {
             lowers_settings_at_stop: AtomicBool::new(false),
             refuses_access_rules: AtomicBool::new(false),
             awaits_access_rules: tokio::sync::watch::Sender::new(false),
-            way_back_fault: parking_lot::Mutex::default(),
         };
         database.migrate_standby_signal();
         database.source.load_replication_source();
@@ -518,15 +514,6 @@ impl LocalDatabase {
     /// Returns PostgreSQL's major version, or `None` on a node without a database.
     pub(crate) fn major_version(&self) -> Option<u32> {
         Some(self.postgres.programs().major).filter(|major| *major > 0)
-    }
-
-    /// Returns why the database that this node holds back in a major upgrade is no way back, if it is not.
-    pub(crate) fn way_back_fault(&self) -> Option<String> {
-        self.way_back_fault.lock().clone()
-    }
-
-    pub(crate) fn set_way_back_fault(&self, fault: Option<String>) {
-        *self.way_back_fault.lock() = fault;
     }
 
     /// Returns a note if the PostgreSQL of this node, `me`, is newer than the tested versions.

@@ -752,10 +752,6 @@ fn spawn_database_tasks(cluster: &Arc<Cluster>, database: &DatabaseParts, recove
             "page checks",
             database::damage::check::run_checks(Arc::clone(cluster), Arc::clone(&database.local)),
         );
-        tasks.spawn(
-            "way back",
-            database::way_back::report_way_back_fault(Arc::clone(cluster), Arc::clone(&database.local)),
-        );
         tasks.spawn("user slots", Arc::clone(&database.user_slots).run_user_slot_sync());
         tasks.spawn("reach", Arc::clone(&database.reachability).monitor_postgres_reachability());
         tasks.spawn("listening", Arc::clone(&database.reachability).monitor_postgres_listening());

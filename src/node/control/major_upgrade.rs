@@ -29,7 +29,7 @@ use super::step::StepError;
 use crate::backup::{BackupParts, major_upgrade as backup};
 use crate::cluster::Cluster;
 use crate::cluster::errors::format_error_chain;
-use crate::cluster::major_upgrade::upgrade_event;
+use crate::cluster::major_upgrade::{WayBackFault, upgrade_event};
 use crate::cluster::notice::PeerNotice;
 use crate::cluster::operations::latest_upgrade;
 use crate::database::guard_link::GuardLink;
@@ -317,10 +317,20 @@ impl UpgradeWorker {
 
     // ---- After the commit or the abort. ----
 
+    /// Keeps the [`WayBackFault`] record current.
     async fn hold_back(&self, upgrade: &MajorUpgrade) {
         loop {
-            let fault = self.verify_way_back(upgrade).await.err();
-            self.database.set_way_back_fault(fault.map(|error| format_error_chain(&error)));
+            let error = self.verify_way_back(upgrade).await.err();
+            let fault =
+                error.map(|error| WayBackFault { upgrade: upgrade.id, why: shorten(format_error_chain(&error)) });
+            if self.cluster.store.state().record().is_ok_and(|recorded| recorded != fault)
+                && let Err(error) = self.cluster.update_record(|_| Ok(fault.clone()), None).await
+            {
+                tracing::debug!(
+                    error = error.message,
+                    "could not record the state of the held-back database, retrying"
+                );
+            }
             sleep(VERIFICATION_INTERVAL).await;
         }
     }
@@ -370,7 +380,6 @@ impl UpgradeWorker {
     }
 
     async fn settle(&self, upgrade: &MajorUpgrade) {
-        self.database.set_way_back_fault(None);
         let cleaned = async {
             while self.has_pending_installation(upgrade) {
                 sleep(STORE_RETRY_DELAY).await;
