@@ -22,6 +22,7 @@ fn operations_on(node: u64) -> [(String, Operation); 4] {
 fn every_ordered_pair_of_operations_has_its_outcome() {
     let restart = |is_at_active_node| Operation::RollingRestart { is_at_active_node };
     let restore = |is_committed| Operation::InPlaceRestore { is_committed };
+    let upgrade = |is_committed, held_back| Operation::MajorUpgrade { is_committed, held_back };
     let named = |(name, operation): (&str, Operation)| (name.to_owned(), operation);
     let new = [
         ("switchover", Operation::Switchover),
@@ -29,9 +30,16 @@ fn every_ordered_pair_of_operations_has_its_outcome() {
         ("restore", restore(false)),
         ("CA rotation", Operation::CaRotation),
         ("secret rotation", Operation::SecretRotation),
+        ("major upgrade", upgrade(false, None)),
     ]
     .map(named);
-    let advanced = [("restart at the active node", restart(true)), ("committed restore", restore(true))].map(named);
+    let advanced = [
+        ("restart at the active node", restart(true)),
+        ("committed restore", restore(true)),
+        ("committed major upgrade", upgrade(true, None)),
+        ("major upgrade with n2 held back", upgrade(true, Some(NodeId(2)))),
+    ]
+    .map(named);
     let requests = [&new[..], &operations_on(2), &operations_on(3)].concat();
     let mut text = String::new();
     for (name, running) in [&new[..], &advanced, &operations_on(2)].concat() {

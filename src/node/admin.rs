@@ -361,7 +361,7 @@ impl ApiRequestDispatcher {
             self.removal_guard.require_finished_takeover().await?;
         }
         if matches!(request, NodeRequest::PostgresSet { .. } | NodeRequest::AccessAdd { .. }) {
-            let consequence = "it cannot check the change, and you must run the command on another data node";
+            let consequence = "only the other data nodes can check and make this change";
             require_not_held_back(&self.cluster.store.state(), self.cluster.local_node.me, consequence)?;
         }
 

@@ -8,12 +8,14 @@ use hasup_backup::schedule::BackupPolicy;
 use hasup_backup::target::{Credentials, Location, TargetMarker};
 use hasup_base::config::Secret;
 use hasup_ha::operations::ca_rotation::CaRotation;
+use hasup_ha::operations::major_upgrade::MajorUpgrade;
 use hasup_ha::operations::restart::RollingRestart;
 use hasup_ha::operations::secret_rotation::RotatedSecret;
 use hasup_ha::operations::update::UpdateRecord;
 use hasup_notify::receiver::{Channel, MailChannel, MailTls, Receiver, WebhookFormat};
 use hasup_restore::start_from::RestoreJournal;
 
+use crate::admin::major_upgrade::report::DatabaseVersion;
 use crate::backup::files::RecoveryKeyIds;
 use crate::backup::keys::KeysFailure;
 use crate::backup::records::{BackupResults, BackupSettings, CatalogRecord};
@@ -22,6 +24,7 @@ use crate::backup::sql_sessions::SqlRequest;
 use crate::backup::verify::RestoreTests;
 use crate::cluster::address_hints::AddressHint;
 use crate::cluster::ca::RetiredCasRecord;
+use crate::cluster::major_upgrade::WayBackFault;
 use crate::cluster::membership::MembershipReports;
 use crate::cluster::notice::PeerNotice;
 use crate::cluster::operations::InPlaceRestore;
@@ -122,6 +125,9 @@ fn formats_are_unchanged() {
         .json::<PoolPeerRequest>("pool request")
         .json::<Readiness>("pool readiness")
         .json::<InPlaceRestore>("in-place restore")
+        .json::<MajorUpgrade>("major upgrade")
+        .json::<WayBackFault>("way back fault")
+        .json::<DatabaseVersion>("database version")
         .json::<PreparedCopy>("prepared copy")
         .json::<SwitchJournal>("switch journal")
         .json::<RestoreJournal>("restore journal")

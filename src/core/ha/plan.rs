@@ -355,8 +355,8 @@ impl fmt::Display for NodeWaitReason {
                  `hasup resume` ends the pause; if you start PostgreSQL by hand, hasup takes it over",
             ),
             Self::UpgradeFinish => f.write_str(
-                "`hasup postgres upgrade --finish` or `--roll-back`: this node keeps the database of the former version \
-                 as the way back, and its PostgreSQL stays stopped",
+                "`hasup postgres upgrade --finish` or `--roll-back`: this node is held back on the former version, \
+                 and its PostgreSQL stays stopped",
             ),
             Self::RebuildAfterPause => f.write_str(
                 "the end of the pause: the database here has to be rewound or copied again. `hasup resume` ends the pause",

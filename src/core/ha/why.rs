@@ -342,7 +342,7 @@ impl RoleExplanation {
 }
 
 /// The kinds of history events since the last role change that `hasup why` reports although they did not move the role.
-const NOTABLE_LATER_EVENTS: [EventKind; 14] = [
+const NOTABLE_LATER_EVENTS: [EventKind; 15] = [
     EventKind::Resigned,
     EventKind::OperatorNeeded,
     EventKind::SwitchoverOrdered,
@@ -357,6 +357,7 @@ const NOTABLE_LATER_EVENTS: [EventKind; 14] = [
     EventKind::ObstacleHandover,
     EventKind::Paused,
     EventKind::Resumed,
+    EventKind::MajorUpgrade,
 ];
 
 /// The protocol rule that the events of an in-place restore cite.
@@ -432,6 +433,16 @@ pub fn explain_last_role_change(
             why.cause = format!("an operator ran `hasup restore --in-place`{restored}");
             why.rule = "after an in-place restore, a node that has the restored database takes over".to_owned();
             why.setting = "none: it was ordered by an operator. `hasup salvage` has the former database".to_owned();
+            why.facts.push(observation_from_event(recorder, change));
+            why.before = Some(holder.clone());
+        }
+        Some((_, holder)) if change.why.rule == MAJOR_UPGRADE_RULE => {
+            // The first fact names the versions, or says that this is a roll-back.
+            let outcome = change.why.facts.first().map(|fact| format!(": {fact}")).unwrap_or_default();
+            why.cause = format!("an operator ran `hasup postgres upgrade`{outcome}");
+            why.rule = "after a major upgrade or its roll-back, a node that has that version takes over".to_owned();
+            why.setting = "none: it was ordered by an operator".to_owned();
+            why.is_planned = true;
             why.facts.push(observation_from_event(recorder, change));
             why.before = Some(holder.clone());
         }
@@ -589,6 +600,16 @@ impl ActivePeriod<'_> {
                 let told = self.describe_host_event(note, &notes);
                 let cause = if note.kind.is_node_condition() { told } else { format!("{holder}: {told}") };
                 (cause, note.kind.relevant_setting(self.has_database).to_owned())
+            }
+            // A committed upgrade has its own explanation, so this one was aborted.
+            (None, Some(_)) if resigned.is_some_and(|(_, event)| event.why.rule == MAJOR_UPGRADE_RULE) => {
+                let of_upgrade =
+                    |(_, event): &&RecordedEvent<'_>| is_own(event.generation) && event.is(EventKind::MajorUpgrade);
+                let last =
+                    self.events.iter().rev().find(of_upgrade).map(|(_, event)| format!(", and {}", event.why.step));
+                let cause =
+                    format!("{holder} stopped PostgreSQL for `hasup postgres upgrade`{}", last.unwrap_or_default());
+                (cause, "none: it was ordered by an operator".to_owned())
             }
             (None, Some(ResignReason::Switchover)) => {
                 let facts = order.map(|(_, event)| event.why.facts.join("; "));

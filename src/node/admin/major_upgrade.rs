@@ -250,7 +250,7 @@ fn new_record(
         to: body.to,
         is_check: body.check,
         max_pause,
-        needs_backup: way_back == WayBack::Backup && !body.check,
+        needs_backup: way_back == WayBack::Backup,
         trusts_owners: body.trust_owners,
         source: assignment.node,
         promoted: assignment.promoted,
@@ -314,6 +314,10 @@ async fn update(
 }
 
 async fn cancel(cluster: &Cluster) -> Result<bool, ApiError> {
+    if latest_upgrade(&*cluster.store.read().await?)?.is_none() {
+        return Ok(false);
+    }
+
     update(cluster, |state, upgrade| {
         if upgrade.is_uncommitted() {
             let aborted = upgrade.aborted(format!("an operator cancelled it on {}", cluster.local_node.name));

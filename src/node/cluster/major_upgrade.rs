@@ -12,6 +12,9 @@ use super::errors::refusal_error;
 use super::operations::latest_upgrade;
 use super::{Cluster, member_name};
 
+/// The state that a held-back node logs in place of `rejoining`.
+pub(crate) const HELD_BACK_STATE_NAME: &str = "held back";
+
 /// Returns the command that takes `step` from the record `before`, with an event if the operator should learn of it.
 pub(super) fn proposal_for_upgrade(
     cluster: &Cluster,

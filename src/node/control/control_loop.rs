@@ -31,6 +31,7 @@ use super::held_role::ActiveRoleFileWriter;
 use super::status_reuse::{ReusableStatus, StatusInputs, renew_deadlines};
 use super::step::replication_source;
 use crate::cluster::errors::format_error_chain;
+use crate::cluster::major_upgrade::HELD_BACK_STATE_NAME;
 use crate::cluster::views::{AssignmentAndDivergenceTimes, nofailover_members, updating_candidate};
 use crate::cluster::{Cluster, SERVER_STATE_NAME, member_name, with_member_names};
 use crate::database::LocalDatabase;
@@ -629,6 +630,9 @@ fn describe_node_state(
 ) -> Option<String> {
     let state = match plan.state {
         NodeState::Promoting if finds_primary => "PostgreSQL already runs as the primary".to_owned(),
+        NodeState::Rejoining if plan.waiting_on.contains(&NodeWaitReason::UpgradeFinish) => {
+            HELD_BACK_STATE_NAME.to_owned()
+        }
         other => other.to_string(),
     };
     let is_told = |wait: &&NodeWaitReason| **wait != NodeWaitReason::WalReplay || reads_for_long;

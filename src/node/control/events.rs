@@ -6,8 +6,10 @@ use hasup_ha::event_details::EventDetails;
 use hasup_ha::persistent_state::DataState;
 use hasup_ha::record::{DecisionExplanation, EventKind, HistoryEvent, ResignReason};
 use hasup_ha::view::ReplicationSource;
+use hasup_ha::why::MAJOR_UPGRADE_RULE;
 
 use crate::cluster::event_details::with_details;
+use crate::cluster::operations::latest_upgrade;
 use crate::cluster::{Cluster, member_name};
 use crate::database::{ForkPoint, LocalDatabase};
 
@@ -32,7 +34,15 @@ pub(crate) fn resignation_event(
     };
 
     let state = cluster.store.state();
-    let mut facts = vec![reason.to_string()];
+    let upgrade = latest_upgrade(&state).ok().flatten().zip(state.assignment.as_ref());
+    let is_for_upgrade = *reason == ResignReason::Switchover
+        && upgrade.is_some_and(|(upgrade, it)| upgrade.is_converting(it) || upgrade.switch().replaces(it));
+
+    let cause = match is_for_upgrade {
+        true => "PostgreSQL stops for a change of its major version".to_owned(),
+        false => reason.to_string(),
+    };
+    let mut facts = vec![cause];
     facts.extend(disk_fault.clone());
     facts.extend(postgres_log.iter().map(|line| format!("PostgreSQL's log says: {line}")));
     if matches!(reason, ResignReason::LeaseOver | ResignReason::PostgresFailed | ResignReason::PostgresCrashed) {
@@ -47,7 +57,7 @@ pub(crate) fn resignation_event(
 
     let why = DecisionExplanation {
         facts,
-        rule: "L7".to_owned(),
+        rule: if is_for_upgrade { MAJOR_UPGRADE_RULE } else { "L7" }.to_owned(),
         step: format!("{} gives up the active role of generation {generation}", cluster.local_node.name),
     };
     let details = EventDetails {

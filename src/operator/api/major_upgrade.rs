@@ -120,8 +120,8 @@ pub struct MajorUpgradeStatus {
     pub current_copies: usize,
     pub data_nodes: usize,
     pub catching_up: Vec<CatchingUpNode>,
-    /// The approximate number of write transactions that a roll-back would discard. `None` if no node is held back, or
-    /// the active node does not respond.
+    /// The approximate number of write transactions that a roll-back would discard, including hasup's own. `None` if
+    /// no node is held back, or the active node does not respond.
     pub discarded_transactions: Option<u64>,
     /// Whether the planner's statistics of the converted database are complete.
     pub has_statistics: bool,

@@ -54,6 +54,28 @@ fn explain_typed(of_db1: &[HistoryEvent], change: EventDetails, notes: &[HostEve
     explain_last_role_change(&events, notes, &NodeClockOffsets::new(), true)
 }
 
+#[test]
+fn major_upgrade_is_the_cause_whether_it_was_committed_or_aborted() {
+    let of_upgrade = |mut event: HistoryEvent| {
+        event.why.rule = MAJOR_UPGRADE_RULE.to_owned();
+        event
+    };
+    let details =
+        EventDetails { resign_reason: Some(ResignReason::Switchover.code().to_owned()), ..role_change("db1") };
+    let resigned = of_upgrade(typed_event(3000, 1, EventKind::Resigned, details));
+    let aborted = history_event(4000, 1, EventKind::MajorUpgrade, "the upgrade was aborted", &[]);
+    let cause = explain_typed(&[resigned, aborted], role_change("db2"), &[]).cause;
+    assert_eq!(cause, "db1 stopped PostgreSQL for `hasup postgres upgrade`, and the upgrade was aborted");
+
+    let first = typed_event(1, 1, EventKind::Assigned, role_change("db1"));
+    let mut change = of_upgrade(typed_event(5000, 2, EventKind::SwitchedOver, role_change("db1")));
+    change.why.facts = vec!["PostgreSQL was upgraded from 15 to 18".to_owned()];
+    let events = [&first, &change].map(|event| ("db1".to_owned(), event));
+    let why = explain_last_role_change(&events, &[], &NodeClockOffsets::new(), true);
+    assert_eq!(why.cause, "an operator ran `hasup postgres upgrade`: PostgreSQL was upgraded from 15 to 18");
+    assert!(why.is_planned);
+}
+
 /// Explains a history in which n2 succeeded n1, which resigned for `reason` or, with `None`, became unreachable.
 fn explain_failover(
     reason: Option<ResignReason>,

@@ -16,6 +16,7 @@ use hasup_ha::state::NodeState;
 use hasup_ha::why::{LogLine, NodeLogReport};
 use tracing::Level;
 
+use crate::cluster::major_upgrade::HELD_BACK_STATE_NAME;
 use crate::cluster::{Cluster, SERVER_STATE_NAME, with_member_names};
 
 /// The size at which the recent log is rotated, replacing the previous file. It holds a few weeks of a typical node's
@@ -108,7 +109,8 @@ fn read_recent_log(folder: &Path, from_ms: u64, until_ms: u64, at_ms: u64) -> No
 /// Returns whether a log line reports the node's state. The control loop starts such lines with the state's name.
 fn is_state_line(line: &LogLine) -> bool {
     let first = line.text.split([':', ',']).next().unwrap_or_default();
-    let is_state = first == SERVER_STATE_NAME || NodeState::ALL.iter().any(|state| state.as_str() == first);
+    let is_state = [SERVER_STATE_NAME, HELD_BACK_STATE_NAME].contains(&first)
+        || NodeState::ALL.iter().any(|state| state.as_str() == first);
     line.part.ends_with("control_loop") && is_state
 }
 

@@ -8,6 +8,7 @@ use hasup_api::problem::ProblemCode;
 pub(crate) use hasup_api::status::format_unix_time;
 use hasup_api::status::{CheckStatus, NodeStatus, Status};
 use hasup_api::verdict::{code_of_blocked_writes, describe_servers, shown_problems};
+use hasup_api::writes_blocked::WritesBlockedReason;
 use hasup_base::types::units::format_millis;
 use hasup_base::types::{ByteSize, escape};
 use hasup_ha::options::durability_name;
@@ -338,12 +339,14 @@ pub(crate) fn format_status(status: &Status, notice: Option<&str>) -> String {
     let warnings = shown_problems(status).into_iter().filter(|problem| !has_own_lines(problem.code));
     text += &list("warnings:", &warnings.map(|problem| problem.message).collect::<Vec<_>>());
     text += &list("notes:", &cluster.notes);
+    let is_upgrading = status.writes_blocked.as_ref().is_some_and(|it| it.reason == WritesBlockedReason::MajorUpgrade);
     let failing: Vec<_> = status
         .nodes
         .iter()
         // A lost quorum explains the failing checks.
         .filter(|_| cluster.majority)
         .flat_map(|node| node.checks.iter().map(move |(name, check)| (node, name, check)))
+        .filter(|(_, name, _)| !is_upgrading || !name.starts_with("postgres_"))
         // Failing service and address checks already appear as warnings and notes, with advice.
         .filter(|(_, name, check)| !check.is_passing && !name.starts_with("service_") && !name.starts_with("address_"))
         .map(|(node, name, check)| format!("{} {name}: {}", node.name, check.detail))

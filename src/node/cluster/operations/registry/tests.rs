@@ -130,7 +130,10 @@ fn recovery_has_the_effect_that_each_kind_declares() {
 #[test]
 fn unreadable_record_is_reported_and_blocks_whatever_its_operation_could() {
     let names = record_names();
-    assert_eq!(names, ["updates", "rolling_restart", "in_place_restore", "cluster_secret", "ca.rotation"]);
+    assert_eq!(
+        names,
+        ["updates", "rolling_restart", "in_place_restore", "major_upgrade", "cluster_secret", "ca.rotation"]
+    );
     let requests = [Operation::Rebuild(NodeId(1)), Operation::SecretRotation];
 
     for name in names {

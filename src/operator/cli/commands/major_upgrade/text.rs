@@ -30,7 +30,7 @@ pub(crate) fn format_state(status: &MajorUpgradeStatus) -> String {
 
     let is_done = status.phase == Some(MajorUpgradePhase::Done);
     let is_upgraded = is_done && status.id.is_some() && !status.is_rolled_back;
-    if !is_done {
+    if !is_done && !status.is_rolled_back {
         lines.extend(pause_row(status));
     }
     if is_upgraded || (status.is_running() && !status.is_check && !status.is_rolled_back) {
@@ -119,8 +119,8 @@ fn describe_way_back(status: &MajorUpgradeStatus) -> String {
 
 fn describe_loss(status: &MajorUpgradeStatus) -> String {
     match status.discarded_transactions {
-        Some(1) => "about 1 write transaction since the upgrade".to_owned(),
-        Some(count) => format!("about {count} write transactions since the upgrade"),
+        // The analysis after the upgrade alone makes hundreds.
+        Some(count) => format!("all writes since the upgrade: about {count} transactions, including hasup's own"),
         None => "all writes since the upgrade; their number is unknown, as no primary responds".to_owned(),
     }
 }
@@ -205,7 +205,7 @@ PostgreSQL 18 is in service.
 version         18
 current copies  2 of 3 data nodes
 way back        db3 is held back on PostgreSQL 15, and is reachable
-it would lose   about 40 write transactions since the upgrade
+it would lose   all writes since the upgrade: about 40 transactions, including hasup's own
 
 Test your applications, and then run `hasup postgres upgrade --finish`. Until then, the loss of another data node blocks commits.
 `hasup postgres upgrade --roll-back` returns to PostgreSQL 15.";
