@@ -10,7 +10,7 @@ use std::process::{Command, Stdio};
 use hasup_chaos::capabilities::MachineCapabilities;
 use hasup_chaos_schedule::kinds::MachineCapability;
 use raft_tests::program::{
-    earlier_release, hasup_binary, lock_timing_tests, namespace_skip_reason, postgres_skip_reason, skip,
+    earlier_release, hasup_binary, lock_timing_tests, namespace_skip_reason, postgres_skip_reason, skip, tool_bin_dir,
 };
 use serde_json::Value;
 
@@ -108,6 +108,22 @@ fn updates_and_restores_lose_nothing_and_report_their_outcome() {
     for name in ["update_and_restore", "restore_is_interrupted", "restore_is_interrupted_too_late"] {
         assert_run(&["--schedule", schedule_path(name).to_str().unwrap()], crate::is_ok_apart_from_timing);
     }
+}
+
+#[test]
+#[ignore = "full"]
+fn major_upgrade_and_roll_back_lose_nothing() {
+    let versions = tool_bin_dir("postgresql-18").and(tool_bin_dir("postgresql-16"));
+    let bin_dir = match skip_reason().map_or(versions, Err) {
+        Ok(bin_dir) => bin_dir,
+        Err(why) => return skip("major_upgrade_and_roll_back_lose_nothing", &why),
+    };
+
+    let settings = tempfile::NamedTempFile::new().unwrap();
+    fs::write(&settings, format!("[postgres]\nbin_dir = {bin_dir:?}\n")).unwrap();
+    let schedule = schedule_path("major_upgrades_meet_faults");
+    let words = ["--schedule", schedule.to_str().unwrap(), "--settings", settings.path().to_str().unwrap()];
+    assert_run(&words, crate::is_ok_apart_from_timing);
 }
 
 #[test]

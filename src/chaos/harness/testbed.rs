@@ -202,7 +202,8 @@ impl Testbed {
             lab.enable_fake_wall_clocks()?;
         }
         root_dir::create_root_owned_dirs(&mut lab, &dir)?;
-        let features = features::FeatureRun::set_up(schedule, &lab, &dir, &user)?;
+        let mut settings = application.settings()?;
+        let features = features::FeatureRun::set_up(schedule, &lab, &dir, &user, &mut settings)?;
         let breakage = breakage::BreakageRun::set_up(schedule, &mut lab)?;
         let mirrored = application.mirrored_directories()?;
         lab.hosts.iter().try_for_each(|host| files::create_directories(host, &mirrored, &user))?;
@@ -225,7 +226,6 @@ impl Testbed {
         let beacon = (lacks_services.is_none() && !schedule.consul).then_some(program.as_path());
         let has_beacon = beacon.is_some();
         let has_front = has_beacon && matches!(schedule.addresses, AddressingMode::Ipv4 | AddressingMode::Names);
-        let settings = application.settings()?;
         let root_key = files::generate_hasup_root_shared_key()?;
         let nodes = lab
             .hosts

@@ -55,10 +55,14 @@ pub enum Operation {
     Update,
     /// An in-place restore of the moment at which the database's clients were suspended for it.
     Restore,
+    /// A major upgrade of PostgreSQL, which is finished after a while.
+    MajorUpgrade,
+    /// A major upgrade of PostgreSQL that is rolled back after a while. The database's clients are suspended meanwhile.
+    RollBack,
 }
 
 impl Operation {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 11] = [
         Self::Switchover,
         Self::Restart,
         Self::Rebuild,
@@ -68,6 +72,8 @@ impl Operation {
         Self::Verify,
         Self::Update,
         Self::Restore,
+        Self::MajorUpgrade,
+        Self::RollBack,
     ];
 
     /// Returns the operation's word in an `order` step.
@@ -83,6 +89,8 @@ impl Operation {
             Self::Verify => "verify",
             Self::Update => "update",
             Self::Restore => "restore",
+            Self::MajorUpgrade => "major-upgrade",
+            Self::RollBack => "roll-back",
         }
     }
 
@@ -94,6 +102,18 @@ impl Operation {
     #[must_use]
     pub fn is_rotation(self) -> bool {
         matches!(self, Self::RotateCa | Self::RotateSecret)
+    }
+
+    /// Returns whether the operation needs a second major version of PostgreSQL.
+    #[must_use]
+    pub fn is_major_upgrade(self) -> bool {
+        matches!(self, Self::MajorUpgrade | Self::RollBack)
+    }
+
+    /// Returns whether the operation undoes writes, so that the database's clients are suspended for it.
+    #[must_use]
+    pub fn suspends_clients(self) -> bool {
+        matches!(self, Self::Restore | Self::RollBack)
     }
 }
 
@@ -113,6 +133,8 @@ pub enum FeatureStep {
     Order(Operation),
     /// Sends SIGINT to the commands that are still running.
     Interrupt,
+    /// Waits until the commands that are still running have exited.
+    Await,
     /// Loses the machine with all its data, and joins a new one in its place.
     Replace,
     /// Takes a snapshot of every machine.
@@ -136,6 +158,7 @@ impl FeatureStep {
         match self {
             Self::Order(_) => ScheduleStepKind::Order,
             Self::Interrupt => ScheduleStepKind::Interrupt,
+            Self::Await => ScheduleStepKind::Await,
             Self::Replace => ScheduleStepKind::Replace,
             Self::Snapshot => ScheduleStepKind::Snapshot,
             Self::Revert => ScheduleStepKind::Revert,
@@ -158,7 +181,7 @@ impl FeatureStep {
         match self {
             Self::Order(operation) => matches!(operation, Operation::Backup | Operation::Verify | Operation::Restore),
             Self::TargetHang | Self::TargetFull | Self::TargetLose(_) | Self::TargetRepair => true,
-            Self::Interrupt | Self::Replace | Self::Snapshot | Self::Revert => false,
+            Self::Interrupt | Self::Await | Self::Replace | Self::Snapshot | Self::Revert => false,
         }
     }
 }
@@ -172,6 +195,7 @@ impl fmt::Display for FeatureStep {
             Self::TargetLose(LostObject::Wal) => write!(f, "{kind} wal"),
             Self::TargetLose(LostObject::Backup) => write!(f, "{kind} backup"),
             Self::Interrupt
+            | Self::Await
             | Self::Replace
             | Self::Snapshot
             | Self::Revert

@@ -153,6 +153,8 @@ pub enum ScheduleStepKind {
     Order,
     /// The running commands get SIGINT.
     Interrupt,
+    /// The schedule waits for the running commands.
+    Await,
     /// A machine is lost and replaced.
     Replace,
     /// A snapshot of every machine is taken.
@@ -231,8 +233,8 @@ impl FaultArgument {
             Self::Offset => "a duration with `+` or `-`",
             Self::Drift => "a drift in ppm with `+` or `-`",
             Self::Operation => {
-                "`switchover`, `restart`, `rebuild`, `rotate-ca`, `rotate-secret`, `backup`, `verify`, `update` or \
-                 `restore`"
+                "`switchover`, `restart`, `rebuild`, `rotate-ca`, `rotate-secret`, `backup`, `verify`, `update`, \
+                 `restore`, `major-upgrade` or `roll-back`"
             }
             Self::Object => "`wal` or `backup`",
             Self::Cluster => "nothing",
@@ -622,7 +624,7 @@ pub static FAULT_SPECS: &[FaultSpec] = &[
     },
     FaultSpec {
         description: "starts `switchover`, `restart`, `rebuild`, `rotate-ca`, `rotate-secret`, `backup`, `verify`, \
-                      `update` or `restore` in the background",
+                      `update`, `restore`, `major-upgrade` or `roll-back` in the background",
         proof: "the command was accepted or interrupted; in a `lenient` schedule, it may also be refused, or \
                 fail beside another step",
         ..fault_spec(ScheduleStepKind::Order, "order", FaultArgument::Operation, "order rebuild standby")
@@ -631,6 +633,11 @@ pub static FAULT_SPECS: &[FaultSpec] = &[
         description: "sends SIGINT to the commands of `order` steps",
         proof: "a command was still running",
         ..fault_spec(ScheduleStepKind::Interrupt, "interrupt", FaultArgument::Cluster, "interrupt")
+    },
+    FaultSpec {
+        description: "delays the later steps until the commands of `order` steps have exited",
+        proof: "no command was running any more, within five minutes",
+        ..fault_spec(ScheduleStepKind::Await, "await", FaultArgument::Cluster, "await")
     },
     FaultSpec {
         description: "destroys the node and its data, runs `hasup nodes replace`, and joins an empty machine",

@@ -281,6 +281,7 @@ fn parse_step(at: Duration, words: &[&str], hosts: &[&str]) -> Result<ScheduleSt
             ChaosFault::Feature(FeatureStep::Order(Operation::from_keyword(argument()?).ok_or_else(wrong)?))
         }
         ScheduleStepKind::Interrupt => ChaosFault::Feature(FeatureStep::Interrupt),
+        ScheduleStepKind::Await => ChaosFault::Feature(FeatureStep::Await),
         ScheduleStepKind::Replace => ChaosFault::Feature(FeatureStep::Replace),
         ScheduleStepKind::Snapshot => ChaosFault::Feature(FeatureStep::Snapshot),
         ScheduleStepKind::Revert => ChaosFault::Feature(FeatureStep::Revert),

@@ -32,6 +32,10 @@ pub struct OperationRemains {
     pub leftovers: Vec<(String, String)>,
     /// The reason why a final switchover did not move the role to the requested node.
     pub switchover_failure: Option<String>,
+    /// The major version of PostgreSQL on each node, if a major upgrade was ordered.
+    pub versions: BTreeMap<String, u32>,
+    /// The major version that the cluster runs according to the commands, unless they leave that open.
+    pub reported_version: Option<u32>,
 }
 
 /// Checks that no node admitted the rejected role. Each of the `servers`, nodes and pools, must have responded to an
@@ -82,8 +86,13 @@ pub fn operations_end(remains: &OperationRemains) -> Verdict {
     let switchover = remains.switchover_failure.iter().map(|why| format!("a final switchover failed: {why}"));
     let restores = remains.unannounced_restores.iter().map(|it| format!("the database was rolled back after: {it}"));
     let crashes = remains.crashed_commands.iter().map(|output| format!("a command crashed: {output}"));
-    let findings = commands.chain(crashes).chain(restores).chain(listed).chain(leftovers).chain(switchover).collect();
-    Verdict::new("operations_end", remains.ordered, remains.ordered > 0, findings)
+
+    let expected = remains.reported_version.or(remains.versions.values().copied().max()).unwrap_or_default();
+    let others = remains.versions.iter().filter(|(_, version)| **version != expected);
+    let versions = others.map(|(node, version)| format!("{node} runs PostgreSQL {version} instead of {expected}"));
+
+    let findings = commands.chain(crashes).chain(restores).chain(listed).chain(leftovers).chain(switchover);
+    Verdict::new("operations_end", remains.ordered, remains.ordered > 0, findings.chain(versions).collect())
 }
 
 #[cfg(test)]
@@ -132,7 +141,9 @@ mod tests {
             listed: vec![("n1".to_owned(), "n2 is being rebuilt".to_owned())],
             leftovers: vec![("n2".to_owned(), "2 PostgreSQL servers".to_owned())],
             switchover_failure: Some("n1 is active".to_owned()),
+            versions: BTreeMap::from([("n1".to_owned(), 15), ("n2".to_owned(), 18)]),
+            reported_version: Some(18),
         };
-        assert_eq!(operations_end(&remains).violations, 6);
+        assert_eq!(operations_end(&remains).violations, 7);
     }
 }

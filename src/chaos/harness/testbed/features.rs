@@ -18,6 +18,7 @@ use nix::unistd::User;
 use tokio::process::Command;
 
 use self::backups::BackupTarget;
+use self::major_upgrade::UpgradeVersions;
 use self::observers::Observers;
 use self::operations::OrderedOperation;
 use self::repairs::RepairOutcome;
@@ -33,6 +34,7 @@ use crate::hosts::{HARNESS_IPV4, HARNESS_IPV6, VirtualNetwork};
 
 mod backups;
 mod commands;
+mod major_upgrade;
 mod observers;
 mod operations;
 mod repairs;
@@ -62,8 +64,10 @@ pub(super) struct FeatureRun {
     /// The address at which the hosts reach the harness.
     harness_address: &'static str,
     target: Option<BackupTarget>,
-    /// The gate of the database's clients, if the schedule has a restore.
+    /// The gate of the database's clients, if the schedule has a restore or a roll-back.
     gate: Option<PathBuf>,
+    /// The versions of PostgreSQL, if the schedule has a major upgrade.
+    versions: Option<UpgradeVersions>,
     observers: Observers,
     operations: Vec<OrderedOperation>,
     snapshots: Snapshots,
@@ -71,12 +75,13 @@ pub(super) struct FeatureRun {
 }
 
 impl FeatureRun {
-    /// Prepares the hosts for the features of `schedule`. Call this before anything runs on them.
+    /// Prepares the hosts and the nodes' `settings` for the features of `schedule`. Call this before anything runs.
     pub(super) fn set_up(
         schedule: &Schedule,
         network: &VirtualNetwork,
         dir: &Path,
         user: &User,
+        settings: &mut toml::Table,
     ) -> anyhow::Result<Self> {
         let ordered = |step: &ScheduleStep| match step.fault {
             ChaosFault::Feature(FeatureStep::Order(operation)) => Some(operation),
@@ -84,13 +89,16 @@ impl FeatureRun {
         };
         let has_backups = schedule.features.contains(&Feature::Backups);
         let planned: Vec<Operation> = schedule.steps.iter().filter_map(ordered).collect();
-        let gate = planned.contains(&Operation::Restore).then(|| dir.join("clients.gate"));
+        let gate = planned.iter().any(|it| it.suspends_clients()).then(|| dir.join("clients.gate"));
         gate.as_deref().map_or(Ok(()), gate::open).context("create the clients' gate")?;
+        let has_upgrade = planned.iter().any(|it| it.is_major_upgrade());
+
         Ok(Self {
             is_used: schedule.uses_features(),
             enabled: schedule.features.clone(),
             planned,
             gate,
+            versions: has_upgrade.then(|| UpgradeVersions::choose(settings)).transpose()?,
             is_lenient: schedule.lenient,
             harness_address: if schedule.addresses == AddressingMode::Ipv6 { HARNESS_IPV6 } else { HARNESS_IPV4 },
             target: has_backups.then(|| BackupTarget::create(network, dir, user)).transpose()?,
@@ -107,8 +115,8 @@ impl FeatureRun {
         self.snapshots.resumed.iter().map(operations::ResumedOperations::interval)
     }
 
-    fn is_in_progress(&self, operation: Operation) -> bool {
-        self.operations.iter().any(|it| it.operation == operation && it.ended().is_none())
+    fn is_in_progress(&self, is_meant: impl Fn(Operation) -> bool) -> bool {
+        self.operations.iter().any(|it| is_meant(it.operation) && it.ended().is_none())
     }
 
     fn has(&self, feature: Feature) -> bool {
@@ -267,8 +275,9 @@ pub(super) async fn apply_step(
     name: &str,
 ) -> anyhow::Result<FaultEvidence> {
     match feature_step {
-        FeatureStep::Order(operation) => operations::order(testbed, step, operation, name),
+        FeatureStep::Order(operation) => operations::order(testbed, step, operation, name).await,
         FeatureStep::Interrupt => Ok(operations::interrupt(&testbed.features.operations)),
+        FeatureStep::Await => Ok(operations::await_commands(&testbed.features.operations).await),
         FeatureStep::Replace => operations::replace(testbed, name).await,
         FeatureStep::Snapshot => snapshots::take(testbed).await,
         FeatureStep::Revert => snapshots::revert(testbed).await,
@@ -281,7 +290,9 @@ pub(super) async fn apply_step(
 
 /// Returns why a step of a run with features would have no effect, beyond the reasons that apply to every run.
 pub(super) fn no_effect_reason(testbed: &Testbed, fault: &ChaosFault, name: &str) -> Option<String> {
-    let (kind, is_restore) = (fault.kind(), *fault == ChaosFault::Feature(FeatureStep::Order(Operation::Restore)));
+    let kind = fault.kind();
+    let suspends_clients = matches!(fault, ChaosFault::Feature(FeatureStep::Order(it)) if it.suspends_clients());
+    let is_followed = |it: Operation| it == Operation::Update || it == Operation::Restore || it.is_major_upgrade();
     let (features, is_member) = (&testbed.features, testbed.supervisor(name).is_ok());
     let is_ordered_here = matches!(kind, ScheduleStepKind::Order | ScheduleStepKind::Replace);
     let reasons = [
@@ -296,14 +307,13 @@ pub(super) fn no_effect_reason(testbed: &Testbed, fault: &ChaosFault, name: &str
             "no command is running".to_owned(),
         ),
         (kind == ScheduleStepKind::Snapshot && features.snapshots.is_open(), "there is a snapshot already".to_owned()),
-        // A revert would resume the update or restore after the harness has stopped following it.
+        // A revert would resume the operation after the harness has stopped following it.
         (
-            kind == ScheduleStepKind::Snapshot
-                && (features.is_in_progress(Operation::Update) || features.is_in_progress(Operation::Restore)),
-            "an update or a restore is in progress".to_owned(),
+            kind == ScheduleStepKind::Snapshot && features.is_in_progress(is_followed),
+            "an update, a restore or a major upgrade is in progress".to_owned(),
         ),
         (
-            is_restore && (features.snapshots.is_open() || features.is_in_progress(Operation::Restore)),
+            suspends_clients && (features.snapshots.is_open() || features.is_in_progress(Operation::suspends_clients)),
             "the clients are suspended already".to_owned(),
         ),
         (kind == ScheduleStepKind::Revert && !features.snapshots.is_open(), "there is no snapshot".to_owned()),

@@ -408,6 +408,7 @@ pub(super) fn measure_faults_before_step_ends_them(
         | ScheduleStepKind::Recover
         | ScheduleStepKind::Order
         | ScheduleStepKind::Interrupt
+        | ScheduleStepKind::Await
         | ScheduleStepKind::Replace
         | ScheduleStepKind::Snapshot
         | ScheduleStepKind::TargetLose

@@ -46,7 +46,10 @@ pub fn schedule_with_features(seed: u64, duration: Duration, hosts: &[&str]) -> 
     let mut chance = ScheduleRng::from_seed(seed);
     let features = subset(&mut chance, &Feature::ALL, 70);
     let has_backups = features.contains(&Feature::Backups);
-    let is_possible = |operation: &Operation| has_backups || !FeatureStep::Order(*operation).needs_backups();
+    // Few machines have two major versions of PostgreSQL.
+    let is_possible = |operation: &Operation| {
+        !operation.is_major_upgrade() && (has_backups || !FeatureStep::Order(*operation).needs_backups())
+    };
     let (substitutes, operations): (Vec<_>, Vec<_>) =
         Operation::ALL.into_iter().filter(is_possible).partition(|it| SUBSTITUTES.contains(it));
     let mut episodes = vec![Episode::Outage, Episode::Membership, Episode::Snapshot];

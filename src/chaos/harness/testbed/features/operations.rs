@@ -6,7 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use hasup_base::sys::clock::{boot_now, wall_now};
 use hasup_base::sys::optional;
 use hasup_base::types::BootTime;
@@ -23,6 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::commands::{self, CommandResult, EXIT_REFUSED, EXIT_USAGE};
+use super::major_upgrade::{HOLD_TIME, MAX_PAUSE, UpgradeVersions, end_upgrade};
 use super::updates;
 use crate::checkers::evidence::FaultEvidence;
 use crate::clients::gate;
@@ -37,6 +38,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Timeout for each phase of a replacement: until the cluster can spare the node, accepts its loss, and has admitted
 /// the new one.
 const REPLACE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Timeout for a step that waits for commands, or for an earlier major upgrade.
+const AWAIT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for the clients' requests to end before a restore.
 const SUSPEND_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -62,6 +65,8 @@ struct Progress {
     restored_time_ms: Option<u64>,
     /// Whether the database was rolled back to that time.
     is_restored: bool,
+    /// The result of the last command that was to finish a major upgrade, or to roll it back.
+    ending: Option<CommandResult>,
 }
 
 impl OrderedOperation {
@@ -84,6 +89,19 @@ impl OrderedOperation {
         (!is_announced).then_some(result.summary)
     }
 
+    /// Returns whether the commands have reported that the cluster now runs the new major version, or `None` if they
+    /// leave that open.
+    pub(super) fn has_upgraded(&self) -> Option<bool> {
+        let Progress { exit, ending, .. } = self.progress.borrow().clone();
+        if !self.operation.is_major_upgrade() || self.is_refused() {
+            Some(false)
+        } else if ending.is_some_and(|it| it.is_ok()) {
+            Some(self.operation == Operation::MajorUpgrade)
+        } else {
+            (self.operation == Operation::MajorUpgrade && exit?.0.is_ok()).then_some(true)
+        }
+    }
+
     /// Returns whether the command has exited as refused.
     pub(super) fn is_refused(&self) -> bool {
         self.progress.borrow().exit.as_ref().is_some_and(|(result, _)| result.code == Some(EXIT_REFUSED))
@@ -91,8 +109,8 @@ impl OrderedOperation {
 
     /// Returns the command's output if it has crashed.
     pub(super) fn crash_output(&self) -> Option<String> {
-        let (result, _) = self.progress.borrow().exit.clone()?;
-        result.has_crashed.then_some(result.summary)
+        let Progress { exit, ending, .. } = self.progress.borrow().clone();
+        exit.map(|(result, _)| result).into_iter().chain(ending).find(|it| it.has_crashed).map(|it| it.summary)
     }
 
     /// Returns the evidence of the step. In a lenient schedule, a command may be refused, and may fail if another
@@ -101,8 +119,15 @@ impl OrderedOperation {
         let Some((result, took)) = self.progress.borrow().exit.clone() else { return still_running() };
         let end = result.code.map_or_else(|| "a signal".to_owned(), |code| format!("exit status {code}"));
         let is_excused = result.code == Some(EXIT_REFUSED) || is_disturbed && result.code != Some(EXIT_USAGE);
+        let ending =
+            self.progress.borrow().ending.as_ref().map(|it| format!(" Later: {}", it.summary)).unwrap_or_default();
+
         FaultEvidence::Observed {
-            observed: format!("the command ended with {end} after {} ms: {}", whole_millis(took), result.summary),
+            observed: format!(
+                "the command ended with {end} after {} ms: {}{ending}",
+                whole_millis(took),
+                result.summary
+            ),
             took_effect: result.is_ok() || self.interrupted.is_cancelled() || is_lenient && is_excused,
         }
     }
@@ -121,18 +146,23 @@ fn still_running() -> FaultEvidence {
 }
 
 /// Starts the command for `operation` on the host `name`. A rebuild of that host is ordered on another member.
-pub(super) fn order(
+pub(super) async fn order(
     testbed: &mut Testbed,
     step: &ScheduleStep,
     operation: Operation,
     name: &str,
 ) -> anyhow::Result<FaultEvidence> {
+    if operation.is_major_upgrade() {
+        wait_for_earlier_upgrade(testbed).await?;
+    }
+
     let other = inject::reachable_member(testbed, name).ok().filter(|_| operation == Operation::Rebuild);
     let node = Arc::clone(&other.map_or_else(|| testbed.supervisor(name), Ok)?.node);
-    let gate = testbed.features.gate().filter(|_| operation == Operation::Restore).map(Path::to_owned);
+    let gate = testbed.features.gate().filter(|_| operation.suspends_clients()).map(Path::to_owned);
     let (report, progress) = watch::channel(Progress::default());
     let interrupted = CancellationToken::new();
-    let operator = Operator { node, gate, report, interrupted: interrupted.clone() };
+    let versions = testbed.features.versions.unwrap_or_default();
+    let operator = Operator { node, gate, versions, report, interrupted: interrupted.clone() };
     let (nodes, name, is_on_active) = (testbed.nodes.clone(), name.to_owned(), step.target == FaultTarget::Active);
     let mut task = JoinSet::new();
     task.spawn(async move {
@@ -140,7 +170,11 @@ pub(super) fn order(
         let result = operator.perform(operation, &name, is_on_active).await;
         operator.report.send_modify(|it| it.exit = Some((result, boot_now().since(started))));
         // An operation continues after its command was interrupted or has lost its node.
-        operator.finish_restore(&nodes).await;
+        if operation.is_major_upgrade() {
+            operator.end_major_upgrade(operation, &nodes).await;
+        } else {
+            operator.finish_restore(&nodes).await;
+        }
         while !is_cluster_idle(&nodes).await {
             sleep(POLL_INTERVAL).await;
         }
@@ -149,6 +183,20 @@ pub(super) fn order(
     let step_index = testbed.applied_steps.len();
     testbed.features.operations.push(OrderedOperation { step_index, operation, interrupted, progress, _task: task });
     Ok(still_running())
+}
+
+/// Waits until an earlier major upgrade has ended and every node replicates again, as the next one needs.
+async fn wait_for_earlier_upgrade(testbed: &Testbed) -> anyhow::Result<()> {
+    if !testbed.features.is_in_progress(Operation::is_major_upgrade) {
+        return Ok(());
+    }
+
+    let deadline = Instant::now() + AWAIT_TIMEOUT;
+    while testbed.features.is_in_progress(Operation::is_major_upgrade) {
+        ensure!(Instant::now() < deadline, "the earlier major upgrade has not ended");
+        sleep(POLL_INTERVAL).await;
+    }
+    wait_until_healthy(&testbed.supervisors, REPLACE_TIMEOUT).await.map(drop)
 }
 
 /// The operations that were running when a snapshot was taken, and that continue after the return to it.
@@ -186,6 +234,7 @@ struct Operator {
     node: Arc<NodeUnderTest>,
     /// The clients' gate, if the operation closes it.
     gate: Option<PathBuf>,
+    versions: UpgradeVersions,
     report: watch::Sender<Progress>,
     interrupted: CancellationToken,
 }
@@ -206,6 +255,27 @@ impl Operator {
                 Ok(at) => self.run(&["restore", "--at", &at, "--in-place", "--yes"]).await,
                 Err(error) => CommandResult { summary: format!("{error:#}"), ..CommandResult::default() },
             },
+            Operation::MajorUpgrade => self.upgrade().await,
+            Operation::RollBack => match self.suspend_clients().await {
+                Ok(_) => self.upgrade().await,
+                Err(error) => CommandResult { summary: format!("{error:#}"), ..CommandResult::default() },
+            },
+        }
+    }
+
+    async fn upgrade(&self) -> CommandResult {
+        self.run(&["postgres", "upgrade", &self.versions.to.to_string(), "--yes", "--max-pause", MAX_PAUSE]).await
+    }
+
+    /// Leaves a node held back for a while, finishes the upgrade or rolls it back, and resumes the clients.
+    async fn end_major_upgrade(&self, operation: Operation, nodes: &[Arc<NodeUnderTest>]) {
+        sleep(HOLD_TIME).await;
+        let ending =
+            end_upgrade(nodes, if operation == Operation::RollBack { "--roll-back" } else { "--finish" }).await;
+        self.report.send_modify(|it| it.ending = ending);
+
+        while self.gate.as_deref().is_some_and(|gate| gate::open(gate).is_err()) {
+            sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -251,7 +321,7 @@ impl Operator {
 }
 
 /// Returns the first node that has a quorum, with its status.
-async fn find_node_with_quorum(nodes: &[Arc<NodeUnderTest>]) -> Option<(&NodeUnderTest, Value)> {
+pub(super) async fn find_node_with_quorum(nodes: &[Arc<NodeUnderTest>]) -> Option<(&NodeUnderTest, Value)> {
     for node in nodes {
         let status = commands::status(node).await;
         if status["cluster"]["majority"] == true {
@@ -280,6 +350,19 @@ async fn find_backup_status(nodes: &[Arc<NodeUnderTest>]) -> Option<Value> {
 pub(super) fn interrupt(operations: &[OrderedOperation]) -> FaultEvidence {
     let count = operations.iter().filter(|it| it.is_running()).inspect(|it| it.interrupted.cancel()).count();
     FaultEvidence::Observed { observed: format!("{count} commands were running"), took_effect: count > 0 }
+}
+
+/// Waits until the commands of `operations` have exited.
+pub(super) async fn await_commands(operations: &[OrderedOperation]) -> FaultEvidence {
+    let running = || operations.iter().filter(|it| it.is_running()).count();
+    let deadline = Instant::now() + AWAIT_TIMEOUT;
+    while running() > 0 && Instant::now() < deadline {
+        sleep(POLL_INTERVAL).await;
+    }
+    FaultEvidence::Observed {
+        observed: format!("{} commands are still running", running()),
+        took_effect: running() == 0,
+    }
 }
 
 /// Destroys the node `name` with all its data, and joins an empty machine in its place.

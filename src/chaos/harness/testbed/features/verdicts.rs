@@ -164,7 +164,10 @@ fn times_without_daemon(testbed: &Testbed, node: &str, end: BootTime) -> Vec<Int
 fn outages(testbed: &Testbed, journal: &Journal, pools: &BTreeMap<String, Journal>, end: BootTime) -> Vec<Outage> {
     let suspends = |step: &&AppliedStep| {
         use FeatureStep::{Order, Revert, Snapshot};
-        matches!(step.step.fault, ChaosFault::Feature(Snapshot | Revert | Order(Operation::Restore)))
+        matches!(
+            step.step.fault,
+            ChaosFault::Feature(Snapshot | Revert | Order(Operation::Restore | Operation::RollBack))
+        )
     };
     let suspended: Vec<Interval> = testbed.applied_steps.iter().filter(suspends).map(|it| extent(it, end)).collect();
     let is_member = |step: &&AppliedStep| testbed.supervisor(&step.on).is_ok();
@@ -271,12 +274,26 @@ async fn check_operations(testbed: &Testbed) -> anyhow::Result<Option<Verdict>> 
         }
         sleep(POLL_INTERVAL).await;
     };
+    if let Some(versions) = testbed.features.versions {
+        remains.versions = read_major_versions(testbed).await?;
+        let reported: Option<Vec<bool>> = testbed.features.operations.iter().map(|it| it.has_upgraded()).collect();
+        remains.reported_version = reported.map(|it| if it.contains(&true) { versions.to } else { versions.from });
+    }
+
     // A flag that an interrupted operation has left set shows only when the next one runs.
     if !kinds().any(|kind| kind == ScheduleStepKind::Mark) {
         remains.switchover_failure = try_switchover(testbed).await?;
         remains.ordered += 1;
     }
     Ok(Some(operations_end(&remains)))
+}
+
+/// Returns the major version of the PostgreSQL server on each member.
+async fn read_major_versions(testbed: &Testbed) -> anyhow::Result<BTreeMap<String, u32>> {
+    let (way_in, active, targets) = judge::fetch_member_connection_info(testbed).await?;
+    let sql = "SELECT (current_setting('server_version_num')::int / 10000)::text";
+    let columns = rows::query_all_nodes_after_catch_up(&way_in.access, &targets, &active, sql, HEALTHY_TIMEOUT).await?;
+    columns.into_iter().map(|(node, rows)| Ok((node, rows.concat().parse()?))).collect()
 }
 
 async fn find_remains(testbed: &Testbed) -> anyhow::Result<OperationRemains> {
