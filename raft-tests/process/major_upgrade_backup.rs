@@ -51,7 +51,8 @@ fn notes_query(table: &str) -> String {
 
 fn open_copy(node: &TestNode, at: &str) -> CommandOutput {
     let query = format!("select current_setting('server_version_num')::int / 10000, ({})", notes_query("notes"));
-    restore(node, at, &["--shell", "--database", "app", "--", "-Atc", &query])
+    let mut shell = node.command(&["restore", "--at", at, "--shell", "--database", "app"]);
+    finish(shell.args(["--", "-Atc", &query]).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap())
 }
 
 #[track_caller]
@@ -105,7 +106,7 @@ fn single_node_is_backed_up_first_and_times_of_both_versions_are_restored() {
 
 #[test]
 #[ignore = "full"]
-fn former_version_is_restored_up_to_its_last_commit_while_its_programs_are_installed() {
+fn former_version_is_restored_up_to_its_last_commit() {
     let Some(versions) = versions_with_backups("former_version_is_restored_up_to_its_last_commit") else { return };
     let _slot = acquire_test_slot();
     let mut node = start_single_node(&versions, 151);
@@ -114,7 +115,7 @@ fn former_version_is_restored_up_to_its_last_commit_while_its_programs_are_insta
     let before = add_note(&node, "old");
     let label = backups_in(target.path(), "hasup").remove(0);
 
-    // This note is committed after the archive has caught up, so only the WAL from the pause has it.
+    // A client changes the note until the shutdown, so only the WAL that is archived in the pause has its last value.
     let upgrading =
         spawn(&node, &["postgres", "upgrade", "18", "--yes", "--max-pause", "2m", "--no-way-back", "--json"]);
     let mut last = Command::new("psql");
@@ -187,6 +188,13 @@ fn abort_continues_the_stanza_and_a_roll_back_starts_another() {
     let now_archived = read_tree(&target.path().join("database/archive"));
     let is_temporary = |path: &Path| path.extension().is_some_and(|extension| extension == "tmp");
     assert!(archived.iter().all(|file| is_temporary(&file.0) || now_archived.contains(file)), "WAL was replaced");
+
+    for node in &nodes {
+        fs::remove_dir_all(node.folder.path().join(format!("pg{}", versions.to))).unwrap();
+    }
+    open_copy(source, &last).assert_fails(3, &["PostgreSQL 18, whose programs are not installed"]);
+    // The first test has restored the backup before the upgrade, so that of the missing version would be next.
+    succeed(source, &["backup", "verify"]);
 
     restore(source, &upgraded, &["--in-place", "--yes"]).assert_fails(3, &["cannot change the major version"]);
     restore(source, &first, &["--in-place", "--yes", "--json"]).json();
@@ -272,7 +280,8 @@ fn clients_wait_through_a_pause_that_outlasts_every_usual_timeout() {
     // The longest usual timeout for these clients is that of a login, 60 s.
     replace_pg_upgrade_during_the_pause(&versions, active, "sleep 65");
     let upgrading = spawn(active, &["postgres", "upgrade", "18", "--yes", "--max-pause", "3m", "--json"]);
-    wait_for_true("the shutdown", TIMEOUT, || !active.data_dir().join("pgdata/postmaster.pid").exists());
+    let is_stopped = |node: &TestNode| !node.data_dir().join("pgdata/postmaster.pid").exists();
+    wait_for_true("the shutdown of all servers", TIMEOUT, || nodes.iter().all(is_stopped));
     let paused_at_ms = now_ms();
     let mut new: Vec<Session> = nodes.iter().flat_map(open_all).collect();
     new.extend(nodes.iter().map(|node| Session::open(node, &["--local"])));
@@ -282,8 +291,9 @@ fn clients_wait_through_a_pause_that_outlasts_every_usual_timeout() {
 
     wait_for_true("most of the pause", TIMEOUT, || {
         assert_eq!(active.json(&["pool", "status"])["warnings"], serde_json::json!([]));
-        now_ms() > paused_at_ms + 60_000
+        now_ms() > paused_at_ms + 55_000
     });
+    finish(upgrading).json();
     for session in connected.iter_mut().chain(&mut new) {
         assert_eq!(session.receive(), versions.to.to_string());
     }
@@ -291,9 +301,13 @@ fn clients_wait_through_a_pause_that_outlasts_every_usual_timeout() {
         assert!(session.send("\\echo :SERVER_VERSION_NUM").receive().starts_with(&versions.to.to_string()));
     }
 
-    finish(upgrading).json();
     for node in &nodes {
         wait_for_true("the usual timeout", TIMEOUT, || wait_timeout_of(node) == "5");
+    }
+
+    roll_back(&nodes);
+    for session in &mut connected {
+        assert_eq!(session.send(MAJOR_QUERY).receive(), versions.from.to_string());
     }
     assert_eq!(active.json(&["pool", "status"])["warnings"], serde_json::json!([]));
 }
