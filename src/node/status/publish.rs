@@ -1218,6 +1218,7 @@ pub(crate) mod tests {
     /// Returns the status of a streaming standby.
     pub(crate) fn standby_status(id: u64) -> NodeStatus {
         NodeStatus {
+            held_back_on: None,
             id: NodeId(id),
             name: format!("n{id}"),
             address: String::new(),
