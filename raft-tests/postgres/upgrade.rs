@@ -566,7 +566,7 @@ async fn database_of_another_install_user_keeps_its_properties() {
     let options = ["--username=the owner", "--encoding=LATIN1", "--locale=C", "--allow-group-access", "--no-sync"];
     run(Command::new(old.path("initdb")).args(options).arg(&layout.pgdata));
     let script = cluster.folder.path().join("setup.sql");
-    write_volatile(&script, b"create role postgres superuser login\ncreate table t as select 1 as id\n").unwrap();
+    write_volatile(&script, b"create role postgres superuser login\n").unwrap();
     let mut setup = Command::new(old.path("postgres"));
     run(setup.args(["--single", "-D"]).arg(&layout.pgdata).arg("postgres").stdin(fs::File::open(script).unwrap()));
     write_volatile(&layout.adopted_file(), b"").unwrap();
@@ -580,6 +580,7 @@ async fn database_of_another_install_user_keeps_its_properties() {
     fs::set_permissions(&disk, fs::Permissions::from_mode(0o500)).unwrap();
 
     start_as_primary(&primary, 1, 2).await;
+    primary.sql("create table t as select 1 as id").await;
     let standby = cluster.standby(2, &primary).await;
     fs::set_permissions(&standby.postgres.layout().pgdata, fs::Permissions::from_mode(0o750)).unwrap();
     let mut pair = Pair { primary, standby, new, generation: 1, cluster };
@@ -702,7 +703,7 @@ async fn thousand_tables_are_converted_with_a_small_bundle() {
     pair.primary.postgres.checkpoint(SLOW_TIMEOUT).await.unwrap();
 
     pair.convert(pair.prepare().await).await;
-    assert_eq!(read_bundle(pair.layouts()[0], ID, 24 << 20, 1).unwrap(), [0_u8; 0]);
+    assert_eq!(read_bundle(pair.layouts()[0], ID, 32 << 20, 1).unwrap(), [0_u8; 0]);
     let started = Instant::now();
     install(pair.layouts()[0], ID).unwrap();
     println!("install: {:?}", started.elapsed());

@@ -102,7 +102,7 @@ async fn run_checks(
 
     let survey = Survey::take(postgres, report).await?;
     let control = postgres.control_data().await?;
-    let storage = storage::inspect(attempt, &survey.inventory, &control, (old.major, new.major), report).await?;
+    let storage = storage::inspect(attempt, &survey, &control, (old.major, new.major), report).await?;
     if !has_programs || !storage.has_space {
         return Ok(());
     }

@@ -84,9 +84,11 @@ async fn copy_schema(
         let program = sandbox.program(programs, name).connect_to(live, SUPERUSER);
         program.args(["--binary-upgrade", "--quote-all-identifiers", "--no-sync"]).option("--file", dump)
     };
-    let to_copy = |name| sandbox.program(programs, name).connect_to(&copy, &survey.inventory.cluster.install_user);
+    let install_user = &survey.inventory.cluster.install_user;
+    let to_copy = |name| sandbox.program(programs, name).connect_to(&copy, install_user);
 
-    from_live("pg_dumpall").args(["--roles-only", "--no-role-passwords"]).run().await?;
+    // The dump creates all roles except the current one, which must therefore be the one that `initdb` has created.
+    from_live("pg_dumpall").args(["--roles-only", "--no-role-passwords"]).option("--role", install_user).run().await?;
     let psql = to_copy("psql").args(["--no-psqlrc", "--quiet", "--set=ON_ERROR_STOP=on", "--dbname=template1"]);
     psql.option("--file", dump).run().await?;
 

@@ -9,6 +9,7 @@ use hasup_postgres::layout::free_bytes;
 use hasup_postgres::{ControlData, PgError};
 
 use super::CheckReport;
+use super::survey::Survey;
 use crate::UpgradeError;
 use crate::attempt::{Attempt, Cancellation};
 use crate::files::{self, Found};
@@ -73,12 +74,15 @@ impl Amounts {
 /// Inspects the files of the attempt's database for an upgrade between the `majors`, and adds obstacles to `report`.
 pub(super) async fn inspect(
     attempt: &Attempt,
-    inventory: &Inventory,
+    survey: &Survey,
     control: &ControlData,
     (major, new_major): (u32, u32),
     report: &mut CheckReport,
 ) -> Result<Storage, UpgradeError> {
-    let inventory = inventory.clone();
+    let inventory = survey.inventory.clone();
+    // The tables of a database that could not be surveyed would count as catalogs.
+    let unknown = inventory.cluster.databases.iter().filter(|database| !survey.databases.contains(&database.name));
+    let unknown_dirs: Vec<_> = unknown.map(|database| format!("/{}/", database.oid)).collect();
     let segment_bytes = control.wal_segment_bytes;
     let work = move |attempt: &Attempt, _: &Cancellation| {
         let mut obstacles = Vec::new();
@@ -86,7 +90,9 @@ pub(super) async fn inspect(
             obstacles.push(error.with_causes());
             Volumes::default()
         });
-        let storage = inspect_volumes(attempt, &volumes, &inventory, segment_bytes, &mut obstacles)?;
+        let mut files = shadow::list(&attempt.layout.pgdata, &volumes, &inventory)?;
+        files.retain(|found| !unknown_dirs.iter().any(|dir| found.path.contains(dir)));
+        let storage = inspect_volumes(attempt, &volumes, &files, &inventory, segment_bytes, &mut obstacles)?;
         Ok((storage, obstacles))
     };
 
@@ -98,12 +104,12 @@ pub(super) async fn inspect(
 fn inspect_volumes(
     attempt: &Attempt,
     volumes: &Volumes,
+    all: &[Found],
     inventory: &Inventory,
     segment_bytes: u64,
     obstacles: &mut Vec<String>,
 ) -> Result<Storage, PgError> {
     let pgdata = &attempt.layout.pgdata;
-    let all = shadow::list(pgdata, volumes, inventory)?;
     let below = |dir: &str| {
         let prefix = format!("{dir}/");
         all.iter().filter(move |found| found.path.starts_with(&prefix))
