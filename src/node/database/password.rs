@@ -372,7 +372,10 @@ impl AppPasswordSync {
         let derived = || derive_initial_password(&self.cluster.secret.current());
         let (postgres, current) =
             (&self.database.postgres, self.stored_application_password()?.unwrap_or_else(derived));
-        if password::role_login(postgres, APPLICATION_ROLE, PASSWORD_WRITE_TIMEOUT).await?.is_some() {
+
+        // Setting the same password again would give it a new salt, and lock out the clients that wait in the pools.
+        let login = password::role_login(postgres, APPLICATION_ROLE, PASSWORD_WRITE_TIMEOUT).await?;
+        if login.is_some_and(|login| !login.has_password(&current)) {
             password::set(postgres, APPLICATION_ROLE, &current, PASSWORD_WRITE_TIMEOUT).await?;
         }
         Ok(())
