@@ -122,7 +122,8 @@ pub(crate) fn rebuild_reason(data: DataState, parted: Option<ForkPoint>) -> Stri
             format!("this node's WAL, which ended at {own}, had diverged from the active node's at {fork}")
         }
         (DataState::Rebuilding { until: None }, None) => {
-            "an earlier rebuild was not finished, or this node had no copy for an in-place restore".to_owned()
+            "an earlier rebuild was not finished, or this node had no copy for a restore, an upgrade or a roll-back"
+                .to_owned()
         }
         (DataState::Rebuilding { until: Some(_) } | DataState::Intact, None) => {
             "this node's WAL is damaged, has nothing in common with the active node's, or lacks a part that the active \

@@ -267,7 +267,9 @@ async fn roll_back(
     before: &MajorUpgradeStatus,
     out: OutputWriter,
 ) -> Result<(), CliError> {
-    if (before.way_back.is_some() && !before.is_roll_back_pending) || before.is_outdated {
+    // Without a quorum, this node may not know of a way back that exists by the time that the request arrives.
+    let has_way_back = before.way_back.is_some() && !before.is_roll_back_pending;
+    if has_way_back || (before.is_outdated && !is_confirmed) {
         print_escaped_to_stderr(&roll_back_question(before))?;
         if !is_confirmed {
             confirm("Roll back, and discard these writes?")?;
